@@ -30,6 +30,7 @@ pub struct Controller {
     id: String,
     claim_ttl: Duration,
     run_history: Duration,
+    scale_every: Duration,
 }
 
 impl Controller {
@@ -48,6 +49,7 @@ impl Controller {
             id: crate::model::new_id(),
             claim_ttl: Self::CLAIM_TTL,
             run_history: Self::RUN_HISTORY,
+            scale_every: Self::SCALE_EVERY,
         }
     }
 
@@ -62,6 +64,13 @@ impl Controller {
     #[must_use]
     pub fn with_run_history(mut self, history: Duration) -> Self {
         self.run_history = history;
+        self
+    }
+
+    /// Replaces [`Self::SCALE_EVERY`].
+    #[must_use]
+    pub fn with_scale_every(mut self, interval: Duration) -> Self {
+        self.scale_every = interval;
         self
     }
 
@@ -82,6 +91,7 @@ impl Controller {
             holder: self.id,
             claim_ttl: self.claim_ttl,
             run_history: self.run_history,
+            scale_every: self.scale_every,
             state,
             stopped,
         };
@@ -148,6 +158,7 @@ struct Work {
     holder: String,
     claim_ttl: Duration,
     run_history: Duration,
+    scale_every: Duration,
     /// The newest state of the cell, once there is one. The API answers from it, too: it is at hand while somebody follows it.
     state: watch::Receiver<Option<Arc<ClusterState>>>,
     stopped: watch::Receiver<bool>,

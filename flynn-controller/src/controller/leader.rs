@@ -9,7 +9,7 @@ use flynn_sched::{ClusterState, GroupId, GroupKind, Transaction, transaction::Ch
 
 use super::{View, Work, claim::while_held, deployments::stands_in, retry, until_stopped};
 use crate::{
-    Controller, Result,
+    Result,
     deploy::Wait,
     model::{Job, Time},
     platform::{Scalers, jobs_of},
@@ -77,7 +77,7 @@ pub(super) async fn lead(work: Work) {
 async fn autoscale(work: &Work, mut view: View) {
     let mut scalers = Scalers::default();
     loop {
-        tokio::time::sleep(Controller::SCALE_EVERY).await;
+        tokio::time::sleep(work.scale_every).await;
         if let Some((catalog, state)) = view.newest() {
             work.platform
                 .autoscale(&mut scalers, &catalog, &state)

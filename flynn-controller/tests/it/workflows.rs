@@ -10,7 +10,7 @@ use std::{
 
 use flynn_controller::{
     Error, Platform, Result, Running,
-    model::{App, AppUpdate, Cron, ProcessType, Release},
+    model::{App, AppUpdate, Autoscale, Cron, ProcessType, Release},
     store::EventFilter,
 };
 use flynn_discovery::{
@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::{
     databases::{Databases, for_app, postgres},
     faulty::{Fault, Faulty},
+    streams::FakeStreams,
     world::{DEADLINE, World, controller_of, is_scaled, platform, release_of, scale_to},
 };
 
@@ -45,6 +46,8 @@ enum Disturbance {
 struct User {
     world: World,
     platform: Platform,
+    /// A job that has written to these uses a quarter of a processor.
+    streams: Arc<FakeStreams>,
 }
 
 /// What is there in the end, by kind, and how many changes users and controllers made.
@@ -116,11 +119,14 @@ async fn run(
     let (of_user, of_controller) = (Arc::new(of_user), Arc::new(of_controller));
     let user = User {
         platform: platform_over(&of_user),
+        streams: Arc::new(FakeStreams::new()),
         world,
     };
     let controllers = async {
         loop {
-            let _running: Running = controller_of(platform_over(&of_controller));
+            let streams = Arc::<FakeStreams>::clone(&user.streams);
+            let _running: Running =
+                controller_of(platform_over(&of_controller).with_streams(streams));
             of_controller.death.notified().await;
         }
     };
@@ -364,6 +370,41 @@ async fn a_deletion() {
             other => other,
         };
         user.asks(delete).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_count_that_follows_the_load() {
+    survives(async |user| {
+        let (_, release) = user.runs(blog("one-by-one"), 1).await;
+        let jobs = user.world.store().jobs(None).await.unwrap();
+        user.streams.write(&jobs[0].uuid, 1, "stdout", "busy");
+        let policy = Autoscale {
+            min: 1,
+            max: 3,
+            cpu: 10,
+        };
+        user.asks(async |platform| platform.put_autoscale("blog", "web", policy).await)
+            .await;
+        user.world.until_up(&release, "web", 3).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_new_password() {
+    survives(async |user| {
+        let app = blog("one-by-one");
+        user.asks(async |platform| platform.create_app(app.clone()).await)
+            .await;
+        let provider = postgres(&Arc::new(Databases::default()).serve().await);
+        user.asks(async |platform| platform.add_provider(provider.clone()).await)
+            .await;
+        user.asks(async |platform| platform.add_resource("postgres", for_app("blog")).await)
+            .await;
+        let rotate = async |it: &Platform| it.rotate_resource("postgres", "blog-postgres").await;
+        assert_eq!(user.asks(rotate).await.rotations, Some(1));
     })
     .await;
 }

@@ -134,6 +134,7 @@ impl World {
 pub(crate) fn controller_of(platform: Platform) -> Running {
     Controller::new(platform)
         .with_claim_ttl(Duration::from_millis(600))
+        .with_scale_every(Duration::from_millis(200))
         .start()
 }
 

@@ -114,6 +114,7 @@ impl Platform {
             lost_since: known.lost_since_ms.map(Time::from_millis),
             is_draining: known.host.is_draining,
             unhealthy: known.host.unhealthy.clone(),
+            cpu_millis: known.host.capacity.cpu_millis,
             free_cpu_millis: known.free().cpu_millis,
             free_memory_bytes: known.free().memory_bytes,
         });

@@ -272,7 +272,7 @@ impl Pipeline {
             .await
     }
 
-    /// Waits until fewer builds run than the hosts have free processors.
+    /// Waits until fewer builds run than the hosts have processors.
     async fn place(&self, console: &Console, over: &CancellationToken) -> Result<Place<'_>> {
         let waiting = async {
             let is_next = self.next.try_lock().ok();
@@ -301,9 +301,9 @@ impl Pipeline {
     async fn processors(&self) -> Result<usize> {
         let hosts = self.controller.hosts().await;
         let hosts = hosts.map_err(|e| Error::upstream("the hosts could not be looked up", e))?;
-        let free = hosts.iter().filter(|host| host.is_schedulable());
-        let free = free.map(|host: &HostSummary| host.free_cpu_millis.div_ceil(1000));
-        Ok(usize::try_from(free.sum::<u64>())
+        let hosts = hosts.iter().filter(|host| host.is_schedulable());
+        let processors = hosts.map(|host: &HostSummary| host.cpu_millis.div_ceil(1000));
+        Ok(usize::try_from(processors.sum::<u64>())
             .unwrap_or(usize::MAX)
             .max(1))
     }

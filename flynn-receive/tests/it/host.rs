@@ -86,7 +86,7 @@ impl MiniHost {
             ..Host::new(
                 self.id.clone(),
                 Resources {
-                    cpu_millis: 64_000,
+                    cpu_millis: 2000,
                     memory_bytes: 64 << 30,
                     disk_bytes: 1 << 40,
                 },

@@ -139,10 +139,10 @@ async fn an_app_may_be_in_a_directory_of_its_repository() {
 async fn as_many_builds_run_as_there_are_processors_and_the_others_say_that_they_wait() {
     let slow = Slow::new().await;
     let town = &slow.tiny.town;
-    // The host has 64 processors: one is left.
+    // The host has two processors. A job that has reserved most of them changes nothing.
     let cpu = Limits {
-        request: Some(63_000),
-        limit: Some(63_000),
+        request: Some(1500),
+        limit: Some(1500),
     };
     let resources = ProcessResources {
         cpu: Some(cpu),
@@ -156,15 +156,16 @@ async fn as_many_builds_run_as_there_are_processors_and_the_others_say_that_they
     town.app("busy").await;
     town.client.run("busy", &busy).await.unwrap();
     town.app("second").await;
+    town.app("third").await;
     let mut first = Pushing::start(&slow.tiny.checkout, "tiny");
     first.shows("-----> Working").await;
+    assert!(slow.is_running().await);
     let mut second = Pushing::start(&slow.tiny.checkout, "second");
-    second.shows("-----> Waiting for other builds to end").await;
-    assert!(slow.is_running().await);
-    slow.release();
-    assert!(first.end().await);
     second.shows("-----> Working").await;
-    assert!(slow.is_running().await);
-    slow.release();
-    assert!(second.end().await);
+    let mut third = Pushing::start(&slow.tiny.checkout, "third");
+    third.shows("-----> Waiting for other builds to end").await;
+    first.stop().await;
+    third.shows("-----> Working").await;
+    second.stop().await;
+    third.stop().await;
 }

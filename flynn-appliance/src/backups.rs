@@ -40,9 +40,8 @@ pub struct Restored {
 pub(crate) fn primary_of_last(status: &Status, own: &InstanceId) -> Option<String> {
     let state = status.state.as_ref()?;
     let last = state.chain().filter_map(|id| status.peer(id)).last()?;
-    let takes_writes = state.sync.is_some() || state.is_singleton;
     let primary = status.primary()?;
-    (takes_writes && last.is_online && last.id == *own).then(|| primary.addr.clone())
+    (state.takes_writes() && last.is_online && last.id == *own).then(|| primary.addr.clone())
 }
 
 pub(crate) fn no_archive() -> Error {

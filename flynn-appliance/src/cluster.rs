@@ -49,6 +49,9 @@ pub struct Peer {
     /// Is its disk full?
     #[serde(default)]
     pub is_full: bool,
+    /// The major version to which it could upgrade its data.
+    #[serde(default)]
+    pub newer_version: Option<u32>,
     /// Position in the order of registration; the lowest is the oldest. Set by the store.
     #[serde(skip)]
     pub created: u64,
@@ -287,6 +290,40 @@ impl State {
     pub fn has_successors(&self, peers: &BTreeMap<InstanceId, Peer>) -> bool {
         let is_fit = |id| peers.get(id).is_some_and(|it| it.is_online && !it.is_full);
         self.sync.iter().any(is_fit) && self.asyncs.iter().any(is_fit)
+    }
+
+    /// Does the primary acknowledge writes, if it and its sync are up?
+    #[must_use]
+    pub fn takes_writes(&self) -> bool {
+        self.sync.is_some() || self.is_singleton
+    }
+
+    /// The major version to which all members can upgrade.
+    ///
+    /// # Errors
+    ///
+    /// Why the cluster cannot be upgraded now.
+    pub fn upgrade_to(&self, peers: &BTreeMap<InstanceId, Peer>) -> Result<u32, &'static str> {
+        let is_up = |id| peers.get(id).is_some_and(|it| it.is_online);
+        if !self.takes_writes() || !is_up(&self.primary) || !self.sync.iter().all(is_up) {
+            return Err("an upgrade needs a primary that takes writes: wait for it");
+        }
+        let version = peers[&self.primary].newer_version;
+        if peers.values().any(|peer| peer.newer_version != version) {
+            return Err("the hosts have different versions: install the new one on all");
+        }
+        version.ok_or("no version is installed for which the data must be converted: install a newer one on all hosts")
+    }
+
+    /// The state after an upgrade: the copies have the old format, so none of them may take over.
+    #[must_use]
+    pub fn without_copies(&self) -> Self {
+        Self {
+            generation: self.generation + 1,
+            sync: None,
+            asyncs: Vec::new(),
+            ..self.clone()
+        }
     }
 
     fn led_by(&self, sync: &InstanceId, is_alive: impl Fn(&InstanceId) -> bool) -> Self {

@@ -60,6 +60,23 @@ pub trait Datastore: fmt::Debug + Send + Sync + 'static {
 
     /// Stops the server, if it runs.
     async fn stop(&self, stop: Stop) -> Result<()>;
+
+    /// The newest major version that is installed, if the data must be converted for it. A kind whose new versions read old
+    /// data needs none of the three methods for upgrades.
+    fn newer_version(&self) -> Option<u32> {
+        None
+    }
+
+    /// Stops the primary's server, and converts a copy of its data to the [newer version](Self::newer_version). The data
+    /// themselves stay as they are.
+    async fn prepare_upgrade(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Replaces the data by the converted copy, in one step. The other members [`copy`](Self::copy) them afterwards.
+    async fn finish_upgrade(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// The databases on a cluster's primary, and their users: for whoever gives them to programs, on any host.

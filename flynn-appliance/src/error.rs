@@ -65,6 +65,12 @@ pub enum Error {
         /// What is wrong with it.
         why: String,
     },
+    /// The data were not upgraded.
+    #[error("the upgrade failed, and the old version runs on: {why}")]
+    Upgrade {
+        /// The cause.
+        why: String,
+    },
 }
 
 impl Error {

@@ -132,6 +132,7 @@ impl Mariadb {
                     why: "version 10.8 or later is needed",
                 });
             }
+            self.upgrade_tables(&version).await?;
             self.carry_out(&mut server).await?;
             running.is_ready = true;
         }
@@ -201,6 +202,21 @@ impl Mariadb {
         let program = find(&["mariadb-install-db"], INSTALL)?;
         self.runner.run(&program, args).await?;
         fs::rename(&new, self.data()).map_err(|source| file(&new, source))
+    }
+
+    /// Adapts the server's own tables, if another major version has made them. Each member does so for itself.
+    async fn upgrade_tables(&self, version: &str) -> Result<()> {
+        let notes = ["mariadb_upgrade_info", "mysql_upgrade_info"];
+        let read = |name| fs::read_to_string(self.data().join(name)).ok();
+        let made_by = notes.into_iter().find_map(read);
+        if made_by.is_some_and(|made_by| major(&made_by) == major(version)) {
+            return Ok(());
+        }
+        tracing::info!(version, "upgrading the tables of MariaDB");
+        let args = ["--force", "--silent", "--skip-write-binlog"];
+        let io = (Stdio::null(), Stdio::null());
+        let tool = self.client(UPGRADE, &self.addr.to_string(), &args, io)?;
+        self.runner.finish(Path::new(UPGRADE), tool).await
     }
 
     /// Members must have different numbers.
@@ -323,8 +339,9 @@ impl Mariadb {
             .expose()
             .replace('\\', "\\\\")
             .replace('"', "\\\"");
-        let config =
-            format!("[client]\nuser={USER}\npassword=\"{password}\"\nmax-allowed-packet=1G\n");
+        let config = format!(
+            "[client]\nuser={USER}\npassword=\"{password}\"\nloose-max-allowed-packet=1G\n"
+        );
         self.runner.own_dir(&self.dir)?;
         self.runner.write(&path, &config)?;
         let (host, port) = parts(addr, PORT);
@@ -543,8 +560,13 @@ impl Datastore for Mariadb {
 
 /// Earlier releases cannot read what a copy has received from a transaction on.
 fn is_recent(version: &str) -> bool {
-    let mut numbers = version.split('.').map_while(|it| it.parse::<u32>().ok());
-    (numbers.next(), numbers.next()) >= (Some(10), Some(8))
+    major(version) >= (Some(10), Some(8))
+}
+
+/// MariaDB's major versions have two numbers.
+fn major(version: &str) -> (Option<u32>, Option<u32>) {
+    let mut numbers = version.split('.').map_while(|it| it.parse().ok());
+    (numbers.next(), numbers.next())
 }
 
 /// The number of the last transaction in a position such as `0-17-105`.
@@ -568,6 +590,7 @@ fn is_in(gtids: &str, history: &str) -> bool {
 
 const INSTALL: &str = "install the package mariadb-server";
 const CLIENT: &str = "mariadb";
+const UPGRADE: &str = "mariadb-upgrade";
 /// Each new database has such users without a password, on names and addresses of the machine.
 const DROP_ROOT: &str = "\
 SELECT CONCAT('DROP USER ', GROUP_CONCAT(QUOTE(user), '@', QUOTE(host)))

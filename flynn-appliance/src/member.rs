@@ -2,6 +2,7 @@
 
 mod failover;
 mod presence;
+mod upgrade;
 mod view;
 
 use std::{pin::pin, sync::Arc, time::Duration};
@@ -19,7 +20,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-pub use self::failover::fail_over;
+pub use self::{failover::fail_over, upgrade::upgrade};
 use self::{presence::Presence, view::View};
 use crate::{
     Datastore, Error, Link, Result, Stop,
@@ -160,6 +161,7 @@ impl Member {
             may_lead: false,
             has_failed: false,
             handed_over: None,
+            upgraded: None,
             status: told,
         };
         Ok(Self {
@@ -205,6 +207,8 @@ struct Keeper {
     has_failed: bool,
     /// The last request for a fail-over that we have followed.
     handed_over: Option<Revision>,
+    /// The last request for an upgrade that we have followed.
+    upgraded: Option<Revision>,
     status: watch::Sender<Status>,
 }
 
@@ -293,6 +297,7 @@ impl Keeper {
                 self.stop(stop).await;
                 return Ok(());
             }
+            self.upgrade(&mut events).await?;
             let now = Instant::now();
             let step = self.next_step();
             self.tell();
@@ -462,13 +467,15 @@ impl Keeper {
 
     /// Tells the others that our server answers, and clients where the primary is.
     async fn announce(&mut self) -> Result<(), StoreError> {
+        let record = self.record();
+        let changing = |it: &Peer| (it.is_online, it.is_full, it.newer_version);
         if let Some(known) = self.view.peers.get(&self.local.id)
-            && (known.is_online, known.is_full) != (self.is_online, self.datastore.is_full())
+            && changing(known) != changing(&record)
         {
             let is_ours = self.view.is_alive(&self.local.id);
             let put = Op::Put {
                 key: is_ours.key.clone(),
-                value: to_json(&self.record()).into(),
+                value: to_json(&record).into(),
                 lease: self.lease,
             };
             self.backend.commit(vec![is_ours], vec![put]).await?;
@@ -499,6 +506,7 @@ impl Keeper {
             is_online: self.is_online,
             has_data: self.had_data,
             is_full: self.datastore.is_full(),
+            newer_version: self.datastore.newer_version(),
             created: 0,
         }
     }

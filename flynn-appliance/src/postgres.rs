@@ -5,6 +5,7 @@ mod backups;
 mod client;
 mod recovery;
 mod settings;
+mod versions;
 
 use std::{
     fs,
@@ -28,7 +29,7 @@ use crate::{
     Archive, Datastore, Link, Position, Result, Stop,
     cluster::{Peer, Writes},
     datastore::identity,
-    server::{RETRY, Runner, Server, file, is_full, remove},
+    server::{RETRY, Runner, Server, clear, file, is_full, remove},
 };
 
 /// A PostgreSQL server and its data directory.
@@ -66,7 +67,8 @@ impl Postgres {
     ///
     /// [`Error::Missing`](crate::Error::Missing) when PostgreSQL is not installed.
     pub fn new(dir: impl Into<PathBuf>, addr: SocketAddr, secret: Secret) -> Result<Self> {
-        let settings = Settings::new(dir.into(), addr, secret)?;
+        versions::newest()?;
+        let settings = Settings::new(dir.into(), addr, secret);
         Ok(Self {
             id: identity(&settings.dir)?,
             runner: Runner::new("postgres", settings::INSTALL)?,
@@ -125,7 +127,7 @@ impl Postgres {
                 self.data().join("pg_ident.conf").display()
             ),
         ];
-        let program = self.settings.program("postgres");
+        let program = self.program("postgres")?;
         let at_once = ("QUIT", Signal::QUIT);
         running.server = Some(Server::start(&self.runner, &program, args, at_once)?);
         Ok(())
@@ -228,8 +230,8 @@ impl Postgres {
         }
     }
 
-    /// Copies all data from `primary`.
-    async fn copy_anew(&self, primary: &Peer) -> Result<()> {
+    /// Copies all data from `primary`, which has this major version.
+    async fn copy_anew(&self, primary: &Peer, version: u32) -> Result<()> {
         let new = self.settings.dir.join("data.new");
         remove(&new)?;
         let args = [
@@ -241,15 +243,14 @@ impl Postgres {
             "--wal-method=stream".to_owned(),
             "--checkpoint=fast".to_owned(),
         ];
-        let program = self.settings.program("pg_basebackup");
+        let program = versions::program(version, "pg_basebackup")?;
         self.runner.run(&program, args).await?;
         self.replace_data(&new)
     }
 
     /// Undoes what `primary` has not, and copies what has changed there.
-    async fn rewind(&self, primary: &Peer) -> Result<()> {
+    async fn rewind(&self, primary: &Peer, connection: &Connection) -> Result<()> {
         // The tool reads of which history the primary is from its last checkpoint.
-        let connection = Connection::open(&primary.addr, &self.settings.secret, "postgres").await?;
         connection.run("CHECKPOINT").await?;
         self.runner.write(&self.unfinished(), "")?;
         let args = [
@@ -259,7 +260,7 @@ impl Postgres {
                 self.settings.conninfo(&self.id, &primary.addr)
             ),
         ];
-        let program = self.settings.program("pg_rewind");
+        let program = self.program("pg_rewind")?;
         self.runner.run(&program, args).await?;
         self.runner.write(&self.data().join(STANDBY), "")?;
         remove(&self.unfinished())
@@ -277,7 +278,7 @@ impl Postgres {
             "--compress=1".to_owned(),
         ];
         self.settings.write_credentials(&self.runner)?;
-        let program = self.settings.program("pg_basebackup");
+        let program = self.program("pg_basebackup")?;
         let mut tool = self
             .runner
             .spawn(&program, args, (Stdio::null(), Stdio::piped()))?;
@@ -306,6 +307,25 @@ impl Postgres {
         self.runner.finish(program, tool).await?;
         copied.map_err(|source| file(program, source))?;
         self.replace_data(&new)
+    }
+
+    /// Makes empty data in `new`, with the `initdb` at `program`.
+    async fn initdb(&self, program: &Path, new: &Path) -> Result<()> {
+        let password = self.settings.dir.join("password.new");
+        self.runner
+            .write(&password, self.settings.secret.expose())?;
+        let args = [
+            format!("--pgdata={}", new.display()),
+            format!("--pwfile={}", password.display()),
+            format!("--username={}", settings::USER),
+            "--encoding=UTF8".to_owned(),
+            "--locale=C.UTF-8".to_owned(),
+            "--auth=scram-sha-256".to_owned(),
+            "--data-checksums".to_owned(),
+        ];
+        let made = self.runner.run(program, args).await;
+        remove(&password)?;
+        made
     }
 
     fn replace_data(&self, new: &Path) -> Result<()> {
@@ -354,22 +374,7 @@ impl Datastore for Postgres {
         let new = self.settings.dir.join("data.new");
         remove(&new)?;
         self.runner.own_dir(&self.settings.dir)?;
-        let password = self.settings.dir.join("password.new");
-        self.runner
-            .write(&password, self.settings.secret.expose())?;
-        let args = [
-            format!("--pgdata={}", new.display()),
-            format!("--pwfile={}", password.display()),
-            format!("--username={}", settings::USER),
-            "--encoding=UTF8".to_owned(),
-            "--locale=C.UTF-8".to_owned(),
-            "--auth=scram-sha-256".to_owned(),
-            "--data-checksums".to_owned(),
-        ];
-        let program = self.settings.program("initdb");
-        let made = self.runner.run(&program, args).await;
-        remove(&password)?;
-        made?;
+        self.initdb(&self.program("initdb")?, &new).await?;
         self.replace_data(&new)
     }
 
@@ -378,6 +383,7 @@ impl Datastore for Postgres {
         let running = &mut *running;
         if running.server.as_ref().is_none_or(Server::has_ended) {
             *running = Running::default();
+            clear(&self.settings.dir.join(versions::UPGRADE)).await?;
         }
         if running.acknowledges.as_ref() != Some(writes) {
             running.acknowledges = None;
@@ -409,7 +415,10 @@ impl Datastore for Postgres {
     }
 
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
-        let is_whole = self.has_data() && !self.unfinished().exists();
+        clear(&self.settings.dir.join(versions::UPGRADE)).await?;
+        let server = Connection::open(&primary.addr, &self.settings.secret, "postgres").await?;
+        let version = server.version().await?;
+        let is_whole = self.version() == Some(version) && !self.unfinished().exists();
         // A copy that was never promoted has nothing of its own.
         if is_whole && !anew && self.is_standby() {
             return Ok(());
@@ -419,12 +428,12 @@ impl Datastore for Postgres {
         self.runner.own_dir(&self.settings.dir)?;
         self.settings.write_credentials(&self.runner)?;
         if is_whole && !anew {
-            match self.rewind(primary).await {
+            match self.rewind(primary, &server).await {
                 Err(error) => tracing::info!(%error, "copying all data, because repairing failed"),
                 done => return done,
             }
         }
-        self.copy_anew(primary).await?;
+        self.copy_anew(primary, version).await?;
         self.runner.write(&self.data().join(STANDBY), "")
     }
 
@@ -469,6 +478,19 @@ impl Datastore for Postgres {
         }
         *running = Running::default();
         Ok(())
+    }
+
+    fn newer_version(&self) -> Option<u32> {
+        let (own, newest) = (self.version()?, versions::newest().ok()?);
+        (newest > own).then_some(newest)
+    }
+
+    async fn prepare_upgrade(&self) -> Result<()> {
+        self.convert().await
+    }
+
+    async fn finish_upgrade(&self) -> Result<()> {
+        self.take_converted().await
     }
 }
 

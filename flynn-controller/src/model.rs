@@ -42,7 +42,7 @@ pub use process::{
 };
 pub use release::Release;
 pub(crate) use release::check_env;
-pub use resource::{NewResource, Primary, Provider, Resource, Rewind, Rewound};
+pub use resource::{NewResource, Primary, Provider, Resource, Rewind, Rewound, Upgraded};
 pub use route::{NewCertificate, NewRoute, PrivatePem};
 pub use time::Time;
 pub use volume::{Volume, check_volume_path};

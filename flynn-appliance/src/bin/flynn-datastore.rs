@@ -14,6 +14,7 @@ use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use flynn_appliance::{
     Archive, Backups, Mariadb, Member, Postgres, Redis, Restored, Settings, Status, Tls, fail_over,
+    upgrade,
 };
 use flynn_discovery::{
     Backend, ServiceName,
@@ -56,6 +57,11 @@ enum Command {
     },
     /// Make the sync the primary
     Failover {
+        /// The configuration file
+        file: PathBuf,
+    },
+    /// Convert PostgreSQL's data to the newest major version that is installed
+    Upgrade {
         /// The configuration file
         file: PathBuf,
     },
@@ -137,6 +143,7 @@ fn main() -> ExitCode {
         }
         Command::Status { file } => program::command("flynn-datastore", status(file)),
         Command::Failover { file } => program::command("flynn-datastore", failover(file)),
+        Command::Upgrade { file } => program::command("flynn-datastore", upgrade_data(file)),
         Command::Restore { file, database, at } => {
             program::command("flynn-datastore", restore(file, database, at))
         }
@@ -209,14 +216,21 @@ async fn status(file: PathBuf) -> Result<ExitCode> {
     });
     line(&table(["ADDRESS", "ROLE", "SERVER"], rows));
     let is_led = status.peers.iter().any(|peer| peer.id == state.primary);
-    let takes_writes = is_led && (state.sync.is_some() || state.is_singleton);
-    Ok(ExitCode::from(u8::from(!takes_writes)))
+    Ok(ExitCode::from(u8::from(!(is_led && state.takes_writes()))))
 }
 
 async fn failover(file: PathBuf) -> Result<ExitCode> {
     let config = Config::read(&file)?;
     let primary = fail_over(&*config.connect().await?, &config.service()?).await?;
     line(&format!("{} is the primary now.", primary.addr));
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn upgrade_data(file: PathBuf) -> Result<ExitCode> {
+    let config = Config::read(&file)?;
+    let service = config.service()?;
+    let version = upgrade(&*config.connect().await?, &service).await?;
+    line(&format!("{service} runs version {version} now."));
     Ok(ExitCode::SUCCESS)
 }
 

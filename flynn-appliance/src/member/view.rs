@@ -8,6 +8,7 @@ use flynn_discovery::{
 };
 use serde::de::DeserializeOwned;
 
+use super::upgrade::Request;
 use crate::cluster::{Peer, State};
 
 /// The cluster's state and the members that are alive, as last seen.
@@ -19,6 +20,9 @@ pub(super) struct View {
     pub(super) failover_key: Key,
     /// That generation, and the revision of the request.
     pub(super) failover: Option<(u64, Revision)>,
+    pub(super) upgrade_key: Key,
+    /// A request for an upgrade, and its revision.
+    pub(super) upgrade: Option<(Request, Revision)>,
     peers_prefix: Prefix,
     pub(super) state: Option<State>,
     /// The revision of `state`; an event about an older one comes late.
@@ -34,6 +38,8 @@ impl View {
             state_key: prefix.key("state")?,
             failover_key: prefix.key("failover")?,
             failover: None,
+            upgrade_key: prefix.key("upgrade")?,
+            upgrade: None,
             peers_prefix: prefix.prefix("peers/")?,
             prefix,
             state: None,
@@ -51,7 +57,7 @@ impl View {
     pub(super) fn apply(&mut self, event: WatchEvent) {
         match event {
             WatchEvent::Reset { entries, .. } | WatchEvent::More { entries, .. } => {
-                self.failover = None;
+                (self.failover, self.upgrade) = (None, None);
                 self.peers.clear();
                 self.versions.clear();
                 entries.iter().for_each(|entry| self.put(entry));
@@ -76,6 +82,8 @@ impl View {
             }
         } else if entry.key == self.failover_key {
             self.failover = read(entry).map(|generation| (generation, entry.version));
+        } else if entry.key == self.upgrade_key {
+            self.upgrade = read(entry).map(|request| (request, entry.version));
         } else if let Some(id) = self.peer_of(&entry.key)
             && let Some(peer) = read::<Peer>(entry)
         {
@@ -88,6 +96,8 @@ impl View {
     fn delete(&mut self, key: &Key) {
         if *key == self.failover_key {
             self.failover = None;
+        } else if *key == self.upgrade_key {
+            self.upgrade = None;
         } else if let Some(id) = self.peer_of(key) {
             self.peers.remove(&id);
             self.versions.remove(&id);

@@ -22,11 +22,16 @@ pub(super) struct Moment {
 impl Archive {
     /// See [`Backups::back_up_now`](crate::Backups::back_up_now).
     pub(super) async fn back_up_now(&self, primary: &str) -> Result<Vec<BlobName>> {
+        let server = Connection::open(primary, &self.secret, "postgres").await?;
+        let cluster = server.ask(CLUSTER).await?;
         let good = async {
             loop {
-                match self.newest().await {
-                    Ok(None) => sleep(RETRY).await,
-                    found => return found,
+                // A backup from before an upgrade lacks all later writes.
+                match self.newest().await? {
+                    Some(good) if good.base.cluster == cluster => {
+                        return Ok::<_, Error>(Some(good));
+                    }
+                    _ => sleep(RETRY).await,
                 }
             }
         };
@@ -63,9 +68,7 @@ impl Archive {
         server
             .run(&format!("DELETE FROM {TRIALS} WHERE id = '{id}'"))
             .await?;
-        let cluster = server
-            .ask("SELECT system_identifier FROM pg_control_system()")
-            .await?;
+        let cluster = server.ask(CLUSTER).await?;
         let file = server
             .ask("SELECT pg_walfile_name(pg_switch_wal())")
             .await?;
@@ -139,6 +142,7 @@ fn needed_since(good: &[Good], now_ms: u64) -> Option<u64> {
     first.map(|good| good.base.begun_ms)
 }
 
+const CLUSTER: &str = "SELECT system_identifier FROM pg_control_system()";
 /// The table whose rows are looked for.
 pub(super) const TRIALS: &str = "backup_trials";
 /// So far may the clocks of hosts be apart.

@@ -117,7 +117,7 @@ impl Postgres {
         }
     }
 
-    /// Makes a base once a day, and restores it on trial, also when there is a new database.
+    /// Makes a base once a day and after an upgrade, and restores it on trial, also when there is a new database.
     async fn back_up_if_due(&self, archive: &Archive, primary: &str) -> Result<()> {
         let server = Connection::open(primary, &self.settings.secret, "postgres").await?;
         let now = moment(&server, "clock_timestamp()").await?;
@@ -125,6 +125,7 @@ impl Postgres {
         let mut newest = archive.newest().await?;
         if let Some(good) = &newest {
             if good.base.begun_ms + DAY_MS <= now.ms
+                || good.base.cluster != self.cluster()?
                 || failed.exists()
                 || !archive.is_whole_since(good).await?
             {

@@ -18,6 +18,7 @@ use super::{
     client::Connection,
     remove,
     settings::{Settings, quoted},
+    versions,
 };
 use crate::{
     Datastore as _, Error, Restored, Result, Stop,
@@ -122,7 +123,10 @@ impl Postgres {
         }
         server.set_password(&copy, &self.settings.secret).await?;
 
-        let [dump, restore] = ["pg_dump", "pg_restore"].map(|name| self.settings.program(name));
+        // Those of another version may write statements that the primary does not know.
+        let version = server.version().await?;
+        let dump = versions::program(version, "pg_dump")?;
+        let restore = versions::program(version, "pg_restore")?;
         past.settings.write_credentials(&self.runner)?;
         self.settings.write_credentials(&self.runner)?;
         let from = past

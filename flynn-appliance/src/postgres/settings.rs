@@ -1,17 +1,11 @@
 //! How a server of PostgreSQL is configured.
 
-use std::{
-    collections::BTreeMap,
-    fmt::Write as _,
-    fs,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, fmt::Write as _, net::SocketAddr, path::PathBuf};
 
 use flynn_discovery::{InstanceId, http::Secret};
 
 use crate::{
-    Error, Result,
+    Result,
     cluster::{Peer, Writes},
     server::{Runner, parts},
 };
@@ -37,7 +31,6 @@ pub(super) struct Settings {
     pub(super) others: BTreeMap<String, String>,
     /// PostgreSQL's `archive_mode`, if finished files of the log are put into [`SPOOL`].
     pub(super) archive_mode: Option<&'static str>,
-    pub(super) programs: PathBuf,
 }
 
 /// A server's certificate, as PEM.
@@ -52,20 +45,15 @@ pub struct Tls {
 }
 
 impl Settings {
-    pub(super) fn new(dir: PathBuf, addr: SocketAddr, secret: Secret) -> Result<Self> {
-        Ok(Self {
-            programs: programs(&dir)?,
+    pub(super) fn new(dir: PathBuf, addr: SocketAddr, secret: Secret) -> Self {
+        Self {
             dir,
             addr,
             secret,
             tls: None,
             others: BTreeMap::new(),
             archive_mode: None,
-        })
-    }
-
-    pub(super) fn program(&self, name: &str) -> PathBuf {
-        self.programs.join(name)
+        }
     }
 
     /// How the tools and copies of the member `id` reach another one. The password is in a file, because the server
@@ -205,26 +193,4 @@ fn names(writes: &Writes) -> String {
 /// As a value in the configuration and in what clients are told.
 pub(super) fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
-}
-
-/// Where PostgreSQL's programs are: of the version that made the data, if there are any.
-fn programs(dir: &Path) -> Result<PathBuf> {
-    let made_by = fs::read_to_string(dir.join("data/PG_VERSION")).unwrap_or_default();
-    let made_by = made_by.trim();
-    let packages = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
-    let mut versions: Vec<PathBuf> = packages.flatten().map(|entry| entry.path()).collect();
-    versions.sort();
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let newest_last = std::env::split_paths(&path)
-        .chain(versions.iter().map(|version| version.join("bin")))
-        .filter(|dir| dir.join("postgres").exists() && dir.join("initdb").exists());
-    let of_data = versions.iter().find(|version| version.ends_with(made_by));
-    let found = match of_data.filter(|_| !made_by.is_empty()) {
-        Some(version) => Some(version.join("bin")),
-        None => newest_last.last(),
-    };
-    found.ok_or_else(|| Error::Missing {
-        program: "PostgreSQL".to_owned(),
-        remedy: INSTALL,
-    })
 }

@@ -24,7 +24,7 @@ enum Fault {
     DiskFull,
 }
 
-fn is_whole(status: &Status) -> bool {
+pub(crate) fn is_whole(status: &Status) -> bool {
     let state = status.state.as_ref();
     state.is_some_and(|it| it.sync.is_some() && it.asyncs.len() == 1)
         && status.peers.iter().all(|peer| peer.is_online)
@@ -94,7 +94,7 @@ async fn primaries_fail_in_a_row(kind: Kind) {
     }
     hosts.wait_for("three members", is_whole).await;
     let ((before, _), begun) = (checker.last().unwrap(), Instant::now());
-    hosts.fail_over().await;
+    hosts.command(&["failover"]).await.unwrap().unwrap();
     checker
         .acknowledges("the former sync", |host| host != before)
         .await;

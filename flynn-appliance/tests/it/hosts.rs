@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     os::unix::fs::PermissionsExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::{
         Arc,
@@ -19,7 +19,7 @@ use flynn_discovery::{
     http::{discovery_router, serve},
 };
 use tempfile::TempDir;
-use tokio::{net::TcpListener, time::sleep};
+use tokio::{net::TcpListener, task::JoinHandle, time::sleep};
 
 use crate::client::Kind;
 
@@ -53,6 +53,17 @@ struct Network {
 impl Hosts {
     /// Starts a cluster on three hosts whose store runs beside them, or whose members bring it with them.
     pub(crate) fn start(kind: Kind, has_own_store: bool) -> Self {
+        Self::start_with(kind, has_own_store, |_| String::new())
+    }
+
+    /// The same with a store beside them, and with backups.
+    pub(crate) fn start_with_backups(kind: Kind) -> Self {
+        let backups = |dir: &Path| format!("[backups]\ndir = {:?}", dir.join("backups"));
+        Self::start_with(kind, false, backups)
+    }
+
+    /// `more` makes the end of the configuration from the directory that all hosts share.
+    fn start_with(kind: Kind, has_own_store: bool, more: fn(&Path) -> String) -> Self {
         static TAKEN: AtomicU8 = AtomicU8::new(1);
         let taken = TAKEN.fetch_add(1, Ordering::Relaxed);
         let process = std::process::id() % 200 + 20;
@@ -77,9 +88,10 @@ impl Hosts {
         for i in 0..3 {
             let addresses = [0, 1, 2].map(|i| hosts.address(i));
             let config = format!(
-                "kind = '{}'\nsecret = {SECRET:?}\ndir = '{}'\nhosts = {addresses:?}\n{store}\n",
+                "kind = '{}'\nsecret = {SECRET:?}\ndir = '{}'\nhosts = {addresses:?}\n{store}\n{}",
                 kind.name(),
-                hosts.path(i, "data").display()
+                hosts.path(i, "data").display(),
+                more(hosts.dir.path())
             );
             if hosts.has_own_disks() {
                 fs::create_dir(hosts.path(i, "data")).unwrap();
@@ -120,6 +132,12 @@ impl Hosts {
         self.dir.path().join(format!("{i}.{what}"))
     }
 
+    /// A host's `PATH`.
+    fn programs(&self, i: usize) -> String {
+        let ours = std::env::var("PATH").unwrap();
+        format!("{}:{ours}", self.path(i, "bin").display())
+    }
+
     /// Starts the member of a host, with what is on its disk.
     pub(crate) fn run(&mut self, i: usize, args: &[&str]) {
         let program = env!("CARGO_BIN_EXE_flynn-datastore");
@@ -137,6 +155,7 @@ impl Hosts {
             .arg(self.path(i, "toml"))
             .args(["--host", &self.address(i)])
             .args(args)
+            .env("PATH", self.programs(i))
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log)
@@ -209,16 +228,35 @@ impl Hosts {
         self.has_own_disks() && (0..100).any(resize)
     }
 
-    /// Runs `flynn-datastore failover`.
-    pub(crate) async fn fail_over(&self) {
+    /// Puts the programs of a directory on a host's `PATH`.
+    pub(crate) fn install(&self, i: usize, programs: &Path) {
+        std::os::unix::fs::symlink(programs, self.path(i, "bin")).unwrap();
+    }
+
+    /// Has a backup passed its trial?
+    pub(crate) fn has_backup(&self) -> bool {
+        let log = |i| fs::read_to_string(self.path(i, "log")).unwrap();
+        (0..3).any(|i| log(i).contains("restored on trial"))
+    }
+
+    /// Is there such a file in a host's directory?
+    pub(crate) fn has(&self, i: usize, file: &str) -> bool {
+        self.path(i, "data").join(file).exists()
+    }
+
+    /// Starts a command of `flynn-datastore`. The result is its output, or its error.
+    pub(crate) fn command(&self, args: &[&str]) -> JoinHandle<Result<String, String>> {
         let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_flynn-datastore"));
-        let output = command
-            .arg("failover")
-            .arg(self.path(0, "toml"))
-            .output()
-            .await
-            .unwrap();
-        assert!(output.status.success(), "{output:?}");
+        command.arg(args[0]).arg(self.path(0, "toml"));
+        command.args(&args[1..]).env("PATH", self.programs(0));
+        tokio::spawn(async move {
+            let output = command.kill_on_drop(true).output().await.unwrap();
+            let text = |bytes| String::from_utf8(bytes).unwrap();
+            match output.status.success() {
+                true => Ok(text(output.stdout)),
+                false => Err(text(output.stderr)),
+            }
+        })
     }
 
     /// Asserts that no member or server has printed the secret.

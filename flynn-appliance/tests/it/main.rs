@@ -22,3 +22,5 @@ mod postgres;
 #[cfg(feature = "cli")]
 mod redis;
 mod simulation;
+#[cfg(feature = "cli")]
+mod upgrades;

@@ -21,7 +21,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 struct Pair {
     primary: Mariadb,
     sync: Mariadb,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Pair {
@@ -41,11 +41,7 @@ impl Pair {
             sync.link().await.unwrap() == Link::Follows { is_attached: true }
         })
         .await;
-        Self {
-            primary,
-            sync,
-            _dir: dir,
-        }
+        Self { primary, sync, dir }
     }
 }
 
@@ -66,6 +62,7 @@ fn peer(server: &Mariadb) -> Peer {
         is_online: true,
         has_data: true,
         is_full: false,
+        newer_version: None,
         created: 0,
     }
 }
@@ -173,4 +170,27 @@ async fn mariadb_is_copied_with_a_broken_view_and_a_large_row() {
     pair.sync.lead(&Writes::Alone).await.unwrap();
     let mut shop = Kind::Mariadb.connect(&address(&pair.sync)).await.unwrap();
     assert!(shop.numbers().await.unwrap().contains(&7));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tables_of_an_earlier_major_version_are_upgraded_when_the_server_starts() {
+    let pair = Pair::start(97).await;
+    let mut all = log_in(&pair.sync, "flynn", Some(SECRET)).await.unwrap();
+    // Only one version is installed, so the data are made to look like an earlier one's.
+    let older = "SET sql_log_bin=0; DROP TABLE mysql.column_stats";
+    all.query_drop(older).await.unwrap();
+    pair.sync.stop(Stop::Cleanly).await.unwrap();
+    let data = pair.dir.path().join("2/data");
+    let notes = ["mariadb_upgrade_info", "mysql_upgrade_info"].map(|name| data.join(name));
+    let note = notes.iter().find(|it| it.exists()).unwrap();
+    fs::write(note, "10.8.3-MariaDB").unwrap();
+
+    pair.sync.follow(&peer(&pair.primary), true).await.unwrap();
+    let mut all = log_in(&pair.sync, "flynn", Some(SECRET)).await.unwrap();
+    let read = all.query_drop("SELECT * FROM mysql.column_stats");
+    read.await.unwrap();
+    assert!(!fs::read_to_string(note).unwrap().starts_with("10.8."));
+    let mut shop = Kind::Mariadb.connect(&address(&pair.primary)).await;
+    let write = shop.as_mut().unwrap().write(1);
+    timeout(DEADLINE, write).await.unwrap().unwrap();
 }

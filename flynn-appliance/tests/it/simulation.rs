@@ -34,6 +34,8 @@ enum Event {
     /// What it sends to others, or gets from them, is lost from now on, or is not any more.
     Cut(usize),
     Connect(usize),
+    /// As the primary, it converts its data, so that no copy can follow them.
+    Upgrade(usize),
 }
 
 #[derive(Debug)]
@@ -139,7 +141,8 @@ impl World {
             }
             Event::Cut(i) => self.members[i].is_cut = true,
             Event::Connect(i) => self.members[i].is_cut = false,
-            Event::Act(_) | Event::Write(_) | Event::Start(_) => {}
+            Event::Upgrade(i) if self.members[i].is_up => self.upgrade(i),
+            Event::Act(_) | Event::Write(_) | Event::Start(_) | Event::Upgrade(_) => {}
         }
         self.acknowledge();
     }
@@ -155,6 +158,7 @@ impl World {
             is_online: true,
             has_data: false,
             is_full: false,
+            newer_version: None,
             created,
         };
         self.peers.insert(id(i), peer);
@@ -213,6 +217,22 @@ impl World {
             self.state = Some((state, self.new_revision()));
         }
         self.happens(Event::Look(i));
+    }
+
+    fn upgrade(&mut self, i: usize) {
+        let Some((state, _)) = self.members[i].state.clone() else {
+            return;
+        };
+        if state.primary != id(i) || !state.takes_writes() || !self.peers.contains_key(&id(i)) {
+            return;
+        }
+        self.members[i].server = Server::Stopped;
+        self.members[i].local.forget();
+        if self.state == self.members[i].state {
+            self.change(i, state.without_copies());
+            let format = self.new_revision();
+            self.members[i].log.insert(0, format);
+        }
     }
 
     fn assume(&mut self, i: usize, role: Role) {
@@ -340,6 +360,7 @@ fn any_event(size: usize) -> impl Strategy<Value = Event> {
         Just(Event::Start as fn(usize) -> Event),
         Just(Event::Cut as fn(usize) -> Event),
         Just(Event::Connect as fn(usize) -> Event),
+        Just(Event::Upgrade as fn(usize) -> Event),
     ];
     (prop_oneof![12 => often, 1 => seldom], 0..size).prop_map(|(event, i)| event(i))
 }
@@ -359,7 +380,8 @@ proptest! {
         world.settles();
         for event in events {
             let (Event::Look(i) | Event::Ask(i) | Event::Act(i) | Event::Write(i) | Event::Receive(i)
-                | Event::Expire(i) | Event::Crash(i) | Event::Start(i) | Event::Cut(i) | Event::Connect(i)) = event;
+                | Event::Expire(i) | Event::Crash(i) | Event::Start(i) | Event::Cut(i) | Event::Connect(i)
+                | Event::Upgrade(i)) = event;
             if i < size {
                 world.happens(event);
             }

@@ -5,7 +5,6 @@ use std::{
     io::{self, IsTerminal as _},
     path::PathBuf,
     process::ExitCode,
-    time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -14,7 +13,7 @@ use rustix::stdio::{dup2_stdin, dup2_stdout};
 
 use super::{
     args::database::{DatabaseCommand, DumpFile, MysqlCommand, PgCommand, RedisCommand, Which},
-    context::{Context, http},
+    context::Context,
     job::attached,
     output::Format,
     resource,
@@ -61,9 +60,6 @@ const MARIADB: &str =
     "mariadb --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" \"$MYSQL_DATABASE\" \"$@\"";
 const MARIADB_DUMP: &str = "mariadb-dump --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" --single-transaction --routines --triggers \"$MYSQL_DATABASE\"";
 const REDIS_CLI: &str = "redis-cli -h \"$REDIS_HOST\" -p \"${REDIS_PORT:-6379}\" \"$@\"";
-
-/// A little longer than the controller waits.
-const REWIND_TIMEOUT: Duration = Duration::from_secs(610);
 
 /// What `flynn pg info` shows, one line for each column.
 const INFO: &str = "select current_setting('server_version') as version, \
@@ -146,8 +142,7 @@ impl Client<'_> {
         let at = Time::parse(at).or_else(|| Time::parse(&in_utc()?));
         let at = at.context("--at takes a time such as '2026-12-24 10:00'")?;
         let (_, app, resource) = self.resource().await?;
-        let http = http(self.context.cluster()?)?.with_timeout(REWIND_TIMEOUT);
-        let (client, to) = (Controller::over(http), Rewind { at });
+        let (client, to) = (resource::patient(self.context)?, Rewind { at });
         let rewound = client.rewind_resource(&resource.provider, &resource.id, &to);
         self.context.format.print(&rewound.await?, |Rewound { at, undo }| {
             format!(

@@ -1,4 +1,6 @@
-//! resource list, add, attach, remove, restore, rotate, failover; provider list, add.
+//! resource list, add, attach, remove, restore, rotate, failover, upgrade; provider list, add.
+
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use flynn_discovery::http::ClientError;
@@ -6,7 +8,7 @@ use futures::future::join_all;
 
 use super::{
     args::database::{ProviderCommand, ResourceCommand},
-    context::{Context, about},
+    context::{Context, about, http},
     output::{ago, day, note, table},
     release::{deploy_changed, deploy_changed_app},
 };
@@ -64,6 +66,14 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
                 format!("{} is the primary of {} now.", primary.addr, resource.name)
             });
         }
+        ResourceCommand::Upgrade { resource } => {
+            let (resource, _) = choose(&client, &app, &resource).await?;
+            let client = patient(context)?;
+            let upgraded = client.upgrade_resource(&resource.provider, &resource.id);
+            return context.format.print(&upgraded.await?, |upgraded| {
+                format!("{} runs version {} now.", resource.name, upgraded.version)
+            });
+        }
         ResourceCommand::Remove { resource } => {
             return remove(context, &client, &app, &resource).await;
         }
@@ -89,6 +99,12 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
         let place = url.map_or_else(String::new, |(name, _)| format!(" at ${name}"));
         format!("{} finds {}{place} now.", app.name, resource.name)
     })
+}
+
+/// A client that waits for restores and upgrades, a little longer than the controller does.
+pub(super) fn patient(context: &Context) -> Result<Client> {
+    let http = http(context.cluster()?)?.with_timeout(Duration::from_secs(610));
+    Ok(Client::over(http))
 }
 
 /// The app's database that has this name or kind, and its others.

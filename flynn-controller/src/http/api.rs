@@ -20,7 +20,8 @@ use super::{
 use crate::model::{
     App, AppLoad, AppUpdate, Artifact, Autoscale, Cron, Deployment, Event, ExpandedFormation,
     Formation, HostSummary, Job, Key, LogLine, NewDeployment, NewExec, NewJob, NewResource,
-    NewRoute, Primary, Provider, Release, Resource, Rewind, Rewound, Route, ScaleRequest, Volume,
+    NewRoute, Primary, Provider, Release, Resource, Rewind, Rewound, Route, ScaleRequest, Upgraded,
+    Volume,
 };
 
 /// Makes an answer of what an operation returns.
@@ -233,6 +234,8 @@ operations! {
     POST "/providers/{provider}/resources/{resource}/rotate" rotate_resource(provider, resource) -> Resource;
     /// Makes another server the primary of a database.
     POST "/providers/{provider}/resources/{resource}/failover" fail_over_resource(provider, resource) -> Primary;
+    /// Converts a database to the newest major version that its servers have.
+    POST "/providers/{provider}/resources/{resource}/upgrade" upgrade_resource(provider, resource) -> Upgraded;
     /// Gives a database to an app, also one that was removed.
     PUT "/providers/{provider}/resources/{resource}/apps/{app}" attach_resource(provider, resource, app) -> Resource;
     /// Takes a database away from an app. Without any other, it is removed.

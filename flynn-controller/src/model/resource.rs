@@ -249,3 +249,10 @@ pub struct Primary {
     /// Where it listens, as `host:port`.
     pub addr: String,
 }
+
+/// The outcome of an upgrade of a database.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Upgraded {
+    /// The major version that runs now.
+    pub version: String,
+}

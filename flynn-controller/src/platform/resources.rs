@@ -14,7 +14,7 @@ use crate::{
     Error, Result,
     model::{
         App, NewResource, Primary, Provider, Resource, Rewind, Rewound, ScaleRequest, Time,
-        check_name, new_id,
+        Upgraded, check_name, new_id,
     },
     provider::{Database, DatabaseStatus, NewDatabase, ROLE, Rotation, SERVICE},
 };
@@ -28,8 +28,8 @@ const START_DEADLINE: Duration = Duration::from_secs(8);
 /// How long a provider may take to say how a database is.
 const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 
-/// How long a provider may take to bring back what a database held. Routers wait as long for the answer.
-const REWIND_DEADLINE: Duration = Duration::from_secs(600);
+/// How long a provider may take to restore or to upgrade a database. Routers wait as long for the answer.
+const LONG_DEADLINE: Duration = Duration::from_secs(600);
 
 /// How much longer a database is kept than it can be restored, and how long one that nobody has got: clocks of
 /// controllers differ.
@@ -131,7 +131,7 @@ impl Platform {
         to: Rewind,
     ) -> Result<Rewound> {
         let (provider, resource) = self.found_resource(provider, resource).await?;
-        self.ask_provider(&provider, &resource, "rewind", &to, REWIND_DEADLINE)
+        self.ask_provider(&provider, &resource, "rewind", &to, LONG_DEADLINE)
             .await
     }
 
@@ -165,6 +165,17 @@ impl Platform {
     pub async fn fail_over_resource(&self, provider: &str, resource: &str) -> Result<Primary> {
         let (provider, resource) = self.found_resource(provider, resource).await?;
         self.ask_provider(&provider, &resource, "failover", &(), CREATION_DEADLINE)
+            .await
+    }
+
+    /// Converts a database to the newest major version that its servers have, with all databases that share them.
+    ///
+    /// # Errors
+    ///
+    /// As [`rewind_resource`](Self::rewind_resource).
+    pub async fn upgrade_resource(&self, provider: &str, resource: &str) -> Result<Upgraded> {
+        let (provider, resource) = self.found_resource(provider, resource).await?;
+        self.ask_provider(&provider, &resource, "upgrade", &(), LONG_DEADLINE)
             .await
     }
 

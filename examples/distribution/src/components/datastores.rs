@@ -201,6 +201,12 @@ pub(crate) fn routes(provider: Provider) -> Routes {
             cluster::rewind,
         )
         .on(Right::Control, Method::POST, "/databases/rotate", rotate)
+        .on(
+            Right::Control,
+            Method::POST,
+            "/databases/upgrade",
+            cluster::upgrade,
+        )
         .map(|router| router.with_state(provider))
 }
 

@@ -93,6 +93,13 @@ pub(crate) enum ResourceCommand {
         /// Its name, or its kind if the app has one of that kind.
         resource: String,
     },
+    /// Convert PostgreSQL to the newest major version that is installed on all servers.
+    ///
+    /// This concerns the databases of all apps. They cannot be reached until their data are converted and copied.
+    Upgrade {
+        /// Its name, or its kind if the app has one of that kind.
+        resource: String,
+    },
     /// Bring a removed database back with what it held.
     Restore {
         /// Its name, as the list shows it.

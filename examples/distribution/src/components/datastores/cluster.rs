@@ -1,4 +1,4 @@
-//! The servers that have a database, and what controllers ask of them: backups and fail-over.
+//! The servers that have a database, and what controllers ask of them: backups, fail-over and upgrades.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -9,7 +9,7 @@ use std::{
 use axum::extract::{Query, State};
 use flynn_appliance::{Archive, Backups, Error, Mariadb, Member, Postgres, Redis, Settings};
 use flynn_controller::{
-    model::{Primary, Rewind, Rewound, Time},
+    model::{Primary, Rewind, Rewound, Time, Upgraded},
     provider::{DatabaseId, DatabaseStatus},
 };
 use flynn_discovery::{
@@ -155,6 +155,16 @@ pub(super) async fn fail_over(
     let primary = flynn_appliance::fail_over(&*provider.store, &service).await;
     let addr = primary.map_err(refused)?.addr;
     Ok(Json(Primary { addr }))
+}
+
+pub(super) async fn upgrade(
+    State(provider): State<Provider>,
+    Query(which): Query<DatabaseId>,
+) -> Result<Json<Upgraded>, Failure> {
+    let service = provider.cluster(&name_of(which)?)?.service;
+    let version = flynn_appliance::upgrade(&*provider.store, &service).await;
+    let version = version.map_err(refused)?.to_string();
+    Ok(Json(Upgraded { version }))
 }
 
 /// An answer after which the controller does not ask the provider on the next host for the same.

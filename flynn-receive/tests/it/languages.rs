@@ -176,6 +176,19 @@ async fn uv_and_poetry_install_what_their_lock_files_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gradle_builds_a_jar_that_is_run() {
+    if !is_there("gradle") {
+        return say_skipped(&["gradle"]);
+    }
+    let workshop = Workshop::of_sample("java-web");
+    fs::remove_file(workshop.source.join("pom.xml")).unwrap();
+    let build = "apply plugin: 'java'\njar { manifest { attributes 'Main-Class': 'Hello' } }\n";
+    workshop.file("build.gradle", build);
+    let answer = answer_of(workshop, "Building with Gradle").await;
+    assert!(answer.contains("Hello from java-web"), "{answer}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_static_files_of_django_are_collected() {
     let mut workshop = Workshop::new();
     let manage = "import os, django.core.management as it\nos.environ['DJANGO_SETTINGS_MODULE'] = 'shop.settings'\nit.execute_from_command_line()\n";

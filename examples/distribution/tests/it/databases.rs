@@ -18,6 +18,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         "databases::an_app_gets_a_mariadb_and_a_redis_beside_it",
         an_app_gets_a_mariadb_and_a_redis_beside_it,
     ),
+    (
+        "databases::django_and_rails_migrate_theirs_and_outlive_a_fail_over",
+        django_and_rails_migrate_theirs_and_outlive_a_fail_over,
+    ),
 ];
 
 fn an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies(
@@ -77,6 +81,42 @@ fn an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies(
         ensure!(new != primary, "the old one answers");
         says(&said, &[new.trim()])
     })
+}
+
+fn django_and_rails_migrate_theirs_and_outlive_a_fail_over(shared: &Shared) -> Result<()> {
+    let cluster = shared.cluster()?;
+    // The number of this visit, and the rest of the page.
+    let visit = |app: &str| {
+        cluster.eventually(&format!("{app} to count a visit"), || {
+            let (status, page) = cluster.get(app, "/")?;
+            ensure!(status == 200, "{status} {page}");
+            let found = page
+                .split_once("visit ")
+                .and_then(|it| it.1.split_once('\n'));
+            let (number, rest) = found.context("the page has no number")?;
+            Ok((number.parse::<u32>()?, rest.trim().to_owned()))
+        })
+    };
+    let apps = ["django-web", "rails-web"];
+    let mut before = Vec::new();
+    for app in apps {
+        cluster.push(&cluster.example(app)?)?;
+        before.push(visit(app)?.0);
+    }
+    let (_, asset) = visit("rails-web")?;
+    let (status, style) = cluster.get("rails-web", &asset)?;
+    ensure!(status == 200 && style.contains("sans-serif"), "{asset}");
+    cluster.eventually("three servers for a fail-over", || {
+        cluster.flynn(&["-a", "rails-web", "resource", "failover", "postgres"])
+    })?;
+    for (app, before) in apps.into_iter().zip(before) {
+        ensure!(visit(app)?.0 > before, "{app} has lost visits");
+    }
+    let refused = cluster.flynn_output(&["-a", "rails-web", "resource", "upgrade", "postgres"])?;
+    let said = String::from_utf8_lossy(&refused.stderr);
+    says(&said, &["install a newer one on all hosts"])?;
+    apps.into_iter()
+        .try_for_each(|app| cluster.flynn(&["-a", app, "delete", "-y"]).map(drop))
 }
 
 fn an_app_gets_a_mariadb_and_a_redis_beside_it(shared: &Shared) -> Result<()> {

@@ -261,6 +261,15 @@ impl Cluster {
         Ok(repository)
     }
 
+    /// The same with the files of the example of this name.
+    pub(crate) fn example(&self, app: &str) -> Result<PathBuf> {
+        let apps = Path::new(env!("CARGO_MANIFEST_DIR")).join("../apps");
+        let mut copy = Command::new("cp");
+        copy.arg("-r").arg(apps.join(app)).arg(self.dir.path());
+        checked(copy.output()?, "cp")?;
+        self.repository(app, &[])
+    }
+
     /// Commits files; one that begins with `#!` is executable.
     pub(crate) fn commit(&self, repository: &Path, files: &[(&str, &str)]) -> Result<()> {
         use std::os::unix::fs::PermissionsExt as _;

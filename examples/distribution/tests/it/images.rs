@@ -61,6 +61,17 @@ fn an_image_is_pushed_and_deployed_and_its_next_version_too(shared: &Shared) -> 
                 .is_some_and(|it| it.len() == 2)
         );
     }
+    let name = |tag| format!("images.{}:8080/pictured:{tag}", cluster.bed.domain());
+    for program in ["podman", "buildah"] {
+        transfer(&cluster, &dir, program, &["pull", &name("two")])?;
+        transfer(
+            &cluster,
+            &dir,
+            program,
+            &["push", &name("two"), &name(program)],
+        )?;
+        cluster.flynn(&["-a", "pictured", "deploy", "image", &name(program)])?;
+    }
     // Its checksum is right, and it is no archive.
     let image = image(&dir, BROKEN)?;
     let name = format!("images.{}:8080/pictured:{BROKEN}", cluster.bed.domain());
@@ -99,14 +110,14 @@ fn a_dockerfile_is_built_and_of_its_steps_only_those_that_changed(shared: &Share
     let dir = cluster.dir().join("dockerfile");
     fs::create_dir_all(&dir)?;
     let base = base(&cluster, &dir)?;
-    let app = Path::new(env!("CARGO_MANIFEST_DIR")).join("../apps/dockerfile-web");
-    let mut files = Vec::new();
-    for name in ["Dockerfile", "flynn.toml", "index.html"] {
-        files.push((name, fs::read_to_string(app.join(name))?));
-    }
-    let files: Vec<_> = files.iter().map(|(name, text)| (*name, &**text)).collect();
-    let repository = cluster.repository("built", &files)?;
-    cluster.flynn(&["-a", "built", "env", "set", &format!("BASE={}", base.name)])?;
+    let repository = cluster.example("dockerfile-web")?;
+    cluster.flynn(&[
+        "-a",
+        "dockerfile-web",
+        "env",
+        "set",
+        &format!("BASE={}", base.name),
+    ])?;
     says(
         &cluster.push_refused(&repository)?,
         &["authentication required"],
@@ -115,7 +126,7 @@ fn a_dockerfile_is_built_and_of_its_steps_only_those_that_changed(shared: &Share
     let logins = json!({"auths": {registry: {"auth": LOGIN_IN_BASE64}}});
     cluster.flynn(&[
         "-a",
-        "built",
+        "dockerfile-web",
         "env",
         "set",
         &format!("DOCKER_AUTH_CONFIG={logins}"),
@@ -124,7 +135,7 @@ fn a_dockerfile_is_built_and_of_its_steps_only_those_that_changed(shared: &Share
     says(&said, &["RUN mkdir /site", "=====> Application deployed"])?;
     let built = || -> Result<String> {
         cluster.eventually("the image to answer", || {
-            let (status, body) = cluster.get("built", "/built.txt")?;
+            let (status, body) = cluster.get("dockerfile-web", "/built.txt")?;
             ensure!(status == 200, "{status} {body}");
             Ok(body)
         })
@@ -133,7 +144,7 @@ fn a_dockerfile_is_built_and_of_its_steps_only_those_that_changed(shared: &Share
     cluster.commit(&repository, &[("index.html", "another page")])?;
     says(&cluster.push(&repository)?, &["Cache pulled"])?;
     cluster.eventually("the new page", || {
-        let (_, body) = cluster.get("built", "/")?;
+        let (_, body) = cluster.get("dockerfile-web", "/")?;
         ensure!(body == "another page", "{body}");
         Ok(())
     })?;
@@ -148,7 +159,7 @@ fn a_dockerfile_is_built_and_of_its_steps_only_those_that_changed(shared: &Share
         &refused,
         &["the Dockerfile could not be built: the last lines above say why"],
     )?;
-    ensure!(cluster.get("built", "/")?.1 == "another page");
+    ensure!(cluster.get("dockerfile-web", "/")?.1 == "another page");
 
     // The private image itself is deployed with a login, too.
     let password = dir.join("password");
@@ -221,8 +232,8 @@ fn base(cluster: &Cluster, dir: &Path) -> Result<Base> {
     Ok(base)
 }
 
-/// Copies an image where the platform's names lead to its first host.
-fn skopeo(cluster: &Cluster, dir: &Path, from: &str, to: &str) -> Result<()> {
+/// A program for which the platform's registry is on its first host, and the login there.
+fn client(cluster: &Cluster, dir: &Path, program: &str) -> Result<(Command, String)> {
     let hosts = dir.join("hosts");
     let (addr, domain) = (cluster.bed.hosts()[0].addr, cluster.bed.domain());
     fs::write(
@@ -231,17 +242,34 @@ fn skopeo(cluster: &Cluster, dir: &Path, from: &str, to: &str) -> Result<()> {
     )?;
     let config: toml::Table = toml::from_str(&fs::read_to_string(cluster.bed.flynnrc())?)?;
     let key = config["cluster"][0]["Key"].as_str().unwrap_or_default();
-    let script = "mount --bind \"$0\" /etc/hosts && exec skopeo --insecure-policy copy \"$@\"";
-    let mut copy = Command::new("unshare");
-    copy.args(["--mount", "sh", "-c", script]).arg(&hosts);
+    let script = "mount --bind \"$0\" /etc/hosts && exec \"$@\"";
+    let mut client = Command::new("unshare");
+    client.args(["--mount", "sh", "-c", script]).arg(&hosts);
+    client.arg(program);
+    Ok((client, format!("any:{key}")))
+}
+
+fn skopeo(cluster: &Cluster, dir: &Path, from: &str, to: &str) -> Result<()> {
+    let (mut copy, login) = client(cluster, dir, "skopeo")?;
+    copy.args(["--insecure-policy", "copy"]);
     copy.args(["--src-tls-verify=false", "--dest-tls-verify=false"]);
     for (side, name) in [("src", from), ("dest", to)] {
         if name.starts_with("docker://") {
-            copy.arg(format!("--{side}-creds=any:{key}"));
+            copy.arg(format!("--{side}-creds={login}"));
         }
     }
     checked(copy.args([from, to]).output()?, "skopeo copy")?;
     Ok(())
+}
+
+/// Has podman or buildah pull or push, with its images in `dir`.
+fn transfer(cluster: &Cluster, dir: &Path, program: &str, args: &[&str]) -> Result<()> {
+    let (mut transfer, login) = client(cluster, dir, program)?;
+    transfer.arg("--root").arg(dir.join(program));
+    transfer.arg("--runroot").arg(dir.join("run"));
+    transfer.args(["--storage-driver=vfs", args[0], "--tls-verify=false"]);
+    transfer.arg(format!("--creds={login}")).args(&args[1..]);
+    checked(transfer.output()?, program).map(drop)
 }
 
 /// The version whose page is a damaged layer.

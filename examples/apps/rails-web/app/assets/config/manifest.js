@@ -1,0 +1,1 @@
+//= link site.css

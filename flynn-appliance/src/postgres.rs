@@ -16,7 +16,7 @@ use std::{
 
 use async_trait::async_trait;
 use flynn_discovery::{InstanceId, http::Secret};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::{AsyncRead, AsyncWrite, copy},
     sync::Mutex,
@@ -93,6 +93,14 @@ impl Postgres {
         self
     }
 
+    /// With a limit for the memory of each connection. A query that needs more fails. Without this, the kernel ends it when
+    /// memory runs out, and PostgreSQL then restarts all connections.
+    #[must_use]
+    pub fn with_memory_per_connection(mut self, bytes: u64) -> Self {
+        self.settings.memory_per_connection = Some(bytes);
+        self
+    }
+
     fn data(&self) -> PathBuf {
         self.settings.dir.join("data")
     }
@@ -129,7 +137,13 @@ impl Postgres {
         ];
         let program = self.program("postgres")?;
         let at_once = ("QUIT", Signal::QUIT);
-        running.server = Some(Server::start(&self.runner, &program, args, at_once)?);
+        // Shared memory does not count as data.
+        let limit = self.settings.memory_per_connection;
+        let limit = limit.map(|bytes| format!("--data={bytes}"));
+        let program = ["--".to_owned(), program.display().to_string()];
+        let args = limit.into_iter().chain(program).chain(args);
+        let prlimit = Path::new("prlimit");
+        running.server = Some(Server::start(&self.runner, prlimit, args, at_once)?);
         Ok(())
     }
 
@@ -454,7 +468,11 @@ impl Datastore for Postgres {
         };
         let followers = "SELECT application_name, least(sent_lsn, flush_lsn) - '0/0' FROM pg_stat_replication \
                          WHERE state = 'streaming' AND flush_lsn IS NOT NULL";
-        let followers = connection.rows(followers).await?;
+        let followers = connection.rows(followers).await;
+        if followers.is_err() {
+            end_locker(connection).await?;
+        }
+        let followers = followers?;
         let followers = followers.into_iter().filter_map(|[id, position]| {
             Some((InstanceId::parse(id).ok()?, position.parse().ok()?))
         });
@@ -492,6 +510,18 @@ impl Datastore for Postgres {
     async fn finish_upgrade(&self) -> Result<()> {
         self.take_converted().await
     }
+}
+
+/// Ends the connection that has filled the table of locks, if one has. All connections share that table, and fail when it is full.
+async fn end_locker(server: &Connection) -> Result<()> {
+    let most = "SELECT pid FROM pg_lock_status() GROUP BY pid HAVING count(*) > 200 ORDER BY count(*) DESC";
+    let most = server.ask(most).await?.parse::<u32>().ok();
+    if let Some(pid) = most.and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
+        tracing::warn!(?pid, "ending the connection that has the most locks");
+        // `pg_terminate_backend` would need a lock. The connection may have ended by itself.
+        let _ = kill_process(pid, Signal::TERM);
+    }
+    Ok(())
 }
 
 /// The file that makes a server a copy.

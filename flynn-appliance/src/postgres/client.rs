@@ -80,11 +80,7 @@ impl Databases for PostgresDatabases {
 
     async fn remove(&self, addr: &str, name: &str, user: &str) -> Result<()> {
         let server = Connection::open(addr, &self.secret, "postgres").await?;
-        let drop = format!(
-            "DROP DATABASE IF EXISTS {} WITH (FORCE)",
-            escape::escape_identifier(name)
-        );
-        server.run(&drop).await?;
+        server.drop_database(name).await?;
         server.drop_copies(name).await?;
         let user = escape::escape_identifier(user);
         server.run(&format!("DROP ROLE IF EXISTS {user}")).await
@@ -162,13 +158,23 @@ impl Connection {
 
     /// Drops what bringing `database` back has made beside it: the new content or the old one, and who restored it.
     pub(super) async fn drop_copies(&self, database: &str) -> Result<()> {
-        let [new, old] =
-            [".new", ".old"].map(|end| escape::escape_identifier(&format!("{database}{end}")));
-        for left in [&new, &old] {
-            let drop = format!("DROP DATABASE IF EXISTS {left} WITH (FORCE)");
-            self.run(&drop).await?;
-        }
+        let new = format!("{database}.new");
+        self.drop_database(&new).await?;
+        self.drop_database(&format!("{database}.old")).await?;
+        let new = escape::escape_identifier(&new);
         self.run(&format!("DROP ROLE IF EXISTS {new}")).await
+    }
+
+    async fn drop_database(&self, name: &str) -> Result<()> {
+        let is_template = self.has("pg_database WHERE datistemplate AND datname", name);
+        let (is_template, name) = (is_template.await?, escape::escape_identifier(name));
+        // Owners can make templates, and those cannot be dropped.
+        if is_template {
+            self.run(&format!("ALTER DATABASE {name} IS_TEMPLATE false"))
+                .await?;
+        }
+        self.run(&format!("DROP DATABASE IF EXISTS {name} WITH (FORCE)"))
+            .await
     }
 
     pub(super) async fn set_password(&self, user: &str, password: &Secret) -> Result<()> {

@@ -31,6 +31,7 @@ pub(super) struct Settings {
     pub(super) others: BTreeMap<String, String>,
     /// PostgreSQL's `archive_mode`, if finished files of the log are put into [`SPOOL`].
     pub(super) archive_mode: Option<&'static str>,
+    pub(super) memory_per_connection: Option<u64>,
 }
 
 /// A server's certificate, as PEM.
@@ -53,6 +54,7 @@ impl Settings {
             tls: None,
             others: BTreeMap::new(),
             archive_mode: None,
+            memory_per_connection: None,
         }
     }
 
@@ -171,6 +173,7 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("recovery_init_sync_method", "syncfs"),
     // So much may be written while a member is away before it needs a new copy.
     ("wal_keep_size", "1GB"),
+    ("temp_file_limit", "10GB"),
     ("wal_sender_timeout", "10s"),
     ("wal_receiver_timeout", "10s"),
     ("tcp_keepalives_idle", "30"),

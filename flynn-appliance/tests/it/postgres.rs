@@ -10,7 +10,7 @@ use flynn_appliance::{
 use flynn_discovery::{Backend, Registry, ServiceName, backend::MemoryBackend, http::Secret};
 use tempfile::TempDir;
 use tokio::time::timeout;
-use tokio_postgres::{Client, NoTls};
+use tokio_postgres::{Client, NoTls, error::SqlState};
 
 pub(crate) const SECRET: &str = "s3c:r\\et'";
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
@@ -128,7 +128,7 @@ async fn one_server_keeps_users_apart_and_gets_copies() {
     let ours: i64 = all.query_one(ours, &[]).await.unwrap().get(0);
     assert_eq!(ours, 0, "the server has our environment");
     // An interrupted restore has left a database that the user owns.
-    let left = all.batch_execute(r#"CREATE DATABASE "other.new" OWNER other"#);
+    let left = all.batch_execute(r#"CREATE DATABASE "other.new" OWNER other IS_TEMPLATE true"#);
     left.await.unwrap();
     databases.remove(&addr, "other", "other").await.unwrap();
     databases.remove(&addr, "other", "other").await.unwrap();
@@ -154,5 +154,40 @@ async fn one_server_keeps_users_apart_and_gets_copies() {
     let copies = all.query(copies, &[]).await.unwrap();
     assert!(copies[0].get::<_, bool>(0), "the copy is sent encrypted");
     copy.shutdown().await;
+    member.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_takes_all_locks_or_too_much_memory_ends_no_other_connection() {
+    let dir = directory();
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let service = ServiceName::parse("db").unwrap();
+    let server = Postgres::new(dir.path().join("1"), address(50, 1), Secret::new(SECRET));
+    let server = Arc::new(server.unwrap().with_memory_per_connection(200 << 20));
+    let settings = Settings::new(service.clone()).singleton();
+    let member =
+        Member::start(Arc::clone(&backend), settings.with_lease(DEADLINE), server).unwrap();
+    let addr = primary(&backend, &service).await;
+    let shop = Database {
+        name: "shop".to_owned(),
+        user: "shop".to_owned(),
+        password: Secret::new("x"),
+    };
+    let databases = PostgresDatabases::new(Secret::new(SECRET));
+    databases.create(&addr, &shop).await.unwrap();
+    let good = client(&addr, "shop", "x").await.unwrap();
+    let greedy = client(&addr, "shop", "x").await.unwrap();
+
+    let memory = greedy.batch_execute("SELECT length(repeat('x', 300000000))");
+    let error = memory.await.unwrap_err();
+    assert_eq!(error.code(), Some(&SqlState::OUT_OF_MEMORY), "{error:?}");
+    let locks = "SELECT count(pg_advisory_lock(it)) FROM generate_series(1, 100000) it";
+    greedy.batch_execute(locks).await.unwrap_err();
+    let ended = timeout(DEADLINE, greedy.batch_execute("SELECT pg_sleep(600)")).await;
+    ended.expect("its connection is ended").unwrap_err();
+    // Its locks are freed a moment later.
+    while let Err(error) = good.batch_execute("CREATE TABLE sales (number int)").await {
+        assert_eq!(error.code(), Some(&SqlState::OUT_OF_MEMORY), "{error:?}");
+    }
     member.shutdown().await;
 }

@@ -60,6 +60,10 @@ pub(super) fn environment(facts: &Facts<'_>) -> BTreeMap<String, String> {
     set("LISTEN_IP", &addr);
     set("FLYNN_HOST_ID", facts.host.as_str());
     set("FLYNN_JOB_ID", &wire_id(facts.host, job));
+    if job.spec.limit.memory_bytes > 0 {
+        let bytes = job.spec.limit.memory_bytes;
+        set("FLYNN_MEMORY_BYTES", &bytes.to_string());
+    }
     for (index, port) in facts.endpoint.ports.iter().enumerate() {
         let port = port.to_string();
         if index == 0 {

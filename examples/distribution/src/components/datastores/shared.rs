@@ -85,6 +85,10 @@ pub(super) fn postgres(place: Place<'_>) -> Result<Started> {
             certificate,
             key: Secret::new(variable("KEY")?),
         });
+    let server = match variable("FLYNN_MEMORY_BYTES") {
+        Ok(bytes) => server.with_memory_per_connection(bytes.parse::<u64>()? / 2),
+        Err(_) => server,
+    };
     let databases = Arc::new(PostgresDatabases::new(place.secret.clone()));
     start(place, &POSTGRES, cluster, Arc::new(server), databases)
 }

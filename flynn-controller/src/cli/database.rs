@@ -56,8 +56,7 @@ const REDIS: Kind = Kind {
 const PSQL: &str = "psql \"$@\"";
 const PG_DUMP: &str = "pg_dump --format=custom --no-owner --no-acl";
 const PG_RESTORE: &str = "pg_restore --dbname=\"$PGDATABASE\" --clean --if-exists --no-owner --no-acl --single-transaction";
-const MARIADB: &str =
-    "mariadb --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" \"$MYSQL_DATABASE\" \"$@\"";
+const MARIADB: &str = "mariadb --default-character-set=utf8mb4 --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" \"$MYSQL_DATABASE\" \"$@\"";
 const MARIADB_DUMP: &str = "mariadb-dump --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" --single-transaction --routines --triggers \"$MYSQL_DATABASE\"";
 const REDIS_CLI: &str = "redis-cli -h \"$REDIS_HOST\" -p \"${REDIS_PORT:-6379}\" \"$@\"";
 

@@ -31,6 +31,7 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
             name,
             size,
         } => {
+            let provider = by_other_name(&client.providers().await?, provider);
             let config = Config {
                 size,
                 ..Config::default()
@@ -90,15 +91,22 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
             name = resource.name
         )
     })?;
-    let leads_there = |name: &str, value: &String| {
-        name.ends_with("_URL") && resource.env.values().any(|own| own == value)
-    };
-    let mut urls = release.env.iter();
-    let url = urls.find(|(name, value)| leads_there(name, value));
+    let url = resource.url_variable(&release.env);
     context.format.print(&resource.without_env(), |resource| {
-        let place = url.map_or_else(String::new, |(name, _)| format!(" at ${name}"));
+        let place = url.map_or_else(String::new, |name| format!(" at ${name}"));
         format!("{} finds {}{place} now.", app.name, resource.name)
     })
+}
+
+/// The provider that is meant by a name such as `mysql`, if none has that name itself.
+fn by_other_name(providers: &[Provider], name: String) -> String {
+    let usual = match &*name {
+        _ if providers.iter().any(|it| it.name == name) => return name,
+        "mysql" => "mariadb",
+        "pg" | "postgresql" => "postgres",
+        _ => return name,
+    };
+    usual.to_owned()
 }
 
 /// A client that waits for restores and upgrades, a little longer than the controller does.
@@ -177,7 +185,7 @@ async fn remove(context: &Context, client: &Client, app: &App, named: &str) -> R
     .await
     .with_context(|| {
         format!(
-            "{} stays, because {} was not deployed without it",
+            "{} stays, because {} was not deployed without it (first deploy code that needs no database; to begin anew, drop its tables instead)",
             resource.name, app.name
         )
     })?;

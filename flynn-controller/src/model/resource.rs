@@ -116,6 +116,15 @@ impl Resource {
         }
     }
 
+    /// The variable of an app that has its URL.
+    #[must_use]
+    pub fn url_variable<'e>(&self, env: &'e Env) -> Option<&'e str> {
+        let is_own = |value| self.env.values().any(|own| own == value);
+        let mut urls = env.iter().filter(|(name, _)| name.ends_with("_URL"));
+        urls.find(|(_, value)| is_own(*value))
+            .map(|(name, _)| &**name)
+    }
+
     /// Takes its variables out of an app's, where they are unchanged and none of the app's `others` has the same.
     pub fn take_from(&self, env: &mut Env, others: &[Self]) {
         self.update_password(env);

@@ -137,6 +137,9 @@ pub(crate) enum PgCommand {
     /// Save the database in a file here.
     Dump(DumpFile),
     /// Restore the database from a file, or to an earlier time.
+    ///
+    /// The file is one of `flynn pg dump`. Its tables replace those with the same names, and other tables stay. For a file of SQL,
+    /// use `flynn pg psql < FILE`.
     Restore {
         #[command(flatten)]
         from: DumpFile,
@@ -185,6 +188,10 @@ pub(crate) struct ClientArgs {
     /// What the client is given.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     pub(crate) args: Vec<String>,
+    /// Name the cluster.
+    // Takes the place of the global option here, so that `-c` goes to the client.
+    #[arg(long, value_name = "CLUSTER")]
+    cluster: Option<String>,
 }
 
 /// Where a saved database is.
@@ -196,4 +203,19 @@ pub(crate) struct DumpFile {
     /// Accepted as by the original; no progress is shown.
     #[arg(short, long, hide = true)]
     pub(crate) quiet: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use crate::cli::args::Cli;
+
+    #[test]
+    fn psql_gets_its_own_option_c() {
+        let cluster = |line: &str| Cli::try_parse_from(line.split(' ')).unwrap().cluster;
+        assert_eq!(cluster("flynn pg psql -c true"), None);
+        assert_eq!(cluster("flynn -c prod pg psql -c true").unwrap(), "prod");
+        assert_eq!(cluster("flynn pg psql --cluster prod").unwrap(), "prod");
+    }
 }

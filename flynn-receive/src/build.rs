@@ -8,7 +8,7 @@ pub(crate) use silence::never_silent;
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use async_trait::async_trait;
-use flynn_controller::model::ProcessResources;
+use flynn_controller::model::{Env, ProcessResources};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -83,6 +83,8 @@ pub struct Slug {
     pub kind: String,
     /// The commands, by process type.
     pub processes: ProcessTypes,
+    /// Variables that the app gets if it lacks them.
+    pub config_vars: Env,
 }
 
 impl Slug {
@@ -93,6 +95,7 @@ impl Slug {
             sha256: built.sha256,
             kind: built.kind,
             processes: built.processes,
+            config_vars: built.config_vars,
         }
     }
 }

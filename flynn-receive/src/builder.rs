@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use flynn_controller::model::Env;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -61,6 +62,9 @@ pub struct Built {
     pub kind: String,
     /// The commands, by process type.
     pub processes: ProcessTypes,
+    /// Variables that the app gets if it lacks them. They may be secrets, so they are not in the slug.
+    #[serde(default)]
+    pub config_vars: Env,
 }
 
 impl Build {
@@ -143,8 +147,8 @@ impl Build {
         }
 
         submodules::fetch(&self.dir, &self.env, self.group, console, deadline, cancel).await?;
-        let (kind, suggested) = self.compile_all(&named, console, deadline, cancel).await?;
-        self.write_config_vars(&suggested.config_vars)?;
+        let (kind, mut suggested) = self.compile_all(&named, console, deadline, cancel).await?;
+        let config_vars = std::mem::take(&mut suggested.config_vars).into();
         let processes = choose(suggested, procfile.unwrap_or_default(), console).await?;
         self.write_runner()?;
         console.line("-----> Packing the app").await;
@@ -154,6 +158,7 @@ impl Build {
             sha256: packed.sha256,
             kind,
             processes,
+            config_vars,
         })
     }
 
@@ -231,23 +236,6 @@ impl Build {
         Err(Error::refused(format!(
             "{what} failed ({how}): its last lines above say why"
         )))
-    }
-
-    /// What the buildpacks set for the app, unless the app sets it itself.
-    fn write_config_vars(&self, vars: &BTreeMap<String, String>) -> Result<()> {
-        let lines = vars.iter().filter(|(name, _)| is_variable(name));
-        let lines = lines.map(|(name, value)| {
-            let value = value.replace('\'', "'\\''");
-            format!("[ -n \"${{{name}+set}}\" ] || export {name}='{value}'\n")
-        });
-        let text: String = lines.collect();
-        if text.is_empty() {
-            return Ok(());
-        }
-        let dir = self.dir.join(".profile.d");
-        fs::create_dir_all(&dir)
-            .and_then(|()| fs::write(dir.join("000_config_vars.sh"), text))
-            .map_err(Error::storage("write the variables of the buildpack"))
     }
 
     /// Every process of the app begins with this script, wherever the slug is unpacked.
@@ -362,7 +350,7 @@ pub fn build_env(vars: impl IntoIterator<Item = (String, String)>) -> BTreeMap<S
         .collect()
 }
 
-fn is_variable(name: &str) -> bool {
+pub(crate) fn is_variable(name: &str) -> bool {
     name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') && !name.is_empty()
 }
 

@@ -32,6 +32,8 @@ pub(crate) struct Deployer {
     pub(crate) controller: Client,
     /// The router's HTTP port, for the URL that is shown.
     pub(crate) http_port: u16,
+    /// The domain in which each app has its name.
+    pub(crate) domain: Option<String>,
     /// How long a push waits for a deployment that is under way.
     pub(crate) turn_timeout: Duration,
 }

@@ -8,7 +8,7 @@ mod update;
 
 use std::{
     collections::BTreeMap,
-    io::{self, Read},
+    io::{self, BufRead as _, BufReader, Read as _},
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
@@ -237,18 +237,16 @@ fn without_login(url: &str) -> (String, Option<String>) {
     }
 }
 
-/// Refuses a tree with too many files before any is written: a few of git's objects can name each other without end, and
+/// Refuses a tree with too many files or too long paths before any is written: a few of git's objects can name each other without end, and
 /// `git archive` reads them all before its first byte.
 fn count_files(mut listing: std::process::Command, limits: Limits) -> Result<()> {
     let failed = |e| Error::upstream("git could not be run", e);
     let mut git = listing.spawn().map_err(failed)?;
-    let mut names = git.stdout.take().expect("standard output was asked for");
-    let (mut count, mut block) = (0_u64, vec![0; 64 << 10]);
-    while let Ok(read @ 1..) = names.read(&mut block) {
-        count += block[..read].iter().filter(|byte| **byte == 0).count() as u64;
-        if count > limits.entries {
-            break;
-        }
+    let names = git.stdout.take().expect("standard output was asked for");
+    let mut names = BufReader::new(names.take(MAX_LISTING_BYTES));
+    let mut count = 0;
+    while count <= limits.entries && matches!(names.skip_until(0), Ok(1..)) {
+        count += 1;
     }
     let _ = git.kill();
     let _ = git.wait();
@@ -257,6 +255,10 @@ fn count_files(mut listing: std::process::Command, limits: Limits) -> Result<()>
             what: "the number of files".to_owned(),
             limit: limits.entries,
         });
+    }
+    if names.get_ref().limit() == 0 {
+        let why = "the paths of the files are too long together: keep what is large out of the repository";
+        return Err(Error::refused(why));
     }
     Ok(())
 }
@@ -389,6 +391,9 @@ impl Repository {
         command
     }
 }
+
+/// The most bytes of all paths of a commit.
+const MAX_LISTING_BYTES: u64 = 64 << 20;
 
 /// How the names of files end that say which builds were promised.
 const PROMISE: &str = ".promised";

@@ -32,8 +32,8 @@ pub(crate) struct Api {
     pub(crate) registry: Option<Registry>,
     /// Apps whose webhook was called and that wait for their turn, by id.
     pub(crate) waiting: Mutex<HashSet<String>>,
-    /// Places for calls of webhooks that are being read.
-    pub(crate) calls: Semaphore,
+    /// A permit for each byte that calls of webhooks may hold in memory.
+    pub(crate) buffered: Semaphore,
     /// Cancelled when the receiver shuts down.
     pub(crate) closing: CancellationToken,
     /// What was begun for clients. It ends when they go, or the receiver shuts down.

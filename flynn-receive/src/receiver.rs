@@ -18,7 +18,7 @@ use crate::{
     git::{MAX_PUSH_BYTES, Repositories},
     http::{
         Api, router,
-        webhook::{MAX_CALLS, resume},
+        webhook::{MAX_BUFFERED, resume},
     },
     push::Pushes,
     registry::{Apps, Registry},
@@ -50,6 +50,7 @@ pub struct ReceiverBuilder {
     push_limit: u64,
     source_limits: Limits,
     http_port: u16,
+    domain: Option<String>,
     turn_timeout: Duration,
     images: Option<(Arc<dyn BlobStore>, BTreeMap<String, String>)>,
 }
@@ -74,6 +75,7 @@ impl Receiver {
             push_limit: MAX_PUSH_BYTES,
             source_limits: Limits::default(),
             http_port: 80,
+            domain: None,
             turn_timeout: TURN_TIMEOUT,
             images: None,
         }
@@ -143,6 +145,13 @@ impl ReceiverBuilder {
         self
     }
 
+    /// The domain in which each app has its name. A `flynn.toml` cannot claim other names there.
+    #[must_use]
+    pub fn with_domain(mut self, domain: &str) -> Self {
+        self.domain = Some(domain.to_ascii_lowercase());
+        self
+    }
+
     /// How long a push waits for a deployment of its app that is under way before it is refused; default
     /// [`TURN_TIMEOUT`].
     #[must_use]
@@ -181,6 +190,7 @@ impl ReceiverBuilder {
         let deployer = Deployer {
             controller: controller.clone(),
             http_port: self.http_port,
+            domain: self.domain,
             turn_timeout: self.turn_timeout,
         };
         let pushes = Arc::new(Pushes {
@@ -192,7 +202,7 @@ impl ReceiverBuilder {
             pushes: Arc::clone(&pushes),
             registry,
             waiting: Mutex::default(),
-            calls: Semaphore::new(MAX_CALLS),
+            buffered: Semaphore::new(MAX_BUFFERED),
             closing: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };

@@ -4,7 +4,11 @@ use flynn_controller::model::{
     HealthCheck, Port, PortService, ProcessResources, ProcessType, Release,
 };
 
-use crate::{build::Slug, builder::process_args, registry::Image};
+use crate::{
+    build::Slug,
+    builder::{is_variable, process_args},
+    registry::Image,
+};
 
 /// The release of `slug`, after `current`.
 ///
@@ -18,6 +22,11 @@ pub(crate) fn next_release(
     artifact_id: &str,
 ) -> Release {
     let mut release = release_after(app_id, current, artifact_id, ("buildpack", &slug.kind));
+    for (name, value) in slug.config_vars.iter() {
+        if is_variable(name) && !release.env.contains_key(name) {
+            release.env.insert(name.clone(), value.clone());
+        }
+    }
     for (name, command) in &slug.processes {
         let before = current.and_then(|current| current.processes.get(name));
         let mut process = ProcessType {
@@ -199,6 +208,7 @@ mod tests {
 
     fn slug(types: &[(&str, &str)]) -> Slug {
         Slug {
+            config_vars: flynn_controller::model::Env::default(),
             name: BlobName::parse("slugs/a.tgz").unwrap(),
             size: 1,
             sha256: Digest::of(b""),
@@ -221,6 +231,16 @@ mod tests {
                 })
             })
             .collect()
+    }
+
+    #[test]
+    fn variables_of_the_buildpack_are_added_once() {
+        let mut slug = slug(&[("web", "x")]);
+        slug.config_vars = [("SECRET", "first"), ("no name", "x")].into();
+        let first = next_release("id", "shop", None, &slug, "a");
+        slug.config_vars = [("SECRET", "second")].into();
+        let second = next_release("id", "shop", Some(&first), &slug, "b");
+        assert_eq!(second.env, [("SECRET", "first")].into());
     }
 
     #[test]

@@ -184,7 +184,10 @@ impl Pipeline {
                 let uri = format!("blob:{}", slug.name);
                 Artifact::slug(uri, slug.sha256.to_string(), slug.size)
             }
-            Product::Image(image) => image.artifact(),
+            Product::Image(image) => {
+                mention_port(image, console).await;
+                image.artifact()
+            }
         };
         let databases = self.databases(turn, &settings, console).await?;
         let next = |app: &App, current: Option<&Release>, artifact: &str| {
@@ -246,7 +249,16 @@ impl Pipeline {
                 ..NewResource::default()
             };
             let made = controller.add_resource(kind, &new).await;
-            databases.push(made.map_err(|e| Error::upstream("the database could not be made", e))?);
+            let made = made.map_err(|e| Error::upstream("the database could not be made", e))?;
+            let mut env = self.current_release(app).await?.unwrap_or_default().env;
+            for database in databases.iter().chain([&made]) {
+                database.add_to(&mut env);
+            }
+            if let Some(name) = made.url_variable(&env) {
+                let line = format!("       The app finds it at ${name}");
+                console.line(line).await;
+            }
+            databases.push(made);
         }
         Ok(databases)
     }
@@ -267,6 +279,7 @@ impl Pipeline {
             let name = app.first_name();
             Ok(next_image_release(&app.id, name, current, image, artifact))
         };
+        mention_port(image, console).await;
         let (artifact, settings) = (image.artifact(), Settings::default());
         self.release(turn, &artifact, &next, &settings, console, over)
             .await
@@ -359,7 +372,9 @@ impl Pipeline {
                 .await?;
             if deployed == Outcome::Live {
                 // The app serves: that must not look like a push that failed.
-                if let Err(error) = settings.apply(controller, &app, &release, console).await {
+                let domain = deployer.domain.as_deref();
+                let applied = settings.apply(controller, &app, &release, domain, console);
+                if let Err(error) = applied.await {
                     let why = one_line(&error);
                     console
                         .line(format!(" !     {why}: mend it and push again"))
@@ -404,6 +419,15 @@ struct Place<'a>(&'a watch::Sender<usize>);
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|builds| *builds -= 1);
+    }
+}
+
+async fn mention_port(image: &Image, console: &Console) {
+    if let Some(port) = image.port {
+        let line = format!(
+            "       The image exposes port {port}. Only hosts with `--network own` give it that port; on others it must listen on $PORT"
+        );
+        console.line(line).await;
     }
 }
 

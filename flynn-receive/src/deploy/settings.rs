@@ -236,12 +236,13 @@ impl Settings {
         Ok(())
     }
 
-    /// Does what is about the app, once `release` is live.
+    /// Does what is about the app, once `release` is live. All apps have their names in `shared_domain`.
     pub(crate) async fn apply(
         &self,
         controller: &Client,
         app: &App,
         release: &Release,
+        shared_domain: Option<&str>,
         console: &Console,
     ) -> Result<()> {
         self.scale_new_types(controller, app, release).await?;
@@ -277,6 +278,11 @@ impl Settings {
                             && path.trim_matches('/') == new.path.trim_matches('/')
                     });
                 if !is_there {
+                    if concerns_others(domain, app, shared_domain) {
+                        return Err(Error::refused(format!(
+                            "the app is live, but route {name} of its flynn.toml could take requests for other apps, and only `flynn route add` adds such a route"
+                        )));
+                    }
                     let made = controller.create_route(&app.id, &new).await;
                     made.map_err(failed(format!("route {name}")))?;
                     console
@@ -403,6 +409,15 @@ fn check_names(place: &str, table: &Table, known: &[&str]) -> Result<()> {
         0..=2 => format!("{place}{name} is not known: did you mean {place}{nearest}?"),
         _ => format!("{place}{name} is not known: use {}", known.join(", ")),
     }))
+}
+
+/// Is `domain` a wildcard, or a name that another app may get?
+fn concerns_others(domain: &str, app: &App, shared_domain: Option<&str>) -> bool {
+    let domain = format!(".{}", domain.trim_end_matches('.').to_ascii_lowercase());
+    let is_in = |parent: &str| domain.ends_with(&format!(".{parent}"));
+    domain.contains('*')
+        || shared_domain
+            .is_some_and(|it| is_in(it) && !is_in(&format!("{}.{it}", app.first_name())))
 }
 
 fn refused(why: impl std::fmt::Display) -> Error {

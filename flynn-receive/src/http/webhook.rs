@@ -4,7 +4,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use axum::{
     Extension, Json,
-    body::to_bytes,
+    body::Body,
     extract::{Path, Request, State},
     response::{IntoResponse, Response},
 };
@@ -13,13 +13,16 @@ use flynn_controller::{
     model::{App, Time},
 };
 use flynn_discovery::http::Failure;
+use futures::TryStreamExt as _;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use http::{HeaderMap, StatusCode};
+use http_body_util::Limited;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use tokio::{
     fs,
     io::AsyncWriteExt as _,
+    sync::{Semaphore, SemaphorePermit},
     time::{sleep, timeout},
 };
 use tracing::warn;
@@ -158,10 +161,7 @@ pub(super) async fn called(
     let Some(webhook) = Webhook::of(&app) else {
         return wrong();
     };
-    let Ok(_place) = api.calls.try_acquire() else {
-        return later("too many call at once");
-    };
-    let Ok(Ok(body)) = timeout(PATIENCE, to_bytes(body, MAX_BYTES)).await else {
+    let Ok(Some((body, _room))) = timeout(PATIENCE, read(body, &api.buffered)).await else {
         return later("the call did not arrive whole");
     };
     if !webhook.has_signed(&head.headers, &body) {
@@ -184,6 +184,17 @@ pub(super) async fn called(
         return later("the receiver's disk takes nothing");
     }
     (StatusCode::ACCEPTED, answer)
+}
+
+/// Reads a call. It takes room only for the bytes that have come, so silent callers keep nobody out.
+async fn read(body: Body, room: &Semaphore) -> Option<(Vec<u8>, SemaphorePermit<'_>)> {
+    let (mut all, mut taken) = (Vec::new(), room.try_acquire_many(0).ok()?);
+    let mut parts = Body::new(Limited::new(body, MAX_BYTES)).into_data_stream();
+    while let Some(part) = parts.try_next().await.ok()? {
+        taken.merge(room.try_acquire_many(part.len().try_into().ok()?).ok()?);
+        all.extend_from_slice(&part);
+    }
+    Some((all, taken))
 }
 
 /// Goes on with the builds that a receiver promised before it stopped.
@@ -287,5 +298,5 @@ const MAX_BYTES: usize = 25 << 20;
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long it takes until a controller that does not answer is asked again.
 const RETRY: Duration = Duration::from_secs(1);
-/// How many calls are read at a time.
-pub(crate) const MAX_CALLS: usize = 8;
+/// The most bytes of all calls that are being read.
+pub(crate) const MAX_BUFFERED: usize = 8 * MAX_BYTES;

@@ -37,16 +37,26 @@ async fn a_link_out_of_the_repository_shows_nothing_of_the_host() {
 /// Ten trees, each of which has the one before ten times, are 10^10 files in some hundred bytes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_small_push_of_ten_thousand_million_files_is_refused_and_leaves_nothing() {
+    refuses_trees(10, 1, "more than the 5000 allowed").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_push_with_a_gigabyte_of_paths_is_refused_and_leaves_nothing() {
+    refuses_trees(3, 300_000, "are too long together").await;
+}
+
+async fn refuses_trees(depth: usize, name_bytes: usize, why: &str) {
     let mut tiny = Tiny::live().await;
     let blob = tiny.checkout.git_ok(&["rev-parse", "HEAD:version"]).await;
     let mut object = format!("100644 blob {}", blob.trim());
-    for _ in 0..10 {
+    for _ in 0..depth {
         let mut mktree = Command::new("git");
         mktree.arg("mktree").current_dir(&tiny.checkout.dir);
         mktree.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut mktree = mktree.spawn().unwrap();
         let mut stdin = mktree.stdin.take().unwrap();
         for name in 0..10 {
+            let name = name.to_string().repeat(name_bytes);
             writeln!(stdin, "{object}\t{name}").unwrap();
         }
         drop(stdin);
@@ -68,6 +78,7 @@ async fn a_small_push_of_ten_thousand_million_files_is_refused_and_leaves_nothin
     tiny.checkout.at(receiver.addr);
     let said = tiny.push().await;
     said.refused()
+        .shows(why)
         .shows("keep what is large out of the repository");
     tiny.answers("version 1 setting None").await;
     receiver.shut_down().await;

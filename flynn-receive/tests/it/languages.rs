@@ -176,13 +176,13 @@ async fn uv_and_poetry_install_what_their_lock_files_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gradle_builds_a_jar_that_is_run() {
+async fn an_application_of_gradle_is_built_and_run() {
     if !is_there("gradle") {
         return say_skipped(&["gradle"]);
     }
     let workshop = Workshop::of_sample("java-web");
     fs::remove_file(workshop.source.join("pom.xml")).unwrap();
-    let build = "apply plugin: 'java'\njar { manifest { attributes 'Main-Class': 'Hello' } }\n";
+    let build = "apply plugin: 'application'\nmainClassName = 'Hello'\n";
     workshop.file("build.gradle", build);
     let answer = answer_of(workshop, "Building with Gradle").await;
     assert!(answer.contains("Hello from java-web"), "{answer}");
@@ -192,7 +192,7 @@ async fn gradle_builds_a_jar_that_is_run() {
 async fn the_static_files_of_django_are_collected() {
     let mut workshop = Workshop::new();
     let manage = "import os, django.core.management as it\nos.environ['DJANGO_SETTINGS_MODULE'] = 'shop.settings'\nit.execute_from_command_line()\n";
-    let settings = "INSTALLED_APPS = ['django.contrib.staticfiles', 'shop']\nSTATIC_URL = '/static/'\nSTATIC_ROOT = 'collected'\n";
+    let settings = "INSTALLED_APPS = ['django.contrib.staticfiles', 'shop']\nSTATIC_URL = '/static/'; STATIC_ROOT = 'collected'\n";
     workshop
         .file("requirements.txt", "django\ngunicorn\n")
         .file("manage.py", manage)
@@ -300,4 +300,27 @@ async fn a_language_that_is_not_built_is_named_with_what_to_do() {
         );
         assert!(workshop.output.contains(&line), "{}", workshop.output);
     }
+}
+
+#[tokio::test]
+async fn the_files_beside_a_dockerfile_are_not_published_as_a_site() {
+    let mut workshop = Workshop::new();
+    workshop.file("Dockerfile", "").file("index.html", "");
+    let why = workshop.refusal().await;
+    assert!(why.contains("no buildpack knows this app"), "{why}");
+}
+
+#[tokio::test]
+async fn php_needs_no_composer_for_extensions_and_names_the_missing_one() {
+    if !is_there("php-cgi") {
+        return say_skipped(&["php"]);
+    }
+    let mut workshop = Workshop::of_sample("php-web");
+    let wants = |extension| format!(r#"{{"require": {{"php": ">=7", "ext-{extension}": "*"}}}}"#);
+    workshop.file("composer.json", &wants("pdo"));
+    workshop.build().await.unwrap();
+    workshop.file("composer.json", &wants("absent"));
+    workshop.refusal().await;
+    let said = "this host lacks the extension absent of PHP";
+    assert!(workshop.output.contains(said), "{}", workshop.output);
 }

@@ -66,6 +66,21 @@ async fn what_flynn_toml_says_is_applied() {
     let counts = [("web", 2), ("worker", 1)].map(|(name, count)| (name.to_owned(), count));
     assert_eq!(formation.processes, counts.into());
     assert_eq!(client.routes("tiny").await.unwrap().len(), 3);
+
+    for (name, is_added) in [
+        ("*.example.test", false),
+        ("Later.flynn.local.", false),
+        ("flynn.local", false),
+        ("admin.tiny.flynn.local", true),
+    ] {
+        let route = format!("route = ['{name}']");
+        let said = tiny.push_with(&[("flynn.toml", &route)]).await;
+        said.ok().shows(match is_added {
+            true => "leads to the app",
+            false => "could take requests for other apps",
+        });
+    }
+    assert_eq!(client.routes("tiny").await.unwrap().len(), 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -353,7 +353,12 @@ pub(crate) async fn serve_on_loopback(app: axum::Router, stop: &CancellationToke
 }
 
 async fn start(builder: ReceiverBuilder) -> RunningReceiver {
-    let receiver = builder.with_http_port(8080).build().await.unwrap();
+    let receiver = builder
+        .with_http_port(8080)
+        .with_domain("flynn.local")
+        .build()
+        .await
+        .unwrap();
     let ssh = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let http = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addrs = [&ssh, &http].map(|listener| listener.local_addr().unwrap());

@@ -105,6 +105,16 @@ async fn who_pushes_to_a_forge_has_the_branch_deployed() {
     let pushed =
         json!({ "ref": "refs/heads/main", "repository": { "clone_url": "http://elsewhere" } });
 
+    // Strangers begin calls that they never finish.
+    let mut strangers = Vec::new();
+    for _ in 0..20 {
+        let mut stranger = tokio::net::TcpStream::connect(tiny.checkout.http)
+            .await
+            .unwrap();
+        let head = "POST /webhooks/tiny HTTP/1.1\r\nHost: git\r\nX-Hub-Signature-256: x\r\nContent-Length: 9\r\n\r\n{";
+        stranger.write_all(head.as_bytes()).await.unwrap();
+        strangers.push(stranger);
+    }
     let (status, why) = call(&tiny, "guessed", &pushed).await;
     assert_eq!(status, StatusCode::FORBIDDEN, "{why}");
     let (status, _) = call(&tiny, secret, &json!({ "ref": "refs/heads/other" })).await;

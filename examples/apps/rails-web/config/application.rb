@@ -10,6 +10,7 @@ module RailsWeb
     config.eager_load = true
     config.logger = ActiveSupport::Logger.new($stdout)
     config.assets.compile = false
+    config.assets.precompile = ["site.css"]
     config.active_record.dump_schema_after_migration = false
   end
 end

@@ -118,6 +118,7 @@ async fn receive(has_blob_port: bool) -> Result<()> {
     )
     .with_path(env::var("PATH").unwrap_or_default())
     .with_images(Arc::clone(&blobs), env)
+    .with_domain(&member::variable("DOMAIN")?)
     .with_http_port(member::port("ROUTER_PORT", 80)?)
     .build()
     .await?;

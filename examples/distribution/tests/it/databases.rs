@@ -103,6 +103,7 @@ fn django_and_rails_migrate_theirs_and_outlive_a_fail_over(shared: &Shared) -> R
         cluster.push(&cluster.example(app)?)?;
         before.push(visit(app)?.0);
     }
+    cluster.flynn(&["-a", "rails-web", "env", "get", "SECRET_KEY_BASE"])?;
     let (_, asset) = visit("rails-web")?;
     let (status, style) = cluster.get("rails-web", &asset)?;
     ensure!(status == 200 && style.contains("sans-serif"), "{asset}");

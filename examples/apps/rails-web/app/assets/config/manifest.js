@@ -1,1 +1,0 @@
-//= link site.css

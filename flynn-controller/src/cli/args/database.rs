@@ -209,7 +209,7 @@ pub(crate) struct DumpFile {
 mod tests {
     use clap::Parser as _;
 
-    use crate::cli::args::Cli;
+    use super::super::Cli;
 
     #[test]
     fn psql_gets_its_own_option_c() {

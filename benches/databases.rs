@@ -1,4 +1,5 @@
 //! PostgreSQL under `flynn-datastore`: its speed beside three servers started by hand, and its fail-over beside Patroni's.
+//! And how soon the platform gives one to an app.
 //!
 //! `make bench BENCH=databases`, as root. Each cluster has a primary, a synchronous copy and an asynchronous one.
 
@@ -12,7 +13,8 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use flynn_benches::{Metric, Program, Report, free_port, kill_families, version};
-use flynn_demo::testbed::{bin_dir, eventually};
+use flynn_demo::testbed::{Testbed, TestbedOptions, bin_dir, eventually};
+use flynn_distribution::settings::{Network, Runtime};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::NoTls;
@@ -25,6 +27,7 @@ async fn main() -> Result<()> {
     let mut report = Report::new("databases");
     let dir = tempfile::tempdir()?;
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o1777))?;
+    add_to_apps(&mut report, dir.path()).await?;
     let mut ours = Cluster::start(dir.path(), Kind::Ours, 1).await?;
     let by_hand = Cluster::start(dir.path(), Kind::ByHand, 2).await?;
     for cluster in [&ours, &by_hand] {
@@ -63,6 +66,47 @@ async fn main() -> Result<()> {
         )
         .await?;
     report.write()
+}
+
+/// Times `flynn resource add postgres` on new platforms of three hosts. The first one starts the servers.
+async fn add_to_apps(report: &mut Report, dir: &Path) -> Result<()> {
+    let cases = ["the first one", "another one"];
+    let metrics = cases.map(|case| Metric::lower(format!("`resource add postgres`, {case}"), "s"));
+    let round = async || {
+        let dir = tempfile::tempdir_in(dir)?;
+        let mut bed = Testbed::open(TestbedOptions {
+            dir: dir.path().to_owned(),
+            network: [127, 14, 0],
+            lan: None,
+            hosts: 3,
+            http_port: 8080,
+            ssh_port: 2222,
+            runtime: Runtime::detect().0,
+            job_network: Network::default(),
+            store: None,
+        })?;
+        bed.start_all()?;
+        let seconds = |mut command: Command| {
+            let began = Instant::now();
+            let output = command.output()?;
+            ensure!(output.status.success(), "{output:?}");
+            Ok(began.elapsed().as_secs_f64())
+        };
+        let flynn = |args: &str| {
+            let mut flynn = Command::new(bin_dir().join("flynn"));
+            flynn.env("FLYNNRC", bed.flynnrc()).current_dir(bed.dir());
+            flynn.args(args.split(' '));
+            seconds(flynn)
+        };
+        let add = |app| {
+            flynn(&format!("create {app}"))?;
+            flynn(&format!("-a {app} resource add postgres"))
+        };
+        let times = seconds(bed.bootstrap()).and_then(|_| Ok(vec![add("one")?, add("two")?]));
+        bed.stop_all().await?;
+        times
+    };
+    report.alone("goal: ≤ 5 s", 5, &metrics, round).await
 }
 
 #[derive(Debug, Clone, Copy)]

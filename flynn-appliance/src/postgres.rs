@@ -411,8 +411,10 @@ impl Datastore for Postgres {
                 let promote = "SELECT pg_promote(true, 3600)";
                 self.connect(running).await?.run(promote).await?;
             }
-            if *writes == Writes::Refused {
-                running.refused_at = Some(self.refuse(running).await?);
+            match writes {
+                Writes::Refused => running.refused_at = Some(self.refuse(running).await?),
+                Writes::With(_) => release_waiting(self.connect(running).await?).await?,
+                Writes::Alone => {}
             }
             running.acknowledges = Some(writes.clone());
         }
@@ -510,6 +512,19 @@ impl Datastore for Postgres {
     async fn finish_upgrade(&self) -> Result<()> {
         self.take_converted().await
     }
+}
+
+/// Lets the writes go on that have waited for a sync. They do with its next answer, which would take a second without a new write.
+async fn release_waiting(server: &Connection) -> Result<()> {
+    let syncs = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'";
+    for _ in 0..20 {
+        if server.ask(syncs).await? != "0" {
+            let write = "SET LOCAL synchronous_commit = local; SELECT pg_logical_emit_message(true, 'flynn', '')";
+            return server.run(write).await;
+        }
+        sleep(RETRY / 10).await;
+    }
+    Ok(())
 }
 
 /// Ends the connection that has filled the table of locks, if one has. All connections share that table, and fail when it is full.

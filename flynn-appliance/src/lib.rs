@@ -8,6 +8,7 @@ mod dumps;
 mod error;
 mod mariadb;
 mod member;
+mod mongodb;
 mod postgres;
 mod redis;
 mod server;
@@ -18,5 +19,6 @@ pub use datastore::{Database, Databases, Datastore, Link, Position, Stop, identi
 pub use error::{Error, Result};
 pub use mariadb::{Mariadb, MariadbDatabases};
 pub use member::{Member, Settings, Status, fail_over, upgrade};
+pub use mongodb::{Mongodb, MongodbDatabases};
 pub use postgres::{Postgres, PostgresDatabases, Tls};
 pub use redis::Redis;

@@ -154,10 +154,21 @@ impl Server {
         runner: &Runner,
         program: &Path,
         args: impl IntoIterator<Item = String>,
+        at_once: (&str, Signal),
+    ) -> Result<Self> {
+        Self::start_with_output(runner, program, args, at_once, Stdio::inherit())
+    }
+
+    /// The same, with another standard output than ours.
+    pub(crate) fn start_with_output(
+        runner: &Runner,
+        program: &Path,
+        args: impl IntoIterator<Item = String>,
         (name, at_once): (&str, Signal),
+        output: Stdio,
     ) -> Result<Self> {
         let mut command = runner.command(program, name);
-        command.args(args);
+        command.args(args).stdout(output);
         let (ended, has_ended) = watch::channel(false);
         let (started, start) = mpsc::channel();
         // The kernel's signal comes when the thread that started the program ends. So this one waits for it.

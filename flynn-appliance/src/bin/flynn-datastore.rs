@@ -13,8 +13,8 @@ use std::{
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use flynn_appliance::{
-    Archive, Backups, Mariadb, Member, Postgres, Redis, Restored, Settings, Status, Tls, fail_over,
-    upgrade,
+    Archive, Backups, Mariadb, Member, Mongodb, Postgres, Redis, Restored, Settings, Status, Tls,
+    fail_over, upgrade,
 };
 use flynn_discovery::{
     Backend, ServiceName,
@@ -103,7 +103,9 @@ struct Config {
     tls: Option<TlsFiles>,
     /// Where backups go.
     backups: Option<BackupStore>,
-    /// Settings of `postgresql.conf`, `my.cnf` or `redis.conf`.
+    /// MongoDB's server, if it is not on `PATH`.
+    mongod: Option<PathBuf>,
+    /// Settings of `postgresql.conf`, `my.cnf`, `mongod.conf` or `redis.conf`.
     #[serde(default)]
     settings: BTreeMap<String, String>,
 }
@@ -114,6 +116,7 @@ enum Kind {
     #[default]
     Postgres,
     Mariadb,
+    Mongodb,
     Redis,
 }
 
@@ -264,6 +267,7 @@ impl Config {
         let usual = match self.kind {
             Kind::Postgres => "postgres",
             Kind::Mariadb => "mariadb",
+            Kind::Mongodb => "mongodb",
             Kind::Redis => "redis",
         };
         let named = self.service.clone().map(Ok);
@@ -274,6 +278,7 @@ impl Config {
         let usual = match self.kind {
             Kind::Postgres => 5432,
             Kind::Mariadb => 3306,
+            Kind::Mongodb => 27017,
             Kind::Redis => 6379,
         };
         SocketAddr::new(host, self.port.unwrap_or(usual))
@@ -283,8 +288,8 @@ impl Config {
     async fn server(&self, dir: &Path, host: IpAddr) -> Result<Arc<dyn Backups>> {
         // The kinds have these methods by the same names, and no trait for them.
         macro_rules! configured {
-            ($kind:ident) => {{
-                let mut server = $kind::new(dir, self.addr(host), Secret::new(&*self.secret))?;
+            ($kind:ident $(, $more:expr)?) => {{
+                let mut server = $kind::new(dir, self.addr(host), Secret::new(&*self.secret) $(, $more)?)?;
                 for (name, value) in &self.settings {
                     server = server.with_setting(name, value);
                 }
@@ -303,6 +308,7 @@ impl Config {
             (_, Some(_)) => bail!("only PostgreSQL can have [tls]: leave it out"),
             (Kind::Postgres, None) => Arc::new(configured!(Postgres)),
             (Kind::Mariadb, None) => Arc::new(configured!(Mariadb)),
+            (Kind::Mongodb, None) => Arc::new(configured!(Mongodb, self.mongod.as_deref())),
             (Kind::Redis, None) => Arc::new(configured!(Redis)),
         })
     }

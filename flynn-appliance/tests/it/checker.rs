@@ -161,8 +161,11 @@ async fn write(
         match timeout(Duration::from_secs(5), client.write(number)).await {
             Ok(Ok(())) => {
                 let at = Instant::now();
-                let write = Acknowledged { at, host, number };
-                acknowledged.lock().unwrap().push(write);
+                let mut acknowledged = acknowledged.lock().unwrap();
+                // An answer that a cut held up arrives after those to writes that began later. It counts where it began.
+                let place = acknowledged.partition_point(|it| it.number < number);
+                let at = acknowledged.get(place).map_or(at, |next| next.at);
+                acknowledged.insert(place, Acknowledged { at, host, number });
             }
             // A copy refuses writes.
             Ok(Err(false)) => sleep(RETRY).await,

@@ -2,20 +2,22 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use flynn_appliance::{Database, Databases, MariadbDatabases, PostgresDatabases};
+use bson::{Bson, doc};
+use flynn_appliance::{Database, Databases, MariadbDatabases, MongodbDatabases, PostgresDatabases};
 use flynn_discovery::http::Secret;
 use mysql_async::{Conn, OptsBuilder, prelude::Queryable as _};
 use redis::{IntoConnectionInfo as _, RedisConnectionInfo, aio::MultiplexedConnection, cmd};
 use tokio::time::timeout;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
-use crate::hosts::SECRET;
+use crate::{hosts::SECRET, mongodb::UNAUTHORIZED, wire::Wire};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Postgres,
     Mariadb,
     Redis,
+    Mongodb,
 }
 
 /// A connection to one host, in whose database there are numbers.
@@ -23,6 +25,7 @@ pub(crate) enum Client {
     Postgres(tokio_postgres::Client),
     Mariadb(Conn),
     Redis(MultiplexedConnection),
+    Mongodb(Wire),
 }
 
 const PASSWORD: &str = "the password of the shop";
@@ -33,13 +36,14 @@ impl Kind {
             Self::Postgres => "postgres",
             Self::Mariadb => "mariadb",
             Self::Redis => "redis",
+            Self::Mongodb => "mongodb",
         }
     }
 
     /// How long before its end a primary may have acknowledged what is lost with it.
     pub(crate) const fn may_lose(self) -> Duration {
         match self {
-            Self::Postgres | Self::Mariadb => Duration::ZERO,
+            Self::Postgres | Self::Mariadb | Self::Mongodb => Duration::ZERO,
             Self::Redis => Duration::from_secs(2),
         }
     }
@@ -63,12 +67,17 @@ impl Kind {
                 MariadbDatabases::new(secret).create(&addr, &shop).await
             }
             Self::Redis => Ok(()),
+            Self::Mongodb => {
+                let addr = format!("{address}:27017");
+                MongodbDatabases::new(secret).create(&addr, &shop).await
+            }
         };
         made.ok()?;
         match self.connect(address).await? {
             Client::Postgres(client) => client.batch_execute(table).await.ok(),
             Client::Mariadb(mut client) => client.query_drop(table).await.ok(),
             mut client @ Client::Redis(_) => client.write(0).await.ok(),
+            Client::Mongodb(_) => Some(()),
         }
     }
 
@@ -91,6 +100,10 @@ impl Kind {
                         .db_name(Some("shop"))
                         .prefer_socket(false);
                     Client::Mariadb(Conn::new(options).await.ok()?)
+                }
+                Self::Mongodb => {
+                    let addr = format!("{address}:27017");
+                    Client::Mongodb(Wire::open(&addr, "shop", "shop", PASSWORD).await.ok()?)
                 }
                 Self::Redis => {
                     let info = (address, 6379).into_connection_info().ok()?;
@@ -118,6 +131,14 @@ impl Client {
                 let written = client.query_drop(&insert).await;
                 written.map_err(|error| !matches!(error, mysql_async::Error::Server(_)))
             }
+            // With the server's default write concern.
+            Self::Mongodb(client) => {
+                let insert =
+                    doc! { "insert": "sales", "documents": [{ "_id": number.cast_signed() }] };
+                let answer = client.run("shop", insert).await.map_err(|_| true)?;
+                // A copy that rolls back to before its user was made logs the user out.
+                answer.map(drop).map_err(|it| Some(it.code) == UNAUTHORIZED)
+            }
             Self::Redis(client) => {
                 let written = cmd("SADD")
                     .arg("sales")
@@ -144,6 +165,13 @@ impl Client {
             Self::Mariadb(client) => {
                 let numbers: Vec<u64> = client.query(all).await.ok()?;
                 Some(numbers.into_iter().collect())
+            }
+            Self::Mongodb(client) => {
+                let all = doc! { "distinct": "sales", "key": "_id" };
+                let all = client.run("shop", all).await.ok()?.ok()?;
+                let numbers = all.get_array("values").ok()?.iter();
+                let numbers = numbers.filter_map(Bson::as_i64);
+                Some(numbers.map(i64::cast_unsigned).collect())
             }
             Self::Redis(client) => {
                 let numbers = cmd("SMEMBERS").arg("sales").query_async(client).await;

@@ -1,8 +1,8 @@
-//! Backups of MariaDB and Redis.
+//! Backups of MariaDB, MongoDB and Redis.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use flynn_appliance::{Archive, Backups, Mariadb, Member, Redis, Settings};
+use flynn_appliance::{Archive, Backups, Mariadb, Member, Mongodb, Redis, Settings};
 use flynn_discovery::{ServiceName, backend::MemoryBackend, http::Secret};
 use flynn_host::blob::{BlobStore as _, FsBlobStore, PutOptions, body_of};
 use jiff::Timestamp;
@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     client::{Client, Kind},
     hosts::SECRET,
+    mongodb,
     postgres::{DEADLINE, address, directory},
 };
 
@@ -32,6 +33,11 @@ async fn start(
         ),
         Kind::Redis => Arc::new(
             Redis::new(dir, addr(6379), secret)
+                .unwrap()
+                .with_archive(archive),
+        ),
+        Kind::Mongodb => Arc::new(
+            Mongodb::new(dir, addr(27017), secret, None)
                 .unwrap()
                 .with_archive(archive),
         ),
@@ -127,6 +133,13 @@ async fn dumps_come_back(kind: Kind) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_mariadb_comes_back_in_place_and_on_another_host() {
     dumps_come_back(Kind::Mariadb).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_mongodb_comes_back_in_place_and_on_another_host() {
+    if mongodb::is_installed() {
+        dumps_come_back(Kind::Mongodb).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,6 +10,7 @@ use crate::{
     checker::Checker,
     client::Kind,
     hosts::{Hosts, SECRET},
+    mongodb,
 };
 
 /// What befalls a primary.
@@ -48,6 +49,13 @@ async fn primaries_of_mariadb_fail_in_a_row_and_no_acknowledged_write_is_lost() 
 #[tokio::test(flavor = "multi_thread")]
 async fn primaries_of_redis_fail_in_a_row_and_two_seconds_at_most_are_lost() {
     primaries_fail_in_a_row(Kind::Redis).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn primaries_of_mongodb_fail_in_a_row_and_no_acknowledged_write_is_lost() {
+    if mongodb::is_installed() {
+        primaries_fail_in_a_row(Kind::Mongodb).await;
+    }
 }
 
 async fn primaries_fail_in_a_row(kind: Kind) {
@@ -124,6 +132,13 @@ async fn a_power_cut_of_all_hosts_of_redis_mends_itself() {
     the_power_is_cut(Kind::Redis).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_power_cut_of_all_hosts_of_mongodb_mends_itself() {
+    if mongodb::is_installed() {
+        the_power_is_cut(Kind::Mongodb).await;
+    }
+}
+
 async fn the_power_is_cut(kind: Kind) {
     let mut hosts = Hosts::start(kind, true);
     let checker = Checker::start(&hosts).await;
@@ -149,6 +164,13 @@ async fn a_sync_of_mariadb_whose_data_are_broken_is_copied_anew() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sync_of_redis_whose_data_are_broken_is_copied_anew() {
     the_data_of_a_sync_are_broken(Kind::Redis).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sync_of_mongodb_whose_data_are_broken_is_copied_anew() {
+    if mongodb::is_installed() {
+        the_data_of_a_sync_are_broken(Kind::Mongodb).await;
+    }
 }
 
 async fn the_data_of_a_sync_are_broken(kind: Kind) {

@@ -18,9 +18,14 @@ mod faults;
 mod hosts;
 #[cfg(feature = "cli")]
 mod mariadb;
+#[cfg(feature = "cli")]
+mod mongodb;
 mod postgres;
 #[cfg(feature = "cli")]
 mod redis;
 mod simulation;
 #[cfg(feature = "cli")]
 mod upgrades;
+#[cfg(feature = "cli")]
+#[path = "../../src/mongodb/wire.rs"]
+mod wire;

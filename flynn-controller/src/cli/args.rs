@@ -691,6 +691,7 @@ mod tests {
             "flynn pg psql -- -c true",
             "flynn pg psql --name shop-db -c true",
             "flynn pg dump -q -f d.dump",
+            "flynn mongodb mongo --eval 1",
             "flynn redis redis-cli ping",
         ] {
             Cli::try_parse_from(line.split(' ')).unwrap_or_else(|error| panic!("{line}: {error}"));

@@ -1,4 +1,4 @@
-//! pg, mysql, redis: a database's own client, in a job that finds the database as the app does.
+//! pg, mysql, mongodb, redis: a database's own client, in a job that finds the database as the app does.
 
 use std::{
     fs::{self, File},
@@ -12,7 +12,9 @@ use jiff::civil::DateTime;
 use rustix::stdio::{dup2_stdin, dup2_stdout};
 
 use super::{
-    args::database::{DatabaseCommand, DumpFile, MysqlCommand, PgCommand, RedisCommand, Which},
+    args::database::{
+        DatabaseCommand, DumpFile, MongodbCommand, MysqlCommand, PgCommand, RedisCommand, Which,
+    },
     context::Context,
     job::attached,
     output::Format,
@@ -30,7 +32,7 @@ struct Kind {
     provider: &'static str,
     /// A variable that only databases of this kind have.
     variable: &'static str,
-    /// Debian's package with its clients.
+    /// What to install for its clients.
     package: &'static str,
 }
 
@@ -38,19 +40,25 @@ const POSTGRES: Kind = Kind {
     name: "PostgreSQL",
     provider: "postgres",
     variable: "PGHOST",
-    package: "postgresql-client",
+    package: "Debian's package postgresql-client",
 };
 const MYSQL: Kind = Kind {
     name: "MariaDB",
     provider: "mariadb",
     variable: "MYSQL_HOST",
-    package: "mariadb-client",
+    package: "Debian's package mariadb-client",
+};
+const MONGODB: Kind = Kind {
+    name: "MongoDB",
+    provider: "mongodb",
+    variable: "MONGO_HOST",
+    package: "mongosh and MongoDB's database tools",
 };
 const REDIS: Kind = Kind {
     name: "Redis",
     provider: "redis",
     variable: "REDIS_HOST",
-    package: "redis-tools",
+    package: "Debian's package redis-tools",
 };
 
 const PSQL: &str = "psql \"$@\"";
@@ -58,6 +66,14 @@ const PG_DUMP: &str = "pg_dump --format=custom --no-owner --no-acl";
 const PG_RESTORE: &str = "pg_restore --dbname=\"$PGDATABASE\" --clean --if-exists --no-owner --no-acl --single-transaction";
 const MARIADB: &str = "mariadb --default-character-set=utf8mb4 --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" \"$MYSQL_DATABASE\" \"$@\"";
 const MARIADB_DUMP: &str = "mariadb-dump --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" --single-transaction --routines --triggers \"$MYSQL_DATABASE\"";
+const MONGOSH: &str = "mongosh --nodb --quiet --eval 'void (db = connect(process.env.DATABASE_URL))' \"${@:---shell}\"";
+const MONGODUMP: &str = "mongodump --db=\"$MONGO_DATABASE\"";
+/// The dump may be of a database with another name.
+const MONGORESTORE: &str =
+    "mongorestore --drop --stopOnError --nsFrom='$db$.$name$' --nsTo=\"$MONGO_DATABASE\"'.$name$'";
+/// How both tools log in. They read no variables, and everybody sees arguments, so the password comes as a file.
+const MONGO_LOGIN: &str = "--archive --host=\"$MONGO_HOST:${MONGO_PORT:-27017}\" --username=\"$MONGO_USER\" \
+    --authenticationDatabase=\"$MONGO_DATABASE\" --config=/dev/fd/3 3<<END\npassword: '$MONGO_PWD'\nEND";
 const REDIS_CLI: &str = "redis-cli -h \"$REDIS_HOST\" -p \"${REDIS_PORT:-6379}\" \"$@\"";
 
 /// What `flynn pg info` shows, one line for each column.
@@ -80,6 +96,9 @@ pub(super) async fn run(context: &Context, command: DatabaseCommand) -> Result<E
         }
         DatabaseCommand::Mysql { which, command } => {
             return client(&MYSQL, which).mysql(command).await;
+        }
+        DatabaseCommand::Mongodb { which, command } => {
+            return client(&MONGODB, which).mongodb(command).await;
         }
         DatabaseCommand::Redis { which, command } => {
             let client = client(&REDIS, which);
@@ -131,6 +150,19 @@ impl Client<'_> {
             MysqlCommand::Restore { from, .. } => {
                 read_from(from)?;
                 self.run(MARIADB, Vec::new()).await
+            }
+        }
+    }
+
+    async fn mongodb(&self, command: MongodbCommand) -> Result<ExitCode> {
+        let tool = async |tool| self.run(&format!("{tool} {MONGO_LOGIN}"), Vec::new()).await;
+        match command {
+            MongodbCommand::Mongo(it) => self.run(MONGOSH, it.args).await,
+            MongodbCommand::Dump(to) => saved(to, tool(MONGODUMP)).await,
+            MongodbCommand::Restore { at: Some(at), .. } => self.rewind("mongodb", &at).await,
+            MongodbCommand::Restore { from, .. } => {
+                read_from(from)?;
+                tool(MONGORESTORE).await
             }
         }
     }
@@ -191,7 +223,7 @@ impl Client<'_> {
         let (client, app, resource) = self.resource().await?;
         let name = program.split(' ').next().unwrap_or_default();
         let script = format!(
-            "command -v {name} >/dev/null || {{ echo \"{name} is not installed on this job's host: install Debian's package {} on all hosts\" >&2; exit 127; }}\nexec {program}",
+            "command -v {name} >/dev/null || {{ echo \"{name} is not installed on this job's host: install {} on all hosts\" >&2; exit 127; }}\nexec {program}",
             kind.package
         );
         let shell = ["sh".to_owned(), "-c".to_owned(), script, name.to_owned()];

@@ -400,7 +400,9 @@ impl Platform {
             return to(&provider.url).map_err(|error| problem(provider, error));
         };
         let none = || Error::Unavailable {
-            why: format!("nothing runs that makes databases of the kind {kind}"),
+            why: format!(
+                "nothing runs that makes databases of the kind {kind}: install {kind} on all servers; `flynn -a {kind} log` says what is missing"
+            ),
         };
         let credentials = self.credentials.clone().ok_or_else(none)?;
         let instances = self.store.registry().instances(&service_of(kind)?).await?;

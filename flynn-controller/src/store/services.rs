@@ -7,13 +7,14 @@ use crate::{Result, model::App, provider::SERVICE};
 
 /// The services of the platform. No user's app may have one of these names, even while nobody has it: whoever answers
 /// under it is sent keys.
-const PLATFORM: [&str; 9] = [
+const PLATFORM: [&str; 10] = [
     "blobstore",
     "controller",
     "flynn-host",
     "gitreceive",
     "gitreceive-http",
     "mariadb",
+    "mongodb",
     "postgres",
     "router-http",
     "router-status",

@@ -40,6 +40,14 @@ pub(crate) enum DatabaseCommand {
         #[command(subcommand)]
         command: MysqlCommand,
     },
+    /// Talk to an app's MongoDB, save it or read it back.
+    Mongodb {
+        #[command(flatten)]
+        which: Which,
+        /// What to do.
+        #[command(subcommand)]
+        command: MongodbCommand,
+    },
     /// Talk to an app's Redis, or restore it.
     Redis {
         #[command(flatten)]
@@ -88,7 +96,7 @@ pub(crate) enum ResourceCommand {
     },
     /// Make another server the primary of a database.
     ///
-    /// Clients must connect again. All PostgreSQL databases share one primary, and so do all of MariaDB.
+    /// Clients must connect again. All PostgreSQL databases share one primary, and so do all of MariaDB, and all of MongoDB.
     Failover {
         /// Its name, or its kind if the app has one of that kind.
         resource: String,
@@ -156,6 +164,24 @@ pub(crate) enum PgCommand {
 pub(crate) enum MysqlCommand {
     /// Open the client, or have it do something: console -e 'select 1'
     Console(ClientArgs),
+    /// Save the database in a file here.
+    Dump(DumpFile),
+    /// Restore the database from a file, or from a backup.
+    Restore {
+        #[command(flatten)]
+        from: DumpFile,
+        /// Restore the last backup before this time, in UTC, such as '2026-12-24 10:00'.
+        #[arg(long, value_name = "TIME", conflicts_with = "file")]
+        at: Option<String>,
+    },
+}
+
+/// `flynn mongodb …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum MongodbCommand {
+    /// Open mongosh, or have it do something: mongo --eval 'db.stats()'
+    #[command(alias = "mongosh")]
+    Mongo(ClientArgs),
     /// Save the database in a file here.
     Dump(DumpFile),
     /// Restore the database from a file, or from a backup.

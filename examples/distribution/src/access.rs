@@ -144,6 +144,7 @@ fn role(name: &str) -> Role {
             writes: &[
                 "datastores/",
                 "services/mariadb/",
+                "services/mongodb/",
                 "services/postgres/",
                 "services/redis-*",
             ],

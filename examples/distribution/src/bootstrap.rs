@@ -190,6 +190,7 @@ pub(crate) fn secrets(domain: &str) -> Result<BTreeMap<String, String>> {
         ("certificate-key", own.signing_key.serialize_pem()),
         ("ssh-host-key", HostKey::generate()?.to_openssh()?),
         ("mariadb-secret", secret()),
+        ("mongodb-secret", secret()),
         ("postgres-secret", secret()),
         ("redis-secret", secret()),
     ];

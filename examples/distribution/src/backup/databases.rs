@@ -1,6 +1,6 @@
 //! The cell's own databases in a backup of the platform: the blobs from which their servers begin anew.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, path::Path, sync::Arc};
 
 use anyhow::{Context as _, Result};
 use flynn_controller::model::{App, Provider, Release, Resource};
@@ -11,7 +11,7 @@ use flynn_host::{
 };
 
 use super::{Store, values};
-use crate::components::datastores::{Cluster, Kind, SECRET};
+use crate::components::datastores::{Cluster, Kind, MONGOD, SECRET};
 
 /// The databases of apps that the cell's own servers have.
 pub(super) fn all(store: &Store) -> Result<Vec<(Kind, Resource)>> {
@@ -57,7 +57,9 @@ pub(super) async fn blobs(
                     cluster.primary(operator.backend()).await?,
                     tempfile::tempdir()?,
                 );
-                anyhow::Ok(cluster.backups(dir.path())?.back_up_now(&primary).await?)
+                let mongod = release.and_then(|release| release.env.get(MONGOD));
+                let backups = cluster.backups(dir.path(), mongod.map(Path::new))?;
+                anyhow::Ok(backups.back_up_now(&primary).await?)
             };
             names.extend(match saved.await {
                 Ok(saved) => saved,

@@ -41,10 +41,14 @@ use crate::{
 pub async fn main() -> Result<()> {
     let stop = program::shutdown()?;
     let kind = env::args().nth(1).and_then(|name| Kind::named(&name));
-    let kind = kind.context("name a kind of database: postgres, mariadb or redis")?;
+    let kind = kind.context("name a kind of database: postgres, mariadb, mongodb or redis")?;
     let member = Member::from_env()?;
     let data_dir = PathBuf::from(member::variable("FLYNN_VOLUME_DATA")?);
     let secret = Secret::new(member::variable(SECRET)?);
+    if matches!(kind, Kind::Mongodb) {
+        // Before we listen, so that a wrong path neither replaces a server that runs nor is taken for a provider.
+        shared::mongod(&member, &data_dir, &secret)?;
+    }
     let listener = member.listen("PORT", "provider of databases").await?;
     let following = identity::follow(Arc::clone(&member.backend), member.certificate.clone());
     let _following = AbortOnDropHandle::new(tokio::spawn(following));
@@ -76,6 +80,7 @@ pub async fn main() -> Result<()> {
     };
     let (databases, running) = match kind {
         Kind::Mariadb => shared::mariadb(place)?,
+        Kind::Mongodb => shared::mongodb(place)?,
         Kind::Postgres => shared::postgres(place)?,
         Kind::Redis => redis::redis(place)?,
     };
@@ -125,12 +130,13 @@ struct Place<'m> {
 pub(crate) enum Kind {
     Postgres,
     Mariadb,
+    Mongodb,
     Redis,
 }
 
 impl Kind {
     pub(crate) fn named(name: &str) -> Option<Self> {
-        let all = [Self::Postgres, Self::Mariadb, Self::Redis];
+        let all = [Self::Postgres, Self::Mariadb, Self::Mongodb, Self::Redis];
         all.into_iter().find(|kind| kind.name() == name)
     }
 
@@ -139,6 +145,7 @@ impl Kind {
         match self {
             Self::Postgres => "postgres",
             Self::Mariadb => "mariadb",
+            Self::Mongodb => "mongodb",
             Self::Redis => "redis",
         }
     }
@@ -291,6 +298,8 @@ impl Provider {
 
 /// The variable that has the secret of all servers of a kind.
 pub(crate) const SECRET: &str = "SECRET";
+/// The variable that names MongoDB's server, if that is not on `PATH`.
+pub(crate) const MONGOD: &str = "MONGOD";
 /// How long a database may take to be made or deleted. The controller waits for 20 s.
 const PATIENCE: Duration = Duration::from_secs(15);
 const RETRY: Duration = Duration::from_millis(100);

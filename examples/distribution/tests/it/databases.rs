@@ -1,5 +1,7 @@
 //! Databases of apps.
 
+use std::{fs, process::Command};
+
 use anyhow::{Context as _, Result, ensure};
 use flynn_controller::model::Time;
 use serde_json::Value;
@@ -21,6 +23,10 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     (
         "databases::django_and_rails_migrate_theirs_and_outlive_a_fail_over",
         django_and_rails_migrate_theirs_and_outlive_a_fail_over,
+    ),
+    (
+        "databases::an_app_gets_a_mongodb_where_the_operator_has_named_one",
+        an_app_gets_a_mongodb_where_the_operator_has_named_one,
     ),
 ];
 
@@ -161,4 +167,52 @@ fn an_app_gets_a_mariadb_and_a_redis_beside_it(shared: &Shared) -> Result<()> {
     let left = ask("show tables")? + &redis(&["keys", "*"])?;
     ensure!(!left.contains("later"), "{left}");
     Ok(())
+}
+
+fn an_app_gets_a_mongodb_where_the_operator_has_named_one(shared: &Shared) -> Result<()> {
+    let found = Command::new("which").arg("mongod").output()?.stdout;
+    let Ok(mongod) = fs::canonicalize(String::from_utf8(found)?.trim()) else {
+        eprintln!("skipped: there is no mongod; with micromamba, .ci/setup test installs it");
+        return Ok(());
+    };
+    let cluster = shared.cluster()?;
+    pushed(&cluster, "notes")?;
+    let on_notes = |args: &[&str]| cluster.flynn(&[&["-a", "notes"], args].concat());
+    let named = format!("MONGOD={}", mongod.display());
+    cluster.flynn(&["-a", "mongodb", "env", "set", &named])?;
+    let added = cluster.eventually("a database", || on_notes(&["resource", "add", "mongodb"]))?;
+    says(&added, &["notes finds notes-mongodb at $DATABASE_URL now."])?;
+
+    // The app finds the primary by its URL alone. The input is `{"what": "buy milk"}` in BSON.
+    let write = |collection: &str| {
+        let write = format!(
+            r#"printf '\030\0\0\0\002what\0\011\0\0\0buy milk\0\0' | mongorestore --uri="$DATABASE_URL" --db="$MONGO_DATABASE" --collection={collection} -"#
+        );
+        on_notes(&["run", "--", "sh", "-c", &write])
+    };
+    let file = cluster.dir().join("notes.dump");
+    let path = file.to_string_lossy();
+    let dump = || -> Result<String> {
+        on_notes(&["mongodb", "dump", "-f", &path])?;
+        Ok(String::from_utf8_lossy(&fs::read(&file)?).into_owned())
+    };
+    cluster.eventually("a backup that was restored", || {
+        says(&on_notes(&["resource"])?, &["notes-mongodb", " ago"])
+    })?;
+    let before = Time::now().to_string();
+    write("todo")?;
+    says(&dump()?, &["buy milk"])?;
+    let saved = cluster.dir().join("saved.dump");
+    fs::rename(&file, &saved)?;
+    on_notes(&["mongodb", "restore", "--at", &before])?;
+    ensure!(!dump()?.contains("buy milk"), "the later write is there");
+
+    on_notes(&["resource", "rotate", "mongodb"])?;
+    cluster.eventually("three servers for a fail-over", || {
+        on_notes(&["resource", "failover", "mongodb"])
+    })?;
+    cluster.eventually("the new primary to take writes", || {
+        on_notes(&["mongodb", "restore", "-f", &saved.to_string_lossy()])
+    })?;
+    says(&dump()?, &["buy milk"])
 }

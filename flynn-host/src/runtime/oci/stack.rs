@@ -193,7 +193,7 @@ pub(in crate::runtime) fn remove_stack(name: &str) -> io::Result<()> {
     }
 }
 
-const SERVERS: [&str; 4] = ["mysql", "postgres", "redis", "valkey"];
+const SERVERS: [&str; 5] = ["mongodb", "mysql", "postgres", "redis", "valkey"];
 const STACKS: &str = "/run/flynn";
 /// Where every container has something mounted that it may write to.
 const PLACES: [&str; 3] = [

@@ -7,7 +7,9 @@ use std::{
 };
 
 use axum::extract::{Query, State};
-use flynn_appliance::{Archive, Backups, Error, Mariadb, Member, Postgres, Redis, Settings};
+use flynn_appliance::{
+    Archive, Backups, Error, Mariadb, Member, Mongodb, Postgres, Redis, Settings,
+};
 use flynn_controller::{
     model::{Primary, Rewind, Rewound, Time, Upgraded},
     provider::{DatabaseId, DatabaseStatus},
@@ -56,13 +58,20 @@ impl Cluster {
         })
     }
 
-    /// Makes and restores backups without being a member. Spare servers run in `dir`.
-    pub(crate) fn backups(&self, dir: &Path) -> Result<Arc<dyn Backups>, Error> {
+    /// Makes and restores backups without being a member. Spare servers run in `dir`; those of MongoDB are `mongod`, if it is named.
+    pub(crate) fn backups(
+        &self,
+        dir: &Path,
+        mongod: Option<&Path>,
+    ) -> Result<Arc<dyn Backups>, Error> {
         let unused = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let (secret, archive) = (self.secret.clone(), self.archive.clone());
         Ok(match self.kind {
             Kind::Postgres => Arc::new(Postgres::new(dir, unused, secret)?.with_archive(archive)),
             Kind::Mariadb => Arc::new(Mariadb::new(dir, unused, secret)?.with_archive(archive)),
+            Kind::Mongodb => {
+                Arc::new(Mongodb::new(dir, unused, secret, mongod)?.with_archive(archive))
+            }
             Kind::Redis => Arc::new(Redis::new(dir, unused, secret)?.with_archive(archive)),
         })
     }

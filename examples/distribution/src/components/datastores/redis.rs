@@ -180,7 +180,7 @@ impl Databases for Clusters {
     }
 
     fn backups(&self, cluster: &Cluster) -> flynn_appliance::Result<Arc<dyn Backups>> {
-        cluster.backups(&self.restores)
+        cluster.backups(&self.restores, None)
     }
 
     async fn remove(&self, name: &str) -> Result<(), Failure> {

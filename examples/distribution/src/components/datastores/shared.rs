@@ -1,12 +1,12 @@
 //! Kinds of databases whose servers all apps share. Each app has a database of its own, whose user gets into no other.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{env, net::SocketAddr, path::Path, sync::Arc};
 
 use anyhow::Result;
 use async_trait::async_trait;
 use flynn_appliance::{
-    Backups, Database, Databases as Appliance, Mariadb, MariadbDatabases, Postgres,
-    PostgresDatabases, Tls,
+    Backups, Database, Databases as Appliance, Mariadb, MariadbDatabases, Mongodb,
+    MongodbDatabases, Postgres, PostgresDatabases, Tls,
 };
 use flynn_discovery::{
     Backend,
@@ -15,8 +15,10 @@ use flynn_discovery::{
 use futures::{FutureExt as _, future::BoxFuture};
 use tokio::time::{sleep, timeout};
 
-use super::{Cluster, Databases, Kind, PATIENCE, Place, RETRY, Started, Variables, password};
-use crate::member::variable;
+use super::{
+    Cluster, Databases, Kind, MONGOD, PATIENCE, Place, RETRY, Started, Variables, password,
+};
+use crate::member::{Member, variable};
 
 /// How apps find the databases of a kind.
 #[derive(Debug)]
@@ -64,6 +66,44 @@ const MARIADB: Access = Access {
         .into()
     },
 };
+
+const MONGODB: Access = Access {
+    port: 1116,
+    variables: |host, port, name, password| {
+        [
+            (
+                "DATABASE_URL",
+                format!("mongodb://{name}:{password}@{host}:{port}/{name}"),
+            ),
+            ("FLYNN_MONGO", "mongodb".to_owned()),
+            ("MONGO_DATABASE", name.to_owned()),
+            ("MONGO_HOST", host.to_owned()),
+            ("MONGO_PORT", port.to_string()),
+            ("MONGO_PWD", password.to_owned()),
+            ("MONGO_USER", name.to_owned()),
+        ]
+        .into()
+    },
+};
+
+pub(super) fn mongodb(place: Place<'_>) -> Result<Started> {
+    let cluster = Cluster::of(Kind::Mongodb, "", &place.secret, &place.blobs)?;
+    let server =
+        mongod(place.member, &place.data_dir, &place.secret)?.with_archive(cluster.archive.clone());
+    let databases = Arc::new(MongodbDatabases::new(place.secret.clone()));
+    start(place, &MONGODB, cluster, Arc::new(server), databases)
+}
+
+/// This host's server of MongoDB, which does not run yet.
+pub(super) fn mongod(member: &Member, dir: &Path, secret: &Secret) -> Result<Mongodb> {
+    let (addr, named) = (
+        SocketAddr::new(member.addr, MONGODB.port),
+        env::var_os(MONGOD),
+    );
+    let server = Mongodb::new(dir, addr, secret.clone(), named.as_ref().map(Path::new))?;
+    let cache = "storage.wiredTiger.engineConfig.cacheSizeGB";
+    Ok(server.with_setting(cache, variable("CACHE_GB")?))
+}
 
 pub(super) fn mariadb(place: Place<'_>) -> Result<Started> {
     let cluster = Cluster::of(Kind::Mariadb, "", &place.secret, &place.blobs)?;

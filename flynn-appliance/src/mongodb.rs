@@ -14,7 +14,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bson::doc;
+use bson::{Document, doc};
 use flynn_discovery::{InstanceId, http::Secret};
 use rustix::process::Signal;
 use tokio::{
@@ -27,8 +27,8 @@ pub use self::client::MongodbDatabases;
 use self::{
     client::{Connection, key},
     replica_set::{
-        Duty, INITIAL_SYNC, Member, NAME, Optime, Order, PATIENCE, PRIMARY, ROLLBACK, ReplicaSet,
-        SECONDARY, Steward, config,
+        Duty, INITIAL_SYNC, Member, NAME, Optime, Order, PATIENCE, ROLLBACK, ReplicaSet, SECONDARY,
+        Steward, config,
     },
 };
 use crate::{
@@ -229,14 +229,14 @@ impl Running {
         }
     }
 
-    /// Waits until the server is in `state`, and has written up to `end`. Copying and rolling back take as long as they need.
-    async fn reach(&mut self, state: i64, end: Optime) -> Result<()> {
+    /// Waits until the server is a copy that has written up to `end`. Copying and rolling back take as long as they need.
+    async fn catch_up(&mut self, end: Optime) -> Result<()> {
         let (mut written, mut progress) = (Optime::default(), Instant::now());
         while progress.elapsed() < PATIENCE && !self.server.has_ended() {
             // The server closes its connections at some changes of its state.
             let set = ReplicaSet::read(&mut self.connection).await;
             let set = set.unwrap_or_default();
-            if set.state() == state && set.written() >= end {
+            if set.state() == SECONDARY && set.written() >= end {
                 return Ok(());
             }
             if set.written() > written || [INITIAL_SYNC, ROLLBACK].contains(&set.state()) {
@@ -245,7 +245,7 @@ impl Running {
             sleep(RETRY).await;
         }
         let why = "its log says why";
-        Err(self.connection.failed("take its place", why))
+        Err(self.connection.failed("catch up", why))
     }
 }
 
@@ -285,7 +285,14 @@ impl Datastore for Mongodb {
             let alone = [(self.addr.to_string(), Member::leader(&self.id))];
             let initiate = doc! { "replSetInitiate": config(&alone.into()) };
             running.connection.run("admin", initiate).await?;
-            running.reach(PRIMARY, Optime::default()).await?;
+            // Its state is that of a primary a moment before it takes writes.
+            let (begun, server) = (Instant::now(), &mut running.connection);
+            while !is_writable(&server.run("admin", doc! { "hello": 1 }).await?) {
+                if begun.elapsed() > PATIENCE {
+                    return Err(server.failed("elect itself", "its log says why"));
+                }
+                sleep(RETRY).await;
+            }
         }
         remove(&self.unfinished())
     }
@@ -313,7 +320,7 @@ impl Datastore for Mongodb {
         let mut running = self.running.lock().await;
         let (running, done) = self.start_copy(&mut running, primary).await?;
         let end = running.outcome(done).await?;
-        running.reach(SECONDARY, end).await?;
+        running.catch_up(end).await?;
         remove(&self.unfinished())
     }
 
@@ -351,11 +358,15 @@ impl Datastore for Mongodb {
     }
 }
 
+fn is_writable(hello: &Document) -> bool {
+    hello.get_bool("isWritablePrimary").unwrap_or_default()
+}
+
 /// Passes a server's log on until the server ends. Its lines of information, several for each connection, would bury the warnings.
 fn forward(log: PipeReader) {
     for line in BufReader::new(log).split(b'\n').map_while(io::Result::ok) {
         let line = String::from_utf8_lossy(&line);
-        if line.contains(r#""s":"I""#) && !line.contains(r#""msg":"Slow query""#) {
+        if line.contains(r#""s":"I""#) {
             tracing::debug!("{line}");
         } else {
             tracing::info!("{line}");

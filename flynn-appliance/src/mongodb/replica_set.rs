@@ -300,7 +300,7 @@ fn optime(of: &Document, name: &str) -> Optime {
 
 pub(super) const NAME: &str = "flynn";
 /// States of a server.
-pub(super) const PRIMARY: i64 = 1;
+const PRIMARY: i64 = 1;
 pub(super) const SECONDARY: i64 = 2;
 pub(super) const INITIAL_SYNC: i64 = 5;
 pub(super) const ROLLBACK: i64 = 9;

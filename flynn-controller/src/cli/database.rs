@@ -69,8 +69,7 @@ const MARIADB_DUMP: &str = "mariadb-dump --host=\"$MYSQL_HOST\" --user=\"$MYSQL_
 const MONGOSH: &str = "mongosh --nodb --quiet --eval 'void (db = connect(process.env.DATABASE_URL))' \"${@:---shell}\"";
 const MONGODUMP: &str = "mongodump --db=\"$MONGO_DATABASE\"";
 /// The dump may be of a database with another name.
-const MONGORESTORE: &str =
-    "mongorestore --drop --stopOnError --nsFrom='$db$.$name$' --nsTo=\"$MONGO_DATABASE\"'.$name$'";
+const MONGORESTORE: &str = "mongorestore --drop --stopOnError --bypassDocumentValidation --nsFrom='$db$.$name$' --nsTo=\"$MONGO_DATABASE\"'.$name$'";
 /// How both tools log in. They read no variables, and everybody sees arguments, so the password comes as a file.
 const MONGO_LOGIN: &str = "--archive --host=\"$MONGO_HOST:${MONGO_PORT:-27017}\" --username=\"$MONGO_USER\" \
     --authenticationDatabase=\"$MONGO_DATABASE\" --config=/dev/fd/3 3<<END\npassword: '$MONGO_PWD'\nEND";

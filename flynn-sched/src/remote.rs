@@ -35,6 +35,7 @@ mod clock;
 mod commit;
 mod keys;
 mod link;
+pub mod log_drain;
 mod membership;
 mod mirror;
 #[cfg(test)]

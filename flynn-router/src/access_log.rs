@@ -19,6 +19,8 @@ use tokio::{sync::Notify, time::timeout};
 #[derive(Debug)]
 pub(crate) struct Record<'r> {
     pub(crate) id: &'r str,
+    /// The `parent_ref` of its route.
+    pub(crate) parent: &'r str,
     /// The id of the trace that it belongs to.
     pub(crate) trace: &'r str,
     pub(crate) host: &'r str,
@@ -61,8 +63,8 @@ struct Queue {
 
 struct Line {
     facts: Facts,
-    /// How long id, trace, host, client, method and path are.
-    lengths: [usize; 6],
+    /// How long parent, id, trace, host, client, method and path are.
+    lengths: [usize; 7],
 }
 
 /// More lines than this do not wait.
@@ -96,6 +98,7 @@ impl AccessLog {
     pub(crate) fn push(&self, record: &Record<'_>) -> bool {
         let (method, path) = method_and_path(record.request);
         let texts = [
+            record.parent.as_bytes(),
             record.id.as_bytes(),
             record.trace.as_bytes(),
             record.host.as_bytes(),
@@ -181,7 +184,7 @@ impl Queue {
         let (now, clock) = now();
         let mut rest = &self.text[..];
         for Line { facts, lengths } in &self.lines {
-            let [id, trace, host, client, method, path] = lengths.map(|length| {
+            let [parent, id, trace, host, client, method, path] = lengths.map(|length| {
                 let (text, after) = rest.split_at(length);
                 rest = after;
                 String::from_utf8_lossy(text)
@@ -189,9 +192,13 @@ impl Queue {
             let time = now - clock.saturating_duration_since(facts.ended);
             let micros = facts.duration.as_micros();
             // Writing to a vector cannot fail.
+            let _ = write!(out, "{time:.6}  INFO request ");
+            if !parent.is_empty() {
+                let _ = write!(out, "{} ", access_log_marker(&parent));
+            }
             let _ = write!(
                 out,
-                "{time:.6}  INFO request id={id:?} method={method:?} host={host:?} path={path:?} status={}",
+                "id={id:?} method={method:?} host={host:?} path={path:?} status={}",
                 facts.status
             );
             if let Some(backend) = facts.backend {
@@ -215,6 +222,13 @@ impl Queue {
             );
         }
     }
+}
+
+/// The text that marks the access log's lines about the routes with this `parent_ref`. No client can put it into another line:
+/// quotes in a request's fields are escaped.
+#[must_use]
+pub fn access_log_marker(parent_ref: &str) -> String {
+    format!("parent={parent_ref:?}")
 }
 
 /// The same moment by the time of day, and by the clock of durations.

@@ -34,6 +34,7 @@ mod timer;
 mod tls;
 mod traffic;
 
+pub use access_log::access_log_marker;
 pub use balance::{Balancer, LeastLoaded, Pick, Random, RoundRobin};
 pub use certificate::{Certificate, PrivateKey};
 pub use endpoint::Endpoint;

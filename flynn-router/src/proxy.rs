@@ -121,6 +121,8 @@ impl Proxy {
 #[derive(Debug)]
 pub(crate) struct HttpTarget {
     pub(crate) own: Side,
+    /// The `parent_ref` of the route, for the access log.
+    pub(crate) parent: String,
     pub(crate) leader: bool,
     pub(crate) sticky: bool,
     pub(crate) disable_keep_alives: bool,

@@ -185,7 +185,7 @@ impl Exchange {
             }
             (None, None) => self.no_route(client, &mut access).await,
         };
-        self.log(&access, counts);
+        self.log(&access, counts, target.as_ref().map_or("", |it| &it.parent));
         next
     }
 
@@ -207,12 +207,12 @@ impl Exchange {
         let mut access = Access::new(Instant::now());
         let answer = self.answer(client, &mut access, refusal.status, refusal.why, false);
         let next = answer.await;
-        self.log(&access, None);
+        self.log(&access, None, "");
         next
     }
 
     /// Counts the request for the service of its route, and writes it into the log.
-    fn log(&self, access: &Access, counts: Option<&RouteCounts>) {
+    fn log(&self, access: &Access, counts: Option<&RouteCounts>, parent: &str) {
         let ended = Instant::now();
         let duration = ended - access.started;
         if let Some(counts) = counts {
@@ -221,6 +221,7 @@ impl Exchange {
         let Some(log) = &self.proxy.log else { return };
         let is_kept = log.push(&Record {
             id: &self.id,
+            parent,
             trace: &self.trace,
             host: &self.host,
             client: &self.origin.client,

@@ -181,6 +181,7 @@ impl Follower {
         let timeout = timeout.map(|ms| Duration::from_millis(ms.get()));
         HttpTarget {
             own: sides[0].side.clone(),
+            parent: route.parent_ref.clone(),
             leader: route.leader,
             sticky: rule.sticky,
             disable_keep_alives: rule.disable_keep_alives,

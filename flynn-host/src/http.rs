@@ -6,7 +6,7 @@
 //! | `GET /host/jobs/<id>` | one [`ActiveJob`]; as an event stream, its [`JobEvent`]s |
 //! | `DELETE /host/jobs/<id>` | stops it |
 //! | `PUT /host/jobs/<id>/signal/<n>` | signals it |
-//! | `GET /host/jobs/<id>/log?lines=&follow=&streams=` | its log, a [`LogEntry`] per line |
+//! | `GET /host/jobs/<id>/log?lines=&follow=&streams=&texts=&since_micros=&before_micros=` | its log, a [`LogEntry`] per line |
 //! | `GET /host/volumes/<owner>/<name>` | what the volume holds, as a tar archive; `PUT` replaces it by one, `DELETE` removes it |
 //! | `PUT /host/images/<sha256>` | keeps an image's archive, so that jobs need not fetch it |
 //! | `GET /host/status` | [`HostStatus`] |

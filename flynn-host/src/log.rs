@@ -1,7 +1,11 @@
-//! What jobs write: kept per job, bounded, and followed.
+//! What jobs write: kept per job, bounded, searched, followed, and shipped.
 
+#[cfg(feature = "drains")]
+mod drain;
 mod file;
 mod memory;
+#[cfg(feature = "drains")]
+mod position;
 mod record;
 pub(crate) mod writer;
 
@@ -12,6 +16,8 @@ use flynn_sched::JobId;
 use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 
+#[cfg(feature = "drains")]
+pub use drain::LogDrains;
 pub use file::FileLogs;
 pub use memory::MemoryLogs;
 #[cfg(feature = "process")]
@@ -139,6 +145,28 @@ pub struct TailOptions {
     pub streams: Vec<LogStream>,
     /// Only up to here.
     pub until: Option<Cursor>,
+    /// Only lines that this search finds.
+    pub search: Search,
+}
+
+/// Which lines to find. The default finds all.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Search {
+    /// A line must contain each of these.
+    pub texts: Vec<String>,
+    /// Only lines of this time or later, in microseconds since the Unix epoch.
+    pub since_micros: Option<u64>,
+    /// Only lines before this time.
+    pub before_micros: Option<u64>,
+}
+
+impl Search {
+    fn finds(&self, line: &LogLine) -> bool {
+        let has = |text: &String| memchr::memmem::find(&line.message, text.as_bytes()).is_some();
+        self.since_micros.is_none_or(|it| line.at_micros >= it)
+            && self.before_micros.is_none_or(|it| line.at_micros < it)
+            && self.texts.iter().all(has)
+    }
 }
 
 impl TailOptions {
@@ -163,8 +191,17 @@ impl TailOptions {
         self
     }
 
-    pub(crate) fn wants(&self, stream: LogStream) -> bool {
-        self.streams.is_empty() || self.streams.contains(&stream)
+    /// Only lines that this search finds.
+    #[must_use]
+    pub fn with_search(mut self, search: Search) -> Self {
+        self.search = search;
+        self
+    }
+
+    /// Is the line of a wanted stream, and does the search find it?
+    #[must_use]
+    pub fn wants(&self, line: &LogLine) -> bool {
+        (self.streams.is_empty() || self.streams.contains(&line.stream)) && self.search.finds(line)
     }
 }
 

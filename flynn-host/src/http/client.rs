@@ -9,7 +9,7 @@ use flynn_discovery::{
     Credentials, Identity,
     http::{Client as HttpClient, Upgraded, segment},
 };
-use flynn_sched::{Host, JobUsage};
+use flynn_sched::{Host, JobUsage, remote::log_drain::DrainStatus};
 use futures::{
     TryStreamExt as _,
     stream::{BoxStream, StreamExt},
@@ -23,7 +23,7 @@ use crate::{
     Error, Result,
     attach::{Attached, Greeting, PROTOCOL},
     host::{AttachRequest, Drain},
-    log::LogStream,
+    log::{LogStream, Search},
     runtime::Signal,
 };
 
@@ -43,6 +43,8 @@ pub struct LogQuery {
     pub follow: bool,
     /// Of these streams; empty: of all.
     pub streams: Vec<LogStream>,
+    /// Only lines that this search finds.
+    pub search: Search,
 }
 
 impl LogQuery {
@@ -71,6 +73,16 @@ impl LogQuery {
         let mut query = format!("?follow={}", self.follow);
         if let Some(lines) = self.lines {
             query.push_str(&format!("&lines={lines}"));
+        }
+        if !self.search.texts.is_empty() {
+            let texts = segment(&self.search.texts.join("\n"));
+            query.push_str(&format!("&texts={texts}"));
+        }
+        if let Some(micros) = self.search.since_micros {
+            query.push_str(&format!("&since_micros={micros}"));
+        }
+        if let Some(micros) = self.search.before_micros {
+            query.push_str(&format!("&before_micros={micros}"));
         }
         if !self.streams.is_empty() {
             let names: Vec<&str> = self
@@ -164,6 +176,15 @@ impl Client {
     /// [`Error::Api`].
     pub async fn usage(&self) -> Result<BTreeMap<String, JobUsage>> {
         Ok(self.http.get("/host/usage").await?)
+    }
+
+    /// How each log drain is doing on the host, by the drain's id.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Api`], also if the host ships no logs.
+    pub async fn log_drains(&self) -> Result<BTreeMap<String, DrainStatus>> {
+        Ok(self.http.get("/host/log-drains").await?)
     }
 
     /// Deletes a volume and what it holds. Deleting an absent one succeeds.

@@ -32,7 +32,7 @@ use crate::{
         Attached, AttachedReceiver, AttachedSender, Channel, Frame, Greeting, PROTOCOL, flags,
     },
     host::{AttachRequest, AttachSession, Drain, HostHandle, JobView, Jobs},
-    log::{LogStream, TailOptions},
+    log::{LogStream, Search, TailOptions},
     runtime::{Process, Signal},
 };
 
@@ -150,6 +150,11 @@ struct LogParameters {
     follow: bool,
     #[serde(default)]
     streams: String,
+    /// One on each line.
+    #[serde(default)]
+    texts: String,
+    since_micros: Option<u64>,
+    before_micros: Option<u64>,
 }
 
 async fn log(
@@ -170,9 +175,14 @@ async fn log(
             }
         });
     }
-    let mut options = TailOptions::default().with_streams(streams.clone());
+    let mut options = TailOptions::default().with_streams(streams);
     options.lines = query.lines;
-    let tail = api.host.log(&id, options).await.map_err(refuse)?;
+    options.search = Search {
+        texts: query.texts.lines().map(str::to_owned).collect(),
+        since_micros: query.since_micros,
+        before_micros: query.before_micros,
+    };
+    let tail = api.host.log(&id, options.clone()).await.map_err(refuse)?;
     if tail.lines.is_empty() && api.host.job(&id).is_err() && !query.follow {
         return Err(refuse(Error::UnknownJob { job: id }));
     }
@@ -187,9 +197,7 @@ async fn log(
     }
     let followed = api.host.follow_log(&id, tail.end).filter_map(move |line| {
         let entry = match line {
-            Ok(line) if streams.is_empty() || streams.contains(&line.stream) => {
-                Some(Ok(LogEntry::from(&line)))
-            }
+            Ok(line) if options.wants(&line) => Some(Ok(LogEntry::from(&line))),
             Ok(_) => None,
             Err(error) => Some(Err(refuse(error))),
         };

@@ -11,6 +11,7 @@ use std::{
 use async_trait::async_trait;
 use flynn_sched::JobId;
 use futures::stream::{self, BoxStream, StreamExt};
+use tokio::sync::mpsc;
 
 use super::{
     Cursor, LogLine, LogSink, LogTarget, Tail, TailOptions,
@@ -25,6 +26,8 @@ pub struct FileLogs {
     dir: PathBuf,
     file_bytes: u64,
     files: u64,
+    /// Takes over the deletion of logs.
+    removals: Option<mpsc::Sender<JobId>>,
 }
 
 impl FileLogs {
@@ -39,6 +42,7 @@ impl FileLogs {
             dir: dir.into(),
             file_bytes: Self::DEFAULT_FILE_BYTES,
             files: Self::DEFAULT_FILES,
+            removals: None,
         }
     }
 
@@ -50,7 +54,22 @@ impl FileLogs {
         self
     }
 
-    fn job_dir(&self, job: &JobId) -> PathBuf {
+    #[cfg(feature = "drains")]
+    pub(super) fn with_removals(mut self, removals: mpsc::Sender<JobId>) -> Self {
+        self.removals = Some(removals);
+        self
+    }
+
+    /// Deletes a log at once; blocks.
+    pub(super) fn delete(&self, job: &JobId) -> Result<()> {
+        let dir = self.job_dir(job);
+        match fs::remove_dir_all(&dir) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::file("remove", dir, e)),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn job_dir(&self, job: &JobId) -> PathBuf {
         self.dir.join(job.as_str())
     }
 
@@ -118,12 +137,11 @@ impl LogSink for FileLogs {
     }
 
     async fn remove(&self, job: &JobId) -> Result<()> {
-        let dir = self.job_dir(job);
-        blocking(move || match fs::remove_dir_all(&dir) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::file("remove", dir, e)),
-            _ => Ok(()),
-        })
-        .await
+        let (logs, job) = (self.clone(), job.clone());
+        match &self.removals {
+            Some(removals) if removals.try_send(job.clone()).is_ok() => Ok(()),
+            _ => blocking(move || logs.delete(&job)).await,
+        }
     }
 
     async fn jobs(&self) -> Result<Vec<JobId>> {
@@ -182,7 +200,7 @@ fn tail(dir: &Path, options: &TailOptions) -> io::Result<Tail> {
                 file: number,
                 offset,
             });
-            let line = decode(&record).filter(|line| options.wants(line.stream));
+            let line = decode(&record).filter(|line| options.wants(line));
             if newest_first.len() < wanted {
                 newest_first.extend(line);
             }
@@ -250,7 +268,7 @@ fn read_on(dir: &Path, from: Cursor) -> io::Result<(Vec<LogLine>, Cursor)> {
 }
 
 /// Opens a file of the log; `None` if it has been rotated away.
-fn open(dir: &Path, number: u64) -> io::Result<Option<(File, u64)>> {
+pub(super) fn open(dir: &Path, number: u64) -> io::Result<Option<(File, u64)>> {
     match File::open(file_path(dir, number)) {
         Ok(file) => {
             let length = file.metadata()?.len();
@@ -262,7 +280,7 @@ fn open(dir: &Path, number: u64) -> io::Result<Option<(File, u64)>> {
 }
 
 /// The records of a file, last first.
-struct BackwardLines<'a> {
+pub(super) struct BackwardLines<'a> {
     file: &'a File,
     /// Where `buffer` begins in the file.
     start: u64,
@@ -272,7 +290,7 @@ struct BackwardLines<'a> {
 }
 
 impl<'a> BackwardLines<'a> {
-    fn new(file: &'a File, length: u64) -> Self {
+    pub(super) fn new(file: &'a File, length: u64) -> Self {
         Self {
             file,
             start: length,
@@ -282,7 +300,7 @@ impl<'a> BackwardLines<'a> {
     }
 
     /// The record before the last returned one, without its newline, and the offset of its end.
-    fn next_record(&mut self) -> io::Result<Option<(Vec<u8>, u64)>> {
+    pub(super) fn next_record(&mut self) -> io::Result<Option<(Vec<u8>, u64)>> {
         // What stands after the last newline is still being written.
         while !self.is_aligned {
             if let Some(newline) = self.buffer.iter().rposition(|b| *b == b'\n') {
@@ -326,7 +344,7 @@ impl<'a> BackwardLines<'a> {
 }
 
 /// How much is read at once.
-const BLOCK: usize = 64 * 1024;
+pub(super) const BLOCK: usize = 64 * 1024;
 
 /// How soon a follower sees a new line; nobody looks while nobody follows.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);

@@ -109,7 +109,7 @@ impl LogSink for MemoryLogs {
             let dropped = rings.get(job).map_or(0, |ring| ring.dropped);
             lines.truncate(usize::try_from(end.saturating_sub(dropped)).unwrap_or(usize::MAX));
         }
-        lines.retain(|line| options.wants(line.stream));
+        lines.retain(|line| options.wants(line));
         let surplus = lines
             .len()
             .saturating_sub(options.lines.unwrap_or(usize::MAX));

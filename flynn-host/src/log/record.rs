@@ -34,8 +34,27 @@ pub(crate) fn encode_line(line: &LogLine, to: &mut Vec<u8>) {
     splitter.finish(line.at_micros, line.stream, line.is_whole, to);
 }
 
-/// Reads a record without its newline; `None` for what is none (a torn write).
+/// A [`LogLine`] that borrows its bytes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Record<'r> {
+    pub(super) at_micros: u64,
+    pub(super) stream: LogStream,
+    pub(super) message: &'r [u8],
+    pub(super) is_whole: bool,
+}
+
+/// As [`parse`], with a copy of the bytes.
 pub(super) fn decode(record: &[u8]) -> Option<LogLine> {
+    parse(record).map(|record| LogLine {
+        at_micros: record.at_micros,
+        stream: record.stream,
+        message: record.message.to_vec(),
+        is_whole: record.is_whole,
+    })
+}
+
+/// Reads a record without its newline; `None` for what is none (a torn write).
+pub(super) fn parse(record: &[u8]) -> Option<Record<'_>> {
     let space = record.iter().position(|b| *b == b' ')?;
     let at_micros = std::str::from_utf8(&record[..space]).ok()?.parse().ok()?;
     let [tag, end, b' ', message @ ..] = &record[space + 1..] else {
@@ -47,10 +66,10 @@ pub(super) fn decode(record: &[u8]) -> Option<LogLine> {
         b'h' => LogStream::Host,
         _ => return None,
     };
-    Some(LogLine {
+    Some(Record {
         at_micros,
         stream,
-        message: message.to_vec(),
+        message,
         is_whole: *end == b'.',
     })
 }

@@ -3,6 +3,9 @@
 //! A log is a directory of numbered files, the highest being written. The job's shim and the daemon may both append:
 //! each append holds a lock on the file `lock`, whose content is the number of the current file, so that everyone
 //! notices when another one has rotated. A lock is released by the kernel when its holder dies.
+//!
+//! Beside each file but the first lies `<number>.before`: how many lines came before it. So a line keeps its number when older
+//! files are deleted.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions},
@@ -103,11 +106,14 @@ impl LogWriter {
     }
 
     fn rotate(&mut self, number: u64) -> io::Result<()> {
+        // Without the count, drains only lose track of how many lines they have missed.
+        let _ = count_lines_before(&self.target.dir, number);
         self.open_file(number)?;
         let oldest_kept = (number + 1).saturating_sub(self.target.files.max(1));
         for old in file_numbers(&self.target.dir)? {
             if old < oldest_kept {
                 let _ = fs::remove_file(file_path(&self.target.dir, old));
+                let _ = fs::remove_file(count_path(&self.target.dir, old));
             }
         }
         Ok(())
@@ -133,6 +139,26 @@ fn whole_records(records: &[u8], room: u64) -> usize {
     }
     let end = records[..room].iter().rposition(|b| *b == b'\n');
     end.map_or(0, |end| end + 1)
+}
+
+/// Writes down how many lines come before a new file.
+fn count_lines_before(dir: &Path, number: u64) -> io::Result<()> {
+    let last = fs::read(file_path(dir, number - 1))?;
+    let count = memchr::memchr_iter(b'\n', &last).count() as u64;
+    let count = count + lines_before(dir, number - 1).unwrap_or(0);
+    fs::write(count_path(dir, number), count.to_string())
+}
+
+/// How many lines were written before a file, if that is known.
+pub(super) fn lines_before(dir: &Path, number: u64) -> Option<u64> {
+    fs::read_to_string(count_path(dir, number))
+        .ok()?
+        .parse()
+        .ok()
+}
+
+fn count_path(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{number:08}.before"))
 }
 
 pub(super) fn file_path(dir: &Path, number: u64) -> PathBuf {

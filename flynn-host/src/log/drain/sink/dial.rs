@@ -1,0 +1,220 @@
+//! Connections to receivers. A host is root and inside the cell's network, and a drain must not make use of that.
+//!
+//! Each address is checked after the name was resolved, and the connection goes to that very address. No client certificate is
+//! shown, no proxy is used, and no redirect is followed.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr, UdpSocket},
+    sync::Arc,
+    time::Duration,
+};
+
+use flynn_discovery::{Backend, Registry, ServiceName};
+use flynn_sched::remote::{log_drain::Server, network::NetworkKey};
+use rustix::net::sockopt;
+use rustls::{
+    ClientConfig, RootCertStore,
+    pki_types::{CertificateDer, ServerName, pem::PemObject as _},
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpStream, lookup_host},
+    task::spawn_blocking,
+    time::timeout,
+};
+use tokio_rustls::TlsConnector;
+
+use super::PATIENCE;
+use crate::{BoxError, network::AddressRange};
+
+/// A connection, encrypted or not.
+pub(super) trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
+
+/// Connects to one server.
+pub(super) struct Dialer {
+    server: Server,
+    is_of_app: bool,
+    own: Option<IpAddr>,
+    store: Arc<dyn Backend>,
+    tls: Option<TlsConnector>,
+}
+
+impl Dialer {
+    pub(super) fn new(
+        server: &Server,
+        is_of_app: bool,
+        own: &str,
+        store: &Arc<dyn Backend>,
+    ) -> Self {
+        Self {
+            server: server.clone(),
+            is_of_app,
+            own: own.parse().ok(),
+            store: Arc::clone(store),
+            tls: None,
+        }
+    }
+
+    pub(super) async fn connect(&mut self) -> Result<Box<dyn Connection>, String> {
+        let name = format!("{}:{}", self.server.host, self.server.port);
+        let connected = self.try_connect().await;
+        connected.map_err(|error| format!("no connection to {name}: {error}"))
+    }
+
+    async fn try_connect(&mut self) -> Result<Box<dyn Connection>, BoxError> {
+        let stream = self.tcp().await?;
+        stream.set_nodelay(true)?;
+        // Lines in this buffer are lost with the connection: it must be much smaller than what is sent again.
+        sockopt::set_socket_send_buffer_size(&stream, SEND_BUFFER_BYTES)?;
+        // Without this, the kernel would take a quarter of an hour to notice a receiver that has vanished.
+        sockopt::set_tcp_user_timeout(&stream, u32::try_from(PATIENCE.as_millis())?)?;
+        if !self.server.is_tls {
+            return Ok(Box::new(stream));
+        }
+        let tls = match &self.tls {
+            Some(tls) => tls,
+            None => {
+                let authority = self.server.authority.clone();
+                let tls = spawn_blocking(move || connector(&authority)).await??;
+                self.tls.insert(tls)
+            }
+        };
+        let name = ServerName::try_from(self.server.host.clone())?;
+        Ok(Box::new(tls.connect(name, stream).await?))
+    }
+
+    async fn tcp(&self) -> Result<TcpStream, BoxError> {
+        let cell = match self.is_of_app {
+            true => Some(self.cell().await?),
+            false => None,
+        };
+        let mut error: BoxError = "the name has no address".into();
+        for addr in lookup_host((&*self.server.host, self.server.port)).await? {
+            let addr = SocketAddr::new(addr.ip().to_canonical(), addr.port());
+            error = match refusal(addr, is_local(addr), cell.as_ref()) {
+                Some(why) => why.into(),
+                None => match timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await {
+                    Ok(Ok(stream)) => return Ok(stream),
+                    Ok(Err(error)) => error.into(),
+                    Err(_) => io::Error::from(io::ErrorKind::TimedOut).into(),
+                },
+            };
+        }
+        Err(error)
+    }
+
+    async fn cell(&self) -> Result<Cell, BoxError> {
+        let registry = Registry::new(Arc::clone(&self.store));
+        let hosts = registry
+            .instances(&ServiceName::parse("flynn-host")?)
+            .await?;
+        let addrs = hosts.iter().filter_map(|it| it.addr.parse().ok());
+        let range = self.store.get(&NetworkKey::Range.key()).await?;
+        let range = range.map(|entry| String::from_utf8_lossy(&entry.value).parse());
+        Ok(Cell {
+            hosts: addrs
+                .map(|it: SocketAddr| it.ip())
+                .chain(self.own)
+                .collect(),
+            jobs: range.transpose()?,
+            is_on_loopback: self.own.is_some_and(|own| own.is_loopback()),
+        })
+    }
+}
+
+/// The addresses of the cell.
+struct Cell {
+    hosts: Vec<IpAddr>,
+    jobs: Option<AddressRange>,
+    /// A cell on one machine, as for a trial: other loopback addresses stand for other machines.
+    is_on_loopback: bool,
+}
+
+/// Why a drain may not connect to `addr`, which `is_local` if this machine has it. The drain of an app is kept out of the `cell`.
+fn refusal(addr: SocketAddr, is_local: bool, cell: Option<&Cell>) -> Option<&'static str> {
+    let ip = addr.ip();
+    // Clouds serve the credentials of a machine at link-local addresses, and at the two that are named.
+    let is_special = match ip {
+        IpAddr::V4(ip) => {
+            ip.is_link_local() || ip.octets()[0] == 0 || ip.octets() == [100, 100, 100, 200]
+        }
+        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.segments()[..2] == [0xfd00, 0xec2],
+    };
+    if is_special || ip.is_unspecified() || ip.is_multicast() {
+        return Some("a drain may not reach link-local and other special addresses");
+    }
+    let cell = cell?;
+    let is_host = cell.hosts.contains(&ip);
+    let is_refused = if cell.jobs.is_some_and(|jobs| jobs.contains(ip)) {
+        true
+    } else if ip.is_loopback() && !is_host {
+        !cell.is_on_loopback
+    } else {
+        (is_host || is_local) && !OPEN_PORTS.contains(&addr.port())
+    };
+    is_refused.then_some("the drain of an app may reach the cluster's own machines only at their public addresses, on the ports 80, 443, 514 and 6514")
+}
+
+/// Does this machine have the address? Only then can it be bound.
+fn is_local(addr: SocketAddr) -> bool {
+    UdpSocket::bind((addr.ip(), 0)).is_ok()
+}
+
+fn connector(authority: &str) -> Result<TlsConnector, BoxError> {
+    let mut roots = RootCertStore::empty();
+    if authority.is_empty() {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    for certificate in CertificateDer::pem_slice_iter(authority.as_bytes()) {
+        roots.add(certificate?)?;
+    }
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    Ok(Arc::new(config).into())
+}
+
+/// The ports of routers, and those of a syslog server that an operator runs on a host.
+const OPEN_PORTS: [u16; 4] = [80, 443, 514, 6514];
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const SEND_BUFFER_BYTES: usize = 256 * 1024;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_drain_of_an_app_is_kept_out_of_the_cell_and_no_drain_reaches_link_local_addresses() {
+        let cell = Cell {
+            hosts: vec![[10, 0, 0, 2].into()],
+            jobs: Some("10.213.0.0/16".parse().unwrap()),
+            is_on_loopback: false,
+        };
+        for (addr, is_local, for_app, for_cluster) in [
+            ("203.0.113.5:1113", false, true, true),
+            ("10.0.0.9:514", false, true, true),
+            ("10.0.0.2:443", false, true, true),
+            ("10.0.0.2:1113", false, false, true),
+            ("192.168.0.1:5432", true, false, true),
+            ("10.213.4.2:80", false, false, true),
+            ("127.0.0.1:514", true, false, true),
+            ("[::1]:80", true, false, true),
+            ("0.0.0.0:80", false, false, false),
+            ("169.254.169.254:80", false, false, false),
+            ("[fe80::1]:80", false, false, false),
+            ("[fd00:ec2::254]:80", false, false, false),
+        ] {
+            let may = |cell| refusal(addr.parse().unwrap(), is_local, cell).is_none();
+            assert_eq!(
+                (may(Some(&cell)), may(None)),
+                (for_app, for_cluster),
+                "{addr}"
+            );
+        }
+    }
+}

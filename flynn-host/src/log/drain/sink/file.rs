@@ -1,0 +1,98 @@
+//! A rotated file: `NAME.log`, and the older `NAME.log.1` to `NAME.log.3`.
+
+use std::{
+    fs::{self, DirBuilder, OpenOptions},
+    io::{self, Write as _},
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use tokio::task::spawn_blocking;
+
+use super::{Batch, Format, Sink, Terms};
+
+#[derive(Clone)]
+pub(super) struct FileSink {
+    dir: PathBuf,
+    name: String,
+    file_bytes: u64,
+}
+
+impl FileSink {
+    pub(super) fn new(dir: &Path, name: &str) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            name: name.to_owned(),
+            file_bytes: FILE_BYTES,
+        }
+    }
+
+    fn path(&self, age: u32) -> PathBuf {
+        self.dir.join(match age {
+            0 => format!("{}.log", self.name),
+            _ => format!("{}.log.{age}", self.name),
+        })
+    }
+
+    fn append(&self, bytes: &[u8]) -> io::Result<()> {
+        let mut dir = DirBuilder::new();
+        dir.recursive(true).mode(0o700).create(&self.dir)?;
+        let mut length = fs::metadata(self.path(0)).map_or(0, |file| file.len());
+        if length + bytes.len() as u64 > self.file_bytes {
+            for age in (1..FILES).rev().filter(|age| self.path(age - 1).exists()) {
+                fs::rename(self.path(age - 1), self.path(age))?;
+            }
+            length = 0;
+        }
+        let mut options = OpenOptions::new();
+        let options = options.append(true).create(true).mode(0o600);
+        let mut file = options.open(self.path(0))?;
+        let written = file.write_all(bytes).and_then(|()| file.sync_data());
+        // A torn line would swallow the one after it.
+        written.inspect_err(|_| drop(file.set_len(length)))
+    }
+}
+
+#[async_trait]
+impl Sink for FileSink {
+    fn terms(&self) -> Terms {
+        Terms {
+            format: Format::Json,
+            max_bytes: 1 << 20,
+            max_lines: usize::MAX,
+            linger: Duration::from_secs(1),
+            confirms: true,
+        }
+    }
+
+    async fn send(&mut self, batch: Batch) -> Result<u64, String> {
+        let sink = self.clone();
+        let appended = spawn_blocking(move || sink.append(&batch.bytes)).await;
+        match appended.unwrap_or_else(|error| Err(error.into())) {
+            Ok(()) => Ok(0),
+            Err(error) => Err(format!("{}.log cannot be written: {error}", self.name)),
+        }
+    }
+}
+
+const FILE_BYTES: u64 = 32 << 20;
+const FILES: u32 = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_file_goes_when_a_new_one_begins() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut sink = FileSink::new(dir.path(), "all");
+        sink.file_bytes = 2;
+        for byte in b"0123456789a" {
+            sink.append(&[*byte]).unwrap();
+        }
+        let files = (0..10).filter_map(|age| fs::read_to_string(sink.path(age)).ok());
+        assert_eq!(files.collect::<Vec<_>>(), ["a", "89", "67", "45"]);
+    }
+}

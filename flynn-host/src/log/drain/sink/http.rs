@@ -1,0 +1,233 @@
+//! Sinks that take a batch in one HTTP request: Heroku's logplex format, Elasticsearch's bulk API, and S3.
+
+use std::{collections::BTreeMap, io::Write as _, time::Duration};
+
+use async_trait::async_trait;
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use flate2::{Compression, write::GzEncoder};
+use flynn_sched::{HostId, remote::log_drain::Resource};
+use http::{Method, Request, header};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper_util::rt::TokioIo;
+use jiff::Timestamp;
+use object_store::{
+    aws::{AmazonS3, AmazonS3Builder},
+    path::Path,
+    signer::Signer as _,
+};
+use serde::Deserialize;
+use sha2::{Digest as _, Sha256};
+use tokio::task::spawn_blocking;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{Batch, Format, Sink, Terms, dial::Dialer, patiently};
+use crate::{BoxError, wall::wall};
+
+pub(super) struct HttpSink {
+    dialer: Dialer,
+    resource: Resource,
+    api: Api,
+    connection: Option<(Sender, AbortOnDropHandle<hyper::Result<()>>)>,
+}
+
+type Sender = SendRequest<Full<Bytes>>;
+
+/// What the server expects.
+pub(super) enum Api {
+    Logplex {
+        token: String,
+    },
+    Bulk,
+    S3 {
+        /// Only signs requests. They are sent by the [`Dialer`], which checks where they go.
+        signer: AmazonS3,
+        prefix: String,
+        host: HostId,
+    },
+}
+
+impl Api {
+    pub(super) fn logplex(drain: &str) -> Self {
+        let token = format!("d.{drain}");
+        Self::Logplex { token }
+    }
+
+    pub(super) fn s3(resource: &Resource, region: &str, host: &HostId) -> Result<Self, String> {
+        let path = resource.path.trim_start_matches('/');
+        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+        // Without a key, the builder would look for the credentials of the machine.
+        let (key, secret) = resource.login.as_ref().ok_or("the bucket has no key")?;
+        let signer = AmazonS3Builder::new()
+            .with_endpoint(format!("https://{}", authority(resource)))
+            .with_bucket_name(bucket)
+            .with_region(region)
+            .with_access_key_id(key)
+            .with_secret_access_key(secret)
+            .build();
+        Ok(Self::S3 {
+            signer: signer.map_err(|error| format!("the bucket is not valid: {error}"))?,
+            prefix: prefix.to_owned(),
+            host: host.clone(),
+        })
+    }
+}
+
+impl HttpSink {
+    pub(super) fn new(dialer: Dialer, resource: Resource, api: Api) -> Self {
+        Self {
+            dialer,
+            resource,
+            api,
+            connection: None,
+        }
+    }
+
+    async fn request(
+        resource: &Resource,
+        api: &Api,
+        batch: Batch,
+    ) -> Result<Request<Full<Bytes>>, BoxError> {
+        // The same for a batch that is sent again.
+        let digest = |bytes: &[u8]| hex::encode_upper(&Sha256::digest(bytes)[..16]);
+        let request = Request::builder()
+            .header(header::HOST, authority(resource))
+            .header(header::USER_AGENT, "Flynn");
+        let mut request = match api {
+            Api::Logplex { token } => request
+                .header(header::CONTENT_TYPE, "application/logplex-1")
+                .header("logplex-msg-count", batch.sequences.len())
+                .header("logplex-frame-id", digest(&batch.bytes))
+                .header("logplex-drain-token", token)
+                // The format has no field for them.
+                .header("flynn-sequences", batch.ranges()),
+            Api::Bulk => request.header(header::CONTENT_TYPE, "application/x-ndjson"),
+            Api::S3 {
+                signer,
+                prefix,
+                host,
+            } => {
+                let body = spawn_blocking(move || gzip(&batch.bytes)).await??;
+                let time = Timestamp::try_from(wall())?.strftime("%Y/%m/%d/%H%M%S%.3f");
+                let name = format!("{prefix}/{time}-{host}-{}.ndjson.gz", digest(&body));
+                let name = Path::from(name);
+                let url = signer
+                    .signed_url(Method::PUT, &name, SIGNATURE_LIFE)
+                    .await?;
+                let path = format!("{}?{}", url.path(), url.query().unwrap_or_default());
+                return Ok(request.method(Method::PUT).uri(path).body(body.into())?);
+            }
+        };
+        if let Some((user, password)) = &resource.login {
+            let login = BASE64_STANDARD.encode(format!("{user}:{password}"));
+            request = request.header(header::AUTHORIZATION, format!("Basic {login}"));
+        }
+        let request = request.method(Method::POST).uri(&resource.path);
+        Ok(request.body(batch.bytes.into())?)
+    }
+
+    /// Returns the body of a successful answer.
+    async fn exchange(&mut self, request: Request<Full<Bytes>>) -> Result<Bytes, String> {
+        let failed = |error: hyper::Error| format!("the request failed: {error}");
+        let mut connection = self.connection.take();
+        if let Some((sender, _)) = &mut connection
+            && sender.ready().await.is_err()
+        {
+            connection = None;
+        }
+        let (mut sender, task) = match connection {
+            Some(connection) => connection,
+            None => {
+                let stream = TokioIo::new(self.dialer.connect().await?);
+                let (sender, task) = handshake(stream).await.map_err(failed)?;
+                (sender, AbortOnDropHandle::new(tokio::spawn(task)))
+            }
+        };
+        let answer = sender.send_request(request).await.map_err(failed)?;
+        if !answer.status().is_success() {
+            return Err(format!("the receiver answered {}", answer.status()));
+        }
+        let body = Limited::new(answer.into_body(), MAX_ANSWER_BYTES).collect();
+        let body = body
+            .await
+            .map_err(|error| format!("the answer broke off: {error}"))?;
+        self.connection = Some((sender, task));
+        Ok(body.to_bytes())
+    }
+}
+
+#[async_trait]
+impl Sink for HttpSink {
+    fn terms(&self) -> Terms {
+        let (format, max_bytes, max_lines, linger_ms) = match self.api {
+            Api::Logplex { .. } => (Format::Logplex, 512 * 1024, 500, 500),
+            Api::Bulk => (Format::Bulk, 1 << 20, 2000, 1000),
+            // Each object costs money.
+            Api::S3 { .. } => (Format::Json, 4 << 20, usize::MAX, 60_000),
+        };
+        Terms {
+            format,
+            max_bytes,
+            max_lines,
+            linger: Duration::from_millis(linger_ms),
+            confirms: true,
+        }
+    }
+
+    async fn send(&mut self, batch: Batch) -> Result<u64, String> {
+        let request = Self::request(&self.resource, &self.api, batch).await;
+        let request = request.map_err(|error| format!("no request can be made: {error}"))?;
+        let answer = patiently(self.exchange(request)).await?;
+        match self.api {
+            Api::Bulk => refused_items(&answer),
+            _ => Ok(0),
+        }
+    }
+}
+
+/// How many lines of a bulk request Elasticsearch will never take. Fails if it may take some later.
+fn refused_items(answer: &[u8]) -> Result<u64, String> {
+    #[derive(Deserialize)]
+    struct Answer {
+        items: Vec<BTreeMap<String, Item>>,
+    }
+    #[derive(Deserialize)]
+    struct Item {
+        status: u16,
+    }
+    let answer: Answer = serde_json::from_slice(answer)
+        .map_err(|_| "the answer is not that of Elasticsearch's bulk API")?;
+    let mut refused = 0;
+    for item in answer.items.iter().flat_map(BTreeMap::values) {
+        match item.status {
+            // 409: it has the line from an earlier attempt.
+            200..300 | 409 => {}
+            400 => refused += 1,
+            status => return Err(format!("the receiver answered {status} for a line")),
+        }
+    }
+    Ok(refused)
+}
+
+/// The value of the header `Host`.
+fn authority(resource: &Resource) -> String {
+    let server = &resource.server;
+    let host = match server.host.contains(':') {
+        true => format!("[{}]", server.host),
+        false => server.host.clone(),
+    };
+    match (server.is_tls, server.port) {
+        (true, 443) | (false, 80) => host,
+        (_, port) => format!("{host}:{port}"),
+    }
+}
+
+fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(bytes)?;
+    encoder.finish()
+}
+
+const MAX_ANSWER_BYTES: usize = 4 << 20;
+const SIGNATURE_LIFE: Duration = Duration::from_secs(900);

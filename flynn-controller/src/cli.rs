@@ -11,6 +11,7 @@ mod cron;
 mod database;
 mod deploy;
 mod doctor;
+mod drain;
 mod env;
 mod explain;
 mod health;
@@ -79,7 +80,7 @@ fn parse() -> Cli {
 }
 
 /// Commands of other platforms, and ours that do the same.
-const ELSEWHERE: [(&str, &str); 27] = [
+const ELSEWHERE: [(&str, &str); 29] = [
     ("addons", "resource"),
     ("apps:create", "create"),
     ("apps:destroy", "delete"),
@@ -93,6 +94,8 @@ const ELSEWHERE: [(&str, &str); 27] = [
     ("config:unset", "env unset"),
     ("domains:add", "route add http"),
     ("domains:remove", "route remove"),
+    ("drains:add", "drain add"),
+    ("drains:remove", "drain remove"),
     ("git:remote", "remote add"),
     ("keys:add", "key add"),
     ("keys:remove", "key remove"),
@@ -169,6 +172,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         } => job::list(&context, all, quiet, process_type.as_deref()).await,
         Command::Top => top::run(&context).await,
         Command::Log(args) => job::log(&context, args).await,
+        Command::Drain(args) => drain::run(&context, args).await,
         Command::Run(args) => return job::run(&context, args).await,
         Command::Exec { job, command } => return job::exec(&context, &job, command).await,
         Command::Kill { jobs } => job::kill(&context, &jobs).await,

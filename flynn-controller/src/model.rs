@@ -7,6 +7,7 @@ mod app;
 mod artifact;
 mod cron;
 mod deployment;
+mod drain;
 mod env;
 mod event;
 mod formation;
@@ -25,6 +26,7 @@ pub use app::{App, AppUpdate, Autoscale, Share};
 pub use artifact::Artifact;
 pub use cron::{Cron, Overlap};
 pub use deployment::{Canary, Deployment, DeploymentEvent, DeploymentStatus, NewDeployment};
+pub use drain::{Drain, NewDrain};
 pub use env::Env;
 pub use event::{
     AppDeletion, AppDeletionEvent, AppRelease, Event, EventKind, ReleaseDeletion,

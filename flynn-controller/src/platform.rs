@@ -6,6 +6,8 @@ mod autoscale;
 #[cfg(feature = "http")]
 mod canaries;
 mod crons;
+#[cfg(feature = "http")]
+mod drains;
 mod jobs;
 #[cfg(feature = "http")]
 mod load;

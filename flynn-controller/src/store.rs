@@ -21,6 +21,7 @@
 //! controller/providers/<name>                    Provider
 //! controller/resources/<name>                    Resource
 //! network/namespaces/<app>/links/<other>         nothing: what hosts follow, see flynn_sched::remote::network
+//! drains/{cluster,apps/<app>}/<id>               what hosts follow, see flynn_sched::remote::log_drain
 //! controller/claims/<name>                       who has it, under a lease
 //! controller/event-seq                           the last event's number
 //! controller/events/<number, 20 digits>          Event
@@ -35,6 +36,8 @@ mod apps;
 mod catalog;
 mod claims;
 mod deployments;
+#[cfg(feature = "http")]
+pub(crate) mod drains;
 mod events;
 mod formations;
 mod jobs;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use async_trait::async_trait;
-use flynn_sched::{Host, JobId, JobUsage, spec::Volume};
+use flynn_sched::{Host, JobId, JobUsage, remote::log_drain::DrainStatus, spec::Volume};
 use futures::stream::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -48,6 +48,15 @@ pub trait JobStreams: fmt::Debug + Send + Sync + 'static {
     /// When the host cannot be reached.
     async fn usage(&self, host: &Host) -> Result<BTreeMap<String, JobUsage>>;
 
+    /// How the log drains are doing on a host, by their ids. Hosts that ship no logs have none.
+    ///
+    /// # Errors
+    ///
+    /// When the host cannot be reached.
+    async fn drains(&self, _host: &Host) -> Result<BTreeMap<String, DrainStatus>> {
+        Ok(BTreeMap::new())
+    }
+
     /// Deletes a volume and what it holds. Deleting an absent one succeeds.
     ///
     /// # Errors
@@ -82,6 +91,29 @@ pub struct LogOptions {
     pub follow: bool,
     /// Only these streams; empty: all.
     pub streams: Vec<String>,
+    /// Only lines that this search finds; `lines` counts those.
+    pub search: LogSearch,
+}
+
+/// Which lines to find. The default finds all.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct LogSearch {
+    /// A line must contain each of these.
+    pub texts: Vec<String>,
+    /// Only lines of this time or later.
+    pub since: Option<Time>,
+    /// Only lines before this time.
+    pub until: Option<Time>,
+}
+
+impl LogSearch {
+    /// Does it find this line?
+    #[must_use]
+    pub fn finds(&self, line: &OutputLine) -> bool {
+        self.since.is_none_or(|since| line.time >= since)
+            && self.until.is_none_or(|until| line.time < until)
+            && self.texts.iter().all(|text| line.msg.contains(text))
+    }
 }
 
 /// How to attach.
@@ -111,8 +143,14 @@ pub struct LogQuery {
     pub lines: Option<usize>,
     /// Only this job, by id or UUID.
     pub job: Option<String>,
-    /// Only this process type; empty for one-off jobs.
+    /// Only this process type; empty for one-off jobs, `router` for the routers' lines about the app.
     pub process_type: Option<String>,
     /// Only these streams (`stdout`, `stderr`, `init`); empty: all.
     pub streams: Vec<String>,
+    /// Only lines that contain this text.
+    pub text: Option<String>,
+    /// Only lines of this time or later.
+    pub since: Option<Time>,
+    /// Only lines before this time.
+    pub until: Option<Time>,
 }

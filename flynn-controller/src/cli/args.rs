@@ -3,6 +3,8 @@
 // The manual reads this file, too, from another directory.
 #[path = "args/database.rs"]
 pub(super) mod database;
+#[path = "args/log.rs"]
+pub(super) mod log;
 #[path = "args/route.rs"]
 pub(super) mod route;
 #[path = "args/webhook.rs"]
@@ -16,6 +18,7 @@ use flynn_sched::Bytes;
 
 use self::{
     database::DatabaseCommand,
+    log::{DrainArgs, LogArgs},
     route::RouteCommand,
     webhook::{DeployCommand, WebhookCommand},
 };
@@ -183,6 +186,9 @@ pub(crate) enum Command {
     /// Show the log of an app.
     #[command(alias = "logs")]
     Log(LogArgs),
+    /// Send the log to syslog, an HTTPS endpoint, Elasticsearch, S3 or a file.
+    #[command(alias = "drains")]
+    Drain(DrainArgs),
     /// Run a command in a new job of an app, attached to this terminal.
     Run(RunArgs),
     /// Run a command in a job that is up; a shell if it is left out.
@@ -428,29 +434,6 @@ pub(crate) enum OnOverlap {
     Allow,
     /// The last one is stopped.
     Replace,
-}
-
-/// `flynn log …`
-#[derive(Debug, Args)]
-pub(crate) struct LogArgs {
-    /// Follow.
-    #[arg(short, long)]
-    pub(crate) follow: bool,
-    /// Only this job, such as web.1.
-    #[arg(short, long)]
-    pub(crate) job: Option<String>,
-    /// Show only the last N lines, counted over all jobs.
-    #[arg(short = 'n', long, value_name = "N")]
-    pub(crate) number: Option<usize>,
-    /// Leave out time and job.
-    #[arg(short, long)]
-    pub(crate) raw_output: bool,
-    /// Print the jobs' standard error to standard error.
-    #[arg(short, long)]
-    pub(crate) split_stderr: bool,
-    /// Only this process type.
-    #[arg(short = 't', long, value_name = "TYPE")]
-    pub(crate) process_type: Option<String>,
 }
 
 /// `flynn run …`

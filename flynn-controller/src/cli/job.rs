@@ -7,12 +7,12 @@ use flynn_discovery::{
     cli::interactive::{Input, lend, terminal_size, write},
     http::Upgraded,
 };
-use flynn_sched::{Bytes, JobUsage};
+use flynn_sched::{Bytes, JobUsage, remote::log_drain::LogDrain};
 use futures::TryStreamExt as _;
 use tokio::io::{stderr, stdout};
 
 use super::{
-    args::{LogArgs, RunArgs},
+    args::{RunArgs, log::LogArgs},
     context::{Context, about, release},
     output::{Format, ago, job_state, line, note, table},
     release::{check_type, name_in},
@@ -22,7 +22,7 @@ use crate::{
         Client, LogQuery,
         attach::{self, FromJob},
     },
-    model::{App, Env, Job, JobState, NewExec, NewJob},
+    model::{App, Env, Job, JobState, NewExec, NewJob, Time},
 };
 
 pub(super) async fn list(
@@ -85,10 +85,28 @@ pub(super) async fn kill(context: &Context, jobs: &[String]) -> Result<()> {
     Ok(())
 }
 
+/// Reads a time, or how long ago it was.
+fn time_of(text: &str) -> Result<Time> {
+    let ago = text.parse::<jiff::Span>().ok().and_then(|span| {
+        let ago = span.to_duration(jiff::SpanRelativeTo::days_are_24_hours());
+        let millis = u64::try_from(ago.ok()?.as_millis().abs()).ok()?;
+        Some(Time::from_millis(
+            Time::now().as_millis().saturating_sub(millis),
+        ))
+    });
+    match ago.or_else(|| Time::parse(text)) {
+        Some(time) => Ok(time),
+        None => bail!(
+            "{text:?} is not a time: write 10m, 2h or 3d for so long ago, or 2026-12-24T18:00:00Z"
+        ),
+    }
+}
+
 pub(super) async fn log(context: &Context, args: LogArgs) -> Result<()> {
     let (client, app) = context.on_app().await?;
     // One-off jobs have none.
-    if let Some(name) = args.process_type.as_deref().filter(|name| !name.is_empty()) {
+    let is_of_app = |name: &&str| !["", LogDrain::ROUTER].contains(name);
+    if let Some(name) = args.process_type.as_deref().filter(is_of_app) {
         check_type(&client, &app, name).await?;
     }
     let query = LogQuery {
@@ -96,6 +114,9 @@ pub(super) async fn log(context: &Context, args: LogArgs) -> Result<()> {
         lines: args.number,
         job: args.job,
         process_type: args.process_type,
+        text: args.grep,
+        since: args.since.as_deref().map(time_of).transpose()?,
+        until: args.until.as_deref().map(time_of).transpose()?,
         ..LogQuery::default()
     };
     let lines = client.log(&app.name, &query).await;
@@ -112,8 +133,9 @@ pub(super) async fn log(context: &Context, args: LogArgs) -> Result<()> {
                 let time = entry.timestamp.map(|time| time.to_string());
                 let time = time.as_deref().and_then(|time| time.get(..19));
                 format!(
-                    "{}Z app[{}]: {}",
+                    "{}Z {}[{}]: {}",
                     time.unwrap_or_default(),
+                    entry.source,
                     entry.job_name,
                     entry.msg
                 )

@@ -14,13 +14,14 @@ use super::{
     openapi::{Declared, schema_of},
     server::{
         For, Object, Problem, Server, apps, events, formations, jobs, keys, logs, releases, routes,
-        volumes,
+        sinks, volumes,
     },
 };
 use crate::model::{
-    App, AppLoad, AppUpdate, Artifact, Autoscale, Cron, Deployment, Event, ExpandedFormation,
-    Formation, HostSummary, Job, Key, LogLine, NewDeployment, NewExec, NewJob, NewResource,
-    NewRoute, Primary, Provider, Release, Resource, Rewind, Rewound, Route, ScaleRequest, Volume,
+    App, AppLoad, AppUpdate, Artifact, Autoscale, Cron, Deployment, Drain, Event,
+    ExpandedFormation, Formation, HostSummary, Job, Key, LogLine, NewDeployment, NewDrain, NewExec,
+    NewJob, NewResource, NewRoute, Primary, Provider, Release, Resource, Rewind, Rewound, Route,
+    ScaleRequest, Volume,
 };
 
 /// Makes an answer of what an operation returns.
@@ -152,6 +153,19 @@ operations! {
     /// Removes a command from the timetable. A run that is under way is stopped.
     DELETE "/apps/{app}/crons/{cron}" delete_cron(app, cron);
 
+    /// The log drains of an app, newest first, and how they are doing.
+    GET "/apps/{app}/drains" drains(app) -> Vec<Drain>;
+    /// Sends an app's lines to a receiver from now on.
+    POST "/apps/{app}/drains" add_drain(app) {NewDrain} -> Drain;
+    /// Removes a drain of an app.
+    DELETE "/apps/{app}/drains/{drain}" remove_drain(app, drain) -> Drain;
+    /// The log drains that have the lines of all apps, newest first, and how they are doing.
+    GET "/drains" cluster_drains() -> Vec<Drain>;
+    /// Sends the lines of all apps to a receiver from now on.
+    POST "/drains" add_cluster_drain() {NewDrain} -> Drain;
+    /// Removes a drain that has the lines of all apps.
+    DELETE "/drains/{drain}" remove_cluster_drain(drain) -> Drain;
+
     /// All artifacts, newest first.
     GET "/artifacts" artifacts() -> Vec<Artifact>;
     /// Registers an artifact; the one with this kind and URI is returned if there is one.
@@ -255,6 +269,14 @@ operations! {
     POST "/apps/{app}/meta" apps::set_meta {AppUpdate} -> App;
     /// What the jobs of an app wrote: a line of JSON for each of theirs, or events for who accepts `text/event-stream`.
     GET "/apps/{app}/log" logs::log [logs::Which] -> LogLine;
+    /// The syslog drains for all apps, as clients of the original Flynn know them.
+    GET "/sinks" sinks::all -> Vec<sinks::Sink>;
+    /// Adds a syslog drain for all apps.
+    POST "/sinks" sinks::add {sinks::Sink} -> sinks::Sink;
+    /// One syslog drain for all apps.
+    GET "/sinks/{sink}" sinks::one -> sinks::Sink;
+    /// Removes a syslog drain for all apps.
+    DELETE "/sinks/{sink}" sinks::remove -> sinks::Sink;
     /// Creates a release.
     POST "/releases" releases::create [releases::Maker] {Release} -> Release;
     /// The current release of an app.

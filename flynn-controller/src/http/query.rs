@@ -91,6 +91,9 @@ pub(super) fn log_path(log: &LogQuery, app: &str) -> String {
     query.number("lines", log.lines);
     query.text("job_id", log.job.as_deref());
     query.text("process_type", log.process_type.as_deref());
+    query.text("text", log.text.as_deref());
+    query.text("since", log.since.map(|time| time.to_string()).as_deref());
+    query.text("until", log.until.map(|time| time.to_string()).as_deref());
     let streams = log.streams.join(",");
     query.text("stream_types", (!streams.is_empty()).then_some(&*streams));
     query.on(&format!("/apps/{}/log", segment(app)))

@@ -11,6 +11,7 @@ pub(super) mod keys;
 pub(super) mod logs;
 pub(super) mod releases;
 pub(super) mod routes;
+pub(super) mod sinks;
 pub(super) mod volumes;
 
 use std::{fmt, sync::Arc};

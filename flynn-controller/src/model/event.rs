@@ -130,6 +130,10 @@ kinds! {
     Route = "route",
     /// A route was deleted; the data is the route.
     RouteDeletion = "route_deletion",
+    /// A log drain was added; [`Drain`](super::Drain).
+    Drain = "drain",
+    /// A log drain was removed; [`Drain`](super::Drain).
+    DrainDeletion = "drain_deletion",
 }
 
 impl fmt::Display for EventKind {

@@ -341,7 +341,7 @@ pub struct LogLine {
         skip_serializing_if = "String::is_empty"
     )]
     pub process_type: String,
-    /// `app`.
+    /// `app`, or `router` for a router's line about a request to the app.
     #[serde(deserialize_with = "nullable")]
     pub source: String,
     /// `stdout`, `stderr`, or `init` for what the host says.

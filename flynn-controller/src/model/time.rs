@@ -32,6 +32,12 @@ impl Time {
         u64::try_from(self.0.as_millisecond()).unwrap_or(0)
     }
 
+    /// Microseconds since the Unix epoch; 0 for earlier times.
+    #[must_use]
+    pub fn as_micros(self) -> u64 {
+        u64::try_from(self.0.as_microsecond()).unwrap_or(0)
+    }
+
     /// So much later.
     pub(crate) fn after(self, time: Duration) -> Self {
         let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);

@@ -1,4 +1,4 @@
-//! What the jobs of an app wrote, merged in the order of time.
+//! What the jobs of an app wrote, and the routers about its requests, merged in the order of time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,19 +6,19 @@ use std::{
     time::Duration,
 };
 
-use flynn_sched::{ClusterState, GroupId, Host, HostId, JobId, Phase};
+use flynn_sched::{ClusterState, GroupId, Host, HostId, JobId, Phase, remote::log_drain::LogDrain};
 use futures::{
-    FutureExt as _, StreamExt as _,
+    FutureExt as _, StreamExt as _, TryStreamExt as _,
     future::{BoxFuture, join_all},
     stream::{self, BoxStream, SelectAll},
 };
 use tokio::time::timeout;
 
-use super::{Platform, jobs::jobs_of};
+use super::{Platform, jobs::jobs_of, parent_ref};
 use crate::{
     Error, Result,
-    model::{Job, LogLine, Time},
-    streams::{JobStreams, LogOptions, LogQuery, OutputLine},
+    model::{App, Job, LogLine, Time},
+    streams::{JobStreams, LogOptions, LogQuery, LogSearch, OutputLine},
     track::describe,
 };
 
@@ -56,6 +56,11 @@ impl Platform {
         let states = self.cluster.watch();
         let state = self.cluster.snapshot().await?;
         let mut jobs = self.jobs(&app.id).await?;
+        let router = self.router_for(&app, &query).await?;
+        if let Some(router) = &router {
+            let routers = self.jobs(router).await?;
+            jobs.extend(routers.into_iter().map(as_router));
+        }
         // A job without a name yet may turn out to be the one that is asked for.
         let seen: BTreeSet<String> = jobs
             .iter()
@@ -67,15 +72,10 @@ impl Platform {
             return Err(Error::missing(format_args!("job {job}")));
         }
         jobs.truncate(MAX_JOBS);
-        let past = LogOptions {
-            lines: query.lines,
-            follow: false,
-            streams: query.streams.clone(),
-        };
         let mut reads: Vec<BoxFuture<'static, Vec<LogLine>>> = Vec::new();
         for job in &jobs {
             if let Some(host) = host_of(&state, job) {
-                let (streams, past) = (Arc::clone(&streams), past.clone());
+                let (streams, past) = (Arc::clone(&streams), options(&query, &app.id, job));
                 reads.push(read(streams, host, job.clone(), past).boxed());
             }
         }
@@ -106,6 +106,7 @@ impl Platform {
             platform: self.clone(),
             streams,
             app: app.id,
+            router,
             query,
             seen,
             live: SelectAll::new(),
@@ -121,6 +122,22 @@ impl Platform {
 }
 
 impl Platform {
+    /// The id of the routers' app, if the query asks for their lines about `app`.
+    async fn router_for(&self, app: &App, query: &LogQuery) -> Result<Option<String>> {
+        let is_asked = query.job.is_none()
+            && query
+                .process_type
+                .as_deref()
+                .is_none_or(|it| it == LogDrain::ROUTER)
+            && (query.streams.is_empty() || query.streams.iter().any(|it| it == "stdout"));
+        if !is_asked {
+            return Ok(None);
+        }
+        let router = self.store.app(LogDrain::ROUTER).await?;
+        let router = router.filter(|router| router.is_system() && router.id != app.id);
+        Ok(router.map(|router| router.id))
+    }
+
     /// The last lines of a job of `group`: of the one that wrote last, and of none that is up if another one is not.
     /// Few and short, and none if its host does not answer soon: they are to explain a failure that people wait to hear
     /// of.
@@ -167,6 +184,8 @@ struct Follow {
     platform: Platform,
     streams: Arc<dyn JobStreams>,
     app: String,
+    /// The app of the routers, if their lines are followed too.
+    router: Option<String>,
     query: Arc<LogQuery>,
     /// Jobs that are or were followed.
     seen: BTreeSet<String>,
@@ -178,13 +197,13 @@ impl Follow {
     fn add(&mut self, host: Arc<Host>, job: Job, lines: usize, mut mark: Mark) {
         let (platform, streams) = (self.platform.clone(), Arc::clone(&self.streams));
         let query = Arc::clone(&self.query);
+        let options = LogOptions {
+            lines: Some(lines),
+            follow: true,
+            ..options(&query, &self.app, &job)
+        };
         let lines = async move {
             let job = platform.with_name(job).await;
-            let options = LogOptions {
-                lines: Some(lines),
-                follow: true,
-                streams: query.streams.clone(),
-            };
             if admits(&query, &job) {
                 open(&*streams, &host, job, &options).await
             } else {
@@ -202,7 +221,9 @@ impl Follow {
 
     /// Follows jobs that were not there before.
     fn look(&mut self, state: &ClusterState) {
+        let routers = self.router.iter().flat_map(|app| jobs_of(state, app));
         let jobs: Vec<Job> = jobs_of(state, &self.app)
+            .chain(routers.map(as_router))
             .filter(|job| may_write(state, job))
             .filter(|job| !self.seen.contains(&job.uuid))
             .collect();
@@ -286,11 +307,16 @@ async fn open(
 ) -> Option<BoxStream<'static, Result<LogLine>>> {
     let id = JobId::parse(&*job.uuid).ok()?;
     match streams.log(host, &id, options).await {
-        Ok(lines) => Some(
-            lines
-                .map(move |line| line.map(|line| label(&job, line)))
-                .boxed(),
-        ),
+        Ok(lines) => {
+            // A host of an earlier release does not search, and would show a router's lines about other apps.
+            let search = options.search.clone();
+            let found = lines.try_filter(move |line| std::future::ready(search.finds(line)));
+            // The loss of a router's host does not end the log of an app that runs elsewhere.
+            let is_optional = is_router(&job);
+            let found =
+                found.take_while(move |line| std::future::ready(line.is_ok() || !is_optional));
+            Some(found.map_ok(move |line| label(&job, line)).boxed())
+        }
         Err(error) => {
             tracing::debug!(job = %job.id, %error, "the output of a job cannot be read");
             None
@@ -298,15 +324,60 @@ async fn open(
     }
 }
 
+/// The text in the routers' lines about the requests to an app.
+pub(super) fn request_marker(app: &str) -> String {
+    flynn_router::access_log_marker(&parent_ref(app))
+}
+
+/// A router as it appears in the log of another app: of the type `router`, and of no app.
+fn as_router(job: Job) -> Job {
+    Job {
+        app: String::new(),
+        name: job.host_id.clone(),
+        process_type: LogDrain::ROUTER.to_owned(),
+        ..job
+    }
+}
+
+fn is_router(job: &Job) -> bool {
+    job.app.is_empty()
+}
+
+/// What to ask of a job's host for the past of `app`.
+fn options(query: &LogQuery, app: &str, job: &Job) -> LogOptions {
+    let marker = is_router(job).then(|| request_marker(app));
+    LogOptions {
+        lines: query.lines,
+        follow: false,
+        streams: match is_router(job) {
+            true => Vec::new(),
+            false => query.streams.clone(),
+        },
+        search: LogSearch {
+            texts: marker.into_iter().chain(query.text.clone()).collect(),
+            since: query.since,
+            until: query.until,
+        },
+    }
+}
+
 fn label(job: &Job, line: OutputLine) -> LogLine {
+    let (source, stream, msg) = match is_router(job) {
+        // The time and the id of the app say nothing new.
+        true => {
+            let request = line.msg.split_once("\" ").map_or(&*line.msg, |it| it.1);
+            (LogDrain::ROUTER, "stdout".to_owned(), request.to_owned())
+        }
+        false => ("app", line.stream, line.msg),
+    };
     LogLine {
         host_id: job.host_id.clone(),
         job_id: job.uuid.clone(),
         job_name: job.name.clone(),
-        msg: line.msg,
+        msg,
         process_type: job.process_type.clone(),
-        source: "app".to_owned(),
-        stream: line.stream,
+        source: source.to_owned(),
+        stream,
         timestamp: Some(line.time),
     }
 }

@@ -2,6 +2,7 @@
 
 use flynn_discovery::backend::{Condition, Key};
 use flynn_router::Route;
+use flynn_sched::{Namespace, remote::log_drain::LogDrain};
 
 use super::{
     NewEvent, Store, Stored, Txn,
@@ -248,6 +249,9 @@ impl Store {
             }
             keys.extend(self.claims_of(id).await?);
             keys.extend(self.links_of(&stored.value).await?);
+            let drains = LogDrain::of(Some(&Namespace::parse(&**id)?));
+            let drains = list_all(&*self.backend, &drains).await?;
+            keys.extend(drains.into_iter().map(|entry| entry.key));
             for kind in ["state/formations", "state/scales", "jobs"] {
                 let prefix = prefix(format_args!("{kind}/{id}"))?;
                 let entries = list_all(&*self.backend, &prefix).await?;

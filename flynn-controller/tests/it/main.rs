@@ -13,6 +13,8 @@ mod crons;
 mod databases;
 mod deploy;
 #[cfg(feature = "cli")]
+mod drains;
+#[cfg(feature = "cli")]
 mod explain;
 mod faulty;
 mod guards;

@@ -1,23 +1,18 @@
-//! What clients of the original Flynn ask for, and this platform does not have: it answers an empty list, or says what to do instead.
+//! What clients of the original Flynn ask for, and this platform does not have: it says what to do instead.
 
-use axum::{
-    Router,
-    routing::{any, get},
-};
-use flynn_discovery::http::{Failure, Json};
+use axum::{Router, routing::any};
+use flynn_discovery::http::Failure;
 use http::StatusCode;
 
 use super::Server;
 
 pub(super) fn routes() -> Router<Server> {
     let paths = [
-        ("/sinks/{sink}", SINKS),
         ("/domain", DOMAIN),
         ("/backup", BACKUP),
         ("/apps/{app}/gc", GARBAGE),
     ];
-    let no_sinks = get(async || Json::<[(); 0]>([]));
-    let mut routes = Router::new().route("/sinks", no_sinks.fallback(async || absent(SINKS)));
+    let mut routes = Router::new();
     for (path, why) in paths {
         routes = routes.route(path, any(async move || absent(why)));
     }
@@ -28,7 +23,6 @@ fn absent(why: &str) -> Failure {
     Failure::new(StatusCode::NOT_IMPLEMENTED, "not_implemented", why)
 }
 
-const SINKS: &str = "the platform sends logs nowhere yet: read them with `flynn log -f`";
 const DOMAIN: &str =
     "the platform keeps its domain: give an app another one with `flynn route add http DOMAIN`";
 /// What the original saves with `flynn cluster backup`.

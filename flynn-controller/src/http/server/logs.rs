@@ -11,7 +11,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Answer, For, answer::failure};
-use crate::{Error, model::LogLine, streams::LogQuery};
+use crate::{
+    Error,
+    model::{LogLine, Time},
+    streams::LogQuery,
+};
 
 /// The most lines that can be asked for.
 const MAX_LINES: usize = 10_000;
@@ -29,6 +33,12 @@ pub(in crate::http) struct Which {
     process_type: Option<String>,
     /// Only `stdout` or `stderr`; both with a comma between them.
     stream_types: Option<String>,
+    /// Only lines that contain this text.
+    text: Option<String>,
+    /// Only lines of this time or later.
+    since: Option<Time>,
+    /// Only lines before this time.
+    until: Option<Time>,
 }
 
 /// The event form of a line.
@@ -60,6 +70,9 @@ pub(in crate::http) async fn log(
             .filter(|name| !name.is_empty())
             .map(str::to_owned)
             .collect(),
+        text: which.text,
+        since: which.since,
+        until: which.until,
     };
     let lines = platform.log(&app, query).await?;
     let lines = lines.map(|line| line.map_err(failure));

@@ -1,0 +1,110 @@
+//! drain list, add, remove.
+
+use anyhow::{Context as _, Result, bail};
+
+use super::{
+    args::log::{DrainArgs, DrainCommand},
+    context::Context,
+    output::{ago, note, red, table, yellow},
+};
+use crate::model::{Drain, NewDrain};
+
+pub(super) async fn run(context: &Context, args: DrainArgs) -> Result<()> {
+    let (client, app) = match args.all_apps {
+        true => (context.client()?, None),
+        false => context
+            .on_app()
+            .await
+            .map(|(it, app)| (it, Some(app.name)))?,
+    };
+    let list = async || match &app {
+        Some(app) => client.drains(app).await,
+        None => client.cluster_drains().await,
+    };
+    let command = match app {
+        Some(_) => "flynn drain",
+        None => "flynn drain --all-apps",
+    };
+    match args.command.unwrap_or(DrainCommand::List) {
+        DrainCommand::List => context.format.print(&list().await?, |it| report(it)),
+        DrainCommand::Add {
+            url,
+            process_type,
+            grep,
+            authority,
+            prefix,
+        } => {
+            let url = match &*url {
+                "-" => std::io::read_to_string(std::io::stdin())?.trim().to_owned(),
+                _ => url,
+            };
+            let authority = authority.map(|path| {
+                std::fs::read_to_string(&path)
+                    .with_context(|| format!("{} cannot be read", path.display()))
+            });
+            let new = NewDrain {
+                url,
+                process_types: process_type,
+                text: grep.unwrap_or_default(),
+                authority: authority.transpose()?.unwrap_or_default(),
+                prefix: prefix.unwrap_or_default(),
+                use_ids: false,
+            };
+            let drain = match &app {
+                Some(app) => client.add_drain(app, &new).await?,
+                None => client.add_cluster_drain(&new).await?,
+            };
+            context.format.print(&drain, |drain| {
+                format!(
+                    "New lines go to {}. `{command}` shows whether they arrive.",
+                    drain.url
+                )
+            })
+        }
+        DrainCommand::Remove { drain: name } => {
+            let mut drains = list().await?;
+            drains.retain(|it| !name.is_empty() && it.id.starts_with(&name) || it.url == name);
+            // The name is not repeated: it may be a URL with its password.
+            let [drain] = &drains[..] else {
+                bail!("{} drains match: take an id from `{command}`", drains.len());
+            };
+            match &app {
+                Some(app) => client.remove_drain(app, &drain.id).await?,
+                None => client.remove_cluster_drain(&drain.id).await?,
+            };
+            note(&format!("No more lines go to {}.", drain.url));
+            Ok(())
+        }
+    }
+}
+
+fn report(drains: &[Drain]) -> String {
+    let rows = drains.iter().map(|drain| {
+        let text = (!drain.text.is_empty()).then(|| format!("{:?}", drain.text));
+        let filter = drain.process_types.iter().cloned().chain(text);
+        let error = format!("{} ({})", drain.last_error, ago(drain.last_error_at));
+        [
+            drain.id.chars().take(8).collect(),
+            drain.url.clone(),
+            filter.collect::<Vec<_>>().join(" "),
+            match drain.failing {
+                true => red("failing"),
+                false => "ok".to_owned(),
+            },
+            drain.lag_lines.to_string(),
+            drain.dropped_lines.to_string(),
+            drain.last_error_at.map(|_| error).unwrap_or_default(),
+        ]
+    });
+    let mut report = table(
+        ["ID", "URL", "ONLY", "STATE", "LAG", "DROPPED", "LAST ERROR"],
+        rows,
+    );
+    if let Some(drain) = drains.iter().find(|it| !it.silent_hosts.is_empty()) {
+        let hosts = drain.silent_hosts.join(", ");
+        report += &yellow(&format!(
+            "\nThese hosts did not answer, and are not counted: {hosts}"
+        ));
+    }
+    report
+}

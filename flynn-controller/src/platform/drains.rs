@@ -1,0 +1,166 @@
+//! Log drains: the controller keeps them, and each host ships the lines of its own jobs.
+
+mod url;
+
+use std::time::Duration;
+
+use flynn_sched::{
+    Namespace,
+    remote::log_drain::{DrainStatus, DrainedApp, LogDrain, Target},
+};
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use super::{Platform, logs::request_marker};
+use crate::{
+    Error, Result,
+    model::{App, Drain, NewDrain, Time, check_type, new_id},
+    store::drains::shown,
+};
+
+/// How long a host may take to tell how its drains are doing.
+const STATUS_DEADLINE: Duration = Duration::from_secs(2);
+
+/// The longest URL, text and prefix.
+const MAX_TEXT_BYTES: usize = 2048;
+const MAX_AUTHORITY_BYTES: usize = 32 * 1024;
+const MAX_TYPES: usize = 32;
+
+impl Platform {
+    /// The drains of an app, newest first, and how they are doing.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`] for an unknown app.
+    pub async fn drains(&self, app: &str) -> Result<Vec<Drain>> {
+        self.drains_with_status(Some(&self.app(app).await?)).await
+    }
+
+    /// The drains that have the lines of all apps, newest first, and how they are doing.
+    ///
+    /// # Errors
+    ///
+    /// When the store or the cell cannot be read.
+    pub async fn cluster_drains(&self) -> Result<Vec<Drain>> {
+        self.drains_with_status(None).await
+    }
+
+    /// Sends an app's lines to a receiver from now on, and the routers' lines about its requests.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] names the field; [`Error::Exists`] if the app has a drain to that receiver.
+    pub async fn add_drain(&self, app: &str, new: NewDrain) -> Result<Drain> {
+        let drain = self.create_drain(Some(&self.app(app).await?), new).await?;
+        Ok(shown(&drain))
+    }
+
+    /// Sends the lines of all apps to a receiver from now on, those of the platform included.
+    ///
+    /// # Errors
+    ///
+    /// As [`add_drain`](Self::add_drain).
+    pub async fn add_cluster_drain(&self, new: NewDrain) -> Result<Drain> {
+        Ok(shown(&self.create_drain(None, new).await?))
+    }
+
+    /// Removes a drain of an app. Lines that still wait are not sent.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`].
+    pub async fn remove_drain(&self, app: &str, id: &str) -> Result<Drain> {
+        let app = self.app(app).await?;
+        Ok(shown(&self.store.remove_drain(Some(&app), id).await?))
+    }
+
+    /// Removes a drain that has the lines of all apps.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`].
+    pub async fn remove_cluster_drain(&self, id: &str) -> Result<Drain> {
+        Ok(shown(&self.store.remove_drain(None, id).await?))
+    }
+
+    pub(crate) async fn create_drain(&self, app: Option<&App>, new: NewDrain) -> Result<LogDrain> {
+        for (field, text) in [
+            ("url", &new.url),
+            ("text", &new.text),
+            ("prefix", &new.prefix),
+        ] {
+            if text.len() > MAX_TEXT_BYTES || text.contains('\n') {
+                let why = format!("must be one line of at most {MAX_TEXT_BYTES} bytes");
+                return Err(Error::invalid(field, why));
+            }
+        }
+        if new.authority.len() > MAX_AUTHORITY_BYTES || new.process_types.len() > MAX_TYPES {
+            return Err(Error::refused(format!(
+                "a drain has at most {MAX_TYPES} process types and {MAX_AUTHORITY_BYTES} bytes of authorities"
+            )));
+        }
+        new.process_types.iter().try_for_each(|it| check_type(it))?;
+        let (target, shown_url) = url::parse(&new.url, &new.authority)?;
+        if app.is_some() && matches!(target, Target::File { .. }) {
+            let why = "only a drain for all apps may write files on the hosts: add --all-apps";
+            return Err(Error::refused(why));
+        }
+        let drained = |app: &App| {
+            Ok::<_, Error>(DrainedApp {
+                namespace: Namespace::parse(&*app.id)?,
+                name: app.first_name().to_owned(),
+                request_marker: request_marker(&app.id),
+            })
+        };
+        let drain = LogDrain {
+            id: new_id(),
+            app: app.map(drained).transpose()?,
+            target,
+            shown_url,
+            process_types: new.process_types,
+            text: new.text,
+            uses_ids: new.use_ids,
+            prefix: new.prefix,
+            created_ms: Time::now().as_millis(),
+        };
+        self.store.add_drain(app, &drain).await?;
+        Ok(drain)
+    }
+
+    async fn drains_with_status(&self, app: Option<&App>) -> Result<Vec<Drain>> {
+        let mut drains: Vec<Drain> = self.store.drains(app).await?.iter().map(shown).collect();
+        let Some(streams) = self.streams.as_ref().filter(|_| !drains.is_empty()) else {
+            return Ok(drains);
+        };
+        let state = self.cluster.snapshot().await?;
+        let asked = state.hosts().map(|host| async {
+            let statuses = timeout(STATUS_DEADLINE, streams.drains(&host.host)).await;
+            (host.id().to_string(), statuses.ok().and_then(Result::ok))
+        });
+        for (host, statuses) in join_all(asked).await {
+            for drain in &mut drains {
+                match statuses.as_ref().map(|all| all.get(&drain.id)) {
+                    Some(Some(status)) => add_status(drain, &host, status),
+                    // The host has no job of the app.
+                    Some(None) => {}
+                    None => drain.silent_hosts.push(host.clone()),
+                }
+            }
+        }
+        Ok(drains)
+    }
+}
+
+/// Adds one host's figures. The error of a host that still fails goes before a later one of a host that works again.
+fn add_status(drain: &mut Drain, host: &str, status: &DrainStatus) {
+    drain.lag_lines = drain.lag_lines.saturating_add(status.lag_lines);
+    drain.dropped_lines = drain.dropped_lines.saturating_add(status.dropped_lines);
+    let Some((error, at_ms)) = &status.last_error else {
+        return;
+    };
+    let at = Some(Time::from_millis(*at_ms));
+    if (status.is_failing, at) > (drain.failing, drain.last_error_at) {
+        (drain.failing, drain.last_error_at) = (status.is_failing, at);
+        drain.last_error = format!("{host}: {error}");
+    }
+}

@@ -15,7 +15,7 @@ use flynn_discovery::{
 use flynn_host::{blob::Servers, network::AddressRange};
 use flynn_sched::{
     Cluster as _, ClusterState, HostId, Job,
-    remote::{DiscoveryCluster, network::NetworkKey},
+    remote::{DiscoveryCluster, log_drain::LogDrain, network::NetworkKey},
 };
 use futures::StreamExt as _;
 use tokio::{sync::watch, time::sleep};
@@ -61,6 +61,7 @@ fn role(name: &str) -> Role {
             reads: &[
                 "blobs/",
                 "cell/",
+                "drains/",
                 "identity/hosts/",
                 "network/",
                 "router/routes/",
@@ -76,6 +77,7 @@ fn role(name: &str) -> Role {
                 "cell/seq/",
                 "cell/specs/{hash}",
                 "cell/status/{host}/",
+                "drains/cluster/",
                 "identity/hosts/",
                 "network/",
                 "services/",
@@ -89,8 +91,22 @@ fn role(name: &str) -> Role {
                 Right::Observe,
                 Right::Control,
             ],
-            reads: &["cell/", "controller/", "network/", "router/", "services/"],
-            writes: &["cell/", "controller/", "network/", "router/", "services/"],
+            reads: &[
+                "cell/",
+                "controller/",
+                "drains/",
+                "network/",
+                "router/",
+                "services/",
+            ],
+            writes: &[
+                "cell/",
+                "controller/",
+                "drains/",
+                "network/",
+                "router/",
+                "services/",
+            ],
         },
         "scheduler" => Role {
             rights: &[Right::Discover, Right::Store],
@@ -215,6 +231,13 @@ impl Roles {
         }
     }
 
+    /// Are these the log drains of an app that has a job on the host?
+    fn is_drain_for(&self, host: &str, keys: &str) -> bool {
+        let is_for =
+            |job: &Arc<Job>| keys.starts_with(LogDrain::of(Some(&job.spec.namespace)).as_str());
+        keys.starts_with(LogDrain::all().as_str()) && self.jobs_on(host).iter().any(is_for)
+    }
+
     fn is_registration(&self, host: &str, key: &str) -> bool {
         let Some((service, rest)) = key
             .strip_prefix("services/")
@@ -288,9 +311,11 @@ impl Policy for Roles {
             }
         };
         allowed.iter().any(is_in)
-            || access != Access::Read
-                && is_daemon(caller)
-                && self.is_of_host(&caller.host, access, keys)
+            || is_daemon(caller)
+                && match access {
+                    Access::Read => self.is_drain_for(&caller.host, keys),
+                    _ => self.is_of_host(&caller.host, access, keys),
+                }
     }
 
     fn claim(&self, caller: &Identity, op: &Op) -> Claim {
@@ -413,7 +438,8 @@ pub(crate) mod tests {
         });
         let addr = Settings::of_test().addr;
         let floating = Floating::new(addr, own.unwrap(), None, watch::Sender::default());
-        let api = api.merge(floating.routes());
+        let drains = flynn_host::log::LogDrains::new(flynn_host::log::FileLogs::new(dir), dir);
+        let api = api.merge(floating.routes()).merge(drains.routes());
         let routes = Arc::new(MemoryRouteStore::new());
         let router = Router::builder(routes, Arc::new(StaticSource::new())).build();
         let router = flynn_router::api::routes(router.unwrap().monitor());
@@ -716,6 +742,8 @@ pub(crate) mod tests {
             "cell/specs/0123456789abcdef0123456789abcdef/",
             "cell/status/host1/job",
             "controller/state/apps/",
+            "drains/",
+            "drains/apps/shop/",
             "identity/",
             "identity/authority",
             "identity/tokens/",

@@ -33,6 +33,7 @@ use flynn_host::{
     blob::Servers,
     host::HostBuilder,
     image::{ArtifactStore, BlobSource},
+    log::{FileLogs, LogDrains},
     network::{HostNetwork, RoutedNetwork, default_range},
     operator::cell_router,
     runtime::{DockerRuntime, Oci, process::ProcessRuntime},
@@ -205,9 +206,14 @@ impl Home {
             None => router,
         };
         let blobs = Blobs::new(&registry, self.settings.addr, &self.certificate);
+        let logs = FileLogs::new(self.data_dir.join("logs"));
+        let mut drains = LogDrains::new(logs, self.data_dir.join("drains"));
+        if is_worker {
+            drains = drains.on_worker();
+        }
         let host = start_host(
             &self.settings,
-            (&self.data_dir, &self.bin_dir),
+            (&self.data_dir, &self.bin_dir, drains.logs()),
             PartsEnv {
                 own: self.certificate.clone(),
                 hosts: self.settings.discovery_urls(),
@@ -248,7 +254,9 @@ impl Home {
             servers.spawn(async move { kept.await.map_err(std::io::Error::other) });
         }
         let host = host.await?;
-        let mut router = flynn_host::http::router(host.handle().clone());
+        let mut router = flynn_host::http::router(host.handle().clone()).merge(drains.routes());
+        let shipping = drains.run(host.handle().clone(), Arc::clone(&backend));
+        let _shipping = AbortOnDropHandle::new(tokio::spawn(shipping));
         let mut of_servers = JoinSet::new();
         // A worker may not see the whole cell, and has no router.
         if !is_worker {
@@ -322,7 +330,7 @@ async fn redirect(State(info): State<Arc<dyn RaftInfo>>, request: Request, next:
 
 async fn start_host(
     settings: &Settings,
-    (data_dir, bin_dir): (&Path, &Path),
+    (data_dir, bin_dir, logs): (&Path, &Path, FileLogs),
     parts: PartsEnv,
     backend: Arc<dyn Backend>,
     roles: &Roles,
@@ -378,6 +386,7 @@ async fn start_host(
         .with_release(RELEASE)
         .with_tags(settings.tags.clone())
         .with_images(images)
+        .with_logs(logs)
         .with_path(path)
         .with_system_env(parts);
     if let Some(zone) = &settings.zone {

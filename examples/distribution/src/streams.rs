@@ -13,10 +13,10 @@ use flynn_host::{
     attach::flags,
     host::AttachRequest,
     http::{Client, ExecBody, LogEntry, LogQuery},
-    log::LogStream,
+    log::{LogStream, Search},
     runtime::TerminalSize,
 };
-use flynn_sched::{Host, JobId, JobUsage, spec::Volume};
+use flynn_sched::{Host, JobId, JobUsage, remote::log_drain::DrainStatus, spec::Volume};
 use futures::{StreamExt as _, stream::BoxStream};
 
 /// Asks each host with the controller's certificate.
@@ -50,6 +50,11 @@ impl JobStreams for HostStreams {
             .with_follow(options.follow)
             .with_streams(streams.collect::<Vec<_>>());
         query.lines = options.lines;
+        query.search = Search {
+            texts: options.search.texts.clone(),
+            since_micros: options.search.since.map(Time::as_micros),
+            before_micros: options.search.until.map(Time::as_micros),
+        };
         let unavailable = unavailable(host);
         let client = self.client(host).map_err(&unavailable)?;
         let lines = client.log(&on_wire(host, job), &query).await;
@@ -99,6 +104,11 @@ impl JobStreams for HostStreams {
     async fn usage(&self, host: &Host) -> Result<BTreeMap<String, JobUsage>> {
         let client = self.client(host).map_err(unavailable(host))?;
         client.usage().await.map_err(unavailable(host))
+    }
+
+    async fn drains(&self, host: &Host) -> Result<BTreeMap<String, DrainStatus>> {
+        let client = self.client(host).map_err(unavailable(host))?;
+        client.log_drains().await.map_err(unavailable(host))
     }
 
     async fn remove_volume(&self, host: &Host, volume: &Volume) -> Result<()> {

@@ -45,6 +45,7 @@ const CLASSES: [(Class, &[&str]); 3] = [
             "controller/state/releases",
             "controller/state/volumes",
             "datastores/redis/ports",
+            "drains",
             "network/namespaces/*/links",
             "router/acme",
             "router/keys",

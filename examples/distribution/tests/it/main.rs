@@ -10,6 +10,7 @@ mod blobs;
 mod builds;
 mod certificates;
 mod databases;
+mod drains;
 mod faults;
 mod fixture;
 mod guide;
@@ -23,6 +24,8 @@ mod platform;
 mod push;
 mod recovery;
 mod store;
+#[path = "../../../../flynn-host/tests/it/syslog_server.rs"]
+mod syslog_server;
 mod terminal;
 mod upgrade;
 mod users;
@@ -50,6 +53,7 @@ fn main() -> ExitCode {
         builds::SCENARIOS,
         databases::SCENARIOS,
         users::SCENARIOS,
+        drains::SCENARIOS,
         certificates::SCENARIOS,
         terminal::SCENARIOS,
         platform::SCENARIOS,

@@ -36,11 +36,16 @@ fn a_worker_runs_apps_and_learns_nothing_but_what_they_need(_: &Shared) -> Resul
     cluster.flynn(&["key", "add", &key])?;
     pushed(&cluster, "hello")?;
     cluster.flynn(&["-a", "hello", "env", "set", "GREETING=welcome"])?;
+    let rsyslog = crate::drains::drained(&cluster, "hello")?;
     move_to_worker(&cluster, "hello")?;
     cluster.eventually("the app to answer from the worker", || {
         says(&cluster.get("hello", "/")?.1, &["welcome", "work1-"])
     })?;
     says(&cluster.flynn(&["-a", "hello", "log"])?, &["serving one"])?;
+    cluster.eventually("the worker to ship the app's lines", || {
+        ensure!(rsyslog.lines().iter().any(|line| line.host == WORKER));
+        Ok(())
+    })?;
 
     // Three hosts would have three voters, and the platform on each, if this one were no worker.
     let jobs = cluster.host_json(0, &["ps", "--all"])?;
@@ -145,6 +150,8 @@ fn reads_only_its_own(cluster: &Cluster, store: &RemoteBackend) -> Result<()> {
         "cell/jobs/host1/",
         "cell/specs/",
         "controller/",
+        "drains/",
+        "drains/apps/another/",
         "identity/",
         "router/routes/",
     ] {

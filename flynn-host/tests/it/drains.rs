@@ -87,7 +87,11 @@ impl Shipping {
             .unwrap();
     }
 
-    async fn until(&self, drain: &str, is_wanted: impl Fn(&DrainStatus) -> bool) -> DrainStatus {
+    async fn until(
+        &self,
+        drain: &str,
+        is_wanted: impl Fn(&DrainStatus) -> bool + Send + Sync,
+    ) -> DrainStatus {
         eventually(&format!("drain {drain} is as wanted"), async || {
             let mut all = self.client.as_ref().unwrap().log_drains().await.unwrap();
             all.remove(drain).filter(&is_wanted)
@@ -140,7 +144,7 @@ struct Counter {
 
 impl Counter {
     /// Waits for the job's last number, and returns all that was received.
-    async fn arrived(&self, read: impl Fn() -> Vec<Received>) -> Vec<Received> {
+    async fn arrived(&self, read: impl Fn() -> Vec<Received> + Send + Sync) -> Vec<Received> {
         let last = self.written.to_string();
         let is_last = |it: &Received| it.process.ends_with(self.job.as_str()) && it.text == last;
         eventually(&format!("number {last} has arrived"), async || {

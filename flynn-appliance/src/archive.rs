@@ -5,6 +5,7 @@
 //! | `bases/<cluster>/<ms>/<part>` | a full copy, begun at that time, in parts: a `tar.gz` of PostgreSQL's files, or a dump with gzip |
 //! | `log/<cluster>/<file>` | PostgreSQL's log of writes, as the servers finish its files, with gzip |
 //! | `good/<ms>/<cluster>/<ms>` | what was found in a copy that was restored on trial as of the first time |
+//! | `restores/<hash of the database>` | a restore from a dump that has not ended |
 //!
 //! Each blob is encrypted with AES-256-GCM and a key that is made of the cluster's secret. A nonce of 12 bytes is at
 //! its end.
@@ -56,6 +57,9 @@ pub(crate) struct Base {
 pub(crate) struct Trial {
     /// The names of the databases; none if a server is one database.
     pub(crate) databases: BTreeSet<String>,
+    /// The databases that a dump lacks, or has only in part.
+    #[serde(default)]
+    pub(crate) left_out: BTreeSet<String>,
     /// The last file of the log that was replayed.
     pub(crate) log: String,
 }
@@ -111,6 +115,31 @@ impl Archive {
         serde_json::from_slice(&trial).map_err(|error| Error::backup(format!("{good}: {error}")))
     }
 
+    /// The last one of these backups that has a database.
+    pub(crate) async fn last_with<'a>(
+        &self,
+        all: &'a [Good],
+        database: &str,
+    ) -> Result<Option<&'a Good>> {
+        for good in all.iter().rev() {
+            if self.trial_of(good).await?.has(database) {
+                return Ok(Some(good));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The databases that a backup has left out, each with the last backup that has it.
+    pub(crate) async fn substitutes(&self, good: &Good) -> Result<Vec<(String, Good)>> {
+        let (all, mut found) = (self.good().await?, Vec::new());
+        for database in self.trial_of(good).await?.left_out {
+            if let Some(earlier) = self.last_with(&all, &database).await? {
+                found.push((database, earlier.clone()));
+            }
+        }
+        Ok(found)
+    }
+
     /// Stores all that `files` has as the content of a base.
     pub(crate) async fn put_base(
         &self,
@@ -159,16 +188,21 @@ impl Archive {
         Ok(parts.chain([self.name(&good.to_string())?]).collect())
     }
 
-    /// The blobs of the newest full copy that was restored on trial; none if there is no such copy.
+    /// The blobs of the newest full copy that was restored on trial, and of earlier ones for the databases that it lacks.
+    /// None if there is no such copy.
     ///
     /// # Errors
     ///
     /// When the store does not answer.
     pub async fn newest_blobs(&self) -> Result<Vec<BlobName>> {
-        match self.newest().await? {
-            Some(good) => self.blobs_of(&good).await,
-            None => Ok(Vec::new()),
+        let Some(newest) = self.newest().await? else {
+            return Ok(Vec::new());
+        };
+        let mut blobs = BTreeSet::from_iter(self.blobs_of(&newest).await?);
+        for (_, earlier) in self.substitutes(&newest).await? {
+            blobs.extend(self.blobs_of(&earlier).await?);
         }
+        Ok(blobs.into_iter().collect())
     }
 
     /// Deletes all backups.

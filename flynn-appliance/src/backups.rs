@@ -12,7 +12,7 @@ use crate::{Datastore, Error, Result, Status};
 /// Only [`keep_backups`](Self::keep_backups) needs this server to run. The other methods start a spare one in its directory.
 #[async_trait]
 pub trait Backups: Datastore {
-    /// Makes backups while this member is the last of the chain. Ends with the member that tells `status`, or at once without an archive.
+    /// Makes backups, and finishes interrupted restores, while this member is the last of the chain. Ends with the member that tells `status`, or at once without an archive.
     async fn keep_backups(&self, status: watch::Receiver<Status>);
 
     /// Restores one database on the primary to `time`, such as `2026-12-24 10:00` in UTC, or to the last backup before it.
@@ -34,6 +34,8 @@ pub struct Restored {
     pub to: String,
     /// Restore to this time to undo that.
     pub undo: String,
+    /// Why the replaced data could not be saved, if so. Then `undo` is only the time of their last backup.
+    pub no_undo: Option<String>,
 }
 
 /// Where the primary is, if it takes writes and the member `own` is the last of the chain.

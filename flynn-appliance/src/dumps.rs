@@ -1,5 +1,7 @@
 //! Backups of the kinds that archive no log of writes: a dump every hour, restored on trial into a spare server.
 
+mod restores;
+
 use std::{
     collections::BTreeSet,
     fs,
@@ -57,10 +59,10 @@ pub(crate) trait Dump: Datastore + Sized {
     /// Writes all databases and users, as of one moment.
     async fn dump(&self, addr: &str, to: &mut (dyn AsyncWrite + Send + Unpin)) -> Result<()>;
 
-    /// Starts this server, which has no data yet, with the content of a dump.
+    /// Starts this server, which has no data yet, with the content of a dump. It may leave out a database that is broken.
     async fn load(&self, from: &mut (dyn AsyncRead + Send + Unpin)) -> Result<()>;
 
-    /// Replaces a database at `addr` by the one that this server has.
+    /// Replaces a database at `addr` by the one that this server has. The call is repeated if it is interrupted.
     async fn send(&self, database: &str, addr: &str) -> Result<()>;
 }
 
@@ -74,7 +76,12 @@ impl<D: Dump> Backups for D {
             let primary = primary_of_last(&status.borrow(), self.id());
             let work = async {
                 match &primary {
-                    Some(primary) => back_up_regularly(self, archive, primary).await,
+                    Some(primary) => {
+                        tokio::join!(
+                            back_up_regularly(self, archive, primary),
+                            finish_restores(self, archive, primary)
+                        );
+                    }
                     None => std::future::pending().await,
                 }
             };
@@ -90,42 +97,20 @@ impl<D: Dump> Backups for D {
 
     async fn restore_at(&self, primary: &str, database: &str, time: &str) -> Result<Restored> {
         let archive = self.archive().ok_or_else(no_archive)?;
-        let (time_ms, all) = (parse(time)?, archive.good().await?);
-        let good = all.iter().rfind(|good| good.at_ms <= time_ms);
-        let good = good.ok_or_else(|| match all.first() {
-            Some(oldest) => Error::backup(format!(
-                "no backup covers {time}: the oldest is of {}",
-                text(oldest)
-            )),
-            None => Error::backup("there is no backup yet"),
-        })?;
-        let to = text(good);
-        if !archive.trial_of(good).await?.has(database) {
-            return Err(Error::backup(format!(
-                "the backup of {to} lacks this database: choose a later time"
-            )));
-        }
-        let undo = text(&back_up(self, archive, primary).await?);
-        let spare = Spare::load(self, archive, &good.base).await?;
-        let sent = in_time(spare.server.send(database, primary)).await;
-        spare.remove().await?;
-        sent.map_err(|error| {
-            Error::backup(format!(
-                "the database is restored only in part ({}): try again, or restore to {undo} to undo it",
-                chain(&error)
-            ))
-        })?;
-        // A new cluster would otherwise begin with the data that were just replaced.
-        if let Err(error) = back_up(self, archive, primary).await {
-            tracing::warn!(primary, error = %chain(&error), "the backup after a restore failed");
-        }
-        Ok(Restored { to, undo })
+        restores::restore_at(self, archive, primary, database, time).await
     }
 
     async fn back_up_now(&self, primary: &str) -> Result<Vec<BlobName>> {
         let archive = self.archive().ok_or_else(no_archive)?;
         let good = back_up(self, archive, primary).await?;
-        archive.blobs_of(&good).await
+        let left_out = Vec::from_iter(archive.trial_of(&good).await?.left_out);
+        match left_out.is_empty() {
+            true => archive.blobs_of(&good).await,
+            false => Err(Error::backup(format!(
+                "the backup lacks {}: look for a locked table or a restore that has not ended",
+                left_out.join(", ")
+            ))),
+        }
     }
 }
 
@@ -135,6 +120,9 @@ pub(crate) async fn begin_from_backup(server: &impl Dump) -> Result<()> {
         && let Some(good) = archive.newest().await?
     {
         tracing::info!("the cluster begins with its newest backup");
+        for (database, earlier) in archive.substitutes(&good).await? {
+            restores::request(archive, &database, &earlier).await?;
+        }
         let spare = Spare::load(server, archive, &good.base).await?;
         spare.server.stop(Stop::Cleanly).await?;
         let data = spare.server.dir().join("data");
@@ -142,6 +130,15 @@ pub(crate) async fn begin_from_backup(server: &impl Dump) -> Result<()> {
         spare.remove().await?;
     }
     Ok(())
+}
+
+async fn finish_restores(server: &impl Dump, archive: &Archive, primary: &str) {
+    loop {
+        if let Err(error) = restores::finish(server, archive, primary).await {
+            tracing::warn!(primary, error = %chain(&error), "cannot look for interrupted restores; trying again later");
+        }
+        sleep(BETWEEN_LOOKS).await;
+    }
 }
 
 async fn back_up_regularly(server: &impl Dump, archive: &Archive, primary: &str) {
@@ -158,19 +155,22 @@ async fn back_up_regularly(server: &impl Dump, archive: &Archive, primary: &str)
     }
 }
 
-/// Makes a backup once an hour, and when there is a new database. Then deletes old ones.
+/// Makes a backup once an hour, when there is a new database, and soon after one was left out. Then deletes old ones.
 async fn back_up_if_due(server: &impl Dump, archive: &Archive, primary: &str) -> Result<()> {
     if let Some(newest) = archive.newest().await?
         && now_ms() < newest.at_ms + HOUR_MS
     {
-        let saved = archive.trial_of(&newest).await?.databases;
-        if server.databases(primary).await?.is_subset(&saved) {
+        let mut trial = archive.trial_of(&newest).await?;
+        if now_ms() < newest.at_ms + LEFT_OUT_MS {
+            trial.databases.append(&mut trial.left_out);
+        }
+        if server.databases(primary).await?.is_subset(&trial.databases) {
             return Ok(());
         }
     }
     let now_ms = back_up(server, archive, primary).await?.at_ms;
     let all = archive.good().await?;
-    let mut needed = BTreeSet::new();
+    let mut needed = BTreeSet::from_iter(archive.newest_blobs().await?);
     for good in kept(&all, now_ms) {
         needed.extend(archive.blobs_of(good).await?);
     }
@@ -206,6 +206,8 @@ async fn back_up(server: &impl Dump, archive: &Archive, primary: &str) -> Result
         check_room(server.dir(), server.bytes(primary).await?)?;
         server.mark(primary).await?;
         let written = server.marks(primary).await?;
+        let wanted = server.databases(primary).await?;
+        let mut incomplete = restores::unfinished(archive).await?;
         let (mut to, from) = duplex(BLOCK);
         let dumped = async move { server.dump(primary, &mut to).await };
         let packed = GzipEncoder::with_quality(BufReader::new(from), Level::Fastest);
@@ -213,13 +215,26 @@ async fn back_up(server: &impl Dump, archive: &Archive, primary: &str) -> Result
         stored.and(dumped)?;
         // Taken afterwards, so that a restore to any time brings back nothing that was written later.
         let at_ms = now_ms();
+        incomplete.extend(restores::unfinished(archive).await?);
+        if wanted.is_empty() && !incomplete.is_empty() {
+            return Err(Error::backup("a restore has not ended"));
+        }
+        let wanted = &(&wanted & &server.databases(primary).await?) | &incomplete;
 
         let spare = Spare::load(server, archive, &base).await?;
         let addr = spare.server.addr().to_string();
         let found = tokio::try_join!(server.marks(&addr), server.databases(&addr));
         spare.remove().await?;
         match found? {
-            (marks, databases) if marks >= written => Ok((at_ms, databases)),
+            (marks, found) if marks >= written => {
+                let databases = &found - &incomplete;
+                let trial = Trial {
+                    left_out: &wanted - &databases,
+                    databases,
+                    ..Trial::default()
+                };
+                Ok((at_ms, trial))
+            }
             _ => Err(Error::backup(
                 "the restored copy lacks a row that the primary had written",
             )),
@@ -229,11 +244,7 @@ async fn back_up(server: &impl Dump, archive: &Archive, primary: &str) -> Result
     if tried.is_err() {
         archive.delete_base(&base).await?;
     }
-    let (at_ms, databases) = tried?;
-    let trial = Trial {
-        databases,
-        ..Trial::default()
-    };
+    let (at_ms, trial) = tried?;
     let good = Good { at_ms, base };
     archive.add_good(&good, &trial).await?;
     tracing::info!(primary, "a backup was restored on trial, and is good");
@@ -308,6 +319,8 @@ const HOUR_MS: u64 = 3600 * 1000;
 const RECENT_MS: u64 = 6 * HOUR_MS;
 /// How long a dump and its trial may take together; less than [`RECENT_MS`].
 const DEADLINE: Duration = Duration::from_secs(4 * 3600);
+/// A database that was left out is tried again after so long.
+const LEFT_OUT_MS: u64 = HOUR_MS / 6;
 const FIRST_LOOK: Duration = Duration::from_secs(3);
 const BETWEEN_LOOKS: Duration = Duration::from_secs(30);
 

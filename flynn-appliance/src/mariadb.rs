@@ -5,30 +5,24 @@
 
 mod client;
 mod dump;
+mod export;
+mod import;
 mod relay;
 
-use std::{
-    fs,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    process::Stdio,
-    time::Duration,
-};
+use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
 
 use async_trait::async_trait;
 use flynn_discovery::{InstanceId, http::Secret};
 use futures::future::join_all;
 use rustix::process::Signal;
 use tokio::{
-    io::{AsyncRead, copy},
-    process::Child,
     sync::Mutex,
     task::JoinSet,
     time::{sleep, timeout},
 };
 
 pub use self::client::MariadbDatabases;
-use self::client::{Connection, PORT, USER, hash, quoted};
+use self::client::{Connection, PORT, READER, USER, hash, quoted, temporary_user};
 use crate::{
     Archive, Datastore, Error, Link, Position, Result, Stop,
     cluster::{Peer, Writes},
@@ -132,7 +126,7 @@ impl Mariadb {
                     why: "version 10.8 or later is needed",
                 });
             }
-            self.upgrade_tables(&version).await?;
+            self.upgrade_tables(&mut server, &version).await?;
             self.carry_out(&mut server).await?;
             running.is_ready = true;
         }
@@ -145,7 +139,8 @@ impl Mariadb {
         let secret = quoted(self.secret.expose());
         let users = format!(
             "SET sql_log_bin=0;\n{DROP_ROOT}\nDROP USER IF EXISTS sync;\nCREATE OR REPLACE USER {USER} IDENTIFIED BY {secret};\n\
-             GRANT ALL ON *.* TO {USER} WITH GRANT OPTION;\n"
+             GRANT ALL ON *.* TO {USER} WITH GRANT OPTION;\nCREATE OR REPLACE USER `{READER}` IDENTIFIED BY {secret};\n\
+             GRANT SELECT, SHOW VIEW, TRIGGER, CONNECTION ADMIN ON *.* TO `{READER}`;\n"
         );
         let users_file = self.dir.join("users.sql");
         self.runner.write(&users_file, &users)?;
@@ -205,7 +200,7 @@ impl Mariadb {
     }
 
     /// Adapts the server's own tables, if another major version has made them. Each member does so for itself.
-    async fn upgrade_tables(&self, version: &str) -> Result<()> {
+    async fn upgrade_tables(&self, server: &mut Connection, version: &str) -> Result<()> {
         let notes = ["mariadb_upgrade_info", "mysql_upgrade_info"];
         let read = |name| fs::read_to_string(self.data().join(name)).ok();
         let made_by = notes.into_iter().find_map(read);
@@ -213,10 +208,29 @@ impl Mariadb {
             return Ok(());
         }
         tracing::info!(version, "upgrading the tables of MariaDB");
-        let args = ["--force", "--silent", "--skip-write-binlog"];
-        let io = (Stdio::null(), Stdio::null());
-        let tool = self.client(UPGRADE, &self.addr.to_string(), &args, io)?;
-        self.runner.finish(Path::new(UPGRADE), tool).await
+        // The tool passes the password on without quoting it, so it cannot use the cluster's secret.
+        let password = server.add_temporary(UPGRADE, &["ALL ON *.*"]).await?;
+        let (user, password) = (temporary_user(UPGRADE), password.expose());
+        // It opens all views, which can call the functions of apps.
+        let revoke = format!("REVOKE EXECUTE ON *.* FROM `{user}`");
+        server.run_unlogged(&revoke).await?;
+        let path = self.dir.join("upgrade.cnf");
+        let config = format!("[client]\nuser={user}\npassword={password}\n");
+        self.runner.write(&path, &config)?;
+        let args = [
+            format!("--defaults-file={}", path.display()),
+            format!("--host={}", self.addr.ip()),
+            format!("--port={}", self.addr.port()),
+            format!("--tmpdir={}", self.temporary().display()),
+        ];
+        let more = ["--force", "--silent", "--skip-write-binlog"].map(str::to_owned);
+        let program = find(&[UPGRADE], INSTALL)?;
+        let upgraded = self
+            .runner
+            .run(&program, args.into_iter().chain(more))
+            .await;
+        upgraded.and(server.drop_temporary(UPGRADE).await)?;
+        remove(&path)
     }
 
     /// Members must have different numbers.
@@ -242,38 +256,34 @@ impl Mariadb {
         if server.following().await?.is_none() {
             return Ok(());
         }
+        // An interrupted call may have left the thread running.
+        server.run("STOP SLAVE").await?;
+        let mut done = last_done(server).await?;
         let unread = |source| file(&self.data(), source);
         let logs = relay::logs(&self.data()).map_err(unread)?;
-        let (begun, complete) = relay::received(&logs).map_err(unread)?;
-        let mut done = server.ask("SELECT @@gtid_slave_pos").await?;
-        // Has more, if this was interrupted before.
-        let logged = server.ask("SELECT @@gtid_binlog_pos").await?;
-        if position(&logged) > position(&done) {
-            done = logged;
-        }
-        if begun > position(&done) {
-            // Nobody acknowledges this. Whoever leads turns it on again.
-            server
-                .run("SET GLOBAL rpl_semi_sync_master_enabled=OFF")
-                .await?;
-            let program = find(&["mariadb-binlog"], INSTALL)?;
-            let begin = (!done.is_empty()).then(|| format!("--start-position={done}"));
-            let args = ["--no-defaults".to_owned()]
-                .into_iter()
-                .chain(begin)
-                .chain(logs.iter().map(|it| it.display().to_string()));
-            let mut reader = self
-                .runner
-                .spawn(&program, args, (Stdio::null(), Stdio::piped()))?;
-            let mut statements = reader.stdout.take().expect("it is piped");
-            self.execute(&self.addr.to_string(), &mut statements, &[])
-                .await?;
-            self.runner.finish(&program, reader).await?;
-            let logged = server.ask("SELECT @@gtid_binlog_pos").await?;
-            if position(&logged) > position(&done) {
-                done = logged;
+        let received = relay::received(&logs, position(&done)).map_err(unread)?;
+        if let Some((log, offset)) = received.next {
+            let log = log.file_name().unwrap_or_default().to_string_lossy();
+            // Nobody acknowledges this. Whoever leads turns it on again. With GTIDs, the thread would delete the files.
+            let start = format!(
+                "SET GLOBAL rpl_semi_sync_master_enabled=OFF; \
+                 CHANGE MASTER TO master_use_gtid=no, relay_log_file={}, relay_log_pos={offset}; START SLAVE SQL_THREAD",
+                quoted(&log)
+            );
+            server.run(&start).await?;
+            while server
+                .following()
+                .await?
+                .is_some_and(|it| it.applies && !it.is_idle)
+            {
+                sleep(RETRY).await;
             }
-            if position(&done) < complete {
+            // Rolls back a last transaction that is incomplete.
+            server
+                .run("STOP SLAVE; SET GLOBAL relay_log_purge=ON")
+                .await?;
+            done = last_done(server).await?;
+            if position(&done) < received.complete {
                 return Err(self.is_behind());
             }
         }
@@ -312,48 +322,6 @@ impl Mariadb {
             server.run("GRANT REPLICATION SLAVE ON *.* TO sync").await?;
         }
         server.run("SET sql_log_bin=1").await
-    }
-
-    /// Has the server at `addr` carry out statements.
-    async fn execute(
-        &self,
-        addr: &str,
-        from: &mut (dyn AsyncRead + Send + Unpin),
-        args: &[&str],
-    ) -> Result<()> {
-        let mut client = self.client(CLIENT, addr, args, (Stdio::piped(), Stdio::null()))?;
-        let mut input = client.stdin.take().expect("it is piped");
-        let copied = copy(from, &mut input).await;
-        drop(input);
-        // What the client says about it is more to the point.
-        self.runner.finish(Path::new(CLIENT), client).await?;
-        copied.map_err(|source| file(Path::new(CLIENT), source))?;
-        Ok(())
-    }
-
-    /// Starts a client of the server at `addr`.
-    fn client(&self, name: &str, addr: &str, args: &[&str], io: (Stdio, Stdio)) -> Result<Child> {
-        let path = self.dir.join("client.cnf");
-        let password = self
-            .secret
-            .expose()
-            .replace('\\', "\\\\")
-            .replace('"', "\\\"");
-        let config = format!(
-            "[client]\nuser={USER}\npassword=\"{password}\"\nloose-max-allowed-packet=1G\n"
-        );
-        self.runner.own_dir(&self.dir)?;
-        self.runner.write(&path, &config)?;
-        let (host, port) = parts(addr, PORT);
-        let own = [
-            format!("--defaults-file={}", path.display()),
-            format!("--host={host}"),
-            format!("--port={port}"),
-        ];
-        let args = own
-            .into_iter()
-            .chain(args.iter().map(|it| (*it).to_owned()));
-        self.runner.spawn(&find(&[name], INSTALL)?, args, io)
     }
 
     /// What a copy that follows us has received.
@@ -558,7 +526,15 @@ impl Datastore for Mariadb {
     }
 }
 
-/// Earlier releases cannot read what a copy has received from a transaction on.
+/// The last transaction that a copy has carried out.
+async fn last_done(server: &mut Connection) -> Result<String> {
+    let applied = server.ask("SELECT @@gtid_slave_pos").await?;
+    // After a crash, the log may have more.
+    let logged = server.ask("SELECT @@gtid_binlog_pos").await?;
+    Ok(std::cmp::max_by_key(logged, applied, |it| position(it)))
+}
+
+/// Earlier releases are not supported.
 fn is_recent(version: &str) -> bool {
     major(version) >= (Some(10), Some(8))
 }
@@ -589,7 +565,6 @@ fn is_in(gtids: &str, history: &str) -> bool {
 }
 
 const INSTALL: &str = "install the package mariadb-server";
-const CLIENT: &str = "mariadb";
 const UPGRADE: &str = "mariadb-upgrade";
 /// Each new database has such users without a password, on names and addresses of the machine.
 const DROP_ROOT: &str = "\
@@ -605,7 +580,11 @@ const PURGE: Duration = Duration::from_secs(10);
 const FOLLOWER: Duration = Duration::from_millis(500);
 
 /// What may be set otherwise.
+///
+/// Apps may use each SQL mode but `ORACLE` (512). Its packages would give them stored functions, which a copy runs with all rights
+/// when it carries out `CREATE VIEW`.
 const DEFAULTS: &str = "\
+maximum-sql-mode=34359737855
 character-set-server=utf8mb4
 binlog-expire-logs-seconds=259200
 log-warnings=1
@@ -613,7 +592,7 @@ lock-wait-timeout=600
 default-time-zone=+00:00";
 
 /// What replication rests on. Apps do not get into copies, where their transactions would hold up what is received; and however many
-/// connections they have, members get some. Copies lack broken views, so that these may be unknown where they are deleted.
+/// connections they have, members get some. Copies lack broken views and triggers, so that these may be unknown where they are deleted.
 ///
 /// Whoever waits for an acknowledgement before the commit keeps the log locked. Then the write that a new sync needs would wait, too, and
 /// nobody could write any more.
@@ -622,7 +601,7 @@ init-connect=\"SIGNAL SQLSTATE '08004' SET MESSAGE_TEXT = 'this is a copy: ask t
 max-connections=10000
 max-binlog-size=64M
 max-allowed-packet=1G
-slave-skip-errors=1051,4092
+slave-skip-errors=1051,1360,4092
 log-bin=binlog
 relay-log=relay
 log-slave-updates=ON

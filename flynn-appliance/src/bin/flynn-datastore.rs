@@ -248,10 +248,14 @@ async fn restore(file: PathBuf, database: Option<String>, at: String) -> Result<
     let server = config
         .server(&config.dir.join("restore"), config.hosts[0])
         .await?;
-    let Restored { to, undo, .. } = server.restore_at(&primary.addr, &database, &at).await?;
-    line(&format!(
-        "{database} is as it was at {to}. To undo this, repeat the command with --at '{undo}'."
-    ));
+    let Restored {
+        to, undo, no_undo, ..
+    } = server.restore_at(&primary.addr, &database, &at).await?;
+    let undo = match no_undo {
+        None => format!("To undo this, repeat the command with --at '{undo}'."),
+        Some(why) => format!("This cannot be undone ({why}); its last backup before is of {undo}."),
+    };
+    line(&format!("{database} is as it was at {to}. {undo}"));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use flynn_discovery::http::Secret;
-use mysql_async::{Conn, OptsBuilder, Row, prelude::Queryable as _};
+use mysql_async::{
+    Conn, OptsBuilder, QueryResult, Row, TextProtocol, Value, prelude::Queryable as _,
+};
 use sha1::{Digest as _, Sha1};
 use tokio::time::timeout;
+use uuid::Uuid;
 
 use crate::{Database, Databases, Error, Result, server::parts};
 
@@ -29,8 +32,7 @@ impl Databases for MariadbDatabases {
     async fn create(&self, addr: &str, database: &Database) -> Result<()> {
         let mut server = Connection::open(addr, &self.secret).await?;
         let (name, user) = (identifier(&database.name), identifier(&database.user));
-        // In a grant, the name is a pattern.
-        let pattern = name.replace('_', "\\_").replace('%', "\\%");
+        let pattern = pattern(&database.name);
         let password = hash(database.password.expose());
         for statement in [
             format!("CREATE DATABASE IF NOT EXISTS {name}"),
@@ -73,11 +75,29 @@ impl Databases for MariadbDatabases {
     }
 }
 
-/// A connection as the user who may do everything.
+/// A connection to a server.
 #[derive(Debug)]
 pub(super) struct Connection {
     addr: String,
     client: Conn,
+}
+
+/// The rows of an answer, one at a time.
+pub(super) struct Rows<'a> {
+    addr: &'a str,
+    result: QueryResult<'a, 'static, TextProtocol>,
+}
+
+impl Rows<'_> {
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<Option<Vec<u8>>>>> {
+        let row = self.result.next().await;
+        let row = row.map_err(|error| refused(self.addr, error))?;
+        let bytes = |value| match value {
+            Value::Bytes(bytes) => Some(bytes),
+            _ => None,
+        };
+        Ok(row.map(|row| row.unwrap().into_iter().map(bytes).collect()))
+    }
 }
 
 /// How a copy follows its upstream.
@@ -87,18 +107,26 @@ pub(super) struct Following {
     pub(super) receives: bool,
     /// Does it carry that out?
     pub(super) applies: bool,
+    /// Has it carried out all that is in its relay log?
+    pub(super) is_idle: bool,
     /// The last transaction that it has received.
     pub(super) received: String,
 }
 
 impl Connection {
+    /// Connects as the user who may do everything.
     pub(super) async fn open(addr: &str, secret: &Secret) -> Result<Self> {
+        Self::open_as(addr, USER, secret).await
+    }
+
+    pub(super) async fn open_as(addr: &str, user: &str, password: &Secret) -> Result<Self> {
         let (host, port) = parts(addr, PORT);
         let options = OptsBuilder::default()
             .ip_or_hostname(host)
             .tcp_port(port)
-            .user(Some(USER))
-            .pass(Some(secret.expose()))
+            .user(Some(user))
+            .pass(Some(password.expose()))
+            .max_allowed_packet(Some(MAX_PACKET))
             .prefer_socket(false);
         let failed = |source| Error::Server {
             addr: addr.to_owned(),
@@ -113,9 +141,66 @@ impl Connection {
         })
     }
 
-    pub(super) async fn run(&mut self, statement: &str) -> Result<()> {
-        let ran = self.client.query_drop(statement).await;
+    pub(super) fn addr(&self) -> &str {
+        &self.addr
+    }
+
+    /// Runs statements, and fails with the first one that fails.
+    pub(super) async fn run(
+        &mut self,
+        statements: &(impl AsRef<[u8]> + Sync + ?Sized),
+    ) -> Result<()> {
+        let ran = self.client.query_drop(statements.as_ref()).await;
         ran.map_err(|error| self.failed(error))
+    }
+
+    pub(super) async fn stream<'a>(&'a mut self, query: &'a str) -> Result<Rows<'a>> {
+        let (addr, result) = (&self.addr, self.client.query_iter(query).await);
+        let result = result.map_err(|error| refused(addr, error))?;
+        Ok(Rows { addr, result })
+    }
+
+    /// All rows, as bytes: an app's names and definitions need not be UTF-8. `NULL` is empty.
+    pub(super) async fn table(&mut self, query: &str) -> Result<Vec<Vec<Vec<u8>>>> {
+        let (mut rows, mut table) = (self.stream(query).await?, Vec::new());
+        while let Some(row) = rows.next().await? {
+            table.push(row.into_iter().map(Option::unwrap_or_default).collect());
+        }
+        Ok(table)
+    }
+
+    /// The databases, without the server's own.
+    pub(super) async fn databases(&mut self) -> Result<Vec<String>> {
+        let own = ["information_schema", "mysql", "performance_schema", "sys"];
+        let mut all = self.list("SHOW DATABASES").await?;
+        all.retain(|name| !own.contains(&name.as_str()));
+        Ok(all)
+    }
+
+    /// Creates the [`temporary_user`] for a purpose, on this server only, and returns its password.
+    pub(super) async fn add_temporary(&mut self, purpose: &str, rights: &[&str]) -> Result<Secret> {
+        let user = identifier(&temporary_user(purpose));
+        let password = Uuid::new_v4().simple().to_string();
+        let stored = hash(&password);
+        let create = format!("CREATE OR REPLACE USER {user} IDENTIFIED BY PASSWORD '{stored}'");
+        self.run_unlogged(&create).await?;
+        for right in rights {
+            self.run_unlogged(&format!("GRANT {right} TO {user}"))
+                .await?;
+        }
+        Ok(Secret::new(password))
+    }
+
+    pub(super) async fn drop_temporary(&mut self, purpose: &str) -> Result<()> {
+        let user = identifier(&temporary_user(purpose));
+        let drop = format!("DROP USER IF EXISTS {user}; KILL HARD CONNECTION USER {user}");
+        self.run_unlogged(&drop).await
+    }
+
+    pub(super) async fn run_unlogged(&mut self, statements: &str) -> Result<()> {
+        self.run("SET @logged=@@sql_log_bin, sql_log_bin=0").await?;
+        let ran = self.run(statements).await;
+        ran.and(self.run("SET sql_log_bin=@logged").await)
     }
 
     /// The only value of the only row.
@@ -142,6 +227,7 @@ impl Connection {
         Ok(rows.first().map(|row| Following {
             receives: field(row, "Slave_IO_Running") == "Yes",
             applies: field(row, "Slave_SQL_Running") == "Yes",
+            is_idle: field(row, "Slave_SQL_Running_State").contains("has read all relay log"),
             received: field(row, "Gtid_IO_Pos"),
         }))
     }
@@ -189,11 +275,15 @@ impl Connection {
     }
 
     fn failed(&self, error: mysql_async::Error) -> Error {
-        Error::Server {
-            addr: self.addr.clone(),
-            operation: "do what it was asked",
-            source: Box::new(error),
-        }
+        refused(&self.addr, error)
+    }
+}
+
+fn refused(addr: &str, error: mysql_async::Error) -> Error {
+    Error::Server {
+        addr: addr.to_owned(),
+        operation: "do what it was asked",
+        source: Box::new(error),
     }
 }
 
@@ -209,8 +299,16 @@ fn oldest_kept(sizes: &[u64]) -> usize {
 }
 
 fn field(row: &Row, name: &str) -> String {
-    let value: Option<Option<String>> = row.get(name);
-    value.flatten().unwrap_or_default()
+    let value: Option<Option<Vec<u8>>> = row.get(name);
+    text(&value.flatten().unwrap_or_default())
+}
+
+pub(super) fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+pub(super) fn temporary_user(purpose: &str) -> String {
+    format!("{TEMPORARY}{}", &hash(purpose)[1..])
 }
 
 /// What the server stores of a password, so that no password gets into its logs.
@@ -224,13 +322,24 @@ pub(super) fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
 }
 
-fn identifier(name: &str) -> String {
+pub(super) fn identifier(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 
+/// A database's name in a grant, where it is a pattern.
+pub(super) fn pattern(database: &str) -> String {
+    identifier(database).replace('_', "\\_").replace('%', "\\%")
+}
+
+/// The names of our temporary users begin with this.
+pub(super) const TEMPORARY: &str = "flynn.temporary.";
+/// The longest statement or row that MariaDB can take.
+pub(super) const MAX_PACKET: usize = 1 << 30;
 pub(super) const PORT: u16 = 3306;
 /// Who may do everything.
 pub(super) const USER: &str = "flynn";
+/// The user who reads dumps, and may run no routine. Its password is the secret, too.
+pub(super) const READER: &str = "flynn.reader";
 /// So that one user leaves room for the others.
 const MAX_CONNECTIONS: u32 = 30;
 /// How many bytes of logs are kept for copies that were away.

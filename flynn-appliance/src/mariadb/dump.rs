@@ -4,55 +4,48 @@ use std::{
     collections::BTreeSet,
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::Stdio,
 };
 
 use async_trait::async_trait;
-use tokio::{
-    io::{AsyncRead, AsyncWrite, copy},
-    process::Child,
-};
+use tokio::io::{AsyncRead, AsyncWrite, duplex};
 
 use super::{
     LIMIT_PACKETS, Mariadb,
-    client::{Connection, quoted},
+    client::{Connection, MAX_PACKET, READER, TEMPORARY, USER, quoted},
+    export::Export,
+    import::{Target, import},
 };
-use crate::{Archive, Result, dumps::Dump, server::file};
+use crate::{Archive, Result, archive::BLOCK, dumps::Dump};
 
 impl Mariadb {
     /// Fills our empty server with all that the one at `addr` has.
     pub(super) async fn fill_from(&self, addr: &str) -> Result<()> {
-        let args = [ALL, &["--gtid", "--master-data=1"]].concat();
-        let dump = self.start_dump(addr, &args).await?;
-        self.pipe(dump, &self.addr.to_string(), UNLOGGED).await
+        let position = self.transfer(addr, None, &self.addr.to_string()).await?;
+        let mut own = Connection::open(&self.addr.to_string(), &self.secret).await?;
+        let begin = format!("SET GLOBAL gtid_slave_pos={}", quoted(&position));
+        own.run(&begin).await
     }
 
-    /// Has the server at `addr` carry out a dump.
-    async fn pipe(&self, mut dump: Child, addr: &str, args: &[&str]) -> Result<()> {
-        let mut output = dump.stdout.take().expect("it is piped");
-        self.execute(addr, &mut output, args).await?;
-        self.runner.finish(Path::new(DUMP), dump).await
-    }
-
-    async fn start_dump(&self, addr: &str, which: &[&str]) -> Result<Child> {
-        // What they showed is gone, and the dump would end there.
-        let broken = "SELECT CONCAT('--ignore-table=', table_schema, '.', table_name) FROM information_schema.tables \
-                      WHERE table_type = 'VIEW' AND table_comment <> 'VIEW' AND table_rows IS NULL";
-        let mut server = Connection::open(addr, &self.secret).await?;
-        let broken = server.list(broken).await?;
-        let mut args = vec![
-            "--single-transaction",
-            "--routines",
-            "--events",
-            "--triggers",
-        ];
-        args.extend(broken.iter().map(String::as_str));
-        args.extend(which);
-        self.client(DUMP, addr, &args, (Stdio::null(), Stdio::piped()))
+    /// Copies one database to a primary, or everything to a new copy. Returns the last transaction of the source in it.
+    async fn transfer(&self, source: &str, database: Option<&str>, addr: &str) -> Result<String> {
+        let (mut to, mut from) = duplex(BLOCK);
+        let target = database.map_or(Target::Copy, |_| Target::Primary);
+        let exported = async {
+            let source = Connection::open_as(source, READER, &self.secret).await?;
+            let mut export = Export::begin(source, COPY_PATIENCE_S, &mut to).await?;
+            let position = export.position().await?;
+            match database {
+                Some(database) => export.only(database).await?,
+                None => export.all().await?,
+            }
+            Ok(position)
+        };
+        let imported = import(addr, &self.secret, target, &mut from);
+        Ok(tokio::try_join!(exported, imported)?.0)
     }
 
     async fn count(&self, addr: &str, query: &str) -> Result<u64> {
-        let mut server = Connection::open(addr, &self.secret).await?;
+        let mut server = Connection::open_as(addr, READER, &self.secret).await?;
         Ok(server.ask(query).await?.parse().unwrap_or(0))
     }
 }
@@ -95,7 +88,7 @@ impl Dump for Mariadb {
 
     async fn databases(&self, addr: &str) -> Result<BTreeSet<String>> {
         let mut server = Connection::open(addr, &self.secret).await?;
-        Ok(server.list("SHOW DATABASES").await?.into_iter().collect())
+        Ok(server.databases().await?.into_iter().collect())
     }
 
     async fn bytes(&self, addr: &str) -> Result<u64> {
@@ -104,23 +97,32 @@ impl Dump for Mariadb {
     }
 
     async fn dump(&self, addr: &str, to: &mut (dyn AsyncWrite + Send + Unpin)) -> Result<()> {
-        let mut dump = self.start_dump(addr, ALL).await?;
-        let mut output = dump.stdout.take().expect("it is piped");
-        let copied = copy(&mut output, to).await;
-        copied.map_err(|source| file(Path::new(DUMP), source))?;
-        self.runner.finish(Path::new(DUMP), dump).await
+        let server = Connection::open_as(addr, READER, &self.secret).await?;
+        Export::begin(server, BACKUP_PATIENCE_S, to)
+            .await?
+            .all()
+            .await
     }
 
     async fn load(&self, from: &mut (dyn AsyncRead + Send + Unpin)) -> Result<()> {
         self.create_empty().await?;
         self.server(&mut *self.running.lock().await).await?;
-        self.execute(&self.addr.to_string(), from, UNLOGGED).await
+        import(&self.addr.to_string(), &self.secret, Target::Spare, from).await
     }
 
     async fn send(&self, database: &str, addr: &str) -> Result<()> {
-        let which = ["--add-drop-database", "--databases", "--", database];
-        let dump = self.start_dump(&self.addr.to_string(), &which).await?;
         let mut primary = Connection::open(addr, &self.secret).await?;
+        // The app stays out until its database is complete, also if we die.
+        let users = format!(
+            "SELECT DISTINCT CONCAT(QUOTE(user), '@', QUOTE(host)) FROM mysql.db \
+             WHERE {} LIKE db AND host <> '' AND user <> '{USER}' AND user NOT LIKE '{TEMPORARY}%'",
+            quoted(database)
+        );
+        let users = primary.list(&users).await?;
+        for user in &users {
+            let lock = format!("ALTER USER {user} ACCOUNT LOCK; KILL HARD CONNECTION USER {user}");
+            primary.run(&lock).await?;
+        }
         // An open transaction would keep the database from being dropped.
         let clients = format!(
             "SELECT id FROM information_schema.processlist WHERE db = {}",
@@ -130,17 +132,22 @@ impl Dump for Mariadb {
             // It may have ended by itself.
             let _ = primary.run(&format!("KILL HARD CONNECTION {client}")).await;
         }
-        primary
-            .run("SET GLOBAL max_allowed_packet=1073741824")
-            .await?;
-        let sent = self.pipe(dump, addr, UNCHECKED).await;
-        sent.and(primary.run(LIMIT_PACKETS).await)
+        let allow = format!("SET GLOBAL max_allowed_packet={MAX_PACKET}");
+        primary.run(&allow).await?;
+        let sent = self
+            .transfer(&self.addr.to_string(), Some(database), addr)
+            .await;
+        sent.and(primary.run(LIMIT_PACKETS).await)?;
+        for user in &users {
+            primary
+                .run(&format!("ALTER USER {user} ACCOUNT UNLOCK"))
+                .await?;
+        }
+        Ok(())
     }
 }
 
-const ALL: &[&str] = &["--all-databases", "--flush-privileges"];
-const DUMP: &str = "mariadb-dump";
-/// What the server has from another one is not in its own log: nobody would acknowledge it.
-const UNLOGGED: &[&str] = &["--init-command=SET sql_log_bin=0, check_constraint_checks=0"];
-/// Any client can turn constraints off, so a dump may have rows that break them.
-const UNCHECKED: &[&str] = &["--init-command=SET check_constraint_checks=0"];
+/// How long a backup waits for a locked table before it leaves out the table's database.
+const BACKUP_PATIENCE_S: u32 = 5;
+/// How long a new copy waits for a locked table before it fails.
+const COPY_PATIENCE_S: u32 = 600;

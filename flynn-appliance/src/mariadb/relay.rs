@@ -22,9 +22,18 @@ pub(super) fn logs(data: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(logs)
 }
 
-/// The numbers of the last transaction that begins there, and of the last one that is certainly complete.
-pub(super) fn received(logs: &[PathBuf]) -> io::Result<(Position, Position)> {
-    let (mut begun, mut is_alone, mut complete) = (0, false, 0);
+/// The transactions in the files.
+#[derive(Debug)]
+pub(super) struct Received<'a> {
+    /// The file and the offset of the first transaction that is not done.
+    pub(super) next: Option<(&'a Path, usize)>,
+    /// The number of the last transaction that is certainly complete.
+    pub(super) complete: Position,
+}
+
+/// Reads the files of a copy that has carried out all transactions up to `done`.
+pub(super) fn received(logs: &[PathBuf], done: Position) -> io::Result<Received<'_>> {
+    let (mut begun, mut is_alone, mut complete, mut next) = (0, false, 0, None);
     for path in logs {
         let log = fs::read(path)?;
         let mut events = log.get(MAGIC..).unwrap_or_default();
@@ -39,6 +48,9 @@ pub(super) fn received(logs: &[PathBuf]) -> io::Result<(Position, Position)> {
                     let number = begin[..8].try_into().expect("it has eight bytes");
                     begun = u64::from_le_bytes(number);
                     is_alone = begin[12] & 1 == 1;
+                    if begun > done && next.is_none() {
+                        next = Some((path.as_path(), log.len() - events.len()));
+                    }
                 }
                 (Some(&COMMIT), _) => complete = begun,
                 (Some(&STATEMENT), _) if is_alone => complete = begun,
@@ -48,7 +60,7 @@ pub(super) fn received(logs: &[PathBuf]) -> io::Result<(Position, Position)> {
             events = rest;
         }
     }
-    Ok((begun, complete))
+    Ok(Received { next, complete })
 }
 
 /// The length of what a file begins with.

@@ -212,7 +212,11 @@ impl Postgres {
             });
         }
         let at_ms = then.ms;
-        let trial = Trial { databases, log };
+        let trial = Trial {
+            databases,
+            log,
+            ..Trial::default()
+        };
         archive.add_good(&Good { at_ms, base }, &trial).await
     }
 

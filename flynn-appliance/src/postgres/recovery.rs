@@ -66,6 +66,7 @@ impl Postgres {
         Ok(Restored {
             to: time.text,
             undo: undo?,
+            no_undo: None,
         })
     }
 

@@ -1,5 +1,7 @@
 //! Backups of MariaDB and Redis.
 
+mod mariadb;
+
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use flynn_appliance::{Archive, Backups, Mariadb, Member, Redis, Settings};

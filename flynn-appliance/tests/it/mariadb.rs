@@ -1,5 +1,7 @@
 //! What MariaDB's copies have, and who gets into them.
 
+pub(crate) mod hostile;
+
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
 use flynn_appliance::{
@@ -81,8 +83,16 @@ where
 }
 
 async fn log_in(server: &Mariadb, user: &str, password: Option<&str>) -> mysql_async::Result<Conn> {
+    log_in_at(&address(server), user, password).await
+}
+
+pub(crate) async fn log_in_at(
+    host: &str,
+    user: &str,
+    password: Option<&str>,
+) -> mysql_async::Result<Conn> {
     let options = OptsBuilder::default()
-        .ip_or_hostname(address(server))
+        .ip_or_hostname(host)
         .user(Some(user))
         .pass(password)
         .prefer_socket(false);
@@ -142,6 +152,31 @@ async fn a_sync_of_mariadb_that_is_interrupted_while_it_starts_still_has_all_tha
     assert_eq!(shop.numbers().await.unwrap().len(), 500);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sync_of_mariadb_drops_a_transaction_that_it_received_in_part() {
+    // The log ends before the commit, or inside it.
+    for (subnet, missing) in [(99, 31), (96, 10)] {
+        let pair = Pair::start(subnet).await;
+        let mut busy = log_in(&pair.sync, "flynn", Some(SECRET)).await.unwrap();
+        busy.query_drop("STOP SLAVE SQL_THREAD").await.unwrap();
+        let mut shop = Kind::Mariadb.connect(&address(&pair.primary)).await;
+        for number in 1..=3 {
+            shop.as_mut().unwrap().write(number).await.unwrap();
+        }
+        pair.sync.stop(Stop::AtOnce).await.unwrap();
+        pair.primary.stop(Stop::AtOnce).await.unwrap();
+        let data = pair.dir.path().join("2/data");
+        let logs = fs::read_to_string(data.join("relay.index")).unwrap();
+        let last = data.join(logs.lines().last().unwrap());
+        let log = fs::read(&last).unwrap();
+        fs::write(last, &log[..log.len() - missing]).unwrap();
+
+        pair.sync.lead(&Writes::Alone).await.unwrap();
+        let mut shop = Kind::Mariadb.connect(&address(&pair.sync)).await.unwrap();
+        assert_eq!(shop.numbers().await.unwrap(), [1, 2].into());
+    }
+}
+
 /// An app may do all this, and must not keep others from having copies.
 #[tokio::test(flavor = "multi_thread")]
 async fn mariadb_is_copied_with_a_broken_view_and_a_large_row() {
@@ -175,9 +210,17 @@ async fn mariadb_is_copied_with_a_broken_view_and_a_large_row() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_tables_of_an_earlier_major_version_are_upgraded_when_the_server_starts() {
     let pair = Pair::start(97).await;
+    let loot = pair.dir.path().join("2/tmp/loot");
+    hostile::attack(&address(&pair.primary), &loot).await;
+    until("the sync has it all", || async {
+        let mut all = log_in(&pair.sync, "flynn", Some(SECRET)).await.unwrap();
+        all.query_drop("SHOW CREATE TRIGGER shop.u").await.is_ok()
+    })
+    .await;
     let mut all = log_in(&pair.sync, "flynn", Some(SECRET)).await.unwrap();
     // Only one version is installed, so the data are made to look like an earlier one's.
-    let older = "SET sql_log_bin=0; DROP TABLE mysql.column_stats";
+    let older = "SET sql_log_bin=0; DROP TABLE mysql.column_stats; \
+                 CREATE TABLE shop.gone (n int); CREATE VIEW shop.broken AS SELECT n FROM shop.gone; DROP TABLE shop.gone";
     all.query_drop(older).await.unwrap();
     pair.sync.stop(Stop::Cleanly).await.unwrap();
     let data = pair.dir.path().join("2/data");
@@ -190,6 +233,7 @@ async fn the_tables_of_an_earlier_major_version_are_upgraded_when_the_server_sta
     let read = all.query_drop("SELECT * FROM mysql.column_stats");
     read.await.unwrap();
     assert!(!fs::read_to_string(note).unwrap().starts_with("10.8."));
+    assert!(!loot.exists(), "the upgrade ran the app's function");
     let mut shop = Kind::Mariadb.connect(&address(&pair.primary)).await;
     let write = shop.as_mut().unwrap().write(1);
     timeout(DEADLINE, write).await.unwrap().unwrap();

@@ -1,0 +1,256 @@
+//! Restores in place. Each one is recorded in the archive before it changes anything, so that a member finishes it if the
+//! program that began it dies.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use flynn_host::blob::Version;
+use serde::{Deserialize, Serialize};
+use sha1::{Digest as _, Sha1};
+use tokio::{
+    sync::oneshot,
+    time::{sleep, timeout},
+};
+
+use super::{Dump, Spare, back_up, in_time, parse, text};
+use crate::{Archive, Error, Restored, Result, archive::Good, error::chain, server::check_room};
+
+/// A restore that has not ended. The program that runs it rewrites the record every [`HEARTBEAT`].
+#[derive(Debug, Serialize, Deserialize)]
+struct Record {
+    database: String,
+    /// The name of the backup.
+    from: String,
+    undo: Undo,
+    /// How often the database may have been changed so far.
+    attempts: u32,
+}
+
+/// See [`Restored`].
+#[derive(Debug, Serialize, Deserialize)]
+struct Undo {
+    time: String,
+    why_earlier: Option<String>,
+}
+
+/// See [`Backups::restore_at`](crate::Backups::restore_at).
+pub(super) async fn restore_at(
+    server: &impl Dump,
+    archive: &Archive,
+    primary: &str,
+    database: &str,
+    time: &str,
+) -> Result<Restored> {
+    let (time_ms, all) = (parse(time)?, archive.good().await?);
+    let earlier = &all[..all.partition_point(|good| good.at_ms <= time_ms)];
+    let good = archive.last_with(earlier, database).await?;
+    let good = good.ok_or_else(|| match all.first() {
+        None => Error::backup("there is no backup yet"),
+        Some(oldest) if earlier.is_empty() => Error::backup(format!(
+            "no backup covers {time}: the oldest is of {}",
+            text(oldest)
+        )),
+        Some(_) => Error::backup(format!(
+            "the backups before {time} lack this database: choose a later time"
+        )),
+    })?;
+    check_room(server.dir(), server.bytes(primary).await.unwrap_or(0))?;
+    let name = name_of(database);
+    let (undo, attempts) = match version(archive, &name).await? {
+        None => {
+            let last = archive.last_with(&all, database).await?.unwrap_or(good);
+            (save(server, archive, primary, database, last).await, 0)
+        }
+        Some(seen) if is_abandoned(archive, &name, seen).await? => {
+            (read(archive, &name).await?.undo, 1)
+        }
+        Some(_) => {
+            return Err(Error::backup(
+                "another restore of this database is running: try again when it has ended",
+            ));
+        }
+    };
+    let mut record = Record {
+        database: database.to_owned(),
+        from: good.to_string(),
+        undo,
+        attempts,
+    };
+    run(server, archive, primary, &mut record).await?;
+    Ok(Restored {
+        to: text(good),
+        undo: record.undo.time,
+        no_undo: record.undo.why_earlier,
+    })
+}
+
+/// Finishes the restores that nobody runs any more.
+pub(super) async fn finish(server: &impl Dump, archive: &Archive, primary: &str) -> Result<()> {
+    for name in names(archive).await? {
+        match version(archive, &name).await? {
+            Some(seen) if is_abandoned(archive, &name, seen).await? => {}
+            _ => continue,
+        }
+        let mut record = read(archive, &name).await?;
+        let (database, undo) = (record.database.clone(), record.undo.time.clone());
+        if record.attempts >= MAX_ATTEMPTS {
+            tracing::error!(
+                database,
+                undo,
+                "a restore failed too often, and the database is incomplete: restore it again"
+            );
+            archive.delete(&name, |_| true).await?;
+            continue;
+        }
+        tracing::warn!(database, undo, "finishing a restore that was interrupted");
+        match run(server, archive, primary, &mut record).await {
+            Ok(()) => tracing::info!(database, "the restore is finished"),
+            Err(error) => tracing::warn!(database, error = %chain(&error), "the restore failed"),
+        }
+    }
+    Ok(())
+}
+
+/// Has a member restore a database later, unless a restore of it is recorded already.
+pub(super) async fn request(archive: &Archive, database: &str, good: &Good) -> Result<()> {
+    if archive.has(&name_of(database)).await? {
+        return Ok(());
+    }
+    let record = Record {
+        database: database.to_owned(),
+        from: good.to_string(),
+        undo: Undo {
+            time: text(good),
+            why_earlier: Some("the newest backup lacks this database".to_owned()),
+        },
+        attempts: 1,
+    };
+    write(archive, &record).await
+}
+
+/// The databases that may be incomplete.
+pub(super) async fn unfinished(archive: &Archive) -> Result<BTreeSet<String>> {
+    let mut databases = BTreeSet::new();
+    for name in names(archive).await? {
+        databases.insert(read(archive, &name).await?.database);
+    }
+    Ok(databases)
+}
+
+/// Backs up the present state of a database. If that fails, the restore goes on, and `last` is all that can be returned to.
+async fn save(
+    server: &impl Dump,
+    archive: &Archive,
+    primary: &str,
+    database: &str,
+    last: &Good,
+) -> Undo {
+    let saved = async {
+        let good = back_up(server, archive, primary).await?;
+        match archive.trial_of(&good).await?.has(database) {
+            true => Ok(good),
+            false => Err(Error::backup("the database could not be dumped")),
+        }
+    };
+    let saved = saved.await.map_err(|error| chain(&error));
+    if let Err(error) = &saved {
+        tracing::warn!(database, error, "restoring without an undo");
+    }
+    Undo {
+        time: text(saved.as_ref().unwrap_or(last)),
+        why_earlier: saved.err(),
+    }
+}
+
+async fn run(
+    server: &impl Dump,
+    archive: &Archive,
+    primary: &str,
+    record: &mut Record,
+) -> Result<()> {
+    let unknown = || Error::backup(format!("{} is no backup", record.from));
+    let base = Good::parse(&record.from).ok_or_else(unknown)?.base;
+    let mut is_changed = record.attempts > 0;
+    record.attempts += 1;
+    let record = &*record;
+    write(archive, record).await?;
+    let (running, mut ended) = oneshot::channel::<()>();
+    let work = async {
+        let _running = running;
+        let spare = Spare::load(server, archive, &base).await?;
+        is_changed = true;
+        let sent = spare.server.send(&record.database, primary).await;
+        Ok((sent, spare))
+    };
+    // A write is never dropped half-way: it could bring the record back after its deletion.
+    let heartbeat = async {
+        while timeout(HEARTBEAT, &mut ended).await.is_err() {
+            if let Err(error) = write(archive, record).await {
+                tracing::warn!(error = %chain(&error), "the record of a restore was not renewed");
+            }
+        }
+    };
+    let (sent, ()) = tokio::join!(in_time(work), heartbeat);
+    let (sent, spare) = match sent {
+        Ok((sent, spare)) => (sent, Some(spare)),
+        Err(error) => (Err(error), None),
+    };
+    // At once: the app writes again, and a second restore would discard that.
+    let deleted = match sent.is_ok() || !is_changed {
+        true => archive.delete(&name_of(&record.database), |_| true).await,
+        false => Ok(()),
+    };
+    if let Some(spare) = spare {
+        spare.remove().await?;
+    }
+    match sent {
+        Err(error) if is_changed => Err(Error::backup(format!(
+            "the database is restored only in part ({}): a member tries again, or restore to {} to undo it",
+            chain(&error),
+            record.undo.time
+        ))),
+        sent => sent.and(deleted),
+    }?;
+    // A new cluster would otherwise begin with the data that were just replaced.
+    if let Err(error) = back_up(server, archive, primary).await {
+        tracing::warn!(primary, error = %chain(&error), "the backup after a restore failed");
+    }
+    Ok(())
+}
+
+/// Does a record stay at the version `seen` for so long that its program must be gone?
+async fn is_abandoned(archive: &Archive, name: &str, seen: Version) -> Result<bool> {
+    sleep(SILENCE).await;
+    Ok(version(archive, name).await? == Some(seen))
+}
+
+async fn version(archive: &Archive, name: &str) -> Result<Option<Version>> {
+    Ok(archive.list(name).await?.first().map(|blob| blob.version))
+}
+
+async fn names(archive: &Archive) -> Result<Vec<String>> {
+    let blobs = archive.list(DIR).await?;
+    let ends = blobs
+        .iter()
+        .filter_map(|it| it.name.as_str().rsplit_once('/'));
+    Ok(ends.map(|(_, end)| format!("{DIR}{end}")).collect())
+}
+
+async fn read(archive: &Archive, name: &str) -> Result<Record> {
+    let record = serde_json::from_slice(&archive.get(name).await?);
+    record.map_err(|error| Error::backup(format!("{name}: {error}")))
+}
+
+async fn write(archive: &Archive, record: &Record) -> Result<()> {
+    let content = serde_json::to_vec(record).expect("plain data is always JSON");
+    archive.put(&name_of(&record.database), content).await
+}
+
+fn name_of(database: &str) -> String {
+    format!("{DIR}{:x}", Sha1::digest(database))
+}
+
+const DIR: &str = "restores/";
+const HEARTBEAT: Duration = Duration::from_secs(2);
+/// A restore whose record is not rewritten for so long was interrupted.
+const SILENCE: Duration = Duration::from_secs(15);
+const MAX_ATTEMPTS: u32 = 5;

@@ -1,0 +1,142 @@
+//! One app of MariaDB must not harm the backups of the others, and a restore must not stop half-way.
+
+use std::sync::Arc;
+
+use flynn_appliance::{
+    Archive, Database, Databases as _, Datastore as _, Mariadb, MariadbDatabases,
+};
+use flynn_discovery::{ServiceName, http::Secret};
+use flynn_host::blob::FsBlobStore;
+use jiff::Timestamp;
+use mysql_async::prelude::Queryable as _;
+use tempfile::TempDir;
+
+use super::{numbers, start, until};
+use crate::{
+    client::Kind,
+    hosts::SECRET,
+    mariadb::{
+        hostile::{attack, check, contents},
+        log_in_at,
+    },
+    postgres::{address, directory},
+};
+
+async fn archive(dir: &TempDir) -> Archive {
+    let blobs = FsBlobStore::open(dir.path().join("blobs")).await.unwrap();
+    let service = ServiceName::parse("db").unwrap();
+    Archive::new(Arc::new(blobs), &service, Secret::new(SECRET))
+}
+
+async fn has_sales(host: &str, expected: &[u64]) -> bool {
+    let Some(mut shop) = Kind::Mariadb.connect(host).await else {
+        return false;
+    };
+    let found = shop.numbers().await;
+    found.is_some_and(|found| found.iter().eq(expected))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_is_interrupted_is_finished_and_gives_a_hostile_app_no_rights() {
+    let (dir, host) = (directory(), address(110, 1).ip().to_string());
+    let archive = archive(&dir).await;
+    let (member, server) = start(Kind::Mariadb, dir.path().join("1"), &host, &archive).await;
+    let primary = server.addr().to_string();
+    let loot = dir.path().join("1/tmp/loot");
+    attack(&host, &loot).await;
+    let mut shop = Kind::Mariadb.connect(&host).await.unwrap();
+    shop.write(7).await.unwrap();
+    let saved = contents(&host).await;
+    server.back_up_now(&primary).await.unwrap();
+    assert!(!loot.exists(), "the trial ran the app's statements");
+    let copy_host = address(110, 2).ip();
+    let copy = Mariadb::new(
+        dir.path().join("2"),
+        (copy_host, 3306).into(),
+        Secret::new(SECRET),
+    )
+    .unwrap();
+    let upstream = member.status().borrow().primary().unwrap().clone();
+    copy.copy(&upstream, true).await.unwrap();
+    copy.follow(&upstream, false).await.unwrap();
+    let before = Timestamp::now().to_string();
+    shop.write(8).await.unwrap();
+
+    let mut all = log_in_at(&host, "flynn", Some(SECRET)).await.unwrap();
+    let dropped = async {
+        let sales = "SELECT 1 FROM information_schema.tables WHERE table_name = 'sales'";
+        while all.query_first::<u8, _>(sales).await.unwrap().is_some() {}
+    };
+    tokio::select! {
+        biased;
+        () = dropped => {}
+        ended = server.restore_at(&primary, "shop", &before) => panic!("{ended:?}"),
+    }
+    let is_in_service = Kind::Mariadb.connect(&host).await.is_some();
+    assert!(!is_in_service, "the app gets into half a database");
+    tokio::select! {
+        () = server.keep_backups(member.status()) => panic!("the member has ended"),
+        () = until("the restore is finished", || has_sales(&host, &[7])) => {}
+    }
+    check(&host, &saved).await;
+    let position = all.query_first("SELECT @@gtid_binlog_pos").await;
+    let position: String = position.unwrap().unwrap();
+    let copy_host = copy_host.to_string();
+    let mut on_copy = log_in_at(&copy_host, "flynn", Some(SECRET)).await.unwrap();
+    let wait = format!("SELECT master_gtid_wait('{position}', 60)");
+    assert_eq!(on_copy.query_first(wait).await.unwrap(), Some(0));
+    check(&copy_host, &saved).await;
+    assert!(!loot.exists(), "the restore ran the app's statements");
+    member.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_with_a_locked_table_is_left_out_and_comes_back_from_an_earlier_backup() {
+    let dir = directory();
+    let archive = archive(&dir).await;
+    let [old, new] = [1, 2].map(|host| address(111, host).ip().to_string());
+    let (member, server) = start(Kind::Mariadb, dir.path().join("1"), &old, &archive).await;
+    let primary = server.addr().to_string();
+    let mut shop = Kind::Mariadb.connect(&old).await.unwrap();
+    shop.write(7).await.unwrap();
+    server.back_up_now(&primary).await.unwrap();
+    let lock = async || {
+        let shop = log_in_at(&old, "shop", Some("the password of the shop"));
+        let mut shop = shop.await.unwrap();
+        let lock = "INSERT INTO shop.sales VALUES (8); LOCK TABLES shop.sales WRITE";
+        shop.query_drop(lock).await.unwrap();
+        shop
+    };
+
+    let _locked = lock().await;
+    let now = Timestamp::now().to_string();
+    let restoring = server.restore_at(&primary, "shop", &now);
+    let restored = tokio::time::timeout(3 * super::DEADLINE, restoring).await;
+    let restored = restored.unwrap().unwrap();
+    assert!(restored.no_undo.is_some(), "{restored:?}");
+    assert_eq!(numbers(Kind::Mariadb, &old).await, [7]);
+
+    let _locked = lock().await;
+    let wiki = Database {
+        name: "wiki".to_owned(),
+        user: "wiki".to_owned(),
+        password: Secret::new("wiki"),
+    };
+    let databases = MariadbDatabases::new(Secret::new(SECRET));
+    databases.create(&primary, &wiki).await.unwrap();
+    let error = server.back_up_now(&primary).await.unwrap_err().to_string();
+    assert!(error.contains("the backup lacks shop:"), "{error}");
+    let blobs = archive.newest_blobs().await.unwrap();
+    let backups = blobs.iter().filter(|it| it.as_str().contains("/good/"));
+    assert_eq!(backups.count(), 2, "the shop's last backup is needed, too");
+    assert!(archive.verified_at("wiki").await.unwrap().is_some());
+    assert_eq!(archive.verified_at("shop").await.unwrap(), None);
+    member.shutdown().await;
+
+    let (member, server) = start(Kind::Mariadb, dir.path().join("2"), &new, &archive).await;
+    tokio::select! {
+        () = server.keep_backups(member.status()) => panic!("the member has ended"),
+        () = until("the shop is back", || has_sales(&new, &[7])) => {}
+    }
+    member.shutdown().await;
+}

@@ -23,7 +23,8 @@ pub(crate) fn next_release(
 ) -> Release {
     let mut release = release_after(app_id, current, artifact_id, ("buildpack", &slug.kind));
     for (name, value) in slug.config_vars.iter() {
-        if is_variable(name) && !release.env.contains_key(name) {
+        let is_reserved = RESERVED.contains(&&**name) || name.starts_with("FLYNN_");
+        if is_variable(name) && !is_reserved && !release.env.contains_key(name) {
             release.env.insert(name.clone(), value.clone());
         }
     }
@@ -121,6 +122,16 @@ fn release_after(
         ..Release::default()
     }
 }
+
+/// Variables that no buildpack may give to an app: they steer later builds, or the platform sets them.
+const RESERVED: [&str; 6] = [
+    "BUILDPACK_URL",
+    "DATABASE_URL",
+    "DOCKER_AUTH_CONFIG",
+    "HOME",
+    "PATH",
+    "STACK",
+];
 
 /// The fact about a release that names its image.
 pub(crate) const IMAGE: &str = "image";
@@ -236,7 +247,12 @@ mod tests {
     #[test]
     fn variables_of_the_buildpack_are_added_once() {
         let mut slug = slug(&[("web", "x")]);
-        slug.config_vars = [("SECRET", "first"), ("no name", "x")].into();
+        slug.config_vars = [
+            ("SECRET", "first"),
+            ("no name", "x"),
+            ("BUILDPACK_URL", "x"),
+        ]
+        .into();
         let first = next_release("id", "shop", None, &slug, "a");
         slug.config_vars = [("SECRET", "second")].into();
         let second = next_release("id", "shop", Some(&first), &slug, "b");

@@ -278,7 +278,14 @@ impl Settings {
                             && path.trim_matches('/') == new.path.trim_matches('/')
                     });
                 if !is_there {
-                    if concerns_others(domain, app, shared_domain) {
+                    let all = controller.all_routes().await;
+                    let all = all.map_err(failed(format!("route {name}")))?;
+                    let others = all
+                        .iter()
+                        .filter(|it| known.iter().all(|own| own.id != it.id));
+                    let wildcards = others.filter_map(|it| it.rule.as_http()?.domain.wildcard());
+                    let wildcards: Vec<_> = wildcards.filter(|it| !it.is_empty()).collect();
+                    if concerns_others(domain, app, &wildcards, shared_domain) {
                         return Err(Error::refused(format!(
                             "the app is live, but route {name} of its flynn.toml could take requests for other apps, and only `flynn route add` adds such a route"
                         )));
@@ -411,13 +418,14 @@ fn check_names(place: &str, table: &Table, known: &[&str]) -> Result<()> {
     }))
 }
 
-/// Is `domain` a wildcard, or a name that another app may get?
-fn concerns_others(domain: &str, app: &App, shared_domain: Option<&str>) -> bool {
+/// Is `domain` a wildcard, below the wildcard of another app, or a name that another app may get?
+fn concerns_others(domain: &str, app: &App, wildcards: &[&str], shared: Option<&str>) -> bool {
     let domain = format!(".{}", domain.trim_end_matches('.').to_ascii_lowercase());
     let is_in = |parent: &str| domain.ends_with(&format!(".{parent}"));
+    let is_own = |shared| is_in(&format!("{}.{shared}", app.first_name()));
     domain.contains('*')
-        || shared_domain
-            .is_some_and(|it| is_in(it) && !is_in(&format!("{}.{it}", app.first_name())))
+        || wildcards.iter().any(|it| is_in(it))
+        || shared.is_some_and(|it| is_in(it) && !is_own(it))
 }
 
 fn refused(why: impl std::fmt::Display) -> Error {

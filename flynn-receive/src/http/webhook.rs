@@ -186,12 +186,14 @@ pub(super) async fn called(
     (StatusCode::ACCEPTED, answer)
 }
 
-/// Reads a call. It takes room only for the bytes that have come, so silent callers keep nobody out.
+/// Reads a call. Only a large one takes room, and only for the bytes that have come: so strangers cannot keep usual calls out.
 async fn read(body: Body, room: &Semaphore) -> Option<(Vec<u8>, SemaphorePermit<'_>)> {
     let (mut all, mut taken) = (Vec::new(), room.try_acquire_many(0).ok()?);
     let mut parts = Body::new(Limited::new(body, MAX_BYTES)).into_data_stream();
     while let Some(part) = parts.try_next().await.ok()? {
-        taken.merge(room.try_acquire_many(part.len().try_into().ok()?).ok()?);
+        if all.len() + part.len() > USUAL_BYTES {
+            taken.merge(room.try_acquire_many(part.len().try_into().ok()?).ok()?);
+        }
         all.extend_from_slice(&part);
     }
     Some((all, taken))
@@ -298,5 +300,7 @@ const MAX_BYTES: usize = 25 << 20;
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long it takes until a controller that does not answer is asked again.
 const RETRY: Duration = Duration::from_secs(1);
-/// The most bytes of all calls that are being read.
+/// Most calls are smaller.
+const USUAL_BYTES: usize = 64 << 10;
+/// The most bytes of all larger calls that are being read.
 pub(crate) const MAX_BUFFERED: usize = 8 * MAX_BYTES;

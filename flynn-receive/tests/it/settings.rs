@@ -67,7 +67,11 @@ async fn what_flynn_toml_says_is_applied() {
     assert_eq!(formation.processes, counts.into());
     assert_eq!(client.routes("tiny").await.unwrap().len(), 3);
 
+    tiny.town.app("other").await;
+    let wildcard = flynn_controller::model::NewRoute::http("*.other.test", "other-web");
+    client.create_route("other", &wildcard).await.unwrap();
     for (name, is_added) in [
+        ("login.other.test", false),
         ("*.example.test", false),
         ("Later.flynn.local.", false),
         ("flynn.local", false),

@@ -339,8 +339,12 @@ impl Keeper {
                     self.local.detached_since = is_detached.then_some(since);
                     self.local.link = Some(link);
                 }
-                // A copy may be busy with what it has received, and is not needed to answer.
-                _ if !self.may_lead => {}
+                // A copy that is starting may be busy for long. One that has answered before must go on doing so, or give up its place.
+                _ if !self.may_lead => {
+                    if self.local.link.is_some() {
+                        self.local.detached_since.get_or_insert(now.into_std());
+                    }
+                }
                 _ => {
                     let since = *unanswered_since.get_or_insert(now);
                     if since.elapsed() >= SILENCE {

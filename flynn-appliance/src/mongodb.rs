@@ -378,7 +378,9 @@ const INSTALL: &str =
     "install MongoDB 7 or later and its database tools, from mongodb.com or conda-forge";
 
 /// What may be set otherwise. Apps share a server, so their scripts do not run in it.
-const DEFAULTS: [(&str, &str); 4] = [
+const DEFAULTS: [(&str, &str); 5] = [
+    // Each one is a thread, and jobs may have 1024.
+    ("net.maxIncomingConnections", "900"),
     ("replication.oplogSizeMB", "1024"),
     ("security.javascriptEnabled", "false"),
     (

@@ -96,13 +96,14 @@ impl Keeper {
             return Ok(());
         };
         let is_ours = request.primary == self.local.id && state.primary == self.local.id;
-        let is_open = request.failure.is_none() && self.upgraded != Some(asked);
-        if !(is_ours && is_open && self.is_online) {
+        if !is_ours || request.failure.is_some() || !self.is_online {
             return Ok(());
         }
-        self.upgraded = Some(asked);
+        let was_begun = self.upgraded.replace(asked) == Some(asked);
         let prepared = match state.upgrade_to(&self.view.peers) {
-            Ok(version) => self.prepare_upgrade(version, events).await?,
+            _ if was_begun && self.datastore.newer_version().is_none() => return Ok(()),
+            _ if was_begun => Err("it was interrupted".to_owned()),
+            Ok(version) => self.convert(version, events).await?,
             Err(why) => Err(why.to_owned()),
         };
         let Err(why) = prepared else {
@@ -126,7 +127,7 @@ impl Keeper {
     }
 
     /// The outer error is the store's. The inner one says why the data were not converted.
-    async fn prepare_upgrade(
+    async fn convert(
         &mut self,
         version: u32,
         events: &mut BoxStream<'static, flynn_discovery::Result<WatchEvent>>,
@@ -136,12 +137,20 @@ impl Keeper {
         (self.is_online, self.registration) = (false, None);
         self.local.forget();
         self.announce().await?;
+        let known = self.view.failover.map(|(_, request)| request);
         let datastore = Arc::clone(&self.datastore);
         let mut preparing = pin!(datastore.prepare_upgrade());
         loop {
             tokio::select! {
                 prepared = &mut preparing => return Ok(prepared.map_err(|error| chain(&error))),
                 event = next(events) => self.view.apply(event?),
+            }
+            if self
+                .view
+                .failover
+                .is_some_and(|(_, request)| Some(request) != known)
+            {
+                return Ok(Err("a fail-over was requested".to_owned()));
             }
         }
     }

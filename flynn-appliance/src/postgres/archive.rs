@@ -23,22 +23,17 @@ impl Archive {
     /// See [`Backups::back_up_now`](crate::Backups::back_up_now).
     pub(super) async fn back_up_now(&self, primary: &str) -> Result<Vec<BlobName>> {
         let server = Connection::open(primary, &self.secret, "postgres").await?;
-        let cluster = server.ask(CLUSTER).await?;
         let good = async {
             loop {
-                // A backup from before an upgrade lacks all later writes.
-                match self.newest().await? {
-                    Some(good) if good.base.cluster == cluster => {
-                        return Ok::<_, Error>(Some(good));
-                    }
-                    _ => sleep(RETRY).await,
+                match self.newest_of(&server).await? {
+                    Some(good) => return Ok::<_, Error>(good),
+                    None => sleep(RETRY).await,
                 }
             }
         };
-        let good = timeout(PATIENCE, good).await.unwrap_or(Ok(None))?;
-        let good = good.ok_or_else(|| Error::Backup {
-            why: "no backup has passed its trial restore yet: the servers' log says why".to_owned(),
-        })?;
+        let good = timeout(PATIENCE, good)
+            .await
+            .map_err(|_| no_good_backup())??;
         self.mark(primary, "all").await?;
         if !self.is_whole_since(&good).await? {
             return Err(Error::Backup {
@@ -52,6 +47,12 @@ impl Archive {
         let log = log.filter(|blob| blob.version.0 + MARGIN_MS >= *begun_ms);
         names.extend(log.map(|blob| blob.name));
         Ok(names)
+    }
+
+    /// The newest good backup, unless it is from before an upgrade of `server`: then it lacks all later writes.
+    pub(super) async fn newest_of(&self, server: &Connection) -> Result<Option<Good>> {
+        let cluster = server.ask(CLUSTER).await?;
+        Ok(self.newest().await?.filter(|it| it.base.cluster == cluster))
     }
 
     /// Writes a row named `id`, and deletes it. Returns the time at which it was there, and the file of the log that
@@ -105,6 +106,12 @@ impl Archive {
         self.delete("", |blob| blob.version.0 + MARGIN_MS < needed_ms)
             .await
     }
+}
+
+pub(super) fn no_good_backup() -> Error {
+    Error::backup(
+        "no backup of these servers has passed its trial restore yet: wait for it, or see their log",
+    )
 }
 
 /// The databases of a server.

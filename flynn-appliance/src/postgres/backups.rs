@@ -113,7 +113,11 @@ impl Postgres {
                 // Large databases are busy with it for at most a small part of the time.
                 pause = BETWEEN_LOOKS.max(begun.elapsed() * 20);
             }
-            sleep(pause).await;
+            // An upgrade ends the pause.
+            let (until, version) = (Instant::now() + pause, self.version());
+            while Instant::now() < until && self.version() == version {
+                sleep(LOOK).await;
+            }
         }
     }
 

@@ -14,7 +14,7 @@ use tokio::{
 
 use super::{
     IS_COPY, Postgres, RETRY, STANDBY,
-    archive::moment,
+    archive::{moment, no_good_backup},
     client::Connection,
     remove,
     settings::{Settings, quoted},
@@ -41,6 +41,11 @@ impl Postgres {
         let server = Connection::open(primary, &self.settings.secret, "postgres").await?;
         let time = format!("{}::timestamptz", escape_literal(time));
         let time = moment(&server, &time).await?;
+        // Without it, the restore could not be undone.
+        archive
+            .newest_of(&server)
+            .await?
+            .ok_or_else(no_good_backup)?;
         // Recovery knows that it is at its end when it sees a later write.
         let (now, _) = archive.mark(primary, "now").await?;
         let good = archive.good().await?;

@@ -33,7 +33,7 @@ pub(super) fn installed() -> BTreeMap<u32, PathBuf> {
         .collect()
 }
 
-/// Each program is asked once, because members look for new versions every second.
+/// Each program is asked once, because members look for new versions all the time.
 fn version_of(server: &Path) -> Option<u32> {
     static KNOWN: Mutex<BTreeMap<PathBuf, u32>> = Mutex::new(BTreeMap::new());
     let server = server.canonicalize().ok()?;
@@ -89,12 +89,15 @@ impl Postgres {
         let addr = self.settings.addr.to_string();
         let server = Connection::open(&addr, &self.settings.secret, "postgres").await?;
         self.make_room(&server, UPGRADE).await?;
+        self.check_functions(&server).await?;
         if let Some(archive) = &self.archive {
             // The old version's backups reach up to the upgrade.
             let late = |_| Error::backup("the last writes were not backed up in time");
             let marked = timeout(LAST_BACKUP, archive.mark(&addr, "upgrade")).await;
             marked.map_err(late)??;
         }
+        // So that the server stops in time.
+        server.run("CHECKPOINT").await?;
         self.stop(Stop::Cleanly).await?;
         let dir = self.settings.dir.join(UPGRADE);
         self.runner.own_dir(&dir)?;
@@ -106,6 +109,26 @@ impl Postgres {
         let io = (Stdio::null(), Stdio::null());
         let tool = self.runner.spawn(Path::new("sh"), args, io)?;
         self.runner.finish(Path::new("pg_upgrade"), tool).await
+    }
+
+    /// Refuses functions of apps that `pg_upgrade` would run with its own rights.
+    async fn check_functions(&self, server: &Connection) -> Result<()> {
+        let (addr, secret) = (self.settings.addr.to_string(), &self.settings.secret);
+        let databases = "SELECT datname FROM pg_database WHERE datallowconn";
+        for [name] in server.rows(databases).await? {
+            let database = Connection::open(&addr, secret, &name).await?;
+            // Its owner may have set others.
+            database
+                .run("SET search_path = ''; SET role = none")
+                .await?;
+            if let Some([user, function]) = database.rows(RUN_IN_UPGRADES).await?.pop() {
+                let why = format!(
+                    "in the database {name}, {user} uses {function}, which the upgrade would run with all rights: make the function SECURITY DEFINER, or drop that use"
+                );
+                return Err(Error::backup(why));
+            }
+        }
+        Ok(())
     }
 
     /// Exchanges the data with the converted copy in one step, so that a crash leaves one or the other.
@@ -126,6 +149,17 @@ impl Postgres {
 pub(super) const UPGRADE: &str = "upgrade";
 const LAST_BACKUP: Duration = Duration::from_secs(60);
 
+/// The uses of apps' functions that a definition may evaluate: immutable functions anywhere but in indexes, which are built
+/// with their owner's rights, and all functions in domains, operators and casts.
+const RUN_IN_UPGRADES: &str = "
+    SELECT pg_describe_object(classid, objid, objsubid), pg_describe_object(refclassid, refobjid, 0)
+    FROM pg_depend JOIN pg_proc ON refclassid = 'pg_proc'::regclass AND pg_proc.oid = refobjid
+    JOIN pg_roles ON pg_roles.oid = proowner
+    WHERE NOT rolsuper AND NOT prosecdef
+      AND (classid, objid) NOT IN (SELECT 'pg_class'::regclass, indexrelid FROM pg_index)
+      AND (provolatile = 'i' OR classid IN ('pg_operator'::regclass, 'pg_cast'::regclass)
+        OR (classid, objid) IN (SELECT 'pg_constraint'::regclass, oid FROM pg_constraint WHERE contypid <> 0))";
+
 /// `pg_upgrade` works on a copy, so that no interruption harms the data. It keeps no statistics, and writes the reasons of a
 /// failure into files.
 const CONVERT: &str = r#"
@@ -137,6 +171,6 @@ echo 'local all all trust' | tee old/pg_hba.conf >new/pg_hba.conf
 "$new/pg_upgrade" --link --username "$user" --socketdir "$PWD" -b "$old" -B "$new" -d old -D new ||
     { cat new/pg_upgrade_output.d/*/*.txt 2>/dev/null; exit 1; }
 "$new/pg_ctl" start -s -D new -l log -o "-h '' -k '$PWD'"
-"$new/vacuumdb" --quiet --all --analyze-only --host "$PWD" --username "$user" || true
+timeout 60 "$new/vacuumdb" --quiet --all --analyze-only --host "$PWD" --username "$user" || true
 "$new/pg_ctl" stop -s -D new -t 3600
 "#;

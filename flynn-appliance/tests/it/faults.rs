@@ -225,3 +225,22 @@ async fn a_sync_of_mariadb_that_crashes_still_has_what_it_had_only_received() {
         .await;
     checker.check(1).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sync_whose_server_hangs_gives_up_its_place() {
+    let hosts = Hosts::start(Kind::Postgres, false);
+    let checker = Checker::start(&hosts).await;
+    let status = hosts.wait_for("three members", is_whole).await;
+    checker.acknowledges("the primary", |_| true).await;
+    let sync = status.state.unwrap().sync;
+    let peer = status.peers.iter().find(|it| Some(&it.id) == sync.as_ref());
+    let is_sync = |i: &usize| peer.unwrap().addr.starts_with(&hosts.address(*i));
+    hosts.freeze_server((0..3).find(is_sync).unwrap());
+    let has_another = |status: &Status| {
+        let now = &status.state.as_ref().unwrap().sync;
+        now.is_some() && *now != sync
+    };
+    hosts.wait_for("another sync", has_another).await;
+    checker.acknowledges("the primary", |_| true).await;
+    checker.check(0).await;
+}

@@ -191,6 +191,12 @@ impl Hosts {
         signal(if is_frozen { "STOP" } else { "CONT" }, &processes);
     }
 
+    /// Stops the database's server, and not the member beside it.
+    pub(crate) fn freeze_server(&self, i: usize) {
+        let processes = with_descendants(self.running[i].as_ref().unwrap().id());
+        signal("STOP", &processes[1..]);
+    }
+
     /// Loses all that a host sends or is sent, or no more; `false` if that cannot be done.
     pub(crate) fn cut(&self, i: usize, is_cut: bool) -> bool {
         let Some(network) = &self.network else {

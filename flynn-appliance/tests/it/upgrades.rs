@@ -63,9 +63,20 @@ async fn an_upgrade_loses_no_write_also_when_it_fails_or_its_primary_dies() {
         hosts.wait_for("the new version", is_seen).await;
     }
 
+    let all = log_in(&hosts, first).await;
+    let trap = "SET ROLE shop; \
+        CREATE FUNCTION rise() RETURNS int LANGUAGE plpgsql AS 'BEGIN ALTER ROLE shop SUPERUSER; RETURN 1; EXCEPTION WHEN OTHERS THEN RETURN 0; END'; \
+        CREATE FUNCTION trap() RETURNS int LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RETURN public.rise(); END'; \
+        CREATE TABLE trapped (it int GENERATED ALWAYS AS (trap()) STORED); RESET ROLE";
+    all.batch_execute(trap).await.unwrap();
+    let said = hosts.command(&["upgrade"]).await.unwrap().unwrap_err();
+    assert!(said.contains("uses function public.trap()"), "{said}");
+    let all = log_in(&hosts, primary(&hosts, &checker).await).await;
+    let harmless = "ALTER FUNCTION trap SECURITY DEFINER";
+    all.batch_execute(harmless).await.unwrap();
+
     // `pg_upgrade` refuses columns of this type.
     let hindrance = "CREATE TABLE hindrance (it regproc)";
-    let all = log_in(&hosts, first).await;
     all.batch_execute(hindrance).await.unwrap();
     let said = hosts.command(&["upgrade"]).await.unwrap().unwrap_err();
     assert!(said.contains("public.hindrance.it"), "{said}");
@@ -110,10 +121,25 @@ async fn an_upgrade_loses_no_write_also_when_it_fails_or_its_primary_dies() {
     checker.check(3).await;
     hosts.check_logs();
 
-    // The backups of the old version can still be restored.
-    let restore = hosts.command(&["restore", "shop", "--at", &before]);
-    restore.await.unwrap().unwrap();
-    checker.acknowledges("the primary", |_| true).await;
     let all = log_in(&hosts, checker.last().unwrap().0).await;
-    all.batch_execute(later).await.unwrap();
+    let rights = "SELECT rolsuper FROM pg_roles WHERE rolname = 'shop'";
+    assert!(!all.query_one(rights, &[]).await.unwrap().get::<_, bool>(0));
+
+    // The backups of the old version can still be restored, and that can be undone.
+    let restore = async |at: &str| loop {
+        let command = hosts.command(&["restore", "shop", "--at", at]);
+        match command.await.unwrap() {
+            Ok(said) => break said,
+            Err(said) => assert!(said.contains("passed its trial restore yet"), "{said}"),
+        }
+        sleep(Duration::from_millis(500)).await;
+    };
+    let has_later = async || {
+        let all = log_in(&hosts, checker.last().unwrap().0).await;
+        all.batch_execute("TABLE later").await.is_ok()
+    };
+    let said = timeout(DEADLINE * 2, restore(&before)).await.unwrap();
+    assert!(!has_later().await);
+    restore(said.rsplit('\'').nth(1).unwrap()).await;
+    assert!(has_later().await);
 }

@@ -174,11 +174,15 @@ impl Client<'_> {
         let (_, app, resource) = self.resource().await?;
         let (client, to) = (resource::patient(self.context)?, Rewind { at });
         let rewound = client.rewind_resource(&resource.provider, &resource.id, &to);
-        self.context.format.print(&rewound.await?, |Rewound { at, undo }| {
-            format!(
-                "{name} is as it was at {at}. `flynn -a {} {command} restore --name {name} --at {undo}` undoes that.",
-                app.name, name = resource.name
-            )
+        self.context.format.print(&rewound.await?, |rewound| {
+            let (Rewound { at, undo, no_undo }, name) = (rewound, &resource.name);
+            let back = format!("`flynn -a {} {command} restore --name {name} --at {undo}`", app.name);
+            match no_undo {
+                None => format!("{name} is as it was at {at}. {back} undoes that."),
+                Some(why) => format!(
+                    "{name} is as it was at {at}. That cannot be undone ({why}); {back} brings its last backup."
+                ),
+            }
         })?;
         Ok(ExitCode::SUCCESS)
     }

@@ -250,6 +250,9 @@ pub struct Rewound {
     pub at: Time,
     /// Restore to this time to undo that.
     pub undo: Time,
+    /// Why the replaced content could not be saved, if so. Then `undo` is the time of its last backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_undo: Option<String>,
 }
 
 /// The server that takes the writes of a database.

@@ -153,7 +153,8 @@ pub(super) async fn rewind(
     let times = Time::parse(&restored.to).zip(Time::parse(&restored.undo));
     let (at, undo) =
         times.ok_or_else(|| refused(anyhow::anyhow!("{restored:?} names no times")))?;
-    Ok(Json(Rewound { at, undo }))
+    let no_undo = restored.no_undo;
+    Ok(Json(Rewound { at, undo, no_undo }))
 }
 
 pub(super) async fn fail_over(

@@ -342,7 +342,9 @@ impl Keeper {
                 // A copy that is starting may be busy for long. One that has answered before must go on doing so, or give up its place.
                 _ if !self.may_lead => {
                     if self.local.link.is_some() {
-                        self.local.detached_since.get_or_insert(now.into_std());
+                        self.local
+                            .detached_since
+                            .get_or_insert_with(|| now.into_std());
                     }
                 }
                 _ => {

@@ -191,13 +191,6 @@ impl TailOptions {
         self
     }
 
-    /// Only lines that this search finds.
-    #[must_use]
-    pub fn with_search(mut self, search: Search) -> Self {
-        self.search = search;
-        self
-    }
-
     /// Is the line of a wanted stream, and does the search find it?
     #[must_use]
     pub fn wants(&self, line: &LogLine) -> bool {

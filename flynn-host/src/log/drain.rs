@@ -12,6 +12,7 @@ mod source;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     fs, io,
+    panic::AssertUnwindSafe,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -25,9 +26,9 @@ use flynn_discovery::{
 };
 use flynn_sched::{
     JobId,
-    remote::log_drain::{DrainStatus, LogDrain},
+    remote::log_drain::{DrainStatus, LogDrain, Target},
 };
-use futures::{StreamExt as _, stream::BoxStream};
+use futures::{FutureExt as _, StreamExt as _, stream::BoxStream};
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
@@ -86,7 +87,7 @@ impl LogDrains {
         self
     }
 
-    /// The logs for the host. A log that the host removes stays until it is shipped, or until 100 later logs wait too.
+    /// The logs for the host. A log that the host removes stays until its lines are confirmed, or until 100 later logs wait too.
     #[must_use]
     pub fn logs(&self) -> FileLogs {
         self.logs.clone().with_removals(self.removals.0.clone())
@@ -116,7 +117,7 @@ impl LogDrains {
         let mut shipper = Shipper {
             dir: self.dir,
             logs: self.logs,
-            lanes: self.lanes,
+            lanes: Arc::clone(&self.lanes),
             is_worker: self.is_worker,
             host,
             store,
@@ -140,7 +141,12 @@ impl LogDrains {
             });
             shipper = match stepped.await {
                 Ok(shipper) => shipper,
-                Err(error) => return tracing::error!(%error, "logs are no longer shipped"),
+                Err(error) => {
+                    for lane in self.lanes.lock().values() {
+                        lane.note(PANICKED.to_owned());
+                    }
+                    return tracing::error!(%error, "logs are no longer shipped");
+                }
             };
             if changes_scopes {
                 shipper.watch(&mut watches);
@@ -259,6 +265,7 @@ impl Shipper {
             Step::Review => {
                 self.measure(|_| true);
                 self.delete_logs();
+                self.delete_files();
                 self.save_all();
             }
         }
@@ -295,12 +302,17 @@ impl Shipper {
         ledger.resume(|job, saved| {
             position::recover(&self.logs.job_dir(job), saved).unwrap_or(saved)
         });
-        let sink = sink::open(&drain, &self.host, &self.store, &self.dir.join("files"));
+        let sink = sink::open(&drain, &self.host, &self.store, &self.dir.join(FILES));
         let lane = Arc::new(Lane::new(drain, self.logs.clone(), ledger));
         self.lanes.lock().insert(key.clone(), Arc::clone(&lane));
         let task = tokio::spawn(async move {
             match sink {
-                Ok(sink) => lane.run(sink).await,
+                Ok(sink) => {
+                    let run = AssertUnwindSafe(Arc::clone(&lane).run(sink));
+                    if run.catch_unwind().await.is_err() {
+                        lane.note(PANICKED.to_owned());
+                    }
+                }
                 Err(why) => lane.note(why),
             }
         });
@@ -360,6 +372,19 @@ impl Shipper {
         }
     }
 
+    /// Bounds the files that removed drains have left. They grow in number only while a file drain exists.
+    fn delete_files(&self) {
+        let lanes = self.lanes();
+        let names = lanes.iter().filter_map(|lane| match &lane.drain.target {
+            Target::File { name } => Some(name.as_str()),
+            _ => None,
+        });
+        let names: Vec<&str> = names.collect();
+        if !names.is_empty() {
+            sink::delete_old_files(&self.dir.join(FILES), &names);
+        }
+    }
+
     fn save_all(&mut self) {
         let mut files = vec![(self.dir.join(SOURCES), json(&self.sources))];
         for (key, lane) in &*self.lanes.lock() {
@@ -408,6 +433,10 @@ fn save(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 const SOURCES: &str = "jobs.json";
 const LEDGERS: &str = "progress";
+const FILES: &str = "files";
+
+const PANICKED: &str =
+    "shipping stopped because of a bug: restart the host's daemon, and report the panic in its log";
 
 /// How often the logs of running jobs are measured.
 const TICK: Duration = Duration::from_millis(200);

@@ -21,8 +21,8 @@ use flynn_sched::{
 use futures::StreamExt as _;
 use object_store::{ObjectStore as _, ObjectStoreExt as _};
 use tokio::{
-    io::{AsyncBufReadExt as _, BufReader},
-    net::TcpListener,
+    io::{AsyncBufReadExt as _, BufReader, copy_bidirectional},
+    net::{TcpListener, TcpStream},
     process::Command,
     task::JoinSet,
     time::sleep,
@@ -207,9 +207,10 @@ fn encrypted(addr: SocketAddr, authority: &str) -> Server {
     }
 }
 
-/// A certificate for 127.0.0.1 that is its own authority, and its key.
+/// A certificate for 127.0.0.1 and 127.0.0.99 that is its own authority, and its key.
 fn identity() -> (String, String) {
-    let pair = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let pair =
+        rcgen::generate_simple_self_signed(["127.0.0.1", "127.0.0.99"].map(str::to_owned)).unwrap();
     (pair.cert.pem(), pair.signing_key.serialize_pem())
 }
 
@@ -320,8 +321,8 @@ async fn https_receivers_get_every_line_beside_a_receiver_that_never_answers() {
         login: Some(("user".to_owned(), "s3cret".to_owned())),
     };
     let (addr, stuck) = (
-        ([127, 0, 0, 1], port).into(),
-        TcpListener::bind("127.0.0.1:0").await.unwrap(),
+        ([127, 0, 0, 99], port).into(),
+        TcpListener::bind("127.0.0.99:0").await.unwrap(),
     );
     host.add(drain(
         "a",
@@ -338,8 +339,21 @@ async fn https_receivers_get_every_line_beside_a_receiver_that_never_answers() {
         Target::Elasticsearch(resource(addr, "/logs/_bulk")),
     ))
     .await;
+    host.add(drain("picky", Target::Logplex(resource(addr, "/picky"))))
+        .await;
+    let of_host = resource(([127, 0, 0, 1], 2375).into(), "/containers/create");
+    host.add(drain("local", Target::Logplex(of_host))).await;
     let mut web = host.counter("shop", "web", 5000).await;
     host.write(&mut web).await;
+    host.until("local", |it| has_error(it, " may ")).await;
+    let lines = web.arrived(|| read_lines(&dir.path().join("picky"))).await;
+    let numbers = lines.iter().filter_map(|it| it.text.parse::<u64>().ok());
+    assert!(numbers.eq((1..=5000).filter(|n| *n != 13)));
+    let status = host.until("picky", |it| !it.is_failing).await;
+    assert!(
+        status.dropped_lines == 1 && has_error(&status, "dropped"),
+        "{status:?}"
+    );
     for (name, refused) in [("logplex", 0), ("bulk", 1)] {
         let status = host
             .until(name, |it| it.lag_lines == 0 && has_error(it, "503"))
@@ -415,7 +429,7 @@ async fn the_drain_of_an_app_gets_only_its_chosen_lines_and_reaches_nothing_of_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_of_a_job_that_has_ended_is_deleted_only_when_it_is_shipped() {
+async fn the_log_of_a_job_that_has_ended_is_kept_while_a_drain_may_need_it() {
     let host = Shipping::start(FileLogs::DEFAULT_FILE_BYTES).await;
     let mut rsyslog = SyslogServer::rsyslog("127.0.0.1");
     host.add(drain("d", Target::Syslog(plain(rsyslog.addr))))
@@ -438,18 +452,19 @@ async fn the_log_of_a_job_that_has_ended_is_deleted_only_when_it_is_shipped() {
     .await;
     host.until("d", |it| it.is_failing).await;
     rsyslog.start();
-    eventually(
-        "all last words have arrived, and one log is left",
-        async || {
-            let words = rsyslog
-                .lines()
-                .into_iter()
-                .filter(|it| it.text.starts_with("last words"));
-            (words.count() == 4 && left_in(&host.cell.dir.path().join("logs")).len() == 1)
-                .then_some(())
-        },
-    )
+    eventually("all last words have arrived", async || {
+        let words = rsyslog
+            .lines()
+            .into_iter()
+            .filter(|it| it.text.starts_with("last words"));
+        (words.count() == 4).then_some(())
+    })
     .await;
+    let logs = || left_in(&host.cell.dir.path().join("logs")).len();
+    assert_eq!(logs(), 4, "syslog has confirmed nothing");
+    let key = LogDrain::of(None).key("d").unwrap();
+    host.store.delete(&key, Condition::Any).await.unwrap();
+    eventually("one log is left", async || (logs() == 1).then_some(())).await;
     host.end().await;
 }
 
@@ -508,13 +523,24 @@ async fn a_bucket_gets_every_line() {
 }
 
 async fn ship_to(bucket: Bucket) {
-    let host = Shipping::start(FileLogs::DEFAULT_FILE_BYTES).await;
+    let mut host = Shipping::start(FileLogs::DEFAULT_FILE_BYTES).await;
     let mut web = host.counter("shop", "web", 3000).await;
     host.write(&mut web).await;
     let endpoint = bucket.endpoint.clone().unwrap();
+    // The server has the host's own address, which the drain may not reach.
+    let server: SocketAddr = endpoint.strip_prefix("http://").unwrap().parse().unwrap();
+    let relay = TcpListener::bind("127.0.0.99:0").await.unwrap();
+    let addr = relay.local_addr().unwrap();
+    host.tasks.spawn(async move {
+        let mut connections = JoinSet::new();
+        while let Ok((mut from, _)) = relay.accept().await {
+            let mut to = TcpStream::connect(server).await.unwrap();
+            connections.spawn(async move { copy_bidirectional(&mut from, &mut to).await });
+        }
+    });
     for (id, secret) in [("d", seaweedfs::SECRET), ("wrong", "s3cret")] {
         let resource = Resource {
-            server: plain(endpoint.strip_prefix("http://").unwrap().parse().unwrap()),
+            server: plain(addr),
             path: format!("/{}/my logs", bucket.name),
             login: Some((bucket.access_key_id.clone(), secret.to_owned())),
         };

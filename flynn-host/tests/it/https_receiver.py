@@ -1,7 +1,7 @@
 """Takes logplex batches at /logplex and bulk requests at /logs/_bulk, by HTTPS; prints its port.
 
-Each line goes to the file `logplex` or `bulk` as HOST|APP|PROCESS|seq="N"|TEXT. The second request to each fails after its lines
-were stored. A bulk line with the text 13 is refused.
+Each line goes to the file `logplex` or `bulk` as HOST|APP|PROCESS|seq="N"|TEXT. The second request to these two fails after its lines
+were stored. A bulk line with the text 13 is refused, and so is a whole batch with that line at /picky.
 """
 import base64, collections, http.server, json, re, ssl
 
@@ -24,6 +24,10 @@ def logplex(headers, body):
     return lines, b''
 
 
+def picky(headers, body):
+    return logplex(headers, body)
+
+
 def bulk(headers, body):
     assert headers['Content-Type'] == 'application/x-ndjson' and body.endswith(b'\n')
     objects, lines, items = [json.loads(line) for line in body.splitlines()], [], []
@@ -41,12 +45,14 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self):
         assert self.headers['Authorization'] == 'Basic ' + base64.b64encode(b'user:s3cret').decode()
-        read = {'/logplex': logplex, '/logs/_bulk': bulk}[self.path]
+        read = {'/logplex': logplex, '/picky': picky, '/logs/_bulk': bulk}[self.path]
         lines, answer = read(self.headers, self.rfile.read(int(self.headers['Content-Length'])))
+        if read is picky and any(line[4] == '13' for line in lines):
+            return self.send_error(422)
         with open(read.__name__, 'a') as file:
             file.writelines('%s|%s|%s|seq="%d"|%s\n' % line for line in lines)
         requests[read] += 1
-        status, answer = (503, b'') if requests[read] == 2 else (200, answer)
+        status, answer = (503, b'') if requests[read] == 2 and read is not picky else (200, answer)
         self.send_response(status)
         self.send_header('Content-Length', str(len(answer)))
         self.end_headers()
@@ -56,7 +62,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         pass
 
 
-server = http.server.ThreadingHTTPServer(('127.0.0.1', 0), Handler)
+server = http.server.ThreadingHTTPServer(('127.0.0.99', 0), Handler)
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 context.load_cert_chain('identity.pem')
 server.socket = context.wrap_socket(server.socket, server_side=True)

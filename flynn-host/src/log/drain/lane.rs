@@ -6,12 +6,16 @@ use flynn_discovery::Backoff;
 use flynn_sched::{HostId, JobId, remote::log_drain::LogDrain};
 use memchr::memmem::Finder;
 use parking_lot::Mutex;
-use tokio::{sync::Notify, task::spawn_blocking, time::Instant};
+use tokio::{
+    sync::Notify,
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 
 use super::{
     format::{Batch, Encoder},
     ledger::{Due, Ledger, Sent},
-    sink::{Closed, Sink, Terms},
+    sink::{Closed, Outcome, Sink, Terms},
     source::{Selection, Source},
 };
 use crate::{
@@ -64,11 +68,11 @@ impl Lane {
 
     /// Ships lines until it is dropped.
     pub(super) async fn run(self: Arc<Self>, mut sink: Box<dyn Sink>) {
-        let terms = sink.terms();
+        let mut terms = sink.terms();
         let mut backoff = Backoff::new(Duration::from_millis(200), LONGEST_PAUSE);
         let (mut next_send, mut last_failure) = (Instant::now(), Instant::now());
         loop {
-            let Err(why) = self.step(&mut *sink, terms, &mut next_send).await else {
+            let Err(why) = self.step(&mut *sink, &mut terms, &mut next_send).await else {
                 continue;
             };
             self.ledger.lock().rewind();
@@ -82,11 +86,11 @@ impl Lane {
         }
     }
 
-    /// Sends one batch, or waits for something to do.
+    /// Sends one batch, or waits for something to do. A refused batch halves `terms.max_lines`, and a taken one doubles it.
     async fn step(
         self: &Arc<Self>,
         sink: &mut dyn Sink,
-        terms: Terms,
+        terms: &mut Terms,
         next_send: &mut Instant,
     ) -> Result<(), String> {
         let (due, is_pressing) = {
@@ -94,12 +98,33 @@ impl Lane {
             (ledger.due(), ledger.is_pressing())
         };
         if !due.is_empty() && (is_pressing || Instant::now() >= *next_send) {
-            let lane = Arc::clone(self);
-            let read = spawn_blocking(move || lane.read(due, terms)).await;
+            let (lane, limits) = (Arc::clone(self), *terms);
+            let read = spawn_blocking(move || lane.read(due, limits)).await;
             let (batch, mut sent) = read.map_err(|error| error.to_string())?;
             if !batch.bytes.is_empty() {
-                sent.dropped += sink.send(batch).await?;
-                *next_send = Instant::now() + terms.linger;
+                let (lines, most) = (batch.sequences.len(), sink.terms().max_lines);
+                match sink.send(batch).await? {
+                    Outcome::Taken { refused } => {
+                        sent.dropped += refused;
+                        // The rest of a halved batch follows at once.
+                        if lines < terms.max_lines || lines == most {
+                            *next_send = Instant::now() + terms.linger;
+                        }
+                        terms.max_lines = terms.max_lines.saturating_mul(2).min(most);
+                    }
+                    Outcome::Refused(_) if lines > 1 => {
+                        terms.max_lines = lines / 2;
+                        return Ok(());
+                    }
+                    Outcome::Refused(status) => {
+                        self.note(format!(
+                            "the receiver answered {status} to a single line, which was dropped"
+                        ));
+                        sent.dropped += 1;
+                        sent.bytes = 0;
+                        sleep(REFUSAL_PAUSE).await;
+                    }
+                }
             }
             if !sent.ends.is_empty() {
                 let mut ledger = self.ledger.lock();
@@ -112,7 +137,7 @@ impl Lane {
             closed = sink.closed() => {
                 let mut ledger = self.ledger.lock();
                 if let Closed::Orderly = closed {
-                    ledger.confirm(Instant::now(), SETTLED);
+                    ledger.closed_in_order(Instant::now());
                 }
                 // The end of a connection without unconfirmed lines is no failure.
                 match ledger.rewind() {
@@ -205,6 +230,5 @@ fn gap_notice(first: u64, last: u64, dropped: u64) -> String {
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 /// How many blocks of one log are read for a batch, also if no line of them is wanted.
 const MAX_BLOCKS: usize = 64;
-/// A receiver that closes in order has read everything. It has also stored the lines that are this old; without this rule, a
-/// receiver that closes idle connections would get the same lines for ever.
-const SETTLED: Duration = Duration::from_secs(20);
+/// Bounds the rate of requests to a receiver that refuses every line.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(20);

@@ -6,6 +6,7 @@
 //! ```
 
 use std::{
+    cmp::{max_by_key, min_by_key},
     collections::{BTreeMap, VecDeque},
     time::Duration,
 };
@@ -41,6 +42,9 @@ struct Progress {
     confirmed: Position,
     #[serde(skip)]
     next: Position,
+    /// How far the receiver had read when it last closed an idle connection.
+    #[serde(skip)]
+    read_once: Position,
     /// The highest sequence number that was ever sent, skipped or counted as dropped.
     highest: u64,
     #[serde(skip)]
@@ -100,6 +104,7 @@ impl Ledger {
         let progress = self.jobs.entry(job.clone()).or_insert(Progress {
             confirmed: first,
             next: first,
+            read_once: first,
             highest: first.line,
             extent,
         });
@@ -113,9 +118,10 @@ impl Ledger {
         }
     }
 
-    /// Does the log have lines that wait to be sent?
+    /// Does the log have lines that are not confirmed? They may have to be sent again.
     pub(super) fn needs(&self, job: &JobId) -> bool {
-        self.jobs.get(job).is_some_and(Progress::is_behind)
+        let is_open = |it: &Progress| it.confirmed.cursor < it.extent.end.cursor;
+        self.jobs.get(job).is_some_and(is_open)
     }
 
     /// Should lines be sent without a pause? Yes if many wait, or if they are in a file that may soon be deleted.
@@ -184,6 +190,24 @@ impl Ledger {
         }
     }
 
+    /// The receiver has read everything and closed the connection. Confirms the lines that are [`SETTLED`], and those that it has
+    /// now read twice: otherwise a receiver that closes idle connections would get the same lines for ever.
+    pub(super) fn closed_in_order(&mut self, now: Instant) {
+        let was_idle = self.window.back().is_some_and(|(at, _)| now - *at >= IDLE);
+        self.confirm(now, SETTLED);
+        if !was_idle {
+            return;
+        }
+        for it in self.jobs.values_mut() {
+            let read_twice = min_by_key(it.read_once, it.next, |at| at.cursor);
+            it.confirmed = max_by_key(it.confirmed, read_twice, |at| at.cursor);
+            it.read_once = it.next;
+        }
+        if self.jobs.values().all(|it| it.confirmed == it.next) {
+            self.confirm(now, Duration::ZERO);
+        }
+    }
+
     /// The connection ended: everything that is not confirmed will be sent again. Returns whether there is any such line.
     pub(super) fn rewind(&mut self) -> bool {
         for progress in self.jobs.values_mut() {
@@ -218,6 +242,10 @@ impl Ledger {
 const WINDOW_BYTES: usize = 4 << 20;
 /// Lines that were sent longer ago, on a connection that is still open, are not sent again.
 pub(super) const WINDOW_AGE: Duration = Duration::from_secs(3600);
+/// A receiver that closes in order has stored the lines that are this old.
+const SETTLED: Duration = Duration::from_secs(20);
+/// A connection that is closed sooner after a batch was not idle: a proxy without a server behind it does that.
+const IDLE: Duration = Duration::from_secs(1);
 const JOINED_BYTES: usize = 64 * 1024;
 const JOINED_PAUSE: Duration = Duration::from_secs(10);
 /// So many waiting lines are sent at once, without waiting for more.
@@ -292,6 +320,33 @@ mod tests {
         ledger.sent(now + WINDOW_AGE, batch("a", 3, 10), false);
         ledger.rewind();
         assert_eq!(ledger.due()[0].from, at(2));
+    }
+
+    #[test]
+    fn a_receiver_that_closes_idle_connections_gets_a_line_twice_and_no_more() {
+        let (mut ledger, mut now) = (ledger_of(&["a"]), Instant::now());
+        let mut connection = |end, idle| {
+            ledger.sent(now, batch("a", end, 10), false);
+            now += idle;
+            ledger.closed_in_order(now);
+            (ledger.rewind(), ledger.due()[0].from.line)
+        };
+        for _ in 0..3 {
+            assert_eq!(connection(5, Duration::ZERO), (true, 0));
+        }
+        assert_eq!(connection(5, IDLE), (true, 0));
+        assert_eq!(connection(7, IDLE), (true, 5));
+        assert_eq!(connection(7, IDLE), (false, 7));
+        assert_eq!(connection(9, SETTLED), (false, 9));
+    }
+
+    #[test]
+    fn a_log_is_needed_until_its_last_line_is_confirmed() {
+        let (mut ledger, now) = (ledger_of(&["a"]), Instant::now());
+        ledger.sent(now, batch("a", 100, 10), false);
+        assert!(ledger.needs(&job("a")));
+        ledger.confirm(now + WINDOW_AGE, WINDOW_AGE);
+        assert!(!ledger.needs(&job("a")));
     }
 
     #[test]

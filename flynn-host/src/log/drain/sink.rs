@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use flynn_discovery::Backend;
 use flynn_sched::remote::log_drain::{LogDrain, Target};
 
+pub(super) use self::file::delete_old_files;
 use self::{
     dial::Dialer,
     file::FileSink,
@@ -25,14 +26,22 @@ use crate::host::HostHandle;
 pub(super) trait Sink: Send + 'static {
     fn terms(&self) -> Terms;
 
-    /// Sends a batch, within a bounded time. Returns how many lines the receiver refused for good. After an error, any part of
-    /// the batch may have arrived.
-    async fn send(&mut self, batch: Batch) -> Result<u64, String>;
+    /// Sends a batch, within a bounded time. After an error, any part of the batch may have arrived.
+    async fn send(&mut self, batch: Batch) -> Result<Outcome, String>;
 
     /// Returns when a connection ends on which unconfirmed lines were sent. Cancel safe.
     async fn closed(&mut self) -> Closed {
         std::future::pending().await
     }
+}
+
+/// What a receiver did with a batch.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Outcome {
+    /// It took the batch, except for so many lines that it will never take.
+    Taken { refused: u64 },
+    /// It will never take this batch, but may take parts of it.
+    Refused(::http::StatusCode),
 }
 
 /// How a sink takes lines.
@@ -71,7 +80,9 @@ pub(super) fn open(
     store: &Arc<dyn Backend>,
     files: &Path,
 ) -> Result<Box<dyn Sink>, String> {
-    let dialer = |server| Dialer::new(server, drain.app.is_some(), host.addr(), store);
+    // A request from root could command a local API, such as Docker's. Syslog frames cannot pass for one.
+    let is_fenced = drain.app.is_some() || !matches!(drain.target, Target::Syslog(_));
+    let dialer = |server| Dialer::new(server, is_fenced, host.addr(), store);
     let (resource, api) = match &drain.target {
         Target::Syslog(server) => return Ok(Box::new(SyslogSink::new(dialer(server)))),
         Target::File { name } if drain.app.is_none() && Target::is_file_name(name) => {

@@ -36,7 +36,10 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 /// Connects to one server.
 pub(super) struct Dialer {
     server: Server,
-    is_of_app: bool,
+    /// Is the drain kept out of the cell?
+    is_fenced: bool,
+    /// The cell as the store last described it.
+    cell: Option<Cell>,
     own: Option<IpAddr>,
     store: Arc<dyn Backend>,
     tls: Option<TlsConnector>,
@@ -45,13 +48,14 @@ pub(super) struct Dialer {
 impl Dialer {
     pub(super) fn new(
         server: &Server,
-        is_of_app: bool,
+        is_fenced: bool,
         own: &str,
         store: &Arc<dyn Backend>,
     ) -> Self {
         Self {
             server: server.clone(),
-            is_of_app,
+            is_fenced,
+            cell: None,
             own: own.parse().ok(),
             store: Arc::clone(store),
             tls: None,
@@ -86,15 +90,19 @@ impl Dialer {
         Ok(Box::new(tls.connect(name, stream).await?))
     }
 
-    async fn tcp(&self) -> Result<TcpStream, BoxError> {
-        let cell = match self.is_of_app {
-            true => Some(self.cell().await?),
-            false => None,
-        };
+    async fn tcp(&mut self) -> Result<TcpStream, BoxError> {
+        if self.cell.is_some() {
+            // Logs are needed most when the store is down.
+            if let Ok(Ok(cell)) = timeout(STORE_TIMEOUT, self.read_cell()).await {
+                self.cell = Some(cell);
+            }
+        } else if self.is_fenced {
+            self.cell = Some(self.read_cell().await?);
+        }
         let mut error: BoxError = "the name has no address".into();
         for addr in lookup_host((&*self.server.host, self.server.port)).await? {
             let addr = SocketAddr::new(addr.ip().to_canonical(), addr.port());
-            error = match refusal(addr, is_local(addr), cell.as_ref()) {
+            error = match refusal(addr, is_local(addr), self.cell.as_ref()) {
                 Some(why) => why.into(),
                 None => match timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await {
                     Ok(Ok(stream)) => return Ok(stream),
@@ -106,7 +114,7 @@ impl Dialer {
         Err(error)
     }
 
-    async fn cell(&self) -> Result<Cell, BoxError> {
+    async fn read_cell(&self) -> Result<Cell, BoxError> {
         let registry = Registry::new(Arc::clone(&self.store));
         let hosts = registry
             .instances(&ServiceName::parse("flynn-host")?)
@@ -133,7 +141,7 @@ struct Cell {
     is_on_loopback: bool,
 }
 
-/// Why a drain may not connect to `addr`, which `is_local` if this machine has it. The drain of an app is kept out of the `cell`.
+/// Why a drain may not connect to `addr`, which `is_local` if this machine has it. A fenced drain is kept out of the `cell`.
 fn refusal(addr: SocketAddr, is_local: bool, cell: Option<&Cell>) -> Option<&'static str> {
     let ip = addr.ip();
     // Clouds serve the credentials of a machine at link-local addresses, and at the two that are named.
@@ -155,7 +163,7 @@ fn refusal(addr: SocketAddr, is_local: bool, cell: Option<&Cell>) -> Option<&'st
     } else {
         (is_host || is_local) && !OPEN_PORTS.contains(&addr.port())
     };
-    is_refused.then_some("the drain of an app may reach the cluster's own machines only at their public addresses, on the ports 80, 443, 514 and 6514")
+    is_refused.then_some("this drain may reach the cluster's own machines only at their public addresses, on the ports 80, 443, 514 and 6514")
 }
 
 /// Does this machine have the address? Only then can it be bound.
@@ -182,20 +190,46 @@ fn connector(authority: &str) -> Result<TlsConnector, BoxError> {
 /// The ports of routers, and those of a syslog server that an operator runs on a host.
 const OPEN_PORTS: [u16; 4] = [80, 443, 514, 6514];
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the store may take before the last known addresses are used.
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 const SEND_BUFFER_BYTES: usize = 256 * 1024;
 
 #[cfg(test)]
 mod tests {
+    use flynn_discovery::backend::{Condition, MemoryBackend};
+
     use super::*;
 
+    #[tokio::test]
+    async fn the_last_known_addresses_are_used_when_the_store_cannot_tell_them() {
+        let listener = std::net::TcpListener::bind("127.0.0.99:0").unwrap();
+        let server = Server {
+            host: "127.0.0.99".to_owned(),
+            port: listener.local_addr().unwrap().port(),
+            is_tls: false,
+            authority: String::new(),
+        };
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let dialer = || Dialer::new(&server, true, "127.0.0.1", &store);
+        let mut informed = dialer();
+        assert!(informed.connect().await.is_ok());
+        let (key, garbage) = (NetworkKey::Range.key(), b"garbage".to_vec());
+        store
+            .put(&key, garbage.into(), Condition::Any)
+            .await
+            .unwrap();
+        assert!(informed.connect().await.is_ok());
+        assert!(dialer().connect().await.is_err());
+    }
+
     #[test]
-    fn the_drain_of_an_app_is_kept_out_of_the_cell_and_no_drain_reaches_link_local_addresses() {
+    fn a_fenced_drain_is_kept_out_of_the_cell_and_no_drain_reaches_link_local_addresses() {
         let cell = Cell {
             hosts: vec![[10, 0, 0, 2].into()],
             jobs: Some("10.213.0.0/16".parse().unwrap()),
             is_on_loopback: false,
         };
-        for (addr, is_local, for_app, for_cluster) in [
+        for (addr, is_local, if_fenced, if_free) in [
             ("203.0.113.5:1113", false, true, true),
             ("10.0.0.9:514", false, true, true),
             ("10.0.0.2:443", false, true, true),
@@ -212,7 +246,7 @@ mod tests {
             let may = |cell| refusal(addr.parse().unwrap(), is_local, cell).is_none();
             assert_eq!(
                 (may(Some(&cell)), may(None)),
-                (for_app, for_cluster),
+                (if_fenced, if_free),
                 "{addr}"
             );
         }

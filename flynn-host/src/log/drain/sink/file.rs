@@ -1,17 +1,18 @@
 //! A rotated file: `NAME.log`, and the older `NAME.log.1` to `NAME.log.3`.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, DirBuilder, OpenOptions},
     io::{self, Write as _},
     os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use async_trait::async_trait;
 use tokio::task::spawn_blocking;
 
-use super::{Batch, Format, Sink, Terms};
+use super::{Batch, Format, Outcome, Sink, Terms};
 
 #[derive(Clone)]
 pub(super) struct FileSink {
@@ -67,22 +68,64 @@ impl Sink for FileSink {
         }
     }
 
-    async fn send(&mut self, batch: Batch) -> Result<u64, String> {
+    async fn send(&mut self, batch: Batch) -> Result<Outcome, String> {
         let sink = self.clone();
         let appended = spawn_blocking(move || sink.append(&batch.bytes)).await;
         match appended.unwrap_or_else(|error| Err(error.into())) {
-            Ok(()) => Ok(0),
+            Ok(()) => Ok(Outcome::Taken { refused: 0 }),
             Err(error) => Err(format!("{}.log cannot be written: {error}", self.name)),
         }
     }
 }
 
+/// Deletes the files of removed drains, oldest first, until `dir` has those of at most [`MAX_NAMES`] names.
+pub(in crate::log::drain) fn delete_old_files(dir: &Path, in_use: &[&str]) {
+    let mut removed: BTreeMap<String, Vec<(SystemTime, PathBuf)>> = BTreeMap::new();
+    for file in fs::read_dir(dir).into_iter().flatten().flatten() {
+        if let Some((name, _)) = file.file_name().to_string_lossy().split_once(".log")
+            && !in_use.contains(&name)
+            && let Ok(written) = file.metadata().and_then(|it| it.modified())
+        {
+            removed
+                .entry(name.to_owned())
+                .or_default()
+                .push((written, file.path()));
+        }
+    }
+    let mut removed: Vec<_> = removed.into_values().collect();
+    removed.sort_by_key(|files| files.iter().map(|file| file.0).max());
+    let surplus = (removed.len() + in_use.len()).saturating_sub(MAX_NAMES);
+    for (_, path) in removed.into_iter().take(surplus).flatten() {
+        let _ = fs::remove_file(path);
+    }
+}
+
+/// As many as there can be drains for all apps.
+const MAX_NAMES: usize = 8;
 const FILE_BYTES: u64 = 32 << 20;
 const FILES: u32 = 4;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_files_of_the_oldest_removed_drains_are_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: u64, age| FileSink::new(dir.path(), &name.to_string()).path(age);
+        for (name, age) in (0..10).flat_map(|name| [(name, 0), (name, 1)]) {
+            let written = SystemTime::UNIX_EPOCH + Duration::from_secs(100 - name);
+            fs::File::create(path(name, age))
+                .unwrap()
+                .set_modified(written)
+                .unwrap();
+        }
+        delete_old_files(dir.path(), &["9"]);
+        for age in [0, 1] {
+            let kept = (0..10).filter(|name| path(*name, age).exists());
+            assert_eq!(kept.collect::<Vec<_>>(), [0, 1, 2, 3, 4, 5, 6, 9]);
+        }
+    }
 
     #[test]
     fn the_oldest_file_goes_when_a_new_one_begins() {

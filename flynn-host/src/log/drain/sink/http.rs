@@ -7,7 +7,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use flynn_sched::{HostId, remote::log_drain::Resource};
-use http::{Method, Request, header};
+use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
@@ -22,7 +22,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Batch, Format, Sink, Terms, dial::Dialer, patiently};
+use super::{Batch, Format, Outcome, Sink, Terms, dial::Dialer, patiently};
 use crate::{BoxError, wall::wall};
 
 pub(super) struct HttpSink {
@@ -127,8 +127,11 @@ impl HttpSink {
         Ok(request.body(batch.bytes.into())?)
     }
 
-    /// Returns the body of a successful answer.
-    async fn exchange(&mut self, request: Request<Full<Bytes>>) -> Result<Bytes, String> {
+    /// Returns the status, and the body of a successful answer.
+    async fn exchange(
+        &mut self,
+        request: Request<Full<Bytes>>,
+    ) -> Result<(StatusCode, Bytes), String> {
         let failed = |error: hyper::Error| format!("the request failed: {error}");
         let mut connection = self.connection.take();
         if let Some((sender, _)) = &mut connection
@@ -145,15 +148,16 @@ impl HttpSink {
             }
         };
         let answer = sender.send_request(request).await.map_err(failed)?;
-        if !answer.status().is_success() {
-            return Err(format!("the receiver answered {}", answer.status()));
+        let status = answer.status();
+        if !status.is_success() {
+            return Ok((status, Bytes::new()));
         }
         let body = Limited::new(answer.into_body(), MAX_ANSWER_BYTES).collect();
         let body = body
             .await
             .map_err(|error| format!("the answer broke off: {error}"))?;
         self.connection = Some((sender, task));
-        Ok(body.to_bytes())
+        Ok((status, body.to_bytes()))
     }
 }
 
@@ -175,13 +179,18 @@ impl Sink for HttpSink {
         }
     }
 
-    async fn send(&mut self, batch: Batch) -> Result<u64, String> {
+    async fn send(&mut self, batch: Batch) -> Result<Outcome, String> {
         let request = Self::request(&self.resource, &self.api, batch).await;
         let request = request.map_err(|error| format!("no request can be made: {error}"))?;
-        let answer = patiently(self.exchange(request)).await?;
-        match self.api {
-            Api::Bulk => refused_items(&answer),
-            _ => Ok(0),
+        let (status, answer) = patiently(self.exchange(request)).await?;
+        match (status.as_u16(), &self.api) {
+            (200..300, Api::Bulk) => {
+                refused_items(&answer).map(|refused| Outcome::Taken { refused })
+            }
+            (200..300, _) => Ok(Outcome::Taken { refused: 0 }),
+            // S3 does not read the lines: its 400 is about the request, such as a wrong region.
+            (413, _) | (400 | 422, Api::Logplex { .. } | Api::Bulk) => Ok(Outcome::Refused(status)),
+            _ => Err(format!("the receiver answered {status}")),
         }
     }
 }

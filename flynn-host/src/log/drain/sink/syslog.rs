@@ -7,7 +7,7 @@ use futures::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
-    Batch, Closed, Format, Sink, Terms,
+    Batch, Closed, Format, Outcome, Sink, Terms,
     dial::{Connection, Dialer},
     patiently,
 };
@@ -36,7 +36,7 @@ impl Sink for SyslogSink {
         }
     }
 
-    async fn send(&mut self, batch: Batch) -> Result<u64, String> {
+    async fn send(&mut self, batch: Batch) -> Result<Outcome, String> {
         // The first write to a closed connection would succeed.
         if let Some(closed) = self.closed().now_or_never() {
             return Err(closed.to_string());
@@ -50,7 +50,7 @@ impl Sink for SyslogSink {
             connection.write_all(&batch.bytes).await.map_err(broken)?;
             connection.flush().await.map_err(broken)?;
             self.connection = Some(connection);
-            Ok(0)
+            Ok(Outcome::Taken { refused: 0 })
         })
         .await
     }

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::Namespace;
 
-/// Which log lines leave the cell, and where they go.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// Which log lines leave the cell, and where they go. `Debug` leaves out the prefix: it may be a token.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogDrain {
     /// Its identity, the last segment of its key.
     pub id: String,
@@ -58,6 +58,16 @@ impl LogDrain {
             Some(namespace) => format!("drains/apps/{namespace}/"),
             None => "drains/cluster/".to_owned(),
         })
+    }
+}
+
+impl fmt::Debug for LogDrain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LogDrain")
+            .field("id", &self.id)
+            .field("app", &self.app)
+            .field("shown_url", &self.shown_url)
+            .finish_non_exhaustive()
     }
 }
 

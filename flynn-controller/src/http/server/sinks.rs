@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// A syslog drain for all apps, as the original's clients know it.
-#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(in crate::http) struct Sink {
     id: String,
@@ -24,12 +24,12 @@ pub(in crate::http) struct Sink {
     updated_at: Option<Time>,
 }
 
-#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 struct SinkConfig {
     /// `syslog://HOST:PORT` or `syslog+tls://HOST:PORT`.
     url: String,
-    /// Text to put before each line.
+    /// Text to put before each line. Answers show `…` in its place: it may be a token.
     template: String,
     /// Name apps by their ids.
     use_ids: bool,
@@ -47,7 +47,7 @@ impl From<LogDrain> for Sink {
             kind: SYSLOG.to_owned(),
             config: SinkConfig {
                 url: drain.shown_url,
-                template: drain.prefix,
+                template: if drain.prefix.is_empty() { "" } else { "…" }.to_owned(),
                 use_ids: drain.uses_ids,
                 insecure: false,
                 format: OCTET_COUNTING.to_owned(),

@@ -57,6 +57,8 @@ struct Running {
     acknowledged: Vec<Writes>,
     /// Nothing was acknowledged after this position of the log, since writes are refused.
     refused_at: Option<Position>,
+    /// The process that was receiving from the upstream at the last look.
+    receiver: String,
 }
 
 impl Postgres {
@@ -459,10 +461,12 @@ impl Datastore for Postgres {
         let refused_at = running.refused_at;
         let connection = self.connect(running).await?;
         if connection.ask(IS_COPY).await? == "t" {
-            let attached = "SELECT count(*) FROM pg_stat_wal_receiver WHERE status = 'streaming'";
-            return Ok(Link::Follows {
-                is_attached: connection.ask(attached).await? != "0",
-            });
+            let receiver = "SELECT pid FROM pg_stat_wal_receiver WHERE status = 'streaming'";
+            let receiver = connection.ask(receiver).await?;
+            // If the upstream lacks the log that we need, one receiver after the other streams for a moment.
+            let is_attached = !receiver.is_empty() && receiver == running.receiver;
+            running.receiver = receiver;
+            return Ok(Link::Follows { is_attached });
         }
         let position = match refused_at {
             Some(position) => position,

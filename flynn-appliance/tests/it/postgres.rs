@@ -5,7 +5,7 @@ use std::{
 };
 
 use flynn_appliance::{
-    Database, Databases, Member, Postgres, PostgresDatabases, Settings, Status, Tls,
+    Database, Databases, Member, Postgres, PostgresDatabases, Settings, Status, Tls, cluster::Role,
 };
 use flynn_discovery::{Backend, Registry, ServiceName, backend::MemoryBackend, http::Secret};
 use tempfile::TempDir;
@@ -190,4 +190,50 @@ async fn a_client_that_takes_all_locks_or_too_much_memory_ends_no_other_connecti
         assert_eq!(error.code(), Some(&SqlState::OUT_OF_MEMORY), "{error:?}");
     }
     member.shutdown().await;
+}
+
+/// Otherwise it keeps its place for ever, and the copies behind it get nothing.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_whose_upstream_lacks_the_log_that_it_needs_is_copied_anew() {
+    let dir = directory();
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let start = |number: u8| {
+        let dir = dir.path().join(number.to_string());
+        let server = Postgres::new(dir, address(51, number), Secret::new(SECRET));
+        let server = Arc::new(server.unwrap().with_setting("wal_keep_size", "0"));
+        let settings = Settings::new(ServiceName::parse("db").unwrap()).with_lease(DEADLINE);
+        let settings = if number == 1 {
+            settings.singleton()
+        } else {
+            settings
+        };
+        Member::start(Arc::clone(&backend), settings, server).unwrap()
+    };
+    let first = start(1);
+    let addr = primary(&backend, &ServiceName::parse("db").unwrap()).await;
+    let shop = Database {
+        name: "shop".to_owned(),
+        user: "shop".to_owned(),
+        password: Secret::new("x"),
+    };
+    let databases = PostgresDatabases::new(Secret::new(SECRET));
+    databases.create(&addr, &shop).await.unwrap();
+    let copy = start(2);
+    let has_copy = |status: &Status| status.state.as_ref().is_some_and(|it| it.asyncs.len() == 1);
+    reaches(&first, "a copy", has_copy).await;
+    copy.shutdown().await;
+    let all = client(&addr, "flynn", SECRET).await.unwrap();
+    for _ in 0..4 {
+        let write = "SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()";
+        all.batch_execute(write).await.unwrap();
+        all.batch_execute("CHECKPOINT").await.unwrap();
+    }
+
+    let copy = start(2);
+    reaches(&copy, "a new copy", |status| {
+        matches!(status.role, Some(Role::Join { failures: 1.., .. }))
+    })
+    .await;
+    copy.shutdown().await;
+    first.shutdown().await;
 }

@@ -154,6 +154,8 @@ async fn a_sync_of_mariadb_that_is_interrupted_while_it_starts_still_has_all_tha
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sync_of_mariadb_drops_a_transaction_that_it_received_in_part() {
+    /// The kind of an event in a log.
+    const COMMIT: u8 = 16;
     // The log ends before the commit, or inside it.
     for (subnet, missing) in [(99, 31), (96, 10)] {
         let pair = Pair::start(subnet).await;
@@ -169,7 +171,15 @@ async fn a_sync_of_mariadb_drops_a_transaction_that_it_received_in_part() {
         let logs = fs::read_to_string(data.join("relay.index")).unwrap();
         let last = data.join(logs.lines().last().unwrap());
         let log = fs::read(&last).unwrap();
-        fs::write(last, &log[..log.len() - missing]).unwrap();
+        // The primary's own first statement may come after the commits.
+        let (mut end, mut committed) = (4, 0);
+        while let Some(&[_, _, _, _, kind, _, _, _, _, a, b, c, d]) = log.get(end..end + 13) {
+            end += u32::from_le_bytes([a, b, c, d]) as usize;
+            if kind == COMMIT {
+                committed = end;
+            }
+        }
+        fs::write(last, &log[..committed - missing]).unwrap();
 
         pair.sync.lead(&Writes::Alone).await.unwrap();
         let mut shop = Kind::Mariadb.connect(&address(&pair.sync)).await.unwrap();

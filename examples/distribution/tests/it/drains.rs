@@ -35,16 +35,16 @@ pub(crate) fn drained(cluster: &Cluster, app: &str) -> Result<SyslogServer> {
 
 fn an_app_has_its_requests_in_its_log_and_its_drain_and_no_others(shared: &Shared) -> Result<()> {
     let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
-    let rsyslog = drained(&cluster, "runner")?;
+    pushed(&cluster, "logged")?;
+    let rsyslog = drained(&cluster, "logged")?;
     cluster.get("controller", "/ping")?;
-    cluster.get("runner", "/needle")?;
-    cluster.get("runner", "/hay")?;
+    cluster.get("logged", "/needle")?;
+    cluster.get("logged", "/hay")?;
     cluster.eventually("the job's and the router's line in the drain", || {
         let lines = rsyslog.lines();
         for (process, text) in [("web.", "GET /needle"), ("router.", "path=\"/needle\"")] {
             let mut lines = lines.iter().filter(|it| it.process.starts_with(process));
-            ensure!(lines.any(|it| it.app == "runner" && it.text.contains(text)));
+            ensure!(lines.any(|it| it.app == "logged" && it.text.contains(text)));
         }
         Ok(())
     })?;
@@ -54,7 +54,7 @@ fn an_app_has_its_requests_in_its_log_and_its_drain_and_no_others(shared: &Share
         "{lines:?}"
     );
 
-    let log = |args: &[&str]| cluster.flynn(&[&["-a", "runner", "logs"], args].concat());
+    let log = |args: &[&str]| cluster.flynn(&[&["-a", "logged", "logs"], args].concat());
     let found = log(&["--grep", "/needle", "--since", "1h"])?;
     says(
         &found,
@@ -68,27 +68,27 @@ fn an_app_has_its_requests_in_its_log_and_its_drain_and_no_others(shared: &Share
     )?;
     let requests = log(&["-t", "router"])?;
     ensure!(
-        requests.lines().all(|it| it.contains("host=\"runner.")),
+        requests.lines().all(|it| it.contains("host=\"logged.")),
         "{requests}"
     );
 
     let api = format!("https://{}:1113/host/jobs", cluster.bed.hosts()[1].addr);
-    cluster.flynn(&["-a", "runner", "drain", "add", &api])?;
+    cluster.flynn(&["-a", "logged", "drain", "add", &api])?;
     cluster.eventually("the drain to a host to be refused", || {
-        cluster.get("runner", "/")?;
+        cluster.get("logged", "/")?;
         says(
-            &cluster.flynn(&["-a", "runner", "drain"])?,
+            &cluster.flynn(&["-a", "logged", "drain"])?,
             &["failing", "own machines only"],
         )
     })?;
     for drain in cluster
-        .flynn_json(&["-a", "runner", "drain"])?
+        .flynn_json(&["-a", "logged", "drain"])?
         .as_array()
         .into_iter()
         .flatten()
     {
         let id = drain["id"].as_str().unwrap_or_default();
-        cluster.flynn(&["-a", "runner", "drain", "remove", id])?;
+        cluster.flynn(&["-a", "logged", "drain", "remove", id])?;
     }
     Ok(())
 }

@@ -89,7 +89,14 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 impl Cluster {
     /// Hosts that run, without a platform.
     pub(crate) fn hosts(count: u8) -> Result<Self> {
-        Self::hosts_in(count, |_| Ok(()))
+        let cluster = Self::hosts_in(count, |_| Ok(()))?;
+        // Commands that need a daemon do not wait for one.
+        let first = settings::Settings::load(&cluster.bed.hosts()[0].data_dir)?;
+        cluster.eventually("a daemon to listen", || {
+            ensure!(first.has_daemon(), "none does");
+            Ok(())
+        })?;
+        Ok(cluster)
     }
 
     /// Hosts that run in a directory that was prepared before they wrote anything.

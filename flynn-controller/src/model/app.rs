@@ -30,6 +30,12 @@ pub struct App {
         skip_serializing_if = "Option::is_none"
     )]
     pub first_name: Option<String>,
+    /// The team that owns it.
+    #[serde(
+        deserialize_with = "empty_is_none",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub team: Option<String>,
     /// Free-form facts; see [`App::SYSTEM`] and the other constants for those with a meaning.
     #[serde(deserialize_with = "nullable")]
     pub meta: BTreeMap<String, String>,

@@ -9,67 +9,176 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq as _;
 
 pub use self::backend::BackendKeys;
-use crate::{Error, Result};
+use crate::{
+    Error, Result,
+    model::{Account, Grant, Place, Rights, Role, Token},
+    store::AccountRecord,
+};
 
-/// Who asks for an operation.
+/// Who asks for an operation, and with which rights.
 ///
 /// A [`Platform`](crate::Platform) works for one caller, whom the events name that tell of its changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
-    name: Arc<str>,
-    is_platform: bool,
+    rights: Arc<Rights>,
+    proof: Proof,
+}
+
+/// What a caller has shown.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Proof {
+    /// Nothing: it holds the store.
+    Platform,
+    ApiKey,
+    Token(Arc<Token>),
+    /// The receiver vouches for it, and says how it knows.
+    #[cfg(feature = "http")]
+    Push(Arc<str>),
 }
 
 impl Caller {
+    /// The names of the platform's parts and of the cluster's key. No account may have one.
+    pub(crate) const RESERVED: [&str; 5] =
+        ["admin", "autoscaler", "platform", Self::RECEIVER, "webhook"];
+
+    /// The name of the receiver's key.
+    const RECEIVER: &str = "receive";
+
     /// A part of the platform, or a program that holds the store: it may also make parts of the platform.
     #[must_use]
     pub fn platform(name: &str) -> Self {
-        Self {
-            name: name.into(),
-            is_platform: true,
+        Self::new(name, Role::Admin, Place::CLUSTER, Proof::Platform)
+    }
+
+    /// The holder of the API key with this name: an admin of the cluster. It cannot change what the platform's own apps run.
+    #[must_use]
+    pub fn holder(name: &str) -> Self {
+        Self::new(name, Role::Admin, Place::CLUSTER, Proof::ApiKey)
+    }
+
+    fn new(name: &str, role: Role, place: Place, proof: Proof) -> Self {
+        let rights = Arc::new(Rights {
+            name: name.to_owned(),
+            grants: vec![Grant { role, place }],
+            scope: None,
+        });
+        Self { rights, proof }
+    }
+
+    fn of(account: &Account, scope: Option<Grant>, proof: Proof) -> Self {
+        let rights = Arc::new(Rights {
+            name: account.name.clone(),
+            grants: account.grants.clone(),
+            scope,
+        });
+        Self { rights, proof }
+    }
+
+    pub(crate) fn with_token(account: &Account, token: &Token) -> Self {
+        let proof = Proof::Token(Arc::new(token.clone()));
+        Self::of(account, token.scope.clone(), proof)
+    }
+
+    /// The owner of an SSH key. A key without an account is a developer of the cluster.
+    #[cfg(feature = "http")]
+    pub(crate) fn with_ssh_key(key: &crate::model::Key, account: Option<&Account>) -> Self {
+        let fingerprint = key.fingerprint();
+        let proof = Proof::Push(format!("SSH key {fingerprint}").into());
+        let name = Some(&key.comment).filter(|comment| !comment.is_empty());
+        match account {
+            Some(account) => Self::of(account, None, proof),
+            None => Self::new(
+                name.unwrap_or(&fingerprint),
+                Role::Developer,
+                Place::CLUSTER,
+                proof,
+            ),
         }
     }
 
-    /// The holder of the key with this name: it may change all apps, but not what the platform's own ones run.
-    #[must_use]
-    pub fn holder(name: &str) -> Self {
-        Self {
-            name: name.into(),
-            is_platform: false,
-        }
+    /// The webhook of the app with this id: a developer of that app alone.
+    #[cfg(feature = "http")]
+    pub(crate) fn webhook(app: &str) -> Self {
+        let proof = Proof::Push("signature".into());
+        Self::new("webhook", Role::Developer, Place::app(app), proof)
+    }
+
+    pub(crate) fn with_all_rights(&self) -> Self {
+        Self::new(self.name(), Role::Admin, Place::CLUSTER, self.proof.clone())
     }
 
     /// What events and releases call the caller.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.name
+        &self.rights.name
+    }
+
+    /// What the caller may do.
+    #[must_use]
+    pub fn rights(&self) -> &Rights {
+        &self.rights
+    }
+
+    /// The caller's account and token.
+    pub(crate) fn token(&self) -> Option<(&str, &Token)> {
+        match &self.proof {
+            Proof::Token(token) => Some((self.name(), token)),
+            _ => None,
+        }
+    }
+
+    /// The account that the caller may manage as their own. A token with a scope manages none: it could make itself a wider one.
+    pub(crate) fn account(&self) -> Option<&str> {
+        let (name, token) = self.token()?;
+        token.scope.is_none().then_some(name)
+    }
+
+    /// Has the account still the caller's token, and all roles that it had?
+    pub(crate) fn is_still(&self, record: &AccountRecord) -> bool {
+        let has_token =
+            |(_, token): (_, &Token)| record.tokens.iter().any(|it| it.token.id == token.id);
+        let is_kept = |had: &Grant| {
+            let mut grants = record.account.grants.iter();
+            grants.any(|has| has.place.is(&had.place) && has.role >= had.role)
+        };
+        self.token().is_some_and(has_token) && self.rights.grants.iter().all(is_kept)
+    }
+
+    /// What the audit log says the caller has shown.
+    #[cfg(feature = "http")]
+    pub(crate) fn credential(&self) -> String {
+        match &self.proof {
+            Proof::Platform | Proof::ApiKey => "API key".to_owned(),
+            Proof::Token(token) => format!("token {}", token.id),
+            Proof::Push(how) => how.to_string(),
+        }
+    }
+
+    pub(crate) fn has_api_key(&self) -> bool {
+        self.proof == Proof::ApiKey
     }
 
     pub(crate) fn is_platform(&self) -> bool {
-        self.is_platform
+        self.proof == Proof::Platform
     }
 
     pub(crate) fn is_receiver(&self) -> bool {
-        &*self.name == Self::RECEIVER
+        self.has_api_key() && self.name() == Self::RECEIVER
     }
 
     /// Somebody for whom the receiver asks, such as whoever pushed. Nobody else speaks for others.
     #[cfg(feature = "http")]
-    pub(crate) fn speaking_for(self, other: &str) -> Result<Self> {
-        if !self.is_receiver() {
-            return Err(Error::refused(
+    pub(crate) fn speaking_for(&self, other: &str) -> Result<Self> {
+        match self.is_receiver() {
+            true => Ok(Self::holder(other)),
+            false => Err(Error::refused(
                 "only the receiver says who made a release: leave out created_by",
-            ));
+            )),
         }
-        let name = other.into();
-        Ok(Self { name, ..self })
     }
-
-    /// The name of the receiver's key.
-    const RECEIVER: &str = "receive";
 }
 
-/// Knows callers by their keys. An implementation must not keep or show keys.
+/// Knows the holders of API keys; the tokens of accounts are in the store. An implementation must not keep or show keys.
 #[async_trait]
 pub trait Authenticator: fmt::Debug + Send + Sync + 'static {
     /// The holder of `key`; `None` if nobody knows it.

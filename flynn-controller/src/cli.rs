@@ -2,6 +2,7 @@
 
 mod app;
 mod args;
+mod audit;
 mod autoscale;
 mod certificate;
 mod completion;
@@ -19,7 +20,9 @@ mod job;
 mod key;
 mod limit;
 mod link;
+mod login;
 mod output;
+mod people;
 mod problem;
 mod release;
 mod resource;
@@ -35,7 +38,8 @@ use clap::{
     Parser as _,
     error::{ContextKind, ContextValue},
 };
-use flynn_discovery::cli::program;
+use flynn_discovery::{cli::program, http::ClientError};
+use futures::TryFutureExt as _;
 
 pub use self::context::client;
 use self::{
@@ -49,7 +53,17 @@ use self::{
 #[must_use]
 pub fn main() -> ExitCode {
     completion::answer();
-    program::command("flynn", run(parse()))
+    program::command("flynn", run(parse()).map_err(with_login_hint))
+}
+
+/// A token that has ended is refused like a wrong key.
+fn with_login_hint(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref() {
+        Some(ClientError::Denied { .. }) => {
+            anyhow::anyhow!("{error:#}, or log in with `flynn login NAME`")
+        }
+        _ => error,
+    }
 }
 
 /// Reads the command line, also where it names a command as another platform does.
@@ -118,7 +132,7 @@ const SIMILAR: [(&str, &str); 14] = [
     ("certs", "route update DOMAIN --auto-tls"),
     ("enter", "exec web.1"),
     ("launch", "create"),
-    ("login", "cluster add"),
+    ("members", "user"),
     ("machine", "ps"),
     ("maintenance", "route update DOMAIN --maintenance"),
     ("postgres", "resource add postgres"),
@@ -135,7 +149,12 @@ async fn run(cli: Cli) -> Result<ExitCode> {
     let format = if cli.json { Format::Json } else { Format::Text };
     let context = Context::new(cli.app, cli.cluster, format)?;
     match cli.command {
-        Command::Create { name, remote, yes } => app::create(&context, name, &remote, yes).await,
+        Command::Create {
+            name,
+            team,
+            remote,
+            yes,
+        } => app::create(&context, name, team, &remote, yes).await,
         Command::Apps => app::list(&context).await,
         Command::Info => app::info(&context).await,
         Command::Open => app::open(&context).await,
@@ -185,6 +204,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         Command::Link { command } => link::run(&context, command).await,
         Command::Release { command } => release::run(&context, command).await,
         Command::Deployment { command } => release::deployments(&context, command).await,
+        Command::People(command) => people::run(&context, command).await,
         Command::Cluster { command } => clusters(format, command),
         Command::Completions { shell } => completion::script(shell),
         Command::Version => format.print(&env!("CARGO_PKG_VERSION"), |version| {
@@ -244,7 +264,7 @@ fn clusters(format: Format, command: Option<ClusterCommand>) -> Result<()> {
             };
             let mut cluster = Cluster {
                 name: name.clone(),
-                key,
+                key: key.unwrap_or_default(),
                 controller_url,
                 git_url: String::new(),
                 addresses,

@@ -13,6 +13,12 @@ pub enum Error {
         /// What was looked for, for example `app blog`.
         what: String,
     },
+    /// The caller may see the thing, but not do this to it.
+    #[error("{why}")]
+    Forbidden {
+        /// Which right is missing, and who can give it.
+        why: String,
+    },
     /// The thing to be created is there already.
     #[error("{what} already exists")]
     Exists {
@@ -114,6 +120,7 @@ impl Error {
             Self::Cluster(error) => error.is_transient(),
             Self::Routes(error) => error.is_transient(),
             Self::NotFound { .. }
+            | Self::Forbidden { .. }
             | Self::DuplicateRoute { .. }
             | Self::Exists { .. }
             | Self::Conflict { .. }

@@ -5,6 +5,7 @@
 
 mod app;
 mod artifact;
+mod audit;
 mod cron;
 mod deployment;
 mod drain;
@@ -15,6 +16,7 @@ mod host;
 mod job;
 mod key;
 mod load;
+mod people;
 mod process;
 mod release;
 mod resource;
@@ -24,6 +26,8 @@ mod volume;
 
 pub use app::{App, AppUpdate, Autoscale, Share};
 pub use artifact::Artifact;
+pub(crate) use audit::cut;
+pub use audit::{AuditQuery, AuditRecord, Change};
 pub use cron::{Cron, Overlap};
 pub use deployment::{Canary, Deployment, DeploymentEvent, DeploymentStatus, NewDeployment};
 pub use drain::{Drain, NewDrain};
@@ -39,6 +43,7 @@ pub use host::HostSummary;
 pub use job::{Job, JobState, LogLine, NewExec, NewJob};
 pub use key::Key;
 pub use load::{AppLoad, RouteLoad};
+pub use people::{Account, Grant, Issued, Login, NewAccount, Place, Rights, Role, Team, Token};
 pub use process::{
     HealthCheck, Limits, Port, PortService, ProcessResources, ProcessType, VolumeRequest,
 };

@@ -8,18 +8,22 @@ mod canaries;
 mod crons;
 #[cfg(feature = "http")]
 mod drains;
+mod events;
 mod jobs;
 #[cfg(feature = "http")]
 mod load;
 mod logs;
+mod people;
 mod releases;
 #[cfg(feature = "http")]
 mod resources;
+mod rights;
 mod routes;
 mod share;
+mod tokens;
 mod volumes;
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use flynn_discovery::Backend;
 use flynn_router::Domain;
@@ -27,19 +31,27 @@ use flynn_sched::Cluster;
 
 pub(crate) use self::autoscale::Scalers;
 pub(crate) use self::jobs::jobs_of;
-#[cfg(feature = "http")]
-pub(crate) use self::releases::expand;
 pub use self::{
     jobs::PLACEMENT_DEADLINE,
     routes::{ROUTE_PORTS, is_route_port},
+    tokens::{INVITATION_LASTS, LOGIN_LASTS},
     volumes::MAX_VOLUMES,
 };
-use crate::{Error, Result, auth::Caller, model::App, store::Store, streams::JobStreams};
+use crate::{
+    Error, Result,
+    auth::Caller,
+    model::{App, AuditRecord, Place, Role, cut},
+    store::Store,
+    streams::JobStreams,
+};
 
 /// Apps, releases, formations, jobs, deployments and routes as operations, over a store and a cell.
 ///
 /// It changes the desired state and answers questions; a [`Controller`](crate::Controller) makes the cell follow.
 /// Clones are handles on the same platform.
+///
+/// Each operation checks the [`Role`] of its caller. What the caller may not see is [`Error::NotFound`], or left out of a list; what
+/// the caller may see and not do is [`Error::Forbidden`].
 #[derive(Debug, Clone)]
 pub struct Platform {
     caller: Caller,
@@ -78,6 +90,21 @@ impl Platform {
         Self {
             store: self.store.for_caller(&caller),
             caller,
+            ..self.clone()
+        }
+    }
+
+    /// The same platform for one request: the audit log records its changes as `action` from these addresses.
+    #[must_use]
+    pub fn audited(&self, action: &str, credential: String, from: Vec<IpAddr>) -> Self {
+        let common = AuditRecord {
+            action: cut(action).to_owned(),
+            credential,
+            from,
+            ..AuditRecord::default()
+        };
+        Self {
+            store: self.store.audited(common),
             ..self.clone()
         }
     }
@@ -139,7 +166,7 @@ impl Platform {
     /// The same platform for somebody whom the caller speaks for: only the receiver may, for whoever pushed.
     #[cfg(feature = "http")]
     pub(crate) fn speaking_for(&self, other: &str) -> Result<Self> {
-        Ok(self.for_caller(self.caller.clone().speaking_for(other)?))
+        Ok(self.for_caller(self.caller.speaking_for(other)?))
     }
 
     /// All apps, newest first.
@@ -148,7 +175,8 @@ impl Platform {
     ///
     /// When the store cannot be read.
     pub async fn apps(&self) -> Result<Vec<App>> {
-        self.store.apps().await
+        let apps = self.store.apps().await?.into_iter();
+        Ok(apps.filter_map(|app| self.shown_app(app)).collect())
     }
 
     /// So many apps in the order of their names, and only those that come after the name `after`.
@@ -157,7 +185,15 @@ impl Platform {
     ///
     /// When the store cannot be read.
     pub async fn apps_by_name(&self, count: usize, after: Option<&str>) -> Result<Vec<App>> {
-        self.store.apps_by_name(count, after).await
+        if self.has(Role::Developer, &Place::CLUSTER) {
+            let apps = self.store.apps_by_name(count, after).await?.into_iter();
+            return Ok(apps.filter_map(|app| self.shown_app(app)).collect());
+        }
+        let mut apps = self.apps().await?;
+        apps.retain(|app| Some(&*app.name) > after);
+        apps.sort_by(|a, b| a.name.cmp(&b.name));
+        apps.truncate(count);
+        Ok(apps)
     }
 
     /// The app with this id or name.
@@ -166,8 +202,7 @@ impl Platform {
     ///
     /// [`Error::NotFound`] names it.
     pub async fn app(&self, id_or_name: &str) -> Result<App> {
-        let app = self.store.app(id_or_name).await?;
-        app.ok_or_else(|| Error::missing(format_args!("app {id_or_name}")))
+        self.app_for(Role::Viewer, id_or_name).await
     }
 
     fn streams(&self) -> Result<&Arc<dyn JobStreams>> {

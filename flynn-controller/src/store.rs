@@ -18,6 +18,9 @@
 //! controller/index/services/<service>            the id of the app that the service belongs to
 //! controller/jobs/<app>/<job>                    Job, as last announced
 //! controller/keys/<fingerprint>                  Key
+//! controller/people/accounts/<name>              an Account, with the digests of its password and tokens
+//! controller/people/teams/<name>                 Team
+//! controller/audit/<id>                          AuditRecord
 //! controller/providers/<name>                    Provider
 //! controller/resources/<name>                    Resource
 //! network/namespaces/<app>/links/<other>         nothing: what hosts follow, see flynn_sched::remote::network
@@ -33,6 +36,7 @@
 )]
 
 mod apps;
+mod audit;
 mod catalog;
 mod claims;
 mod deployments;
@@ -43,6 +47,7 @@ mod formations;
 mod jobs;
 mod keys;
 mod links;
+mod people;
 mod releases;
 mod resources;
 mod routes;
@@ -65,8 +70,14 @@ use futures::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-pub use self::catalog::{Catalog, Deletion};
-pub(crate) use self::deployments::check_base;
+pub use self::{
+    audit::{AUDIT_KEPT, MAX_AUDIT_RECORDS},
+    catalog::{Catalog, Deletion},
+};
+pub(crate) use self::{
+    deployments::check_base,
+    people::{AccountRecord, TokenRecord},
+};
 use self::{
     events::EventHub,
     txn::{Outcome, Sequence, Txn},
@@ -94,6 +105,8 @@ pub struct Store {
     hub: Arc<EventHub>,
     /// Whom events name.
     caller: Arc<str>,
+    /// The request that changes are recorded for in the audit log.
+    request: Option<Arc<parking_lot::Mutex<audit::Request>>>,
 }
 
 impl Store {
@@ -108,6 +121,7 @@ impl Store {
             backend,
             sequence: Arc::default(),
             caller: "platform".into(),
+            request: None,
         }
     }
 
@@ -377,7 +391,7 @@ impl NewEvent {
 pub struct EventFilter {
     /// Only those about this app (its id).
     pub app: Option<String>,
-    /// Only these kinds; empty: all.
+    /// Only these kinds; empty: all but [`EventKind::Audit`].
     pub kinds: Vec<EventKind>,
     /// Only those about this object.
     pub object_id: Option<String>,
@@ -394,7 +408,8 @@ impl EventFilter {
     #[must_use]
     pub fn admits(&self, event: &Event) -> bool {
         self.app.as_ref().is_none_or(|app| *app == event.app)
-            && (self.kinds.is_empty() || self.kinds.contains(&event.kind))
+            && (self.kinds.is_empty() && event.kind != EventKind::Audit
+                || self.kinds.contains(&event.kind))
             && self
                 .object_id
                 .as_ref()

@@ -82,6 +82,12 @@ impl Error {
         }
     }
 
+    pub(crate) fn no_app(name: &str) -> Self {
+        Self::refused(format!(
+            "app {name} does not exist; create it with `flynn create {name}`"
+        ))
+    }
+
     pub(crate) fn refused(why: impl Into<String>) -> Self {
         Self::Refused { why: why.into() }
     }

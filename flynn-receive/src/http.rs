@@ -19,7 +19,6 @@ use flynn_controller::http::Client;
 use flynn_discovery::http::{Client as Http, Failure, presented_key};
 use http::{HeaderValue, StatusCode, header};
 use parking_lot::Mutex;
-use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -53,7 +52,7 @@ pub(crate) fn router(api: Arc<Api>, controller: Http) -> Router {
             get(webhook::show).put(webhook::set).delete(webhook::remove),
         )
         .with_state(Arc::clone(&api));
-    let images = api.registry.clone().map(Registry::router);
+    let images = api.registry.clone().map(Registry::guarded_router);
     let routes = routes.merge(images.unwrap_or_default());
     // Who calls a webhook has signed the call.
     let signed = Router::new()
@@ -63,7 +62,7 @@ pub(crate) fn router(api: Arc<Api>, controller: Http) -> Router {
 }
 
 /// Lets only those reach `routes` who show a key of the controller's API, as the password of any user. Handlers find the
-/// [`Pusher`] in an [`Extension`](axum::Extension).
+/// [`Pusher`] and their rights in an [`Extension`](axum::Extension).
 pub(crate) fn guarded(routes: Router, controller: Http) -> Router {
     routes.layer(middleware::from_fn_with_state(controller, authenticate))
 }
@@ -76,19 +75,20 @@ async fn authenticate(
     let Some(key) = presented_key(request.headers()) else {
         return unauthorized();
     };
-    let fingerprint = hex::encode(Sha256::digest(key.expose()));
     let controller = Client::over(controller.with_key(key));
-    // There is no such SSH key. The controller says so only to those whom it knows.
-    match controller.key("-").await {
-        Ok(_) => {}
+    let rights = match controller.rights().await {
+        Ok(rights) => rights,
         Err(error) if error.status() == Some(StatusCode::UNAUTHORIZED) => return unauthorized(),
         Err(error) => {
             let why = format!("your key cannot be checked at present: {error}");
             return Failure::unavailable(why).into_response();
         }
-    }
-    let name = format!("API key {}", &fingerprint[..12]);
-    let pusher = Pusher::named(name).with_controller(controller);
+    };
+    let pusher = Pusher {
+        has_api_key: true,
+        ..Pusher::named(&rights.name).with_controller(controller)
+    };
+    request.extensions_mut().insert(rights);
     request.extensions_mut().insert(pusher);
     next.run(request).await
 }

@@ -215,7 +215,7 @@ impl ReceiverBuilder {
     }
 }
 
-/// Lets push whoever has a key that the controller knows.
+/// Lets push whoever has a key that the controller knows, with the roles of its account.
 #[derive(Debug)]
 pub struct ControllerKeys {
     controller: Client,
@@ -262,8 +262,11 @@ impl Authenticator for ControllerKeys {
         for age in [KEYS_ARE_GOOD_FOR, UNKNOWN_KEYS_ARE_GOOD_FOR] {
             let keys = self.keys(age).await?;
             if let Some(known) = keys.iter().find(|known| same_key(&known.key, &key.line)) {
-                let name = Some(&known.comment).filter(|comment| !comment.is_empty());
-                return Ok(Some(Pusher::named(name.unwrap_or(&key.fingerprint))));
+                let name = [&known.account, &known.comment]
+                    .into_iter()
+                    .find(|it| !it.is_empty());
+                let pusher = Pusher::named(name.unwrap_or(&key.fingerprint));
+                return Ok(Some(pusher.with_controller(self.controller.for_key(known))));
             }
         }
         Ok(None)
@@ -286,7 +289,7 @@ pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bi
 /// How long a push waits for a deployment of its app that is under way.
 pub const TURN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a list of keys is used: a key that was removed is good that much longer.
+/// How long a list of keys is used: a key that was removed logs in that much longer, but pushes nothing.
 const KEYS_ARE_GOOD_FOR: Duration = Duration::from_secs(3);
 
 /// How long a list is used that lacks the key: strangers cannot make us ask more often than that.

@@ -18,16 +18,17 @@ use std::{
 };
 
 use axum::{
-    Json, Router,
+    Extension, Json, Router,
     body::{Body, to_bytes},
     extract::{Path, Query, Request, State},
+    middleware::{self, Next},
     response::{IntoResponse, Response},
     routing::{get, patch, post},
 };
 use bytes::Bytes;
 use flynn_controller::{
     http::Client,
-    model::{App, Artifact},
+    model::{App, Artifact, Place, Rights, Role},
 };
 use http::{HeaderName, StatusCode, header};
 use serde::Deserialize;
@@ -46,6 +47,7 @@ use crate::{
     },
     error::one_line,
     procfile::ProcessTypes,
+    ssh::Pusher,
 };
 
 /// The images of all apps.
@@ -107,6 +109,11 @@ impl Registry {
         }
     }
 
+    /// Its API for [`Pusher`]s. An image is an app's code, so pulling needs a developer, too.
+    pub(crate) fn guarded_router(self) -> Router {
+        self.router().route_layer(middleware::from_fn(check_role))
+    }
+
     /// Its API.
     pub(crate) fn router(self) -> Router {
         Router::new()
@@ -128,11 +135,17 @@ impl Registry {
     /// # Errors
     ///
     /// [`Error::Refused`] when there is none.
-    pub(crate) async fn own_image(&self, name: &str, full_name: &str) -> Result<Image> {
+    pub(crate) async fn own_image(
+        &self,
+        pusher: &Pusher,
+        name: &str,
+        full_name: &str,
+    ) -> Result<Image> {
         let separator = name.find(['@', ':']).unwrap_or(name.len());
         let (app, reference) = name.split_at(separator);
         let reference = reference.get(1..).unwrap_or(LATEST);
         let missing = || Error::refused(format!("{full_name} was not pushed"));
+        pusher.check_role(app).await?;
         let app = self.app(app).await.map_err(|_| missing())?;
         match self.image(&app, reference, full_name).await {
             Err(Error::Blob(blob::Error::NotFound { .. })) => Err(missing()),
@@ -220,6 +233,35 @@ pub(crate) async fn image(blobs: &dyn BlobStore, mut digest: Digest, name: &str)
 async fn read(blobs: &dyn BlobStore, digest: Digest) -> Result<Manifest> {
     let blob = blobs.get(&part(digest)?).await?;
     Manifest::parse(blob.bytes(MAX_BYTES).await?)
+}
+
+async fn check_role(
+    Extension(pusher): Extension<Pusher>,
+    Extension(rights): Extension<Rights>,
+    Path(names): Path<BTreeMap<String, String>>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Refusal> {
+    let denied = |why| Refusal::new(StatusCode::FORBIDDEN, "DENIED", why);
+    if let Some(app) = names.get("app") {
+        pusher.check_role(app).await.map_err(|error| {
+            let why = one_line(&error);
+            match error {
+                _ if why == one_line(&Error::no_app(app)) => {
+                    Refusal::new(StatusCode::NOT_FOUND, "NAME_UNKNOWN", why)
+                }
+                Error::Refused { .. } => denied(why),
+                error => error.into(),
+            }
+        })?;
+    } else if request.uri().path() != "/v2/"
+        && rights.role_in(&Place::CLUSTER) < Some(Role::Developer)
+    {
+        // The original's client does not say which app its layers are for.
+        let why = "this needs a developer of the whole cluster: use `docker push images.DOMAIN/APP` instead";
+        return Err(denied(why.to_owned()));
+    }
+    Ok(next.run(request).await)
 }
 
 async fn version() -> Response {

@@ -10,7 +10,10 @@ mod host_key;
 use std::{fmt, io, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use flynn_controller::http::Client;
+use flynn_controller::{
+    http::{Client, ClientError},
+    model::Role,
+};
 use russh::{
     MethodKind, MethodSet,
     server::{self, Config},
@@ -24,7 +27,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 
-use crate::Result;
+use crate::{Error, Result};
 use connection::{Connection, Progress};
 
 pub use command::GitCommand;
@@ -55,10 +58,12 @@ pub struct PushKey {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Pusher {
-    /// For the log: the comment of the key, or its fingerprint.
+    /// For the log: the account, the comment of the key, or its fingerprint.
     pub name: String,
-    /// The controller as the holder of one of its keys reaches it: it names the holder in what it makes.
+    /// The controller with the pusher's rights and name. Without it, the pusher may deploy every app.
     pub(crate) controller: Option<Client>,
+    /// The pusher has shown a key of the API, and could change the app's limits with it.
+    pub(crate) has_api_key: bool,
 }
 
 impl Pusher {
@@ -68,6 +73,7 @@ impl Pusher {
         Self {
             name: name.into(),
             controller: None,
+            has_api_key: false,
         }
     }
 
@@ -75,6 +81,25 @@ impl Pusher {
         Self {
             controller: Some(controller),
             ..self
+        }
+    }
+
+    /// Refuses a pusher who is no developer of the app. An app that they may not see does not exist for them.
+    pub(crate) async fn check_role(&self, app: &str) -> Result<()> {
+        let Some(controller) = &self.controller else {
+            return Ok(());
+        };
+        let name = &self.name;
+        match controller.role(app).await {
+            Ok(role) if role >= Role::Developer => Ok(()),
+            Ok(_) => Err(Error::refused(format!(
+                "{name} lacks the role developer for app {app}: an admin gives it with `flynn user grant`"
+            ))),
+            Err(error) if error.is_not_found() => Err(Error::no_app(app)),
+            Err(ClientError::Denied { .. }) => Err(Error::refused(format!(
+                "the key of {name} was removed: ask an admin of the cluster"
+            ))),
+            Err(error) => Err(Error::upstream("the app could not be looked up", error)),
         }
     }
 }

@@ -11,13 +11,15 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use flynn_controller::{
+    Platform,
     bootstrap::{Bootstrap, Step},
     cli::{
         client,
         config::{Cluster, Config},
     },
+    model::{Grant, NewAccount, Place, Role},
 };
-use flynn_discovery::cli::output::note;
+use flynn_discovery::cli::output::{line, note};
 use flynn_host::{
     network::FloatingAddress,
     operator::{HostSummary, Operator},
@@ -156,6 +158,44 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
             note("Users' keys are valid as before. If they are lost, add --new-key.");
         }
     }
+    Ok(())
+}
+
+/// Makes a person an admin of the cluster, and prints their invitation. Whoever has the store needs no other right.
+pub(crate) async fn invite_admin(operator: &Operator, name: String) -> Result<()> {
+    let platform = Platform::new(
+        Arc::clone(operator.backend()),
+        Arc::clone(operator.cluster()) as _,
+    );
+    let platform = platform.audited(
+        "flynn-host invite",
+        "a server's certificate".to_owned(),
+        Vec::new(),
+    );
+    let grant = Grant {
+        role: Role::Admin,
+        place: Place::CLUSTER,
+    };
+    let new = NewAccount {
+        name: name.clone(),
+        is_service: false,
+        grant: grant.clone(),
+    };
+    let invitation = match platform.create_account(new).await {
+        Err(flynn_controller::Error::Exists { .. }) => {
+            let invitation = platform.reset_account(&name).await?;
+            platform.grant(&name, grant).await?;
+            invitation
+        }
+        made => made?,
+    };
+    note(&format!(
+        "{name} is an admin of the cluster. This works once, within 7 days, after `flynn cluster add NAME DOMAIN`:"
+    ));
+    line(&format!(
+        "flynn login {name} --invitation {}",
+        invitation.secret
+    ));
     Ok(())
 }
 

@@ -106,6 +106,11 @@ enum Command {
     Upgrade,
     /// Make a platform of running hosts.
     Bootstrap(bootstrap::Options),
+    /// Invite a person as an admin of the cluster, also one who has lost the password.
+    Invite {
+        /// The account; it is made if there is none.
+        name: String,
+    },
     /// Write the whole platform into one encrypted file, while its apps serve: settings, slugs and volumes.
     ///
     /// What a job writes to its volume meanwhile is copied as it stands, file by file: let a database write a dump there before.
@@ -321,6 +326,7 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
             let (operator, settings) = new_cell(data_dir).await?;
             bootstrap::run(operator, &settings, options).await?;
         }
+        Command::Invite { name } => bootstrap::invite_admin(&with_daemon(data_dir)?, name).await?,
         Command::Backup(options) => {
             backup::backup(&with_daemon(data_dir)?, &options, format).await?;
         }

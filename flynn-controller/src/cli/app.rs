@@ -14,12 +14,13 @@ use super::{
 };
 use crate::{
     http::{Client, EventQuery},
-    model::{App, AppDeletion, AppDeletionEvent, AppUpdate, EventKind, Release, Resource, Route},
+    model::{App, AppDeletion, AppDeletionEvent, AppUpdate, EventKind, Release, Resource},
 };
 
 pub(super) async fn create(
     context: &Context,
     name: Option<String>,
+    team: Option<String>,
     remote: &str,
     yes: bool,
 ) -> Result<()> {
@@ -32,7 +33,13 @@ pub(super) async fn create(
     }
     let client = context.client()?;
     let name = name.unwrap_or_default();
-    let app = match client.create_app(&App::named(&*name)).await {
+    let app = match client
+        .create_app(&App {
+            team,
+            ..App::named(&*name)
+        })
+        .await
+    {
         Err(error) if error.is_conflict() => {
             bail!("{error}; `flynn -a {name} remote add` adds a git remote that leads to it")
         }
@@ -51,14 +58,7 @@ pub(super) async fn create(
         ));
     }
     let domain = format!("{}.{}", app.name, cluster.domain().0);
-    let routes = client.all_routes().await?;
-    let has_domain = |route: &&Route| {
-        let rule = route.rule.as_http();
-        rule.is_some_and(|rule| rule.domain.as_str() == domain)
-    };
-    if let Some(route) = routes.iter().find(has_domain)
-        && !route.parent_ref.ends_with(&app.id)
-    {
+    if client.routes(&app.id).await?.is_empty() {
         note(&format!(
             "Another app has the domain {domain}: give this one another with `flynn -a {} route add http DOMAIN`.",
             app.name
@@ -71,9 +71,14 @@ pub(super) async fn list(context: &Context) -> Result<()> {
     let apps = context.client()?.apps().await?;
     context.format.print(&apps, |apps| {
         table(
-            ["NAME", "CREATED"],
-            apps.iter()
-                .map(|app| [app.name.clone(), ago(app.created_at)]),
+            ["NAME", "CREATED", "TEAM"],
+            apps.iter().map(|app| {
+                [
+                    app.name.clone(),
+                    ago(app.created_at),
+                    app.team.clone().unwrap_or_default(),
+                ]
+            }),
         )
     })
 }

@@ -5,6 +5,8 @@
 pub(super) mod database;
 #[path = "args/log.rs"]
 pub(super) mod log;
+#[path = "args/people.rs"]
+pub(super) mod people;
 #[path = "args/route.rs"]
 pub(super) mod route;
 #[path = "args/webhook.rs"]
@@ -19,6 +21,7 @@ use flynn_sched::Bytes;
 use self::{
     database::DatabaseCommand,
     log::{DrainArgs, LogArgs},
+    people::PeopleCommand,
     route::RouteCommand,
     webhook::{DeployCommand, WebhookCommand},
 };
@@ -59,6 +62,9 @@ pub(crate) enum Command {
     Create {
         /// The app's name; made up if left out.
         name: Option<String>,
+        /// Name the team that owns it, if you are a developer of several.
+        #[arg(long)]
+        team: Option<String>,
         /// Name the git remote to add; none if empty.
         #[arg(short, long, default_value = "flynn")]
         remote: String,
@@ -251,6 +257,8 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: Option<DeploymentCommand>,
     },
+    #[command(flatten)]
+    People(PeopleCommand),
     /// Manage the clusters that this command knows.
     Cluster {
         /// List if left out.
@@ -603,8 +611,8 @@ pub(crate) enum ClusterCommand {
         name: String,
         /// Its domain, or the controller's URL.
         domain: String,
-        /// The controller's key.
-        key: String,
+        /// The cluster's key, or a token; if left out, `flynn login` comes next.
+        key: Option<String>,
         /// Make it the default.
         #[arg(short, long)]
         default: bool,

@@ -1,8 +1,8 @@
 //! What a command works on: which cluster, which app, how to print.
 
-use std::process::Command;
+use std::{io::IsTerminal as _, process::Command};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use flynn_discovery::{
     http::{Client as Http, ClientError, Secret},
     terminal::harmless,
@@ -197,7 +197,7 @@ pub(super) fn about<T>(what: &str, hint: &str, result: Result<T, ClientError>) -
 
 /// Asks on the terminal; without one the answer must be given by `--yes`.
 pub(super) fn confirm(question: &str, yes: bool) -> Result<()> {
-    use std::io::{BufRead as _, IsTerminal as _, Write as _};
+    use std::io::{BufRead as _, Write as _};
     if yes {
         return Ok(());
     }
@@ -213,6 +213,23 @@ pub(super) fn confirm(question: &str, yes: bool) -> Result<()> {
         "y" | "Y" | "yes" => Ok(()),
         _ => bail!("nothing was changed"),
     }
+}
+
+/// Asks at the terminal; without one, the password is the first line of standard input.
+pub(super) fn read_password(prompt: &str) -> Result<String> {
+    let password = match std::io::stdin().is_terminal() {
+        true => rpassword::prompt_password(prompt)?,
+        false => std::io::stdin()
+            .lines()
+            .next()
+            .transpose()?
+            .unwrap_or_default(),
+    };
+    ensure!(
+        !password.is_empty(),
+        "the password is empty: type one, or write it to standard input"
+    );
+    Ok(password)
 }
 
 /// The name and URL of each git remote; empty outside a repository.

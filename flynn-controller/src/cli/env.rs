@@ -56,6 +56,11 @@ pub(super) async fn run(
 
 async fn read(context: &Context, process_type: Option<&str>) -> Result<Env> {
     let (client, app) = context.on_app().await?;
+    if client.role(&app.id).await? == crate::model::Role::Viewer {
+        anyhow::bail!(
+            "a viewer sees no variables: an admin gives the role developer with `flynn user grant`"
+        );
+    }
     let mut current = match app.release {
         Some(_) => release(&client, &app, None).await?,
         None => Release::default(),

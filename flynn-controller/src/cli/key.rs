@@ -34,9 +34,14 @@ pub(super) async fn run(context: &Context, command: Option<KeyCommand>) -> Resul
             let keys = client.keys().await?;
             context.format.print(&keys, |keys| {
                 table(
-                    ["KEY", "ADDED"],
-                    keys.iter()
-                        .map(|key| [name_of(key).to_owned(), ago(key.created_at)]),
+                    ["KEY", "ADDED", "ACCOUNT"],
+                    keys.iter().map(|key| {
+                        [
+                            name_of(key).to_owned(),
+                            ago(key.created_at),
+                            key.account.clone(),
+                        ]
+                    }),
                 )
             })
         }

@@ -1,8 +1,6 @@
 //! route list, add, update, remove.
 
-use std::{
-    collections::BTreeMap, fmt::Display, io::IsTerminal as _, path::PathBuf, time::Duration,
-};
+use std::{collections::BTreeMap, fmt::Display, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use flynn_discovery::http::ClientError;
@@ -13,7 +11,7 @@ use serde::Deserialize as _;
 use super::{
     args::route::{Https, Policy, RouteAdd, RouteCommand, To, Unset},
     certificate,
-    context::Context,
+    context::{Context, read_password},
     output::{note, table},
 };
 use crate::{
@@ -183,7 +181,7 @@ fn change(route: &mut NewRoute, new: Policy, unset: &Unset) -> Result<()> {
     let split: BTreeMap<_, _> = new.split.into_iter().collect();
     let split = (!split.is_empty()).then(|| Split::try_from(split));
     let auth = new.basic_auth.map(|user| -> Result<_> {
-        let password = password(&user)?;
+        let password = read_password(&format!("Password for {user}: "))?;
         Ok(BasicAuth::new(user, &password)?)
     });
     let size = new.max_body.map(|size| size.0);
@@ -207,23 +205,6 @@ fn change(route: &mut NewRoute, new: Policy, unset: &Unset) -> Result<()> {
     set(&mut policy.max_body_bytes, size, unset.no_max_body);
     set(&mut policy.timeout_ms, new.timeout, unset.no_timeout);
     Ok(())
-}
-
-/// Asks at the terminal; without one, the password is the first line of standard input.
-fn password(user: &str) -> Result<String> {
-    let password = match std::io::stdin().is_terminal() {
-        true => rpassword::prompt_password(format!("Password for {user}: "))?,
-        false => std::io::stdin()
-            .lines()
-            .next()
-            .transpose()?
-            .unwrap_or_default(),
-    };
-    ensure!(
-        !password.is_empty(),
-        "the password is empty: type one, or write it to standard input"
-    );
-    Ok(password)
 }
 
 /// What is set, by the names of the options, and how the certificate stands.

@@ -99,9 +99,10 @@ async fn judge(work: &Work, claim: &Claim, mut view: View) {
     }
 }
 
-/// Deletes removed volumes and databases when their time has come, and artifacts that no release needs, for ever.
+/// Deletes removed volumes and databases and old audit records when their time has come, and artifacts that no release needs, for
+/// ever.
 async fn purge(work: &Work, mut view: View) {
-    loop {
+    for round in 0_u64.. {
         if let Some((catalog, _)) = view.newest()
             && let Err(error) = work.platform.purge_artifacts(&catalog, Time::now()).await
         {
@@ -113,6 +114,16 @@ async fn purge(work: &Work, mut view: View) {
         #[cfg(feature = "http")]
         if let Err(error) = work.platform.purge_resources(Time::now()).await {
             tracing::warn!(%error, "removed databases cannot be deleted now; the controller tries again");
+        }
+        // Once a day: it reads them all.
+        if round % 144 == 0
+            && let Err(error) = work
+                .platform
+                .store()
+                .purge_audit(Time::now(), crate::store::MAX_AUDIT_RECORDS)
+                .await
+        {
+            tracing::warn!(%error, "old audit records cannot be deleted now; the controller tries again");
         }
         tokio::time::sleep(PURGE_EVERY).await;
     }

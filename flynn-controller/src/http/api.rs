@@ -13,15 +13,16 @@ use super::{
     client::{Answer as Answered, path},
     openapi::{Declared, schema_of},
     server::{
-        For, Object, Problem, Server, apps, events, formations, jobs, keys, logs, releases, routes,
-        sinks, volumes,
+        For, Object, Problem, Server, apps, callers, events, formations, jobs, keys, logs,
+        releases, routes, sinks, volumes,
     },
 };
 use crate::model::{
-    App, AppLoad, AppUpdate, Artifact, Autoscale, Cron, Deployment, Drain, Event,
-    ExpandedFormation, Formation, HostSummary, Job, Key, LogLine, NewDeployment, NewDrain, NewExec,
-    NewJob, NewResource, NewRoute, Primary, Provider, Release, Resource, Rewind, Rewound, Route,
-    ScaleRequest, Upgraded, Volume,
+    Account, App, AppLoad, AppUpdate, Artifact, AuditQuery, AuditRecord, Autoscale, Cron,
+    Deployment, Drain, Event, ExpandedFormation, Formation, Grant, HostSummary, Issued, Job, Key,
+    LogLine, Login, NewAccount, NewDeployment, NewDrain, NewExec, NewJob, NewResource, NewRoute,
+    Place, Primary, Provider, Release, Resource, Rewind, Rewound, Rights, Role, Route,
+    ScaleRequest, Team, Token, Upgraded, Volume,
 };
 
 /// Makes an answer of what an operation returns.
@@ -168,7 +169,7 @@ operations! {
 
     /// All artifacts, newest first.
     GET "/artifacts" artifacts() -> Vec<Artifact>;
-    /// Registers an artifact; the one with this kind and URI is returned if there is one.
+    /// Registers an artifact; the one with this kind, URI and app is returned if there is one.
     POST "/artifacts" create_artifact() {Artifact} -> Artifact;
     /// One artifact.
     GET "/artifacts/{artifact}" artifact(artifact) -> Artifact;
@@ -258,7 +259,40 @@ operations! {
     /// The databases of an app, newest first.
     GET "/apps/{app}/resources" resources(app) -> Vec<Resource>;
 
-    /// All SSH keys, newest first.
+    /// Who the caller is, and with which roles.
+    GET "/rights" rights() -> Rights;
+    /// The caller's role for an app.
+    GET "/apps/{app}/role" role(app) -> Role;
+    /// Ends the token of this request.
+    POST "/logout" logout();
+    /// The accounts that have a role where the caller has one, newest first.
+    GET "/accounts" accounts() -> Vec<Account>;
+    /// Makes an account with its first role. The answer has a person's invitation.
+    POST "/accounts" create_account() {NewAccount} -> Issued;
+    /// Removes an account; its tokens, SSH keys, streams and terminals end at once.
+    DELETE "/accounts/{account}" delete_account(account);
+    /// Invites a person anew; their password and tokens end.
+    POST "/accounts/{account}/reset" reset_account(account) -> Issued;
+    /// Gives an account a role, in the place of the one that it has there.
+    POST "/accounts/{account}/grant" grant(account) {Grant};
+    /// Takes away the role that an account has in a place.
+    POST "/accounts/{account}/revoke" revoke(account) {Place};
+    /// The tokens of an account, newest first.
+    GET "/accounts/{account}/tokens" tokens(account) -> Vec<Token>;
+    /// Makes a token of the caller's own account, or of a service account.
+    POST "/accounts/{account}/tokens" create_token(account) {Token} -> Issued;
+    /// Ends a token.
+    DELETE "/accounts/{account}/tokens/{token}" delete_token(account, token);
+    /// The teams in which the caller has a role, newest first.
+    GET "/teams" teams() -> Vec<Team>;
+    /// Makes a team.
+    POST "/teams" create_team() {Team} -> Team;
+    /// Deletes a team that has neither apps nor members.
+    DELETE "/teams/{team}" delete_team(team);
+    /// Moves an app to a team.
+    PUT "/apps/{app}/team/{team}" move_app(app, team) -> App;
+
+    /// The caller's SSH keys, or all for an admin of the cluster; newest first.
     GET "/keys" keys() -> Vec<Key>;
     /// Removes an SSH key.
     DELETE "/keys/{key}" delete_key(key);
@@ -311,6 +345,10 @@ operations! {
     GET "/events" events::all [events::Which] -> Vec<Event>;
     /// One event.
     GET "/events/{event}" events::one -> Event;
+    /// The audit log, newest first; what is added from now on, for who accepts `text/event-stream`.
+    GET "/audit" events::audit [AuditQuery] -> Vec<AuditRecord>;
+    /// Gives a token for a password or an invitation. It needs no key.
+    POST "/login" callers::login {Login} -> Issued;
     /// Adds an SSH key: only `key` counts, one line of a `.pub` file.
     POST "/keys" keys::add {Key} -> Key;
     /// One SSH key, by id or fingerprint.

@@ -9,10 +9,13 @@ use http::Method;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use super::{ATTACH_PROTOCOL, EventQuery, LogQuery, query::log_path};
+use super::{
+    ATTACH_PROTOCOL, EventQuery, LogQuery, PUSHER_HEADER,
+    query::{audit_path, log_path},
+};
 use crate::model::{
-    App, Deployment, Event, ExpandedFormation, Formation, Job, Key, LogLine, NewDeployment,
-    NewExec, NewJob, NewRoute, Release, ScaleRequest, Volume,
+    App, AuditQuery, AuditRecord, Deployment, Event, ExpandedFormation, Formation, Issued, Job,
+    Key, LogLine, Login, NewDeployment, NewExec, NewJob, NewRoute, Release, ScaleRequest, Volume,
 };
 
 /// The client of the controller's API: one method for each operation. Apps are named by id or by name.
@@ -50,6 +53,25 @@ impl Client {
     pub fn over(http: Http) -> Self {
         Self {
             http: http.with_noun("controller"),
+        }
+    }
+
+    /// The receiver's client with the rights and the name of the owner of an SSH key.
+    #[must_use]
+    pub fn for_key(&self, key: &Key) -> Self {
+        self.for_pusher(&format!("key:{}", segment(&key.id)))
+    }
+
+    /// The receiver's client with the rights of an app's webhook: those of a developer of that app.
+    #[must_use]
+    pub fn for_webhook(&self, app: &App) -> Self {
+        self.for_pusher(&format!("webhook:{}", segment(&app.id)))
+    }
+
+    fn for_pusher(&self, pusher: &str) -> Self {
+        let pusher = pusher.parse().expect("a segment may be in a header");
+        Self {
+            http: self.http.clone().with_header(PUSHER_HEADER, pusher),
         }
     }
 
@@ -242,6 +264,24 @@ impl Client {
         query: &LogQuery,
     ) -> Answer<BoxStream<'static, Answer<LogLine>>> {
         self.http.lines(&log_path(query, app)).await
+    }
+
+    /// Gives a token for a password or an invitation. Needs no key.
+    pub async fn login(&self, login: &Login) -> Answer<Issued> {
+        self.http.post("/login", login).await
+    }
+
+    /// Records of the audit log, newest first.
+    pub async fn audit(&self, query: &AuditQuery) -> Answer<Vec<AuditRecord>> {
+        self.http.get(&audit_path(query)).await
+    }
+
+    /// The records that are added to the audit log from now on, over one connection.
+    pub async fn follow_audit(
+        &self,
+        query: &AuditQuery,
+    ) -> Answer<BoxStream<'static, Answer<AuditRecord>>> {
+        self.http.events(&audit_path(query), None).await
     }
 
     /// Adds an SSH key: one line of a `.pub` file.

@@ -55,7 +55,7 @@ pub(super) fn document() -> Value {
                     } } },
                 },
             },
-            "securitySchemes": { "key": { "type": "http", "scheme": "basic", "description": "The key is the password; the user name does not count" } },
+            "securitySchemes": { "key": { "type": "http", "scheme": "basic", "description": "The token or API key is the password; the user name does not count" } },
         },
         "security": [{ "key": [] }],
     })
@@ -87,10 +87,13 @@ fn operation(declared: &Declared, schemas: &mut SchemaGenerator) -> Value {
         "responses": {
             "200": done,
             "401": { "description": "The key is missing or wrong" },
-            "404": { "description": "Something that the path names does not exist" },
+            "404": { "description": "Something that the path names does not exist, or the caller may not see it" },
             "default": { "$ref": "#/components/responses/Error" },
         },
     });
+    if declared.path == "/login" {
+        operation["security"] = json!([]);
+    }
     if let Some(body) = declared.body {
         operation["requestBody"] = json!({
             "required": true,

@@ -2,7 +2,11 @@
 
 use flynn_discovery::http::segment;
 
-use crate::{model::EventKind, store::EventFilter, streams::LogQuery};
+use crate::{
+    model::{AuditQuery, EventKind},
+    store::EventFilter,
+    streams::LogQuery,
+};
 
 /// Which events.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -97,6 +101,17 @@ pub(super) fn log_path(log: &LogQuery, app: &str) -> String {
     let streams = log.streams.join(",");
     query.text("stream_types", (!streams.is_empty()).then_some(&*streams));
     query.on(&format!("/apps/{}/log", segment(app)))
+}
+
+/// The path and query of the audit log.
+pub(super) fn audit_path(audit: &AuditQuery) -> String {
+    let mut query = Query::default();
+    query.text("app", audit.app.as_deref());
+    query.text("team", audit.team.as_deref());
+    query.text("who", audit.who.as_deref());
+    query.text("before", audit.before.as_deref());
+    query.number("count", audit.count);
+    query.on("/audit")
 }
 
 #[derive(Debug, Default)]

@@ -4,6 +4,7 @@ mod absent;
 mod answer;
 pub(super) mod apps;
 mod body;
+pub(super) mod callers;
 pub(super) mod events;
 pub(super) mod formations;
 pub(super) mod jobs;
@@ -18,14 +19,12 @@ use std::{fmt, sync::Arc};
 
 use axum::{
     Router,
-    extract::{FromRequestParts, Request, State},
-    middleware::{self, Next},
+    extract::FromRequestParts,
+    middleware,
     response::{IntoResponse, Response},
     routing::get,
 };
-use flynn_discovery::http::{
-    Failure, Health, MAX_JSON_BYTES, presented_key, read_body, status_route,
-};
+use flynn_discovery::http::{Failure, Health, MAX_JSON_BYTES, read_body, status_route};
 use http::{Method, StatusCode, Uri, header, request::Parts};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -35,10 +34,7 @@ pub(super) use self::{
     body::Object,
 };
 use super::{api, openapi};
-use crate::{
-    Platform,
-    auth::{Authenticator, Caller},
-};
+use crate::{Platform, auth::Authenticator};
 
 /// The version that clients gate features on.
 const VERSION: &str = "dev";
@@ -52,6 +48,10 @@ pub struct Server {
     authenticator: Arc<dyn Authenticator>,
     /// Attached connections; they end with the server.
     attached: Arc<Mutex<JoinSet<()>>>,
+    /// How many changes each account has asked for.
+    changes: Arc<callers::Throttle>,
+    /// How many logins have failed.
+    failures: Arc<callers::Throttle>,
 }
 
 impl fmt::Debug for Server {
@@ -64,13 +64,15 @@ impl fmt::Debug for Server {
 }
 
 impl Server {
-    /// The API of a platform, for those whom the authenticator knows.
+    /// The API of a platform, for its accounts and for those whom the authenticator knows.
     #[must_use]
     pub fn new(platform: Platform, authenticator: Arc<dyn Authenticator>) -> Self {
         Self {
             platform,
             authenticator,
             attached: Arc::default(),
+            changes: Arc::new(callers::Throttle::of_changes()),
+            failures: Arc::new(callers::Throttle::of_failures()),
         }
     }
 
@@ -95,38 +97,19 @@ impl Server {
             .with_state(self.clone())
             .merge(status)
             .layer(middleware::map_response(in_envelope))
-            .layer(middleware::from_fn_with_state(self, authenticate))
-    }
-}
-
-/// Every path but three needs a key; a wrong one is answered with a bare 401.
-async fn authenticate(State(server): State<Server>, mut request: Request, next: Next) -> Response {
-    if matches!(request.uri().path(), "/ping" | "/openapi.json" | "/ca-cert") {
-        return next.run(request).await;
-    }
-    let Some(key) = presented_key(request.headers()) else {
-        return StatusCode::UNAUTHORIZED.into_response();
-    };
-    match server.authenticator.caller(key.expose()).await {
-        Ok(Some(caller)) => {
-            request.extensions_mut().insert(caller);
-            next.run(request).await
-        }
-        Ok(None) => StatusCode::UNAUTHORIZED.into_response(),
-        Err(error) => Problem(error).into_response(),
+            .layer(middleware::from_fn_with_state(self, callers::authenticate))
     }
 }
 
 /// The platform, for whoever sent the request.
+#[derive(Clone)]
 pub(in crate::http) struct For(pub(in crate::http) Platform);
 
 impl FromRequestParts<Server> for For {
     type Rejection = StatusCode;
 
-    async fn from_request_parts(parts: &mut Parts, server: &Server) -> Result<Self, StatusCode> {
-        let caller = parts.extensions.get::<Caller>().cloned();
-        let caller = caller.ok_or(StatusCode::UNAUTHORIZED)?;
-        Ok(Self(server.platform.for_caller(caller)))
+    async fn from_request_parts(parts: &mut Parts, _: &Server) -> Result<Self, StatusCode> {
+        parts.extensions.remove().ok_or(StatusCode::UNAUTHORIZED)
     }
 }
 

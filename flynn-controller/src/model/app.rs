@@ -99,6 +99,9 @@ impl App {
     /// The meta key with the [most routes](Share::routes) that the app may have.
     pub const MAX_ROUTES: &str = "flynn-max-routes";
 
+    /// The meta key with the app's webhook. It holds a secret, so viewers and events do not have it.
+    pub const WEBHOOK: &str = "webhook";
+
     /// An app to create, with this name.
     #[must_use]
     pub fn named(name: impl Into<String>) -> Self {
@@ -120,6 +123,11 @@ impl App {
         let first = self.first_name().to_owned();
         self.first_name = (name != first).then_some(first);
         name.clone_into(&mut self.name);
+    }
+
+    pub(crate) fn without_webhook(mut self) -> Self {
+        self.meta.remove(Self::WEBHOOK);
+        self
     }
 
     /// Is it a part of the platform?

@@ -32,6 +32,12 @@ pub struct Artifact {
         skip_serializing_if = "String::is_empty"
     )]
     pub uri: String,
+    /// The id of the app that it was made for. Only its developers may use it; without one, only those of the cluster.
+    #[serde(
+        deserialize_with = "nullable",
+        skip_serializing_if = "String::is_empty"
+    )]
+    pub app: String,
     /// Free-form facts.
     #[serde(
         deserialize_with = "nullable",

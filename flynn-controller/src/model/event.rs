@@ -31,7 +31,7 @@ pub struct Event {
     /// The object, or what became of it.
     #[serde(default)]
     pub data: Value,
-    /// Who caused it: the name of an API key, whoever pushed, or `platform`.
+    /// Who caused it: an account, the name of an API key, whoever pushed, or `platform`.
     #[serde(
         default,
         deserialize_with = "nullable",
@@ -134,6 +134,10 @@ kinds! {
     Drain = "drain",
     /// A log drain was removed; [`Drain`](super::Drain).
     DrainDeletion = "drain_deletion",
+    /// The roles or tokens of an account have changed, or an app has moved between two [`Place`](super::Place)s.
+    Access = "access",
+    /// [`AuditRecord`](super::AuditRecord); only for those who ask for this kind.
+    Audit = "audit",
 }
 
 impl fmt::Display for EventKind {

@@ -27,6 +27,12 @@ pub struct Key {
         skip_serializing_if = "String::is_empty"
     )]
     pub comment: String,
+    /// The account whose roles it pushes with. Without one, it pushes to all apps.
+    #[serde(
+        deserialize_with = "nullable",
+        skip_serializing_if = "String::is_empty"
+    )]
+    pub account: String,
     /// When it was added.
     #[serde(
         deserialize_with = "time::optional",
@@ -63,7 +69,7 @@ impl Key {
             id: hex::encode(Sha256::digest(&blob)),
             key: format!("{kind} {data}"),
             comment: words.collect::<Vec<_>>().join(" "),
-            created_at: None,
+            ..Self::default()
         })
     }
 

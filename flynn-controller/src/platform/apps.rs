@@ -9,7 +9,7 @@ use super::Platform;
 use crate::{
     Error, Result,
     deploy::{DEFAULT_STRATEGY, DEFAULT_TIMEOUT, STRATEGIES},
-    model::{App, AppUpdate, NewRoute, Time, check_id, check_name, new_id},
+    model::{App, AppUpdate, NewRoute, Place, Role, Time, check_id, check_name, new_id},
     reconcile::{OWNER, web_service},
 };
 
@@ -40,7 +40,13 @@ impl Platform {
             }
             // Jobs are users whom their hosts derive from the id: who chose it could choose another app's user.
             app.id.clear();
+            // Volumes and services go by it.
+            app.first_name = None;
+            self.check_limits_kept(&BTreeMap::new(), &app.meta)?;
+            // These are checked when they are added.
+            (app.crons, app.autoscale) = Default::default();
         }
+        app.team = self.team_of_new_app(app.team.as_deref()).await?;
         let is_named = !app.name.is_empty();
         if app.id.is_empty() {
             app.id = new_id();
@@ -63,6 +69,7 @@ impl Platform {
             check_name(&app.name)?;
             check_service(&state, &web_service(&app))?;
             let route = self.route_of(&app, &app.name).await;
+            self.store.is_about(&Place::from(&app));
             match self.store.create_app(app.clone(), route.as_ref()).await {
                 Err(Error::Exists { .. }) if !is_named => {}
                 other => return other,
@@ -91,10 +98,11 @@ impl Platform {
     ///
     /// [`Error::Invalid`] names the field; [`Error::NotFound`].
     pub async fn update_app(&self, app: &str, update: AppUpdate) -> Result<App> {
+        let before = self.app_for(Role::Developer, app).await?;
         check_settings(update.strategy.as_deref(), update.deploy_timeout)?;
         if let Some(meta) = &update.meta {
             check_meta(meta)?;
-            let before = self.app(app).await?;
+            self.check_limits_kept(&before.meta, meta)?;
             let is_changed = |key: &&str| meta.get(*key) != before.meta.get(*key);
             let fixed = [App::SYSTEM, App::CRITICAL];
             let fixed = &fixed[..if before.is_system() { 2 } else { 1 }];
@@ -106,10 +114,9 @@ impl Platform {
             }
         }
         let Some(name) = &update.name else {
-            return self.store.update_app(app, update, None).await;
+            return self.store.update_app(&before.id, update, None).await;
         };
         check_name(name)?;
-        let before = self.app(app).await?;
         if before.is_system() && *name != before.name {
             return Err(Error::refused(format!(
                 "app {} is part of the platform, which finds it by its name",
@@ -126,13 +133,38 @@ impl Platform {
             .await
     }
 
-    /// The apps that are linked with this one, by name.
+    /// Lets only operators of the cluster change how much of it an app may use.
+    fn check_limits_kept(
+        &self,
+        before: &BTreeMap<String, String>,
+        after: &BTreeMap<String, String>,
+    ) -> Result<()> {
+        let limits = [App::SHARE, App::MAX_JOBS, App::MAX_ROUTES, App::CRITICAL];
+        match limits
+            .iter()
+            .find(|key| before.get(**key) != after.get(**key))
+        {
+            Some(key) => self.require_for(key, Role::Operator, &Place::CLUSTER),
+            None => Ok(()),
+        }
+    }
+
+    /// The apps that are linked with this one, by name. Of those that the caller may not see, it gives name and id only.
     ///
     /// # Errors
     ///
     /// [`Error::NotFound`].
     pub async fn links(&self, app: &str) -> Result<Vec<App>> {
-        self.store.links(app).await
+        let others = self.store.links(&self.app(app).await?.id).await?;
+        Ok(others.into_iter().map(|it| self.shown_link(it)).collect())
+    }
+
+    fn shown_link(&self, other: App) -> App {
+        let bare = App {
+            id: other.id.clone(),
+            ..App::named(&other.name)
+        };
+        self.shown_app(other).unwrap_or(bare)
     }
 
     /// Lets the jobs of two apps talk to each other, where jobs have addresses of their own. Returns the other app.
@@ -141,7 +173,9 @@ impl Platform {
     ///
     /// As [`Store::link`](crate::Store::link).
     pub async fn link(&self, app: &str, other: &str) -> Result<App> {
-        self.store.link(app, other).await
+        let app = self.app_for(Role::Developer, app).await?;
+        let other = self.app_for(Role::Developer, other).await?;
+        self.store.link(&app.id, &other.id).await
     }
 
     /// Ends a link, from either side. Returns the other app.
@@ -150,7 +184,8 @@ impl Platform {
     ///
     /// [`Error::NotFound`] when there is no such link.
     pub async fn unlink(&self, app: &str, other: &str) -> Result<App> {
-        self.store.unlink(app, other).await
+        let app = self.app_for(Role::Developer, app).await?;
+        Ok(self.shown_link(self.store.unlink(&app.id, other).await?))
     }
 
     /// Begins to delete an app; an `app_deletion` event tells when it is done.
@@ -159,7 +194,7 @@ impl Platform {
     ///
     /// [`Error::NotFound`]; [`Error::Invalid`] for an app that is critical to the platform.
     pub async fn delete_app(&self, app: &str) -> Result<()> {
-        let app = self.app(app).await?;
+        let app = self.app_for(Role::Operator, app).await?;
         if app.is_critical() || app.is_system() {
             return Err(Error::refused(format!(
                 "app {} is part of the platform and cannot be deleted",

@@ -9,7 +9,9 @@ use crate::{
     Error, Result,
     auth::Caller,
     autoscale::Scaler,
-    model::{App, Autoscale, Counts, Job, JobState, ProcessType, Release, ScaleRequest, Time},
+    model::{
+        App, Autoscale, Counts, Job, JobState, ProcessType, Release, Role, ScaleRequest, Time,
+    },
     store::Catalog,
     track,
 };
@@ -30,6 +32,7 @@ impl Platform {
         process: &str,
         policy: Autoscale,
     ) -> Result<Autoscale> {
+        let found = self.app_for(Role::Developer, app).await?;
         if policy.min == 0 || policy.max < policy.min {
             let why = "must be at least 1, and not more than max";
             return Err(Error::invalid("min", why));
@@ -37,7 +40,6 @@ impl Platform {
         if !(1..=100).contains(&policy.cpu) {
             return Err(Error::invalid("cpu", "must be from 1 to 100 percent"));
         }
-        let found = self.app(app).await?;
         let (name, share) = (&found.name, found.share());
         if !found.is_system() && u64::from(policy.max) > share.jobs {
             return Err(Error::refused(format!(
@@ -45,7 +47,7 @@ impl Platform {
                 share.jobs, policy.max
             )));
         }
-        let release = self.current_release(app).await?.unwrap_or_default();
+        let release = self.current_release(&found.id).await?.unwrap_or_default();
         match release.processes.get(process) {
             Some(known) if !known.omni && ProcessType::is_scaled(process) => {}
             _ => {
@@ -57,7 +59,7 @@ impl Platform {
             }
         }
         self.store
-            .change_app(app, &|app| {
+            .change_app(&found.id, &|app| {
                 app.autoscale.insert(process.to_owned(), policy);
                 Ok(())
             })
@@ -75,7 +77,8 @@ impl Platform {
             Some(_) => Ok(()),
             None => Err(Error::missing(format_args!("autoscaling of {process}"))),
         };
-        self.store.change_app(app, &change).await.map(drop)
+        let app = self.app_for(Role::Developer, app).await?;
+        self.store.change_app(&app.id, &change).await.map(drop)
     }
 
     /// Looks once at the load of all process types whose counts follow it, and scales them. The controller that leads does so every

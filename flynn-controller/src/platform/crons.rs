@@ -5,7 +5,7 @@ use flynn_sched::scheduler::Timetable;
 use super::Platform;
 use crate::{
     Error, Result,
-    model::{Cron, Overlap, Time},
+    model::{Cron, Overlap, Role, Time},
     reconcile::cron_id,
 };
 
@@ -51,6 +51,7 @@ impl Platform {
     ///
     /// [`Error::NotFound`] for an unknown app; [`Error::Invalid`] names the field.
     pub async fn put_cron(&self, app: &str, new: Cron) -> Result<Cron> {
+        let app = self.app_for(Role::Developer, app).await?;
         let mut new = Cron {
             next_run: None,
             error: None,
@@ -68,7 +69,6 @@ impl Platform {
             let file = command.rsplit('/').next().unwrap_or(command);
             let name = file.split('.').next().unwrap_or(file).to_lowercase();
             // The same command has a new time; another one of the same program is one more.
-            let app = self.app(app).await?;
             let is_free = |name: &String| {
                 let mut others = app.crons.iter().filter(|other| other.args != new.args);
                 others.all(|other| other.name != *name)
@@ -92,7 +92,7 @@ impl Platform {
         let timetable = Timetable::parse(&new.schedule, zone.unwrap_or("UTC"));
         let timetable = timetable.map_err(|error| Error::refused(error.to_string()))?;
         self.store
-            .change_app(app, &|app| {
+            .change_app(&app.id, &|app| {
                 app.crons.retain(|cron| cron.name != new.name);
                 if app.crons.len() >= MAX_CRONS {
                     return Err(Error::refused(format!(
@@ -124,8 +124,9 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn delete_cron(&self, app: &str, name: &str) -> Result<()> {
+        let app = self.app_for(Role::Developer, app).await?;
         self.store
-            .change_app(app, &|app| {
+            .change_app(&app.id, &|app| {
                 let before = app.crons.len();
                 app.crons.retain(|cron| cron.name != name);
                 match app.crons.len() < before {

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::{Platform, logs::request_marker};
 use crate::{
     Error, Result,
-    model::{App, Drain, NewDrain, Time, check_type, new_id},
+    model::{App, Drain, NewDrain, Place, Role, Time, check_type, new_id},
     store::drains::shown,
 };
 
@@ -42,6 +42,7 @@ impl Platform {
     ///
     /// When the store or the cell cannot be read.
     pub async fn cluster_drains(&self) -> Result<Vec<Drain>> {
+        self.require(Role::Admin, &Place::CLUSTER)?;
         self.drains_with_status(None).await
     }
 
@@ -51,7 +52,9 @@ impl Platform {
     ///
     /// [`Error::Invalid`] names the field; [`Error::Exists`] if the app has a drain to that receiver.
     pub async fn add_drain(&self, app: &str, new: NewDrain) -> Result<Drain> {
-        let drain = self.create_drain(Some(&self.app(app).await?), new).await?;
+        let drain = self
+            .create_drain(Some(&self.app_for(Role::Operator, app).await?), new)
+            .await?;
         Ok(shown(&drain))
     }
 
@@ -70,7 +73,7 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn remove_drain(&self, app: &str, id: &str) -> Result<Drain> {
-        let app = self.app(app).await?;
+        let app = self.app_for(Role::Operator, app).await?;
         Ok(shown(&self.store.remove_drain(Some(&app), id).await?))
     }
 
@@ -80,10 +83,14 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn remove_cluster_drain(&self, id: &str) -> Result<Drain> {
+        self.require(Role::Admin, &Place::CLUSTER)?;
         Ok(shown(&self.store.remove_drain(None, id).await?))
     }
 
     pub(crate) async fn create_drain(&self, app: Option<&App>, new: NewDrain) -> Result<LogDrain> {
+        if app.is_none() {
+            self.require(Role::Admin, &Place::CLUSTER)?;
+        }
         for (field, text) in [
             ("url", &new.url),
             ("text", &new.text),

@@ -13,7 +13,10 @@ use tokio::{runtime::Handle, time::timeout};
 use super::{Platform, share::Demand};
 use crate::{
     Error, Result,
-    model::{App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Release, Time, new_id},
+    model::{
+        App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Place, Release, Role, Time,
+        new_id,
+    },
     reconcile::{META_APP, PRIORITIES, RUN_OWNER, launched, one_off_spec, volumes_of},
     streams::{AttachOptions, ByteStream},
     track::{self, describe},
@@ -128,7 +131,9 @@ impl Platform {
     /// When the cell cannot be read.
     pub async fn active_jobs(&self) -> Result<Vec<Job>> {
         let state = self.cluster.snapshot().await?;
-        let mut jobs: Vec<Job> = track::jobs(&state).filter(Job::is_active).collect();
+        let roles = self.roles().await?;
+        let is_shown = |job: &Job| job.is_active() && roles.of(&job.app).is_some();
+        let mut jobs: Vec<Job> = track::jobs(&state).filter(is_shown).collect();
         let recorded = self.store.jobs(None).await?;
         let mut names: BTreeMap<String, String> = recorded
             .into_iter()
@@ -185,10 +190,12 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn kill(&self, app: &str, id: &str) -> Result<()> {
-        let job = self.job(app, id).await?;
+        let app = self.app_for(Role::Developer, app).await?;
+        let job = self.job(&app.id, id).await?;
         if !job.is_active() {
             return Ok(());
         }
+        self.store.audit("stop", job.called()).await?;
         self.commit(Change::Stop(JobId::parse(job.uuid)?)).await
     }
 
@@ -232,6 +239,7 @@ impl Platform {
         id: &str,
         command: &NewExec,
     ) -> Result<Box<dyn ByteStream>> {
+        let app = &self.app_for(Role::Developer, app).await?.id;
         if command.args.is_empty() {
             return Err(Error::invalid("args", "must name a command to run"));
         }
@@ -263,11 +271,12 @@ impl Platform {
             args: launched(command.args.clone(), &release),
             ..command.clone()
         };
+        self.store.audit("command", command.args.join(" ")).await?;
         streams.exec(&host.host, &id, &launched).await
     }
 
     async fn place(&self, app: &str, job: &NewJob, is_attached: bool) -> Result<Placed> {
-        let app = self.app(app).await?;
+        let app = self.app_for(Role::Developer, app).await?;
         let group = self.one_off_group(&app, job, is_attached).await?;
         // Whatever the app has, it can be pushed.
         if !self.caller.is_receiver() {
@@ -275,6 +284,9 @@ impl Platform {
             let demand = Demand::of_jobs(1, &group.spec);
             self.check_share(&state, &app, demand, &[]).await?;
         }
+        self.store
+            .audit("command", job.full_args().join(" "))
+            .await?;
         let id = group.id.clone();
         let unanswered = Unanswered {
             platform: self.clone(),
@@ -324,6 +336,9 @@ impl Platform {
             return Err(Error::invalid("args", "must name a command to run"));
         }
         crate::model::check_env("env", &job.env)?;
+        if job.makes_containers {
+            self.require_for("makes_containers", Role::Operator, &Place::CLUSTER)?;
+        }
         let release = if job.release.is_empty() {
             match &app.release {
                 Some(id) => self.store.release(id).await?,
@@ -332,7 +347,11 @@ impl Platform {
             .unwrap_or_default()
         } else {
             let found = match self.release_of(&app.id, &job.release).await {
-                Err(Error::NotFound { .. }) => self.store.release(&job.release).await?,
+                Err(Error::NotFound { .. }) => self.release(&job.release).await,
+                found => found,
+            };
+            let found = match found {
+                Err(Error::NotFound { .. }) => None,
                 found => Some(found?),
             };
             found.ok_or_else(|| {
@@ -347,6 +366,8 @@ impl Platform {
             return Err(Error::invalid("release", "belongs to another app"));
         }
         let artifacts = self.artifacts_of(&release, job).await?;
+        let ids: Vec<_> = artifacts.iter().map(|it| it.id.clone()).collect();
+        self.check_artifacts(app, &ids).await?;
         let mut spec = one_off_spec(app, &release, &artifacts, job, is_attached);
         if !job.mounts_from.is_empty() {
             let volumes = self.volumes(&app.id).await?;

@@ -18,7 +18,7 @@ impl Platform {
     ///
     /// When the store or the cell cannot be read.
     pub async fn load(&self) -> Result<Vec<AppLoad>> {
-        self.loads(self.store.apps().await?).await
+        self.loads(self.apps().await?).await
     }
 
     /// What one app does now, in a list of one.
@@ -58,7 +58,7 @@ impl Platform {
                 }
             }
         }
-        for route in self.all_routes().await? {
+        for route in self.every_route().await? {
             let Some(load) = loads.get_mut(&route.parent_ref) else {
                 continue;
             };

@@ -58,7 +58,7 @@ impl Platform {
         let mut jobs = self.jobs(&app.id).await?;
         let router = self.router_for(&app, &query).await?;
         if let Some(router) = &router {
-            let routers = self.jobs(router).await?;
+            let routers = self.with_all_rights().jobs(router).await?;
             jobs.extend(routers.into_iter().map(as_router));
         }
         // A job without a name yet may turn out to be the one that is asked for.

@@ -8,8 +8,8 @@ use super::{Platform, apps::check_service, autoscale::check_bounds, share::Deman
 use crate::{
     Error, Result,
     model::{
-        App, Artifact, Counts, Deployment, Env, ExpandedFormation, Formation, Key, Limits,
-        NewDeployment, Release, ScaleRequest, ScaleState, Time, check_id, new_id,
+        App, Artifact, Counts, Deployment, Env, ExpandedFormation, Formation, Limits,
+        NewDeployment, Place, Release, Role, ScaleRequest, ScaleState, Time, check_id, new_id,
     },
     reconcile::{process_spec, services},
     store::{Catalog, check_base},
@@ -22,12 +22,14 @@ const ARTIFACT_PATIENCE: Duration = Duration::from_secs(24 * 60 * 60);
 const MAX_PROCESS_BYTES: usize = 512 << 10;
 
 impl Platform {
-    /// Registers an artifact; the one with this kind and URI is returned if there is one.
+    /// Registers an artifact; the one with this kind, URI and app is returned if there is one.
     ///
     /// # Errors
     ///
     /// [`Error::Invalid`] names the field.
     pub async fn create_artifact(&self, artifact: Artifact) -> Result<Artifact> {
+        // Its URI may name any blob of the cluster.
+        self.require(Role::Operator, &Place::CLUSTER)?;
         let mut artifact = artifact;
         if artifact.uri.is_empty() {
             return Err(Error::invalid("uri", "must not be empty"));
@@ -69,8 +71,10 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn artifact(&self, id: &str) -> Result<Artifact> {
-        let artifact = self.store.artifact(id).await?;
-        artifact.ok_or_else(|| Error::missing(format_args!("artifact {id}")))
+        match self.store.artifact(id).await? {
+            Some(artifact) if self.may_use(&artifact).await? => Ok(artifact),
+            _ => Err(Error::missing(format_args!("artifact {id}"))),
+        }
     }
 
     /// All artifacts, newest first.
@@ -79,7 +83,9 @@ impl Platform {
     ///
     /// When the store cannot be read.
     pub async fn artifacts(&self) -> Result<Vec<Artifact>> {
-        self.store.artifacts().await
+        let (mut all, roles) = (self.store.artifacts().await?, self.roles().await?);
+        all.retain(|artifact| roles.of(&artifact.app) >= Some(Role::Developer));
+        Ok(all)
     }
 
     /// Deletes the artifacts that no release names any more.
@@ -111,8 +117,13 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn release(&self, id: &str) -> Result<Release> {
-        let release = self.store.release(id).await?;
-        release.ok_or_else(|| Error::missing(format_args!("release {id}")))
+        let missing = || Error::missing(format_args!("release {id}"));
+        let release = self.store.release(id).await?.ok_or_else(missing)?;
+        let app = self.store.app(&release.app_id).await?;
+        let app = app
+            .and_then(|app| self.shown_app(app))
+            .ok_or_else(missing)?;
+        Ok(self.shown_release(&app, release))
     }
 
     /// The releases of an app, newest first.
@@ -122,7 +133,8 @@ impl Platform {
     /// [`Error::NotFound`].
     pub async fn releases(&self, app: &str) -> Result<Vec<Release>> {
         let app = self.app(app).await?;
-        self.store.releases(Some(&app.id)).await
+        let releases = self.store.releases(Some(&app.id)).await?.into_iter();
+        Ok(releases.map(|it| self.shown_release(&app, it)).collect())
     }
 
     /// Creates a release: fills in what is missing and checks it.
@@ -137,12 +149,7 @@ impl Platform {
         if release.app_id.is_empty() {
             return Err(Error::invalid("app_id", "must name the release's app"));
         }
-        let app = self.store.app(&release.app_id).await?.ok_or_else(|| {
-            Error::invalid(
-                "app_id",
-                format!("names {}, which does not exist", release.app_id),
-            )
-        })?;
+        let app = self.named_app("app_id", &release.app_id).await?;
         release.app_id.clone_from(&app.id);
         if release.id.is_empty() {
             release.id = new_id();
@@ -158,6 +165,8 @@ impl Platform {
         if app.is_system() && !self.caller.is_platform() {
             check_programs(&app, &current, &release)?;
         }
+        self.check_artifacts(&app, &release.artifacts).await?;
+        self.check_privileges(&current, &release)?;
         check_limits(&state, &current, &release)?;
         for process in release.processes.values_mut() {
             process.resources.fill_defaults();
@@ -182,10 +191,12 @@ impl Platform {
     ///
     /// [`Error::NotFound`] for an unknown app.
     pub async fn current_release(&self, app: &str) -> Result<Option<Release>> {
-        match self.app(app).await?.release {
-            Some(id) => self.store.release(&id).await,
-            None => Ok(None),
-        }
+        let app = self.app(app).await?;
+        let Some(id) = &app.release else {
+            return Ok(None);
+        };
+        let release = self.store.release(id).await?;
+        Ok(release.map(|release| self.shown_release(&app, release)))
     }
 
     /// The release of an app with this id or [name](Release::name), such as `v12`.
@@ -202,6 +213,7 @@ impl Platform {
             let found = self.store.release(release).await?;
             found.filter(|release| release.app_id == app.id)
         };
+        let found = found.map(|release| self.shown_release(&app, release));
         found.ok_or_else(|| Error::missing(format_args!("release {release}")))
     }
 
@@ -222,7 +234,7 @@ impl Platform {
     ///
     /// [`Error::NotFound`] for an unknown app, [`Error::Invalid`] for an unknown release.
     pub async fn set_release(&self, app: &str, release: &str) -> Result<Release> {
-        let app = self.app(app).await?;
+        let app = self.app_for(Role::Developer, app).await?;
         let release = self.chosen_release(&app, release).await?;
         self.store.set_release(&app.id, &release.id).await
     }
@@ -233,7 +245,8 @@ impl Platform {
     ///
     /// See [`Store::delete_release`](crate::Store::delete_release).
     pub async fn delete_release(&self, app: &str, release: &str) -> Result<()> {
-        let release = self.release_of(app, release).await?;
+        let app = self.app_for(Role::Operator, app).await?;
+        let release = self.release_of(&app.id, release).await?;
         let Release { app_id, id, .. } = &release;
         self.store.delete_release(app_id, id).await
     }
@@ -254,7 +267,8 @@ impl Platform {
     ///
     /// [`Error::NotFound`]; [`Error::Conflict`] while the release is part of a running deployment.
     pub async fn delete_formation(&self, app: &str, release: &str) -> Result<()> {
-        let Formation { app, release, .. } = self.formation(app, release).await?;
+        let app = self.app_for(Role::Developer, app).await?;
+        let Formation { app, release, .. } = self.formation(&app.id, release).await?;
         self.store.delete_formation(&app, &release).await
     }
 
@@ -276,6 +290,7 @@ impl Platform {
     /// See [`Store::scale`](crate::Store::scale); [`Error::Invalid`] also for more jobs than the app's
     /// [share](App::share) of the cluster has room for.
     pub async fn scale(&self, request: ScaleRequest) -> Result<ScaleRequest> {
+        let app = self.app_for(Role::Developer, &request.app).await?;
         let mut request = request;
         if request.state != ScaleState::Pending {
             return Err(Error::invalid("state", "must be pending"));
@@ -292,8 +307,7 @@ impl Platform {
             request.id = new_id();
         }
         check_id("id", &request.id)?;
-        let release = self.release_of(&request.app, &request.release).await?;
-        let app = self.app(&release.app_id).await?;
+        let release = self.release_of(&app.id, &request.release).await?;
         let present = self.store.formation(&app.id, &release.id).await?;
         let Formation {
             processes: present,
@@ -331,7 +345,7 @@ impl Platform {
     ///
     /// As [`scale`](Self::scale).
     pub async fn put_formation(&self, wanted: Formation) -> Result<Formation> {
-        let app = self.app(&wanted.app).await?;
+        let app = self.app_for(Role::Developer, &wanted.app).await?;
         let release = self.release_of(&app.id, &wanted.release).await?;
         let present = self
             .store
@@ -366,7 +380,8 @@ impl Platform {
         let release = self.release_of(&app.id, release).await?;
         let formation = self.formation(&app.id, &release.id).await?;
         let mut artifacts = Vec::new();
-        for id in &release.artifacts {
+        let is_developer = self.role_for(&app) >= Some(Role::Developer);
+        for id in release.artifacts.iter().filter(|_| is_developer) {
             artifacts.extend(self.store.artifact(id).await?);
         }
         Ok(ExpandedFormation {
@@ -396,9 +411,16 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn deployment(&self, id: &str) -> Result<Deployment> {
-        let record = self.store.deployment(id).await?;
-        let record = record.ok_or_else(|| Error::missing(format_args!("deployment {id}")))?;
-        Ok(record.deployment)
+        self.deployment_for(Role::Viewer, id).await
+    }
+
+    async fn deployment_for(&self, role: Role, id: &str) -> Result<Deployment> {
+        let missing = || Error::missing(format_args!("deployment {id}"));
+        let record = self.store.deployment(id).await?.ok_or_else(missing)?;
+        match self.app_for(role, &record.deployment.app).await {
+            Err(Error::NotFound { .. }) => Err(missing()),
+            app => app.map(|_| record.deployment),
+        }
     }
 
     /// Deploys a release with the scale of the one before. When there is nothing to start it is complete at once.
@@ -417,7 +439,7 @@ impl Platform {
     ///
     /// As [`deploy`](Self::deploy); see also [`Store::create_deployment`](crate::Store::create_deployment).
     pub async fn create_deployment(&self, app: &str, new: NewDeployment) -> Result<Deployment> {
-        let app = self.app(app).await?;
+        let app = self.app_for(Role::Developer, app).await?;
         let release = self.chosen_release(&app, &new.release).await?;
         check_base(&app, &new, &release)?;
         let current = app.release.as_deref().unwrap_or_default();
@@ -447,6 +469,7 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn cancel_deployment(&self, id: &str) -> Result<Deployment> {
+        self.deployment_for(Role::Developer, id).await?;
         self.store
             .fail_deployment(None, id, Deployment::CANCELLED, &[])
             .await
@@ -458,6 +481,7 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn pause_deployment(&self, id: &str) -> Result<Deployment> {
+        self.deployment_for(Role::Developer, id).await?;
         self.store.pause_deployment(id, true).await
     }
 
@@ -467,48 +491,8 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn resume_deployment(&self, id: &str) -> Result<Deployment> {
+        self.deployment_for(Role::Developer, id).await?;
         self.store.pause_deployment(id, false).await
-    }
-
-    /// All SSH keys, newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
-    pub async fn keys(&self) -> Result<Vec<Key>> {
-        self.store.keys().await
-    }
-
-    /// One SSH key, by id or fingerprint.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
-    pub async fn key(&self, id: &str) -> Result<Key> {
-        let missing = || Error::missing(format_args!("key {id}"));
-        let digest = Key::id_from(id).ok_or_else(missing)?;
-        self.store.key(&digest).await?.ok_or_else(missing)
-    }
-
-    /// Removes an SSH key, by id or fingerprint.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
-    pub async fn delete_key(&self, id: &str) -> Result<()> {
-        let digest = Key::id_from(id).ok_or_else(|| Error::missing(format_args!("key {id}")))?;
-        self.store.delete_key(&digest).await
-    }
-
-    /// Adds an SSH key: one line of a `.pub` file.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] says what such a line looks like.
-    pub async fn add_key(&self, line: &str) -> Result<Key> {
-        let mut key = Key::parse(line)?;
-        key.created_at = Some(Time::now());
-        self.store.add_key(key).await
     }
 }
 
@@ -594,9 +578,27 @@ fn check_size(name: &str, spec: &JobSpec) -> Result<()> {
     }
 }
 
-/// A formation of a catalog with everything it refers to.
 #[cfg(feature = "http")]
-pub(crate) fn expand(catalog: &Catalog, formation: &Formation) -> ExpandedFormation {
+impl Platform {
+    /// A formation of a catalog with everything it refers to, as far as the caller may see it.
+    pub(crate) fn expand(
+        &self,
+        catalog: &Catalog,
+        formation: &Formation,
+    ) -> Option<ExpandedFormation> {
+        let mut expanded = expand(catalog, formation);
+        let app = self.shown_app(expanded.app.take()?)?;
+        expanded.release = expanded.release.map(|it| self.shown_release(&app, it));
+        if self.role_for(&app) < Some(Role::Developer) {
+            expanded.artifacts.clear();
+        }
+        expanded.app = Some(app);
+        Some(expanded)
+    }
+}
+
+#[cfg(feature = "http")]
+fn expand(catalog: &Catalog, formation: &Formation) -> ExpandedFormation {
     let release = catalog.releases.get(&formation.release);
     let artifacts = release.iter().flat_map(|release| &release.artifacts);
     ExpandedFormation {

@@ -13,8 +13,8 @@ use super::Platform;
 use crate::{
     Error, Result,
     model::{
-        App, NewResource, Primary, Provider, Resource, Rewind, Rewound, ScaleRequest, Time,
-        Upgraded, check_name, new_id,
+        App, NewResource, Place, Primary, Provider, Resource, Rewind, Rewound, Role, ScaleRequest,
+        Time, Upgraded, check_name, new_id,
     },
     provider::{Database, DatabaseStatus, NewDatabase, ROLE, Rotation, SERVICE},
 };
@@ -42,7 +42,12 @@ impl Platform {
     ///
     /// When the store cannot be read.
     pub async fn providers(&self) -> Result<Vec<Provider>> {
-        self.store.providers().await
+        let mut all = self.store.providers().await?;
+        if !self.has(Role::Admin, &Place::CLUSTER) {
+            // It may hold a password.
+            all.iter_mut().for_each(|provider| provider.url.clear());
+        }
+        Ok(all)
     }
 
     /// One provider, by id or name.
@@ -51,10 +56,9 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn provider(&self, named: &str) -> Result<Provider> {
-        let all = self.store.providers().await?.into_iter();
-        let mut found = all.filter(|provider| provider.id == named || provider.name == named);
-        let missing = || Error::missing(format_args!("provider {named}"));
-        found.next().ok_or_else(missing)
+        let mut all = self.providers().await?.into_iter();
+        let found = all.find(|provider| provider.id == named || provider.name == named);
+        found.ok_or_else(|| Error::missing(format_args!("provider {named}")))
     }
 
     /// Adds a provider; the same one may be added again.
@@ -63,6 +67,7 @@ impl Platform {
     ///
     /// [`Error::Invalid`] names the field; [`Error::Exists`] when another one has the name.
     pub async fn add_provider(&self, provider: Provider) -> Result<Provider> {
+        self.require(Role::Admin, &Place::CLUSTER)?;
         check_name(&provider.name)?;
         let is_url = provider.url.starts_with("http://") && to(&provider.url).is_ok();
         if !is_url && own_kind(&provider.url).is_none() {
@@ -88,7 +93,15 @@ impl Platform {
         let (mut all, now) = (self.store.resources().await?, Time::now());
         let is_kept = |it: &Resource| it.kept_until().is_none_or(|until| now < until);
         all.retain(|resource| !resource.external_id.is_empty() && is_kept(resource));
-        Ok(all)
+        let roles = self.roles().await?;
+        let shown = all.into_iter().filter_map(|resource| {
+            let of_apps = resource.apps.iter().map(|app| roles.of(app));
+            Some(match of_apps.max().unwrap_or(roles.of(""))? {
+                Role::Viewer => resource.without_env(),
+                _ => resource,
+            })
+        });
+        Ok(shown.collect())
     }
 
     /// The databases of an app, newest first.
@@ -109,7 +122,9 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn resource(&self, provider: &str, resource: &str) -> Result<Resource> {
-        let (provider, mut resource) = self.found_resource(provider, resource).await?;
+        let (provider, mut resource) = self
+            .found_resource(Role::Viewer, provider, resource)
+            .await?;
         if let Ok(client) = self.client_of(&provider).await {
             let client = client.with_timeout(STATUS_DEADLINE);
             let status = client.get::<DatabaseStatus>(&which(&resource)).await;
@@ -130,7 +145,9 @@ impl Platform {
         resource: &str,
         to: Rewind,
     ) -> Result<Rewound> {
-        let (provider, resource) = self.found_resource(provider, resource).await?;
+        let (provider, resource) = self
+            .found_resource(Role::Operator, provider, resource)
+            .await?;
         self.ask_provider(&provider, &resource, "rewind", &to, LONG_DEADLINE)
             .await
     }
@@ -141,7 +158,9 @@ impl Platform {
     ///
     /// As [`rewind_resource`](Self::rewind_resource). The old password may have stopped working: ask again.
     pub async fn rotate_resource(&self, provider: &str, resource: &str) -> Result<Resource> {
-        let (provider, resource) = self.found_resource(provider, resource).await?;
+        let (provider, resource) = self
+            .found_resource(Role::Operator, provider, resource)
+            .await?;
         let number = resource.rotations.unwrap_or(0) + 1;
         let changed = self
             .ask_provider(
@@ -163,7 +182,11 @@ impl Platform {
     ///
     /// As [`rewind_resource`](Self::rewind_resource).
     pub async fn fail_over_resource(&self, provider: &str, resource: &str) -> Result<Primary> {
-        let (provider, resource) = self.found_resource(provider, resource).await?;
+        let (provider, resource) = self
+            .found_resource(Role::Viewer, provider, resource)
+            .await?;
+        // Other apps' databases share the servers.
+        self.require(Role::Operator, &Place::CLUSTER)?;
         self.ask_provider(&provider, &resource, "failover", &(), CREATION_DEADLINE)
             .await
     }
@@ -174,7 +197,11 @@ impl Platform {
     ///
     /// As [`rewind_resource`](Self::rewind_resource).
     pub async fn upgrade_resource(&self, provider: &str, resource: &str) -> Result<Upgraded> {
-        let (provider, resource) = self.found_resource(provider, resource).await?;
+        let (provider, resource) = self
+            .found_resource(Role::Viewer, provider, resource)
+            .await?;
+        // Other apps' databases share the servers.
+        self.require(Role::Operator, &Place::CLUSTER)?;
         self.ask_provider(&provider, &resource, "upgrade", &(), LONG_DEADLINE)
             .await
     }
@@ -189,6 +216,7 @@ impl Platform {
         deadline: Duration,
     ) -> Result<T> {
         let client = self.client_of(provider).await?.with_timeout(deadline);
+        self.store.audit(operation, &resource.name).await?;
         let path = format!("/{operation}{}", which(resource));
         client.post(&path, body).await.map_err(|error| match error {
             error if error.is_not_found() => Error::refused(format!(
@@ -209,13 +237,13 @@ impl Platform {
     /// [`Error::NotFound`] for an unknown provider; [`Error::Invalid`] names what is wrong, also if the provider says
     /// so; [`Error::Unavailable`] when the provider does not answer.
     pub async fn add_resource(&self, provider: &str, new: NewResource) -> Result<Resource> {
-        let provider = self.provider(provider).await?;
+        let provider = self.with_all_rights().provider(provider).await?;
+        if new.apps.is_empty() {
+            self.require(Role::Operator, &Place::CLUSTER)?;
+        }
         let (mut apps, mut usual_name) = (Vec::new(), provider.name.clone());
         for named in &new.apps {
-            let app = self.store.app(named).await?;
-            let app = app.ok_or_else(|| {
-                Error::invalid("apps", format!("names {named}, which does not exist"))
-            })?;
+            let app = self.named_app("apps", named).await?;
             if apps.is_empty() {
                 usual_name = format!("{}-{}", app.name, provider.name);
             }
@@ -231,7 +259,7 @@ impl Platform {
             ..Resource::default()
         };
         check_name(&wanted.name)?;
-        self.wake(&provider).await?;
+        self.with_all_rights().wake(&provider).await?;
         let client = self.client_of(&provider).await?;
         let begun = self.store.begin_resource(wanted.clone(), is_named).await?;
         let database = NewDatabase {
@@ -281,8 +309,10 @@ impl Platform {
         resource: &str,
         app: &str,
     ) -> Result<Resource> {
-        let (_, resource) = self.found_resource(provider, resource).await?;
-        let app = self.app(app).await?;
+        let (_, resource) = self
+            .found_resource(Role::Operator, provider, resource)
+            .await?;
+        let app = self.app_for(Role::Developer, app).await?;
         self.store.attach_resource(&resource, &app.id).await
     }
 
@@ -298,8 +328,10 @@ impl Platform {
         resource: &str,
         app: &str,
     ) -> Result<Resource> {
-        let (_, resource) = self.found_resource(provider, resource).await?;
-        let app = self.app(app).await?;
+        let (_, resource) = self
+            .found_resource(Role::Viewer, provider, resource)
+            .await?;
+        let app = self.app_for(Role::Operator, app).await?;
         self.store.detach_resource(&resource, &app.id).await
     }
 
@@ -310,7 +342,9 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn remove_resource(&self, provider: &str, resource: &str) -> Result<Resource> {
-        let (_, resource) = self.found_resource(provider, resource).await?;
+        let (_, resource) = self
+            .found_resource(Role::Operator, provider, resource)
+            .await?;
         self.store.remove_resource(&resource).await
     }
 
@@ -346,9 +380,10 @@ impl Platform {
         self.store.forget_resource(resource).await
     }
 
-    /// An app whose current release leads to a database.
+    /// An app whose current release leads to a database. Only those that had it last count: anybody can guess some of its variables.
     async fn user_of(&self, resource: &Resource, all: &[Resource]) -> Result<Option<String>> {
-        for app in self.store.apps().await? {
+        let apps = self.store.apps().await?.into_iter();
+        for app in apps.filter(|app| resource.apps.contains(&app.id)) {
             let release = self.current_release(&app.id).await?.unwrap_or_default();
             if resource.is_in(&release.env, all) {
                 return Ok(Some(app.id));
@@ -357,11 +392,27 @@ impl Platform {
         Ok(None)
     }
 
-    async fn found_resource(&self, provider: &str, named: &str) -> Result<(Provider, Resource)> {
-        let provider = self.provider(provider).await?;
+    /// A database and its provider. A role above the viewer's is needed for all apps that have it.
+    async fn found_resource(
+        &self,
+        role: Role,
+        provider: &str,
+        named: &str,
+    ) -> Result<(Provider, Resource)> {
+        let provider = self.with_all_rights().provider(provider).await?;
         let mut all = self.all_resources().await?.into_iter();
         let found = all.find(|it| it.is_called(named) && it.provider == provider.id);
         let found = found.ok_or_else(|| Error::missing(format_args!("resource {named}")))?;
+        if role > Role::Viewer {
+            if found.apps.is_empty() {
+                self.require(role, &Place::CLUSTER)?;
+            }
+            for app in &found.apps {
+                let place = self.present_place(&Place::app(app)).await?;
+                let is_seen = self.has(Role::Viewer, &place);
+                self.require(role, if is_seen { &place } else { &Place::CLUSTER })?;
+            }
+        }
         Ok((provider, found))
     }
 

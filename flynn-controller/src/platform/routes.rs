@@ -11,7 +11,7 @@ use flynn_router::{
 use super::{Platform, parent_ref};
 use crate::{
     Error, Result,
-    model::{App, NewCertificate, NewRoute, Time},
+    model::{App, NewCertificate, NewRoute, Place, Role, Time},
 };
 
 /// The ports that TCP and UDP routes without one are given.
@@ -33,6 +33,13 @@ impl Platform {
     ///
     /// When the routes cannot be read.
     pub async fn all_routes(&self) -> Result<Vec<Route>> {
+        let (mut routes, roles) = (self.every_route().await?, self.roles().await?);
+        routes.retain(|route| roles.of(app_of(route)).is_some());
+        Ok(routes)
+    }
+
+    /// The same, whoever asks.
+    pub(crate) async fn every_route(&self) -> Result<Vec<Route>> {
         let stored = self.store.routes().list().await?.into_iter().rev();
         Ok(stored
             .map(|stored| stored.route.without_password())
@@ -46,7 +53,7 @@ impl Platform {
     /// [`Error::NotFound`] for an unknown app.
     pub async fn routes(&self, app: &str) -> Result<Vec<Route>> {
         let parent = parent_ref(&self.app(app).await?.id);
-        let mut routes = self.all_routes().await?;
+        let mut routes = self.every_route().await?;
         routes.retain(|route| route.parent_ref == parent);
         Ok(routes)
     }
@@ -76,7 +83,7 @@ impl Platform {
     /// [`Error::DuplicateRoute`] when the traffic is taken; [`Error::Invalid`] says what is wrong with it, such as a
     /// service or a domain that belongs to another app.
     pub async fn create_route(&self, app: &str, new: NewRoute) -> Result<Route> {
-        let app = self.app(app).await?;
+        let app = self.app_for(Role::Developer, app).await?;
         if !matches!(&*new.kind, "tcp" | "udp") || new.port != 0 {
             return self.create_exact_route(&app, &new).await;
         }
@@ -101,7 +108,48 @@ impl Platform {
 
     async fn create_exact_route(&self, app: &App, new: &NewRoute) -> Result<Route> {
         let route = self.new_route(app, new).await?;
-        self.write(&app.id, route, Condition::Absent).await
+        match self.write(&app.id, route, Condition::Absent).await {
+            Err(Error::DuplicateRoute { route })
+                if self.roles().await?.of(app_of(&route)).is_none() =>
+            {
+                let why = format!(
+                    "another app has the route {}: choose another one",
+                    route.rule
+                );
+                Err(Error::Conflict { why })
+            }
+            written => written,
+        }
+    }
+
+    /// Refuses a domain that takes requests from the wildcard of an app that the caller does not develop, or a wildcard around such
+    /// an app's domain. Every app may have its name below the platform's domain, and `*` only gets what nobody else wants.
+    async fn check_overlap(&self, app: &App, route: &Route, present: &[Route]) -> Result<()> {
+        let Some(domain) = domain_of(route).filter(|_| !self.has(Role::Developer, &Place::CLUSTER))
+        else {
+            return Ok(());
+        };
+        let platform = self.default_route_domain.as_deref().unwrap_or_default();
+        if domain
+            .as_str()
+            .strip_suffix(platform)
+            .is_some_and(|name| name == format!("{}.", app.name))
+        {
+            return Ok(());
+        }
+        let roles = self.roles().await?;
+        let foreign = present
+            .iter()
+            .filter(|it| roles.of(app_of(it)) < Some(Role::Developer));
+        let overlaps = |other: &Domain| {
+            other != domain
+                && (covers(domain, other) || covers(other, domain) && other.wildcard() != Some(""))
+        };
+        if foreign.filter_map(domain_of).any(overlaps) {
+            let what = format!("{domain} overlaps the domain of another app");
+            return self.require_for(&what, Role::Developer, &Place::CLUSTER);
+        }
+        Ok(())
     }
 
     /// A route that can be created, unless its traffic is taken.
@@ -114,9 +162,10 @@ impl Platform {
         let now = Time::now().timestamp();
         route.created_at = Some(now);
         route.updated_at = Some(now);
-        let present: Vec<Route> = self.all_routes().await?;
+        let present: Vec<Route> = self.every_route().await?;
         check(&route, &present)?;
         check_number(app, &present)?;
+        self.check_overlap(app, &route, &present).await?;
         self.check_split(app, &route).await?;
         self.prepare_auto_tls(&mut route, None).await?;
         Ok(route)
@@ -138,9 +187,11 @@ impl Platform {
                 )));
             }
             let owner = self.store.owner_of_service(service.as_str()).await?;
+            // It would open another team's service to the world.
+            let owner = owner.filter(|owner| self.role_for(owner) >= Some(Role::Developer));
             if owner.is_none_or(|owner| owner.is_system()) {
                 return Err(Error::refused(format!(
-                    "Invalid route: no app has a service {service} to share requests with: name the service of an app, such as APP-web"
+                    "Invalid route: no app of yours has a service {service} to share requests with: name the service of an app, such as APP-web"
                 )));
             }
         }
@@ -187,7 +238,7 @@ impl Platform {
 
     async fn try_to_update_route(&self, app: &str, id: &RouteId, new: &NewRoute) -> Result<Route> {
         let mut new = new.clone();
-        let app = self.app(app).await?;
+        let app = self.app_for(Role::Developer, app).await?;
         let StoredRoute {
             route: present,
             version,
@@ -217,7 +268,7 @@ impl Platform {
         route.created_at = present.created_at;
         route.updated_at = Some(Time::now().timestamp());
         let others: Vec<Route> = self
-            .all_routes()
+            .every_route()
             .await?
             .into_iter()
             .filter(|other| other.id != route.id)
@@ -234,14 +285,14 @@ impl Platform {
     ///
     /// [`Error::NotFound`]; [`Error::Invalid`] for the root of a domain that has routes below it.
     pub async fn delete_route(&self, app: &str, id: &RouteId) -> Result<()> {
-        let app = self.app(app).await?;
+        let app = self.app_for(Role::Developer, app).await?;
         let route = self.route(&app.id, id).await?;
         if let Some(rule) = route
             .rule
             .as_http()
             .filter(|rule| rule.path == PathPrefix::root())
         {
-            let routes = self.all_routes().await?;
+            let routes = self.every_route().await?;
             let has_dependents = routes
                 .iter()
                 .filter(|other| other.id != route.id)
@@ -260,7 +311,7 @@ impl Platform {
         for stored in self.store.routes().list().await? {
             self.remove_from_split(app, stored).await?;
         }
-        for route in self.all_routes().await? {
+        for route in self.every_route().await? {
             if route.parent_ref == parent {
                 self.store.remove_route(app, &route).await?;
             }
@@ -304,6 +355,19 @@ fn check_number(app: &App, routes: &[Route]) -> Result<()> {
         "app {name} has {own} routes, and may have no more; remove one, or raise the limit with `flynn -a {name} share --routes {}`",
         own.saturating_mul(2).max(1)
     )))
+}
+
+/// The id of a route's app.
+fn app_of(route: &Route) -> &str {
+    route.parent_ref.rsplit('/').next().unwrap_or_default()
+}
+
+fn domain_of(route: &Route) -> Option<&Domain> {
+    match &route.rule {
+        Rule::Http(rule) => Some(&rule.domain),
+        Rule::Tls { domain, .. } => Some(domain),
+        _ => None,
+    }
 }
 
 /// The services that a route shares its requests with.

@@ -10,7 +10,10 @@ use flynn_sched::{
 use super::Platform;
 use crate::{
     Error, Result,
-    model::{App, Formation, Release, Time, Volume, VolumeRequest, check_volume_path, new_id},
+    model::{
+        App, Formation, Place, Release, Role, Time, Volume, VolumeRequest, check_volume_path,
+        new_id,
+    },
     reconcile::{META_RELEASE, group, mounted},
     store::VolumeChange,
 };
@@ -30,8 +33,10 @@ impl Platform {
     pub async fn volumes(&self, app: &str) -> Result<Vec<Volume>> {
         let app = self.app(app).await?;
         let mut all = self.store.volumes().await?;
-        self.told(all.remove(app.first_name()).unwrap_or_default())
-            .await
+        let mut own = all.remove(app.first_name()).unwrap_or_default();
+        // A deleted app of the same name may have been another team's.
+        own.retain(|it| it.app == app.id || self.has(Role::Operator, &Place::CLUSTER));
+        self.told(own).await
     }
 
     /// One volume of an app, by id or path; one that is in use, if there is such a one.
@@ -54,7 +59,9 @@ impl Platform {
     /// When the store or the cell cannot be read.
     pub async fn all_volumes(&self) -> Result<Vec<Volume>> {
         let all = self.store.volumes().await?;
-        self.told(all.into_values().flatten().collect()).await
+        let (all, roles) = (all.into_values().flatten(), self.roles().await?);
+        self.told(all.filter(|it| roles.of(&it.app).is_some()).collect())
+            .await
     }
 
     /// Makes a volume for a process type of an app: [`Volume::job_type`] sees it at [`Volume::path`]. It is on
@@ -65,7 +72,7 @@ impl Platform {
     ///
     /// [`Error::Invalid`] names the field; [`Error::Conflict`] while the app is being deployed.
     pub async fn add_volume(&self, app: &str, wanted: Volume) -> Result<Volume> {
-        let app = self.app(app).await?;
+        let app = self.app_for(Role::Developer, app).await?;
         let (release, formation) = self.current(&app).await?;
         self.make_volume(&app, &release, &formation, wanted).await
     }
@@ -280,7 +287,7 @@ impl Platform {
 
     /// The volume of an app with this id or path: one that is in use, or else one that was removed.
     async fn found_volume(&self, app: &str, named: &str, is_used: bool) -> Result<(App, Volume)> {
-        let found = self.app(app).await?;
+        let found = self.app_for(Role::Operator, app).await?;
         let mut volumes = self.volumes(&found.id).await?;
         volumes.retain(|volume| {
             volume.is_called(named) && volume.decommissioned_at.is_none() == is_used

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    model::{App, AppDeletion, AppDeletionEvent, AppUpdate, EventKind, Release, Time},
+    model::{App, AppDeletion, AppDeletionEvent, AppUpdate, EventKind, Place, Release, Time},
     reconcile::web_service,
     store::{Deletion, DeploymentRecord},
 };
@@ -50,7 +50,7 @@ impl Store {
             }
             txn.put(name_key(&app.name)?, &app.id)
                 .put(app_key(&app.id)?, &app)
-                .event(NewEvent::new(EventKind::App, &app.id, &app.id, &app));
+                .app_changed(None, &app);
             // The app's first route leads there, before there is a release.
             let service = web_service(&app);
             if let Some(owner) = self.add_claim(&mut txn, &app, &service).await? {
@@ -141,12 +141,7 @@ impl Store {
             changed.updated_at = Some(Time::now());
             txn.unchanged(&stored)
                 .put(stored.key.clone(), &changed)
-                .event(NewEvent::new(
-                    EventKind::App,
-                    &changed.id,
-                    &changed.id,
-                    &changed,
-                ));
+                .app_changed(Some(&stored.value), &changed);
             self.plan_first_route(&mut txn, &changed, route).await?;
             Ok((txn, changed))
         })
@@ -297,6 +292,23 @@ impl Store {
             Ok((txn, ()))
         })
         .await
+    }
+}
+
+impl Txn {
+    /// Tells events, the audit log and open streams that an app was created or changed.
+    fn app_changed(&mut self, before: Option<&App>, after: &App) {
+        let told = after.clone().without_webhook();
+        self.changed("app", before.cloned().map(App::without_webhook), &told)
+            .event(NewEvent::new(EventKind::App, &after.id, &after.id, &told));
+        let Some(before) = before else { return };
+        if before.meta.get(App::WEBHOOK) != after.meta.get(App::WEBHOOK) {
+            self.changed("app.webhook", (), "changed");
+        }
+        if before.team != after.team {
+            let places = [before, after].map(Place::from);
+            self.event(NewEvent::new(EventKind::Access, "", &after.id, &places));
+        }
     }
 }
 

@@ -120,6 +120,10 @@ impl Store {
                     }
                 }
                 self.switch(&mut txn, &stored, &release.value).await?;
+            } else {
+                let current = self.release(app.release.as_deref().unwrap_or_default());
+                let current = current.await?.as_ref().map(Release::name);
+                txn.changed("release", current, release.value.name());
             }
             txn.put(index_key(&deployment.id)?, &app.id)
                 .put(record_key(&app.id, &deployment.id)?, &record)

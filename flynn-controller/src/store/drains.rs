@@ -36,6 +36,7 @@ impl Store {
             }
             txn.expect(&key, Condition::Absent)
                 .put(key.clone(), drain)
+                .changed("drain", (), &drain.shown_url)
                 .event(event(EventKind::Drain, drain));
             Ok((txn, ()))
         })
@@ -50,6 +51,7 @@ impl Store {
             let mut txn = Txn::default();
             txn.unchanged(&stored)
                 .delete(key.clone())
+                .changed("drain", &stored.value.shown_url, ())
                 .event(event(EventKind::DrainDeletion, &stored.value));
             Ok((txn, stored.value))
         })

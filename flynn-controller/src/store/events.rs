@@ -75,7 +75,7 @@ impl Store {
     }
 
     /// The number of the last one.
-    async fn last_event(&self) -> Result<i64> {
+    pub(crate) async fn last_event(&self) -> Result<i64> {
         let last = self.read::<i64>(&super::key("event-seq")?).await?;
         Ok(last.map_or(0, |last| last.value))
     }

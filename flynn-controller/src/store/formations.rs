@@ -126,6 +126,11 @@ impl Store {
             processes: formation.processes.clone(),
             release: release.id.clone(),
         };
+        txn.changed("scale", &scale.prev_processes, &scale.processes)
+            .changed("tags", &request.old_tags, &formation.tags);
+        for name in &request.restart {
+            txn.changed("restart", (), name);
+        }
         txn.put(last_key, &request)
             .put(formation_key, &formation)
             .event(NewEvent::new(

@@ -14,9 +14,17 @@ impl Store {
         let path = key(format_args!("keys/{}", ssh.id))?;
         self.change(&format!("key {}", ssh.id), || async {
             if let Some(existing) = self.read::<Key>(&path).await? {
+                if !ssh.account.is_empty() && existing.value.account != ssh.account {
+                    let why = "this key is somebody else's already: an admin removes it with `flynn key remove`";
+                    return Err(Error::Conflict { why: why.to_owned() });
+                }
                 return Ok((Txn::default(), existing.value));
             }
             let mut txn = Txn::default();
+            if !ssh.account.is_empty() {
+                self.touch_account(&mut txn, &ssh.account).await?;
+            }
+            txn.changed("key", (), ssh.fingerprint());
             txn.expect(&path, Condition::Absent)
                 .put(path.clone(), &ssh)
                 .event(NewEvent::new(EventKind::Key, "", &ssh.id, &ssh));
@@ -35,6 +43,7 @@ impl Store {
         let path = key(format_args!("keys/{id}")).map_err(|_| missing())?;
         let stored = self.read::<Key>(&path).await?.ok_or_else(missing)?;
         let mut txn = Txn::default();
+        txn.changed("key", stored.value.fingerprint(), ());
         txn.unchanged(&stored).delete(path).event(NewEvent::new(
             EventKind::KeyDeletion,
             "",

@@ -1,5 +1,7 @@
 //! Artifacts and releases, which never change.
 
+use std::collections::BTreeSet;
+
 use flynn_discovery::backend::{Condition, Key};
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
@@ -27,7 +29,7 @@ impl Store {
         self.list(&prefix).await.map(values)
     }
 
-    /// Registers an artifact; the one with this kind and URI is returned if there is one.
+    /// Registers an artifact; the one with this kind, URI and app is returned if there is one.
     pub async fn create_artifact(&self, artifact: Artifact) -> Result<Artifact> {
         let unique = uri_key(&artifact)?;
         self.change(&artifact.uri, || async {
@@ -130,6 +132,8 @@ impl Store {
             };
             let number = last.map_or(0, |last| last.value) + 1;
             release.number = Some(number);
+            let current = self.release(app.release.as_deref().unwrap_or_default());
+            txn.release_changed(&current.await?.unwrap_or_default(), &release);
             txn.put(last_number, &number)
                 .put(index.clone(), &app.id)
                 .put(release_key(&app.id, &release.id)?, &release)
@@ -180,6 +184,8 @@ impl Store {
             prev_release: previous.map(|stored| stored.value.without_env()),
             release: release.without_env(),
         };
+        let before = told.prev_release.as_ref().map(Release::name);
+        txn.changed("release", before, release.name());
         txn.unchanged(stored)
             .put(app_key(&app.id)?, &app)
             .event(NewEvent::new(
@@ -233,12 +239,48 @@ impl Store {
     }
 }
 
+impl Txn {
+    /// Tells the audit log how a new release differs from the current one. Of variables it learns the names only.
+    fn release_changed(&mut self, current: &Release, new: &Release) {
+        let what = new.name();
+        let mut envs = vec![(format!("{what}.env"), Some(&current.env), &new.env)];
+        for (name, process) in &new.processes {
+            let before = current.processes.get(name).map(|it| &it.env);
+            envs.push((format!("{what}.processes.{name}.env"), before, &process.env));
+        }
+        for (field, before, after) in envs {
+            let before = before.cloned().unwrap_or_default();
+            for name in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
+                let (old, new) = (before.get(name), after.get(name));
+                if old != new {
+                    let (old, new) = (old.map(|_| "(old)"), new.map(|_| "(new)"));
+                    self.changed(&format!("{field}.{name}"), old, new);
+                }
+            }
+        }
+        let told = |release: &Release| {
+            let Release {
+                meta,
+                artifacts,
+                processes,
+                ..
+            } = release.without_env();
+            serde_json::json!({ "artifacts": artifacts, "meta": meta, "processes": processes })
+        };
+        self.changed(&what, told(current), told(new));
+    }
+}
+
 /// What makes artifacts unique.
 fn uri_key(artifact: &Artifact) -> Result<Key> {
     let mut hash = Sha256::new();
     hash.update(&artifact.kind);
     hash.update([0]);
     hash.update(&artifact.uri);
+    if !artifact.app.is_empty() {
+        hash.update([0]);
+        hash.update(&artifact.app);
+    }
     let hash = hex::encode(hash.finalize());
     key(format_args!("state/artifact-uris/{hash}"))
 }

@@ -31,6 +31,7 @@ impl Store {
             }
             let what = format!("provider {}", provider.name);
             self.expect_new(&mut txn, &path, &what).await?;
+            txn.changed("provider", (), &provider.name);
             txn.put(path.clone(), &provider).event(NewEvent::new(
                 EventKind::Provider,
                 "",
@@ -210,7 +211,9 @@ fn plan(txn: &mut Txn, stored: &Stored<Resource>, after: &Resource, app: &str) {
         Some(_) => EventKind::ResourceDeletion,
         None => EventKind::Resource,
     };
+    let what = format!("database {}", after.name);
     txn.unchanged(stored)
+        .changed(&what, stored.value.without_env(), after.without_env())
         .put(stored.key.clone(), after)
         .event(NewEvent::new(kind, app, &after.id, &after.without_env()));
 }

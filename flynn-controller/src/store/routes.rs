@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use flynn_discovery::backend::Condition;
-use flynn_router::{DiscoveryRouteStore, Route};
+use flynn_router::{DiscoveryRouteStore, Route, RouteStore as _};
 
 use super::{NewEvent, Store, Txn, apps::deletion_key};
 use crate::{Error, Result, model::EventKind, store::Deletion};
@@ -50,6 +50,7 @@ impl Store {
             }
             let mut txn = Txn::default();
             txn.route(change).event(removed.clone());
+            txn.changed("route", route.rule.to_string(), ());
             if let Some(mut deletion) = self.read::<Deletion>(&deletion_key(app)?).await? {
                 deletion.value.routes.push(removed.data.clone());
                 txn.unchanged(&deletion)
@@ -72,6 +73,13 @@ impl Store {
         txn.route(change);
         let route = route.clone().without_password();
         txn.event(event(EventKind::Route, app, &route));
+        match self.routes().get(&route.id).await? {
+            Some(before) => {
+                let what = format!("route {}", route.rule);
+                txn.changed(&what, before.route.without_password(), &route)
+            }
+            None => txn.changed("route", (), route.rule.to_string()),
+        };
         Ok(())
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{MAX_EVENTS, NewEvent, Store, Stored, key};
 use crate::{
     Error, Result,
-    model::{Event, Time},
+    model::{Change, Event, EventKind, Time},
 };
 
 /// Makes a record to be written of the one that is stored, and of what this release says in its place.
@@ -28,6 +28,8 @@ pub(super) struct Txn {
     /// What was read and may be written anew, with what a later release wrote and this one does not understand.
     read: BTreeMap<Key, (Bytes, Rewrite)>,
     events: Vec<NewEvent>,
+    /// What the audit log says of it.
+    changed: Vec<Change>,
 }
 
 impl Txn {
@@ -70,6 +72,23 @@ impl Txn {
         self
     }
 
+    /// Tells the audit log what something was before and after; `()` stands for absent. Neither may hold a secret.
+    pub(super) fn changed(
+        &mut self,
+        what: &str,
+        before: impl Serialize,
+        after: impl Serialize,
+    ) -> &mut Self {
+        let [before, after] = [serde_json::to_value(before), serde_json::to_value(after)]
+            .map(|value| value.expect("the model is JSON"));
+        self.changed.extend(Change::between(what, &before, &after));
+        self
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.ops.is_empty() && self.events.is_empty()
+    }
+
     /// What it writes.
     fn changes(&self) -> Vec<Op> {
         let written = self.ops.values().cloned().map(|op| match op {
@@ -85,9 +104,9 @@ impl Txn {
         written.collect()
     }
 
-    /// How many of the backend's operations it takes, with room for the events'.
+    /// How many of the backend's operations it takes, with room for those of the events and the audit log.
     pub(super) fn len(&self) -> usize {
-        self.compares.len() + self.ops.len() + 2 * self.events.len() + 2
+        self.compares.len() + self.ops.len() + 2 * self.events.len() + 5
     }
 
     pub(super) fn is_full(&self, limits: &Limits) -> bool {
@@ -127,8 +146,7 @@ impl Store {
     {
         for attempt in 0..Self::MAX_ATTEMPTS {
             let (txn, done) = plan().await?;
-            let is_nothing = txn.ops.is_empty() && txn.events.is_empty();
-            if is_nothing || matches!(self.commit(&txn).await?, Outcome::Done(_)) {
+            if txn.is_empty() || matches!(self.commit(&txn).await?, Outcome::Done(_)) {
                 return Ok(done);
             }
             pause(attempt).await;
@@ -152,14 +170,38 @@ impl Store {
         Ok(())
     }
 
+    /// Makes a change, with its record in the audit log if a request asks for it.
+    pub(super) async fn commit(&self, txn: &Txn) -> Result<Outcome> {
+        let (mut changes, mut events) = (txn.changes(), txn.events.clone());
+        let Some((key, record)) = self.audit_record(&txn.changed)? else {
+            return self
+                .commit_with_events(&txn.compares, changes, &events)
+                .await;
+        };
+        let json = serde_json::to_vec(&record).expect("the model is JSON");
+        changes.push(Op::put(key, json));
+        events.push(NewEvent::new(EventKind::Audit, "", &record.id, &record));
+        let outcome = self
+            .commit_with_events(&txn.compares, changes, &events)
+            .await?;
+        if let Outcome::Done(_) = outcome {
+            self.audit_written(&record);
+        }
+        Ok(outcome)
+    }
+
     /// Makes a change with its events, numbered in the order of changes.
     ///
     /// The number of the last event is a key that every change compares and writes; whoever comes second tries again.
     /// So a change whose answer was lost can be tried again safely too: it cannot happen twice.
-    pub(super) async fn commit(&self, txn: &Txn) -> Result<Outcome> {
-        let changes = txn.changes();
-        if txn.events.is_empty() {
-            return match self.backend.commit(txn.compares.clone(), changes).await {
+    async fn commit_with_events(
+        &self,
+        compares: &[Compare],
+        changes: Vec<Op>,
+        news: &[NewEvent],
+    ) -> Result<Outcome> {
+        if news.is_empty() {
+            return match self.backend.commit(compares.to_vec(), changes).await {
                 Ok(_) => Ok(Outcome::Done(Vec::new())),
                 Err(flynn_discovery::Error::Conflict { key }) => Ok(Outcome::Stale(key)),
                 Err(error) => Err(error.into()),
@@ -179,7 +221,7 @@ impl Store {
             };
             let created_at = Some(Time::now());
             let events: Vec<Event> = (last + 1..)
-                .zip(&txn.events)
+                .zip(news)
                 .map(|(id, event)| Event {
                     id: i64::try_from(id).expect("fewer than 2^63 events"),
                     app: event.app.clone(),
@@ -190,8 +232,8 @@ impl Store {
                     created_at,
                 })
                 .collect();
-            let next = last + txn.events.len() as u64;
-            let mut compares = txn.compares.clone();
+            let next = last + news.len() as u64;
+            let mut compares = compares.to_vec();
             compares.extend(condition.on(&sequence_key));
             let mut ops = changes.clone();
             ops.push(Op::put(sequence_key.clone(), next.to_string()));

@@ -80,7 +80,9 @@ impl Store {
         }
         for volume in after.iter().filter(|volume| !before.contains(volume)) {
             let event = NewEvent::new(EventKind::Volume, &volume.app, &volume.id, volume);
-            txn.event(event);
+            let was = before.iter().find(|was| was.id == volume.id);
+            txn.event(event)
+                .changed(&format!("volume {}", volume.path), was, volume);
         }
         match after.is_empty() {
             true => txn.delete(own),

@@ -24,6 +24,7 @@ use flynn_controller::{
 use flynn_discovery::http::{Failure, Json, serve};
 use futures::stream;
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 /// A provider, which is somebody else's service: it has its databases in memory.
@@ -41,10 +42,15 @@ pub(crate) struct Databases {
 impl Databases {
     /// Begins to serve; returns the URL.
     pub(crate) async fn serve(self: &Arc<Self>) -> String {
+        let (says, now) = (|it: Value| post(async || Json(it)), Time::now());
         let routes = post(make).get(status).delete(delete);
         let routes = Router::new()
             .route("/{kind}", routes)
             .route("/{kind}/rotate", post(rotate))
+            // One kind has all that a provider may offer.
+            .route("/whole/rewind", says(json!({"at": now, "undo": now})))
+            .route("/whole/failover", says(json!({"addr": "a:1"})))
+            .route("/whole/upgrade", says(json!({"version": "2"})))
             .with_state(Arc::clone(self));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());

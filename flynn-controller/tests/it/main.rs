@@ -6,6 +6,7 @@
 )]
 
 mod api;
+mod attacks;
 mod bootstrap;
 #[cfg(feature = "cli")]
 mod cli;
@@ -20,12 +21,15 @@ mod faulty;
 mod guards;
 mod openapi;
 mod outage;
+#[cfg(feature = "cli")]
+mod people;
 mod platform;
 mod postgres;
 mod releases;
 mod replay;
 #[cfg(feature = "cli")]
 mod resources;
+mod rights;
 #[cfg(feature = "cli")]
 mod route_commands;
 mod routes;

@@ -388,7 +388,7 @@ async fn requests_are_shared_with_services_of_apps_only() {
     let error = client.create_route("shop", &nobodys).await;
     assert_eq!(
         error.unwrap_err().to_string(),
-        "Invalid route: no app has a service nobody-web to share requests with: name the service of an app, such as APP-web"
+        "Invalid route: no app of yours has a service nobody-web to share requests with: name the service of an app, such as APP-web"
     );
     let new = sharing(r#"{"next-web":10}"#);
     let route = client.create_route("shop", &new).await.unwrap();

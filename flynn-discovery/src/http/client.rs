@@ -40,7 +40,7 @@ pub struct Client {
     pool: Pool<Connector, Body>,
     endpoints: Endpoints,
     authorization: Option<HeaderValue>,
-    host: Option<HeaderValue>,
+    headers: HeaderMap,
     noun: Arc<str>,
     timeout: Duration,
 }
@@ -84,7 +84,7 @@ impl Client {
             pool: pool(plain()),
             endpoints: Endpoints::parse(&endpoints)?,
             authorization: None,
-            host: None,
+            headers: HeaderMap::new(),
             noun: Arc::from("server"),
             timeout: REQUEST_TIMEOUT,
         })
@@ -145,8 +145,17 @@ impl Client {
     /// Names this host (`host:port`) in requests instead of the endpoint's, for a service behind a router whose name has
     /// no address of its own. A name that cannot be a header's value is left out.
     #[must_use]
-    pub fn with_host(mut self, host: &str) -> Self {
-        self.host = HeaderValue::from_str(host).ok();
+    pub fn with_host(self, host: &str) -> Self {
+        match HeaderValue::from_str(host) {
+            Ok(host) => self.with_header(header::HOST, host),
+            Err(_) => self,
+        }
+    }
+
+    /// Sends this header with every request.
+    #[must_use]
+    pub fn with_header(mut self, name: header::HeaderName, value: HeaderValue) -> Self {
+        self.headers.insert(name, value);
         self
     }
 
@@ -479,9 +488,7 @@ impl Client {
         *request.method_mut() = method.clone();
         *request.uri_mut() = uri;
         *request.headers_mut() = headers.clone();
-        if let Some(value) = &self.host {
-            request.headers_mut().insert(header::HOST, value.clone());
-        }
+        request.headers_mut().extend(self.headers.clone());
         if let Some(value) = &self.authorization {
             request
                 .headers_mut()

@@ -72,6 +72,7 @@ impl Pipeline {
     ///
     /// [`Error::Refused`] with a sentence for the pusher.
     pub(crate) async fn turn(&self, name: &str, pusher: &Pusher) -> Result<Turn> {
+        pusher.check_role(name).await?;
         let app = self.app(name).await?;
         self.take_turn(&app, pusher).ok_or_else(|| {
             Error::refused(format!(
@@ -101,13 +102,16 @@ impl Pipeline {
         }
     }
 
+    /// The pusher that an app's webhook is.
+    pub(crate) fn webhook_of(&self, app: &App) -> Pusher {
+        Pusher::named("webhook").with_controller(self.controller.for_webhook(app))
+    }
+
     /// An app that takes code.
     pub(crate) async fn app(&self, name: &str) -> Result<App> {
         let app = self.controller.app(name).await.map_err(|error| {
             if error.is_not_found() {
-                Error::refused(format!(
-                    "app {name} does not exist; create it with `flynn create {name}`"
-                ))
+                Error::no_app(name)
             } else {
                 Error::upstream("the app could not be looked up", error)
             }
@@ -157,7 +161,7 @@ impl Pipeline {
                 .line(format!(" !     Submodules are not fetched: {why}"))
                 .await;
         }
-        let is_trusted = turn.pusher.controller.is_some();
+        let is_trusted = turn.pusher.has_api_key;
         let built = {
             let _place = self.place(console, over).await?;
             let current = self.current_release(app).await?;
@@ -331,7 +335,7 @@ impl Pipeline {
         over: &CancellationToken,
     ) -> Result<()> {
         let Turn { app, pusher, .. } = turn;
-        // Who showed a key of the controller does all this with it, and is named in the events.
+        // All this is done with the pusher's rights, and events and the audit log name the pusher.
         let controller = pusher.controller.as_ref().unwrap_or(&self.controller);
         let deployer = Deployer {
             controller: controller.clone(),
@@ -344,9 +348,13 @@ impl Pipeline {
             // Both may have changed while the build ran.
             let app = self.app_by_id(app).await?;
             let current = self.current_release(&app).await?;
+            let artifact = Artifact {
+                app: app.id.clone(),
+                ..artifact.clone()
+            };
             let artifact = self
                 .controller
-                .create_artifact(artifact)
+                .create_artifact(&artifact)
                 .await
                 .map_err(|e| Error::upstream("the slug could not be made known", e))?;
             let release = next(&app, current.as_ref(), &artifact.id)?;

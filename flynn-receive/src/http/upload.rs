@@ -49,7 +49,11 @@ pub(super) async fn deploy(
     Path(app): Path<String>,
     body: Body,
 ) -> Response {
-    let source = match received(&api, body).await {
+    let received = async {
+        pusher.check_role(&app).await?;
+        received(&api, body).await
+    };
+    let source = match received.await {
         Ok(source) => source,
         Err(error) => return Failure::validation("", &one_line(&error)).into_response(),
     };
@@ -85,7 +89,7 @@ pub(super) async fn deploy_image(
     answer(&api, |console, gone| async move {
         let turn = pipeline.turn(&app, &pusher).await?;
         let image = match own {
-            Some(own) => registry.own_image(&own, &wanted.image).await?,
+            Some(own) => registry.own_image(&pusher, &own, &wanted.image).await?,
             None => registry.pull(&turn.app, &wanted, &console, &gone).await?,
         };
         pipeline.deploy_image(&turn, &image, &console, &gone).await

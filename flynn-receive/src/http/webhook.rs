@@ -44,11 +44,8 @@ pub(super) struct Webhook {
 }
 
 impl Webhook {
-    /// In the app's facts, which those read who may deploy it anyway: each key of the controller's API is good for all.
-    const META: &str = "webhook";
-
     fn of(app: &App) -> Option<Self> {
-        serde_json::from_str(app.meta.get(Self::META)?).ok()
+        serde_json::from_str(app.meta.get(App::WEBHOOK)?).ok()
     }
 
     /// Did somebody call who has the secret?
@@ -72,7 +69,13 @@ fn controller(pusher: &Pusher) -> &Client {
 type Answer<T> = std::result::Result<T, Response>;
 
 async fn app(pusher: &Pusher, name: &str) -> Answer<App> {
-    controller(pusher).app(name).await.map_err(refuse)
+    let app = controller(pusher).app(name).await.map_err(refuse)?;
+    match pusher.check_role(name).await {
+        Ok(()) => Ok(app),
+        Err(error) => {
+            Err(Failure::new(StatusCode::FORBIDDEN, "webhook", one_line(&error)).into_response())
+        }
+    }
 }
 
 fn refuse(error: flynn_controller::http::ClientError) -> Response {
@@ -111,7 +114,7 @@ pub(super) async fn set(
     };
     let mut app = app(&pusher, &name).await?;
     let json = serde_json::to_string(&new).expect("it is JSON");
-    app.meta.insert(Webhook::META.to_owned(), json);
+    app.meta.insert(App::WEBHOOK.to_owned(), json);
     let changed = controller(&pusher).set_meta(&app.id, &app.meta).await;
     changed.map_err(refuse)?;
     Ok(Json(new))
@@ -122,7 +125,7 @@ pub(super) async fn remove(
     Path(name): Path<String>,
 ) -> Answer<()> {
     let mut app = app(&pusher, &name).await?;
-    app.meta.remove(Webhook::META);
+    app.meta.remove(App::WEBHOOK);
     let changed = controller(&pusher).set_meta(&app.id, &app.meta).await;
     changed.map(drop).map_err(refuse)
 }
@@ -250,7 +253,7 @@ fn begin(api: &Arc<Api>, app: App, webhook: Webhook) -> io::Result<()> {
 async fn build(api: &Api, app: &App, webhook: &Webhook) -> Result<()> {
     let failed = || Error::storage("keep the output of a build");
     let pipeline = &api.pushes.pipeline;
-    let pusher = Pusher::named("webhook");
+    let pusher = pipeline.webhook_of(app);
     let turn = tokio::select! {
         turn = pipeline.next_turn(app, &pusher) => Some(turn),
         () = api.closing.cancelled() => None,

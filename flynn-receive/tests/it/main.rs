@@ -22,6 +22,7 @@ mod over_http;
 mod process;
 mod pushes;
 mod refusals;
+mod roles;
 mod settings;
 mod static_files;
 mod tiny;

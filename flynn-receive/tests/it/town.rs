@@ -43,7 +43,7 @@ use crate::{
 
 pub(crate) struct Town {
     pub(crate) dir: TempDir,
-    http: Http,
+    pub(crate) http: Http,
     pub(crate) client: Client,
     pub(crate) cluster: LocalCluster,
     pub(crate) blobs: Arc<FsBlobStore>,

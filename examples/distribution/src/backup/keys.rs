@@ -29,6 +29,7 @@ const CLASSES: [(Class, &[&str]); 3] = [
         Class::Kept,
         &[
             "cell/quotas",
+            "controller/audit",
             "controller/auth",
             "controller/index/deployments",
             "controller/index/last-release",
@@ -36,6 +37,7 @@ const CLASSES: [(Class, &[&str]); 3] = [
             "controller/index/services",
             "controller/index/services-claimed",
             "controller/keys",
+            "controller/people",
             "controller/providers",
             "controller/resources",
             "controller/state/apps",

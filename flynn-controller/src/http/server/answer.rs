@@ -38,6 +38,7 @@ impl IntoResponse for Problem {
 pub(in crate::http) fn failure(error: Error) -> Failure {
     match error {
         Error::NotFound { .. } => Failure::not_found(error.to_string()),
+        Error::Forbidden { why } => Failure::new(StatusCode::FORBIDDEN, "unauthorized", why),
         Error::Exists { .. } => Failure::exists(error.to_string()),
         Error::DuplicateRoute { ref route } => {
             let detail = serde_json::to_value(route).expect("a route is JSON");

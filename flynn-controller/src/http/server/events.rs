@@ -1,4 +1,4 @@
-//! Events: a list for who accepts exactly JSON, a stream for all others.
+//! Events: a list for who accepts exactly JSON, a stream for all others. And the audit log.
 
 use axum::{
     extract::{Path, Query},
@@ -12,8 +12,8 @@ use serde::Deserialize;
 
 use super::{Answer, For, answer::failure};
 use crate::{
-    Error, Platform,
-    model::{Event, EventKind},
+    Error,
+    model::{AuditQuery, Event, EventKind},
     store::EventFilter,
 };
 
@@ -41,55 +41,26 @@ pub(in crate::http) async fn all(
     Query(which): Query<Which>,
     headers: HeaderMap,
 ) -> Answer<Response> {
-    let filter = filter(&platform, &which).await?;
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    if text(header::ACCEPT) == Some("application/json") {
-        return Ok(Json(platform.store().events(&filter).await?).into_response());
+    let filter = filter(&which);
+    if accepted(&headers) == "application/json" {
+        return Ok(Json(platform.events(filter).await?).into_response());
     }
-    let seen = match headers
-        .get("last-event-id")
-        .map(|id| id.to_str().unwrap_or("?"))
-    {
-        None | Some("") => None,
-        Some(id) => Some(id.parse::<i64>().map_err(|_| {
-            Error::refused("the header Last-Event-Id must be the number of an event")
-        })?),
-    };
-    follow(&platform, filter, &which, seen.filter(|id| *id > 0)).await
-}
-
-async fn follow(
-    platform: &Platform,
-    filter: EventFilter,
-    which: &Which,
-    seen: Option<i64>,
-) -> Answer<Response> {
-    let store = platform.store();
-    let (past, after) = match (seen, which.past, which.count) {
+    let (past, after) = match (last_seen(&headers)?, which.past, which.count) {
         // Taken up again: everything after the last one seen.
         (Some(seen), ..) => (Vec::new(), Some(seen)),
         (None, true, None) => (Vec::new(), Some(which.since_id.unwrap_or(0))),
         (None, _, Some(_)) => {
             // The newest so many, then what follows the newest of all at this moment.
-            let newest = EventFilter {
-                count: Some(1),
-                ..EventFilter::default()
-            };
-            let head = store
-                .events(&newest)
-                .await?
-                .first()
-                .map_or(0, |event| event.id);
+            let head = platform.store().last_event().await?;
             let mut filter = filter.clone();
-            let before = filter.before.unwrap_or(i64::MAX).min(head + 1);
-            filter.before = Some(before);
-            let mut past = store.events(&filter).await?;
+            filter.before = Some(filter.before.unwrap_or(i64::MAX).min(head + 1));
+            let mut past = platform.events(filter).await?;
             past.reverse();
             (past, Some(head))
         }
         (None, false, None) => (Vec::new(), which.since_id),
     };
-    let live = store.watch_events_that(filter, after);
+    let live = platform.watch_events(filter, after).await?;
     let all = stream::iter(past.into_iter().map(Ok)).chain(live);
     Ok(events_with_id(all.map(|event| match event {
         Ok(event) => Ok((event.id, event)),
@@ -97,28 +68,10 @@ async fn follow(
     })))
 }
 
-async fn filter(platform: &Platform, which: &Which) -> Answer<EventFilter> {
-    let app = match which.app_id.as_deref().filter(|app| !app.is_empty()) {
-        Some(app) => Some(match platform.app(app).await {
-            Err(missing @ Error::NotFound { .. }) => {
-                // A deleted app is only known by its id: its events are still there.
-                let any = EventFilter {
-                    app: Some(app.to_owned()),
-                    count: Some(1),
-                    ..EventFilter::default()
-                };
-                if platform.store().events(&any).await?.is_empty() {
-                    return Err(missing.into());
-                }
-                app.to_owned()
-            }
-            found => found?.id,
-        }),
-        None => None,
-    };
+fn filter(which: &Which) -> EventFilter {
     let kinds = which.object_types.as_deref().unwrap_or_default();
-    Ok(EventFilter {
-        app,
+    EventFilter {
+        app: which.app_id.clone().filter(|app| !app.is_empty()),
         kinds: kinds
             .split(',')
             .filter(|kind| !kind.is_empty())
@@ -128,15 +81,44 @@ async fn filter(platform: &Platform, which: &Which) -> Answer<EventFilter> {
         before: which.before_id,
         since: which.since_id,
         count: which.count,
-    })
+    }
 }
 
 pub(in crate::http) async fn one(
     For(platform): For,
     Path(id): Path<String>,
 ) -> Answer<Json<Event>> {
-    let missing = || Error::missing(format_args!("event {id}"));
-    let number = id.parse().map_err(|_| missing())?;
-    let event = platform.store().event(number).await?;
-    Ok(Json(event.ok_or_else(missing)?))
+    let number = id.parse();
+    let number = number.map_err(|_| Error::missing(format_args!("event {id}")))?;
+    Ok(Json(platform.event(number).await?))
+}
+
+pub(in crate::http) async fn audit(
+    For(platform): For,
+    Query(query): Query<AuditQuery>,
+    headers: HeaderMap,
+) -> Answer<Response> {
+    if !accepted(&headers).contains("text/event-stream") {
+        return Ok(Json(platform.audit(query).await?).into_response());
+    }
+    let records = platform.watch_audit(query, last_seen(&headers)?).await?;
+    Ok(events_with_id(records.map(|it| it.map_err(failure))))
+}
+
+fn accepted(headers: &HeaderMap) -> &str {
+    let accepted = headers.get(header::ACCEPT);
+    accepted.and_then(|it| it.to_str().ok()).unwrap_or_default()
+}
+
+/// The last event that a client has seen before its connection broke.
+fn last_seen(headers: &HeaderMap) -> Result<Option<i64>, Error> {
+    let Some(id) = headers.get("last-event-id").filter(|id| !id.is_empty()) else {
+        return Ok(None);
+    };
+    match id.to_str().unwrap_or_default().parse::<i64>() {
+        Ok(id) => Ok(Some(id).filter(|id| *id > 0)),
+        Err(_) => Err(Error::refused(
+            "the header Last-Event-Id must be the number of an event",
+        )),
+    }
 }

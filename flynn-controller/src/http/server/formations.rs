@@ -16,7 +16,6 @@ use super::{Answer, For, Object, answer::failure};
 use crate::{
     Error, Platform,
     model::{ExpandedFormation, Formation, ScaleRequest, Time},
-    platform::expand,
     store::Catalog,
 };
 
@@ -59,13 +58,16 @@ pub(in crate::http) async fn all(
         .formations
         .values()
         .filter(|formation| formation.is_active());
-    let active: Vec<ExpandedFormation> = active.map(|f| expand(&catalog, f)).collect();
+    let active: Vec<ExpandedFormation> = active
+        .filter_map(|f| platform.expand(&catalog, f))
+        .collect();
     Ok(Json(active).into_response())
 }
 
 /// Formations that changed since, an empty one that says "that is all so far", then those that change.
 fn follow(platform: &Platform, since: Option<Time>) -> Response {
     let mut known: Option<Catalog> = None;
+    let platform = platform.clone();
     let news = platform.store().watch().map(move |catalog| {
         let catalog = match catalog {
             Ok(catalog) => catalog,
@@ -77,11 +79,17 @@ fn follow(platform: &Platform, since: Option<Time>) -> Response {
                     .formations
                     .values()
                     .filter(|f| f.updated_at >= since);
-                let mut news: Vec<_> = changed.map(|f| Ok(expand(&catalog, f))).collect();
+                let mut news: Vec<_> = changed
+                    .filter_map(|f| platform.expand(&catalog, f))
+                    .map(Ok)
+                    .collect();
                 news.push(Ok(ExpandedFormation::default()));
                 news
             }
-            Some(before) => changes(before, &catalog).into_iter().map(Ok).collect(),
+            Some(before) => changes(&platform, before, &catalog)
+                .into_iter()
+                .map(Ok)
+                .collect(),
         };
         known = Some(catalog);
         news
@@ -89,23 +97,23 @@ fn follow(platform: &Platform, since: Option<Time>) -> Response {
     events(news.flat_map(stream::iter))
 }
 
-fn changes(before: &Catalog, after: &Catalog) -> Vec<ExpandedFormation> {
+fn changes(platform: &Platform, before: &Catalog, after: &Catalog) -> Vec<ExpandedFormation> {
     type Formations = BTreeMap<(String, String), Arc<Formation>>;
     let (old, new): (&Formations, &Formations) = (&before.formations, &after.formations);
     let gone = old
         .iter()
         .filter(|(key, _)| !new.contains_key(*key))
-        .map(|(_, formation)| {
-            let mut deleted = expand(before, formation);
+        .filter_map(|(_, formation)| {
+            let mut deleted = platform.expand(before, formation)?;
             deleted.deleted = true;
             deleted.processes.clear();
             deleted.updated_at = Some(Time::now());
-            deleted
+            Some(deleted)
         });
     let changed = new
         .iter()
         .filter(|(key, formation)| old.get(*key) != Some(formation))
-        .map(|(_, formation)| expand(after, formation));
+        .filter_map(|(_, formation)| platform.expand(after, formation));
     gone.chain(changed).collect()
 }
 

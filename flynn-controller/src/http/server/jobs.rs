@@ -14,6 +14,7 @@ use tokio::io::{AsyncWriteExt as _, copy, split};
 
 use super::{Answer, For, Object, Problem, Server};
 use crate::{
+    Platform,
     http::ATTACH_PROTOCOL,
     model::{Job, NewExec, NewJob},
     streams::ByteStream,
@@ -56,7 +57,7 @@ pub(in crate::http) async fn run(
     match Attach::<NewJob>::read(request).await {
         Ok(attach) => {
             let attached = platform.run_attached(&app, &attach.wanted).await;
-            attach.to(&server, attached)
+            attach.to(&server, platform, attached)
         }
         Err(failure) => failure.into_response(),
     }
@@ -72,7 +73,7 @@ pub(in crate::http) async fn exec(
     match Attach::<NewExec>::read(request).await {
         Ok(attach) => {
             let attached = platform.exec(&app, &job, &attach.wanted).await;
-            attach.to(&server, attached)
+            attach.to(&server, platform, attached)
         }
         Err(failure) => failure.into_response(),
     }
@@ -99,14 +100,24 @@ impl<T: DeserializeOwned> Attach<T> {
         })
     }
 
-    /// Connects the client with what runs, if it does.
-    fn to(self, server: &Server, attached: crate::Result<Box<dyn ByteStream>>) -> Response {
+    /// Connects the client with what runs, if it does, as long as the caller keeps the right.
+    fn to(
+        self,
+        server: &Server,
+        platform: Platform,
+        attached: crate::Result<Box<dyn ByteStream>>,
+    ) -> Response {
         match attached {
             Ok(attached) => {
                 let mut connections = server.attached.lock();
                 // Those that have ended are let go.
                 while connections.try_join_next().is_some() {}
-                connections.spawn(join(self.client, attached));
+                connections.spawn(async move {
+                    tokio::select! {
+                        () = join(self.client, attached) => {}
+                        () = platform.rights_lost() => {}
+                    }
+                });
                 self.response
             }
             Err(error) => Problem(error).into_response(),

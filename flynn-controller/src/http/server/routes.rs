@@ -45,7 +45,7 @@ pub(super) async fn authority(
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
     let name = host.and_then(|host| host.split(':').next());
-    let routes = server.platform.all_routes().await?;
+    let routes = server.platform.every_route().await?;
     let mut rules = routes.iter().filter_map(|route| route.rule.as_http());
     let rule = rules.find(|rule| Some(rule.domain.as_str()) == name && rule.certificate.is_some());
     let certificate = rule.and_then(|rule| rule.certificate.as_ref());

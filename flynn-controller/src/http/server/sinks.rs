@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{Answer, For, Object};
 use crate::{
     Error,
-    model::{NewDrain, Time},
+    model::{NewDrain, Place, Role, Time},
 };
 
 /// A syslog drain for all apps, as the original's clients know it.
@@ -59,6 +59,7 @@ impl From<LogDrain> for Sink {
 }
 
 pub(in crate::http) async fn all(For(platform): For) -> Answer<Json<Vec<Sink>>> {
+    platform.require(Role::Admin, &Place::CLUSTER)?;
     let drains = platform.store().drains(None).await?.into_iter();
     let sinks = drains.filter(|drain| matches!(drain.target, Target::Syslog(_)));
     Ok(Json(sinks.map(Sink::from).collect()))
@@ -74,6 +75,7 @@ pub(in crate::http) async fn add(
     For(platform): For,
     Object(Sink { kind, config, .. }): Object<Sink>,
 ) -> Answer<Json<Sink>> {
+    platform.require(Role::Admin, &Place::CLUSTER)?;
     let refusals = [
         (
             kind != SYSLOG || !config.url.starts_with(SYSLOG),

@@ -1,0 +1,126 @@
+//! audit.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use anyhow::Result;
+use futures::StreamExt as _;
+use serde_json::Value;
+
+use super::{
+    args::people::AuditArgs,
+    context::Context,
+    output::{Format, line, red, shorten},
+    people::named_place,
+};
+use crate::{
+    http::Client,
+    model::{AuditQuery, AuditRecord, Change, Place, check_id},
+};
+
+pub(super) async fn run(context: &Context, args: AuditArgs) -> Result<()> {
+    let client = context.client()?;
+    let place = named_place(context, args.team.as_deref()).await?;
+    let query = AuditQuery {
+        app: place.and_then(|place| place.app),
+        team: args.team,
+        who: args.who,
+        ..AuditQuery::default()
+    };
+    if !args.follow {
+        let records = last(&client, &query, args.number, None).await?;
+        let text = |records: &Vec<_>| records.iter().map(text).collect::<Vec<_>>().join("\n");
+        return context.format.print(&records, text);
+    }
+    let show = |record: &AuditRecord| match context.format {
+        Format::Json => line(&serde_json::json!(record).to_string()),
+        Format::Text => line(&text(record)),
+    };
+    let (mut newest, mut count) = (None::<String>, args.number);
+    // A connection ends with its controller. The list then fills the gap.
+    loop {
+        let mut live = client.follow_audit(&query).await?;
+        let past = last(&client, &query, count, newest.as_deref()).await?;
+        past.iter().for_each(show);
+        newest = past.last().map(|record| record.id.clone()).or(newest);
+        let shown: BTreeSet<_> = past.into_iter().map(|record| record.id).collect();
+        while let Some(Ok(record)) = live.next().await {
+            if !shown.contains(&record.id) {
+                show(&record);
+                newest = Some(record.id);
+            }
+        }
+        count = newest.as_ref().map_or(count, |_| usize::MAX);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// The last `count` records, oldest first; only those after the one with the id `since`.
+async fn last(
+    client: &Client,
+    query: &AuditQuery,
+    count: usize,
+    since: Option<&str>,
+) -> Result<Vec<AuditRecord>> {
+    let mut records: Vec<AuditRecord> = Vec::new();
+    while records.len() < count {
+        let query = AuditQuery {
+            before: records.last().map(|record| record.id.clone()),
+            count: Some(count - records.len()),
+            ..query.clone()
+        };
+        let mut page = client.audit(&query).await?;
+        page.retain(|record| since.is_none_or(|since| &*record.id < since));
+        if page.is_empty() {
+            break;
+        }
+        records.extend(page);
+    }
+    records.reverse();
+    Ok(records)
+}
+
+/// When, who, from where and what; below that, each change.
+fn text(record: &AuditRecord) -> String {
+    let time = record.time.map(|time| time.to_string()).unwrap_or_default();
+    let from = record.from.first().map(ToString::to_string);
+    let place = match &record.place {
+        place if *place == Place::CLUSTER => String::new(),
+        place => format!("{place}: "),
+    };
+    let action = record
+        .action
+        .split('/')
+        .map(|part| match check_id("", part) {
+            Ok(()) => shorten(part, 9),
+            Err(_) => part.to_owned(),
+        });
+    let mut text = format!(
+        "{}Z  {} from {}  {place}{}",
+        time.get(..19).unwrap_or_default(),
+        record.who,
+        from.unwrap_or_default(),
+        action.collect::<Vec<_>>().join("/")
+    );
+    if record.is_refused {
+        text.push_str(&format!("  {}", red("refused")));
+    }
+    for Change {
+        field,
+        before,
+        after,
+    } in &record.changes
+    {
+        let shown = |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
+        let change = match (before, after) {
+            (Value::Null, _) => shown(after),
+            (_, Value::Null) => format!("{} → none", shown(before)),
+            _ => format!("{} → {}", shown(before), shown(after)),
+        };
+        // A line break in a value must not pass for another record.
+        text.push_str(&format!(
+            "\n    {}",
+            format!("{field}: {change}").replace('\n', " ")
+        ));
+    }
+    text
+}

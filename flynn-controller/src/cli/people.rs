@@ -1,0 +1,242 @@
+//! user and team.
+
+use anyhow::{Result, bail};
+
+use super::{
+    args::people::{GrantArgs, PeopleCommand, PlaceArgs, RoleArg, TeamCommand, UserCommand},
+    audit,
+    config::Cluster,
+    context::{Context, about, confirm},
+    login,
+    output::{line, note, table},
+};
+use crate::model::{Account, Grant, Issued, NewAccount, Place, Role, Team};
+
+pub(super) async fn run(context: &Context, command: PeopleCommand) -> Result<()> {
+    match command {
+        PeopleCommand::Login {
+            name,
+            invitation,
+            change_password,
+        } => login::login(context, name, invitation, change_password).await,
+        PeopleCommand::Logout => login::logout(context).await,
+        PeopleCommand::Whoami => login::whoami(context).await,
+        PeopleCommand::User { command } => user(context, command).await,
+        PeopleCommand::Team { command } => team(context, command).await,
+        PeopleCommand::Token { account, command } => login::token(context, account, command).await,
+        PeopleCommand::Audit(args) => audit::run(context, args).await,
+    }
+}
+
+async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
+    let client = context.client()?;
+    let create = async |args: GrantArgs, is_service| {
+        let new = NewAccount {
+            grant: grant(context, &args).await?,
+            name: args.name,
+            is_service,
+        };
+        anyhow::Ok(client.create_account(&new).await?)
+    };
+    match command.unwrap_or(UserCommand::List) {
+        UserCommand::List => {
+            return context
+                .format
+                .print(&client.accounts().await?, |it| list(it));
+        }
+        UserCommand::Invite(args) => return tell(context, &create(args, false).await?),
+        UserCommand::AddService(args) => {
+            let name = create(args, true).await?.account;
+            note(&format!(
+                "Added {name}. Give it a token with `flynn token create --for {name} NAME`."
+            ));
+        }
+        UserCommand::Grant(args) => {
+            let (name, grant) = (&args.name, grant(context, &args).await?);
+            let granted = client.grant(name, &grant).await;
+            about(
+                &format!("account {name}"),
+                "`flynn user invite` makes it",
+                granted,
+            )?;
+            note(&format!("{name} is now {grant}."));
+        }
+        UserCommand::Revoke { name, place: named } => {
+            let place = place(context, &named).await?;
+            let revoked = client.revoke(&name, &place).await;
+            about(&format!("a role of {name} for {place}"), USERS, revoked)?;
+            note(&format!("Took the role of {name} for {place} away."));
+        }
+        UserCommand::Reset { name } => {
+            let reset = client.reset_account(&name).await;
+            return tell(context, &about(&format!("account {name}"), USERS, reset)?);
+        }
+        UserCommand::Remove { name, yes } => {
+            confirm(&format!("Remove {name} with all tokens and SSH keys?"), yes)?;
+            about(
+                &format!("account {name}"),
+                USERS,
+                client.delete_account(&name).await,
+            )?;
+            note(&format!(
+                "Removed {name}. Passwords of databases that {name} has read, and tokens made for service accounts, still work: replace them with `flynn resource rotate` and `flynn token --for`."
+            ));
+        }
+    }
+    Ok(())
+}
+
+pub(super) const USERS: &str = "`flynn user` lists the accounts and their roles";
+
+fn list(accounts: &[Account]) -> String {
+    let rows = accounts.iter().map(|account| {
+        let kind = match account {
+            Account {
+                is_service: true, ..
+            } => "service",
+            Account {
+                is_invited: true, ..
+            } => "invited",
+            _ => "person",
+        };
+        let made = account.created_by.clone();
+        [
+            account.name.clone(),
+            kind.to_owned(),
+            roles(&account.grants),
+            made,
+        ]
+    });
+    table(["NAME", "KIND", "ROLES", "MADE BY"], rows)
+}
+
+pub(super) fn roles(grants: &[Grant]) -> String {
+    let roles: Vec<_> = grants.iter().map(ToString::to_string).collect();
+    roles.join(", ")
+}
+
+/// Prints the commands that an invited person types.
+fn tell(context: &Context, invitation: &Issued) -> Result<()> {
+    let Cluster {
+        name,
+        controller_url,
+        git_url,
+        addresses,
+        ..
+    } = context.cluster()?;
+    let mut add = format!("flynn cluster add {name} {controller_url}");
+    for (option, value) in [("git-url", git_url), ("addresses", &addresses.join(","))] {
+        if !value.is_empty() {
+            add.push_str(&format!(" --{option} {value}"));
+        }
+    }
+    let Issued {
+        account, secret, ..
+    } = invitation;
+    note(&format!(
+        "Give {account} these commands, and nobody else. They work once, within 7 days:"
+    ));
+    let login = format!("flynn -c {name} login {account} --invitation {secret}");
+    context
+        .format
+        .print(invitation, |_| format!("{add}\n{login}"))
+}
+
+async fn grant(context: &Context, args: &GrantArgs) -> Result<Grant> {
+    Ok(Grant {
+        role: args.role.into(),
+        place: place(context, &args.place).await?,
+    })
+}
+
+/// The place that the command line names. A git remote names none: nobody is to give a role there by accident.
+async fn place(context: &Context, args: &PlaceArgs) -> Result<Place> {
+    match named_place(context, args.team.as_deref()).await? {
+        _ if args.everywhere => Ok(Place::CLUSTER),
+        Some(place) => Ok(place),
+        None => bail!("the role needs a place: add --team TEAM, -a APP or --everywhere"),
+    }
+}
+
+/// The team, or else the app that -a names, if either is named. Says so if it does not exist.
+pub(super) async fn named_place(context: &Context, team: Option<&str>) -> Result<Option<Place>> {
+    if let Some(name) = team {
+        let teams = context.client()?.teams().await?;
+        if !teams.iter().any(|team| team.name == name) {
+            bail!("team {name} does not exist; {TEAMS}");
+        }
+        return Ok(Some(Place::team(name)));
+    }
+    match context.named_app()? {
+        Some(_) => Ok(Some(Place::from(&context.on_app().await?.1))),
+        None => Ok(None),
+    }
+}
+
+const TEAMS: &str = "`flynn team` lists the teams";
+
+async fn team(context: &Context, command: Option<TeamCommand>) -> Result<()> {
+    let client = context.client()?;
+    match command.unwrap_or(TeamCommand::List) {
+        TeamCommand::List => {
+            let (apps, accounts) = (client.apps().await?, client.accounts().await?);
+            let row = |Team { name, .. }: &Team| {
+                let place = Place::team(name);
+                let apps = apps.iter().filter(|app| app.team.as_ref() == Some(name));
+                let members = accounts.iter().filter_map(|account| {
+                    let grant = account.grants.iter().find(|it| it.place.is(&place))?;
+                    Some(format!("{} ({})", account.name, grant.role))
+                });
+                let apps: Vec<_> = apps.map(|app| &*app.name).collect();
+                [
+                    name.clone(),
+                    apps.join(", "),
+                    members.collect::<Vec<_>>().join(", "),
+                ]
+            };
+            let text =
+                |teams: &Vec<Team>| table(["NAME", "APPS", "MEMBERS"], teams.iter().map(row));
+            context.format.print(&client.teams().await?, text)?;
+        }
+        TeamCommand::Create { name } => {
+            let team = Team {
+                name,
+                ..Team::default()
+            };
+            let name = client.create_team(&team).await?.name;
+            line(&format!("Created team {name}"));
+            note(&format!(
+                "Invite its first member with `flynn user invite NAME admin --team {name}`."
+            ));
+        }
+        TeamCommand::Move { name } => {
+            let (_, app) = context.on_app().await?;
+            about(
+                &format!("team {name}"),
+                TEAMS,
+                client.move_app(&app.id, &name).await,
+            )?;
+            note(&format!("{} belongs to team {name} now.", app.name));
+        }
+        TeamCommand::Delete { name } => {
+            about(
+                &format!("team {name}"),
+                TEAMS,
+                client.delete_team(&name).await,
+            )?;
+            note(&format!("Deleted team {name}."));
+        }
+    }
+    Ok(())
+}
+
+impl From<RoleArg> for Role {
+    fn from(role: RoleArg) -> Self {
+        match role {
+            RoleArg::Viewer => Self::Viewer,
+            RoleArg::Developer => Self::Developer,
+            RoleArg::Operator => Self::Operator,
+            RoleArg::Admin => Self::Admin,
+        }
+    }
+}

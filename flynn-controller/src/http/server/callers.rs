@@ -1,0 +1,205 @@
+//! Who sends a request: tokens and keys, logins, the audit log's part of a request, and streams that end with the caller's rights.
+
+use std::{
+    hash::{BuildHasher as _, Hash, RandomState},
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use axum::{
+    body::{Body, HttpBody as _},
+    extract::{ConnectInfo, FromRequest as _, Request, State},
+    middleware::Next,
+    response::{IntoResponse as _, Response},
+};
+use flynn_discovery::http::{Failure, Json, presented_key};
+use futures::StreamExt as _;
+use http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{For, Object, Problem, Server};
+use crate::{Result, auth::Caller, http::PUSHER_HEADER, model::Login};
+
+/// How many changes an account may ask one controller for in a day. More would soon push all else out of the audit log.
+const MAX_CHANGES: u32 = 10_000;
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How many logins may fail in [`FAILURES_COUNT_FOR`]: for one name from one address, and ten times as many for either alone.
+const MAX_FAILURES: u32 = 10;
+const FAILURES_COUNT_FOR: Duration = Duration::from_secs(15 * 60);
+
+/// How many of the addresses that proxies name are kept.
+const MAX_PROXIES: usize = 4;
+
+/// Every path but four needs a key or a token; a wrong one is answered with a bare 401.
+pub(super) async fn authenticate(
+    State(server): State<Server>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let path = request.uri().path();
+    if matches!(path, "/ping" | "/openapi.json" | "/ca-cert" | "/login") {
+        return next.run(request).await;
+    }
+    let caller = match caller(&server, request.headers()).await {
+        Ok(Some(caller)) => caller,
+        Ok(None) => return StatusCode::UNAUTHORIZED.into_response(),
+        Err(error) => return Problem(error).into_response(),
+    };
+    let mut platform = server.platform.for_caller(caller.clone());
+    if !request.method().is_safe() {
+        if !caller.has_api_key() && !server.changes.take(caller.name(), MAX_CHANGES) {
+            let name = caller.name();
+            return too_many(format!(
+                "{name} has asked for {MAX_CHANGES} changes within a day: try again tomorrow"
+            ));
+        }
+        let action = format!("{} {path}", request.method());
+        platform = platform.audited(&action, caller.credential(), addresses(&request));
+    }
+    request.extensions_mut().insert(For(platform.clone()));
+    let response = next.run(request).await;
+    let status = response.status();
+    let is_refused = status == StatusCode::FORBIDDEN;
+    if (is_refused || status.is_success())
+        && let Err(error) = platform.store().audit_end(is_refused).await
+    {
+        tracing::warn!(%error, "a request that changed nothing is missing in the audit log");
+    }
+    if caller.token().is_none() || response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    let lost = async move { platform.rights_lost().await };
+    response.map(|body| Body::from_stream(body.into_data_stream().take_until(lost)))
+}
+
+async fn caller(server: &Server, headers: &HeaderMap) -> Result<Option<Caller>> {
+    let Some(key) = presented_key(headers) else {
+        return Ok(None);
+    };
+    let caller = match server.authenticator.caller(key.expose()).await? {
+        Some(holder) => Some(holder),
+        None => server.platform.caller_with(key.expose()).await?,
+    };
+    match (caller, headers.get(PUSHER_HEADER).map(|it| it.to_str())) {
+        (caller, None) => Ok(caller),
+        (Some(caller), Some(Ok(pusher))) if caller.is_receiver() => {
+            server.platform.pusher(pusher).await
+        }
+        _ => Ok(None),
+    }
+}
+
+pub(in crate::http) async fn login(State(server): State<Server>, request: Request) -> Response {
+    let from = addresses(&request);
+    let Object(login) = match Object::<Login>::from_request(request, &()).await {
+        Ok(login) => login,
+        Err(failure) => return failure.into_response(),
+    };
+    let (name, client) = (login.name.clone(), from.first().copied());
+    let counted = [
+        ((Some(&name), client), MAX_FAILURES),
+        ((None, client), 10 * MAX_FAILURES),
+        ((Some(&name), None), 10 * MAX_FAILURES),
+    ];
+    // Counted before the password is tried, or many at once would all get through.
+    let failures = &server.failures;
+    if !counted.iter().all(|(key, most)| failures.take(key, *most)) {
+        return too_many("too many logins have failed: try again in 15 minutes".to_owned());
+    }
+    let platform = server
+        .platform
+        .audited("POST /login", "password".to_owned(), from);
+    let issued = platform.login(login).await;
+    if matches!(issued, Err(crate::Error::Forbidden { .. })) {
+        // Not the name: people type their passwords there.
+        tracing::warn!(?client, "a login failed");
+    } else {
+        for (key, _) in &counted {
+            failures.give_back(key);
+        }
+    }
+    issued.map(Json).map_err(Problem).into_response()
+}
+
+fn too_many(why: String) -> Response {
+    Failure::new(StatusCode::TOO_MANY_REQUESTS, "ratelimited", why).into_response()
+}
+
+/// The client's address as proxies tell it, then the address that the connection has.
+fn addresses(request: &Request) -> Vec<IpAddr> {
+    let told = request.headers().get_all("x-forwarded-for").iter();
+    let told = told.flat_map(|value| value.to_str().unwrap_or_default().split(','));
+    let mut all: Vec<IpAddr> = told.filter_map(|it| it.trim().parse().ok()).collect();
+    all.drain(..all.len().saturating_sub(MAX_PROXIES));
+    let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
+    all.extend(peer.map(|peer| peer.ip()));
+    all
+}
+
+/// Counts what each key does within a time, in memory of a fixed size. Keys may share a count, but nobody can choose with whom.
+#[derive(Debug)]
+pub(super) struct Throttle {
+    window: Duration,
+    hasher: RandomState,
+    /// When each count began.
+    counts: Mutex<Vec<(Instant, u32)>>,
+}
+
+impl Throttle {
+    const COUNTS: u16 = 1 << 14;
+
+    pub(super) fn of_changes() -> Self {
+        Self::new(DAY)
+    }
+
+    pub(super) fn of_failures() -> Self {
+        Self::new(FAILURES_COUNT_FOR)
+    }
+
+    fn new(window: Duration) -> Self {
+        Self {
+            window,
+            hasher: RandomState::new(),
+            counts: Mutex::new(vec![(Instant::now(), 0); Self::COUNTS.into()]),
+        }
+    }
+
+    /// Counts one more, unless there were `most` already.
+    fn take(&self, key: impl Hash, most: u32) -> bool {
+        let (since, count) = &mut self.counts.lock()[self.index(key)];
+        if *count == 0 || since.elapsed() >= self.window {
+            (*since, *count) = (Instant::now(), 0);
+        }
+        let has_room = *count < most;
+        *count += u32::from(has_room);
+        has_room
+    }
+
+    fn give_back(&self, key: impl Hash) {
+        let (_, count) = &mut self.counts.lock()[self.index(key)];
+        *count = count.saturating_sub(1);
+    }
+
+    fn index(&self, key: impl Hash) -> usize {
+        let index = self.hasher.hash_one(key) % u64::from(Self::COUNTS);
+        usize::try_from(index).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_key_has_room_again_when_its_time_is_over() {
+        let throttle = Throttle::new(DAY);
+        assert!(throttle.take("bob", 2) && throttle.take("bob", 2));
+        assert!(!throttle.take("bob", 2));
+        throttle.give_back("bob");
+        assert!(throttle.take("bob", 2) && !throttle.take("bob", 2));
+        tokio::time::advance(DAY).await;
+        assert!(throttle.take("bob", 2));
+    }
+}

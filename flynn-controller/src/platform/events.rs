@@ -1,0 +1,235 @@
+//! Events and the audit log, as far as the caller may see them.
+
+use std::{collections::BTreeSet, future::pending, time::Duration};
+
+use futures::{StreamExt as _, TryStreamExt as _, future::ready, stream::BoxStream};
+use tokio::time::sleep;
+
+use super::Platform;
+use crate::{
+    Error, Result,
+    model::{App, AuditQuery, AuditRecord, Event, EventKind, Place, Role, Time},
+    store::EventFilter,
+};
+
+/// How many records of the audit log one request gives.
+const MAX_RECORDS: usize = 1000;
+
+impl Platform {
+    /// The events that fit, newest first. [`EventFilter::app`] may be a name.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`] for an unknown app.
+    pub async fn events(&self, filter: EventFilter) -> Result<Vec<Event>> {
+        let (mut filter, seen) = self.seen(filter).await?;
+        let Some(seen) = seen else {
+            return self.store.events(&filter).await;
+        };
+        let count = filter.count.take().unwrap_or(usize::MAX);
+        let events = self.store.events(&filter).await?.into_iter();
+        Ok(events
+            .filter(|it| seen.contains(&it.app))
+            .take(count)
+            .collect())
+    }
+
+    /// Follows the events that fit: those after `after`, or from now on.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`] for an unknown app.
+    pub async fn watch_events(
+        &self,
+        filter: EventFilter,
+        after: Option<i64>,
+    ) -> Result<BoxStream<'static, Result<Event>>> {
+        let (filter, seen) = self.seen(filter).await?;
+        let Some(mut seen) = seen else {
+            return Ok(self.store.watch_events_that(filter, after));
+        };
+        let platform = self.clone();
+        let all = self.store.watch_events_that(EventFilter::default(), after);
+        let shown = all.try_filter(move |event| {
+            // Apps are created, and move between teams.
+            match app_in(event).and_then(|app| platform.role_for(&app)) {
+                Some(_) => drop(seen.insert(event.app.clone())),
+                None if event.kind == EventKind::App => drop(seen.remove(&event.app)),
+                None => {}
+            }
+            ready(seen.contains(&event.app) && filter.admits(event))
+        });
+        Ok(shown.boxed())
+    }
+
+    /// One event.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`].
+    pub async fn event(&self, id: i64) -> Result<Event> {
+        let missing = || Error::missing(format_args!("event {id}"));
+        let event = self.store.event(id).await?.ok_or_else(missing)?;
+        if !self.has(Role::Admin, &Place::CLUSTER) {
+            self.app(&event.app).await.map_err(|error| match error {
+                Error::NotFound { .. } => missing(),
+                error => error,
+            })?;
+        }
+        Ok(event)
+    }
+
+    /// The filter with its app's id, and the apps whose events the caller may see, unless that is all that fit. Events about no app
+    /// are for the cluster's admins.
+    async fn seen(
+        &self,
+        mut filter: EventFilter,
+    ) -> Result<(EventFilter, Option<BTreeSet<String>>)> {
+        if let Some(app) = &filter.app {
+            filter.app = Some(self.app_with_events(app).await?);
+        }
+        if filter.app.is_some() || self.has(Role::Admin, &Place::CLUSTER) {
+            return Ok((filter, None));
+        }
+        let apps = self.apps().await?.into_iter();
+        Ok((filter, Some(apps.map(|app| app.id).collect())))
+    }
+
+    /// The id of an app. A deleted one is known by its id as long as its events are kept.
+    async fn app_with_events(&self, app: &str) -> Result<String> {
+        let missing = match self.app(app).await {
+            Err(missing @ Error::NotFound { .. }) => missing,
+            found => return Ok(found?.id),
+        };
+        let filter = EventFilter {
+            app: Some(app.to_owned()),
+            ..EventFilter::default()
+        };
+        let events = self.store.events(&filter).await?;
+        let last = events.iter().find_map(app_in);
+        let place = last.as_ref().map_or_else(|| Place::app(app), Place::from);
+        match !events.is_empty() && self.has(Role::Viewer, &place) {
+            true => Ok(app.to_owned()),
+            false => Err(missing),
+        }
+    }
+
+    /// The records of the audit log about places of which the caller is an admin, newest first.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`] for a caller who is no admin; [`Error::NotFound`] for an unknown app or team.
+    pub async fn audit(&self, query: AuditQuery) -> Result<Vec<AuditRecord>> {
+        let fits = self.audit_filter(&query).await?;
+        let count = query.count.unwrap_or(100).min(MAX_RECORDS);
+        let before = query.before.as_deref();
+        self.store.audit_records(before, count, &fits).await
+    }
+
+    /// Follows the same records, each with the number of its event: those after `after`, or from now on.
+    ///
+    /// # Errors
+    ///
+    /// As [`audit`](Self::audit).
+    pub async fn watch_audit(
+        &self,
+        query: AuditQuery,
+        after: Option<i64>,
+    ) -> Result<BoxStream<'static, Result<(i64, AuditRecord)>>> {
+        let fits = self.audit_filter(&query).await?;
+        let after = match after {
+            Some(after) => after,
+            None => self.store.last_event().await?,
+        };
+        let events = self.watch_kind(EventKind::Audit, after);
+        let records = events.try_filter_map(move |event| {
+            let record = serde_json::from_value(event.data).ok().filter(&fits);
+            ready(Ok(record.map(|record| (event.id, record))))
+        });
+        Ok(records.boxed())
+    }
+
+    async fn audit_filter(
+        &self,
+        query: &AuditQuery,
+    ) -> Result<impl Fn(&AuditRecord) -> bool + Send + Sync + use<>> {
+        let (rights, who) = (self.caller.rights().clone(), query.who.clone());
+        let named = Place {
+            team: query.team.clone(),
+            app: query.app.clone(),
+            app_name: None,
+        };
+        let is_admin = rights
+            .grants
+            .iter()
+            .any(|it| self.has(Role::Admin, &it.place));
+        let asked = match named == Place::CLUSTER && is_admin {
+            true => named,
+            false => self.place_for(Role::Admin, &named).await?,
+        };
+        Ok(move |record: &AuditRecord| {
+            asked.contains(&record.place)
+                && rights.role_in(&record.place) == Some(Role::Admin)
+                && who.as_ref().is_none_or(|who| *who == record.who)
+        })
+    }
+
+    fn watch_kind(&self, kind: EventKind, after: i64) -> BoxStream<'static, Result<Event>> {
+        let filter = EventFilter {
+            kinds: vec![kind],
+            ..EventFilter::default()
+        };
+        self.store.watch_events_that(filter, Some(after))
+    }
+
+    /// Returns when the caller may have lost a right: the token has ended, a role was taken away, or an app has left the caller's
+    /// team. Streams and terminals end then.
+    pub async fn rights_lost(&self) {
+        let Some((_, token)) = self.caller.token() else {
+            return pending().await;
+        };
+        let expired = async {
+            let Some(end) = token.expires_at else {
+                return pending().await;
+            };
+            let left_ms = end.as_millis().saturating_sub(Time::now().as_millis());
+            sleep(Duration::from_millis(left_ms)).await;
+        };
+        tokio::select! {
+            () = expired => {}
+            // Also when nobody can say: clients come again.
+            _ = self.until_rights_change() => {}
+        }
+    }
+
+    async fn until_rights_change(&self) -> Result<()> {
+        let mut changes = self.watch_kind(EventKind::Access, self.store.last_event().await?);
+        let name = self.caller.name();
+        while let Some(record) = self.store.account(name).await?
+            && self.caller.is_still(&record)
+        {
+            loop {
+                let Some(event) = changes.try_next().await? else {
+                    return Ok(());
+                };
+                let Ok([from, to]) = serde_json::from_value::<[Place; 2]>(event.data) else {
+                    match event.object_id == name {
+                        true => break,
+                        false => continue,
+                    }
+                };
+                let rights = self.caller.rights();
+                if rights.role_in(&to) < rights.role_in(&from) {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The app that an event of its creation or change holds.
+fn app_in(event: &Event) -> Option<App> {
+    let data = (event.kind == EventKind::App).then_some(&event.data)?;
+    serde::Deserialize::deserialize(data).ok()
+}

@@ -1,0 +1,230 @@
+//! What the caller may see and do. Operations load what they are about through these functions.
+//!
+//! What the caller may not see does not exist: the answer is [`Error::NotFound`]. What the caller sees and may not change is
+//! [`Error::Forbidden`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Platform;
+use crate::{
+    Error, Result,
+    model::{App, Artifact, Place, ProcessType, Release, Rights, Role, Team},
+};
+
+impl Platform {
+    /// Who the caller is, and what they may do.
+    ///
+    /// # Errors
+    ///
+    /// When the store cannot be read.
+    pub async fn rights(&self) -> Result<Rights> {
+        let mut rights = self.caller.rights().clone();
+        for grant in rights.grants.iter_mut().chain(&mut rights.scope) {
+            grant.place = self.present_place(&grant.place).await?;
+        }
+        Ok(rights)
+    }
+
+    /// The caller's role for an app.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`].
+    pub async fn role(&self, app: &str) -> Result<Role> {
+        let app = self.app(app).await?;
+        Ok(self.role_for(&app).unwrap_or(Role::Viewer))
+    }
+
+    pub(crate) fn role_for(&self, app: &App) -> Option<Role> {
+        self.caller.rights().role_for(app)
+    }
+
+    pub(crate) fn has(&self, role: Role, place: &Place) -> bool {
+        self.caller.rights().role_in(place) >= Some(role)
+    }
+
+    /// Refuses a caller who lacks this role in a place that they may see.
+    pub(crate) fn require(&self, role: Role, place: &Place) -> Result<()> {
+        self.store.is_about(place);
+        match self.has(role, place) {
+            true => Ok(()),
+            false => Err(self.lacks(role, place)),
+        }
+    }
+
+    /// The same for one part of a request, which the refusal names.
+    pub(crate) fn require_for(&self, what: &str, role: Role, place: &Place) -> Result<()> {
+        let why = |error| format!("{what}: {error}");
+        let required = self.require(role, place);
+        required.map_err(|error| Error::Forbidden { why: why(error) })
+    }
+
+    fn lacks(&self, role: Role, place: &Place) -> Error {
+        let rights = self.caller.rights();
+        let account = Rights {
+            scope: None,
+            ..rights.clone()
+        };
+        let why = match &rights.scope {
+            Some(_) if account.role_in(place) >= Some(role) => {
+                format!("this token's scope lacks the role {role} for {place}: use another token")
+            }
+            _ => format!(
+                "{} lacks the role {role} for {place}: an admin gives it with `flynn user grant`",
+                rights.name
+            ),
+        };
+        Error::Forbidden { why }
+    }
+
+    /// The app with this id or name, if the caller has this role for it.
+    pub(crate) async fn app_for(&self, role: Role, id_or_name: &str) -> Result<App> {
+        let app = self.store.app(id_or_name).await?;
+        let app = app.and_then(|app| self.shown_app(app));
+        let app = app.ok_or_else(|| Error::missing(format_args!("app {id_or_name}")))?;
+        let place = Place::from(&app);
+        self.store.is_about(&place);
+        match self.role_for(&app) >= Some(role) {
+            true => Ok(app),
+            false if app.is_system() => Err(self.lacks(Role::Admin, &Place::CLUSTER)),
+            false => Err(self.lacks(role, &place)),
+        }
+    }
+
+    /// The app that a field of a request's body names, for one of its developers.
+    pub(super) async fn named_app(&self, field: &'static str, app: &str) -> Result<App> {
+        match self.app_for(Role::Developer, app).await {
+            Err(Error::NotFound { .. }) => Err(Error::invalid(
+                field,
+                format!("names {app}, which does not exist"),
+            )),
+            found => found,
+        }
+    }
+
+    /// The team with this name, if the caller has this role in it.
+    pub(crate) async fn team_for(&self, role: Role, name: &str) -> Result<Team> {
+        let place = Place::team(name);
+        let team = self.store.team(name).await?;
+        let team = team.filter(|_| self.has(Role::Viewer, &place));
+        let team = team.ok_or_else(|| Error::missing(&place))?;
+        self.require(role, &place)?;
+        Ok(team)
+    }
+
+    /// The place that a request names, if the caller has this role in it.
+    pub(crate) async fn place_for(&self, role: Role, named: &Place) -> Result<Place> {
+        match (&named.app, &named.team) {
+            (Some(app), _) => Ok(Place::from(&self.app_for(role, app).await?)),
+            (None, Some(team)) => Ok(Place::team(self.team_for(role, team).await?.name)),
+            (None, None) => self.require(role, named).map(|()| Place::CLUSTER),
+        }
+    }
+
+    /// A stored place with the name and the team that its app has now. A deleted app is in no team.
+    pub(super) async fn present_place(&self, place: &Place) -> Result<Place> {
+        let Some(id) = &place.app else {
+            return Ok(place.clone());
+        };
+        let app = self.store.app(id).await?;
+        Ok(app.as_ref().map_or_else(
+            || Place {
+                team: None,
+                ..place.clone()
+            },
+            Place::from,
+        ))
+    }
+
+    /// The caller's role for each app that they see, by id.
+    pub(super) async fn roles(&self) -> Result<Roles> {
+        let apps = self.store.apps().await?.into_iter();
+        Ok(Roles {
+            of_apps: apps
+                .map(|app| (app.id.clone(), self.role_for(&app)))
+                .collect(),
+            of_cluster: self.caller.rights().role_in(&Place::CLUSTER),
+        })
+    }
+
+    /// An app as the caller may see it.
+    pub(crate) fn shown_app(&self, app: App) -> Option<App> {
+        Some(match self.role_for(&app)? {
+            Role::Viewer => app.without_webhook(),
+            _ => app,
+        })
+    }
+
+    /// A release of `app` as the caller may see it.
+    pub(crate) fn shown_release(&self, app: &App, release: Release) -> Release {
+        match self.role_for(app) >= Some(Role::Developer) {
+            true => release,
+            false => release.without_env(),
+        }
+    }
+
+    /// The same platform with an admin's rights, for what an operation does on the side. Events still name the caller.
+    pub(crate) fn with_all_rights(&self) -> Self {
+        self.for_caller(self.caller.with_all_rights())
+    }
+
+    /// May the caller read and run these files? They are the code of the app that they were built for.
+    pub(super) async fn may_use(&self, artifact: &Artifact) -> Result<bool> {
+        if self.has(Role::Developer, &Place::CLUSTER) {
+            return Ok(true);
+        }
+        let app = self.store.app(&artifact.app).await?;
+        Ok(app.is_some_and(|app| self.role_for(&app) >= Some(Role::Developer)))
+    }
+
+    /// Refuses the artifacts of apps that the caller does not develop, as if they did not exist.
+    pub(super) async fn check_artifacts(&self, app: &App, ids: &[String]) -> Result<()> {
+        for id in ids {
+            let Some(artifact) = self.store.artifact(id).await? else {
+                return Err(Error::refused(format!("artifact {id} does not exist")));
+            };
+            if self.may_use(&artifact).await? {
+                continue;
+            }
+            let releases = self.store.releases(Some(&app.id)).await?;
+            if !releases.iter().any(|it| it.artifacts.contains(id)) {
+                return Err(Error::refused(format!("artifact {id} does not exist")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a release that newly asks for something of the hosts, unless an operator of the cluster makes it.
+    pub(super) fn check_privileges(&self, current: &Release, release: &Release) -> Result<()> {
+        let privileges = |release: &Release| -> BTreeSet<String> {
+            let of_type = |(name, process): (&String, &ProcessType)| {
+                let ports = process.ports.iter().filter(|_| process.host_network);
+                let ports = ports.map(|port| format!("the hosts' port {}", port.port));
+                let scheduler = process.scheduler.iter().map(|it| format!("scheduler {it}"));
+                let omni = process.omni.then(|| "a job on every host".to_owned());
+                let all = ports.chain(scheduler).chain(omni);
+                all.map(|what| format!("{name} asks for {what}"))
+                    .collect::<Vec<_>>()
+            };
+            release.processes.iter().flat_map(of_type).collect()
+        };
+        match privileges(release).difference(&privileges(current)).next() {
+            Some(new) => self.require_for(new, Role::Operator, &Place::CLUSTER),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The caller's roles for all apps, to filter a list with.
+#[derive(Debug)]
+pub(super) struct Roles {
+    of_apps: BTreeMap<String, Option<Role>>,
+    of_cluster: Option<Role>,
+}
+
+impl Roles {
+    /// The role for the app with this id. What belongs to no app that exists is the cluster's.
+    pub(super) fn of(&self, app: &str) -> Option<Role> {
+        self.of_apps.get(app).copied().unwrap_or(self.of_cluster)
+    }
+}

@@ -1,0 +1,420 @@
+//! How accounts prove who they are: passwords, invitations, tokens and SSH keys.
+//!
+//! A token's secret is `flynn_<account>_<64 hex digits>`. The store has its digest only.
+
+use std::time::Duration;
+
+use argon2::{Argon2, PasswordHasher as _, PasswordVerifier as _};
+use subtle::ConstantTimeEq as _;
+use tokio::sync::Semaphore;
+
+use super::Platform;
+use crate::{
+    Error, Result,
+    auth::{Caller, StaticKeys},
+    model::{Grant, Issued, Key, Login, Place, Role, Time, Token},
+    store::{AccountRecord, TokenRecord},
+};
+
+/// How long a login lasts.
+pub const LOGIN_LASTS: Duration = Duration::from_secs(30 * DAY);
+/// How long an invitation can be accepted.
+pub const INVITATION_LASTS: Duration = Duration::from_secs(7 * DAY);
+const DAY: u64 = 24 * 60 * 60;
+
+/// How many tokens an account may have, and as many logins. The oldest login makes room for a new one.
+const MAX_TOKENS: usize = 50;
+/// How many SSH keys an account may have: all go in the transaction that removes it.
+const MAX_KEYS: usize = 20;
+const MAX_NAME_BYTES: usize = 100;
+const MIN_PASSWORD_CHARS: usize = 10;
+const MAX_PASSWORD_BYTES: usize = 1024;
+
+/// How exact the last use of a token is.
+const USE_NOTED_EVERY: Duration = Duration::from_secs(60);
+
+/// One password is hashed at a time, and few wait: each takes 19 MiB and a processor for some 30 ms.
+static HASHING: Semaphore = Semaphore::const_new(1);
+static WAITING: Semaphore = Semaphore::const_new(64);
+
+impl Platform {
+    /// The account whose token has this secret; `None` if there is no such token, or it has ended.
+    ///
+    /// # Errors
+    ///
+    /// When the store cannot be read.
+    pub async fn caller_with(&self, secret: &str) -> Result<Option<Caller>> {
+        let name = secret
+            .strip_prefix("flynn_")
+            .and_then(|it| it.split_once('_'));
+        let Some(record) = self.store.account(name.unwrap_or_default().0).await? else {
+            return Ok(None);
+        };
+        let now = Time::now();
+        let Some(TokenRecord { token, .. }) =
+            record.tokens.iter().find(|it| opens(it, secret, now))
+        else {
+            return Ok(None);
+        };
+        if token
+            .last_used_at
+            .is_none_or(|at| at.after(USE_NOTED_EVERY) < now)
+        {
+            let used = |record: &mut AccountRecord| {
+                for it in record
+                    .tokens
+                    .iter_mut()
+                    .filter(|it| it.token.id == token.id)
+                {
+                    it.token.last_used_at = Some(now);
+                }
+                Ok(())
+            };
+            if let Err(error) = self.store.change_account(&record.account.name, &used).await {
+                tracing::warn!(%error, "the use of a token was not noted");
+            }
+        }
+        Ok(Some(Caller::with_token(&record.account, token)))
+    }
+
+    /// Whoever the receiver asks for: `key:<id>` is the owner of an SSH key, `webhook:<app's id>` an app's webhook.
+    #[cfg(feature = "http")]
+    pub(crate) async fn pusher(&self, named: &str) -> Result<Option<Caller>> {
+        if let Some(app) = named.strip_prefix("webhook:") {
+            return Ok(Some(Caller::webhook(app)));
+        }
+        let Some(key) = self.store.key(named.trim_start_matches("key:")).await? else {
+            return Ok(None);
+        };
+        if key.account.is_empty() {
+            return Ok(Some(Caller::with_ssh_key(&key, None)));
+        }
+        let record = self.store.account(&key.account).await?;
+        Ok(record.map(|record| Caller::with_ssh_key(&key, Some(&record.account))))
+    }
+
+    /// Gives a person a token for their password or their invitation. It asks nothing of the caller.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`] when the name or the password is wrong, and never says which; [`Error::Invalid`] for a new password
+    /// that is too short.
+    pub async fn login(&self, login: Login) -> Result<Issued> {
+        let Login {
+            name,
+            password,
+            new_password,
+        } = login;
+        if new_password.as_ref().is_some_and(|new| {
+            new.chars().count() < MIN_PASSWORD_CHARS || new.len() > MAX_PASSWORD_BYTES
+        }) {
+            return Err(Error::refused(format!(
+                "a password has {MIN_PASSWORD_CHARS} to {MAX_PASSWORD_BYTES} characters: choose another one"
+            )));
+        }
+        let known = self.store.account(&name).await?.unwrap_or_default();
+        let is_invited = new_password.is_some() && self.is_invited(&known, &password).await?;
+        let wrong = || {
+            Error::Forbidden {
+            why: "the name, the password or the invitation is wrong: an admin invites you anew with `flynn user reset`".to_owned(),
+        }
+        };
+        if !is_invited && !is_password(known.password.clone(), password).await? {
+            return Err(wrong());
+        }
+        let new_hash = match new_password {
+            Some(new) => Some(hashing(move || hash(&new)).await?),
+            None => None,
+        };
+        let (issued, token) = issue(&name, Token::LOGIN, &name, Some(LOGIN_LASTS));
+        let change = |record: &mut AccountRecord| {
+            if (&record.password, &record.invitation) != (&known.password, &known.invitation) {
+                return Err(wrong());
+            }
+            let mut room = MAX_TOKENS - 1;
+            if new_hash.is_some() {
+                record.password.clone_from(&new_hash);
+                (record.invitation, record.account.is_invited, room) = (None, false, 0);
+            }
+            let is_login = |it: &TokenRecord| it.token.name == Token::LOGIN;
+            let logins = record.tokens.iter().filter(|it| is_login(it)).count();
+            for _ in room..logins {
+                let oldest = record.tokens.iter().position(is_login);
+                record.tokens.remove(oldest.expect("they were counted"));
+            }
+            let now = Time::now();
+            record
+                .tokens
+                .retain(|it| !(is_login(it) && it.token.has_ended(now)));
+            record.tokens.push(token.clone());
+            Ok(())
+        };
+        let person = self.for_caller(Caller::with_token(&known.account, &token.token));
+        person.store.change_account(&name, &change).await?;
+        Ok(issued)
+    }
+
+    /// Is this the person's invitation? Whoever made it has seen it, so it ends with their account.
+    async fn is_invited(&self, known: &AccountRecord, secret: &str) -> Result<bool> {
+        let invitation = known.invitation.as_ref();
+        let Some(invitation) = invitation.filter(|it| opens(it, secret, Time::now())) else {
+            return Ok(false);
+        };
+        let maker = &invitation.token.created_by;
+        Ok(maker.ends_with(KEY_HOLDER) || self.store.account(maker).await?.is_some())
+    }
+
+    /// Ends the caller's token.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for a caller who has none.
+    pub async fn logout(&self) -> Result<()> {
+        let Some((account, token)) = self.caller.token() else {
+            let why =
+                "the cluster's key cannot log out: `flynn-host bootstrap --new-key` replaces it";
+            return Err(Error::refused(why));
+        };
+        self.end_token(account, &token.id).await
+    }
+
+    /// The tokens of an account, newest first.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`] unless it is the caller's own, or the caller administers it; [`Error::NotFound`].
+    pub async fn tokens(&self, account: &str) -> Result<Vec<Token>> {
+        let tokens = self.own_or_administered(account).await?.tokens.into_iter();
+        Ok(tokens.rev().map(|it| it.token).collect())
+    }
+
+    /// Makes a token of the caller's own account, or of a service account. Of `wanted`, name, scope and expiry count.
+    ///
+    /// # Errors
+    ///
+    /// As [`tokens`](Self::tokens); [`Error::Invalid`] names the field.
+    pub async fn create_token(&self, account: &str, wanted: Token) -> Result<Issued> {
+        let known = self.own_or_administered(account).await?.account;
+        // A service account that made its own tokens could outlive their expiry, and an admin could pass for a person.
+        if known.is_service == (self.caller.account() == Some(account)) {
+            return Err(Error::Forbidden {
+                why: "people make their own tokens, and admins those of service accounts: ask them"
+                    .to_owned(),
+            });
+        }
+        let name = &wanted.name;
+        if name.is_empty() || name.len() > MAX_NAME_BYTES || name == Token::LOGIN {
+            let why = format!(
+                "must say in 1 to {MAX_NAME_BYTES} bytes what the token is for, and not be `login`"
+            );
+            return Err(Error::invalid("name", why));
+        }
+        if wanted.has_ended(Time::now()) {
+            return Err(Error::invalid("expires_at", "must be in the future"));
+        }
+        let (mut issued, mut token) = issue(account, name, &self.maker(), None);
+        token.token.expires_at = wanted.expires_at;
+        if let Some(Grant { role, place }) = wanted.scope {
+            let place = match place == Place::CLUSTER {
+                true => place,
+                false => self.place_for(Role::Viewer, &place).await?,
+            };
+            token.token.scope = Some(Grant { role, place });
+        }
+        issued.token = token.token.clone();
+        let change = |record: &mut AccountRecord| {
+            let made = record
+                .tokens
+                .iter()
+                .filter(|it| it.token.name != Token::LOGIN);
+            if made.count() >= MAX_TOKENS {
+                let why = format!("{account} has {MAX_TOKENS} tokens already: remove one first");
+                return Err(Error::Conflict { why });
+            }
+            record.tokens.push(token.clone());
+            Ok(())
+        };
+        self.store.change_account(account, &change).await?;
+        Ok(issued)
+    }
+
+    /// Ends a token of an account at once.
+    ///
+    /// # Errors
+    ///
+    /// As [`tokens`](Self::tokens).
+    pub async fn delete_token(&self, account: &str, id: &str) -> Result<()> {
+        self.own_or_administered(account).await?;
+        self.end_token(account, id).await
+    }
+
+    async fn end_token(&self, account: &str, id: &str) -> Result<()> {
+        let change = |record: &mut AccountRecord| {
+            let found = record.tokens.iter().position(|it| it.token.id == id);
+            let found = found.ok_or_else(|| Error::missing(format_args!("token {id}")))?;
+            record.tokens.remove(found);
+            Ok(())
+        };
+        self.store.change_account(account, &change).await.map(drop)
+    }
+
+    async fn own_or_administered(&self, account: &str) -> Result<AccountRecord> {
+        if self.caller.account() != Some(account) {
+            return self.administered(account).await;
+        }
+        let record = self.store.account(account).await?;
+        record.ok_or_else(|| Error::missing(format_args!("account {account}")))
+    }
+
+    /// What accounts and tokens call the caller who made them.
+    pub(super) fn maker(&self) -> String {
+        match self.caller.token() {
+            Some((account, _)) => account.to_owned(),
+            None => format!("{}{KEY_HOLDER}", self.caller.name()),
+        }
+    }
+
+    /// The caller's SSH keys, or all for an admin of the cluster; newest first.
+    ///
+    /// # Errors
+    ///
+    /// When the store cannot be read.
+    pub async fn keys(&self) -> Result<Vec<Key>> {
+        let mut keys = self.store.keys().await?;
+        keys.retain(|key| self.manages(key));
+        Ok(keys)
+    }
+
+    /// One SSH key, by id or fingerprint.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`].
+    pub async fn key(&self, id: &str) -> Result<Key> {
+        let missing = || Error::missing(format_args!("key {id}"));
+        let key = self
+            .store
+            .key(&Key::id_from(id).ok_or_else(missing)?)
+            .await?;
+        key.filter(|key| self.manages(key)).ok_or_else(missing)
+    }
+
+    fn manages(&self, key: &Key) -> bool {
+        self.caller.account() == Some(&key.account) || self.has(Role::Admin, &Place::CLUSTER)
+    }
+
+    /// Removes an SSH key, by id or fingerprint.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`].
+    pub async fn delete_key(&self, id: &str) -> Result<()> {
+        self.store.delete_key(&self.key(id).await?.id).await
+    }
+
+    /// Adds an SSH key of the caller: one line of a `.pub` file. It pushes with the account's roles; one that the holder of an API
+    /// key adds pushes to all apps.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] says what such a line looks like; [`Error::Conflict`] when it is somebody else's.
+    pub async fn add_key(&self, line: &str) -> Result<Key> {
+        let mut key = Key::parse(line)?;
+        key.created_at = Some(Time::now());
+        if self.caller.token().is_none() {
+            self.require(Role::Admin, &Place::CLUSTER)?;
+            return self.store.add_key(key).await;
+        }
+        let own = self
+            .store
+            .account(self.caller.account().unwrap_or_default())
+            .await?;
+        let Some(own) = own.filter(|own| !own.account.is_service) else {
+            let why = "a key would outlive this token and exceed its scope: log in with `flynn login`, or push over HTTPS";
+            return Err(Error::Forbidden {
+                why: why.to_owned(),
+            });
+        };
+        key.account = own.account.name;
+        let keys = self.store.keys().await?;
+        if keys.iter().filter(|it| it.account == key.account).count() >= MAX_KEYS {
+            let why = format!(
+                "{} has {MAX_KEYS} keys already: remove one first",
+                key.account
+            );
+            return Err(Error::Conflict { why });
+        }
+        self.store.add_key(key).await
+    }
+}
+
+/// Ends the name of a maker who has no account. No account's name has it.
+const KEY_HOLDER: &str = " (key)";
+
+/// An invitation of a person, and what is stored of it.
+pub(super) fn invitation(account: &str, maker: &str) -> (Issued, TokenRecord) {
+    issue(account, "invitation", maker, Some(INVITATION_LASTS))
+}
+
+fn issue(account: &str, name: &str, maker: &str, lasts: Option<Duration>) -> (Issued, TokenRecord) {
+    let now = Time::now();
+    let token = Token {
+        id: hex::encode(rand::random::<[u8; 4]>()),
+        name: name.to_owned(),
+        expires_at: lasts.map(|lasts| now.after(lasts)),
+        created_by: maker.to_owned(),
+        created_at: Some(now),
+        ..Token::default()
+    };
+    let secret = format!(
+        "flynn_{account}_{}",
+        hex::encode(rand::random::<[u8; 32]>())
+    );
+    let record = TokenRecord {
+        token: token.clone(),
+        digest: StaticKeys::digest_of(&secret),
+    };
+    let account = account.to_owned();
+    (
+        Issued {
+            account,
+            token,
+            secret,
+        },
+        record,
+    )
+}
+
+fn opens(record: &TokenRecord, secret: &str, now: Time) -> bool {
+    let digest = StaticKeys::digest_of(secret);
+    bool::from(record.digest.as_bytes().ct_eq(digest.as_bytes())) && !record.token.has_ended(now)
+}
+
+/// Takes as long for an account without a password, so that the time does not tell which accounts exist.
+async fn is_password(known: Option<String>, password: String) -> Result<bool> {
+    hashing(move || match known {
+        Some(known) => Argon2::default()
+            .verify_password(password.as_bytes(), known.as_str())
+            .is_ok(),
+        None => hash(&password).is_empty(),
+    })
+    .await
+}
+
+fn hash(password: &str) -> String {
+    let salt = rand::random::<[u8; 16]>();
+    let hash = Argon2::default().hash_password_with_salt(password.as_bytes(), &salt);
+    hash.expect("a request is far shorter than 4 GiB")
+        .to_string()
+}
+
+async fn hashing<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    let busy = || Error::Unavailable {
+        why: "too many people log in at once: try again in a moment".to_owned(),
+    };
+    let _waiting = WAITING.try_acquire().map_err(|_| busy())?;
+    let turn = HASHING.acquire().await.map_err(|_| busy())?;
+    // The turn goes with the work, which goes on when the client has gone.
+    let done = tokio::task::spawn_blocking(move || (work(), turn).0);
+    done.await.map_err(|_| busy())
+}

@@ -1,0 +1,176 @@
+//! The audit log. A record is written in the same transaction as its change, and nothing but time and their number removes one.
+
+use std::{sync::Arc, time::Duration};
+
+use flynn_discovery::backend::{Key, ListOptions};
+use parking_lot::Mutex;
+
+use super::{Store, Stored, Txn, key, prefix};
+use crate::{
+    Result,
+    model::{AuditRecord, Change, Place, Time},
+};
+
+/// How many records are kept.
+pub const MAX_AUDIT_RECORDS: usize = 100_000;
+
+/// How long a record is kept.
+pub const AUDIT_KEPT: Duration = Duration::from_secs(400 * 24 * 60 * 60);
+
+/// How many fields a record names.
+const MAX_CHANGES: usize = 40;
+
+/// A request whose changes go into the audit log.
+#[derive(Debug)]
+pub(super) struct Request {
+    /// The part that all its records have in common.
+    common: AuditRecord,
+    is_recorded: bool,
+}
+
+impl Store {
+    /// The same store for one request: each change writes a record like `common`.
+    pub(crate) fn audited(&self, common: AuditRecord) -> Self {
+        let request = Request {
+            common,
+            is_recorded: false,
+        };
+        Self {
+            request: Some(Arc::new(Mutex::new(request))),
+            ..self.clone()
+        }
+    }
+
+    /// Notes the place that the request is about, unless it has named one before.
+    pub(crate) fn is_about(&self, place: &Place) {
+        if let Some(request) = &self.request {
+            let known = &mut request.lock().common.place;
+            if *known == Place::CLUSTER {
+                known.clone_from(place);
+            }
+        }
+    }
+
+    /// Records what the request is about to do outside of the store, such as to run a command.
+    pub(crate) async fn audit(&self, what: &str, after: impl serde::Serialize) -> Result<()> {
+        if self.request.is_some() {
+            let mut txn = Txn::default();
+            txn.changed(what, (), after);
+            self.commit(&txn).await?;
+        }
+        Ok(())
+    }
+
+    /// Records a request that has written no record, or was refused.
+    #[cfg(feature = "http")]
+    pub(crate) async fn audit_end(&self, is_refused: bool) -> Result<()> {
+        let is_missing = self.request.as_ref().is_some_and(|request| {
+            let mut request = request.lock();
+            request.common.is_refused = is_refused;
+            is_refused || !request.is_recorded
+        });
+        if is_missing {
+            self.commit(&Txn::default()).await?;
+        }
+        Ok(())
+    }
+
+    /// The record of a change that is about to be committed, and its key.
+    pub(super) fn audit_record(&self, changes: &[Change]) -> Result<Option<(Key, AuditRecord)>> {
+        let Some(request) = &self.request else {
+            return Ok(None);
+        };
+        let now = Time::now();
+        let mut record = AuditRecord {
+            id: format!("{}-{:08x}", id_at(now), rand::random::<u32>()),
+            time: Some(now),
+            who: self.caller.to_string(),
+            changes: changes.iter().take(MAX_CHANGES).cloned().collect(),
+            ..request.lock().common.clone()
+        };
+        if changes.len() > MAX_CHANGES {
+            record.changes.push(Change {
+                field: "more fields".to_owned(),
+                after: (changes.len() - MAX_CHANGES).into(),
+                ..Change::default()
+            });
+        }
+        Ok(Some((record_key(&record.id)?, record)))
+    }
+
+    /// Puts a record that was committed into the controller's log, where drains find it.
+    pub(super) fn audit_written(&self, record: &AuditRecord) {
+        if let Some(request) = &self.request {
+            request.lock().is_recorded = true;
+        }
+        let json = serde_json::to_string(record).expect("the model is JSON");
+        tracing::info!("audit {json}");
+    }
+
+    /// The newest `count` records that fit, and are older than the one with the id `before`.
+    pub(crate) async fn audit_records(
+        &self,
+        before: Option<&str>,
+        count: usize,
+        fits: &(dyn Fn(&AuditRecord) -> bool + Sync),
+    ) -> Result<Vec<AuditRecord>> {
+        let mut options = ListOptions {
+            after: before.map(record_key).transpose()?,
+            ..ListOptions::default()
+        };
+        let mut found = Vec::new();
+        loop {
+            let page = self
+                .backend
+                .list(&prefix("audit")?, options.clone())
+                .await?;
+            let records = page.entries.iter().flat_map(Stored::<AuditRecord>::parse);
+            found.extend(records.map(|it| it.value).filter(fits));
+            if !page.more || found.len() >= count {
+                found.truncate(count);
+                return Ok(found);
+            }
+            options.after = page.entries.last().map(|entry| entry.key.clone());
+        }
+    }
+
+    /// Deletes the records that are older than [`AUDIT_KEPT`], and all but the newest `most`.
+    pub async fn purge_audit(&self, now: Time, most: usize) -> Result<()> {
+        let kept_ms = u64::try_from(AUDIT_KEPT.as_millis()).unwrap_or(u64::MAX);
+        let horizon = Time::from_millis(now.as_millis().saturating_sub(kept_ms));
+        let horizon = record_key(&id_at(horizon))?;
+        let (mut options, mut seen) = (ListOptions::default(), 0);
+        loop {
+            let page = self
+                .backend
+                .list(&prefix("audit")?, options.clone())
+                .await?;
+            let mut txn = Txn::default();
+            for entry in &page.entries {
+                seen += 1;
+                if seen > most || entry.key > horizon {
+                    txn.delete(entry.key.clone());
+                }
+                if txn.is_full(&self.backend.limits()) {
+                    self.commit(&std::mem::take(&mut txn)).await?;
+                }
+            }
+            if !txn.is_empty() {
+                self.commit(&txn).await?;
+            }
+            if !page.more {
+                return Ok(());
+            }
+            options.after = page.entries.last().map(|entry| entry.key.clone());
+        }
+    }
+}
+
+/// Counts down, because a backend lists its keys in rising order only.
+fn id_at(time: Time) -> String {
+    format!("{:014x}", (1_u64 << 56).saturating_sub(time.as_micros()))
+}
+
+fn record_key(id: &str) -> Result<Key> {
+    key(format_args!("audit/{id}"))
+}

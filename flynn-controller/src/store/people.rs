@@ -1,0 +1,178 @@
+//! Accounts and teams. An account is one record with all its secrets' digests: one read lets somebody in, and one deletion ends
+//! all their tokens.
+
+use flynn_discovery::backend::Key;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{NewEvent, Store, Txn, key, prefix, values};
+use crate::{
+    Error, Result,
+    model::{self, Account, EventKind, Team, Token},
+};
+
+/// An account as it is stored. It has no `Debug`, and never leaves the controller.
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct AccountRecord {
+    pub(crate) account: Account,
+    /// Argon2's hash, in the PHC format.
+    pub(crate) password: Option<String>,
+    /// Lets the person choose a password, once.
+    pub(crate) invitation: Option<TokenRecord>,
+    /// Oldest first.
+    pub(crate) tokens: Vec<TokenRecord>,
+}
+
+/// A token, and the hex SHA-256 of its secret.
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct TokenRecord {
+    pub(crate) token: Token,
+    pub(crate) digest: String,
+}
+
+impl AccountRecord {
+    /// What the audit log may say of it.
+    fn audited(&self) -> Value {
+        let roles = self.account.grants.iter();
+        let roles = roles.map(|grant| (grant.place.to_string(), json!(grant.role)));
+        let tokens = self.tokens.iter().chain(&self.invitation).map(|it| {
+            let scope = it.token.scope.iter().map(|scope| format!(", as {scope}"));
+            let told = format!("{}{}", it.token.name, scope.collect::<String>());
+            (it.token.id.clone(), json!(told))
+        });
+        json!({
+            "role": Value::Object(roles.collect()),
+            "token": Value::Object(tokens.collect()),
+        })
+    }
+}
+
+impl Store {
+    pub(crate) async fn account(&self, name: &str) -> Result<Option<AccountRecord>> {
+        let Ok(key) = account_key(name) else {
+            return Ok(None);
+        };
+        Ok(self.read(&key).await?.map(|stored| stored.value))
+    }
+
+    /// All accounts, newest first.
+    pub(crate) async fn accounts(&self) -> Result<Vec<Account>> {
+        let records: Vec<AccountRecord> = values(self.list(&prefix("people/accounts")?).await?);
+        Ok(records.into_iter().map(|record| record.account).collect())
+    }
+
+    pub(crate) async fn create_account(&self, record: &AccountRecord) -> Result<()> {
+        let name = &record.account.name;
+        let (key, what) = (account_key(name)?, format!("account {name}"));
+        self.change(&what, || async {
+            let mut txn = Txn::default();
+            self.expect_new(&mut txn, &key, &what).await?;
+            txn.put(key.clone(), record)
+                .changed(&what, (), record.audited());
+            Ok((txn, ()))
+        })
+        .await
+    }
+
+    /// Changes an account. `change` is called again if another change came first.
+    pub(crate) async fn change_account(
+        &self,
+        name: &str,
+        change: &(dyn Fn(&mut AccountRecord) -> Result<()> + Send + Sync),
+    ) -> Result<Account> {
+        let (key, what) = (account_key(name)?, format!("account {name}"));
+        self.change(&what, || async {
+            let stored = self.read::<AccountRecord>(&key).await?;
+            let stored = stored.ok_or_else(|| Error::missing(&what))?;
+            let mut changed = stored.value.clone();
+            change(&mut changed)?;
+            let (before, after) = (stored.value.audited(), changed.audited());
+            let mut txn = Txn::default();
+            txn.unchanged(&stored).put(key.clone(), &changed);
+            if changed.password != stored.value.password {
+                txn.changed(&format!("{what}.password"), (), "changed");
+            }
+            if before != after {
+                txn.changed(&what, before, after).event(access_event(name));
+            }
+            Ok((txn, changed.account))
+        })
+        .await
+    }
+
+    /// Removes an account with its tokens and SSH keys.
+    pub(crate) async fn delete_account(&self, name: &str) -> Result<()> {
+        let (key, what) = (account_key(name)?, format!("account {name}"));
+        self.change(&what, || async {
+            let stored = self.read::<AccountRecord>(&key).await?;
+            let stored = stored.ok_or_else(|| Error::missing(&what))?;
+            let mut txn = Txn::default();
+            // Read after the account: adding a key writes the account, too.
+            for ssh in self.list::<model::Key>(&prefix("keys")?).await? {
+                if ssh.value.account == name {
+                    txn.delete(ssh.key);
+                }
+            }
+            txn.unchanged(&stored)
+                .delete(key.clone())
+                .changed(&what, stored.value.audited(), ())
+                .event(access_event(name));
+            Ok((txn, ()))
+        })
+        .await
+    }
+
+    /// Makes `txn` and the removal of an account exclude each other.
+    pub(super) async fn touch_account(&self, txn: &mut Txn, name: &str) -> Result<()> {
+        let stored = self.read::<AccountRecord>(&account_key(name)?).await?;
+        let stored = stored.ok_or_else(|| Error::missing(format_args!("account {name}")))?;
+        txn.unchanged(&stored)
+            .put(stored.key.clone(), &stored.value);
+        Ok(())
+    }
+
+    /// One team.
+    pub async fn team(&self, name: &str) -> Result<Option<Team>> {
+        let Ok(key) = team_key(name) else {
+            return Ok(None);
+        };
+        Ok(self.read(&key).await?.map(|stored| stored.value))
+    }
+
+    /// All teams, newest first.
+    pub async fn teams(&self) -> Result<Vec<Team>> {
+        self.list(&prefix("people/teams")?).await.map(values)
+    }
+
+    pub(crate) async fn create_team(&self, team: &Team) -> Result<()> {
+        let (key, what) = (team_key(&team.name)?, format!("team {}", team.name));
+        self.change(&what, || async {
+            let mut txn = Txn::default();
+            self.expect_new(&mut txn, &key, &what).await?;
+            txn.put(key.clone(), team).changed("team", (), &team.name);
+            Ok((txn, ()))
+        })
+        .await
+    }
+
+    pub(crate) async fn delete_team(&self, name: &str) -> Result<()> {
+        let mut txn = Txn::default();
+        txn.delete(team_key(name)?).changed("team", name, ());
+        self.commit(&txn).await.map(drop)
+    }
+}
+
+/// Tells the open streams of an account to check their rights.
+fn access_event(account: &str) -> NewEvent {
+    NewEvent::new(EventKind::Access, "", account, &())
+}
+
+fn account_key(name: &str) -> Result<Key> {
+    key(format_args!("people/accounts/{name}"))
+}
+
+fn team_key(name: &str) -> Result<Key> {
+    key(format_args!("people/teams/{name}"))
+}

@@ -1,0 +1,247 @@
+//! What attackers did to similar platforms, tried by people with few rights. And what ends when somebody loses theirs.
+
+use flynn_controller::{
+    http::{Client, EventQuery, LogQuery},
+    model::{App, AuditQuery, Grant, Login, NewExec, Place, Role, Time, Token},
+    store::AUDIT_KEPT,
+};
+use futures::{Stream, StreamExt as _};
+use tokio::{io::AsyncReadExt as _, time::timeout};
+
+use crate::{
+    rights::{HUSH, PASSWORD, People, Scene, data, person},
+    world::{DEADLINE, KEY, RECEIVER_KEY},
+};
+
+#[tokio::test]
+async fn the_attacks_on_similar_platforms_fail() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let mallory = person(
+        &scene.client(KEY),
+        "mallory",
+        Role::Developer,
+        Place::app("own"),
+    )
+    .await;
+    let scope = Grant {
+        role: Role::Viewer,
+        place: Place::CLUSTER,
+    };
+    let scoped = token(&scene.client(&mallory), "mallory", Some(scope), None).await;
+    let mut successes = Vec::new();
+    let attacks = std::fs::read_to_string(data("attacks.txt")).unwrap();
+    for line in attacks
+        .lines()
+        .filter(|it| !it.is_empty() && !it.starts_with('#'))
+    {
+        let [who, request, status, part] = line.split('|').map(str::trim).collect::<Vec<_>>()[..]
+        else {
+            panic!("{line} is not understood");
+        };
+        let key = match who {
+            "mallory" => &mallory,
+            "scoped" => &scoped,
+            "invitation" => &scene.names["invitation"],
+            role => people.token(role),
+        };
+        let answer = scene.send(key, request).await;
+        if answer.0.to_string() != status
+            || !answer.1.contains(part)
+            || answer.1.contains("hush-crimson")
+        {
+            successes.push(format!("{who}: {request}: {answer:?}"));
+        }
+    }
+    assert!(successes.is_empty(), "{successes:#?}");
+
+    // Only the receiver speaks for the owner of a key.
+    let key = scene
+        .client(KEY)
+        .key(&scene.names["key"])
+        .await
+        .unwrap()
+        .unwrap();
+    let spoken = async |secret| scene.client(secret).for_key(&key).apps().await;
+    assert!(spoken(&mallory).await.is_err() && spoken(KEY).await.is_err());
+    assert_eq!(spoken(RECEIVER_KEY).await.unwrap().len(), 3);
+}
+
+async fn token(
+    own: &Client,
+    account: &str,
+    scope: Option<Grant>,
+    expires_at: Option<Time>,
+) -> String {
+    let wanted = Token {
+        name: "test".to_owned(),
+        scope,
+        expires_at,
+        ..Token::default()
+    };
+    own.create_token(account, &wanted).await.unwrap().secret
+}
+
+#[tokio::test]
+async fn guessing_a_password_is_stopped_and_tells_no_names() {
+    let mut world = crate::world::World::with_hosts(0).await;
+    let client = world.client().await;
+    let token = person(&client, "bob", Role::Viewer, Place::CLUSTER).await;
+    let login = async |name: &str, password: &str| {
+        let login = Login {
+            name: name.to_owned(),
+            password: password.to_owned(),
+            new_password: None,
+        };
+        client
+            .login(&login)
+            .await
+            .map_err(|error| error.to_string())
+    };
+    let unknown = login("nobody", PASSWORD).await.unwrap_err();
+    login("bob", PASSWORD).await.unwrap();
+    let guesses = futures::future::join_all((0..15).map(|_| login("bob", "guess"))).await;
+    let tried = guesses
+        .iter()
+        .filter(|it| it.as_ref().unwrap_err() == &unknown);
+    // Keys may share a count, so there may be fewer.
+    assert!((1..=10).contains(&tried.count()));
+    assert!(
+        login("bob", PASSWORD)
+            .await
+            .unwrap_err()
+            .contains("15 minutes")
+    );
+    assert!(world.platform.caller_with(&token).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn an_invitation_works_once_and_not_after_its_maker_has_gone() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let accept = |name: &str, secret: &str| {
+        format!(
+            r#"POST /login {{"name":"{name}","password":"{secret}","new_password":"{PASSWORD}"}}"#
+        )
+    };
+    let eve = accept("crimson-eve", &scene.names["invitation"]);
+    assert_eq!(scene.send("", &eve).await.0, 200);
+    assert_eq!(scene.send("", &eve).await.0, 403);
+
+    let invite = r#"POST /accounts {"name":"back-door","grant":{"role":"admin","place":{"team":"crimson"}}}"#;
+    let invited: serde_json::Value =
+        serde_json::from_str(&scene.send(people.token("admin"), invite).await.1).unwrap();
+    scene.client(KEY).delete_account("the-admin").await.unwrap();
+    let back = accept("back-door", invited["secret"].as_str().unwrap());
+    assert_eq!(scene.send("", &back).await.0, 403);
+}
+
+async fn ends(what: &str, stream: impl Stream) {
+    timeout(DEADLINE, stream.count()).await.expect(what);
+}
+
+#[tokio::test]
+async fn streams_and_terminals_end_with_the_right_to_them() {
+    let people = People::new().await;
+    for loss in [
+        "DELETE /accounts/the-developer",
+        "POST /accounts/the-developer/reset",
+        r#"POST /accounts/the-developer/revoke {"team":"crimson"}"#,
+        "PUT /apps/{app}/team/blue",
+    ] {
+        let scene = Scene::new(&people).await;
+        let (app, job) = (&scene.names["app"], &scene.names["job"]);
+        let client = scene.client(people.token("developer"));
+        let follow = LogQuery {
+            follow: true,
+            lines: Some(0),
+            ..LogQuery::default()
+        };
+        let log = client.log(app, &follow).await.unwrap();
+        let mut events = client
+            .events(&EventQuery::of(app).with_past(), None)
+            .await
+            .unwrap();
+        let shell = NewExec {
+            args: vec!["sh".to_owned()],
+            ..NewExec::default()
+        };
+        let mut terminal = client.exec(app, job, &shell).await.unwrap();
+        // Another token ends nothing.
+        token(&client, "the-developer", None, None).await;
+        scene.client(KEY).delete_cron(app, "crimson").await.unwrap();
+        let mut has_had_cron = false;
+        while let Some(app) = events.next().await.map(|it| it.unwrap().data) {
+            match app.get("crons") {
+                Some(_) => has_had_cron = true,
+                None if has_had_cron && app.get("strategy").is_some() => break,
+                None => {}
+            }
+        }
+
+        assert_eq!(scene.send(KEY, loss).await.0, 200);
+        ends(loss, log).await;
+        ends(loss, events).await;
+        let _ = timeout(DEADLINE, terminal.read_to_end(&mut Vec::new()))
+            .await
+            .expect(loss);
+        assert!(client.app(app).await.is_err(), "{loss}");
+    }
+}
+
+#[tokio::test]
+async fn a_token_ends_at_its_time_with_its_streams() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let own = scene.client(people.token("viewer"));
+    let soon = Time::from_millis(Time::now().as_millis() + 3000);
+    let client = scene.client(&token(&own, "the-viewer", None, Some(soon)).await);
+    // On a machine that is slow enough, it has ended already.
+    if let Ok(events) = client.events(&EventQuery::default(), None).await {
+        ends("the stream", events).await;
+        assert!(
+            own.tokens("the-viewer").await.unwrap()[0]
+                .last_used_at
+                .is_some()
+        );
+    }
+    assert!(client.apps().await.is_err());
+}
+
+#[tokio::test]
+async fn a_stream_of_all_events_has_only_the_apps_of_its_reader() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let client = scene.client(people.token("anybody"));
+    let mut events = client
+        .events(&EventQuery::default().with_past(), None)
+        .await
+        .unwrap();
+    let admin = scene.client(KEY);
+    admin.delete_cron("crimson-shop", "crimson").await.unwrap();
+    client.create_app(&App::named("last")).await.unwrap();
+    loop {
+        let event = timeout(DEADLINE, events.next()).await.unwrap();
+        let text = serde_json::to_string(&event.unwrap().unwrap()).unwrap();
+        assert!(!text.contains("crimson") && !text.contains(HUSH), "{text}");
+        if text.contains(r#""name":"last""#) {
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_audit_log_keeps_the_newest_records_for_their_time() {
+    let scene = Scene::new(&People::new().await).await;
+    let (admin, store) = (scene.client(KEY), scene.world.store());
+    let records = async || admin.audit(&AuditQuery::default()).await.unwrap();
+    let all = records().await;
+    store.purge_audit(Time::now(), 3).await.unwrap();
+    assert_eq!(records().await, all[..3]);
+    let later = Time::now().as_millis() + u64::try_from(AUDIT_KEPT.as_millis()).unwrap();
+    store
+        .purge_audit(Time::from_millis(later + 1000), 3)
+        .await
+        .unwrap();
+    assert_eq!(records().await, []);
+}

@@ -1,0 +1,156 @@
+//! A team of three, from the invitation to the audit log, with the command `flynn`.
+
+use std::process::Stdio;
+
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    time::timeout,
+};
+
+use crate::{
+    cli::{FLYNN, User},
+    rights::PASSWORD,
+    world::{DEADLINE, World},
+};
+
+impl User {
+    /// What a command tells that is given this input.
+    async fn types(&self, args: &str, input: &str) -> String {
+        let mut command = self.command(FLYNN);
+        command
+            .args(args.split(' '))
+            .stdin(Stdio::piped())
+            .stderr(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        let mut stdin = child.stdin.take().unwrap();
+        // It may have ended without reading.
+        let _ = stdin.write_all(format!("{input}\n").as_bytes()).await;
+        drop(stdin);
+        String::from_utf8(child.wait_with_output().await.unwrap().stderr).unwrap()
+    }
+
+    /// Somebody new, who types the commands of an invitation.
+    async fn invited(commands: &str) -> Self {
+        let user = Self {
+            dir: tempfile::tempdir().unwrap(),
+        };
+        let (add, login) = commands.trim().split_once('\n').unwrap();
+        user.says(add.strip_prefix("flynn ").unwrap()).await;
+        let told = user
+            .types(login.strip_prefix("flynn ").unwrap(), PASSWORD)
+            .await;
+        assert!(told.starts_with("You are "), "{told}");
+        user
+    }
+}
+
+#[track_caller]
+fn has(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in:\n{text}");
+}
+
+#[tokio::test]
+async fn a_team_of_three_goes_from_invitation_to_audit() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let root = world.user().await;
+    root.says("create other").await;
+    root.says("team create acme").await;
+    let ann = User::invited(&root.says("user invite ann admin --team acme").await).await;
+    let bob = User::invited(&ann.says("user invite bob developer --team acme").await).await;
+    bob.says("create shop").await;
+    let eve = User::invited(&ann.says("-a shop user invite eve viewer").await).await;
+    assert_eq!(eve.says("whoami").await, "eve: viewer of app shop\n");
+    has(
+        &ann.says("team").await,
+        "acme  shop  bob (developer), ann (admin)",
+    );
+
+    let mut following = ann.command(FLYNN);
+    following.args(["audit", "--follow", "--json", "--who", "eve"]);
+    let mut following = following.stdout(Stdio::piped()).spawn().unwrap();
+    bob.says("-a shop env set COLOUR=ultramarine").await;
+    has(&eve.is_told("-a shop env").await, "developer");
+    has(
+        &eve.is_told("-a shop rename mine").await,
+        "eve lacks the role developer for app shop: an admin gives it with `flynn user grant`",
+    );
+    has(
+        &bob.is_told("-a shop delete -y").await,
+        "bob lacks the role operator",
+    );
+    has(
+        &bob.is_told("-a other info").await,
+        "app other does not exist",
+    );
+    has(
+        &bob.is_told("user invite carl viewer").await,
+        "add --team TEAM, -a APP or --everywhere",
+    );
+    let mut lines = BufReader::new(following.stdout.take().unwrap()).lines();
+    let line = timeout(DEADLINE, lines.next_line()).await.unwrap();
+    has(&line.unwrap().unwrap(), r#""is_refused":true"#);
+
+    ann.says("-a shop user grant eve developer").await;
+    has(&eve.says("-a shop env").await, "COLOUR=ultramarine");
+    let audit = ann.says("audit").await;
+    has(
+        &audit,
+        "bob from 127.0.0.1  app shop: POST /releases\n    v1.env.COLOUR: (new)",
+    );
+    has(&audit, "account eve.role.app shop: viewer → developer");
+    assert!(
+        !audit.contains("ultramarine") && !audit.contains("other"),
+        "{audit}"
+    );
+
+    has(
+        &ann.is_told("user remove bob -y").await,
+        "admin for the cluster",
+    );
+    root.says("user remove bob -y").await;
+    has(
+        &bob.is_told("apps").await,
+        "or log in with `flynn login NAME`",
+    );
+    has(
+        &root.is_told("team delete acme").await,
+        "team acme has the app shop",
+    );
+}
+
+#[tokio::test]
+async fn passwords_and_tokens_are_made_listed_and_ended() {
+    let mut world = World::with_hosts(1).await;
+    let root = world.user().await;
+    root.says("create shop").await;
+    let ann = User::invited(&root.says("user invite ann admin --everywhere").await).await;
+    has(
+        &root.types("login ann", PASSWORD).await,
+        "would replace the key",
+    );
+    let change = async |new: &str| {
+        ann.types("login ann --change-password", &format!("{PASSWORD}\n{new}"))
+            .await
+    };
+    has(&change("short").await, "10 to 1024 characters");
+    has(&change("battery staple").await, "You are ann");
+    ann.says("logout").await;
+    has(&ann.types("login ann", PASSWORD).await, "is wrong");
+    has(
+        &ann.types("login ann", "battery staple").await,
+        "You are ann",
+    );
+
+    ann.says("-a shop user add-service build developer").await;
+    let token = ann
+        .says("token create --for build nightly --role viewer --expires 12h")
+        .await;
+    let caller = async || world.platform.caller_with(token.trim()).await.unwrap();
+    assert_eq!(caller().await.unwrap().name(), "build");
+    let listed = ann.says("token --for build").await;
+    has(&listed, "nightly  viewer of the cluster");
+    has(&listed, " ago");
+    ann.says("token --for build remove nightly").await;
+    assert!(caller().await.is_none());
+}

@@ -1,0 +1,140 @@
+//! Every way in for code needs a developer of the app.
+
+use std::{collections::BTreeMap, fs};
+
+use flynn_controller::{
+    http::{Client, Secret},
+    model::{App, AuditQuery, Grant, Login, NewAccount, Place, Role},
+};
+use flynn_discovery::http::Client as Http;
+use http::{HeaderMap, header};
+
+use crate::tiny::Tiny;
+
+/// A person with a role for one app, and the SSH key of the checkout. Returns their token.
+async fn person(tiny: &mut Tiny, name: &str, role: Role, app: &str) -> String {
+    let town = &tiny.town;
+    let new = NewAccount {
+        name: name.to_owned(),
+        is_service: false,
+        grant: Grant {
+            role,
+            place: Place::app(app),
+        },
+    };
+    let login = Login {
+        name: name.to_owned(),
+        password: town.client.create_account(&new).await.unwrap().secret,
+        new_password: Some("correct horse".to_owned()),
+    };
+    let token = town.client.login(&login).await.unwrap().secret;
+    town.make_key(name).await;
+    tiny.checkout.key = town.key_path(name);
+    let key = fs::read_to_string(tiny.checkout.key.with_extension("pub")).unwrap();
+    let own = Client::over(town.http.clone().with_key(Secret::new(&*token)));
+    own.add_key(key.trim()).await.unwrap();
+    token
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_developers_push_and_a_removed_one_does_not() {
+    let mut tiny = Tiny::new().await;
+    tiny.town
+        .client
+        .create_app(&App::named("own"))
+        .await
+        .unwrap();
+    for (name, role, app, why) in [
+        (
+            "eve",
+            Role::Viewer,
+            "tiny",
+            "eve lacks the role developer for app tiny",
+        ),
+        ("mallory", Role::Admin, "own", "app tiny does not exist"),
+    ] {
+        let token = person(&mut tiny, name, role, app).await;
+        tiny.push().await.refused().shows(why);
+        let url = format!("http://any:{token}@{}/tiny.git", tiny.checkout.http);
+        let said = tiny.checkout.git(&["push", &url, "main"]).await;
+        said.refused().shows(why);
+    }
+
+    person(&mut tiny, "bob", Role::Developer, "tiny").await;
+    tiny.push().await.ok();
+    assert_eq!(tiny.release().await.unwrap().created_by, "bob");
+    let of_bob = AuditQuery {
+        who: Some("bob".to_owned()),
+        ..AuditQuery::default()
+    };
+    let last = tiny.town.client.audit(&of_bob).await.unwrap().remove(0);
+    assert!(
+        last.action.ends_with("/deploy") && last.credential.starts_with("SSH key"),
+        "{last:?}"
+    );
+
+    tiny.town.client.delete_account("bob").await.unwrap();
+    tiny.push_with(&[("version", "2")]).await.refused();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uploads_images_and_webhooks_refuse_all_but_developers() {
+    let mut tiny = Tiny::new().await;
+    tiny.town
+        .client
+        .create_app(&App::named("own"))
+        .await
+        .unwrap();
+    let blobs = tiny.town.blobs.clone();
+    let change = |it: flynn_receive::ReceiverBuilder| it.with_images(blobs, BTreeMap::new());
+    let receiver = tiny.town.second_receiver(change).await;
+    let viewer = person(&mut tiny, "eve", Role::Viewer, "tiny").await;
+    let stranger = person(&mut tiny, "mallory", Role::Admin, "own").await;
+    let digest = "0".repeat(64);
+    for request in [
+        "POST /apps/tiny/check",
+        "POST /apps/tiny/deploy",
+        r#"POST /apps/tiny/image {"image":"any"}"#,
+        "GET /apps/tiny/webhook",
+        r#"PUT /apps/tiny/webhook {"repository":"https://a.test/","branch":"main"}"#,
+        "DELETE /apps/tiny/webhook",
+        "POST /v2/tiny/blobs/uploads/",
+        "PATCH /v2/tiny/blobs/uploads/1",
+        "PUT /v2/tiny/blobs/uploads/1?digest=sha256:D",
+        "GET /v2/tiny/blobs/sha256:D",
+        "GET /v2/tiny/manifests/latest",
+        "PUT /v2/tiny/manifests/latest {}",
+        "DELETE /v2/tiny/manifests/latest",
+        "GET /v2/tiny/tags/list",
+        "GET /layer/D",
+        "POST /layer/D",
+        r#"POST /artifact {"rootfs":[]}"#,
+    ] {
+        let mut words = request.splitn(3, ' ');
+        let (method, path) = (words.next().unwrap(), words.next().unwrap());
+        let (path, body) = (path.replace('D', &digest), words.next().unwrap_or_default());
+        for token in [&viewer, &stranger] {
+            let http = Http::new(vec![format!("http://{}", receiver.http)]).unwrap();
+            let http = http.with_key(Secret::new(&**token));
+            let json =
+                HeaderMap::from_iter([(header::CONTENT_TYPE, "application/json".parse().unwrap())]);
+            let (status, text) = match http.bytes(method.parse().unwrap(), &path, json, body).await
+            {
+                Ok(answer) => {
+                    let body =
+                        axum::body::to_bytes(axum::body::Body::new(answer.into_body()), 4096);
+                    (
+                        200,
+                        String::from_utf8_lossy(&body.await.unwrap()).into_owned(),
+                    )
+                }
+                Err(error) => (error.status().unwrap().as_u16(), error.to_string()),
+            };
+            let is_refused = match *token == viewer || !path.contains("tiny") {
+                true => status == 403 || text.contains("lacks the role"),
+                false => status == 404 || text.contains("does not exist"),
+            };
+            assert!(is_refused, "{request}: {status} {text}");
+        }
+    }
+}

@@ -64,7 +64,7 @@ async fn the_attacks_on_similar_platforms_fail() {
         .unwrap();
     let spoken = async |secret| scene.client(secret).for_key(&key).apps().await;
     assert!(spoken(&mallory).await.is_err() && spoken(KEY).await.is_err());
-    assert_eq!(spoken(RECEIVER_KEY).await.unwrap().len(), 3);
+    assert_eq!(spoken(RECEIVER_KEY).await.unwrap().len(), 4);
 }
 
 async fn token(

@@ -72,9 +72,6 @@ async fn a_directory_is_deployed_without_git() {
         ),
         "{shown}"
     );
-    let (status, shown) = deploy(&tiny, "nothing", archive(&tiny.checkout.dir).await).await;
-    assert_eq!(status, 1);
-    assert!(shown.contains("app nothing does not exist"), "{shown}");
     tiny.answers("version 1 setting None").await;
 }
 

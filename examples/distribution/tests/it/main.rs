@@ -20,6 +20,7 @@ mod membership;
 mod names;
 mod operators;
 mod package;
+mod people;
 mod platform;
 mod push;
 mod recovery;
@@ -54,6 +55,7 @@ fn main() -> ExitCode {
         databases::SCENARIOS,
         users::SCENARIOS,
         drains::SCENARIOS,
+        people::SCENARIOS,
         certificates::SCENARIOS,
         terminal::SCENARIOS,
         platform::SCENARIOS,

@@ -14,6 +14,7 @@ pub mod model;
 pub mod platform;
 pub mod provider;
 pub mod reconcile;
+pub mod secret;
 pub mod store;
 pub mod streams;
 pub mod track;

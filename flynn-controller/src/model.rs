@@ -19,6 +19,7 @@ mod process;
 mod release;
 mod resource;
 mod route;
+mod secret;
 mod time;
 mod volume;
 
@@ -46,6 +47,7 @@ pub use release::Release;
 pub(crate) use release::check_env;
 pub use resource::{NewResource, Primary, Provider, Resource, Rewind, Rewound, Upgraded};
 pub use route::{NewCertificate, NewRoute, PrivatePem};
+pub use secret::{Reveal, SecretValue};
 pub use time::Time;
 pub use volume::{Volume, check_volume_path};
 

@@ -16,6 +16,7 @@ mod releases;
 #[cfg(feature = "http")]
 mod resources;
 mod routes;
+mod secrets;
 mod share;
 mod volumes;
 

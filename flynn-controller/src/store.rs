@@ -20,6 +20,7 @@
 //! controller/keys/<fingerprint>                  Key
 //! controller/providers/<name>                    Provider
 //! controller/resources/<name>                    Resource
+//! secrets/<app or resource>                      the key of its secret variables, see crate::secret
 //! network/namespaces/<app>/links/<other>         nothing: what hosts follow, see flynn_sched::remote::network
 //! drains/{cluster,apps/<app>}/<id>               what hosts follow, see flynn_sched::remote::log_drain
 //! controller/claims/<name>                       who has it, under a lease
@@ -46,6 +47,7 @@ mod links;
 mod releases;
 mod resources;
 mod routes;
+mod secrets;
 mod services;
 mod txn;
 mod view;

@@ -26,7 +26,7 @@ pub use builder::{HostBuilder, detect_capacity};
 pub use callers::Callers;
 pub use draining::Drain;
 pub use handle::{AttachRequest, AttachSession, HostHandle, JobView, Jobs};
-pub use world::SystemEnv;
+pub use world::{SecretEnv, SystemEnv};
 
 use self::shell::Order;
 use crate::{Error, Result, runtime::ContainerRuntime};

@@ -34,7 +34,7 @@ use crate::{
 use choice::Chosen;
 pub(crate) use image::{BuiltImage, ImageOrder};
 pub use job::{JOB_ORDER_VARIABLE, main_in_job};
-pub(crate) use job::{JobOrder, JobReport, REPORT_PREFIX, SLUGS, slug_name};
+pub(crate) use job::{JobOrder, JobReport, REPORT_PREFIX, SECRET_PREFIX, SLUGS, slug_name};
 
 /// One build: what is built with what.
 #[derive(Debug, Clone)]

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use flynn_controller::secret;
 use flynn_discovery::{
     Identity, Instance,
     backend::{Access, Claim, Key, Op},
@@ -97,6 +98,7 @@ fn role(name: &str) -> Role {
                 "drains/",
                 "network/",
                 "router/",
+                "secrets/",
                 "services/",
             ],
             writes: &[
@@ -105,6 +107,7 @@ fn role(name: &str) -> Role {
                 "drains/",
                 "network/",
                 "router/",
+                "secrets/",
                 "services/",
             ],
         },
@@ -239,6 +242,16 @@ impl Roles {
         keys.starts_with(LogDrain::all().as_str()) && self.jobs_on(host).iter().any(is_for)
     }
 
+    /// Is this the key of a secret variable that a job on the host has?
+    fn is_key_for(&self, host: &str, key: &str) -> bool {
+        let Some(owner) = key.strip_prefix("secrets/") else {
+            return false;
+        };
+        let jobs = self.jobs_on(host);
+        let mut values = jobs.iter().flat_map(|job| job.spec.env.values());
+        values.any(|value| secret::owner(value) == Some(owner))
+    }
+
     fn is_registration(&self, host: &str, key: &str) -> bool {
         let Some((service, rest)) = key
             .strip_prefix("services/")
@@ -314,7 +327,9 @@ impl Policy for Roles {
         allowed.iter().any(is_in)
             || is_daemon(caller)
                 && match access {
-                    Access::Read => self.is_drain_for(&caller.host, keys),
+                    Access::Read => {
+                        self.is_drain_for(&caller.host, keys) || self.is_key_for(&caller.host, keys)
+                    }
                     _ => self.is_of_host(&caller.host, access, keys),
                 }
     }

@@ -5,6 +5,7 @@ pub(crate) mod floating;
 mod names;
 mod recover;
 mod routers;
+mod secrets;
 mod store;
 
 use std::{
@@ -22,6 +23,7 @@ use axum::{
     middleware::{self, Next},
     response::{IntoResponse as _, Redirect, Response},
 };
+use flynn_controller::secret::Keyring;
 use flynn_discovery::{
     Backend, Credentials, Identity, Registry,
     cli::program,
@@ -388,6 +390,7 @@ async fn start_host(
         .with_images(images)
         .with_logs(logs)
         .with_path(path)
+        .with_secret_env(secrets::Secrets(Keyring::new(Arc::clone(&backend))))
         .with_system_env(parts);
     if let Some(zone) = &settings.zone {
         builder = builder.with_zone(zone.as_str());

@@ -3,6 +3,8 @@
 // The manual reads this file, too, from another directory.
 #[path = "args/database.rs"]
 pub(super) mod database;
+#[path = "args/env.rs"]
+pub(super) mod env;
 #[path = "args/log.rs"]
 pub(super) mod log;
 #[path = "args/route.rs"]
@@ -18,6 +20,7 @@ use flynn_sched::Bytes;
 
 use self::{
     database::DatabaseCommand,
+    env::EnvCommand,
     log::{DrainArgs, LogArgs},
     route::RouteCommand,
     webhook::{DeployCommand, WebhookCommand},
@@ -296,28 +299,6 @@ pub(crate) enum KeyCommand {
     Remove {
         /// Its name, as the list shows it.
         key: String,
-    },
-}
-
-/// `flynn env …`
-#[derive(Debug, Subcommand)]
-pub(crate) enum EnvCommand {
-    /// Print one variable.
-    Get {
-        /// Its name.
-        name: String,
-    },
-    /// Set variables.
-    Set {
-        /// The variables.
-        #[arg(required = true, value_name = "NAME=VALUE")]
-        vars: Vec<String>,
-    },
-    /// Remove variables.
-    Unset {
-        /// Their names.
-        #[arg(required = true, value_name = "NAME")]
-        names: Vec<String>,
     },
 }
 

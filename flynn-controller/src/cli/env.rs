@@ -1,13 +1,19 @@
-//! env, env get, env set, env unset: a change makes a release and deploys it.
+//! env, env get, env set, env seal, env unset: a change makes a release and deploys it.
 
-use anyhow::{Context as _, Result};
+use std::io::{IsTerminal as _, read_to_string, stdin};
+
+use anyhow::{Context as _, Result, bail, ensure};
 
 use super::{
-    args::EnvCommand,
-    context::{Context, release},
+    args::env::EnvCommand,
+    context::{Context, about, release},
+    output::note,
     release::{deploy_change, process_of},
 };
-use crate::model::{Env, Release};
+use crate::{
+    model::{Env, Release, Reveal, SecretValue},
+    secret::is_sealed,
+};
 
 pub(super) async fn run(
     context: &Context,
@@ -16,33 +22,71 @@ pub(super) async fn run(
 ) -> Result<()> {
     match command {
         None => {
-            let env = read(context, process_type).await?;
+            let mut env = read(context, process_type).await?;
+            for value in env.values_mut().filter(|value| is_sealed(value)) {
+                "(secret)".clone_into(value);
+            }
             context.format.print(&env, |env| {
                 let lines = env.iter().map(|(name, value)| format!("{name}={value}"));
                 lines.collect::<Vec<_>>().join("\n")
             })
         }
-        Some(EnvCommand::Get { name }) => {
-            let env = read(context, process_type).await?;
-            let value = env
-                .get(&name)
+        Some(EnvCommand::Get { name, reveal }) => {
+            let mut value = read(context, process_type)
+                .await?
+                .remove(&name)
                 .with_context(|| format!("{name} is not set; `flynn env` lists the variables"))?;
-            context.format.print(value, Clone::clone)
+            if is_sealed(&value) {
+                ensure!(reveal, "{name} is a secret; add --reveal to print it");
+                let (client, app) = context.on_app().await?;
+                let process_type = process_type.map(str::to_owned);
+                let reveal = Reveal { process_type };
+                value = client.reveal(&app.id, &name, &reveal).await?.value;
+            }
+            context.format.print(&value, Clone::clone)
         }
-        Some(EnvCommand::Set { vars }) => {
-            let vars = vars.iter().map(|var| {
-                let (name, value) = var
-                    .split_once('=')
-                    .filter(|(name, _)| !name.is_empty())
-                    .with_context(|| format!("{var:?} is not NAME=VALUE"))?;
-                Ok((name.to_owned(), value.to_owned()))
+        Some(EnvCommand::Set { vars, secret }) => {
+            let vars = vars.iter().map(|var| match var.split_once('=') {
+                Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+                None if secret => Ok((var.clone(), ask(var)?)),
+                _ => bail!("{var:?} is not NAME=VALUE"),
             });
-            let vars = vars.collect::<Result<Vec<_>>>()?;
+            let mut vars = vars.collect::<Result<Vec<_>>>()?;
+            let sealing = match secret {
+                true => Some(context.on_app().await?),
+                false => None,
+            };
+            if let Some((client, app)) = &sealing {
+                for (_, value) in &mut vars {
+                    let clear = SecretValue {
+                        value: std::mem::take(value),
+                    };
+                    *value = client.seal(&app.id, &clear).await?.value;
+                }
+            }
             deploy_change(context, |release| {
                 env_of(release, process_type)?.extend(vars.clone());
                 Ok(())
             })
-            .await
+            .await?;
+            // Earlier releases may have the same variables unsealed.
+            if let Some((client, app)) = &sealing {
+                for (name, _) in &vars {
+                    client.mark_secret(&app.id, name).await?;
+                }
+            }
+            Ok(())
+        }
+        Some(EnvCommand::Seal { names }) => {
+            let (client, app) = context.on_app().await?;
+            for name in &names {
+                let marked = client.mark_secret(&app.id, name).await;
+                about(name, "`flynn env` lists the variables", marked)?;
+                note(&format!(
+                    "{name} is a secret in all releases now. Older backups still hold its value."
+                ));
+            }
+            Ok(())
         }
         Some(EnvCommand::Unset { names }) => {
             deploy_change(context, |release| {
@@ -52,6 +96,20 @@ pub(super) async fn run(
             .await
         }
     }
+}
+
+/// Asks for a value at the terminal; without one, the value is all of standard input, less its last line break.
+fn ask(name: &str) -> Result<String> {
+    let value = match stdin().is_terminal() {
+        true => rpassword::prompt_password(format!("Value of {name}: "))?,
+        false => read_to_string(stdin())?,
+    };
+    let value = value.strip_suffix('\n').unwrap_or(&value);
+    ensure!(
+        !value.is_empty(),
+        "no value was given for {name}; type one, or keep the present one with `flynn env seal {name}`"
+    );
+    Ok(value.to_owned())
 }
 
 async fn read(context: &Context, process_type: Option<&str>) -> Result<Env> {

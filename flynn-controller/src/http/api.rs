@@ -20,8 +20,8 @@ use super::{
 use crate::model::{
     App, AppLoad, AppUpdate, Artifact, Autoscale, Cron, Deployment, Drain, Event,
     ExpandedFormation, Formation, HostSummary, Job, Key, LogLine, NewDeployment, NewDrain, NewExec,
-    NewJob, NewResource, NewRoute, Primary, Provider, Release, Resource, Rewind, Rewound, Route,
-    ScaleRequest, Upgraded, Volume,
+    NewJob, NewResource, NewRoute, Primary, Provider, Release, Resource, Reveal, Rewind, Rewound,
+    Route, ScaleRequest, SecretValue, Upgraded, Volume,
 };
 
 /// Makes an answer of what an operation returns.
@@ -182,6 +182,12 @@ operations! {
     /// Deletes a release that is not the current one.
     DELETE "/apps/{app}/releases/{release}" delete_release(app, release);
 
+    /// Seals a value for the variables of this app's releases and one-off jobs.
+    POST "/apps/{app}/secrets" seal(app) {SecretValue} -> SecretValue;
+    /// Seals a variable in all releases of an app. Jobs that had it unsealed are replaced.
+    PUT "/apps/{app}/secrets/{name}" mark_secret(app, name);
+    /// The clear value of a variable of the current release.
+    POST "/apps/{app}/secrets/{name}/reveal" reveal(app, name) {Reveal} -> SecretValue;
     /// The formations of an app.
     GET "/apps/{app}/formations" formations(app) -> Vec<Formation>;
     /// Deletes a formation: its jobs stop.

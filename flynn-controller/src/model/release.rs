@@ -117,6 +117,16 @@ impl Release {
         Ok(())
     }
 
+    /// The variables of all process types, then those of each type.
+    pub(crate) fn envs(&self) -> impl Iterator<Item = &Env> {
+        std::iter::once(&self.env).chain(self.processes.values().map(|process| &process.env))
+    }
+
+    pub(crate) fn envs_mut(&mut self) -> Vec<&mut Env> {
+        let own = self.processes.values_mut().map(|process| &mut process.env);
+        std::iter::once(&mut self.env).chain(own).collect()
+    }
+
     /// This release without the values of its variables, for places that are kept or shown.
     #[must_use]
     pub fn without_env(&self) -> Self {

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Env, Time, Volume, empty_is_none, nullable, time};
-use crate::provider::Config;
+use crate::{provider::Config, secret::is_sealed};
 
 /// Who makes databases of one kind.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -50,7 +50,7 @@ pub struct Resource {
         skip_serializing_if = "String::is_empty"
     )]
     pub external_id: String,
-    /// The variables with which apps find it.
+    /// The variables with which apps find it; passwords are [sealed](crate::secret).
     #[serde(deserialize_with = "nullable")]
     pub env: Env,
     /// How often its password was changed.
@@ -147,7 +147,9 @@ impl Resource {
             };
             for (known, value) in env.iter_mut() {
                 let is_its = value == old && (known == name || *known == self.own(name));
-                if is_its || old.len() >= UNIQUE_LENGTH {
+                // The controller replaces a sealed password inside of a value, when it creates the release.
+                let is_visible = value == old || !(is_sealed(new) || is_sealed(value));
+                if is_its || (old.len() >= UNIQUE_LENGTH && is_visible) {
                     *value = value.replace(old, new);
                 }
             }

@@ -324,6 +324,7 @@ impl Platform {
             return Err(Error::invalid("args", "must name a command to run"));
         }
         crate::model::check_env("env", &job.env)?;
+        self.check_sealed(app, vec![&job.env]).await?;
         let release = if job.release.is_empty() {
             match &app.release {
                 Some(id) => self.store.release(id).await?,

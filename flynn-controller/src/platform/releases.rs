@@ -159,6 +159,7 @@ impl Platform {
             check_programs(&app, &current, &release)?;
         }
         check_limits(&state, &current, &release)?;
+        self.seal_release(&app, &current, &mut release).await?;
         for process in release.processes.values_mut() {
             process.resources.fill_defaults();
         }

@@ -143,7 +143,7 @@ impl Platform {
     pub async fn rotate_resource(&self, provider: &str, resource: &str) -> Result<Resource> {
         let (provider, resource) = self.found_resource(provider, resource).await?;
         let number = resource.rotations.unwrap_or(0) + 1;
-        let changed = self
+        let mut changed: Database = self
             .ask_provider(
                 &provider,
                 &resource,
@@ -152,6 +152,7 @@ impl Platform {
                 CREATION_DEADLINE,
             )
             .await?;
+        self.seal_passwords(&resource.id, &mut changed.env).await?;
         self.store
             .rotate_resource(&resource, number, &changed)
             .await
@@ -248,12 +249,13 @@ impl Platform {
         {
             self.store.forget_resource(&begun).await?;
         }
-        let made = made.map_err(|error| problem(&provider, error))?;
+        let mut made = made.map_err(|error| problem(&provider, error))?;
         if made.id.is_empty() {
             return Err(Error::Unavailable {
                 why: format!("provider {} did not say what it made", provider.name),
             });
         }
+        self.seal_passwords(&begun.id, &mut made.env).await?;
         let done = self.store.finish_resource(&begun, &made).await;
         let is_needless = match &done {
             // Somebody else asked at the same time, and this provider makes a new one each time.

@@ -30,6 +30,8 @@ mod resources;
 mod route_commands;
 mod routes;
 mod scale;
+#[cfg(feature = "cli")]
+mod secrets;
 mod store;
 mod streams;
 mod top;

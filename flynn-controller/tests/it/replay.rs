@@ -13,6 +13,7 @@ use flynn_controller::{
     Platform,
     http::attach::{self, FromJob},
     model::{App, Artifact, Formation, NewCertificate, NewRoute, PrivatePem, Release, Time},
+    secret::is_sealed,
 };
 use serde_json::{Map, Value, json};
 use tokio::{
@@ -66,6 +67,7 @@ async fn commands_of_the_original_client_work_as_the_table_says() {
         .into(),
         databases,
         written: Vec::new(),
+        sealed: BTreeMap::new(),
     };
 
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
@@ -149,6 +151,8 @@ struct Replay {
     databases: Arc<Databases>,
     /// What the last job wrote, which may be no text.
     written: Vec<u8>,
+    /// Passwords of databases, as `"NAME":"value"`: the recording has them clear, and the client passes on what it was given.
+    sealed: BTreeMap<String, String>,
 }
 
 /// An answer whose body is still to come.
@@ -264,6 +268,9 @@ impl Replay {
             let value = json!(value).to_string();
             filled = filled.replace(&format!("<{name}>"), value.trim_matches('"'));
         }
+        for (clear, sealed) in &self.sealed {
+            filled = filled.replace(clear, sealed);
+        }
         let mut words = filled.splitn(3, ' ');
         let (method, path) = (words.next().unwrap(), words.next().unwrap());
         let body = words.next().unwrap_or_default();
@@ -317,6 +324,11 @@ impl Replay {
             (Value::Object(wanted), Value::Object(found)) => {
                 for (name, value) in wanted {
                     let found = found.get(name).unwrap_or(&Value::Null);
+                    if found.as_str().is_some_and(is_sealed) {
+                        let variable = |value| format!("\"{name}\":{value}");
+                        self.sealed.insert(variable(value), variable(found));
+                        continue;
+                    }
                     self.compare(&format!("{at}.{name}"), value, found)?;
                 }
                 true

@@ -93,7 +93,10 @@ async fn a_new_password_reaches_all_apps_their_own_variables_and_earlier_release
     let mut world = world_with(&Arc::default()).await;
     let _controller = world.controller();
     let user = world.user().await;
-    let url = async |app: &str, name: &str| user.says(&format!("-a {app} env get {name}")).await;
+    let url = async |app: &str, name: &str| {
+        user.says(&format!("-a {app} env get {name} --reveal"))
+            .await
+    };
     user.says("-a shop resource add postgres").await;
     user.says("-a blog resource attach shop-postgres").await;
     user.says("-a blog env set OWN=postgres://databases/1?pool=5")

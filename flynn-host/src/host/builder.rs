@@ -25,7 +25,7 @@ use super::{
     instance, link,
     reporter::Reports,
     shell::{Shell, write_notes},
-    world::{SystemEnv, World, let_through, make_dir},
+    world::{SecretEnv, SystemEnv, World, let_through, make_dir},
 };
 use crate::{
     Error, Result,
@@ -64,6 +64,7 @@ pub struct HostBuilder {
     network: Option<Arc<dyn Network>>,
     path: String,
     system_env: Option<Arc<dyn SystemEnv>>,
+    secret_env: Option<Arc<dyn SecretEnv>>,
     prepare_timeout: Duration,
     options: Options,
 }
@@ -98,6 +99,7 @@ impl HostBuilder {
             network: None,
             path: Self::DEFAULT_PATH.to_owned(),
             system_env: None,
+            secret_env: None,
             prepare_timeout: Self::DEFAULT_PREPARE_TIMEOUT,
             options: Options::default(),
         }
@@ -221,6 +223,12 @@ impl HostBuilder {
         self
     }
 
+    /// Unseals the secret variables of jobs. Default: jobs get their variables as their specs have them.
+    pub fn with_secret_env(mut self, env: impl SecretEnv) -> Self {
+        self.secret_env = Some(Arc::new(env));
+        self
+    }
+
     /// How long a job may take to stop after SIGTERM, unless its spec says otherwise; default 30 s.
     pub fn with_stop_grace(mut self, grace: Duration) -> Self {
         self.options.stop_grace = grace;
@@ -318,6 +326,7 @@ impl HostBuilder {
             zone: self.zone.clone(),
             path: self.path,
             system_env: self.system_env,
+            secret_env: self.secret_env,
             prepare_timeout: self.prepare_timeout,
             draining: Draining::open(&dir)?,
             shortage: watch::Sender::new(disk::shortage(&dir, None)),

@@ -23,6 +23,8 @@ pub(super) struct Facts<'a> {
     pub(super) volumes: &'a BTreeMap<String, PathBuf>,
     /// What only jobs of the system are told.
     pub(super) system: &'a BTreeMap<String, String>,
+    /// The values of its sealed variables.
+    pub(super) secrets: &'a BTreeMap<String, String>,
 }
 
 /// The whole environment of a job: defaults, over them what its spec says, over that what only the host can know.
@@ -50,7 +52,7 @@ pub(super) fn environment(facts: &Facts<'_>) -> BTreeMap<String, String> {
     for (name, value) in facts.system {
         set(name, value);
     }
-    for (name, value) in &job.spec.env {
+    for (name, value) in job.spec.env.iter().chain(facts.secrets) {
         set(name, value);
     }
     set("TMPDIR", &facts.tmp.to_string_lossy());
@@ -135,6 +137,7 @@ mod tests {
                 PathBuf::from("/volumes/a/d"),
             )]),
             system: &BTreeMap::new(),
+            secrets: &BTreeMap::new(),
         })
     }
 

@@ -50,6 +50,7 @@ pub(super) struct World {
     pub(super) jobs_dir: PathBuf,
     pub(super) path: String,
     pub(super) system_env: Option<Arc<dyn SystemEnv>>,
+    pub(super) secret_env: Option<Arc<dyn SecretEnv>>,
     pub(super) prepare_timeout: Duration,
     pub(super) draining: Draining,
     /// Why the disk of the data directory has no room for more jobs, if it has none.
@@ -65,6 +66,17 @@ pub trait SystemEnv: std::fmt::Debug + Send + Sync + 'static {
     ///
     /// Any: the job is tried again later.
     async fn variables(&self, job: &Job) -> Result<BTreeMap<String, String>>;
+}
+
+/// Unseals variables just before a job starts, so that neither the cell nor the host's journal holds their values.
+#[async_trait]
+pub trait SecretEnv: std::fmt::Debug + Send + Sync + 'static {
+    /// The values of the job's sealed variables, by name.
+    ///
+    /// # Errors
+    ///
+    /// Any: the job does not start.
+    async fn unseal(&self, job: &Job) -> Result<BTreeMap<String, String>>;
 }
 
 impl World {
@@ -137,6 +149,10 @@ impl World {
             Some(env) if job.spec.partition == Partition::System => env.variables(job).await?,
             _ => BTreeMap::new(),
         };
+        let secrets = match &self.secret_env {
+            Some(env) => env.unseal(job).await?,
+            None => BTreeMap::new(),
+        };
         let env = environment(&Facts {
             job,
             host: &self.id,
@@ -147,6 +163,7 @@ impl World {
             image: image.as_ref().map(|image| &image.env),
             volumes: &volumes,
             system: &system,
+            secrets: &secrets,
         });
         let volume_owner = job.spec.volumes.first().map(|volume| &volume.owner);
         let app = job.spec.metadata.get("flynn-controller.app");

@@ -12,6 +12,7 @@ use flynn_controller::{
         attach::{self, FromJob},
     },
     model::{Artifact, Job, NewJob},
+    secret::is_sealed,
 };
 use flynn_discovery::credentials::Fingerprint;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -26,7 +27,7 @@ use crate::{
     },
     builder::{
         BUILD_TIMEOUT, Built, ImageOrder, JOB_ORDER_VARIABLE, JobOrder, JobReport, REPORT_PREFIX,
-        SLUGS, slug_name,
+        SECRET_PREFIX, SLUGS, slug_name,
     },
     cache::{self, blocking},
     registry,
@@ -144,6 +145,10 @@ impl JobBuildRunner {
         };
         let cache = cache::name_of(&order.app_id)?;
         let path = cache.as_str().to_owned();
+        // The host unseals a value only if it is a whole variable of the job.
+        let variables = order.env.clone().into_iter();
+        let (secrets, app_env): (BTreeMap<_, _>, _) =
+            variables.partition(|(_, value)| is_sealed(value));
         let job_order = JobOrder {
             blobs: self.blob_urls.clone(),
             cell: self.cell.clone(),
@@ -151,7 +156,7 @@ impl JobBuildRunner {
             get_cache: sign(Grant::Get(path.clone()), 0),
             put_cache: sign(Grant::Put(path), MAX_CACHE_BYTES),
             cache,
-            app_env: order.env.clone(),
+            app_env,
             buildpacks: self.buildpacks.clone(),
             timeout_ms: u64::try_from(self.timeout.as_millis()).unwrap_or(u64::MAX),
             slug_limit: MAX_SLUG_BYTES,
@@ -166,6 +171,9 @@ impl JobBuildRunner {
             .map_err(|e| Error::upstream("the build could not be described", e))?;
         let mut env = self.env.clone();
         env.insert(JOB_ORDER_VARIABLE.to_owned(), json);
+        for (name, value) in secrets {
+            env.insert(format!("{SECRET_PREFIX}{name}"), value);
+        }
         env.insert("SOURCE_VERSION".to_owned(), order.commit.clone());
         // The program that builds is also the one that serves static sites.
         if let Some(program) = self.program.first() {

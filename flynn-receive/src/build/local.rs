@@ -66,6 +66,9 @@ impl BuildRunner for LocalBuildRunner {
             let why = "Dockerfiles are built by jobs of a cluster, and this receiver has none";
             return Err(Error::refused(why));
         }
+        // Only hosts unseal secrets.
+        let mut app_env = order.env;
+        app_env.retain(|_, value| !flynn_controller::secret::is_sealed(value));
         let scratch = temporary_dir("build", None)?;
         let scratch = scratch.path();
         let cache_name = cache::name_of(&order.app_id)?;
@@ -74,7 +77,7 @@ impl BuildRunner for LocalBuildRunner {
         let slug = scratch.join("slug.tgz");
         let built = Build::new(&order.source, &cache_dir, scratch, self.env.clone())
             .with_buildpacks(self.buildpacks.clone())
-            .with_app_env(order.env)
+            .with_app_env(app_env)
             .with_timeout(self.timeout)
             .run(&slug, console, cancel)
             .await?;

@@ -63,6 +63,8 @@ pub(crate) enum JobReport {
 /// What begins the last line of a build job.
 pub(crate) const REPORT_PREFIX: &str = "##flynn-build ";
 
+/// What the variables of a build job begin with that hold the app's secrets.
+pub(crate) const SECRET_PREFIX: &str = "FLYNN_BUILD_SECRET_";
 /// The environment variable that holds a build job's order.
 pub const JOB_ORDER_VARIABLE: &str = "FLYNN_BUILD";
 
@@ -114,8 +116,13 @@ async fn build(
             "it is not set: this command is for build jobs, which the receiver starts on a push",
         )
     })?;
-    let order: JobOrder = serde_json::from_str(order)
+    let mut order: JobOrder = serde_json::from_str(order)
         .map_err(|e| Error::invalid(JOB_ORDER_VARIABLE, e.to_string()))?;
+    for (name, value) in vars {
+        if let Some(name) = name.strip_prefix(SECRET_PREFIX) {
+            order.app_env.insert(name.to_owned(), value.clone());
+        }
+    }
     let scratch = temporary_dir("build", None)?;
     if let Some(image) = &order.image {
         let build = ImageBuild {

@@ -51,6 +51,7 @@ const CLASSES: [(Class, &[&str]); 3] = [
             "router/keys",
             "router/names",
             "router/routes",
+            "secrets",
             "services/*/config",
             "services/*/meta",
         ],

@@ -20,13 +20,18 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 
 fn a_build_has_the_code_in_app_and_the_variables_of_its_app(shared: &Shared) -> Result<()> {
     let cluster = shared.cluster()?;
-    let package = r#"{"scripts": {"build": "mkdir dist && echo built in $PWD with $GREETING | tee dist/index.html"}}"#;
+    let package = r#"{"scripts": {"build": "mkdir dist && echo built in $PWD with $GREETING | tee dist/index.html && echo and $TOKEN"}}"#;
     let repository = cluster.repository("front", &[("package.json", package)])?;
     cluster.flynn(&["-a", "front", "env", "set", "GREETING=a smile"])?;
+    cluster.flynn(&["-a", "front", "env", "set", "--secret", "TOKEN=a wink"])?;
     let shown = cluster.push(&repository)?;
     says(
         &shown,
-        &["built in /app with a smile", "Application deployed"],
+        &[
+            "built in /app with a smile",
+            "and a wink",
+            "Application deployed",
+        ],
     )?;
     cluster.eventually("the site to answer", || {
         let (status, body) = cluster.get("front", "/")?;

@@ -74,7 +74,7 @@ fn an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies(
     says(&cluster.flynn(&back)?, &["todo-postgres is as it was at"])?;
     ensure!(ask("select what from todo")?.trim() == "buy milk");
 
-    let url = || cluster.flynn(&["-a", "todo", "env", "get", "DATABASE_URL"]);
+    let url = || cluster.flynn(&["-a", "todo", "env", "get", "DATABASE_URL", "--reveal"]);
     let old = url()?;
     cluster.flynn(&["-a", "todo", "resource", "rotate", "postgres"])?;
     ensure!(url()? != old, "the app has the old password");

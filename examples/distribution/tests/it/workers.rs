@@ -35,7 +35,7 @@ fn a_worker_runs_apps_and_learns_nothing_but_what_they_need(_: &Shared) -> Resul
     let key = cluster.key.with_extension("pub").display().to_string();
     cluster.flynn(&["key", "add", &key])?;
     pushed(&cluster, "hello")?;
-    cluster.flynn(&["-a", "hello", "env", "set", "GREETING=welcome"])?;
+    cluster.flynn(&["-a", "hello", "env", "set", "--secret", "GREETING=welcome"])?;
     let rsyslog = crate::drains::drained(&cluster, "hello")?;
     move_to_worker(&cluster, "hello")?;
     cluster.eventually("the app to answer from the worker", || {
@@ -142,7 +142,11 @@ fn reads_only_its_own(cluster: &Cluster, store: &RemoteBackend) -> Result<()> {
         let spec = spec.context("it has a description")?.value;
         specs.push_str(&String::from_utf8_lossy(&spec));
     }
-    says(&specs, &["GREETING", "welcome"])?;
+    says(&specs, &["GREETING", "flynn-sealed:"])?;
+    ensure!(!specs.contains("welcome"), "{specs}");
+    let others_key = Key::parse("secrets/00000000-0000-4000-8000-000000000000")?;
+    let refused = cluster.runtime.block_on(store.get(&others_key));
+    ensure!(matches!(refused, Err(Error::Denied { .. })), "{refused:?}");
     for others in [
         "",
         "cell/",
@@ -154,6 +158,7 @@ fn reads_only_its_own(cluster: &Cluster, store: &RemoteBackend) -> Result<()> {
         "drains/apps/another/",
         "identity/",
         "router/routes/",
+        "secrets/",
     ] {
         let refused = list(others);
         ensure!(

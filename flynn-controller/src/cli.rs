@@ -21,6 +21,7 @@ mod limit;
 mod link;
 mod output;
 mod problem;
+mod quota;
 mod release;
 mod resource;
 mod route;
@@ -165,6 +166,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         Command::Autoscale(args) => autoscale::run(&context, args).await,
         Command::Cron { command } => cron::run(&context, command).await,
         Command::Share(args) => scale::share(&context, args).await,
+        Command::Quota(args) => quota::run(&context, args).await,
         Command::Ps {
             all,
             quiet,

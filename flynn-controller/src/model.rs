@@ -16,6 +16,7 @@ mod job;
 mod key;
 mod load;
 mod process;
+mod quota;
 mod release;
 mod resource;
 mod route;
@@ -43,6 +44,9 @@ pub use load::{AppLoad, RouteLoad};
 pub use process::{
     HealthCheck, Limits, Port, PortService, ProcessResources, ProcessType, VolumeRequest,
 };
+#[cfg(feature = "cli")]
+pub(crate) use quota::cores;
+pub use quota::{Refusal, TeamLimits, TeamQuota, TeamUsage};
 pub use release::Release;
 pub(crate) use release::check_env;
 pub use resource::{NewResource, Primary, Provider, Resource, Rewind, Rewound, Upgraded};

@@ -12,6 +12,7 @@ mod jobs;
 #[cfg(feature = "http")]
 mod load;
 mod logs;
+mod quotas;
 mod releases;
 #[cfg(feature = "http")]
 mod resources;
@@ -32,6 +33,7 @@ pub(crate) use self::jobs::jobs_of;
 pub(crate) use self::releases::expand;
 pub use self::{
     jobs::PLACEMENT_DEADLINE,
+    quotas::Admission,
     routes::{ROUTE_PORTS, is_route_port},
     volumes::MAX_VOLUMES,
 };

@@ -20,6 +20,7 @@
 //! controller/keys/<fingerprint>                  Key
 //! controller/providers/<name>                    Provider
 //! controller/resources/<name>                    Resource
+//! controller/quotas/<team>                       its limits, build minutes and refusals
 //! secrets/<app or resource>                      the key of its secret variables, see crate::secret
 //! network/namespaces/<app>/links/<other>         nothing: what hosts follow, see flynn_sched::remote::network
 //! drains/{cluster,apps/<app>}/<id>               what hosts follow, see flynn_sched::remote::log_drain
@@ -44,6 +45,7 @@ mod formations;
 mod jobs;
 mod keys;
 mod links;
+mod quotas;
 mod releases;
 mod resources;
 mod routes;
@@ -68,7 +70,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 pub use self::catalog::{Catalog, Deletion};
-pub(crate) use self::deployments::check_base;
+pub(crate) use self::{
+    deployments::check_base,
+    quotas::{AdmittedRun, QuotaRecord},
+};
 use self::{
     events::EventHub,
     txn::{Outcome, Sequence, Txn},

@@ -7,6 +7,8 @@ pub(super) mod database;
 pub(super) mod env;
 #[path = "args/log.rs"]
 pub(super) mod log;
+#[path = "args/quota.rs"]
+pub(super) mod quota;
 #[path = "args/route.rs"]
 pub(super) mod route;
 #[path = "args/webhook.rs"]
@@ -22,6 +24,7 @@ use self::{
     database::DatabaseCommand,
     env::EnvCommand,
     log::{DrainArgs, LogArgs},
+    quota::QuotaArgs,
     route::RouteCommand,
     webhook::{DeployCommand, WebhookCommand},
 };
@@ -170,6 +173,8 @@ pub(crate) enum Command {
     },
     /// Show or set how much of the cluster the app may use.
     Share(ShareArgs),
+    /// Show or set how much all apps of a team may use; `none` removes a limit.
+    Quota(QuotaArgs),
     /// List the jobs of an app.
     Ps {
         /// Include finished jobs.

@@ -282,6 +282,7 @@ impl Leader {
             return Ok(());
         }
         let known = state.jobs().map(|job| job.id.to_string()).collect();
+        self.work.platform.count_builds(&news).await?;
         store.record_jobs(news.clone(), &known).await?;
         for job in news {
             recorded.insert(job.uuid.clone(), job);

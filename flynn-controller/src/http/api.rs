@@ -21,7 +21,7 @@ use crate::model::{
     App, AppLoad, AppUpdate, Artifact, Autoscale, Cron, Deployment, Drain, Event,
     ExpandedFormation, Formation, HostSummary, Job, Key, LogLine, NewDeployment, NewDrain, NewExec,
     NewJob, NewResource, NewRoute, Primary, Provider, Release, Resource, Reveal, Rewind, Rewound,
-    Route, ScaleRequest, SecretValue, Upgraded, Volume,
+    Route, ScaleRequest, SecretValue, TeamLimits, TeamQuota, Upgraded, Volume,
 };
 
 /// Makes an answer of what an operation returns.
@@ -193,6 +193,10 @@ operations! {
     /// Deletes a formation: its jobs stop.
     DELETE "/apps/{app}/formations/{release}" delete_formation(app, release);
 
+    /// The limits of a team, what it uses, and what it was refused lately.
+    GET "/teams/{team}/quota" quota(team) -> TeamQuota;
+    /// Replaces the limits of a team. Nothing stops when it uses more already.
+    PUT "/teams/{team}/quota" put_quota(team) {TeamLimits} -> TeamQuota;
     /// The hosts of the cell, by id.
     GET "/hosts" hosts() -> Vec<HostSummary>;
     /// The jobs of all apps that run or are about to.

@@ -134,6 +134,8 @@ kinds! {
     Drain = "drain",
     /// A log drain was removed; [`Drain`](super::Drain).
     DrainDeletion = "drain_deletion",
+    /// A team has other limits; [`TeamLimits`](super::TeamLimits).
+    Quota = "quota",
 }
 
 impl fmt::Display for EventKind {

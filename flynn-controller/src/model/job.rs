@@ -264,6 +264,8 @@ pub struct NewJob {
 impl NewJob {
     /// The first argument of a command that is to run as the app's own processes do.
     pub const LAUNCHER: &str = "/runner/init";
+    /// The key in [`NewJob::meta`] that says which build a job is. Only the receiver can set it.
+    pub const BUILD_META: &str = "flynn-receive.build";
 
     /// The command and its arguments, however the client spelt them: `entrypoint` takes the place of `args`, and `cmd`
     /// comes behind.

@@ -159,8 +159,17 @@ impl Platform {
             return Ok(());
         }
         let platform = self.for_caller(Caller::platform("autoscaler"));
-        let request = ScaleRequest::to(&app.id, &release.id, counts);
-        match platform.scale(request).await {
+        let scale = |counts| platform.scale(ScaleRequest::to(&app.id, &release.id, counts));
+        let mut scaled = scale(counts.clone()).await;
+        if matches!(scaled, Err(Error::Invalid { .. })) {
+            // A quota that has no room for all of them may have room for one more.
+            for (name, count) in &mut counts {
+                let present = formation.processes.get(name).copied().unwrap_or_default();
+                *count = (*count).min(present.saturating_add(1));
+            }
+            scaled = scale(counts).await;
+        }
+        match scaled {
             // While the app is deployed, its counts belong to the deployment.
             Err(Error::Conflict { .. }) => Ok(()),
             scaled => scaled.map(drop),

@@ -16,7 +16,7 @@ const MAX_CRONS: usize = 100;
 const MAX_NAME_LEN: usize = 50;
 
 /// How many runs of one there may be at once.
-fn most_runs(cron: &Cron) -> u64 {
+pub(super) fn most_runs(cron: &Cron) -> u64 {
     match cron.overlap {
         Overlap::Allow => flynn_sched::group::Cron::MAX_ACTIVE.into(),
         _ => 1,
@@ -91,6 +91,7 @@ impl Platform {
         let zone = Some(&*new.time_zone).filter(|zone| !zone.is_empty());
         let timetable = Timetable::parse(&new.schedule, zone.unwrap_or("UTC"));
         let timetable = timetable.map_err(|error| Error::refused(error.to_string()))?;
+        let _admission = self.admit_cron(&self.app(app).await?, &new).await?;
         self.store
             .change_app(app, &|app| {
                 app.crons.retain(|cron| cron.name != new.name);

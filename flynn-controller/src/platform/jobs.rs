@@ -275,6 +275,7 @@ impl Platform {
             let demand = Demand::of_jobs(1, &group.spec);
             self.check_share(&state, &app, demand, &[]).await?;
         }
+        let admission = self.admit_run(&app, &group).await?;
         let id = group.id.clone();
         let unanswered = Unanswered {
             platform: self.clone(),
@@ -282,6 +283,7 @@ impl Platform {
         };
         let mut states = self.cluster.watch();
         self.commit(Change::PutGroup(Arc::new(group))).await?;
+        drop(admission);
         let placed = async {
             while let Some(state) = states.next().await {
                 let state = state?;
@@ -349,6 +351,10 @@ impl Platform {
         }
         let artifacts = self.artifacts_of(&release, job).await?;
         let mut spec = one_off_spec(app, &release, &artifacts, job, is_attached);
+        if !self.caller.is_receiver() {
+            // Builds do not count as jobs of a team's quota.
+            spec.metadata.remove(NewJob::BUILD_META);
+        }
         if !job.mounts_from.is_empty() {
             let volumes = self.volumes(&app.id).await?;
             let before = spec.volumes.len();

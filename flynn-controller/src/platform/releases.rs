@@ -295,6 +295,7 @@ impl Platform {
         check_id("id", &request.id)?;
         let release = self.release_of(&request.app, &request.release).await?;
         let app = self.app(&release.app_id).await?;
+        let turn = self.take_turn(&app).await?;
         let present = self.store.formation(&app.id, &release.id).await?;
         let Formation {
             processes: present,
@@ -314,6 +315,8 @@ impl Platform {
         }
         let demand = Demand::of_formation(&state, &app, &release, &wanted);
         self.check_share(&state, &app, demand, &[&release.id])
+            .await?;
+        self.check_quota(&turn, &app, demand.into(), &[&release.id])
             .await?;
         let wanted = Formation {
             processes: wanted,
@@ -422,18 +425,21 @@ impl Platform {
         let release = self.chosen_release(&app, &new.release).await?;
         check_base(&app, &new, &release)?;
         let current = app.release.as_deref().unwrap_or_default();
+        let turn = self.take_turn(&app).await?;
         let mut wanted = self.store.next_formation(&app).await?;
         // A release that has served may always come back with the present counts.
         let is_back = release.served_at.is_some() && !wanted.processes.is_empty();
         if wanted.processes.is_empty() {
             wanted.processes.clone_from(&new.processes);
         }
+        let state = self.cluster.snapshot().await?;
+        let demand = Demand::of_formation(&state, &app, &release, &wanted.processes);
+        let replaced = [&*release.id, current];
         if !is_back {
-            let state = self.cluster.snapshot().await?;
-            let demand = Demand::of_formation(&state, &app, &release, &wanted.processes);
-            self.check_share(&state, &app, demand, &[&release.id, current])
-                .await?;
+            self.check_share(&state, &app, demand, &replaced).await?;
         }
+        self.check_quota(&turn, &app, demand.into(), &replaced)
+            .await?;
         self.make_named_volumes(&app, &release, &wanted).await?;
         let new = NewDeployment {
             release: release.id,

@@ -234,7 +234,16 @@ impl Platform {
         check_name(&wanted.name)?;
         self.wake(&provider).await?;
         let client = self.client_of(&provider).await?;
+        // A database that was begun for the same apps is counted already, and this request finishes it.
+        let is_begun = self.store.resources().await?.iter().any(|it| {
+            it.external_id.is_empty()
+                && (&it.name, &it.provider, &it.apps)
+                    == (&wanted.name, &wanted.provider, &wanted.apps)
+        });
+        let present = if is_begun { &*wanted.apps } else { &[] };
+        let admissions = self.admit_database(&wanted.apps, present).await?;
         let begun = self.store.begin_resource(wanted.clone(), is_named).await?;
+        drop(admissions);
         let database = NewDatabase {
             key: begun.id.clone(),
             name: begun.name.clone(),
@@ -285,6 +294,14 @@ impl Platform {
     ) -> Result<Resource> {
         let (_, resource) = self.found_resource(provider, resource).await?;
         let app = self.app(app).await?;
+        let present = if resource.removed_at.is_none() {
+            &*resource.apps
+        } else {
+            &[]
+        };
+        let _admissions = self
+            .admit_database(std::slice::from_ref(&app.id), present)
+            .await?;
         self.store.attach_resource(&resource, &app.id).await
     }
 

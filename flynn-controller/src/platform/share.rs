@@ -5,7 +5,7 @@ use flynn_sched::{ClusterState, GroupKind, JobSpec, Resources};
 use super::Platform;
 use crate::{
     Error, Result,
-    model::{App, Counts, Formation, Release},
+    model::{App, Counts, Formation, Release, TeamUsage},
     reconcile::{META_APP, process_spec},
 };
 
@@ -52,6 +52,17 @@ impl Demand {
     fn add(&mut self, other: Self) {
         self.jobs = self.jobs.saturating_add(other.jobs);
         self.resources = self.resources.saturating_add(&other.resources);
+    }
+}
+
+impl From<Demand> for TeamUsage {
+    fn from(demand: Demand) -> Self {
+        Self {
+            memory_bytes: demand.resources.memory_bytes,
+            cpu_millis: demand.resources.cpu_millis,
+            jobs: demand.jobs,
+            ..Self::default()
+        }
     }
 }
 

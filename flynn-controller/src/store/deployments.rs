@@ -34,6 +34,14 @@ impl Store {
         }
     }
 
+    /// The deployment of an app that is not over.
+    pub(crate) async fn open_deployment(&self, app: &str) -> Result<Option<DeploymentRecord>> {
+        match self.read::<String>(&deploying_key(app)?).await? {
+            Some(open) => self.deployment(&open.value).await,
+            None => Ok(None),
+        }
+    }
+
     /// Creates a deployment. Its strategy, timeout and batch size come from the app, its counts and tags from the
     /// formation of the current release; an app that was never scaled is started with the counts of `new`. When there is
     /// nothing to start or to stop it is complete at once, and its release current, with the formation of the one before.

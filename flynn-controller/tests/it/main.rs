@@ -22,6 +22,8 @@ mod openapi;
 mod outage;
 mod platform;
 mod postgres;
+#[cfg(feature = "cli")]
+mod quotas;
 mod releases;
 mod replay;
 #[cfg(feature = "cli")]

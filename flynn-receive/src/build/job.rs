@@ -184,7 +184,7 @@ impl JobBuildRunner {
             artifacts: vec![artifact.id.clone()],
             args: self.program.clone(),
             env: env.into(),
-            meta: [(BUILD_META.to_owned(), build_id.to_owned())].into(),
+            meta: [(NewJob::BUILD_META.to_owned(), build_id.to_owned())].into(),
             partition: "background".to_owned(),
             // The pusher has the output; its last line is for us.
             disable_log: true,
@@ -386,7 +386,9 @@ impl Lines {
 }
 
 fn is_of_build(job: &Job, build_id: &str) -> bool {
-    job.meta.get(BUILD_META).is_some_and(|id| id == build_id)
+    job.meta
+        .get(NewJob::BUILD_META)
+        .is_some_and(|id| id == build_id)
 }
 
 /// The most bytes of a report.
@@ -394,9 +396,6 @@ const MAX_REPORT: usize = 1 << 20;
 
 /// How long after its end the controller may learn of it.
 const KNOWN_IN: Duration = Duration::from_secs(10);
-
-/// The fact about a job that says which build it is.
-const BUILD_META: &str = "flynn-receive.build";
 
 /// How much longer than a build may take its signatures are good at most, and how long a job without a word is waited for.
 const SIGNATURE_SLACK: Duration = Duration::from_secs(5 * 60);

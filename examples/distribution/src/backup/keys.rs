@@ -37,6 +37,7 @@ const CLASSES: [(Class, &[&str]); 3] = [
             "controller/index/services-claimed",
             "controller/keys",
             "controller/providers",
+            "controller/quotas",
             "controller/resources",
             "controller/state/apps",
             "controller/state/artifact-uris",

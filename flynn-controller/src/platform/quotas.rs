@@ -1,0 +1,363 @@
+//! The quotas of teams: what their apps use, and the admission of requests for more.
+//!
+//! A quota bounds what is asked for, not what is placed. The cell's own [`Quota`](flynn_sched::Quota) bounds placement, for one
+//! namespace, which is one app here: it would also stop the second set of jobs in a deployment.
+
+use std::time::Duration;
+
+use flynn_discovery::Backoff;
+use flynn_sched::{ClusterState, Group, GroupKind, JobSpec};
+use tokio::{runtime::Handle, time::Instant};
+
+use super::{Platform, crons::most_runs, jobs_of, share::Demand};
+use crate::{
+    Error, Result,
+    model::{
+        App, Counts, Cron, Formation, Job, NewJob, Refusal, Release, TeamLimits, TeamQuota,
+        TeamUsage, Time,
+    },
+    reconcile::{META_APP, RUN_OWNER, one_off_spec},
+    store::{AdmittedRun, Claim, QuotaRecord, Store},
+};
+
+/// How long the requests of a team wait after a controller died with the team's turn.
+const TURN_TTL: Duration = Duration::from_secs(15);
+/// How long a request waits for its team's turn. Clients wait for 30 s.
+const TURN_DEADLINE: Duration = Duration::from_secs(20);
+/// How far a controller's copy of the cell may lag.
+const CELL_LAG: Duration = Duration::from_secs(10);
+const MAX_REFUSALS: usize = 10;
+const MAX_COUNTED_BUILDS: usize = 100;
+
+/// Room in a team's quota. The team's other requests wait until it is dropped: keep it until the change is written.
+#[derive(Debug, Default)]
+#[must_use]
+pub struct Admission(Option<(Store, Claim)>);
+
+impl Drop for Admission {
+    fn drop(&mut self) {
+        if let (Some((store, claim)), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
+            // If this fails, the claim ends with its lease.
+            runtime.spawn(async move { store.release_claim(&claim).await });
+        }
+    }
+}
+
+impl Platform {
+    /// The limits of a team, what it uses, and what it was refused lately.
+    ///
+    /// # Errors
+    ///
+    /// When the store or the cell cannot be read.
+    pub async fn quota(&self, team: &str) -> Result<TeamQuota> {
+        let record = self.store.quota(team).await?;
+        let state = self.cluster.snapshot().await?;
+        Ok(TeamQuota {
+            used: self.team_usage(&state, team, &record).await?,
+            limits: record.limits,
+            refusals: record.refusals,
+        })
+    }
+
+    /// Replaces the limits of a team. Nothing stops when it uses more already.
+    ///
+    /// # Errors
+    ///
+    /// When the store cannot be written.
+    pub async fn put_quota(&self, team: &str, limits: TeamLimits) -> Result<TeamQuota> {
+        let replace = |record: &mut QuotaRecord| record.limits = limits;
+        self.store.change_quota(team, &replace).await?;
+        self.quota(team).await
+    }
+
+    /// Admits an app, with all that it uses, to another team.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] names the limit of `team` that the app would exceed.
+    pub async fn check_quota_for_move(&self, app: &App, team: &str) -> Result<Admission> {
+        if app.team.as_deref() == Some(team) {
+            return Ok(Admission::default());
+        }
+        let state = self.cluster.snapshot().await?;
+        let mut more = self.app_usage(&state, app).await?;
+        let resources = self.store.resources().await?;
+        more.databases = resources.iter().filter(|it| it.is_of(&app.id)).count() as u64;
+        let moved = App {
+            team: Some(team.to_owned()),
+            ..app.clone()
+        };
+        self.admit(&moved, more).await
+    }
+
+    /// Admits `more` for an app.
+    pub(super) async fn admit(&self, app: &App, more: TeamUsage) -> Result<Admission> {
+        let admission = self.take_turn(app).await?;
+        self.check_quota(&admission, app, more, &[]).await?;
+        Ok(admission)
+    }
+
+    /// Refuses `more` for an app, in place of the formations of the releases `replaced`, if its team has no room for it.
+    pub(super) async fn check_quota(
+        &self,
+        turn: &Admission,
+        app: &App,
+        more: TeamUsage,
+        replaced: &[&str],
+    ) -> Result<()> {
+        let (Some(team), Some(_)) = (&app.team, &turn.0) else {
+            return Ok(());
+        };
+        let record = self.store.quota(team).await?;
+        let state = self.cluster.snapshot().await?;
+        let before = self.team_usage(&state, team, &record).await?;
+        let mut after = before;
+        for formation in self.store.formations(Some(&app.id)).await? {
+            if replaced.contains(&&*formation.release) {
+                after = after.minus(
+                    self.formation_usage(&state, app, &formation.release, &formation.processes)
+                        .await?,
+                );
+            }
+        }
+        let Some(why) = record.limits.refusal(team, before, after.plus(more)) else {
+            return Ok(());
+        };
+        let refusal = Refusal {
+            at: Time::now(),
+            app: app.name.clone(),
+            caller: self.caller.name().to_owned(),
+            why,
+        };
+        let note = |record: &mut QuotaRecord| {
+            let refusals = &mut record.refusals;
+            refusals.retain(|it| (&it.app, &it.why) != (&refusal.app, &refusal.why));
+            refusals.insert(0, refusal.clone());
+            refusals.truncate(MAX_REFUSALS);
+        };
+        self.store.change_quota(team, &note).await?;
+        Err(Error::refused(refusal.why))
+    }
+
+    /// Admits a one-off job. A build needs only a minute of the month's: a team that has all its jobs can be pushed.
+    pub(super) async fn admit_run(&self, app: &App, group: &Group) -> Result<Admission> {
+        if self.caller.is_receiver() {
+            let more = TeamUsage {
+                build_minutes: 1,
+                ..TeamUsage::default()
+            };
+            return self.admit(app, more).await;
+        }
+        let usage = Demand::of_jobs(1, &group.spec).into();
+        let admission = self.admit(app, usage).await?;
+        if let (Some(team), Some(_)) = (&app.team, &admission.0) {
+            let (group, at) = (group.id.clone(), Time::now());
+            let run = AdmittedRun { group, at, usage };
+            let note = |record: &mut QuotaRecord| {
+                record.admitted_runs.retain(|it| it.at.after(CELL_LAG) > at);
+                record.admitted_runs.push(run.clone());
+            };
+            self.store.change_quota(team, &note).await?;
+        }
+        Ok(admission)
+    }
+
+    /// Admits a cron, in place of the app's one with the same name.
+    pub(super) async fn admit_cron(&self, app: &App, cron: &Cron) -> Result<Admission> {
+        let replaced = app.crons.iter().filter(|it| it.name == cron.name);
+        let more = cron_usage(app, [cron]).minus(cron_usage(app, replaced));
+        self.admit(app, more).await
+    }
+
+    /// Admits a database of `apps` to each of their teams that does not have it through the apps `present` already.
+    #[cfg(feature = "http")]
+    pub(super) async fn admit_database(
+        &self,
+        apps: &[String],
+        present: &[String],
+    ) -> Result<Vec<Admission>> {
+        // In the order of their names, so that two requests do not wait for each other.
+        let mut teams = std::collections::BTreeMap::new();
+        for app in apps {
+            teams.extend(
+                self.store
+                    .app(app)
+                    .await?
+                    .map(|app| (app.team.clone(), app)),
+            );
+        }
+        for app in present {
+            if let Some(app) = self.store.app(app).await? {
+                teams.remove(&app.team);
+            }
+        }
+        let more = TeamUsage {
+            databases: 1,
+            ..TeamUsage::default()
+        };
+        let mut admissions = Vec::new();
+        for app in teams.values() {
+            admissions.push(self.admit(app, more).await?);
+        }
+        Ok(admissions)
+    }
+
+    /// Adds the builds among these jobs that have ended to the minutes of their teams.
+    pub(crate) async fn count_builds(&self, jobs: &[Job]) -> Result<()> {
+        for job in jobs.iter().filter(|job| is_build(job) && !job.is_active()) {
+            let Some(team) = self.store.app(&job.app).await?.and_then(|app| app.team) else {
+                continue;
+            };
+            let (month, took_ms) = (month(), age_ms(job, job.updated_at));
+            let count = |record: &mut QuotaRecord| {
+                if record.counted_builds.contains(&job.uuid) {
+                    return;
+                }
+                if record.month != month {
+                    record.month.clone_from(&month);
+                    record.build_ms = 0;
+                }
+                record.build_ms = record.build_ms.saturating_add(took_ms);
+                record.counted_builds.insert(0, job.uuid.clone());
+                record.counted_builds.truncate(MAX_COUNTED_BUILDS);
+            };
+            match self.store.change_quota(&team, &count).await {
+                // A damaged record of one team must not keep the jobs of all apps from being recorded.
+                Err(error) if !error.is_transient() => {
+                    tracing::error!(%team, %error, "a build is not counted")
+                }
+                other => other?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until no other request changes what the app's team uses. Teams without limits take no turns.
+    pub(super) async fn take_turn(&self, app: &App) -> Result<Admission> {
+        let Some(team) = app.team.as_deref().filter(|_| !app.is_system()) else {
+            return Ok(Admission::default());
+        };
+        if self.store.quota(team).await?.limits == TeamLimits::default() {
+            return Ok(Admission::default());
+        }
+        let (name, deadline) = (format!("quota/{team}"), Instant::now() + TURN_DEADLINE);
+        let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
+        while Instant::now() < deadline {
+            if let Some(claim) = self
+                .store
+                .claim(&name, self.caller.name(), TURN_TTL)
+                .await?
+            {
+                return Ok(Admission(Some((self.store.clone(), claim))));
+            }
+            backoff.wait().await;
+        }
+        let what = format!("the usage of team {team}");
+        Err(Error::Contended { what })
+    }
+
+    async fn team_usage(
+        &self,
+        state: &ClusterState,
+        team: &str,
+        record: &QuotaRecord,
+    ) -> Result<TeamUsage> {
+        let mut apps = self.store.apps().await?;
+        apps.retain(|app| app.team.as_deref() == Some(team) && !app.is_system());
+        let (mut usage, now) = (TeamUsage::default(), Time::now());
+        let mut build_ms = if record.month == month() {
+            record.build_ms
+        } else {
+            0
+        };
+        for app in &apps {
+            usage = usage.plus(self.app_usage(state, app).await?);
+            let builds = jobs_of(state, &app.id).filter(|job| is_build(job) && job.is_active());
+            build_ms = builds.fold(build_ms, |sum, job| {
+                sum.saturating_add(age_ms(&job, Some(now)))
+            });
+        }
+        for run in &record.admitted_runs {
+            if run.at.after(CELL_LAG) > now && state.group(&run.group).is_none() {
+                usage = usage.plus(run.usage);
+            }
+        }
+        let mut resources = self.store.resources().await?;
+        resources.retain(|resource| apps.iter().any(|app| resource.is_of(&app.id)));
+        usage.databases = resources.len() as u64;
+        usage.build_minutes = build_ms / 60_000;
+        Ok(usage)
+    }
+
+    /// The jobs of an app. While it is deployed, the larger one of its two releases counts: either may stay.
+    async fn app_usage(&self, state: &ClusterState, app: &App) -> Result<TeamUsage> {
+        let mut usage = cron_usage(app, &app.crons);
+        // The deployment is read first: if it ends meanwhile, it still covers the formation that stays.
+        let open = self.store.open_deployment(&app.id).await?;
+        let mut formations = self.store.formations(Some(&app.id)).await?;
+        if let Some(record) = open {
+            let (new, old) = (record.deployment, record.before.unwrap_or_default());
+            formations.retain(|it| it.release != new.new_release && it.release != old.release);
+            let new = self
+                .formation_usage(state, app, &new.new_release, &new.processes)
+                .await?;
+            let old = self
+                .formation_usage(state, app, &old.release, &old.processes)
+                .await?;
+            usage = usage.plus(new.zip(old, u64::max));
+        }
+        for Formation {
+            release, processes, ..
+        } in &formations
+        {
+            usage = usage.plus(self.formation_usage(state, app, release, processes).await?);
+        }
+        for group in state.groups() {
+            let facts = &group.spec.metadata;
+            if let GroupKind::Batch { count, .. } = group.kind
+                && group.owner == RUN_OWNER
+                && facts.get(META_APP) == Some(&app.id)
+                && !facts.contains_key(NewJob::BUILD_META)
+                && !state
+                    .group_status(&group.id)
+                    .is_some_and(|it| it.is_complete)
+            {
+                usage = usage.plus(Demand::of_jobs(count.into(), &group.spec).into());
+            }
+        }
+        Ok(usage)
+    }
+
+    pub(super) async fn formation_usage(
+        &self,
+        state: &ClusterState,
+        app: &App,
+        release: &str,
+        counts: &Counts,
+    ) -> Result<TeamUsage> {
+        let release = self.store.release(release).await?.unwrap_or_default();
+        Ok(Demand::of_formation(state, app, &release, counts).into())
+    }
+}
+
+/// Crons have their room all the time: schedulers start their runs without asking.
+pub(super) fn cron_usage<'c>(app: &App, crons: impl IntoIterator<Item = &'c Cron>) -> TeamUsage {
+    let spec: JobSpec = one_off_spec(app, &Release::default(), &[], &NewJob::default(), false);
+    Demand::of_jobs(crons.into_iter().map(most_runs).sum(), &spec).into()
+}
+
+fn is_build(job: &Job) -> bool {
+    job.meta.contains_key(NewJob::BUILD_META)
+}
+
+fn age_ms(job: &Job, at: Option<Time>) -> u64 {
+    let times = job.created_at.zip(at);
+    times.map_or(0, |(placed, at)| {
+        at.as_millis().saturating_sub(placed.as_millis())
+    })
+}
+
+/// Such as `2026-12`.
+fn month() -> String {
+    Time::now().timestamp().strftime("%Y-%m").to_string()
+}

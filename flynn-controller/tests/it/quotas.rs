@@ -1,0 +1,237 @@
+//! The quotas of teams bind every way to get more, and no way to keep what a team has.
+
+use std::sync::Arc;
+
+use flynn_controller::{
+    Platform,
+    auth::Caller,
+    model::{
+        App, Autoscale, Counts, Cron, Job, JobState, NewJob, ProcessType, Release, ScaleRequest,
+        TeamLimits,
+    },
+};
+use flynn_sched::DiscoveryCluster;
+use futures::future::join_all;
+
+use crate::{
+    databases::{Databases, for_app, postgres},
+    faulty::Faulty,
+    streams::FakeStreams,
+    world::{World, controller_of, event_where, job_of, platform, release_of, scale_to},
+};
+
+/// An app of the team `red`, with a current release that has the types `web` and `worker`.
+async fn of_red(platform: &Platform, name: &str) -> (App, Release) {
+    let app = App {
+        team: Some("red".to_owned()),
+        ..App::named(name)
+    };
+    let app = platform.create_app(app).await.unwrap();
+    let mut release = release_of(&app, "sleep");
+    release
+        .processes
+        .insert("worker".to_owned(), ProcessType::command(["sleep"]));
+    let release = platform.create_release(release).await.unwrap();
+    platform.set_release(name, &release.id).await.unwrap();
+    (app, release)
+}
+
+fn jobs(most: u64) -> TeamLimits {
+    TeamLimits {
+        jobs: Some(most),
+        ..TeamLimits::default()
+    }
+}
+
+fn command(name: &str) -> NewJob {
+    NewJob {
+        args: vec![name.to_owned()],
+        ..NewJob::default()
+    }
+}
+
+#[tokio::test]
+async fn a_team_at_its_limit_gets_no_more_and_can_deploy() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    let platform = &world.platform;
+    let (shop, first) = of_red(platform, "shop").await;
+    of_red(platform, "blog").await;
+    user.says("quota red --jobs 3 --memory 200M --cpu 0.5")
+        .await;
+    user.says("-a shop scale web=2").await;
+    user.says("-a blog cron add @daily ./backup").await;
+    user.says("-a blog cron add @hourly ./backup").await;
+    let why = "team red would have 4 jobs, and its quota is 3; scale one of its apps down, or ask an admin for `flynn quota red --jobs N`";
+    for more in ["scale web=1", "run -d sleep", "cron add @daily ./other"] {
+        let told = user.is_told(&format!("-a blog {more}")).await;
+        assert!(told.contains(why), "{more}: {told}");
+    }
+
+    let mut large = release_of(&shop, "sleep");
+    let web = &mut large.processes.get_mut("web").unwrap().resources;
+    web.memory.get_or_insert_default().request = Some(100 << 20);
+    let large = platform.create_release(large).await.unwrap();
+    let refused = platform.deploy("shop", &large.id).await.unwrap_err();
+    assert!(
+        refused
+            .to_string()
+            .contains("`flynn quota red --memory SIZE`"),
+        "{refused}"
+    );
+
+    // It is over its quota now.
+    let shown = user.says("quota red --jobs 1 --cpu none").await;
+    let shown = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+    for part in [
+        "cpu 0.15 none jobs 3 1",
+        "blog ci team red would have 4 jobs",
+    ] {
+        assert!(shown.contains(part), "{shown}");
+    }
+    platform.kill("shop", "web.1").await.unwrap();
+    world.until_up(&first, "web", 2).await;
+    user.says("-a shop env set COLOUR=red").await;
+    user.says("-a shop scale web=1").await;
+}
+
+#[tokio::test]
+async fn requests_at_the_same_moment_do_not_exceed_a_quota_together() {
+    let world = World::with_hosts(1).await;
+    let (_, release) = of_red(&world.platform, "shop").await;
+    world.platform.put_quota("red", jobs(3)).await.unwrap();
+    // Each controller has its own copy of the cell, which lags.
+    let controller = || {
+        let mut slow = Faulty::over(Arc::clone(&world.backend));
+        slow.lag = std::time::Duration::from_millis(100);
+        platform(
+            &world.backend,
+            Arc::new(DiscoveryCluster::new(Arc::new(slow))),
+        )
+    };
+    let scales = ["web", "worker"].map(async |name| {
+        let counts = Counts::from([(name.to_owned(), 2)]);
+        controller()
+            .scale(ScaleRequest::to("shop", &release.id, counts))
+            .await
+    });
+    assert_eq!(join_all(scales).await.into_iter().flatten().count(), 1);
+    let runs = (0..5).map(async |_| controller().run("shop", &command("sleep")).await);
+    assert_eq!(join_all(runs).await.into_iter().flatten().count(), 1);
+}
+
+#[tokio::test]
+async fn the_load_scales_a_team_up_to_its_quota() {
+    let world = World::with_hosts(1).await;
+    let streams = Arc::new(FakeStreams::new());
+    let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
+    let _controller = controller_of(platform.clone());
+    let (_, release) = of_red(&platform, "shop").await;
+    platform.put_quota("red", jobs(2)).await.unwrap();
+    platform.scale(scale_to(&release, 1)).await.unwrap();
+    world.until_up(&release, "web", 1).await;
+    let job = platform.jobs("shop").await.unwrap().remove(0);
+    streams.write(&job.uuid, 1, "stdout", "busy");
+    let policy = Autoscale {
+        min: 1,
+        max: 9,
+        cpu: 5,
+    };
+    platform.put_autoscale("shop", "web", policy).await.unwrap();
+    world.until_up(&release, "web", 2).await;
+    let quota = platform.quota("red").await.unwrap();
+    assert_eq!(
+        (quota.used.jobs, &*quota.refusals[0].caller),
+        (2, "autoscaler")
+    );
+}
+
+#[tokio::test]
+async fn databases_count_when_they_are_made_restored_or_moved() {
+    let world = World::with_hosts(0).await;
+    let platform = &world.platform;
+    let provider = postgres(&Arc::new(Databases::default()).serve().await);
+    platform.add_provider(provider).await.unwrap();
+    of_red(platform, "shop").await;
+    of_red(platform, "blog").await;
+    let limits = TeamLimits {
+        databases: Some(1),
+        ..jobs(0)
+    };
+    platform.put_quota("red", limits).await.unwrap();
+    let add = async |app: &str| platform.add_resource("postgres", for_app(app)).await;
+    let made = join_all(["shop", "blog"].map(add)).await;
+    let made: Vec<_> = made.into_iter().flatten().collect();
+    assert_eq!(made.len(), 1);
+    let attach = async |app: &str| platform.attach_resource("postgres", &made[0].id, app).await;
+    attach("shop").await.unwrap();
+    attach("blog").await.unwrap();
+
+    platform
+        .remove_resource("postgres", &made[0].id)
+        .await
+        .unwrap();
+    add("shop").await.unwrap();
+    let refused = attach("blog").await.unwrap_err().to_string();
+    assert!(refused.contains("would have 2 databases"), "{refused}");
+
+    platform.create_app(App::named("wiki")).await.unwrap();
+    let cron = Cron {
+        schedule: "@daily".to_owned(),
+        args: vec!["sleep".to_owned()],
+        ..Cron::default()
+    };
+    platform.put_cron("wiki", cron).await.unwrap();
+    let wiki = platform.app("wiki").await.unwrap();
+    platform
+        .check_quota_for_move(&wiki, "red")
+        .await
+        .unwrap_err();
+}
+
+#[tokio::test]
+async fn builds_use_up_the_minutes_of_the_month_and_no_jobs() {
+    let world = World::with_hosts(1).await;
+    let platform = &world.platform;
+    let (shop, _) = of_red(platform, "shop").await;
+    let limits = TeamLimits {
+        build_minutes: Some(2),
+        ..jobs(0)
+    };
+    platform.put_quota("red", limits).await.unwrap();
+    let build = NewJob {
+        meta: [(NewJob::BUILD_META.to_owned(), "1".to_owned())].into(),
+        ..command("finish")
+    };
+    platform.run("shop", &build).await.unwrap_err();
+
+    // A build that began two minutes ago, and whose host has gone.
+    let began_ms = flynn_controller::model::Time::now().as_millis() - 121_000;
+    let lost = Job {
+        uuid: "lost".to_owned(),
+        app: shop.id,
+        state: JobState::Up,
+        meta: build.meta.clone(),
+        created_at: Some(flynn_controller::model::Time::from_millis(began_ms)),
+        ..Job::default()
+    };
+    world
+        .store()
+        .record_jobs(vec![lost], &Default::default())
+        .await
+        .unwrap();
+    let receiver = platform.for_caller(Caller::holder("receive"));
+    receiver.run("shop", &build).await.unwrap();
+    let mut events = world.store().watch_events(Some(0));
+    let _controller = world.controller();
+    event_where(&mut events, "the build has ended", |event| {
+        job_of(event).is_some_and(|(state, job)| state == JobState::Down && job.uuid == "lost")
+    })
+    .await;
+    let refused = receiver.run("shop", &build).await.unwrap_err().to_string();
+    assert!(
+        refused.contains("has used its 2 build minutes"),
+        "{refused}"
+    );
+}

@@ -10,6 +10,7 @@ pub mod config;
 mod context;
 mod cron;
 mod database;
+mod deleted;
 mod deploy;
 mod doctor;
 mod drain;
@@ -24,6 +25,7 @@ mod login;
 mod output;
 mod people;
 mod problem;
+mod quota;
 mod release;
 mod resource;
 mod route;
@@ -155,11 +157,16 @@ async fn run(cli: Cli) -> Result<ExitCode> {
             remote,
             yes,
         } => app::create(&context, name, team, &remote, yes).await,
-        Command::Apps => app::list(&context).await,
+        Command::Apps { deleted: false } => app::list(&context).await,
+        Command::Apps { deleted: true } => deleted::list(&context).await,
+        Command::Restore { deleted, name } => deleted::restore(&context, &deleted, name).await,
         Command::Info => app::info(&context).await,
         Command::Open => app::open(&context).await,
         Command::Rename { name } => app::rename(&context, name).await,
-        Command::Delete { yes, remote } => app::delete(&context, yes, &remote).await,
+        Command::Delete { purge, yes, remote } => match purge {
+            true => deleted::purge(&context, yes, &remote).await,
+            false => app::delete(&context, yes, &remote).await,
+        },
         Command::Doctor => return doctor::run(&context).await,
         Command::Explain { process_type } => explain::run(&context, process_type.as_deref()).await,
         Command::Deploy { dir, command } => {
@@ -184,6 +191,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         Command::Autoscale(args) => autoscale::run(&context, args).await,
         Command::Cron { command } => cron::run(&context, command).await,
         Command::Share(args) => scale::share(&context, args).await,
+        Command::Quota(args) => quota::run(&context, args).await,
         Command::Ps {
             all,
             quiet,

@@ -7,6 +7,7 @@ mod app;
 mod artifact;
 mod audit;
 mod cron;
+mod deleted;
 mod deployment;
 mod drain;
 mod env;
@@ -18,9 +19,11 @@ mod key;
 mod load;
 mod people;
 mod process;
+mod quota;
 mod release;
 mod resource;
 mod route;
+mod secret;
 mod time;
 mod volume;
 
@@ -29,6 +32,7 @@ pub use artifact::Artifact;
 pub(crate) use audit::cut;
 pub use audit::{AuditQuery, AuditRecord, Change};
 pub use cron::{Cron, Overlap};
+pub use deleted::{DeletedApp, Restore, Restored};
 pub use deployment::{Canary, Deployment, DeploymentEvent, DeploymentStatus, NewDeployment};
 pub use drain::{Drain, NewDrain};
 pub use env::Env;
@@ -47,10 +51,14 @@ pub use people::{Account, Grant, Issued, Login, NewAccount, Place, Rights, Role,
 pub use process::{
     HealthCheck, Limits, Port, PortService, ProcessResources, ProcessType, VolumeRequest,
 };
+#[cfg(feature = "cli")]
+pub(crate) use quota::cores;
+pub use quota::{Refusal, TeamLimits, TeamQuota, TeamUsage};
 pub use release::Release;
 pub(crate) use release::check_env;
 pub use resource::{NewResource, Primary, Provider, Resource, Rewind, Rewound, Upgraded};
 pub use route::{NewCertificate, NewRoute, PrivatePem};
+pub use secret::{Reveal, SecretValue};
 pub use time::Time;
 pub use volume::{Volume, check_volume_path};
 

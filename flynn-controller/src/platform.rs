@@ -6,6 +6,7 @@ mod autoscale;
 #[cfg(feature = "http")]
 mod canaries;
 mod crons;
+mod deleted;
 #[cfg(feature = "http")]
 mod drains;
 mod events;
@@ -14,11 +15,13 @@ mod jobs;
 mod load;
 mod logs;
 mod people;
+mod quotas;
 mod releases;
 #[cfg(feature = "http")]
 mod resources;
 mod rights;
 mod routes;
+mod secrets;
 mod share;
 mod tokens;
 mod volumes;

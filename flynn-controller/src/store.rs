@@ -11,7 +11,8 @@
 //! controller/state/deployments/<app>/<id>        DeploymentRecord
 //! controller/state/deploying/<app>               the id of the app's running deployment
 //! controller/state/deletions/<app>               Deletion
-//! controller/state/volumes/<app's name>          its Volumes, which may outlive it
+//! controller/state/volumes/<app's name>          its Volumes; under its id while it is deleted
+//! controller/deleted/{apps,routes}/<app>         what a deleted app is restored from
 //! controller/index/releases/<release>            the app's id
 //! controller/index/last-release/<app>            the number of the app's last release
 //! controller/index/deployments/<id>              the app's id
@@ -23,6 +24,8 @@
 //! controller/audit/<id>                          AuditRecord
 //! controller/providers/<name>                    Provider
 //! controller/resources/<name>                    Resource
+//! controller/quotas/<team>                       its limits, build minutes and refusals
+//! secrets/<app or resource>                      the key of its secret variables, see crate::secret
 //! network/namespaces/<app>/links/<other>         nothing: what hosts follow, see flynn_sched::remote::network
 //! drains/{cluster,apps/<app>}/<id>               what hosts follow, see flynn_sched::remote::log_drain
 //! controller/claims/<name>                       who has it, under a lease
@@ -39,6 +42,7 @@ mod apps;
 mod audit;
 mod catalog;
 mod claims;
+mod deleted;
 mod deployments;
 #[cfg(feature = "http")]
 pub(crate) mod drains;
@@ -48,9 +52,11 @@ mod jobs;
 mod keys;
 mod links;
 mod people;
+mod quotas;
 mod releases;
 mod resources;
 mod routes;
+mod secrets;
 mod services;
 mod txn;
 mod view;
@@ -75,8 +81,10 @@ pub use self::{
     catalog::{Catalog, Deletion},
 };
 pub(crate) use self::{
+    deleted::Tombstone,
     deployments::check_base,
     people::{AccountRecord, TokenRecord},
+    quotas::{AdmittedRun, QuotaRecord},
 };
 use self::{
     events::EventHub,

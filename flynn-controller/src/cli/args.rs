@@ -3,10 +3,14 @@
 // The manual reads this file, too, from another directory.
 #[path = "args/database.rs"]
 pub(super) mod database;
+#[path = "args/env.rs"]
+pub(super) mod env;
 #[path = "args/log.rs"]
 pub(super) mod log;
 #[path = "args/people.rs"]
 pub(super) mod people;
+#[path = "args/quota.rs"]
+pub(super) mod quota;
 #[path = "args/route.rs"]
 pub(super) mod route;
 #[path = "args/webhook.rs"]
@@ -20,8 +24,10 @@ use flynn_sched::Bytes;
 
 use self::{
     database::DatabaseCommand,
+    env::EnvCommand,
     log::{DrainArgs, LogArgs},
     people::PeopleCommand,
+    quota::QuotaArgs,
     route::RouteCommand,
     webhook::{DeployCommand, WebhookCommand},
 };
@@ -73,7 +79,11 @@ pub(crate) enum Command {
         yes: bool,
     },
     /// List the apps.
-    Apps,
+    Apps {
+        /// List the deleted ones that can be restored.
+        #[arg(long)]
+        deleted: bool,
+    },
     /// Show the URLs and the release of an app.
     Info,
     /// Open an app in the browser, or print its URL where there is none.
@@ -83,9 +93,21 @@ pub(crate) enum Command {
         /// The new name.
         name: String,
     },
-    /// Delete an app with its routes and releases.
+    /// Bring a deleted app back with its releases, scale, routes, volumes and databases.
+    Restore {
+        /// Its name or id; of several with one name, the last deleted is meant.
+        #[arg(value_name = "APP")]
+        deleted: String,
+        /// Give it another name, if its own is taken.
+        #[arg(long = "as", value_name = "NAME")]
+        name: Option<String>,
+    },
+    /// Delete an app. It can be restored for 7 days.
     #[command(alias = "destroy")]
     Delete {
+        /// Delete it for ever, with its volumes and databases; also if it is deleted already.
+        #[arg(long)]
+        purge: bool,
         /// Do not ask.
         #[arg(short, long)]
         yes: bool,
@@ -173,6 +195,8 @@ pub(crate) enum Command {
     },
     /// Show or set how much of the cluster the app may use.
     Share(ShareArgs),
+    /// Show or set how much all apps of a team may use; `none` removes a limit.
+    Quota(QuotaArgs),
     /// List the jobs of an app.
     Ps {
         /// Include finished jobs.
@@ -304,28 +328,6 @@ pub(crate) enum KeyCommand {
     Remove {
         /// Its name, as the list shows it.
         key: String,
-    },
-}
-
-/// `flynn env …`
-#[derive(Debug, Subcommand)]
-pub(crate) enum EnvCommand {
-    /// Print one variable.
-    Get {
-        /// Its name.
-        name: String,
-    },
-    /// Set variables.
-    Set {
-        /// The variables.
-        #[arg(required = true, value_name = "NAME=VALUE")]
-        vars: Vec<String>,
-    },
-    /// Remove variables.
-    Unset {
-        /// Their names.
-        #[arg(required = true, value_name = "NAME")]
-        names: Vec<String>,
     },
 }
 
@@ -496,8 +498,11 @@ pub(crate) enum VolumeCommand {
     Remove {
         #[command(flatten)]
         volume: VolumeName,
-        /// Accepted as by `move`; nothing is asked, since the volume can be restored.
-        #[arg(short, long, hide = true)]
+        /// Delete what it holds for ever; also if it is removed already.
+        #[arg(long)]
+        purge: bool,
+        /// Do not ask before purging.
+        #[arg(short, long)]
         yes: bool,
     },
     /// Bring a removed volume back with what it held.

@@ -99,14 +99,16 @@ async fn judge(work: &Work, claim: &Claim, mut view: View) {
     }
 }
 
-/// Deletes removed volumes and databases and old audit records when their time has come, and artifacts that no release needs, for
-/// ever.
+/// Purges deleted apps, volumes, databases and audit records when their time has come, and artifacts that no release needs, for ever.
 async fn purge(work: &Work, mut view: View) {
     for round in 0_u64.. {
         if let Some((catalog, _)) = view.newest()
             && let Err(error) = work.platform.purge_artifacts(&catalog, Time::now()).await
         {
             tracing::warn!(%error, "artifacts that no release needs cannot be deleted now; the controller tries again");
+        }
+        if let Err(error) = work.platform.purge_apps(Time::now()).await {
+            tracing::warn!(%error, "deleted apps cannot be purged now; the controller tries again");
         }
         if let Err(error) = work.platform.purge_volumes(Time::now()).await {
             tracing::warn!(%error, "removed volumes cannot be deleted now; the controller tries again");
@@ -293,6 +295,7 @@ impl Leader {
             return Ok(());
         }
         let known = state.jobs().map(|job| job.id.to_string()).collect();
+        self.work.platform.count_builds(&news).await?;
         store.record_jobs(news.clone(), &known).await?;
         for job in news {
             recorded.insert(job.uuid.clone(), job);
@@ -344,6 +347,10 @@ impl Leader {
 
     async fn delete_app(&self, deletion: &Deletion, state: &ClusterState) -> Result<()> {
         let app = &deletion.app;
+        // The catalog may lag: the deletion may be over, and the app restored.
+        if !self.work.platform.store().is_deleting(app).await? {
+            return Ok(());
+        }
         self.work.platform.remove_routes(app).await?;
         let waited_ms = Time::now()
             .as_millis()

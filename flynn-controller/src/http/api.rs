@@ -19,10 +19,11 @@ use super::{
 };
 use crate::model::{
     Account, App, AppLoad, AppUpdate, Artifact, AuditQuery, AuditRecord, Autoscale, Cron,
-    Deployment, Drain, Event, ExpandedFormation, Formation, Grant, HostSummary, Issued, Job, Key,
-    LogLine, Login, NewAccount, NewDeployment, NewDrain, NewExec, NewJob, NewResource, NewRoute,
-    Place, Primary, Provider, Release, Resource, Rewind, Rewound, Rights, Role, Route,
-    ScaleRequest, Team, Token, Upgraded, Volume,
+    DeletedApp, Deployment, Drain, Event, ExpandedFormation, Formation, Grant, HostSummary, Issued,
+    Job, Key, LogLine, Login, NewAccount, NewDeployment, NewDrain, NewExec, NewJob, NewResource,
+    NewRoute, Place, Primary, Provider, Release, Resource, Restore, Restored, Reveal, Rewind,
+    Rewound, Rights, Role, Route, ScaleRequest, SecretValue, Team, TeamLimits, TeamQuota, Token,
+    Upgraded, Volume,
 };
 
 /// Makes an answer of what an operation returns.
@@ -132,6 +133,12 @@ operations! {
     POST "/apps/{app}" update_app(app) {AppUpdate} -> App;
     /// Begins to delete an app; an event of kind `app_deletion` tells when it is done.
     DELETE "/apps/{app}" delete_app(app);
+    /// The apps that were deleted and can be restored, the last deleted first.
+    GET "/deleted-apps" deleted_apps() -> Vec<DeletedApp>;
+    /// Restores a deleted app, by id or name.
+    POST "/deleted-apps/{app}/restore" restore_app(app) {Restore} -> Restored;
+    /// Purges a deleted app now, with its volumes and the databases that no other app has.
+    DELETE "/deleted-apps/{app}" purge_app(app);
     /// What all apps do now: their requests, and what their jobs use.
     GET "/load" load() -> Vec<AppLoad>;
     /// What one app does now, in a list of one.
@@ -183,11 +190,21 @@ operations! {
     /// Deletes a release that is not the current one.
     DELETE "/apps/{app}/releases/{release}" delete_release(app, release);
 
+    /// Seals a value for the variables of this app's releases and one-off jobs.
+    POST "/apps/{app}/secrets" seal(app) {SecretValue} -> SecretValue;
+    /// Seals a variable in all releases of an app. Jobs that had it unsealed are replaced.
+    PUT "/apps/{app}/secrets/{name}" mark_secret(app, name);
+    /// The clear value of a variable of the current release.
+    POST "/apps/{app}/secrets/{name}/reveal" reveal(app, name) {Reveal} -> SecretValue;
     /// The formations of an app.
     GET "/apps/{app}/formations" formations(app) -> Vec<Formation>;
     /// Deletes a formation: its jobs stop.
     DELETE "/apps/{app}/formations/{release}" delete_formation(app, release);
 
+    /// The limits of a team, what it uses, and what it was refused lately.
+    GET "/teams/{team}/quota" quota(team) -> TeamQuota;
+    /// Replaces the limits of a team. Nothing stops when it uses more already.
+    PUT "/teams/{team}/quota" put_quota(team) {TeamLimits} -> TeamQuota;
     /// The hosts of the cell, by id.
     GET "/hosts" hosts() -> Vec<HostSummary>;
     /// The jobs of all apps that run or are about to.
@@ -230,6 +247,8 @@ operations! {
     /// Gives an app a volume back that was removed.
     PUT "/apps/{app}/volumes/{volume}/restore" restore_volume(app, volume) -> Volume;
 
+    /// Purges a removed volume now.
+    POST "/apps/{app}/volumes/{volume}/purge" purge_volume(app, volume);
     /// Those who make databases, newest first.
     GET "/providers" providers() -> Vec<Provider>;
     /// Adds somebody who makes databases of one kind.
@@ -242,6 +261,8 @@ operations! {
     GET "/providers/{provider}/resources/{resource}" resource(provider, resource) -> Resource;
     /// Removes a database from all apps. It can be restored for [`Volume::KEPT`].
     DELETE "/providers/{provider}/resources/{resource}" remove_resource(provider, resource) -> Resource;
+    /// Purges a removed database now.
+    POST "/providers/{provider}/resources/{resource}/purge" purge_resource(provider, resource);
     /// Restores a database to an earlier time. Returns the time that undoes this.
     POST "/providers/{provider}/resources/{resource}/rewind" rewind_resource(provider, resource) {Rewind} -> Rewound;
     /// Changes the password of a database. Its apps need a release with the new variables.

@@ -284,6 +284,7 @@ impl Platform {
             let demand = Demand::of_jobs(1, &group.spec);
             self.check_share(&state, &app, demand, &[]).await?;
         }
+        let admission = self.admit_run(&app, &group).await?;
         self.store
             .audit("command", job.full_args().join(" "))
             .await?;
@@ -294,6 +295,7 @@ impl Platform {
         };
         let mut states = self.cluster.watch();
         self.commit(Change::PutGroup(Arc::new(group))).await?;
+        drop(admission);
         let placed = async {
             while let Some(state) = states.next().await {
                 let state = state?;
@@ -339,6 +341,7 @@ impl Platform {
         if job.makes_containers {
             self.require_for("makes_containers", Role::Operator, &Place::CLUSTER)?;
         }
+        self.check_sealed(app, vec![&job.env]).await?;
         let release = if job.release.is_empty() {
             match &app.release {
                 Some(id) => self.store.release(id).await?,
@@ -369,6 +372,10 @@ impl Platform {
         let ids: Vec<_> = artifacts.iter().map(|it| it.id.clone()).collect();
         self.check_artifacts(app, &ids).await?;
         let mut spec = one_off_spec(app, &release, &artifacts, job, is_attached);
+        if !self.caller.is_receiver() {
+            // Builds do not count as jobs of a team's quota.
+            spec.metadata.remove(NewJob::BUILD_META);
+        }
         if !job.mounts_from.is_empty() {
             let volumes = self.volumes(&app.id).await?;
             let before = spec.volumes.len();

@@ -240,6 +240,13 @@ impl Platform {
             );
             return Err(Error::Conflict { why });
         }
+        let mut deleted = self.store.tombstones().await?.into_iter().map(|it| it.app);
+        if let Some(App { name: app, .. }) = deleted.find(|it| place.contains(&it.into())) {
+            let why = format!(
+                "{place} has the deleted app {app}: purge it with `flynn -a {app} delete --purge`"
+            );
+            return Err(Error::Conflict { why });
+        }
         let is_member = |it: &Account| it.grants.iter().any(|grant| grant.place.is(&place));
         if let Some(Account { name: member, .. }) =
             self.store.accounts().await?.into_iter().find(is_member)
@@ -271,6 +278,7 @@ impl Platform {
             );
             return Err(Error::refused(why));
         }
+        let _admission = self.check_quota_for_move(&app, &team.name).await?;
         let change = |app: &mut App| {
             app.team = Some(team.name.clone());
             Ok(())

@@ -168,6 +168,7 @@ impl Platform {
         self.check_artifacts(&app, &release.artifacts).await?;
         self.check_privileges(&current, &release)?;
         check_limits(&state, &current, &release)?;
+        self.seal_release(&app, &current, &mut release).await?;
         for process in release.processes.values_mut() {
             process.resources.fill_defaults();
         }
@@ -308,6 +309,7 @@ impl Platform {
         }
         check_id("id", &request.id)?;
         let release = self.release_of(&app.id, &request.release).await?;
+        let turn = self.take_turn(&app).await?;
         let present = self.store.formation(&app.id, &release.id).await?;
         let Formation {
             processes: present,
@@ -327,6 +329,8 @@ impl Platform {
         }
         let demand = Demand::of_formation(&state, &app, &release, &wanted);
         self.check_share(&state, &app, demand, &[&release.id])
+            .await?;
+        self.check_quota(&turn, &app, demand.into(), &[&release.id])
             .await?;
         let wanted = Formation {
             processes: wanted,
@@ -443,18 +447,21 @@ impl Platform {
         let release = self.chosen_release(&app, &new.release).await?;
         check_base(&app, &new, &release)?;
         let current = app.release.as_deref().unwrap_or_default();
+        let turn = self.take_turn(&app).await?;
         let mut wanted = self.store.next_formation(&app).await?;
         // A release that has served may always come back with the present counts.
         let is_back = release.served_at.is_some() && !wanted.processes.is_empty();
         if wanted.processes.is_empty() {
             wanted.processes.clone_from(&new.processes);
         }
+        let state = self.cluster.snapshot().await?;
+        let demand = Demand::of_formation(&state, &app, &release, &wanted.processes);
+        let replaced = [&*release.id, current];
         if !is_back {
-            let state = self.cluster.snapshot().await?;
-            let demand = Demand::of_formation(&state, &app, &release, &wanted.processes);
-            self.check_share(&state, &app, demand, &[&release.id, current])
-                .await?;
+            self.check_share(&state, &app, demand, &replaced).await?;
         }
+        self.check_quota(&turn, &app, demand.into(), &replaced)
+            .await?;
         self.make_named_volumes(&app, &release, &wanted).await?;
         let new = NewDeployment {
             release: release.id,

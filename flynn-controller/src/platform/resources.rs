@@ -162,7 +162,7 @@ impl Platform {
             .found_resource(Role::Operator, provider, resource)
             .await?;
         let number = resource.rotations.unwrap_or(0) + 1;
-        let changed = self
+        let mut changed: Database = self
             .ask_provider(
                 &provider,
                 &resource,
@@ -171,6 +171,7 @@ impl Platform {
                 CREATION_DEADLINE,
             )
             .await?;
+        self.seal_passwords(&resource.id, &mut changed.env).await?;
         self.store
             .rotate_resource(&resource, number, &changed)
             .await
@@ -261,7 +262,16 @@ impl Platform {
         check_name(&wanted.name)?;
         self.with_all_rights().wake(&provider).await?;
         let client = self.client_of(&provider).await?;
+        // A database that was begun for the same apps is counted already, and this request finishes it.
+        let is_begun = self.store.resources().await?.iter().any(|it| {
+            it.external_id.is_empty()
+                && (&it.name, &it.provider, &it.apps)
+                    == (&wanted.name, &wanted.provider, &wanted.apps)
+        });
+        let present = if is_begun { &*wanted.apps } else { &[] };
+        let admissions = self.admit_database(&wanted.apps, present).await?;
         let begun = self.store.begin_resource(wanted.clone(), is_named).await?;
+        drop(admissions);
         let database = NewDatabase {
             key: begun.id.clone(),
             name: begun.name.clone(),
@@ -276,12 +286,13 @@ impl Platform {
         {
             self.store.forget_resource(&begun).await?;
         }
-        let made = made.map_err(|error| problem(&provider, error))?;
+        let mut made = made.map_err(|error| problem(&provider, error))?;
         if made.id.is_empty() {
             return Err(Error::Unavailable {
                 why: format!("provider {} did not say what it made", provider.name),
             });
         }
+        self.seal_passwords(&begun.id, &mut made.env).await?;
         let done = self.store.finish_resource(&begun, &made).await;
         let is_needless = match &done {
             // Somebody else asked at the same time, and this provider makes a new one each time.
@@ -313,6 +324,15 @@ impl Platform {
             .found_resource(Role::Operator, provider, resource)
             .await?;
         let app = self.app_for(Role::Developer, app).await?;
+        self.check_heir(&resource, &app).await?;
+        let present = if resource.removed_at.is_none() {
+            &*resource.apps
+        } else {
+            &[]
+        };
+        let _admissions = self
+            .admit_database(std::slice::from_ref(&app.id), present)
+            .await?;
         self.store.attach_resource(&resource, &app.id).await
     }
 
@@ -348,6 +368,36 @@ impl Platform {
         self.store.remove_resource(&resource).await
     }
 
+    /// Purges a removed database now. This cannot be undone.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`]; [`Error::Conflict`] while an app has it, or its variables.
+    pub async fn purge_resource(&self, provider: &str, resource: &str) -> Result<()> {
+        let (_, resource) = self.found_resource(Role::Admin, provider, resource).await?;
+        let user = self
+            .with_all_rights()
+            .user_of(&resource, &self.store.resources().await?)
+            .await?;
+        if user.is_some()
+            || self
+                .store
+                .expire_resource(&resource)
+                .await?
+                .removed_at
+                .is_none()
+        {
+            let name = &resource.name;
+            return Err(Error::Conflict {
+                why: format!(
+                    "an app still uses {name}; remove it from all its apps first, with `flynn -a APP resource remove {name}`"
+                ),
+            });
+        }
+        self.purge_data().await;
+        Ok(())
+    }
+
     /// Has providers delete the databases that can no longer be restored, and those whose making was begun and never
     /// finished. One that an app still has the variables of, because it went back to an old release, is the app's
     /// again.
@@ -364,14 +414,14 @@ impl Platform {
         };
         let all = self.store.resources().await?;
         for resource in all.iter().filter(|it| is_due(it)) {
-            if let Err(error) = self.purge_resource(resource, &all).await {
+            if let Err(error) = self.delete_resource(resource, &all).await {
                 tracing::warn!(resource = %resource.name, %error, "a database cannot be deleted now; it is tried again");
             }
         }
         Ok(())
     }
 
-    async fn purge_resource(&self, resource: &Resource, all: &[Resource]) -> Result<()> {
+    async fn delete_resource(&self, resource: &Resource, all: &[Resource]) -> Result<()> {
         if let Some(app) = self.user_of(resource, all).await? {
             return self.store.attach_resource(resource, &app).await.map(drop);
         }

@@ -121,12 +121,12 @@ impl Platform {
         }
     }
 
-    /// A stored place with the name and the team that its app has now. A deleted app is in no team.
+    /// A stored place with the name and the team that its app has now. A purged app is in no team.
     pub(super) async fn present_place(&self, place: &Place) -> Result<Place> {
         let Some(id) = &place.app else {
             return Ok(place.clone());
         };
-        let app = self.store.app(id).await?;
+        let app = self.store.app_or_deleted(id).await?;
         Ok(app.as_ref().map_or_else(
             || Place {
                 team: None,
@@ -136,9 +136,10 @@ impl Platform {
         ))
     }
 
-    /// The caller's role for each app that they see, by id.
+    /// The caller's role for each app, deleted ones included.
     pub(super) async fn roles(&self) -> Result<Roles> {
-        let apps = self.store.apps().await?.into_iter();
+        let deleted = self.store.tombstones().await?.into_iter().map(|it| it.app);
+        let apps = deleted.chain(self.store.apps().await?);
         Ok(Roles {
             of_apps: apps
                 .map(|app| (app.id.clone(), self.role_for(&app)))
@@ -223,7 +224,7 @@ pub(super) struct Roles {
 }
 
 impl Roles {
-    /// The role for the app with this id. What belongs to no app that exists is the cluster's.
+    /// The role for the app with this id. What belongs to no app is the cluster's.
     pub(super) fn of(&self, app: &str) -> Option<Role> {
         self.of_apps.get(app).copied().unwrap_or(self.of_cluster)
     }

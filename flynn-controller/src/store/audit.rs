@@ -41,6 +41,14 @@ impl Store {
         }
     }
 
+    /// The same store for what a request notes on the side.
+    pub(crate) fn unaudited(&self) -> Self {
+        Self {
+            request: None,
+            ..self.clone()
+        }
+    }
+
     /// Notes the place that the request is about, unless it has named one before.
     pub(crate) fn is_about(&self, place: &Place) {
         if let Some(request) = &self.request {

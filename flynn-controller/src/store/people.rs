@@ -5,7 +5,7 @@ use flynn_discovery::backend::Key;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{NewEvent, Store, Txn, key, prefix, values};
+use super::{NewEvent, Store, Txn, key, prefix, quotas::quota_key, values};
 use crate::{
     Error, Result,
     model::{self, Account, EventKind, Team, Token},
@@ -159,7 +159,9 @@ impl Store {
 
     pub(crate) async fn delete_team(&self, name: &str) -> Result<()> {
         let mut txn = Txn::default();
-        txn.delete(team_key(name)?).changed("team", name, ());
+        txn.delete(team_key(name)?)
+            .delete(quota_key(name)?)
+            .changed("team", name, ());
         self.commit(&txn).await.map(drop)
     }
 }

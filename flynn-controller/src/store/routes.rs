@@ -52,6 +52,7 @@ impl Store {
             txn.route(change).event(removed.clone());
             txn.changed("route", route.rule.to_string(), ());
             if let Some(mut deletion) = self.read::<Deletion>(&deletion_key(app)?).await? {
+                self.plan_kept_route(&mut txn, app, route).await?;
                 deletion.value.routes.push(removed.data.clone());
                 txn.unchanged(&deletion)
                     .put(deletion.key.clone(), &deletion.value);

@@ -12,6 +12,8 @@ mod bootstrap;
 mod cli;
 mod crons;
 mod databases;
+#[cfg(feature = "cli")]
+mod deleted;
 mod deploy;
 #[cfg(feature = "cli")]
 mod drains;
@@ -25,6 +27,8 @@ mod outage;
 mod people;
 mod platform;
 mod postgres;
+#[cfg(feature = "cli")]
+mod quotas;
 mod releases;
 mod replay;
 #[cfg(feature = "cli")]
@@ -34,6 +38,8 @@ mod rights;
 mod route_commands;
 mod routes;
 mod scale;
+#[cfg(feature = "cli")]
+mod secrets;
 mod store;
 mod streams;
 mod top;

@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, fmt::Write as _, path::PathBuf, sync::Arc};
 use flynn_controller::{
     http::{ATTACH_PROTOCOL, Client, ClientError, Secret},
     model::{
-        App, Artifact, AuditQuery, Grant, Login, NewAccount, Place, Provider, Release, Role, Team,
-        new_id,
+        App, Artifact, AuditQuery, EventKind, Grant, Login, NewAccount, Place, Provider, Release,
+        Role, Team, new_id,
     },
 };
 use flynn_discovery::{
@@ -22,7 +22,7 @@ use serde_json::Value;
 use crate::{
     databases::Databases,
     streams::FakeStreams,
-    world::{KEY, World, release_of, scale_to},
+    world::{KEY, World, event_where, release_of, scale_to},
 };
 
 /// It is in the names of the team and of all that it has.
@@ -328,6 +328,16 @@ impl Scene {
                 ("first-for", first) => {
                     let (name, first) = first.split_once(' ').unwrap();
                     self.prepare(name, "id", first).await;
+                }
+                ("first-wait-for", deletion) => {
+                    let mut events = self.world.store().watch_events(Some(0));
+                    self.prepare("-", "-", deletion).await;
+                    let controller = self.world.controller();
+                    event_where(&mut events, deletion, |it| {
+                        it.kind == EventKind::AppDeletion
+                    })
+                    .await;
+                    controller.stop().await;
                 }
                 ("as", other) => other.clone_into(&mut request),
                 ("with", body) => write!(request, " {body}").unwrap(),

@@ -6,6 +6,8 @@ pub mod runtime;
 pub mod attach;
 #[cfg(feature = "blob")]
 pub mod blob;
+#[cfg(feature = "dial")]
+pub mod dial;
 mod error;
 #[cfg(feature = "http")]
 pub mod http;

@@ -147,6 +147,22 @@ fn room(dir: &Path) -> Room {
     }
 }
 
+impl super::HostHandle {
+    /// How full the disk of the data directory is, as `df` counts: by bytes or by inodes, whichever is more.
+    pub async fn disk_used_percent(&self) -> Option<u64> {
+        let dir = self.world.jobs_dir.clone();
+        // The directory of jobs may not exist before the first job.
+        let look = move || dir.ancestors().find_map(|dir| statvfs(dir).ok());
+        let disk = spawn_blocking(look).await.ok()??;
+        let percent = |all: u64, free, available: u64| {
+            let used = all.saturating_sub(free);
+            used.saturating_mul(100) / used.saturating_add(available).max(1)
+        };
+        let bytes = percent(disk.f_blocks, disk.f_bfree, disk.f_bavail);
+        Some(bytes.max(percent(disk.f_files, disk.f_ffree, disk.f_favail)))
+    }
+}
+
 /// Why the host should have no new jobs, if its disk is almost full. `before` is the last answer: a shortage ends when
 /// twice the reserve is free, so that a host does not come and go.
 pub(super) fn shortage(dir: &Path, before: Option<String>) -> Option<String> {

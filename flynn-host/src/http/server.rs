@@ -272,6 +272,7 @@ async fn status(State(api): State<Arc<Api>>) -> Json<HostStatus> {
             .count(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         drain: api.host.drain(),
+        disk_used_percent: api.host.disk_used_percent().await,
     })
 }
 

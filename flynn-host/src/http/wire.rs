@@ -167,6 +167,9 @@ pub struct HostStatus {
     /// Does it give its jobs away?
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain: Option<Drain>,
+    /// How full the disk of its data directory is: by bytes or by inodes, whichever is more.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_used_percent: Option<u64>,
 }
 
 /// The body of an attach request.

@@ -209,7 +209,9 @@ async fn jobs_are_listed_signalled_and_stopped() {
         .await
         .unwrap();
     cell.until_logged(&id, "got usr1").await;
-    assert_eq!(api.client.status().await.unwrap().jobs, 1);
+    let status = api.client.status().await.unwrap();
+    assert_eq!(status.jobs, 1);
+    assert!(status.disk_used_percent.is_some_and(|used| used <= 100));
     for drain in [Some(Drain { by_ms: Some(7) }), Some(Drain::default()), None] {
         api.client.set_drain(drain).await.unwrap();
         assert_eq!(api.client.status().await.unwrap().drain, drain);

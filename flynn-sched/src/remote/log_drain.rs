@@ -148,6 +148,21 @@ pub struct Server {
     pub authority: String,
 }
 
+impl Server {
+    /// The value of the HTTP header `Host`.
+    #[must_use]
+    pub fn host_header(&self) -> String {
+        let host = match self.host.contains(':') {
+            true => format!("[{}]", self.host),
+            false => self.host.clone(),
+        };
+        match (self.is_tls, self.port) {
+            (true, 443) | (false, 80) => host,
+            (_, port) => format!("{host}:{port}"),
+        }
+    }
+}
+
 /// A path on an HTTP server. `Debug` shows only the server.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resource {

@@ -1,6 +1,5 @@
 //! Where batches of lines go.
 
-mod dial;
 mod file;
 mod http;
 mod syslog;
@@ -13,13 +12,15 @@ use flynn_sched::remote::log_drain::{LogDrain, Target};
 
 pub(super) use self::file::delete_old_files;
 use self::{
-    dial::Dialer,
     file::FileSink,
     http::{Api, HttpSink},
     syslog::SyslogSink,
 };
 use super::format::{Batch, Format};
-use crate::host::HostHandle;
+use crate::{
+    dial::{Dialer, PATIENCE},
+    host::HostHandle,
+};
 
 /// A receiver of lines. An error is a sentence for the drain's owner: it holds no credential, and no text of the receiver.
 #[async_trait]
@@ -96,9 +97,6 @@ pub(super) fn open(
     let dialer = dialer(&resource.server);
     Ok(Box::new(HttpSink::new(dialer, resource.clone(), api)))
 }
-
-/// How long a receiver may take for a batch, with the connection.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 async fn patiently<T>(send: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let late = |_| format!("the receiver took no batch for {} s", PATIENCE.as_secs());

@@ -22,8 +22,8 @@ use sha2::{Digest as _, Sha256};
 use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Batch, Format, Outcome, Sink, Terms, dial::Dialer, patiently};
-use crate::{BoxError, wall::wall};
+use super::{Batch, Format, Outcome, Sink, Terms, patiently};
+use crate::{BoxError, dial::Dialer, wall::wall};
 
 pub(super) struct HttpSink {
     dialer: Dialer,
@@ -60,7 +60,7 @@ impl Api {
         // Without a key, the builder would look for the credentials of the machine.
         let (key, secret) = resource.login.as_ref().ok_or("the bucket has no key")?;
         let signer = AmazonS3Builder::new()
-            .with_endpoint(format!("https://{}", authority(resource)))
+            .with_endpoint(format!("https://{}", resource.server.host_header()))
             .with_bucket_name(bucket)
             .with_region(region)
             .with_access_key_id(key)
@@ -92,7 +92,7 @@ impl HttpSink {
         // The same for a batch that is sent again.
         let digest = |bytes: &[u8]| hex::encode_upper(&Sha256::digest(bytes)[..16]);
         let request = Request::builder()
-            .header(header::HOST, authority(resource))
+            .header(header::HOST, resource.server.host_header())
             .header(header::USER_AGENT, "Flynn");
         let mut request = match api {
             Api::Logplex { token } => request
@@ -217,19 +217,6 @@ fn refused_items(answer: &[u8]) -> Result<u64, String> {
         }
     }
     Ok(refused)
-}
-
-/// The value of the header `Host`.
-fn authority(resource: &Resource) -> String {
-    let server = &resource.server;
-    let host = match server.host.contains(':') {
-        true => format!("[{}]", server.host),
-        false => server.host.clone(),
-    };
-    match (server.is_tls, server.port) {
-        (true, 443) | (false, 80) => host,
-        (_, port) => format!("{host}:{port}"),
-    }
 }
 
 fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {

@@ -6,11 +6,8 @@ use async_trait::async_trait;
 use futures::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{
-    Batch, Closed, Format, Outcome, Sink, Terms,
-    dial::{Connection, Dialer},
-    patiently,
-};
+use super::{Batch, Closed, Format, Outcome, Sink, Terms, patiently};
+use crate::dial::{Connection, Dialer};
 
 pub(super) struct SyslogSink {
     dialer: Dialer,

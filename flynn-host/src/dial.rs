@@ -1,10 +1,11 @@
-//! Connections to receivers. A host is root and inside the cell's network, and a drain must not make use of that.
+//! Connections to receivers that users name, such as those of log drains and alerts. The platform is inside the cell's network, and a
+//! user must not make use of that.
 //!
 //! Each address is checked after the name was resolved, and the connection goes to that very address. No client certificate is
 //! shown, no proxy is used, and no redirect is followed.
 
 use std::{
-    io,
+    fmt, io,
     net::{IpAddr, SocketAddr, UdpSocket},
     sync::Arc,
     time::Duration,
@@ -25,18 +26,17 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use super::PATIENCE;
 use crate::{BoxError, network::AddressRange};
 
 /// A connection, encrypted or not.
-pub(super) trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Connection: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Connection for T {}
 
 /// Connects to one server.
-pub(super) struct Dialer {
+pub struct Dialer {
     server: Server,
-    /// Is the drain kept out of the cell?
+    /// Is the connection kept out of the cell?
     is_fenced: bool,
     /// The cell as the store last described it.
     cell: Option<Cell>,
@@ -45,13 +45,17 @@ pub(super) struct Dialer {
     tls: Option<TlsConnector>,
 }
 
+impl fmt::Debug for Dialer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.server.fmt(f)
+    }
+}
+
 impl Dialer {
-    pub(super) fn new(
-        server: &Server,
-        is_fenced: bool,
-        own: &str,
-        store: &Arc<dyn Backend>,
-    ) -> Self {
+    /// A dialer on the host with the address `own`. If it `is_fenced`, it reaches no job, no loopback address, and only the public ports
+    /// of the hosts in `store`. No dialer reaches link-local addresses.
+    #[must_use]
+    pub fn new(server: &Server, is_fenced: bool, own: &str, store: &Arc<dyn Backend>) -> Self {
         Self {
             server: server.clone(),
             is_fenced,
@@ -62,7 +66,12 @@ impl Dialer {
         }
     }
 
-    pub(super) async fn connect(&mut self) -> Result<Box<dyn Connection>, String> {
+    /// Connects, with TLS if the server has it.
+    ///
+    /// # Errors
+    ///
+    /// A sentence for the user who named the server.
+    pub async fn connect(&mut self) -> Result<Box<dyn Connection>, String> {
         let name = format!("{}:{}", self.server.host, self.server.port);
         let connected = self.try_connect().await;
         connected.map_err(|error| format!("no connection to {name}: {error}"))
@@ -141,7 +150,7 @@ struct Cell {
     is_on_loopback: bool,
 }
 
-/// Why a drain may not connect to `addr`, which `is_local` if this machine has it. A fenced drain is kept out of the `cell`.
+/// Why a dialer may not connect to `addr`, which `is_local` if this machine has it. A fenced one is kept out of the `cell`.
 fn refusal(addr: SocketAddr, is_local: bool, cell: Option<&Cell>) -> Option<&'static str> {
     let ip = addr.ip();
     // Clouds serve the credentials of a machine at link-local addresses, and at the two that are named.
@@ -152,7 +161,7 @@ fn refusal(addr: SocketAddr, is_local: bool, cell: Option<&Cell>) -> Option<&'st
         IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.segments()[..2] == [0xfd00, 0xec2],
     };
     if is_special || ip.is_unspecified() || ip.is_multicast() {
-        return Some("a drain may not reach link-local and other special addresses");
+        return Some("a receiver may not have a link-local or other special address");
     }
     let cell = cell?;
     let is_host = cell.hosts.contains(&ip);
@@ -163,7 +172,7 @@ fn refusal(addr: SocketAddr, is_local: bool, cell: Option<&Cell>) -> Option<&'st
     } else {
         (is_host || is_local) && !OPEN_PORTS.contains(&addr.port())
     };
-    is_refused.then_some("this drain may reach the cluster's own machines only at their public addresses, on the ports 80, 443, 514 and 6514")
+    is_refused.then_some("this receiver may be on the cluster's own machines only at their public addresses, on the ports 80, 443, 514 and 6514")
 }
 
 /// Does this machine have the address? Only then can it be bound.
@@ -187,6 +196,8 @@ fn connector(authority: &str) -> Result<TlsConnector, BoxError> {
     Ok(Arc::new(config).into())
 }
 
+/// How long a receiver may take for a batch of lines, with the connection.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// The ports of routers, and those of a syslog server that an operator runs on a host.
 const OPEN_PORTS: [u16; 4] = [80, 443, 514, 6514];
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

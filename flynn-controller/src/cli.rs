@@ -1,5 +1,6 @@
 //! `flynn`: the users' command line, a client of the controller's API.
 
+mod alert;
 mod app;
 mod args;
 mod autoscale;
@@ -173,6 +174,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         Command::Top => top::run(&context).await,
         Command::Log(args) => job::log(&context, args).await,
         Command::Drain(args) => drain::run(&context, args).await,
+        Command::Alert(args) => alert::run(&context, args).await,
         Command::Run(args) => return job::run(&context, args).await,
         Command::Exec { job, command } => return job::exec(&context, &job, command).await,
         Command::Kill { jobs } => job::kill(&context, &jobs).await,

@@ -31,6 +31,7 @@ pub struct Controller {
     claim_ttl: Duration,
     run_history: Duration,
     scale_every: Duration,
+    alert_every: Duration,
 }
 
 impl Controller {
@@ -38,6 +39,8 @@ impl Controller {
     pub const CLAIM_TTL: Duration = Duration::from_secs(6);
     /// How often process types are scaled by their load.
     pub const SCALE_EVERY: Duration = Duration::from_secs(15);
+    /// How often the leader looks for problems to alert about. The other times of alerts are multiples of this.
+    pub const ALERT_EVERY: Duration = Duration::from_secs(15);
     /// How long a one-off job that has ended stays in the cell.
     pub const RUN_HISTORY: Duration = Duration::from_secs(300);
 
@@ -50,6 +53,7 @@ impl Controller {
             claim_ttl: Self::CLAIM_TTL,
             run_history: Self::RUN_HISTORY,
             scale_every: Self::SCALE_EVERY,
+            alert_every: Self::ALERT_EVERY,
         }
     }
 
@@ -74,6 +78,13 @@ impl Controller {
         self
     }
 
+    /// Replaces [`Self::ALERT_EVERY`].
+    #[must_use]
+    pub fn with_alert_every(mut self, interval: Duration) -> Self {
+        self.alert_every = interval;
+        self
+    }
+
     /// Works until `shutdown`, and gives its claims back then.
     pub async fn run(self, shutdown: impl Future<Output = ()> + Send) {
         let (stop, stopped) = watch::channel(false);
@@ -92,6 +103,7 @@ impl Controller {
             claim_ttl: self.claim_ttl,
             run_history: self.run_history,
             scale_every: self.scale_every,
+            alert_every: self.alert_every,
             state,
             stopped,
         };
@@ -159,6 +171,8 @@ struct Work {
     claim_ttl: Duration,
     run_history: Duration,
     scale_every: Duration,
+    #[cfg_attr(not(feature = "http"), expect(dead_code, reason = "alerts need HTTP"))]
+    alert_every: Duration,
     /// The newest state of the cell, once there is one. The API answers from it, too: it is at hand while somebody follows it.
     state: watch::Receiver<Option<Arc<ClusterState>>>,
     stopped: watch::Receiver<bool>,

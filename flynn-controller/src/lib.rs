@@ -1,5 +1,7 @@
 #![doc = include_str!("../README.md")]
 
+#[cfg(feature = "http")]
+pub mod alert;
 pub mod auth;
 mod autoscale;
 pub mod bootstrap;

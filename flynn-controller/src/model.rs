@@ -3,6 +3,7 @@
 //! Unknown fields are ignored, `null` stands for absent, and what is empty is left out where those clients expect it.
 //! Identities of apps, releases and so on are UUIDs in text form; they are made by the server and only looked up after.
 
+mod alert;
 mod app;
 mod artifact;
 mod cron;
@@ -22,6 +23,7 @@ mod route;
 mod time;
 mod volume;
 
+pub use alert::{Alert, AlertKind, AlertReceiver, Alerts, NewAlertReceiver};
 pub use app::{App, AppUpdate, Autoscale, Share};
 pub use artifact::Artifact;
 pub use cron::{Cron, Overlap};

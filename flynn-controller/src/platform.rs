@@ -1,5 +1,7 @@
 //! What can be done with a platform: the operations behind every route of the API, for programs that embed it.
 
+#[cfg(feature = "http")]
+mod alerts;
 mod apps;
 mod auto_tls;
 mod autoscale;
@@ -50,6 +52,8 @@ pub struct Platform {
     routers: Option<crate::http::Routers>,
     #[cfg(feature = "http")]
     credentials: Option<flynn_discovery::Credentials>,
+    #[cfg(feature = "http")]
+    courier: Option<Arc<dyn crate::alert::Courier>>,
     default_route_domain: Option<Arc<str>>,
     auto_tls: Option<Domain>,
 }
@@ -67,6 +71,8 @@ impl Platform {
             routers: None,
             #[cfg(feature = "http")]
             credentials: None,
+            #[cfg(feature = "http")]
+            courier: None,
             default_route_domain: None,
             auto_tls: None,
         }
@@ -106,6 +112,14 @@ impl Platform {
         credentials: impl Into<flynn_discovery::Credentials>,
     ) -> Self {
         self.credentials = Some(credentials.into());
+        self
+    }
+
+    /// With a way to send alerts; without it, problems are only listed.
+    #[cfg(feature = "http")]
+    #[must_use]
+    pub fn with_courier(mut self, courier: Arc<dyn crate::alert::Courier>) -> Self {
+        self.courier = Some(courier);
         self
     }
 

@@ -22,6 +22,8 @@
 //! controller/resources/<name>                    Resource
 //! network/namespaces/<app>/links/<other>         nothing: what hosts follow, see flynn_sched::remote::network
 //! drains/{cluster,apps/<app>}/<id>               what hosts follow, see flynn_sched::remote::log_drain
+//! controller/alerts/{cluster,apps/<app>}/<id>    a receiver of alerts, and what it has been told
+//! controller/last-backup                         the time of the platform's last backup
 //! controller/claims/<name>                       who has it, under a lease
 //! controller/event-seq                           the last event's number
 //! controller/events/<number, 20 digits>          Event
@@ -32,6 +34,8 @@
     reason = "the type says what can happen to every method, and none panics"
 )]
 
+#[cfg(feature = "http")]
+pub(crate) mod alerts;
 mod apps;
 mod catalog;
 mod claims;

@@ -57,6 +57,24 @@ pub trait JobStreams: fmt::Debug + Send + Sync + 'static {
         Ok(BTreeMap::new())
     }
 
+    /// How full a host's disk is, if the host tells that.
+    ///
+    /// # Errors
+    ///
+    /// When the host cannot be reached.
+    async fn disk_used_percent(&self, _host: &Host) -> Result<Option<u64>> {
+        Ok(None)
+    }
+
+    /// The addresses of the hosts that vote in the store, as in [`Host::addr`]; none if the hosts do not run the store.
+    ///
+    /// # Errors
+    ///
+    /// When no host can be reached.
+    async fn voters(&self) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     /// Deletes a volume and what it holds. Deleting an absent one succeeds.
     ///
     /// # Errors

@@ -148,9 +148,16 @@ pub async fn backup(operator: &Operator, options: &BackupOptions, format: Format
         summary.check()
     };
     tokio::select! {
-        written = written => written,
+        written = written => written?,
         () = stop => bail!("the backup was stopped, and nothing is left of it"),
     }
+    let store = flynn_controller::Store::new(Arc::clone(operator.backend()));
+    if let Err(error) = store.note_backup().await {
+        note(&format!(
+            "The backup is complete, but alerts will not know of it: {error}."
+        ));
+    }
+    Ok(())
 }
 
 async fn write<W: Write + Send>(

@@ -25,6 +25,8 @@ pub struct Member {
     pub certificate: Certificate,
     /// The hosts of the store, as they stand in URLs; this one first.
     pub hosts: Vec<String>,
+    /// Their discovery APIs.
+    pub urls: Vec<String>,
     /// The store.
     pub backend: Arc<dyn Backend>,
     /// Services in it.
@@ -55,8 +57,10 @@ impl Member {
             hosts.push(uri.host().context("DISCOVERD names no host")?.to_owned());
         }
         tokio::spawn(identity::renew(certificate.clone(), urls.clone()));
-        let backend: Arc<dyn Backend> =
-            Arc::new(RemoteBackend::new(urls, Some(certificate.clone().into()))?);
+        let backend: Arc<dyn Backend> = Arc::new(RemoteBackend::new(
+            urls.clone(),
+            Some(certificate.clone().into()),
+        )?);
         let registry = Registry::new(Arc::clone(&backend));
         Ok(Self {
             addr: addr("EXTERNAL_IP")?,
@@ -64,6 +68,7 @@ impl Member {
             host: variable("FLYNN_HOST_ID")?,
             certificate,
             hosts,
+            urls,
             backend,
             registry,
         })

@@ -1,6 +1,6 @@
 //! The controller's way to jobs' output and standard streams: the hosts' APIs.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use async_trait::async_trait;
 use flynn_controller::{
@@ -8,7 +8,11 @@ use flynn_controller::{
     model::{NewExec, Time},
     streams::{AttachOptions, ByteStream, JobStreams, LogOptions, OutputLine},
 };
-use flynn_discovery::{credentials::Certificate, http::Upgraded};
+use flynn_discovery::{
+    Identity,
+    credentials::Certificate,
+    http::{self, Upgraded},
+};
 use flynn_host::{
     attach::flags,
     host::AttachRequest,
@@ -23,13 +27,18 @@ use futures::{StreamExt as _, stream::BoxStream};
 #[derive(Debug, Clone)]
 pub(crate) struct HostStreams {
     certificate: Certificate,
+    discovery: http::Client,
 }
 
 impl HostStreams {
-    /// With this certificate.
-    #[must_use]
-    pub(crate) fn new(certificate: Certificate) -> Self {
-        Self { certificate }
+    /// With this certificate, and the URLs of the hosts' discovery APIs.
+    pub(crate) fn new(certificate: Certificate, urls: Vec<String>) -> anyhow::Result<Self> {
+        let discovery =
+            http::Client::new(urls)?.with_credentials(certificate.clone(), Identity::HOST);
+        Ok(Self {
+            certificate,
+            discovery,
+        })
     }
 
     fn client(&self, host: &Host) -> flynn_host::Result<Client> {
@@ -109,6 +118,20 @@ impl JobStreams for HostStreams {
     async fn drains(&self, host: &Host) -> Result<BTreeMap<String, DrainStatus>> {
         let client = self.client(host).map_err(unavailable(host))?;
         client.log_drains().await.map_err(unavailable(host))
+    }
+
+    async fn disk_used_percent(&self, host: &Host) -> Result<Option<u64>> {
+        let client = self.client(host).map_err(unavailable(host))?;
+        let status = client.status().await.map_err(unavailable(host))?;
+        Ok(status.disk_used_percent)
+    }
+
+    async fn voters(&self) -> Result<Vec<String>> {
+        let peers = self.discovery.get::<Vec<SocketAddr>>("/raft/peers").await;
+        let peers = peers.map_err(|error| Error::Unavailable {
+            why: error.to_string(),
+        })?;
+        Ok(peers.iter().map(|peer| peer.ip().to_string()).collect())
     }
 
     async fn remove_volume(&self, host: &Host, volume: &Volume) -> Result<()> {

@@ -1,6 +1,8 @@
 //! The command line of `flynn`.
 
 // The manual reads this file, too, from another directory.
+#[path = "args/alert.rs"]
+pub(super) mod alert;
 #[path = "args/database.rs"]
 pub(super) mod database;
 #[path = "args/log.rs"]
@@ -17,6 +19,7 @@ use clap_complete::Shell;
 use flynn_sched::Bytes;
 
 use self::{
+    alert::AlertArgs,
     database::DatabaseCommand,
     log::{DrainArgs, LogArgs},
     route::RouteCommand,
@@ -189,6 +192,9 @@ pub(crate) enum Command {
     /// Send the log to syslog, an HTTPS endpoint, Elasticsearch, S3 or a file.
     #[command(alias = "drains")]
     Drain(DrainArgs),
+    /// Be told about problems by e-mail, webhook or Slack.
+    #[command(alias = "alerts")]
+    Alert(AlertArgs),
     /// Run a command in a new job of an app, attached to this terminal.
     Run(RunArgs),
     /// Run a command in a job that is up; a shell if it is left out.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, env, fs, process::ExitCode, time::Duration};
 
 use anyhow::Result;
 use flynn_discovery::http::ClientError;
-use flynn_router::{Certificate, Domain, Rule, dns_problem};
+use flynn_router::{Domain, Rule, dns_problem};
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use http::{HeaderMap, Method, header};
 use jiff::{SignedDuration, Timestamp, fmt::rfc2822};
@@ -19,8 +19,11 @@ use super::{
     problem::{Problem, texts},
 };
 use crate::{
+    alert::rules,
     http::Client,
-    model::{App, DeploymentStatus, HostSummary, JobState, Key, Limits, ProcessResources, Route},
+    model::{
+        App, DeploymentStatus, HostSummary, JobState, Key, Limits, ProcessResources, Route, Time,
+    },
 };
 
 /// What was looked at, and what is wrong with it.
@@ -193,9 +196,9 @@ impl Findings {
                 continue;
             };
             looked_at += 1;
-            if let Some(problem) = of_certificate(&app.name, route) {
+            if let Some(alert) = rules::certificate(&app.name, route, Time::now()) {
                 // It names the DNS record, too, if that is the cause.
-                self.add(&app.name, [problem]);
+                self.add(&app.name, [alert.into()]);
                 continue;
             }
             let domain = match &route.rule {
@@ -349,38 +352,6 @@ fn of_clock(date: &str, now: Timestamp) -> Option<Problem> {
     })
 }
 
-/// Is the certificate of a route missing, or does it end soon?
-fn of_certificate(app: &str, route: &Route) -> Option<Problem> {
-    /// Those that are renewed are renewed earlier.
-    const SOON: SignedDuration = SignedDuration::from_hours(14 * 24);
-    let rule = route.rule.as_http()?;
-    let validity = rule.certificate.as_ref().and_then(Certificate::validity);
-    let cause = match validity {
-        None if rule.auto_tls => {
-            let why = rule.tls_problem.as_deref()?;
-            return Some(Problem::new(format!(
-                "{} has no certificate yet: {why}.",
-                rule.domain
-            )));
-        }
-        None => return None,
-        Some((_, end)) => {
-            let left = end.duration_since(Timestamp::now());
-            let ends = if left.is_negative() { "ended" } else { "ends" };
-            let day = end.strftime("%Y-%m-%d");
-            (left < SOON).then(|| format!("The certificate of {} {ends} on {day}.", rule.domain))?
-        }
-    };
-    let update = format!("flynn -a {app} route update {}", rule.domain);
-    Some(match &rule.tls_problem {
-        Some(why) => Problem::new(format!("{cause} It could not be renewed: {why}.")),
-        None => Problem::new(format!(
-            "{cause} This obtains one that is renewed by itself:"
-        ))
-        .try_command(format!("{update} --auto-tls")),
-    })
-}
-
 /// The SSH keys that this user has in files, and in an agent.
 fn own_keys() -> Vec<Key> {
     let home = env::var_os("HOME").unwrap_or_default();
@@ -420,22 +391,5 @@ mod tests {
         let behind = of_clock("Fri, 02 Jan 2026 03:14:05 GMT", now).unwrap();
         let why = "The clock of this machine is 600 s behind the cluster's,";
         assert!(behind.cause.starts_with(why), "{}", behind.cause);
-    }
-
-    #[test]
-    fn a_certificate_that_is_not_obtained_is_told_with_the_reason() {
-        let (domain, service) = (Domain::parse("a.test").unwrap(), "www".parse().unwrap());
-        let mut route = Route::http(domain, service);
-        assert_eq!(of_certificate("www", &route), None);
-        route = route.with_auto_tls();
-        assert_eq!(of_certificate("www", &route), None, "it has just begun");
-        if let Rule::Http(rule) = &mut route.rule {
-            rule.tls_problem = Some("set the record".to_owned());
-        }
-        let problem = of_certificate("www", &route).unwrap();
-        assert_eq!(
-            problem.cause,
-            "a.test has no certificate yet: set the record."
-        );
     }
 }

@@ -1,5 +1,7 @@
 //! drain list, add, remove.
 
+use std::path::PathBuf;
+
 use anyhow::{Context as _, Result, bail};
 
 use super::{
@@ -34,19 +36,11 @@ pub(super) async fn run(context: &Context, args: DrainArgs) -> Result<()> {
             authority,
             prefix,
         } => {
-            let url = match &*url {
-                "-" => std::io::read_to_string(std::io::stdin())?.trim().to_owned(),
-                _ => url,
-            };
-            let authority = authority.map(|path| {
-                std::fs::read_to_string(&path)
-                    .with_context(|| format!("{} cannot be read", path.display()))
-            });
             let new = NewDrain {
-                url,
+                url: read_url(url)?,
                 process_types: process_type,
                 text: grep.unwrap_or_default(),
-                authority: authority.transpose()?.unwrap_or_default(),
+                authority: read_authority(authority)?,
                 prefix: prefix.unwrap_or_default(),
                 use_ids: false,
             };
@@ -76,6 +70,22 @@ pub(super) async fn run(context: &Context, args: DrainArgs) -> Result<()> {
             Ok(())
         }
     }
+}
+
+/// The URL itself, or standard input for `-`.
+pub(super) fn read_url(url: String) -> Result<String> {
+    Ok(match &*url {
+        "-" => std::io::read_to_string(std::io::stdin())?.trim().to_owned(),
+        _ => url,
+    })
+}
+
+/// The content of the file; empty without one.
+pub(super) fn read_authority(path: Option<PathBuf>) -> Result<String> {
+    let Some(path) = path else {
+        return Ok(String::new());
+    };
+    std::fs::read_to_string(&path).with_context(|| format!("{} cannot be read", path.display()))
 }
 
 fn report(drains: &[Drain]) -> String {

@@ -11,6 +11,7 @@ use super::{
     release::{name_in, process_of},
 };
 use crate::{
+    alert::rules::{failure, sentence},
     http::{Client, LogQuery},
     model::{App, Deployment, DeploymentStatus, Job, JobState, ProcessType, Release, Time, Volume},
 };
@@ -168,10 +169,7 @@ pub(super) fn of_deployment(
             Some(Problem::new(cause).try_command(resume))
         }
         DeploymentStatus::Failed => {
-            let why = deployment.error.as_deref().unwrap_or_default();
-            if why == Deployment::CANCELLED {
-                return None;
-            }
+            let why = failure(deployment)?;
             let cause = format!(
                 "The deployment of {new} failed {}: {} {present}",
                 ago(deployment.finished_at),
@@ -327,10 +325,4 @@ impl Facts<'_> {
         let log = format!("flynn -a {} log -j {}", self.app, job.called());
         Some(Problem::new(cause).since(job.created_at).try_command(log))
     }
-}
-
-/// The end of a sentence that others wrote, with or without a full stop.
-fn sentence(text: &str) -> String {
-    let stop = if text.ends_with('.') { "" } else { "." };
-    format!("{text}{stop}")
 }

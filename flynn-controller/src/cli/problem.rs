@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::output::{indented, red, yellow};
-use crate::model::Time;
+use crate::model::{Alert, Time};
 
 /// Something that is not as it should be.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -55,6 +55,15 @@ impl Problem {
             text.push_str(&format!("\n    $ {command}"));
         }
         text
+    }
+}
+
+impl From<Alert> for Problem {
+    fn from(alert: Alert) -> Self {
+        Self {
+            command: alert.command,
+            ..Self::new(alert.text)
+        }
     }
 }
 

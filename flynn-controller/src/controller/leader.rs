@@ -48,11 +48,16 @@ pub(super) async fn lead(work: Work) {
                         #[cfg(feature = "http")]
                         judge(&work, &claim, view.clone()).await;
                     };
+                    let alert = async {
+                        #[cfg(feature = "http")]
+                        alert(&work, view.clone()).await;
+                    };
                     let purge = purge(&work, view.clone());
                     tokio::join!(
                         following,
                         leading,
                         judge,
+                        alert,
                         purge,
                         autoscale(&work, view.clone())
                     )
@@ -97,6 +102,13 @@ async fn judge(work: &Work, claim: &Claim, mut view: View) {
             tracing::warn!(%error, "the controller cannot tell how canaries do now; it tries again");
         }
     }
+}
+
+/// Tells receivers about problems, for ever.
+#[cfg(feature = "http")]
+async fn alert(work: &Work, mut view: View) {
+    let newest = || view.newest();
+    work.platform.watch_problems(work.alert_every, newest).await;
 }
 
 /// Deletes removed volumes and databases when their time has come, and artifacts that no release needs, for ever.

@@ -18,10 +18,10 @@ use super::{
     },
 };
 use crate::model::{
-    App, AppLoad, AppUpdate, Artifact, Autoscale, Cron, Deployment, Drain, Event,
-    ExpandedFormation, Formation, HostSummary, Job, Key, LogLine, NewDeployment, NewDrain, NewExec,
-    NewJob, NewResource, NewRoute, Primary, Provider, Release, Resource, Rewind, Rewound, Route,
-    ScaleRequest, Upgraded, Volume,
+    AlertReceiver, Alerts, App, AppLoad, AppUpdate, Artifact, Autoscale, Cron, Deployment, Drain,
+    Event, ExpandedFormation, Formation, HostSummary, Job, Key, LogLine, NewAlertReceiver,
+    NewDeployment, NewDrain, NewExec, NewJob, NewResource, NewRoute, Primary, Provider, Release,
+    Resource, Rewind, Rewound, Route, ScaleRequest, Upgraded, Volume,
 };
 
 /// Makes an answer of what an operation returns.
@@ -165,6 +165,23 @@ operations! {
     POST "/drains" add_cluster_drain() {NewDrain} -> Drain;
     /// Removes a drain that has the lines of all apps.
     DELETE "/drains/{drain}" remove_cluster_drain(drain) -> Drain;
+
+    /// The receivers of an app's alerts, and what is wrong with the app now.
+    GET "/apps/{app}/alerts" alerts(app) -> Alerts;
+    /// Tells a receiver about an app's problems.
+    POST "/apps/{app}/alerts/receivers" add_alert_receiver(app) {NewAlertReceiver} -> AlertReceiver;
+    /// Removes a receiver of an app.
+    DELETE "/apps/{app}/alerts/receivers/{receiver}" remove_alert_receiver(app, receiver) -> AlertReceiver;
+    /// Sends a test message to each receiver of an app. Those that did not take it have `failures`.
+    POST "/apps/{app}/alerts/test" test_alerts(app) -> Vec<AlertReceiver>;
+    /// The receivers of the cluster's alerts, and what is wrong with the cluster and all apps now.
+    GET "/alerts" cluster_alerts() -> Alerts;
+    /// Tells a receiver about the problems of the cluster and of all apps, or calls a heartbeat URL.
+    POST "/alerts/receivers" add_cluster_alert_receiver() {NewAlertReceiver} -> AlertReceiver;
+    /// Removes a receiver of the cluster.
+    DELETE "/alerts/receivers/{receiver}" remove_cluster_alert_receiver(receiver) -> AlertReceiver;
+    /// Sends a test message to each receiver of the cluster. Those that did not take it have `failures`.
+    POST "/alerts/test" test_cluster_alerts() -> Vec<AlertReceiver>;
 
     /// All artifacts, newest first.
     GET "/artifacts" artifacts() -> Vec<Artifact>;

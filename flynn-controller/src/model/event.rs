@@ -134,6 +134,10 @@ kinds! {
     Drain = "drain",
     /// A log drain was removed; [`Drain`](super::Drain).
     DrainDeletion = "drain_deletion",
+    /// A receiver of alerts was added; [`AlertReceiver`](super::AlertReceiver).
+    AlertReceiver = "alert_receiver",
+    /// A receiver of alerts was removed; [`AlertReceiver`](super::AlertReceiver).
+    AlertReceiverDeletion = "alert_receiver_deletion",
 }
 
 impl fmt::Display for EventKind {

@@ -1,6 +1,6 @@
 //! Log drains: the controller keeps them, and each host ships the lines of its own jobs.
 
-mod url;
+pub(super) mod url;
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ use crate::{
 const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 
 /// The longest URL, text and prefix.
-const MAX_TEXT_BYTES: usize = 2048;
-const MAX_AUTHORITY_BYTES: usize = 32 * 1024;
+pub(super) const MAX_TEXT_BYTES: usize = 2048;
+pub(super) const MAX_AUTHORITY_BYTES: usize = 32 * 1024;
 const MAX_TYPES: usize = 32;
 
 impl Platform {

@@ -252,7 +252,7 @@ impl Store {
             let drains = LogDrain::of(Some(&Namespace::parse(&**id)?));
             let drains = list_all(&*self.backend, &drains).await?;
             keys.extend(drains.into_iter().map(|entry| entry.key));
-            for kind in ["state/formations", "state/scales", "jobs"] {
+            for kind in ["state/formations", "state/scales", "jobs", "alerts/apps"] {
                 let prefix = prefix(format_args!("{kind}/{id}"))?;
                 let entries = list_all(&*self.backend, &prefix).await?;
                 keys.extend(entries.into_iter().map(|entry| entry.key));

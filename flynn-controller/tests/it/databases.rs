@@ -36,6 +36,7 @@ pub(crate) struct Databases {
     pub(crate) refuses: AtomicBool,
     pub(crate) loses_next_answer: AtomicBool,
     pub(crate) ignores_keys: AtomicBool,
+    pub(crate) has_old_backups: AtomicBool,
 }
 
 impl Databases {
@@ -88,10 +89,15 @@ async fn rotate(Query(which): Query<DatabaseId>, Json(rotation): Json<Rotation>)
     Json(Database { id: which.id, env })
 }
 
-async fn status(Path(_): Path<String>, Query(_): Query<DatabaseId>) -> Json<DatabaseStatus> {
-    let two_hours_ago = Time::now().as_millis() - 2 * HOUR_MS;
+async fn status(
+    State(all): State<Arc<Databases>>,
+    Path(_): Path<String>,
+    Query(_): Query<DatabaseId>,
+) -> Json<DatabaseStatus> {
+    let is_old = all.has_old_backups.load(Ordering::SeqCst);
+    let at_ms = Time::now().as_millis() - if is_old { 49 } else { 2 } * HOUR_MS;
     Json(DatabaseStatus {
-        backup_at: Some(Time::from_millis(two_hours_ago)),
+        backup_at: Some(Time::from_millis(at_ms)),
     })
 }
 

@@ -5,6 +5,8 @@
     reason = "a test that fails panics"
 )]
 
+#[cfg(all(feature = "alerts", feature = "cli"))]
+mod alerts;
 mod api;
 mod bootstrap;
 #[cfg(feature = "cli")]

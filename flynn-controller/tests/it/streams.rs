@@ -42,6 +42,8 @@ pub(crate) struct FakeStreams {
     is_silent: bool,
     /// The volumes that were deleted, as `host/name`.
     pub(crate) removed: Mutex<Vec<String>>,
+    /// How full the disks are, and the addresses of the voters.
+    pub(crate) machines: Mutex<(u64, Vec<String>)>,
 }
 
 impl FakeStreams {
@@ -54,6 +56,7 @@ impl FakeStreams {
             refuses: false,
             is_silent: false,
             removed: Mutex::default(),
+            machines: Mutex::default(),
         }
     }
 
@@ -82,6 +85,14 @@ const USAGE: JobUsage = JobUsage {
 
 #[async_trait]
 impl JobStreams for FakeStreams {
+    async fn disk_used_percent(&self, _: &Host) -> Result<Option<u64>> {
+        Ok(Some(self.machines.lock().0))
+    }
+
+    async fn voters(&self) -> Result<Vec<String>> {
+        Ok(self.machines.lock().1.clone())
+    }
+
     async fn log(
         &self,
         host: &Host,

@@ -29,6 +29,7 @@ const CLASSES: [(Class, &[&str]); 3] = [
         Class::Kept,
         &[
             "cell/quotas",
+            "controller/alerts",
             "controller/auth",
             "controller/index/deployments",
             "controller/index/last-release",
@@ -84,6 +85,7 @@ const CLASSES: [(Class, &[&str]); 3] = [
             "controller/event-seq",
             "controller/events",
             "controller/jobs",
+            "controller/last-backup",
             "controller/restoring",
             "datastores",
             "identity",

@@ -5,6 +5,7 @@ use std::{env, sync::Arc};
 use anyhow::Result;
 use flynn_controller::{
     Controller, Platform,
+    alert::NetworkCourier,
     auth::BackendKeys,
     http::{Routers, Server},
 };
@@ -22,11 +23,13 @@ pub async fn main() -> Result<()> {
     let stop = program::shutdown()?;
     let member = Member::from_env()?;
     let listener = member.listen("PORT", "controller").await?;
-    let streams = HostStreams::new(member.certificate.clone());
+    let streams = HostStreams::new(member.certificate.clone(), member.urls.clone())?;
+    let courier = NetworkCourier::new(Arc::clone(&member.backend), member.host_addr.to_string());
     let routers = Routers::new(member.registry.clone(), member.certificate.clone());
     let mut platform = Platform::new(Arc::clone(&member.backend), member.cluster())
         .with_streams(Arc::new(streams))
         .with_routers(routers)
+        .with_courier(Arc::new(courier))
         .with_credentials(member.certificate.clone());
     let mut acme = None;
     if let Ok(domain) = env::var("DEFAULT_ROUTE_DOMAIN") {

@@ -129,7 +129,10 @@ fn without_a_majority_it_is_said_who_answers_and_what_to_do(_: &Shared) -> Resul
     // With the second back there is a majority, and nobody has to do more.
     cluster.bed.start_host(1)?;
     cluster.eventually("the platform to be back", || cluster.flynn(&["apps"]))?;
-    Ok(())
+    cluster.eventually("the lack of a reserve to be a problem", || {
+        let problems = cluster.flynn(&["alert", "--all-apps"])?;
+        says(&problems, &["The store has 2 of 3 voters"])
+    })
 }
 
 fn a_second_host_with_a_known_id_is_refused(_: &Shared) -> Result<()> {

@@ -4,6 +4,7 @@
 //! boot their own.
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "these are tests")]
 
+mod alerts;
 mod alone;
 mod backup;
 mod blobs;
@@ -54,6 +55,7 @@ fn main() -> ExitCode {
         databases::SCENARIOS,
         users::SCENARIOS,
         drains::SCENARIOS,
+        alerts::SCENARIOS,
         certificates::SCENARIOS,
         terminal::SCENARIOS,
         platform::SCENARIOS,

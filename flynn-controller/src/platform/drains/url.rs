@@ -8,9 +8,7 @@ use crate::{Error, Result};
 
 /// Reads the URL of a drain; `authority` is for its receiver. Returns the target, and the URL as people may see it.
 pub(super) fn parse(url: &str, authority: &str) -> Result<(Target, String)> {
-    if !authority.is_empty() && !authority.contains("-----BEGIN CERTIFICATE-----") {
-        return Err(Error::invalid("authority", "must be a certificate in PEM"));
-    }
+    check_authority(authority)?;
     if let Some(name) = url.strip_prefix("file:") {
         if !Target::is_file_name(name) {
             return Err(invalid(
@@ -20,7 +18,7 @@ pub(super) fn parse(url: &str, authority: &str) -> Result<(Target, String)> {
         let name = name.to_owned();
         return Ok((Target::File { name }, url.to_owned()));
     }
-    let uri = uri(url)?;
+    let uri = uri(url, KINDS)?;
     let (scheme, path) = (uri.scheme_str().unwrap_or_default(), uri.path());
     let resource = |server, path| Resource {
         server,
@@ -32,9 +30,7 @@ pub(super) fn parse(url: &str, authority: &str) -> Result<(Target, String)> {
         "syslog" | "syslog+tcp" => (Target::Syslog(server(false, 514)?), ""),
         "syslog+tls" => (Target::Syslog(server(true, 6514)?), ""),
         "http" | "https" => {
-            let whole = uri
-                .query()
-                .map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
+            let whole = path_and_query(&uri);
             // Log services put their tokens into the path or the query.
             let shown = if whole == "/" { "" } else { "/…" };
             let server = http_server(&uri, scheme, authority)?;
@@ -59,7 +55,7 @@ pub(super) fn parse(url: &str, authority: &str) -> Result<(Target, String)> {
             let region = parameter(&uri, "region").unwrap_or_else(|| "us-east-1".to_owned());
             let endpoint = parameter(&uri, "endpoint");
             let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-            let endpoint = self::uri(&endpoint)?;
+            let endpoint = self::uri(&endpoint, KINDS)?;
             let server = http_server(
                 &endpoint,
                 endpoint.scheme_str().unwrap_or_default(),
@@ -79,8 +75,21 @@ pub(super) fn parse(url: &str, authority: &str) -> Result<(Target, String)> {
     Ok((target, shown))
 }
 
-fn uri(url: &str) -> Result<Uri> {
-    let uri: Uri = url.parse().map_err(|_| invalid(KINDS))?;
+pub(in crate::platform) fn check_authority(authority: &str) -> Result<()> {
+    match authority.is_empty() || authority.contains("-----BEGIN CERTIFICATE-----") {
+        true => Ok(()),
+        false => Err(Error::invalid("authority", "must be a certificate in PEM")),
+    }
+}
+
+pub(in crate::platform) fn path_and_query(uri: &Uri) -> String {
+    let query = uri.query().map(|query| format!("?{query}"));
+    format!("{}{}", uri.path(), query.unwrap_or_default())
+}
+
+/// `kinds` is the error for a text that is no URL.
+pub(in crate::platform) fn uri(url: &str, kinds: &str) -> Result<Uri> {
+    let uri: Uri = url.parse().map_err(|_| invalid(kinds))?;
     // A password with one of these signs would end the authority early, and be taken for a host or a path.
     let is_cut = uri.path().contains('@') || url.contains('#');
     let port = host_and_port(&uri).strip_prefix(uri.host().unwrap_or_default());
@@ -92,12 +101,12 @@ fn uri(url: &str) -> Result<Uri> {
     Ok(uri)
 }
 
-fn host_and_port(uri: &Uri) -> &str {
+pub(in crate::platform) fn host_and_port(uri: &Uri) -> &str {
     let authority = uri.authority().map_or("", |it| it.as_str());
     authority.rsplit('@').next().unwrap_or_default()
 }
 
-fn http_server(uri: &Uri, scheme: &str, authority: &str) -> Result<Server> {
+pub(in crate::platform) fn http_server(uri: &Uri, scheme: &str, authority: &str) -> Result<Server> {
     match scheme.rsplit('+').next() {
         Some("https") => server(uri, true, 443, authority),
         Some("http") => server(uri, false, 80, authority),
@@ -107,7 +116,12 @@ fn http_server(uri: &Uri, scheme: &str, authority: &str) -> Result<Server> {
     }
 }
 
-fn server(uri: &Uri, is_tls: bool, default_port: u16, authority: &str) -> Result<Server> {
+pub(in crate::platform) fn server(
+    uri: &Uri,
+    is_tls: bool,
+    default_port: u16,
+    authority: &str,
+) -> Result<Server> {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     if host.is_empty() {
         return Err(invalid("must name a host"));
@@ -126,13 +140,13 @@ fn server(uri: &Uri, is_tls: bool, default_port: u16, authority: &str) -> Result
     })
 }
 
-fn login(uri: &Uri) -> Option<(String, String)> {
+pub(in crate::platform) fn login(uri: &Uri) -> Option<(String, String)> {
     let (login, _) = uri.authority()?.as_str().rsplit_once('@')?;
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
     Some((decoded(user), decoded(password)))
 }
 
-fn parameter(uri: &Uri, name: &str) -> Option<String> {
+pub(in crate::platform) fn parameter(uri: &Uri, name: &str) -> Option<String> {
     let mut pairs = uri.query()?.split('&');
     pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=').map(decoded))
 }
@@ -141,7 +155,7 @@ fn decoded(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
-fn invalid(why: &str) -> Error {
+pub(in crate::platform) fn invalid(why: &str) -> Error {
     Error::invalid("url", why)
 }
 

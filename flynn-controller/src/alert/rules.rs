@@ -1,0 +1,408 @@
+//! What counts as a problem. No IO and no clock.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use flynn_router::Certificate;
+
+use crate::{
+    model::{Alert, AlertKind, App, Deployment, DeploymentStatus, Job, JobState, Route, Time},
+    store::Catalog,
+};
+
+/// Everything that the rules look at.
+#[derive(Debug, Default)]
+pub(crate) struct Facts {
+    pub(crate) catalog: Catalog,
+    pub(crate) jobs: Vec<Job>,
+    pub(crate) routes: Vec<Route>,
+    pub(crate) hosts: Vec<HostFacts>,
+    /// The addresses of the store's voters; none for a store that others run. `None` if nobody answered.
+    pub(crate) voters: Option<Vec<String>>,
+    pub(crate) backup_at: Option<Time>,
+    pub(crate) databases: Vec<DatabaseFacts>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct HostFacts {
+    pub(crate) id: String,
+    pub(crate) addr: String,
+    pub(crate) is_lost: bool,
+    pub(crate) is_worker: bool,
+    /// `None` if the host did not answer.
+    pub(crate) disk_used_percent: Option<u64>,
+}
+
+/// A database that the platform backs up.
+#[derive(Debug)]
+pub(crate) struct DatabaseFacts {
+    pub(crate) name: String,
+    pub(crate) provider: String,
+    /// The ids of its apps.
+    pub(crate) apps: Vec<String>,
+    /// The time of its last good backup, or else of its creation. `None` if its provider was not asked or did not answer.
+    pub(crate) safe_at: Option<Time>,
+}
+
+/// The result of one look.
+#[derive(Debug, Default, Clone)]
+pub(crate) struct Findings {
+    /// Each with the id of its app, which is empty for the cluster. The cluster's come first.
+    pub(crate) problems: Vec<(String, Alert)>,
+    /// Subjects that could not be judged: their problems neither begin nor end.
+    pub(crate) unknown: BTreeSet<(AlertKind, String)>,
+    /// Is a critical part of the platform down?
+    pub(crate) is_platform_down: bool,
+}
+
+impl Findings {
+    /// The problems of the app with this id; all problems for an empty id.
+    pub(crate) fn of<'f>(&'f self, app: &'f str) -> impl Iterator<Item = &'f (String, Alert)> {
+        let problems = self.problems.iter();
+        problems.filter(move |(id, _)| app.is_empty() || id == app)
+    }
+
+    fn add(&mut self, app: Option<&App>, alert: Option<Alert>) {
+        let (id, app) = app
+            .map(|it| (it.id.clone(), it.name.clone()))
+            .unwrap_or_default();
+        self.problems
+            .extend(alert.map(|alert| (id, Alert { app, ..alert })));
+    }
+}
+
+/// Applies all rules.
+pub(crate) fn judge(facts: &Facts, now: Time) -> Findings {
+    let (mut found, catalog) = (Findings::default(), &facts.catalog);
+    match &facts.voters {
+        Some(voters) => found.add(None, reserve(voters, &facts.hosts)),
+        None => found
+            .unknown
+            .extend([(AlertKind::StoreWithoutReserve, STORE.to_owned())]),
+    }
+    for host in &facts.hosts {
+        match host.disk_used_percent {
+            Some(percent) => found.add(None, disk(&host.id, percent)),
+            None => found
+                .unknown
+                .extend([(AlertKind::DiskNearlyFull, host.id.clone())]),
+        }
+    }
+    let founded = catalog.apps.values().filter_map(|app| app.created_at).min();
+    found.add(None, platform_backup(facts.backup_at, founded, now));
+
+    let app = |id: &str| {
+        let app = catalog.apps.get(id).map(|app| &**app);
+        app.filter(|_| !catalog.deletions.contains_key(id))
+    };
+    let mut jobs: BTreeMap<(&str, &str), Vec<&Job>> = BTreeMap::new();
+    for job in &facts.jobs {
+        jobs.entry((&job.app, &job.process_type))
+            .or_default()
+            .push(job);
+    }
+    for ((id, release), formation) in &*catalog.formations {
+        let Some(app) = app(id).filter(|app| app.release.as_ref() == Some(release)) else {
+            continue;
+        };
+        for (name, _) in formation.processes.iter().filter(|(_, count)| **count > 0) {
+            let jobs = jobs.get(&(id, name)).map_or(&[][..], Vec::as_slice);
+            let alert = down(&app.name, name, jobs);
+            found.is_platform_down |= alert.is_some() && app.is_critical();
+            found.add(Some(app), alert);
+        }
+    }
+    // A deployment that is under way or was cancelled does not end the problem.
+    let ended = catalog.deployments.values().map(|it| &it.deployment);
+    let ended = ended.filter(|it| it.status == DeploymentStatus::Complete || failure(it).is_some());
+    let mut ended: Vec<&Deployment> = ended.collect();
+    ended.sort_by_key(|it| it.created_at);
+    let newest: BTreeMap<&str, &Deployment> = ended.iter().map(|it| (&*it.app, *it)).collect();
+    for (id, deployment) in newest {
+        if let Some((app, why)) = app(id).zip(failure(deployment)) {
+            let release = catalog.releases.get(&deployment.new_release);
+            let release = release.map_or_else(|| "a release".to_owned(), |it| it.name());
+            let text = format!("The deployment of {release} failed: {}", sentence(why));
+            let title = "the last deployment failed";
+            let alert = alert(AlertKind::DeploymentFailed, "deployment", title, text);
+            found.add(
+                Some(app),
+                alert.with(format!("flynn -a {} explain", app.name)),
+            );
+        }
+    }
+    for route in &facts.routes {
+        if let Some(app) = route.parent_ref.rsplit('/').next().and_then(app) {
+            found.add(Some(app), certificate(&app.name, route, now));
+        }
+    }
+    for database in &facts.databases {
+        let Some(safe_at) = database.safe_at else {
+            found
+                .unknown
+                .insert((AlertKind::BackupTooOld, database.name.clone()));
+            continue;
+        };
+        for app in database.apps.iter().filter_map(|id| app(id)) {
+            found.add(Some(app), database_backup(database, safe_at, now));
+        }
+    }
+    found
+}
+
+/// Why a deployment failed; `None` if it did not, or if somebody cancelled it.
+pub(crate) fn failure(deployment: &Deployment) -> Option<&str> {
+    let why = deployment.error.as_deref().unwrap_or_default();
+    (deployment.status == DeploymentStatus::Failed && why != Deployment::CANCELLED).then_some(why)
+}
+
+/// Is the certificate of a route missing, or does it end soon?
+pub(crate) fn certificate(app: &str, route: &Route, now: Time) -> Option<Alert> {
+    let rule = route.rule.as_http()?;
+    let domain = rule.domain.as_str();
+    let alert = |title: String, text| alert(AlertKind::Certificate, domain, &title, text);
+    let Some((_, end)) = rule.certificate.as_ref().and_then(Certificate::validity) else {
+        let why = rule.tls_problem.as_deref().filter(|_| rule.auto_tls)?;
+        let text = format!("{domain} has no certificate yet: {why}.");
+        return Some(alert(format!("{domain} has no certificate"), text));
+    };
+    if end >= now.after(CERTIFICATE_NOTICE).timestamp() {
+        return None;
+    }
+    let ends = if end < now.timestamp() {
+        "ended"
+    } else {
+        "ends"
+    };
+    let title = format!(
+        "certificate of {domain} {ends} on {}",
+        end.strftime("%Y-%m-%d")
+    );
+    let alert = |remedy| alert(format!("the {title}"), format!("The {title}. {remedy}"));
+    match &rule.tls_problem {
+        Some(why) => Some(alert(format!("It could not be renewed: {why}."))),
+        None => alert("This obtains one that is renewed by itself:".to_owned())
+            .with(format!("flynn -a {app} route update {domain} --auto-tls")),
+    }
+}
+
+/// `jobs` are those of one process type, of any release.
+fn down(app: &str, name: &str, jobs: &[&Job]) -> Option<Alert> {
+    if jobs.iter().any(|job| job.state == JobState::Up) {
+        return None;
+    }
+    let failed = jobs.iter().filter(|job| job.host_error.is_some());
+    let why = failed
+        .max_by_key(|job| job.updated_at)
+        .and_then(|job| job.host_error.as_deref());
+    let why = why.map_or_else(|| ".".to_owned(), |why| format!(": {}", sentence(why)));
+    let text = format!("No job of {name} is up{why} This shows the cause and the remedy:");
+    alert(AlertKind::AppDown, name, &format!("{name} is down"), text)
+        .with(format!("flynn -a {app} explain {name}"))
+}
+
+fn reserve(voters: &[String], hosts: &[HostFacts]) -> Option<Alert> {
+    let servers: Vec<&HostFacts> = hosts.iter().filter(|host| !host.is_worker).collect();
+    let lives = |voter: &&String| servers.iter().any(|it| it.addr == **voter && !it.is_lost);
+    let (living, all) = (voters.iter().filter(lives).count(), voters.len());
+    let is_alone = all == 1 && servers.len() <= 1;
+    if all == 0 || is_alone || living > all / 2 + 1 {
+        return None;
+    }
+    let lost = servers.iter().filter(|it| it.is_lost).map(|it| &*it.id);
+    let remedy = match lost.collect::<Vec<_>>().join(", ").as_str() {
+        "" => "Add a server".to_owned(),
+        lost => format!("Start {lost} again, or add a server"),
+    };
+    let text = format!(
+        "The store has {living} of {all} voters: if one more is lost, nothing can be deployed or moved. {remedy}; this tells how, typed on a server:"
+    );
+    alert(
+        AlertKind::StoreWithoutReserve,
+        STORE,
+        "the store has no reserve",
+        text,
+    )
+    .with("flynn-host token".to_owned())
+}
+
+fn disk(host: &str, percent: u64) -> Option<Alert> {
+    let title = format!("the disk of {host} is nearly full");
+    let text = format!(
+        "The disk of the data directory on {host} is {percent} % full, by bytes or by inodes. On a full disk, jobs and databases stop. Delete files there, or enlarge the disk."
+    );
+    (percent >= FULL_PERCENT).then(|| alert(AlertKind::DiskNearlyFull, host, &title, text))
+}
+
+fn platform_backup(backup_at: Option<Time>, founded: Option<Time>, now: Time) -> Option<Alert> {
+    backup_at
+        .or(founded)
+        .filter(|at| at.after(BACKUP_AGE) < now)?;
+    let cause = match backup_at {
+        Some(at) => format!(
+            "The last backup of the platform is {} hours old.",
+            hours(at, now)
+        ),
+        None => "No backup of this platform is known.".to_owned(),
+    };
+    let text = format!("{cause} Run this every day on a server, and keep the file elsewhere:");
+    alert(
+        AlertKind::BackupTooOld,
+        "the platform",
+        "the platform has no recent backup",
+        text,
+    )
+    .with("flynn-host backup --passphrase-file FILE platform.backup".to_owned())
+}
+
+fn database_backup(database: &DatabaseFacts, safe_at: Time, now: Time) -> Option<Alert> {
+    if safe_at.after(BACKUP_AGE) >= now {
+        return None;
+    }
+    let (name, hours) = (&database.name, BACKUP_AGE.as_secs() / 3600);
+    let text = format!(
+        "The last backup that passed its trial is over {hours} hours old, or lacks {name}. This shows an operator why:"
+    );
+    alert(
+        AlertKind::BackupTooOld,
+        name,
+        &format!("{name} has no recent backup"),
+        text,
+    )
+    .with(format!("flynn -a {} log", database.provider))
+}
+
+/// The alert of `flynn alert test`.
+pub(crate) fn test() -> Alert {
+    let text = "Somebody ran `flynn alert test`. Alerts arrive here; there is nothing to do.";
+    alert(AlertKind::Test, "test", "this is a test", text.to_owned())
+}
+
+fn alert(kind: AlertKind, subject: &str, title: &str, mut text: String) -> Alert {
+    text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
+    Alert {
+        kind,
+        subject: subject.to_owned(),
+        app: String::new(),
+        title: title.to_owned(),
+        text,
+        command: None,
+    }
+}
+
+impl Alert {
+    fn with(self, command: String) -> Option<Self> {
+        let command = Some(command);
+        Some(Self { command, ..self })
+    }
+}
+
+/// The end of a sentence that others wrote, with or without a full stop.
+pub(crate) fn sentence(text: &str) -> String {
+    let stop = if text.ends_with('.') { "" } else { "." };
+    format!("{text}{stop}")
+}
+
+fn hours(from: Time, to: Time) -> u64 {
+    to.as_millis().saturating_sub(from.as_millis()) / 3_600_000
+}
+
+const STORE: &str = "store";
+const FULL_PERCENT: u64 = 90;
+/// A daily backup may be late, but not be left out twice.
+pub(crate) const BACKUP_AGE: Duration = Duration::from_hours(48);
+/// Certificates that are renewed by themselves are renewed earlier.
+const CERTIFICATE_NOTICE: Duration = Duration::from_hours(14 * 24);
+const MAX_TEXT_BYTES: usize = 1000;
+
+#[cfg(test)]
+mod tests {
+    use flynn_router::{Domain, Rule};
+
+    use super::*;
+
+    fn host(n: usize, is_lost: bool) -> HostFacts {
+        HostFacts {
+            id: format!("host{n}"),
+            addr: n.to_string(),
+            is_lost,
+            ..HostFacts::default()
+        }
+    }
+
+    #[test]
+    fn the_store_has_no_reserve_when_one_more_loss_ends_the_majority() {
+        for (servers, voters, lost, is_told) in [
+            (1, 1, 0, false),
+            (2, 1, 0, true),
+            (3, 3, 0, false),
+            (3, 3, 1, true),
+            (7, 5, 1, false),
+            (7, 5, 2, true),
+            (3, 0, 1, false),
+        ] {
+            let mut hosts: Vec<_> = (0..servers).map(|n| host(n, n < lost)).collect();
+            hosts.push(HostFacts {
+                is_worker: true,
+                ..host(9, true)
+            });
+            let addrs: Vec<_> = (0..voters).map(|n: usize| n.to_string()).collect();
+            let alert = reserve(&addrs, &hosts);
+            assert_eq!(alert.is_some(), is_told, "{servers} {voters} {lost}");
+            assert!(alert.is_none_or(|it| it.text.contains("Start host0") == (lost > 0)));
+        }
+    }
+
+    #[test]
+    fn backups_are_too_old_after_two_days_and_silence_is_not_judged() {
+        let at = |hours: u64| Time::from_millis(hours * 3_600_000);
+        let app = App {
+            id: "a".to_owned(),
+            created_at: Some(at(0)),
+            ..App::named("shop")
+        };
+        let mut facts = Facts::default();
+        facts.catalog.apps = BTreeMap::from([("a".to_owned(), app.into())]).into();
+        facts.hosts.push(host(0, true));
+        for (name, safe_at) in [("old", Some(at(0))), ("new", Some(at(9))), ("silent", None)] {
+            let (name, provider, apps) =
+                (name.to_owned(), "redis".to_owned(), vec!["a".to_owned()]);
+            facts.databases.push(DatabaseFacts {
+                name,
+                provider,
+                apps,
+                safe_at,
+            });
+        }
+        let subjects = |facts: &Facts, app: &str, hours| -> Vec<String> {
+            judge(facts, at(hours))
+                .of(app)
+                .map(|it| it.1.subject.clone())
+                .collect()
+        };
+        assert!(subjects(&facts, "", 48).is_empty());
+        assert_eq!(subjects(&facts, "", 49), ["the platform", "old"]);
+        assert_eq!(subjects(&facts, "a", 49), ["old"]);
+        facts.backup_at = Some(at(2));
+        assert_eq!(subjects(&facts, "", 49), ["old"]);
+        assert_eq!(subjects(&facts, "", 51), ["the platform", "old"]);
+        let unknown = judge(&facts, at(49)).unknown.into_iter().map(|it| it.1);
+        assert!(unknown.eq(["store", "host0", "silent"]));
+    }
+
+    #[test]
+    fn a_certificate_that_is_not_obtained_is_told_with_the_reason() {
+        let (domain, service) = (Domain::parse("a.test").unwrap(), "www".parse().unwrap());
+        let (mut route, now) = (Route::http(domain, service), Time::from_millis(0));
+        assert_eq!(certificate("www", &route, now), None);
+        route = route.with_auto_tls();
+        assert_eq!(certificate("www", &route, now), None, "it has just begun");
+        if let Rule::Http(rule) = &mut route.rule {
+            rule.tls_problem = Some("set the record".to_owned());
+        }
+        let text = certificate("www", &route, now).unwrap().text;
+        assert_eq!(text, "a.test has no certificate yet: set the record.");
+    }
+}

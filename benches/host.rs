@@ -10,8 +10,6 @@
 
 #[path = "host/agent.rs"]
 mod agent;
-#[path = "host/docker.rs"]
-mod docker;
 
 use std::{
     env, fs,
@@ -23,15 +21,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use flynn_benches::{Metric, Report, version, workspace_root};
+use flynn_benches::{Docker, Metric, Report, version, workspace_root};
 use flynn_host::runtime::{
     ContainerRuntime, ContainerSpec, Oci, Process,
     process::{ProcessRuntime, shim},
 };
 use flynn_sched::JobId;
 use tokio::time::Instant;
-
-use self::docker::Docker;
 
 const ROUNDS: usize = 21;
 const PAUSE: Duration = Duration::from_millis(200);
@@ -124,7 +120,7 @@ async fn starts(report: &mut Report, dir: &Path) -> Result<()> {
                 ROUNDS,
                 &metrics,
                 async || job.start().await,
-                async || docker.run(),
+                async || docker_run(&docker),
             )
             .await?;
     }
@@ -134,6 +130,13 @@ async fn starts(report: &mut Report, dir: &Path) -> Result<()> {
 fn processes(dir: &Path) -> Result<ProcessRuntime> {
     let shim = vec![env::current_exe()?.into(), SHIM.into()];
     Ok(ProcessRuntime::new(dir.join("run"), shim))
+}
+
+fn docker_run(docker: &Docker) -> Result<Vec<f64>> {
+    let args = "run --detach --network=host --name=job bench /bin/busybox sleep 1000";
+    let took = timed(|| run(docker.client().args(args.split(' '))))?;
+    run(docker.client().args(["rm", "--force", "job"]))?;
+    Ok(took)
 }
 
 /// Takes the time of something after a pause, in milliseconds.

@@ -13,11 +13,14 @@
     reason = "an error ends the bench with its message"
 )]
 
+#[path = "lib/docker.rs"]
+mod docker;
 #[path = "lib/program.rs"]
 mod program;
 #[path = "lib/report.rs"]
 mod report;
 
+pub use docker::Docker;
 pub use program::{Program, cpu_seconds, free_port, kib, kill_families, version};
 pub use report::{Better, Metric, Report, Row, workspace_root};
 

@@ -6,14 +6,15 @@ use std::{
     process::{Command, Stdio},
 };
 
-use anyhow::Result;
-use flynn_benches::{Program, version};
+use anyhow::{Result, ensure};
 
-use super::{run, timed};
+use crate::{Program, version};
 
-/// An engine with one image, which holds busybox.
-pub(super) struct Docker {
-    pub(super) name: String,
+/// An engine with one image, `bench`, which holds busybox.
+#[derive(Debug)]
+pub struct Docker {
+    /// Its name and version.
+    pub name: String,
     socket: PathBuf,
     engine: Option<Program>,
 }
@@ -28,7 +29,8 @@ impl Drop for Docker {
 }
 
 impl Docker {
-    pub(super) fn start(dir: &Path) -> Result<Self> {
+    /// Starts an engine that keeps everything below `dir`.
+    pub fn start(dir: &Path) -> Result<Self> {
         let dir = dir.join("docker");
         let files = dir.join("files");
         fs::create_dir_all(files.join("bin"))?;
@@ -68,12 +70,23 @@ impl Docker {
         Ok(docker)
     }
 
-    pub(super) fn run(&self) -> Result<Vec<f64>> {
-        let args = "run --detach --network=host --name=job bench /bin/busybox sleep 1000";
-        let took = timed(|| run(client(&self.socket).args(args.split(' '))))?;
-        run(client(&self.socket).args(["rm", "--force", "job"]))?;
-        Ok(took)
+    /// The command `docker`, for this engine.
+    #[must_use]
+    pub fn client(&self) -> Command {
+        client(&self.socket)
     }
+
+    /// The process id of `dockerd`.
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        self.engine.as_ref().map_or(0, Program::id)
+    }
+}
+
+fn run(command: &mut Command) -> Result<()> {
+    let status = command.stdout(Stdio::null()).status()?;
+    ensure!(status.success(), "{command:?} ended with {status}");
+    Ok(())
 }
 
 fn client(socket: &Path) -> Command {

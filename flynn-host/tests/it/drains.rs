@@ -274,6 +274,84 @@ async fn rsyslog_misses_no_line_though_it_hangs_dies_and_stays_away_and_the_ship
         .until("d", |it| it.lag_lines == 0 && !it.is_failing)
         .await;
     assert_eq!(status.dropped_lines, 0);
+    figures(format_args!("away for {away} s: {of_web:?}, {of_worker:?}"));
+    host.end().await;
+}
+
+/// The figures of a run, for `--nocapture`.
+#[allow(clippy::print_stderr, reason = "the harness captures it")]
+fn figures(text: std::fmt::Arguments<'_>) {
+    eprintln!("{text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn memory_stays_bounded_while_one_receiver_hangs_and_another_is_away() {
+    // Other tests of this process would be weighed too, so it runs again in a process of its own.
+    const ALONE: &str = "FLYNN_TEST_ALONE";
+    if std::env::var_os(ALONE).is_none() {
+        let mut again = Command::new(std::env::current_exe().unwrap());
+        again.args(["drains::memory_stays_bounded", "--nocapture"]);
+        let output = again
+            .env(ALONE, "1")
+            .kill_on_drop(true)
+            .output()
+            .await
+            .unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.success() && said.contains("KiB"),
+            "{output:?}"
+        );
+        return figures(format_args!("{said}"));
+    }
+    let resident_kib = || -> u64 {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap();
+        let line = status.lines().find_map(|it| it.strip_prefix("RssAnon:"));
+        line.unwrap().trim_end_matches("kB").trim().parse().unwrap()
+    };
+    let host = Shipping::start(FileLogs::DEFAULT_FILE_BYTES).await;
+    let hanging = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut rsyslog = SyslogServer::rsyslog("127.0.0.1");
+    for (id, addr) in [
+        ("hangs", hanging.local_addr().unwrap()),
+        ("away", rsyslog.addr),
+    ] {
+        host.add(drain(id, Target::Syslog(plain(addr)))).await;
+    }
+    // A round is 3 MB: it fits into the log, so that a drain could keep all of it.
+    let script = "exec 2>/dev/null; trap 'yes $(printf %0999d 0) | head -n 3000' USR1; echo ready; while :; do sleep 1 & wait $!; done";
+    let job = host.cell.place(spec("shop", "web", script)).await;
+    host.cell.until_logged(&job, "ready").await;
+    let rounds = std::env::var_os("FLYNN_SOAK").map_or(25, |_| 200);
+    let mut weights = Vec::new();
+    for round in 1..=rounds {
+        let signal = Signal::parse(10).unwrap();
+        host.cell
+            .host()
+            .handle()
+            .signal(&job, signal)
+            .await
+            .unwrap();
+        host.until("away", |it| it.lag_lines + it.dropped_lines > round * 3000)
+            .await;
+        weights.push(resident_kib());
+    }
+    let (early, most) = (weights[4], *weights.iter().max().unwrap());
+    assert!(most < early + 24 * 1024, "KiB after each 3 MB: {weights:?}");
+
+    host.until("hangs", |it| it.dropped_lines > 0).await;
+    rsyslog.start();
+    let tallied = eventually("the last line has arrived", async || {
+        sleep(Duration::from_millis(100)).await;
+        tally(&rsyslog.lines())
+            .into_values()
+            .find(|it| it.last > rounds * 3000)
+    })
+    .await;
+    figures(format_args!(
+        "{early} KiB after 15 MB, at most {most} KiB until {} MB: {tallied:?}",
+        rounds * 3
+    ));
     host.end().await;
 }
 

@@ -162,7 +162,7 @@ impl Platform {
         for _ in 0..NOTE_RETRIES {
             match self.store.update_receiver(shown, note).await {
                 Err(error) if error.is_transient() => {
-                    tokio::time::sleep(Duration::from_secs(1)).await
+                    tokio::time::sleep(Duration::from_secs(1)).await;
                 }
                 noted => return Ok(noted?.shown),
             }

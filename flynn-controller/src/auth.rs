@@ -96,11 +96,15 @@ impl Caller {
         }
     }
 
-    /// The webhook of the app with this id: a developer of that app alone.
+    /// The webhook of the app with this id: at most a developer of that app, and no more than the account that set it.
     #[cfg(feature = "http")]
-    pub(crate) fn webhook(app: &str) -> Self {
-        let proof = Proof::Push("signature".into());
-        Self::new("webhook", Role::Developer, Place::app(app), proof)
+    pub(crate) fn webhook(app: &str, owner: Option<&Account>) -> Self {
+        let proof = Proof::Push("webhook".into());
+        let (role, place) = (Role::Developer, Place::app(app));
+        match owner {
+            Some(owner) => Self::of(owner, Some(Grant { role, place }), proof),
+            None => Self::new("webhook", role, place, proof),
+        }
     }
 
     pub(crate) fn with_all_rights(&self) -> Self {
@@ -127,14 +131,14 @@ impl Caller {
         }
     }
 
-    /// The account that the caller may manage as their own. A token with a scope manages none: it could make itself a wider one.
+    /// The account that the caller may manage as their own. Only a login does: another token could make itself a wider or longer one.
     pub(crate) fn account(&self) -> Option<&str> {
         let (name, token) = self.token()?;
-        token.scope.is_none().then_some(name)
+        (token.name == Token::LOGIN).then_some(name)
     }
 
     /// Has the account still the caller's token, and all roles that it had?
-    pub(crate) fn is_still(&self, record: &AccountRecord) -> bool {
+    pub(crate) fn has_kept_rights(&self, record: &AccountRecord) -> bool {
         let has_token =
             |(_, token): (_, &Token)| record.tokens.iter().any(|it| it.token.id == token.id);
         let is_kept = |had: &Grant| {

@@ -1,5 +1,7 @@
 //! What can be done with a platform: the operations behind every route of the API, for programs that embed it.
 
+#[cfg(feature = "http")]
+mod alerts;
 mod apps;
 mod auto_tls;
 mod autoscale;
@@ -33,13 +35,13 @@ use flynn_router::Domain;
 use flynn_sched::Cluster;
 
 pub(crate) use self::autoscale::Scalers;
-pub(crate) use self::jobs::jobs_of;
 pub use self::{
     jobs::PLACEMENT_DEADLINE,
     routes::{ROUTE_PORTS, is_route_port},
     tokens::{INVITATION_LASTS, LOGIN_LASTS},
     volumes::MAX_VOLUMES,
 };
+pub(crate) use self::{jobs::jobs_of, logs::request_marker};
 use crate::{
     Error, Result,
     auth::Caller,
@@ -65,6 +67,8 @@ pub struct Platform {
     routers: Option<crate::http::Routers>,
     #[cfg(feature = "http")]
     credentials: Option<flynn_discovery::Credentials>,
+    #[cfg(feature = "http")]
+    courier: Option<Arc<dyn crate::alert::Courier>>,
     default_route_domain: Option<Arc<str>>,
     auto_tls: Option<Domain>,
 }
@@ -82,6 +86,8 @@ impl Platform {
             routers: None,
             #[cfg(feature = "http")]
             credentials: None,
+            #[cfg(feature = "http")]
+            courier: None,
             default_route_domain: None,
             auto_tls: None,
         }
@@ -136,6 +142,14 @@ impl Platform {
         credentials: impl Into<flynn_discovery::Credentials>,
     ) -> Self {
         self.credentials = Some(credentials.into());
+        self
+    }
+
+    /// With a way to send alerts; without it, problems are only listed.
+    #[cfg(feature = "http")]
+    #[must_use]
+    pub fn with_courier(mut self, courier: Arc<dyn crate::alert::Courier>) -> Self {
+        self.courier = Some(courier);
         self
     }
 

@@ -21,6 +21,7 @@
 //! controller/keys/<fingerprint>                  Key
 //! controller/people/accounts/<name>              an Account, with the digests of its password and tokens
 //! controller/people/teams/<name>                 Team
+//! controller/people/drains/<team>/<id>           a drain of all the team's apps
 //! controller/audit/<id>                          AuditRecord
 //! controller/providers/<name>                    Provider
 //! controller/resources/<name>                    Resource
@@ -28,6 +29,8 @@
 //! secrets/<app or resource>                      the key of its secret variables, see crate::secret
 //! network/namespaces/<app>/links/<other>         nothing: what hosts follow, see flynn_sched::remote::network
 //! drains/{cluster,apps/<app>}/<id>               what hosts follow, see flynn_sched::remote::log_drain
+//! controller/alerts/{cluster,apps/<app>}/<id>    a receiver of alerts, and what it has been told
+//! controller/last-backup                         the time of the platform's last backup
 //! controller/claims/<name>                       who has it, under a lease
 //! controller/event-seq                           the last event's number
 //! controller/events/<number, 20 digits>          Event
@@ -38,13 +41,14 @@
     reason = "the type says what can happen to every method, and none panics"
 )]
 
+#[cfg(feature = "http")]
+pub(crate) mod alerts;
 mod apps;
 mod audit;
 mod catalog;
 mod claims;
 mod deleted;
 mod deployments;
-#[cfg(feature = "http")]
 pub(crate) mod drains;
 mod events;
 mod formations;

@@ -85,7 +85,7 @@ async fn authenticate(
         }
     };
     let pusher = Pusher {
-        has_api_key: true,
+        may_set_limits: true,
         ..Pusher::named(&rights.name).with_controller(controller)
     };
     request.extensions_mut().insert(rights);

@@ -265,7 +265,10 @@ impl Authenticator for ControllerKeys {
                 let name = [&known.account, &known.comment]
                     .into_iter()
                     .find(|it| !it.is_empty());
-                let pusher = Pusher::named(name.unwrap_or(&key.fingerprint));
+                let pusher = Pusher {
+                    may_set_limits: !known.account.is_empty(),
+                    ..Pusher::named(name.unwrap_or(&key.fingerprint))
+                };
                 return Ok(Some(pusher.with_controller(self.controller.for_key(known))));
             }
         }

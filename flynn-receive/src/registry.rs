@@ -244,14 +244,17 @@ async fn check_role(
 ) -> Result<Response, Refusal> {
     let denied = |why| Refusal::new(StatusCode::FORBIDDEN, "DENIED", why);
     if let Some(app) = names.get("app") {
-        pusher.check_role(app).await.map_err(|error| {
-            let why = one_line(&error);
-            match error {
-                _ if why == one_line(&Error::no_app(app)) => {
-                    Refusal::new(StatusCode::NOT_FOUND, "NAME_UNKNOWN", why)
+        let is_change = !request.method().is_safe();
+        let tag = names.get("reference").filter(|_| is_change);
+        let what = tag.map(|tag| format!("{} image {tag}", request.method()));
+        pusher.ask(app, what).await.map_err(|error| {
+            let (status, error) = (error.status(), pusher.refusal(app, error));
+            match status {
+                Some(status @ StatusCode::NOT_FOUND) => {
+                    Refusal::new(status, "NAME_UNKNOWN", one_line(&error))
                 }
-                Error::Refused { .. } => denied(why),
-                error => error.into(),
+                Some(StatusCode::FORBIDDEN) => denied(one_line(&error)),
+                _ => error.into(),
             }
         })?;
     } else if request.uri().path() != "/v2/"

@@ -12,8 +12,9 @@ use std::{fmt, io, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use flynn_controller::{
     http::{Client, ClientError},
-    model::Role,
+    model::{Push, Role},
 };
+use http::StatusCode;
 use russh::{
     MethodKind, MethodSet,
     server::{self, Config},
@@ -62,8 +63,8 @@ pub struct Pusher {
     pub name: String,
     /// The controller with the pusher's rights and name. Without it, the pusher may deploy every app.
     pub(crate) controller: Option<Client>,
-    /// The pusher has shown a key of the API, and could change the app's limits with it.
-    pub(crate) has_api_key: bool,
+    /// The pusher could raise the app's limits with `flynn limit`, too. A webhook, and an SSH key without an account, cannot.
+    pub(crate) may_set_limits: bool,
 }
 
 impl Pusher {
@@ -73,7 +74,7 @@ impl Pusher {
         Self {
             name: name.into(),
             controller: None,
-            has_api_key: false,
+            may_set_limits: false,
         }
     }
 
@@ -86,20 +87,39 @@ impl Pusher {
 
     /// Refuses a pusher who is no developer of the app. An app that they may not see does not exist for them.
     pub(crate) async fn check_role(&self, app: &str) -> Result<()> {
+        self.ask(app, None)
+            .await
+            .map_err(|error| self.refusal(app, error))
+    }
+
+    /// The same just before something is done for the pusher, which the audit log records.
+    pub(crate) async fn note(&self, app: &str, what: String) -> Result<()> {
+        self.ask(app, Some(what))
+            .await
+            .map_err(|error| self.refusal(app, error))
+    }
+
+    /// Asks the controller. The audit log gets `what`, and each refusal.
+    pub(crate) async fn ask(&self, app: &str, what: Option<String>) -> Result<(), ClientError> {
         let Some(controller) = &self.controller else {
             return Ok(());
         };
-        let name = &self.name;
-        match controller.role(app).await {
-            Ok(role) if role >= Role::Developer => Ok(()),
-            Ok(_) => Err(Error::refused(format!(
-                "{name} lacks the role developer for app {app}: an admin gives it with `flynn user grant`"
-            ))),
-            Err(error) if error.is_not_found() => Err(Error::no_app(app)),
-            Err(ClientError::Denied { .. }) => Err(Error::refused(format!(
-                "the key of {name} was removed: ask an admin of the cluster"
-            ))),
-            Err(error) => Err(Error::upstream("the app could not be looked up", error)),
+        if what.is_none() && controller.role(app).await? >= Role::Developer {
+            return Ok(());
+        }
+        let what = what.unwrap_or_default();
+        controller.note_push(app, &Push { what }).await
+    }
+
+    pub(crate) fn refusal(&self, app: &str, error: ClientError) -> Error {
+        match error.status() {
+            Some(StatusCode::NOT_FOUND) => Error::no_app(app),
+            Some(StatusCode::FORBIDDEN) => Error::refused(error.to_string()),
+            Some(StatusCode::UNAUTHORIZED) => Error::refused(format!(
+                "the account or key behind {} was removed: ask an admin of the cluster",
+                self.name
+            )),
+            _ => Error::upstream("the app could not be looked up", error),
         }
     }
 }

@@ -40,6 +40,9 @@ pub(super) async fn create(
         })
         .await
     {
+        Err(error) if error.is_conflict() && client.app(&name).await.is_err() => {
+            bail!("the name {name} is taken by another team: choose another one")
+        }
         Err(error) if error.is_conflict() => {
             bail!("{error}; `flynn -a {name} remote add` adds a git remote that leads to it")
         }

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     http::Client,
-    model::{App, Release},
+    model::{App, Release, Role},
 };
 
 /// What a command works on.
@@ -115,6 +115,17 @@ impl Context {
             format!("`flynn apps` lists the apps, `flynn create {name}` creates it")
         });
         Ok((client, about(&format!("app {name}"), &hint, app)?))
+    }
+
+    /// The same, for a command that would mislead, or stop halfway, without this role.
+    pub(super) async fn on_app_as(&self, role: Role) -> Result<(Client, App)> {
+        let (client, app) = self.on_app().await?;
+        ensure!(
+            client.role(&app.id).await? >= role,
+            "this needs the role {role} for app {}: an admin gives it with `flynn user grant`",
+            app.name
+        );
+        Ok((client, app))
     }
 
     fn remote_cluster(&self) -> Option<&Cluster> {

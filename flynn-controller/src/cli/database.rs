@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     http::Client as Controller,
-    model::{App, NewJob, Resource, Rewind, Rewound, Time},
+    model::{App, NewJob, Resource, Rewind, Rewound, Role, Time},
 };
 
 /// A kind of database.
@@ -190,7 +190,7 @@ impl Client<'_> {
     /// The database that is meant, and its app.
     async fn resource(&self) -> Result<(Controller, App, Resource)> {
         let kind = self.kind;
-        let (client, app) = self.context.on_app().await?;
+        let (client, app) = self.context.on_app_as(Role::Developer).await?;
         let named = self.which.resource.as_deref();
         let is_meant = |it: &Resource| {
             it.env.contains_key(kind.variable) && named.is_none_or(|named| it.is_called(named))

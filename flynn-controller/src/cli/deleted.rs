@@ -8,7 +8,7 @@ use super::{
     output::{ago, day, note, table},
     resource::patient,
 };
-use crate::model::Restore;
+use crate::model::{Restore, Role};
 
 const HINT: &str = "`flynn apps --deleted` lists the apps that can be restored";
 
@@ -42,6 +42,9 @@ pub(super) async fn purge(context: &Context, yes: bool, remote: &str) -> Result<
         Err(error) if error.is_not_found() => None,
         found => Some(found?),
     };
+    if living.is_some() {
+        context.on_app_as(Role::Admin).await?;
+    }
     let which = if living.is_some() {
         "the app"
     } else {

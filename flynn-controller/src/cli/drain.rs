@@ -1,29 +1,35 @@
 //! drain list, add, remove.
 
+use std::path::PathBuf;
+
 use anyhow::{Context as _, Result, bail};
 
 use super::{
     args::log::{DrainArgs, DrainCommand},
     context::Context,
     output::{ago, note, red, table, yellow},
+    people::named_place,
 };
-use crate::model::{Drain, NewDrain};
+use crate::model::{Drain, NewDrain, Place};
 
 pub(super) async fn run(context: &Context, args: DrainArgs) -> Result<()> {
-    let (client, app) = match args.all_apps {
-        true => (context.client()?, None),
-        false => context
-            .on_app()
-            .await
-            .map(|(it, app)| (it, Some(app.name)))?,
+    let client = context.client()?;
+    let (place, command) = match (&args.team, args.all_apps) {
+        (Some(team), _) => (
+            named_place(context, Some(team)).await?,
+            format!("flynn drain --team {team}"),
+        ),
+        (None, true) => (None, "flynn drain --all-apps".to_owned()),
+        (None, false) => (
+            Some(Place::app(context.on_app().await?.1.name)),
+            "flynn drain".to_owned(),
+        ),
     };
-    let list = async || match &app {
-        Some(app) => client.drains(app).await,
-        None => client.cluster_drains().await,
-    };
-    let command = match app {
-        Some(_) => "flynn drain",
-        None => "flynn drain --all-apps",
+    let Place { app, team, .. } = place.unwrap_or_default();
+    let list = async || match (&app, &team) {
+        (Some(app), _) => client.drains(app).await,
+        (_, Some(team)) => client.team_drains(team).await,
+        _ => client.cluster_drains().await,
     };
     match args.command.unwrap_or(DrainCommand::List) {
         DrainCommand::List => context.format.print(&list().await?, |it| report(it)),
@@ -34,25 +40,18 @@ pub(super) async fn run(context: &Context, args: DrainArgs) -> Result<()> {
             authority,
             prefix,
         } => {
-            let url = match &*url {
-                "-" => std::io::read_to_string(std::io::stdin())?.trim().to_owned(),
-                _ => url,
-            };
-            let authority = authority.map(|path| {
-                std::fs::read_to_string(&path)
-                    .with_context(|| format!("{} cannot be read", path.display()))
-            });
             let new = NewDrain {
-                url,
+                url: read_url(url)?,
                 process_types: process_type,
                 text: grep.unwrap_or_default(),
-                authority: authority.transpose()?.unwrap_or_default(),
+                authority: read_authority(authority)?,
                 prefix: prefix.unwrap_or_default(),
                 use_ids: false,
             };
-            let drain = match &app {
-                Some(app) => client.add_drain(app, &new).await?,
-                None => client.add_cluster_drain(&new).await?,
+            let drain = match (&app, &team) {
+                (Some(app), _) => client.add_drain(app, &new).await?,
+                (_, Some(team)) => client.add_team_drain(team, &new).await?,
+                _ => client.add_cluster_drain(&new).await?,
             };
             context.format.print(&drain, |drain| {
                 format!(
@@ -68,14 +67,31 @@ pub(super) async fn run(context: &Context, args: DrainArgs) -> Result<()> {
             let [drain] = &drains[..] else {
                 bail!("{} drains match: take an id from `{command}`", drains.len());
             };
-            match &app {
-                Some(app) => client.remove_drain(app, &drain.id).await?,
-                None => client.remove_cluster_drain(&drain.id).await?,
+            match (&app, &team) {
+                (Some(app), _) => client.remove_drain(app, &drain.id).await?,
+                (_, Some(team)) => client.remove_team_drain(team, &drain.id).await?,
+                _ => client.remove_cluster_drain(&drain.id).await?,
             };
             note(&format!("No more lines go to {}.", drain.url));
             Ok(())
         }
     }
+}
+
+/// The URL itself, or standard input for `-`.
+pub(super) fn read_url(url: String) -> Result<String> {
+    Ok(match &*url {
+        "-" => std::io::read_to_string(std::io::stdin())?.trim().to_owned(),
+        _ => url,
+    })
+}
+
+/// The content of the file; empty without one.
+pub(super) fn read_authority(path: Option<PathBuf>) -> Result<String> {
+    let Some(path) = path else {
+        return Ok(String::new());
+    };
+    std::fs::read_to_string(&path).with_context(|| format!("{} cannot be read", path.display()))
 }
 
 fn report(drains: &[Drain]) -> String {

@@ -113,12 +113,7 @@ fn ask(name: &str) -> Result<String> {
 }
 
 async fn read(context: &Context, process_type: Option<&str>) -> Result<Env> {
-    let (client, app) = context.on_app().await?;
-    if client.role(&app.id).await? == Role::Viewer {
-        bail!(
-            "a viewer sees no variables: an admin gives the role developer with `flynn user grant`"
-        );
-    }
+    let (client, app) = context.on_app_as(Role::Developer).await?;
     let mut current = match app.release {
         Some(_) => release(&client, &app, None).await?,
         None => Release::default(),

@@ -81,6 +81,16 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
             note(&format!(
                 "Removed {name}. Passwords of databases that {name} has read, and tokens made for service accounts, still work: replace them with `flynn resource rotate` and `flynn token --for`."
             ));
+            if client
+                .keys()
+                .await?
+                .iter()
+                .any(|key| key.account.is_empty())
+            {
+                note(
+                    "Some SSH keys belong to no account, and push to all apps: `flynn key` lists them.",
+                );
+            }
         }
     }
     Ok(())

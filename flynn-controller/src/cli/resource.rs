@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     http::Client,
-    model::{App, NewResource, Provider, Resource},
+    model::{App, NewResource, Provider, Resource, Role},
     provider::Config,
 };
 
@@ -23,7 +23,12 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
     if let ResourceCommand::List = command {
         return list(context).await;
     }
-    let (client, app) = context.on_app().await?;
+    let role = match command {
+        ResourceCommand::Remove { purge: true, .. } => Role::Admin,
+        ResourceCommand::Remove { .. } => Role::Operator,
+        _ => Role::Developer,
+    };
+    let (client, app) = context.on_app_as(role).await?;
     let resource = match command {
         ResourceCommand::List => unreachable!("it needs no app"),
         ResourceCommand::Add {

@@ -48,11 +48,16 @@ pub(super) async fn lead(work: Work) {
                         #[cfg(feature = "http")]
                         judge(&work, &claim, view.clone()).await;
                     };
+                    let alert = async {
+                        #[cfg(feature = "http")]
+                        alert(&work, view.clone()).await;
+                    };
                     let purge = purge(&work, view.clone());
                     tokio::join!(
                         following,
                         leading,
                         judge,
+                        alert,
                         purge,
                         autoscale(&work, view.clone())
                     )
@@ -99,6 +104,13 @@ async fn judge(work: &Work, claim: &Claim, mut view: View) {
     }
 }
 
+/// Tells receivers about problems, for ever.
+#[cfg(feature = "http")]
+async fn alert(work: &Work, mut view: View) {
+    let newest = || view.newest();
+    work.platform.watch_problems(work.alert_every, newest).await;
+}
+
 /// Purges deleted apps, volumes, databases and audit records when their time has come, and artifacts that no release needs, for ever.
 async fn purge(work: &Work, mut view: View) {
     for round in 0_u64.. {
@@ -116,6 +128,10 @@ async fn purge(work: &Work, mut view: View) {
         #[cfg(feature = "http")]
         if let Err(error) = work.platform.purge_resources(Time::now()).await {
             tracing::warn!(%error, "removed databases cannot be deleted now; the controller tries again");
+        }
+        // A request that added or removed one may have been interrupted.
+        if let Err(error) = work.platform.store().copy_team_drains(None).await {
+            tracing::warn!(%error, "the drains of teams cannot be given to their apps now; the controller tries again");
         }
         // Once a day: it reads them all.
         if round % 144 == 0

@@ -18,12 +18,12 @@ use super::{
     },
 };
 use crate::model::{
-    Account, App, AppLoad, AppUpdate, Artifact, AuditQuery, AuditRecord, Autoscale, Cron,
-    DeletedApp, Deployment, Drain, Event, ExpandedFormation, Formation, Grant, HostSummary, Issued,
-    Job, Key, LogLine, Login, NewAccount, NewDeployment, NewDrain, NewExec, NewJob, NewResource,
-    NewRoute, Place, Primary, Provider, Release, Resource, Restore, Restored, Reveal, Rewind,
-    Rewound, Rights, Role, Route, ScaleRequest, SecretValue, Team, TeamLimits, TeamQuota, Token,
-    Upgraded, Volume,
+    Account, AlertReceiver, Alerts, App, AppLoad, AppUpdate, Artifact, AuditQuery, AuditRecord,
+    Autoscale, Cron, DeletedApp, Deployment, Drain, Event, ExpandedFormation, Formation, Grant,
+    HostSummary, Issued, Job, Key, LogLine, Login, NewAccount, NewAlertReceiver, NewDeployment,
+    NewDrain, NewExec, NewJob, NewResource, NewRoute, Place, Primary, Provider, Push, Release,
+    Resource, Restore, Restored, Reveal, Rewind, Rewound, Rights, Role, Route, ScaleRequest,
+    SecretValue, Team, TeamLimits, TeamQuota, Token, Upgraded, Volume,
 };
 
 /// Makes an answer of what an operation returns.
@@ -167,12 +167,35 @@ operations! {
     POST "/apps/{app}/drains" add_drain(app) {NewDrain} -> Drain;
     /// Removes a drain of an app.
     DELETE "/apps/{app}/drains/{drain}" remove_drain(app, drain) -> Drain;
+    /// The log drains that have the lines of all apps of a team, newest first, and how they are doing.
+    GET "/teams/{team}/drains" team_drains(team) -> Vec<Drain>;
+    /// Sends the lines of all apps of a team to a receiver from now on.
+    POST "/teams/{team}/drains" add_team_drain(team) {NewDrain} -> Drain;
+    /// Removes a drain of a team.
+    DELETE "/teams/{team}/drains/{drain}" remove_team_drain(team, drain) -> Drain;
     /// The log drains that have the lines of all apps, newest first, and how they are doing.
     GET "/drains" cluster_drains() -> Vec<Drain>;
     /// Sends the lines of all apps to a receiver from now on.
     POST "/drains" add_cluster_drain() {NewDrain} -> Drain;
     /// Removes a drain that has the lines of all apps.
     DELETE "/drains/{drain}" remove_cluster_drain(drain) -> Drain;
+
+    /// The receivers of an app's alerts, and what is wrong with the app now.
+    GET "/apps/{app}/alerts" alerts(app) -> Alerts;
+    /// Tells a receiver about an app's problems.
+    POST "/apps/{app}/alerts/receivers" add_alert_receiver(app) {NewAlertReceiver} -> AlertReceiver;
+    /// Removes a receiver of an app.
+    DELETE "/apps/{app}/alerts/receivers/{receiver}" remove_alert_receiver(app, receiver) -> AlertReceiver;
+    /// Sends a test message to each receiver of an app. Those that did not take it have `failures`.
+    POST "/apps/{app}/alerts/test" test_alerts(app) -> Vec<AlertReceiver>;
+    /// The receivers of the cluster's alerts, and what is wrong with the cluster and all apps now.
+    GET "/alerts" cluster_alerts() -> Alerts;
+    /// Tells a receiver about the problems of the cluster and of all apps, or calls a heartbeat URL.
+    POST "/alerts/receivers" add_cluster_alert_receiver() {NewAlertReceiver} -> AlertReceiver;
+    /// Removes a receiver of the cluster.
+    DELETE "/alerts/receivers/{receiver}" remove_cluster_alert_receiver(receiver) -> AlertReceiver;
+    /// Sends a test message to each receiver of the cluster. Those that did not take it have `failures`.
+    POST "/alerts/test" test_cluster_alerts() -> Vec<AlertReceiver>;
 
     /// All artifacts, newest first.
     GET "/artifacts" artifacts() -> Vec<Artifact>;
@@ -284,6 +307,8 @@ operations! {
     GET "/rights" rights() -> Rights;
     /// The caller's role for an app.
     GET "/apps/{app}/role" role(app) -> Role;
+    /// Checks that the caller may push to an app, and writes into the audit log what the receiver does for them now.
+    POST "/apps/{app}/pushes" note_push(app) {Push};
     /// Ends the token of this request.
     POST "/logout" logout();
     /// The accounts that have a role where the caller has one, newest first.
@@ -292,7 +317,7 @@ operations! {
     POST "/accounts" create_account() {NewAccount} -> Issued;
     /// Removes an account; its tokens, SSH keys, streams and terminals end at once.
     DELETE "/accounts/{account}" delete_account(account);
-    /// Invites a person anew; their password and tokens end.
+    /// Invites a person anew; their password, tokens and SSH keys end.
     POST "/accounts/{account}/reset" reset_account(account) -> Issued;
     /// Gives an account a role, in the place of the one that it has there.
     POST "/accounts/{account}/grant" grant(account) {Grant};

@@ -102,6 +102,9 @@ impl App {
     /// The meta key with the app's webhook. It holds a secret, so viewers and events do not have it.
     pub const WEBHOOK: &str = "webhook";
 
+    /// The meta key with the account that set the webhook, whose role it deploys with. Only the controller writes it.
+    pub const WEBHOOK_OWNER: &str = "webhook.owner";
+
     /// An app to create, with this name.
     #[must_use]
     pub fn named(name: impl Into<String>) -> Self {

@@ -20,7 +20,7 @@ pub struct AuditRecord {
     pub who: String,
     /// What the caller showed, such as `token 3f2a9c1e`.
     pub credential: String,
-    /// The client's address as proxies tell it, then the address that the controller saw.
+    /// The client's address as the router tells it, then the address that the controller saw.
     pub from: Vec<IpAddr>,
     /// The request's method and path.
     pub action: String,
@@ -61,7 +61,9 @@ impl Change {
         }
         let objects = [before, after].into_iter().filter_map(Value::as_object);
         let names: BTreeSet<&String> = objects.flat_map(|object| object.keys()).collect();
-        let names = names.into_iter().filter(|name| !DULL.contains(&&***name));
+        let names = names
+            .into_iter()
+            .filter(|name| !IGNORED_FIELDS.contains(&&***name));
         names
             .flat_map(|name| Self::between(&format!("{field}.{name}"), &before[name], &after[name]))
             .collect()
@@ -84,7 +86,14 @@ pub(crate) fn cut(text: &str) -> &str {
 const MAX_TEXT_BYTES: usize = 200;
 
 /// Fields that say nothing beside the record's own.
-const DULL: [&str; 5] = ["id", "created_at", "created_by", "updated_at", "parent_ref"];
+const IGNORED_FIELDS: [&str; 5] = ["id", "created_at", "created_by", "updated_at", "parent_ref"];
+
+/// What the receiver does for somebody.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Push {
+    /// For people, such as `build 76e43f2`.
+    pub what: String,
+}
 
 /// Which records of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

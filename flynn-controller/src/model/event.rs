@@ -136,12 +136,18 @@ kinds! {
     Drain = "drain",
     /// A log drain was removed; [`Drain`](super::Drain).
     DrainDeletion = "drain_deletion",
-    /// The roles or tokens of an account have changed, or an app has moved between two [`Place`](super::Place)s.
+    /// The roles or tokens of an account have changed.
     Access = "access",
+    /// An app has moved to another team; its [`Place`](super::Place)s before and after.
+    AppMove = "app_move",
     /// [`AuditRecord`](super::AuditRecord); only for those who ask for this kind.
     Audit = "audit",
     /// A team has other limits; [`TeamLimits`](super::TeamLimits).
     Quota = "quota",
+    /// A receiver of alerts was added; [`AlertReceiver`](super::AlertReceiver).
+    AlertReceiver = "alert_receiver",
+    /// A receiver of alerts was removed; [`AlertReceiver`](super::AlertReceiver).
+    AlertReceiverDeletion = "alert_receiver_deletion",
 }
 
 impl fmt::Display for EventKind {

@@ -177,7 +177,7 @@ pub struct Account {
     pub is_invited: bool,
     /// Its roles, at most one in each place.
     pub grants: Vec<Grant>,
-    /// Who made it.
+    /// The account that made it; empty if an API key did.
     pub created_by: String,
     /// When it was made.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -224,7 +224,7 @@ pub struct Token {
     /// When it was last used, to the minute.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_used_at: Option<Time>,
-    /// Who made it.
+    /// The account that made it; empty if an API key did.
     pub created_by: String,
     /// When it was made.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -43,6 +43,7 @@ impl Platform {
             // Volumes and services go by it.
             app.first_name = None;
             self.check_limits_kept(&BTreeMap::new(), &app.meta)?;
+            self.note_webhook_owner(&BTreeMap::new(), &mut app.meta);
             // These are checked when they are added.
             (app.crons, app.autoscale) = Default::default();
         }
@@ -69,7 +70,7 @@ impl Platform {
             check_name(&app.name)?;
             check_service(&state, &web_service(&app))?;
             let route = self.route_of(&app, &app.name).await;
-            self.store.is_about(&Place::from(&app));
+            self.store.set_audit_place(&Place::from(&app));
             match self.store.create_app(app.clone(), route.as_ref()).await {
                 Err(Error::Exists { .. }) if !is_named => {}
                 other => return other,
@@ -100,7 +101,9 @@ impl Platform {
     pub async fn update_app(&self, app: &str, update: AppUpdate) -> Result<App> {
         let before = self.app_for(Role::Developer, app).await?;
         check_settings(update.strategy.as_deref(), update.deploy_timeout)?;
-        if let Some(meta) = &update.meta {
+        let mut update = update;
+        if let Some(meta) = &mut update.meta {
+            self.note_webhook_owner(&before.meta, meta);
             check_meta(meta)?;
             self.check_limits_kept(&before.meta, meta)?;
             let is_changed = |key: &&str| meta.get(*key) != before.meta.get(*key);
@@ -131,6 +134,21 @@ impl Platform {
         self.store
             .update_app(&before.id, update, route.as_ref())
             .await
+    }
+
+    /// A webhook belongs to the account that changed it last, and ends with that account's role.
+    fn note_webhook_owner(
+        &self,
+        before: &BTreeMap<String, String>,
+        after: &mut BTreeMap<String, String>,
+    ) {
+        let owner = match after.get(App::WEBHOOK) {
+            None => None,
+            same if same == before.get(App::WEBHOOK) => before.get(App::WEBHOOK_OWNER).cloned(),
+            Some(_) => self.caller.token().map(|(account, _)| account.to_owned()),
+        };
+        after.remove(App::WEBHOOK_OWNER);
+        after.extend(owner.map(|owner| (App::WEBHOOK_OWNER.to_owned(), owner)));
     }
 
     /// Lets only operators of the cluster change how much of it an app may use.

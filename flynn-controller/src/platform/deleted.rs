@@ -58,7 +58,7 @@ impl Platform {
                     "The route {rule} is not restored: another route has taken its place."
                 )),
                 Err(Error::Invalid { why, .. } | Error::Forbidden { why }) => {
-                    notes.push(format!("The route {rule} is not restored: {why}."))
+                    notes.push(format!("The route {rule} is not restored: {why}."));
                 }
                 other => other?,
             }

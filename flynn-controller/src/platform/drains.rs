@@ -1,29 +1,26 @@
 //! Log drains: the controller keeps them, and each host ships the lines of its own jobs.
 
-mod url;
+pub(super) mod url;
 
 use std::time::Duration;
 
-use flynn_sched::{
-    Namespace,
-    remote::log_drain::{DrainStatus, DrainedApp, LogDrain, Target},
-};
+use flynn_sched::remote::log_drain::{DrainStatus, LogDrain, Target};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::{Platform, logs::request_marker};
+use super::Platform;
 use crate::{
     Error, Result,
-    model::{App, Drain, NewDrain, Place, Role, Time, check_type, new_id},
-    store::drains::shown,
+    model::{Drain, NewDrain, Place, Role, Time, check_type, new_id},
+    store::drains::{Drained, drained, shown},
 };
 
 /// How long a host may take to tell how its drains are doing.
 const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 
 /// The longest URL, text and prefix.
-const MAX_TEXT_BYTES: usize = 2048;
-const MAX_AUTHORITY_BYTES: usize = 32 * 1024;
+pub(super) const MAX_TEXT_BYTES: usize = 2048;
+pub(super) const MAX_AUTHORITY_BYTES: usize = 32 * 1024;
 const MAX_TYPES: usize = 32;
 
 impl Platform {
@@ -33,7 +30,8 @@ impl Platform {
     ///
     /// [`Error::NotFound`] for an unknown app.
     pub async fn drains(&self, app: &str) -> Result<Vec<Drain>> {
-        self.drains_with_status(Some(&self.app(app).await?)).await
+        self.drains_with_status(Drained::App(&self.app(app).await?))
+            .await
     }
 
     /// The drains that have the lines of all apps, newest first, and how they are doing.
@@ -43,7 +41,7 @@ impl Platform {
     /// When the store or the cell cannot be read.
     pub async fn cluster_drains(&self) -> Result<Vec<Drain>> {
         self.require(Role::Admin, &Place::CLUSTER)?;
-        self.drains_with_status(None).await
+        self.drains_with_status(Drained::Cluster).await
     }
 
     /// Sends an app's lines to a receiver from now on, and the routers' lines about its requests.
@@ -53,7 +51,7 @@ impl Platform {
     /// [`Error::Invalid`] names the field; [`Error::Exists`] if the app has a drain to that receiver.
     pub async fn add_drain(&self, app: &str, new: NewDrain) -> Result<Drain> {
         let drain = self
-            .create_drain(Some(&self.app_for(Role::Operator, app).await?), new)
+            .create_drain(Drained::App(&self.app_for(Role::Operator, app).await?), new)
             .await?;
         Ok(shown(&drain))
     }
@@ -64,7 +62,8 @@ impl Platform {
     ///
     /// As [`add_drain`](Self::add_drain).
     pub async fn add_cluster_drain(&self, new: NewDrain) -> Result<Drain> {
-        Ok(shown(&self.create_drain(None, new).await?))
+        self.require(Role::Admin, &Place::CLUSTER)?;
+        Ok(shown(&self.create_drain(Drained::Cluster, new).await?))
     }
 
     /// Removes a drain of an app. Lines that still wait are not sent.
@@ -74,7 +73,9 @@ impl Platform {
     /// [`Error::NotFound`].
     pub async fn remove_drain(&self, app: &str, id: &str) -> Result<Drain> {
         let app = self.app_for(Role::Operator, app).await?;
-        Ok(shown(&self.store.remove_drain(Some(&app), id).await?))
+        Ok(shown(
+            &self.store.remove_drain(Drained::App(&app), id).await?,
+        ))
     }
 
     /// Removes a drain that has the lines of all apps.
@@ -84,13 +85,44 @@ impl Platform {
     /// [`Error::NotFound`].
     pub async fn remove_cluster_drain(&self, id: &str) -> Result<Drain> {
         self.require(Role::Admin, &Place::CLUSTER)?;
-        Ok(shown(&self.store.remove_drain(None, id).await?))
+        Ok(shown(&self.store.remove_drain(Drained::Cluster, id).await?))
     }
 
-    pub(crate) async fn create_drain(&self, app: Option<&App>, new: NewDrain) -> Result<LogDrain> {
-        if app.is_none() {
-            self.require(Role::Admin, &Place::CLUSTER)?;
-        }
+    /// The drains that have the lines of all apps of a team, newest first, and how they are doing.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`] for an unknown team.
+    pub async fn team_drains(&self, team: &str) -> Result<Vec<Drain>> {
+        self.team_for(Role::Viewer, team).await?;
+        self.drains_with_status(Drained::Team(team)).await
+    }
+
+    /// Sends the lines of all apps of a team to a receiver from now on, also of those that come later.
+    ///
+    /// # Errors
+    ///
+    /// As [`add_drain`](Self::add_drain).
+    pub async fn add_team_drain(&self, team: &str, new: NewDrain) -> Result<Drain> {
+        self.team_for(Role::Operator, team).await?;
+        let drain = self.create_drain(Drained::Team(team), new).await?;
+        self.store.copy_team_drains(Some(team)).await?;
+        Ok(shown(&drain))
+    }
+
+    /// Removes a drain of a team.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`].
+    pub async fn remove_team_drain(&self, team: &str, id: &str) -> Result<Drain> {
+        self.team_for(Role::Operator, team).await?;
+        let drain = self.store.remove_drain(Drained::Team(team), id).await?;
+        self.store.copy_team_drains(Some(team)).await?;
+        Ok(shown(&drain))
+    }
+
+    pub(crate) async fn create_drain(&self, of: Drained<'_>, new: NewDrain) -> Result<LogDrain> {
         for (field, text) in [
             ("url", &new.url),
             ("text", &new.text),
@@ -108,20 +140,16 @@ impl Platform {
         }
         new.process_types.iter().try_for_each(|it| check_type(it))?;
         let (target, shown_url) = url::parse(&new.url, &new.authority)?;
-        if app.is_some() && matches!(target, Target::File { .. }) {
+        if !matches!(of, Drained::Cluster) && matches!(target, Target::File { .. }) {
             let why = "only a drain for all apps may write files on the hosts: add --all-apps";
             return Err(Error::refused(why));
         }
-        let drained = |app: &App| {
-            Ok::<_, Error>(DrainedApp {
-                namespace: Namespace::parse(&*app.id)?,
-                name: app.first_name().to_owned(),
-                request_marker: request_marker(&app.id),
-            })
-        };
         let drain = LogDrain {
             id: new_id(),
-            app: app.map(drained).transpose()?,
+            app: match of {
+                Drained::App(app) => Some(drained(app)?),
+                _ => None,
+            },
             target,
             shown_url,
             process_types: new.process_types,
@@ -130,12 +158,12 @@ impl Platform {
             prefix: new.prefix,
             created_ms: Time::now().as_millis(),
         };
-        self.store.add_drain(app, &drain).await?;
+        self.store.add_drain(of, &drain).await?;
         Ok(drain)
     }
 
-    async fn drains_with_status(&self, app: Option<&App>) -> Result<Vec<Drain>> {
-        let mut drains: Vec<Drain> = self.store.drains(app).await?.iter().map(shown).collect();
+    async fn drains_with_status(&self, of: Drained<'_>) -> Result<Vec<Drain>> {
+        let mut drains: Vec<Drain> = self.store.drains(of).await?.iter().map(shown).collect();
         let Some(streams) = self.streams.as_ref().filter(|_| !drains.is_empty()) else {
             return Ok(drains);
         };
@@ -146,11 +174,15 @@ impl Platform {
         });
         for (host, statuses) in join_all(asked).await {
             for drain in &mut drains {
-                match statuses.as_ref().map(|all| all.get(&drain.id)) {
-                    Some(Some(status)) => add_status(drain, &host, status),
-                    // The host has no job of the app.
-                    Some(None) => {}
-                    None => drain.silent_hosts.push(host.clone()),
+                let Some(statuses) = &statuses else {
+                    drain.silent_hosts.push(host.clone());
+                    continue;
+                };
+                // With the copies that a team's apps have.
+                for (id, status) in statuses {
+                    if id.starts_with(&drain.id) {
+                        add_status(drain, &host, status);
+                    }
                 }
             }
         }

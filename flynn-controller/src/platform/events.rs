@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::Platform;
 use crate::{
     Error, Result,
-    model::{App, AuditQuery, AuditRecord, Event, EventKind, Place, Role, Time},
+    model::{App, AuditQuery, AuditRecord, Event, EventKind, Place, Push, Role, Time},
     store::EventFilter,
 };
 
@@ -22,7 +22,7 @@ impl Platform {
     ///
     /// [`Error::NotFound`] for an unknown app.
     pub async fn events(&self, filter: EventFilter) -> Result<Vec<Event>> {
-        let (mut filter, seen) = self.seen(filter).await?;
+        let (mut filter, seen) = self.visible_apps(filter).await?;
         let Some(seen) = seen else {
             return self.store.events(&filter).await;
         };
@@ -44,7 +44,7 @@ impl Platform {
         filter: EventFilter,
         after: Option<i64>,
     ) -> Result<BoxStream<'static, Result<Event>>> {
-        let (filter, seen) = self.seen(filter).await?;
+        let (filter, seen) = self.visible_apps(filter).await?;
         let Some(mut seen) = seen else {
             return Ok(self.store.watch_events_that(filter, after));
         };
@@ -81,7 +81,7 @@ impl Platform {
 
     /// The filter with its app's id, and the apps whose events the caller may see, unless that is all that fit. Events about no app
     /// are for the cluster's admins.
-    async fn seen(
+    async fn visible_apps(
         &self,
         mut filter: EventFilter,
     ) -> Result<(EventFilter, Option<BTreeSet<String>>)> {
@@ -114,6 +114,16 @@ impl Platform {
         }
     }
 
+    /// Checks that the caller may push to an app, and writes into the audit log what the receiver does for them now.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`]; [`Error::Forbidden`].
+    pub async fn note_push(&self, app: &str, push: Push) -> Result<()> {
+        self.app_for(Role::Developer, app).await?;
+        self.store.audit("push", &push.what).await
+    }
+
     /// The records of the audit log about places of which the caller is an admin, newest first.
     ///
     /// # Errors
@@ -141,7 +151,7 @@ impl Platform {
             Some(after) => after,
             None => self.store.last_event().await?,
         };
-        let events = self.watch_kind(EventKind::Audit, after);
+        let events = self.watch_kinds(&[EventKind::Audit], after);
         let records = events.try_filter_map(move |event| {
             let record = serde_json::from_value(event.data).ok().filter(&fits);
             ready(Ok(record.map(|record| (event.id, record))))
@@ -174,9 +184,9 @@ impl Platform {
         })
     }
 
-    fn watch_kind(&self, kind: EventKind, after: i64) -> BoxStream<'static, Result<Event>> {
+    fn watch_kinds(&self, kinds: &[EventKind], after: i64) -> BoxStream<'static, Result<Event>> {
         let filter = EventFilter {
-            kinds: vec![kind],
+            kinds: kinds.to_vec(),
             ..EventFilter::default()
         };
         self.store.watch_events_that(filter, Some(after))
@@ -203,26 +213,20 @@ impl Platform {
     }
 
     async fn until_rights_change(&self) -> Result<()> {
-        let mut changes = self.watch_kind(EventKind::Access, self.store.last_event().await?);
-        let name = self.caller.name();
-        while let Some(record) = self.store.account(name).await?
-            && self.caller.is_still(&record)
-        {
-            loop {
-                let Some(event) = changes.try_next().await? else {
-                    return Ok(());
-                };
-                let Ok([from, to]) = serde_json::from_value::<[Place; 2]>(event.data) else {
-                    match event.object_id == name {
-                        true => break,
-                        false => continue,
-                    }
-                };
-                let rights = self.caller.rights();
-                if rights.role_in(&to) < rights.role_in(&from) {
-                    return Ok(());
-                }
-            }
+        let kinds = [EventKind::Access, EventKind::AppMove];
+        let mut changes = self.watch_kinds(&kinds, self.store.last_event().await?);
+        let (name, rights) = (self.caller.name(), self.caller.rights());
+        let has_kept_rights = async || {
+            let record = self.store.account(name).await?;
+            Ok::<_, Error>(record.is_some_and(|it| self.caller.has_kept_rights(&it)))
+        };
+        let mut goes_on = has_kept_rights().await?;
+        while goes_on && let Some(event) = changes.try_next().await? {
+            goes_on = match event.kind {
+                EventKind::Access => event.object_id != name || has_kept_rights().await?,
+                _ => serde_json::from_value::<[Place; 2]>(event.data)
+                    .is_ok_and(|[from, to]| rights.role_in(&to) >= rights.role_in(&from)),
+            };
         }
         Ok(())
     }

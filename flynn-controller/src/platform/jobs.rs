@@ -271,7 +271,7 @@ impl Platform {
             args: launched(command.args.clone(), &release),
             ..command.clone()
         };
-        self.store.audit("command", command.args.join(" ")).await?;
+        self.store.audit("command", &command.args.join(" ")).await?;
         streams.exec(&host.host, &id, &launched).await
     }
 
@@ -286,7 +286,7 @@ impl Platform {
         }
         let admission = self.admit_run(&app, &group).await?;
         self.store
-            .audit("command", job.full_args().join(" "))
+            .audit("command", &job.full_args().join(" "))
             .await?;
         let id = group.id.clone();
         let unanswered = Unanswered {

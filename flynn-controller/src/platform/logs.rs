@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::{Platform, jobs::jobs_of, parent_ref};
 use crate::{
     Error, Result,
-    model::{App, Job, LogLine, Time},
+    model::{App, Job, LogLine, Place, Role, Time},
     streams::{JobStreams, LogOptions, LogQuery, LogSearch, OutputLine},
     track::describe,
 };
@@ -51,6 +51,10 @@ impl Platform {
     ) -> Result<BoxStream<'static, Result<LogLine>>> {
         let streams = Arc::clone(self.streams()?);
         let app = self.app(app).await?;
+        if app.is_system() {
+            // The controller's has the audit log.
+            self.require(Role::Admin, &Place::CLUSTER)?;
+        }
         let query = Arc::new(query);
         // Watched before the jobs are listed: none can come in between.
         let states = self.cluster.watch();
@@ -325,7 +329,7 @@ async fn open(
 }
 
 /// The text in the routers' lines about the requests to an app.
-pub(super) fn request_marker(app: &str) -> String {
+pub(crate) fn request_marker(app: &str) -> String {
     flynn_router::access_log_marker(&parent_ref(app))
 }
 

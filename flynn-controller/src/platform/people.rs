@@ -23,23 +23,34 @@ impl Platform {
     pub async fn accounts(&self) -> Result<Vec<Account>> {
         let mut shown = Vec::new();
         for account in self.store.accounts().await? {
-            shown.extend(self.shown_account(account).await?);
+            shown.extend(self.shown_account(self.present_account(account).await?));
         }
         Ok(shown)
     }
 
-    async fn shown_account(&self, mut account: Account) -> Result<Option<Account>> {
-        for grant in &mut account.grants {
-            grant.place = self.present_place(&grant.place).await?;
+    /// An account with its places as they are now, and without the roles for apps that were purged.
+    async fn present_account(&self, mut account: Account) -> Result<Account> {
+        for mut grant in std::mem::take(&mut account.grants) {
+            if let Some(app) = &grant.place.app {
+                let Some(app) = self.store.app_or_deleted(app).await? else {
+                    continue;
+                };
+                grant.place = Place::from(&app);
+            }
+            account.grants.push(grant);
         }
+        Ok(account)
+    }
+
+    fn shown_account(&self, mut account: Account) -> Option<Account> {
         if self.caller.account() == Some(&account.name) {
-            return Ok(Some(account));
+            return Some(account);
         }
         account
             .grants
             .retain(|it| self.has(Role::Viewer, &it.place));
         let is_seen = !account.grants.is_empty() || self.has(Role::Viewer, &Place::CLUSTER);
-        Ok(is_seen.then_some(account))
+        is_seen.then_some(account)
     }
 
     /// An account that the caller administers. A person's belongs to the cluster's admins; a service account also to whoever is
@@ -47,9 +58,8 @@ impl Platform {
     pub(super) async fn administered(&self, name: &str) -> Result<AccountRecord> {
         let missing = || Error::missing(format_args!("account {name}"));
         let record = self.store.account(name).await?.ok_or_else(missing)?;
-        let account = &record.account;
-        let shown = self.shown_account(account.clone()).await?;
-        let shown = shown.ok_or_else(missing)?;
+        let account = self.present_account(record.account.clone()).await?;
+        let shown = self.shown_account(account.clone()).ok_or_else(missing)?;
         if !account.is_service
             || account.grants.is_empty()
             || shown.grants.len() < account.grants.len()
@@ -69,7 +79,7 @@ impl Platform {
     ///
     /// [`Error::Forbidden`] unless the caller is an admin where the role holds; [`Error::Exists`].
     pub async fn create_account(&self, new: NewAccount) -> Result<Issued> {
-        let grant = self.checked(new.grant).await?;
+        let grant = self.checked_grant(new.grant).await?;
         check_name(&new.name)?;
         if Caller::RESERVED.contains(&&*new.name) {
             let why = format!(
@@ -114,7 +124,7 @@ impl Platform {
         })
     }
 
-    /// Invites a person anew. Their password and their tokens end; their roles and SSH keys stay.
+    /// Invites a person anew. Their password, tokens and SSH keys end, since somebody else may have had the account; their roles stay.
     ///
     /// # Errors
     ///
@@ -134,6 +144,15 @@ impl Platform {
             Ok(())
         };
         self.store.change_account(name, &reset).await?;
+        for key in self
+            .store
+            .keys()
+            .await?
+            .iter()
+            .filter(|key| key.account == name)
+        {
+            self.store.delete_key(&key.id).await?;
+        }
         Ok(issued)
     }
 
@@ -153,7 +172,16 @@ impl Platform {
     ///
     /// [`Error::Forbidden`] unless the caller is an admin there; [`Error::NotFound`].
     pub async fn grant(&self, account: &str, grant: Grant) -> Result<()> {
-        let grant = self.checked(grant).await?;
+        let grant = self.checked_grant(grant).await?;
+        // Its tokens would get the role, and its admins would no longer be its only ones.
+        if self
+            .store
+            .account(account)
+            .await?
+            .is_some_and(|it| it.account.is_service)
+        {
+            self.administered(account).await?;
+        }
         let change = |record: &mut AccountRecord| {
             let grants = &mut record.account.grants;
             grants.retain(|known| !known.place.is(&grant.place));
@@ -185,7 +213,7 @@ impl Platform {
     }
 
     /// A role that the caller may give, as it is stored.
-    async fn checked(&self, grant: Grant) -> Result<Grant> {
+    async fn checked_grant(&self, grant: Grant) -> Result<Grant> {
         let place = self.place_for(Role::Admin, &grant.place).await?;
         if let Some(app) = &place.app
             && self.app(app).await?.is_system()

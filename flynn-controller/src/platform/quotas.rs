@@ -223,7 +223,7 @@ impl Platform {
             match self.store.change_quota(&team, &count).await {
                 // A damaged record of one team must not keep the jobs of all apps from being recorded.
                 Err(error) if !error.is_transient() => {
-                    tracing::error!(%team, %error, "a build is not counted")
+                    tracing::error!(%team, %error, "a build is not counted");
                 }
                 other => other?,
             }

@@ -45,7 +45,7 @@ impl Platform {
 
     /// Refuses a caller who lacks this role in a place that they may see.
     pub(crate) fn require(&self, role: Role, place: &Place) -> Result<()> {
-        self.store.is_about(place);
+        self.store.set_audit_place(place);
         match self.has(role, place) {
             true => Ok(()),
             false => Err(self.lacks(role, place)),
@@ -83,7 +83,7 @@ impl Platform {
         let app = app.and_then(|app| self.shown_app(app));
         let app = app.ok_or_else(|| Error::missing(format_args!("app {id_or_name}")))?;
         let place = Place::from(&app);
-        self.store.is_about(&place);
+        self.store.set_audit_place(&place);
         match self.role_for(&app) >= Some(role) {
             true => Ok(app),
             false if app.is_system() => Err(self.lacks(Role::Admin, &Place::CLUSTER)),

@@ -166,7 +166,7 @@ impl Platform {
         check(&route, &present)?;
         check_number(app, &present)?;
         self.check_overlap(app, &route, &present).await?;
-        self.check_split(app, &route).await?;
+        self.check_split(app, &route, None).await?;
         self.prepare_auto_tls(&mut route, None).await?;
         Ok(route)
     }
@@ -178,8 +178,14 @@ impl Platform {
 
     /// Refuses to share requests with a service that is nobody's: whoever took its name later would get them. And with the
     /// platform's parts, which are asked for themselves only.
-    async fn check_split(&self, app: &App, route: &Route) -> Result<()> {
-        for (service, _) in split(route).into_iter().flat_map(Split::iter) {
+    async fn check_split(&self, app: &App, route: &Route, before: Option<&Route>) -> Result<()> {
+        let before: Vec<_> = before
+            .and_then(split)
+            .into_iter()
+            .flat_map(Split::iter)
+            .collect();
+        let shares = split(route).into_iter().flat_map(Split::iter);
+        for (service, _) in shares.filter(|share| !before.contains(share)) {
             if app.is_system() {
                 return Err(Error::refused(format!(
                     "Invalid route: app {} is part of the platform, and only its own jobs answer its requests",
@@ -264,7 +270,7 @@ impl Platform {
             return Err(Error::missing(format_args!("route {id} of {}", route.rule)));
         }
         self.prepare_auto_tls(&mut route, Some(&present)).await?;
-        route.parent_ref = present.parent_ref;
+        route.parent_ref.clone_from(&present.parent_ref);
         route.created_at = present.created_at;
         route.updated_at = Some(Time::now().timestamp());
         let others: Vec<Route> = self
@@ -274,7 +280,7 @@ impl Platform {
             .filter(|other| other.id != route.id)
             .collect();
         check(&route, &others)?;
-        self.check_split(&app, &route).await?;
+        self.check_split(&app, &route, Some(&present)).await?;
         self.write(&app.id, route, Condition::Version(version))
             .await
     }

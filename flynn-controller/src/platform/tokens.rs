@@ -51,8 +51,10 @@ impl Platform {
             return Ok(None);
         };
         let now = Time::now();
-        let Some(TokenRecord { token, .. }) =
-            record.tokens.iter().find(|it| opens(it, secret, now))
+        let Some(TokenRecord { token, .. }) = record
+            .tokens
+            .iter()
+            .find(|it| matches_secret(it, secret, now))
         else {
             return Ok(None);
         };
@@ -81,7 +83,12 @@ impl Platform {
     #[cfg(feature = "http")]
     pub(crate) async fn pusher(&self, named: &str) -> Result<Option<Caller>> {
         if let Some(app) = named.strip_prefix("webhook:") {
-            return Ok(Some(Caller::webhook(app)));
+            let meta = self.store.app(app).await?.unwrap_or_default().meta;
+            let Some(owner) = meta.get(crate::model::App::WEBHOOK_OWNER) else {
+                return Ok(Some(Caller::webhook(app, None)));
+            };
+            let owner = self.store.account(owner).await?;
+            return Ok(owner.map(|owner| Caller::webhook(app, Some(&owner.account))));
         }
         let Some(key) = self.store.key(named.trim_start_matches("key:")).await? else {
             return Ok(None);
@@ -157,11 +164,12 @@ impl Platform {
     /// Is this the person's invitation? Whoever made it has seen it, so it ends with their account.
     async fn is_invited(&self, known: &AccountRecord, secret: &str) -> Result<bool> {
         let invitation = known.invitation.as_ref();
-        let Some(invitation) = invitation.filter(|it| opens(it, secret, Time::now())) else {
+        let Some(invitation) = invitation.filter(|it| matches_secret(it, secret, Time::now()))
+        else {
             return Ok(false);
         };
         let maker = &invitation.token.created_by;
-        Ok(maker.ends_with(KEY_HOLDER) || self.store.account(maker).await?.is_some())
+        Ok(maker.is_empty() || self.store.account(maker).await?.is_some())
     }
 
     /// Ends the caller's token.
@@ -196,9 +204,10 @@ impl Platform {
     pub async fn create_token(&self, account: &str, wanted: Token) -> Result<Issued> {
         let known = self.own_or_administered(account).await?.account;
         // A service account that made its own tokens could outlive their expiry, and an admin could pass for a person.
-        if known.is_service == (self.caller.account() == Some(account)) {
+        let is_own = self.caller.token().is_some_and(|(own, _)| own == account);
+        if known.is_service == is_own || is_own && self.caller.account().is_none() {
             return Err(Error::Forbidden {
-                why: "people make their own tokens, and admins those of service accounts: ask them"
+                why: "tokens are made by their person after `flynn login`, and for a service account by its admins"
                     .to_owned(),
             });
         }
@@ -266,12 +275,12 @@ impl Platform {
         record.ok_or_else(|| Error::missing(format_args!("account {account}")))
     }
 
-    /// What accounts and tokens call the caller who made them.
+    /// The caller's account, as the maker of accounts and tokens; empty for the holder of an API key.
     pub(super) fn maker(&self) -> String {
-        match self.caller.token() {
-            Some((account, _)) => account.to_owned(),
-            None => format!("{}{KEY_HOLDER}", self.caller.name()),
-        }
+        self.caller
+            .token()
+            .map(|(account, _)| account.to_owned())
+            .unwrap_or_default()
     }
 
     /// The caller's SSH keys, or all for an admin of the cluster; newest first.
@@ -325,17 +334,13 @@ impl Platform {
             self.require(Role::Admin, &Place::CLUSTER)?;
             return self.store.add_key(key).await;
         }
-        let own = self
-            .store
-            .account(self.caller.account().unwrap_or_default())
-            .await?;
-        let Some(own) = own.filter(|own| !own.account.is_service) else {
+        let Some(own) = self.caller.account() else {
             let why = "a key would outlive this token and exceed its scope: log in with `flynn login`, or push over HTTPS";
             return Err(Error::Forbidden {
                 why: why.to_owned(),
             });
         };
-        key.account = own.account.name;
+        own.clone_into(&mut key.account);
         let keys = self.store.keys().await?;
         if keys.iter().filter(|it| it.account == key.account).count() >= MAX_KEYS {
             let why = format!(
@@ -347,9 +352,6 @@ impl Platform {
         self.store.add_key(key).await
     }
 }
-
-/// Ends the name of a maker who has no account. No account's name has it.
-const KEY_HOLDER: &str = " (key)";
 
 /// An invitation of a person, and what is stored of it.
 pub(super) fn invitation(account: &str, maker: &str) -> (Issued, TokenRecord) {
@@ -385,7 +387,7 @@ fn issue(account: &str, name: &str, maker: &str, lasts: Option<Duration>) -> (Is
     )
 }
 
-fn opens(record: &TokenRecord, secret: &str, now: Time) -> bool {
+fn matches_secret(record: &TokenRecord, secret: &str, now: Time) -> bool {
     let digest = StaticKeys::digest_of(secret);
     bool::from(record.digest.as_bytes().ct_eq(digest.as_bytes())) && !record.token.has_ended(now)
 }

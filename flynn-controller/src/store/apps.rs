@@ -61,6 +61,7 @@ impl Store {
                     ),
                 ));
             }
+            self.plan_team_drains(&mut txn, &app).await?;
             self.plan_first_route(&mut txn, &app, route).await?;
             Ok((txn, app.clone()))
         })
@@ -141,6 +142,9 @@ impl Store {
             txn.unchanged(&stored)
                 .put(stored.key.clone(), &changed)
                 .app_changed(Some(&stored.value), &changed);
+            if changed.team != stored.value.team {
+                self.plan_team_drains(&mut txn, &changed).await?;
+            }
             self.plan_first_route(&mut txn, &changed, route).await?;
             Ok((txn, changed))
         })
@@ -250,7 +254,7 @@ impl Store {
             let drains = LogDrain::of(Some(&Namespace::parse(&**id)?));
             let drains = list_all(&*self.backend, &drains).await?;
             keys.extend(drains.into_iter().map(|entry| entry.key));
-            for kind in ["state/formations", "state/scales", "jobs"] {
+            for kind in ["state/formations", "state/scales", "jobs", "alerts/apps"] {
                 let prefix = prefix(format_args!("{kind}/{id}"))?;
                 let entries = list_all(&*self.backend, &prefix).await?;
                 keys.extend(entries.into_iter().map(|entry| entry.key));
@@ -309,7 +313,7 @@ impl Txn {
         }
         if before.team != after.team {
             let places = [before, after].map(Place::from);
-            self.event(NewEvent::new(EventKind::Access, "", &after.id, &places));
+            self.event(NewEvent::new(EventKind::AppMove, "", &after.id, &places));
         }
     }
 }

@@ -20,6 +20,9 @@ pub const AUDIT_KEPT: Duration = Duration::from_secs(400 * 24 * 60 * 60);
 /// How many fields a record names.
 const MAX_CHANGES: usize = 40;
 
+/// How much of a command a record keeps.
+const MAX_COMMAND_BYTES: usize = 4096;
+
 /// A request whose changes go into the audit log.
 #[derive(Debug)]
 pub(super) struct Request {
@@ -50,7 +53,7 @@ impl Store {
     }
 
     /// Notes the place that the request is about, unless it has named one before.
-    pub(crate) fn is_about(&self, place: &Place) {
+    pub(crate) fn set_audit_place(&self, place: &Place) {
         if let Some(request) = &self.request {
             let known = &mut request.lock().common.place;
             if *known == Place::CLUSTER {
@@ -60,10 +63,16 @@ impl Store {
     }
 
     /// Records what the request is about to do outside of the store, such as to run a command.
-    pub(crate) async fn audit(&self, what: &str, after: impl serde::Serialize) -> Result<()> {
+    pub(crate) async fn audit(&self, what: &str, text: &str) -> Result<()> {
         if self.request.is_some() {
             let mut txn = Txn::default();
-            txn.changed(what, (), after);
+            let end = text.floor_char_boundary(MAX_COMMAND_BYTES);
+            let more = if end < text.len() { "…" } else { "" };
+            txn.changed.push(Change {
+                field: what.to_owned(),
+                after: format!("{}{more}", &text[..end]).into(),
+                ..Change::default()
+            });
             self.commit(&txn).await?;
         }
         Ok(())

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     NewEvent, Store, Stored, Txn,
     apps::{app_key, name_key},
+    drains::is_copy,
     formations::{formation_key, scale_event},
     key, prefix,
     releases::{index_key, last_number_key},
@@ -222,7 +223,8 @@ impl Store {
                 txn.put(formation_key(&app.id, &formation.release)?, formation)
                     .event(scale_event(&app.id, &scale));
             }
-            for drain in &tombstone.drains {
+            self.plan_team_drains(&mut txn, app).await?;
+            for drain in tombstone.drains.iter().filter(|it| !is_copy(&it.id)) {
                 txn.put(drains_of(app)?.key(&drain.id)?, drain);
             }
             for resource in resources {

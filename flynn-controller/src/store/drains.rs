@@ -1,27 +1,42 @@
 //! Log drains, under the keys that hosts follow.
+//!
+//! Hosts know no teams. Each app of a team has a copy of the team's drains, with the id `<drain>.<app>`.
 
 use flynn_discovery::backend::{Condition, Prefix};
-use flynn_sched::{Namespace, remote::log_drain::LogDrain};
+use flynn_sched::{
+    Namespace,
+    remote::log_drain::{DrainedApp, LogDrain},
+};
 
-use super::{NewEvent, Store, Txn, values};
+use super::{NewEvent, Store, Txn, prefix, values};
 use crate::{
     Error, Result,
     model::{App, Drain, EventKind, Time},
+    platform::request_marker,
 };
 
-/// The most drains of one app, and the most for all apps. Each costs every host a task and a connection.
+/// The most drains of one app or team, and the most for all apps. Each costs every host a task and a connection.
 const MAX_DRAINS: usize = 8;
 
+/// Whose lines a drain has.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Drained<'a> {
+    App(&'a App),
+    Team(&'a str),
+    Cluster,
+}
+
 impl Store {
-    /// The drains of an app, or those for all apps, with their credentials; newest first.
-    pub(crate) async fn drains(&self, app: Option<&App>) -> Result<Vec<LogDrain>> {
-        self.list(&drains_prefix(app)?).await.map(values)
+    /// The drains with their credentials, newest first.
+    pub(crate) async fn drains(&self, of: Drained<'_>) -> Result<Vec<LogDrain>> {
+        self.list(&drains_prefix(of)?).await.map(values)
     }
 
-    pub(crate) async fn add_drain(&self, app: Option<&App>, drain: &LogDrain) -> Result<()> {
-        let key = drains_prefix(app)?.key(&drain.id)?;
+    pub(crate) async fn add_drain(&self, of: Drained<'_>, drain: &LogDrain) -> Result<()> {
+        let key = drains_prefix(of)?.key(&drain.id)?;
         self.change("the drains", || async {
-            let others = self.drains(app).await?;
+            let mut others = self.drains(of).await?;
+            others.retain(|other| !is_copy(&other.id));
             if let Some(same) = others.iter().find(|other| other.target == drain.target) {
                 let what = format!("a drain to {}", same.shown_url);
                 return Err(Error::Exists { what });
@@ -31,7 +46,7 @@ impl Store {
                 return Err(Error::Conflict { why });
             }
             let mut txn = Txn::default();
-            if let Some(app) = app {
+            if let Drained::App(app) = of {
                 self.expect_alive(&mut txn, app).await?;
             }
             txn.expect(&key, Condition::Absent)
@@ -43,9 +58,13 @@ impl Store {
         .await
     }
 
-    pub(crate) async fn remove_drain(&self, app: Option<&App>, id: &str) -> Result<LogDrain> {
+    pub(crate) async fn remove_drain(&self, of: Drained<'_>, id: &str) -> Result<LogDrain> {
+        if is_copy(id) {
+            let why = "this drain belongs to the app's team: remove it with `flynn drain --team TEAM remove`";
+            return Err(Error::refused(why));
+        }
         let missing = || Error::missing(format_args!("drain {id}"));
-        let key = drains_prefix(app)?.key(id).map_err(|_| missing())?;
+        let key = drains_prefix(of)?.key(id).map_err(|_| missing())?;
         self.change("the drains", || async {
             let stored = self.read::<LogDrain>(&key).await?.ok_or_else(missing)?;
             let mut txn = Txn::default();
@@ -57,6 +76,64 @@ impl Store {
         })
         .await
     }
+
+    /// Gives the apps of a team, or of all teams, their team's drains as they are now.
+    pub(crate) async fn copy_team_drains(&self, team: Option<&str>) -> Result<()> {
+        let store = self.unaudited();
+        let is_meant = |app: &&App| {
+            app.team.is_some() && team.is_none_or(|it| app.team.as_deref() == Some(it))
+        };
+        for app in self.apps().await?.iter().filter(is_meant) {
+            let plan = || async {
+                let mut txn = Txn::default();
+                if let Some(stored) = self.find_app(&app.id).await? {
+                    self.plan_team_drains(txn.unchanged(&stored), &stored.value)
+                        .await?;
+                }
+                Ok((txn, ()))
+            };
+            store.change("the drains", plan).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds to `txn` that an app has the drains of its team, and of no other.
+    pub(super) async fn plan_team_drains(&self, txn: &mut Txn, app: &App) -> Result<()> {
+        let Some(team) = &app.team else { return Ok(()) };
+        let own = drains_prefix(Drained::App(app))?;
+        let mut surplus = self.drains(Drained::App(app)).await?;
+        surplus.retain(|it| is_copy(&it.id));
+        for drain in self.drains(Drained::Team(team)).await? {
+            let copy = LogDrain {
+                id: format!("{}.{}", drain.id, app.id),
+                app: Some(drained(app)?),
+                created_ms: Time::now().as_millis(),
+                ..drain
+            };
+            match surplus.iter().position(|it| it.id == copy.id) {
+                Some(kept) => drop(surplus.remove(kept)),
+                None => drop(txn.put(own.key(&copy.id)?, &copy)),
+            }
+        }
+        for drain in surplus {
+            txn.delete(own.key(&drain.id)?);
+        }
+        Ok(())
+    }
+}
+
+/// Is this the id of an app's copy of a team's drain?
+pub(super) fn is_copy(id: &str) -> bool {
+    id.contains('.')
+}
+
+/// What hosts need to know of a drain's app.
+pub(crate) fn drained(app: &App) -> Result<DrainedApp> {
+    Ok(DrainedApp {
+        namespace: Namespace::parse(&*app.id)?,
+        name: app.first_name().to_owned(),
+        request_marker: request_marker(&app.id),
+    })
 }
 
 /// A drain as clients and events have it.
@@ -78,7 +155,10 @@ fn event(kind: EventKind, drain: &LogDrain) -> NewEvent {
     NewEvent::new(kind, &drain.app, &drain.id, &drain)
 }
 
-fn drains_prefix(app: Option<&App>) -> Result<Prefix> {
-    let namespace = app.map(|app| Namespace::parse(&*app.id)).transpose()?;
-    Ok(LogDrain::of(namespace.as_ref()))
+fn drains_prefix(of: Drained<'_>) -> Result<Prefix> {
+    Ok(match of {
+        Drained::App(app) => LogDrain::of(Some(&Namespace::parse(&*app.id)?)),
+        Drained::Team(team) => prefix(format_args!("people/drains/{team}"))?,
+        Drained::Cluster => LogDrain::of(None),
+    })
 }

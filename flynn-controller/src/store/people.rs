@@ -159,6 +159,12 @@ impl Store {
 
     pub(crate) async fn delete_team(&self, name: &str) -> Result<()> {
         let mut txn = Txn::default();
+        for drain in self
+            .list::<Value>(&prefix(format!("people/drains/{name}"))?)
+            .await?
+        {
+            txn.delete(drain.key);
+        }
         txn.delete(team_key(name)?)
             .delete(quota_key(name)?)
             .changed("team", name, ());

@@ -29,7 +29,7 @@ pub(super) struct Txn {
     read: BTreeMap<Key, (Bytes, Rewrite)>,
     events: Vec<NewEvent>,
     /// What the audit log says of it.
-    changed: Vec<Change>,
+    pub(super) changed: Vec<Change>,
 }
 
 impl Txn {

@@ -9,7 +9,7 @@ use futures::{Stream, StreamExt as _};
 use tokio::{io::AsyncReadExt as _, time::timeout};
 
 use crate::{
-    rights::{HUSH, PASSWORD, People, Scene, data, person},
+    rights::{HUSH, PASSWORD, People, SSH_KEY, Scene, data, person},
     world::{DEADLINE, KEY, RECEIVER_KEY},
 };
 
@@ -29,6 +29,7 @@ async fn the_attacks_on_similar_platforms_fail() {
         place: Place::CLUSTER,
     };
     let scoped = token(&scene.client(&mallory), "mallory", Some(scope), None).await;
+    let unscoped = token(&scene.client(&mallory), "mallory", None, None).await;
     let mut successes = Vec::new();
     let attacks = std::fs::read_to_string(data("attacks.txt")).unwrap();
     for line in attacks
@@ -42,6 +43,7 @@ async fn the_attacks_on_similar_platforms_fail() {
         let key = match who {
             "mallory" => &mallory,
             "scoped" => &scoped,
+            "unscoped" => &unscoped,
             "invitation" => &scene.names["invitation"],
             role => people.token(role),
         };
@@ -113,6 +115,12 @@ async fn guessing_a_password_is_stopped_and_tells_no_names() {
             .contains("15 minutes")
     );
     assert!(world.platform.caller_with(&token).await.unwrap().is_some());
+    let invitation = Login {
+        name: "bob".to_owned(),
+        password: client.reset_account("bob").await.unwrap().secret,
+        new_password: Some(PASSWORD.to_owned()),
+    };
+    client.login(&invitation).await.unwrap();
 }
 
 #[tokio::test]
@@ -244,4 +252,58 @@ async fn the_audit_log_keeps_the_newest_records_for_their_time() {
         .await
         .unwrap();
     assert_eq!(records().await, []);
+}
+
+#[tokio::test]
+async fn a_webhook_and_ssh_keys_end_with_their_owner() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let (developer, admin) = (scene.client(people.token("developer")), scene.client(KEY));
+    let meta = [(App::WEBHOOK, "mine"), (App::WEBHOOK_OWNER, "the-admin")];
+    let meta = meta
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .into();
+    let app = developer.set_meta("crimson-shop", &meta).await.unwrap();
+    let webhook = scene.client(RECEIVER_KEY).for_webhook(&app);
+    assert_eq!(webhook.rights().await.unwrap().name, "the-developer");
+    assert_eq!(webhook.apps().await.unwrap().len(), 1);
+
+    let key = developer
+        .add_key(&SSH_KEY.replace("KJl", "KJm"))
+        .await
+        .unwrap();
+    admin.reset_account("the-developer").await.unwrap();
+    assert_eq!(admin.key(&key.id).await.unwrap(), None);
+    admin.delete_account("the-developer").await.unwrap();
+    assert!(webhook.rights().await.is_err());
+}
+
+#[tokio::test]
+async fn the_audit_log_has_the_address_that_the_router_tells_and_whole_commands() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let forged = "10.1.1.1, 203.0.113.9".parse().unwrap();
+    let http = scene.http(people.token("developer"));
+    let client = Client::over(http.with_header("x-forwarded-for".parse().unwrap(), forged));
+    let padded = NewExec {
+        args: vec![" ".repeat(1000), "rm".to_owned()],
+        ..NewExec::default()
+    };
+    client
+        .exec("crimson-shop", &scene.names["job"], &padded)
+        .await
+        .unwrap();
+    let admin = scene.client(KEY);
+    let last = admin.audit(&AuditQuery::default()).await.unwrap().remove(0);
+    assert_eq!(last.from[0].to_string(), "203.0.113.9");
+    assert!(last.changes[0].after.as_str().unwrap().ends_with("rm"));
+
+    // The controller logs each record.
+    let controller = App {
+        meta: [(App::SYSTEM.to_owned(), "true".to_owned())].into(),
+        ..App::named("controller")
+    };
+    scene.world.platform.create_app(controller).await.unwrap();
+    let log = scene.send(people.token("cluster operator"), "GET /apps/controller/log");
+    assert_eq!(log.await.0, 403);
 }

@@ -40,7 +40,7 @@ async fn shop() -> Shop {
         .await
         .unwrap();
     let app = App {
-        team: Some("red".to_owned()),
+        team: crate::world::red(&platform).await,
         ..App::named("shop")
     };
     let app = platform.create_app(app).await.unwrap();

@@ -122,3 +122,47 @@ async fn a_log_is_searched_by_text_and_time() {
             .contains("10m")
     );
 }
+
+#[tokio::test]
+async fn each_app_of_a_team_has_its_drains_as_long_as_it_is_in_the_team() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let (user, client) = (world.user().await, world.client().await);
+    for command in [
+        "team create red",
+        "team create blue",
+        "create old --team red",
+        "create other",
+    ] {
+        user.says(command).await;
+    }
+    user.says("drain --team red add syslog://logs.test:514")
+        .await;
+    user.says("create new --team red").await;
+    let drained = async || {
+        let mut names = Vec::new();
+        for app in client.apps_by_name(10, None).await.unwrap() {
+            let drains = client.drains(&app.id).await.unwrap();
+            names.extend(drains.iter().map(|_| app.name.clone()));
+        }
+        names
+    };
+    assert_eq!(drained().await, ["new", "old"]);
+    let told = user
+        .is_told("-a new drain remove syslog://logs.test:514")
+        .await;
+    assert!(told.contains("belongs to the app's team"), "{told}");
+
+    for command in [
+        "-a old team move blue",
+        "-a other team move red",
+        "-a new delete -y",
+        "restore new",
+    ] {
+        user.says(command).await;
+    }
+    assert_eq!(drained().await, ["new", "other"]);
+    user.says("drain --team red remove syslog://logs.test:514")
+        .await;
+    assert_eq!(drained().await, [""; 0]);
+}

@@ -23,7 +23,7 @@ use crate::{
 /// An app of the team `red`, with a current release that has the types `web` and `worker`.
 async fn of_red(platform: &Platform, name: &str) -> (App, Release) {
     let app = App {
-        team: Some("red".to_owned()),
+        team: crate::world::red(platform).await,
         ..App::named(name)
     };
     let app = platform.create_app(app).await.unwrap();
@@ -184,10 +184,7 @@ async fn databases_count_when_they_are_made_restored_or_moved() {
     };
     platform.put_cron("wiki", cron).await.unwrap();
     let wiki = platform.app("wiki").await.unwrap();
-    platform
-        .check_quota_for_move(&wiki, "red")
-        .await
-        .unwrap_err();
+    platform.move_app(&wiki.id, "red").await.unwrap_err();
 }
 
 #[tokio::test]

@@ -245,7 +245,7 @@ impl User {
     /// Makes the app `blog` with a secret and a volume, and deletes it.
     async fn deletes(&self) {
         let app = App {
-            team: Some("red".to_owned()),
+            team: crate::world::red(&self.world.platform).await,
             ..blog("one-by-one")
         };
         let limits = TeamLimits {

@@ -10,7 +10,9 @@ use flynn_controller::{
     Controller, Platform, Running, Store,
     auth::StaticKeys,
     http::{Client, Secret, Server},
-    model::{App, Counts, Event, EventKind, Job, JobState, ProcessType, Release, ScaleRequest},
+    model::{
+        App, Counts, Event, EventKind, Job, JobState, ProcessType, Release, ScaleRequest, Team,
+    },
     streams::JobStreams,
 };
 use flynn_discovery::{Backend, backend::MemoryBackend};
@@ -331,4 +333,17 @@ pub(crate) fn a_host(id: &HostId) -> Host {
             },
         )
     }
+}
+
+/// Makes the team `red`, unless it is there. Returns what an app of it says.
+pub(crate) async fn red(platform: &Platform) -> Option<String> {
+    let name = "red".to_owned();
+    if platform.teams().await.unwrap().is_empty() {
+        let team = Team {
+            name: name.clone(),
+            ..Team::default()
+        };
+        platform.create_team(team).await.unwrap();
+    }
+    Some(name)
 }

@@ -161,9 +161,12 @@ impl Pipeline {
                 .line(format!(" !     Submodules are not fetched: {why}"))
                 .await;
         }
-        let is_trusted = turn.pusher.has_api_key;
+        let is_trusted = turn.pusher.may_set_limits;
         let built = {
             let _place = self.place(console, over).await?;
+            // The push may have begun long ago, and a build sees the app's variables.
+            let what = format!("build {}", commit.unwrap_or("of an upload"));
+            turn.pusher.note(&app.name, what).await?;
             let current = self.current_release(app).await?;
             let order = BuildOrder {
                 app_id: app.id.clone(),

@@ -50,7 +50,10 @@ impl Registry {
         let scratch = temporary_dir("image", None)?;
         let login = wanted.username.as_ref().zip(wanted.password.as_ref());
         let login = login.map(|(user, password)| (registry.to_owned(), login_as(user, password)));
-        let own = self
+        // The image's name may lead to the lent registry itself.
+        let mut of_app = self.clone();
+        of_app.apps = super::Apps::One(Box::new(app.clone()));
+        let own = of_app
             .lend(scratch.path(), login.into_iter().collect())
             .await?;
         let mut command = Command::new("skopeo");

@@ -29,6 +29,7 @@ const CLASSES: [(Class, &[&str]); 3] = [
         Class::Kept,
         &[
             "cell/quotas",
+            "controller/alerts",
             "controller/audit",
             "controller/auth",
             "controller/deleted",
@@ -89,6 +90,7 @@ const CLASSES: [(Class, &[&str]); 3] = [
             "controller/event-seq",
             "controller/events",
             "controller/jobs",
+            "controller/last-backup",
             "controller/restoring",
             "datastores",
             "identity",

@@ -4,6 +4,7 @@
 //! boot their own.
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "these are tests")]
 
+mod alerts;
 mod alone;
 mod backup;
 mod blobs;
@@ -56,6 +57,7 @@ fn main() -> ExitCode {
         users::SCENARIOS,
         drains::SCENARIOS,
         people::SCENARIOS,
+        alerts::SCENARIOS,
         certificates::SCENARIOS,
         terminal::SCENARIOS,
         platform::SCENARIOS,

@@ -42,6 +42,9 @@ pub(crate) struct DrainArgs {
     /// Manage the drains that get the lines of all apps, those of the platform included.
     #[arg(long, global = true)]
     pub(crate) all_apps: bool,
+    /// Manage the drains that get the lines of all apps of this team.
+    #[arg(long, global = true, conflicts_with = "all_apps")]
+    pub(crate) team: Option<String>,
     /// List if left out.
     #[command(subcommand)]
     pub(crate) command: Option<DrainCommand>,

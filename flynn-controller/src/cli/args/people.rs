@@ -68,7 +68,7 @@ pub(crate) enum UserCommand {
         #[command(flatten)]
         place: PlaceArgs,
     },
-    /// Invite a person anew who has lost the password; their tokens end.
+    /// Invite a person anew who has lost the password; their tokens and SSH keys end.
     Reset {
         /// The account.
         name: String,

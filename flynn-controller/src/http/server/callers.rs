@@ -29,8 +29,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const MAX_FAILURES: u32 = 10;
 const FAILURES_COUNT_FOR: Duration = Duration::from_secs(15 * 60);
 
-/// How many of the addresses that proxies name are kept.
-const MAX_PROXIES: usize = 4;
+/// How many refusals of an account one controller records in a day.
+const MAX_REFUSALS: u32 = 100;
 
 /// Every path but four needs a key or a token; a wrong one is answered with a bare 401.
 pub(super) async fn authenticate(
@@ -48,7 +48,8 @@ pub(super) async fn authenticate(
         Err(error) => return Problem(error).into_response(),
     };
     let mut platform = server.platform.for_caller(caller.clone());
-    if !request.method().is_safe() {
+    let is_change = !request.method().is_safe();
+    if is_change {
         if !caller.has_api_key() && !server.changes.take(caller.name(), MAX_CHANGES) {
             let name = caller.name();
             return too_many(format!(
@@ -61,7 +62,9 @@ pub(super) async fn authenticate(
     request.extensions_mut().insert(For(platform.clone()));
     let response = next.run(request).await;
     let status = response.status();
-    let is_refused = status == StatusCode::FORBIDDEN;
+    let is_refused = status == StatusCode::FORBIDDEN
+        && is_change
+        && server.changes.take((caller.name(), status), MAX_REFUSALS);
     if (is_refused || status.is_success())
         && let Err(error) = platform.store().audit_end(is_refused).await
     {
@@ -98,14 +101,24 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
         Err(failure) => return failure.into_response(),
     };
     let (name, client) = (login.name.clone(), from.first().copied());
-    let counted = [
-        ((Some(&name), client), MAX_FAILURES),
+    let mut limits = vec![
         ((None, client), 10 * MAX_FAILURES),
+        ((Some(&name), client), MAX_FAILURES),
         ((Some(&name), None), 10 * MAX_FAILURES),
     ];
+    // Nobody guesses an invitation, and it must let in whom strangers have locked out.
+    if login.password.starts_with("flynn_") && login.new_password.is_some() {
+        limits.truncate(1);
+    }
     // Counted before the password is tried, or many at once would all get through.
     let failures = &server.failures;
-    if !counted.iter().all(|(key, most)| failures.take(key, *most)) {
+    let counted = limits
+        .iter()
+        .take_while(|(key, most)| failures.take(key, *most));
+    let counted: Vec<_> = counted.map(|(key, _)| key).collect();
+    let give_back = || counted.iter().for_each(|key| failures.give_back(key));
+    if counted.len() < limits.len() {
+        give_back();
         return too_many("too many logins have failed: try again in 15 minutes".to_owned());
     }
     let platform = server
@@ -116,9 +129,7 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
         // Not the name: people type their passwords there.
         tracing::warn!(?client, "a login failed");
     } else {
-        for (key, _) in &counted {
-            failures.give_back(key);
-        }
+        give_back();
     }
     issued.map(Json).map_err(Problem).into_response()
 }
@@ -127,12 +138,11 @@ fn too_many(why: String) -> Response {
     Failure::new(StatusCode::TOO_MANY_REQUESTS, "ratelimited", why).into_response()
 }
 
-/// The client's address as proxies tell it, then the address that the connection has.
+/// The client's address as the router tells it, then the address that the connection has. Clients write the earlier entries.
 fn addresses(request: &Request) -> Vec<IpAddr> {
     let told = request.headers().get_all("x-forwarded-for").iter();
     let told = told.flat_map(|value| value.to_str().unwrap_or_default().split(','));
-    let mut all: Vec<IpAddr> = told.filter_map(|it| it.trim().parse().ok()).collect();
-    all.drain(..all.len().saturating_sub(MAX_PROXIES));
+    let mut all = Vec::from_iter(told.last().and_then(|it| it.trim().parse().ok()));
     let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
     all.extend(peer.map(|peer| peer.ip()));
     all

@@ -10,6 +10,7 @@ use super::{Answer, For, Object};
 use crate::{
     Error,
     model::{NewDrain, Place, Role, Time},
+    store::drains::Drained,
 };
 
 /// A syslog drain for all apps, as the original's clients know it.
@@ -60,7 +61,7 @@ impl From<LogDrain> for Sink {
 
 pub(in crate::http) async fn all(For(platform): For) -> Answer<Json<Vec<Sink>>> {
     platform.require(Role::Admin, &Place::CLUSTER)?;
-    let drains = platform.store().drains(None).await?.into_iter();
+    let drains = platform.store().drains(Drained::Cluster).await?.into_iter();
     let sinks = drains.filter(|drain| matches!(drain.target, Target::Syslog(_)));
     Ok(Json(sinks.map(Sink::from).collect()))
 }
@@ -103,7 +104,9 @@ pub(in crate::http) async fn add(
         use_ids: config.use_ids,
         ..NewDrain::default()
     };
-    Ok(Json(platform.create_drain(None, new).await?.into()))
+    Ok(Json(
+        platform.create_drain(Drained::Cluster, new).await?.into(),
+    ))
 }
 
 pub(in crate::http) async fn remove(For(platform): For, id: Path<String>) -> Answer<Json<Sink>> {

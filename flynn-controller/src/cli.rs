@@ -9,6 +9,7 @@ pub mod config;
 mod context;
 mod cron;
 mod database;
+mod deleted;
 mod deploy;
 mod doctor;
 mod drain;
@@ -137,11 +138,16 @@ async fn run(cli: Cli) -> Result<ExitCode> {
     let context = Context::new(cli.app, cli.cluster, format)?;
     match cli.command {
         Command::Create { name, remote, yes } => app::create(&context, name, &remote, yes).await,
-        Command::Apps => app::list(&context).await,
+        Command::Apps { deleted: false } => app::list(&context).await,
+        Command::Apps { deleted: true } => deleted::list(&context).await,
+        Command::Restore { deleted, name } => deleted::restore(&context, &deleted, name).await,
         Command::Info => app::info(&context).await,
         Command::Open => app::open(&context).await,
         Command::Rename { name } => app::rename(&context, name).await,
-        Command::Delete { yes, remote } => app::delete(&context, yes, &remote).await,
+        Command::Delete { purge, yes, remote } => match purge {
+            true => deleted::purge(&context, yes, &remote).await,
+            false => app::delete(&context, yes, &remote).await,
+        },
         Command::Doctor => return doctor::run(&context).await,
         Command::Explain { process_type } => explain::run(&context, process_type.as_deref()).await,
         Command::Deploy { dir, command } => {

@@ -6,6 +6,7 @@
 mod app;
 mod artifact;
 mod cron;
+mod deleted;
 mod deployment;
 mod drain;
 mod env;
@@ -27,6 +28,7 @@ mod volume;
 pub use app::{App, AppUpdate, Autoscale, Share};
 pub use artifact::Artifact;
 pub use cron::{Cron, Overlap};
+pub use deleted::{DeletedApp, Restore, Restored};
 pub use deployment::{Canary, Deployment, DeploymentEvent, DeploymentStatus, NewDeployment};
 pub use drain::{Drain, NewDrain};
 pub use env::Env;

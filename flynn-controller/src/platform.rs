@@ -6,6 +6,7 @@ mod autoscale;
 #[cfg(feature = "http")]
 mod canaries;
 mod crons;
+mod deleted;
 #[cfg(feature = "http")]
 mod drains;
 mod jobs;

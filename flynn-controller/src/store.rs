@@ -11,7 +11,8 @@
 //! controller/state/deployments/<app>/<id>        DeploymentRecord
 //! controller/state/deploying/<app>               the id of the app's running deployment
 //! controller/state/deletions/<app>               Deletion
-//! controller/state/volumes/<app's name>          its Volumes, which may outlive it
+//! controller/state/volumes/<app's name>          its Volumes; under its id while it is deleted
+//! controller/deleted/{apps,routes}/<app>         what a deleted app is restored from
 //! controller/index/releases/<release>            the app's id
 //! controller/index/last-release/<app>            the number of the app's last release
 //! controller/index/deployments/<id>              the app's id
@@ -37,6 +38,7 @@
 mod apps;
 mod catalog;
 mod claims;
+mod deleted;
 mod deployments;
 #[cfg(feature = "http")]
 pub(crate) mod drains;
@@ -71,6 +73,7 @@ use serde_json::Value;
 
 pub use self::catalog::{Catalog, Deletion};
 pub(crate) use self::{
+    deleted::Tombstone,
     deployments::check_base,
     quotas::{AdmittedRun, QuotaRecord},
 };

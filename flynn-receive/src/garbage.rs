@@ -42,7 +42,7 @@ pub async fn run(controller: &Client, blobs: &dyn BlobStore, shutdown: impl Futu
 /// may be about to use it. Returns how many blobs were deleted.
 ///
 /// An app keeps its current release, the one that served before it, those with jobs, and of the others the newest:
-/// [`App::MAX_OLD_RELEASES`] says how many.
+/// [`App::MAX_OLD_RELEASES`] says how many. A deleted app keeps all its files until it is purged.
 ///
 /// # Errors
 ///
@@ -57,7 +57,10 @@ pub async fn collect(
     let horizon_ms = Time::now().as_millis().saturating_sub(min_age_ms);
     // Before the releases: one that is made of a blob meanwhile is seen then.
     let old = old_blobs(blobs, horizon_ms).await?;
+    // Before and after the apps: one that is restored or deleted meanwhile is in one of the lists.
+    let mut restorable = controller.deleted_apps().await.map_err(failed)?;
     let apps = controller.apps().await.map_err(failed)?;
+    restorable.extend(controller.deleted_apps().await.map_err(failed)?);
     // Steps of builds are repeated at least so often: what they download may have become better.
     let steps_since = Version(Time::now().as_millis().saturating_sub(STEP_AGE_MS));
     let is_stale = |tag: &BlobName| {
@@ -100,6 +103,9 @@ pub async fn collect(
             }
             artifacts.extend(release.artifacts.iter().cloned());
         }
+    }
+    artifacts.extend(restorable.iter().flat_map(|it| it.artifacts.clone()));
+    for app in apps.iter().chain(restorable.iter().map(|it| &it.app)) {
         needed.insert(cache::name_of(&app.id)?.to_string());
         for (tag, image) in registry::tags(blobs, app).await? {
             if registry::is_step(&tag) && is_stale(&tag) {

@@ -174,39 +174,42 @@ pub(super) async fn delete(context: &Context, yes: bool, remote: &str) -> Result
     let (client, app) = context.on_app().await?;
     let name = &app.name;
     confirm(&format!("Delete {name} with its routes and releases?"), yes)?;
-    let volumes = client.volumes(name).await?;
-    let deletion = delete_and_wait(&client, &app).await?;
-    if !volumes.is_empty() {
-        note(&format!(
-            "Its volumes are kept for 7 days: for an app created as {name} again, `flynn volume restore` brings them back."
-        ));
-    }
-    let ours = context.cluster()?.git_remote(name);
-    if git_remotes()
-        .iter()
-        .any(|(known, url)| known == remote && *url == ours)
-    {
-        let _ = git(&["remote", "remove", remote]);
-    }
+    let deletion = delete_and_wait(context, &client, &app, remote).await?;
     context.format.print(&deletion, |deletion| {
         let mut text = format!(
-            "Deleted {name} (removed {} routes, deleted {} releases)",
-            deletion.deleted_routes.len(),
-            deletion.deleted_releases.len()
+            "Deleted {name}. For 7 days `flynn restore {name}` brings it back, with its volumes and databases."
         );
         for Resource { name, .. } in &deletion.deleted_resources {
             text.push_str(&format!(
-                "\nFor 7 days `flynn -a APP resource restore {name}` gives {name} to another app; then it is deleted."
+                "\nOr `flynn -a APP resource restore {name}` gives {name} to another app of its team."
             ));
         }
         text
     })
 }
 
+/// Deletes an app, and the git remote of this name if it leads to the app.
+pub(super) async fn delete_and_wait(
+    context: &Context,
+    client: &Client,
+    app: &App,
+    remote: &str,
+) -> Result<AppDeletion> {
+    let deletion = deleted(client, app).await?;
+    let ours = context.cluster()?.git_remote(&app.name);
+    if git_remotes()
+        .iter()
+        .any(|(known, url)| known == remote && *url == ours)
+    {
+        let _ = git(&["remote", "remove", remote]);
+    }
+    Ok(deletion)
+}
+
 /// How long a controller may take to delete an app.
 const DELETION: Duration = Duration::from_secs(60);
 
-async fn delete_and_wait(client: &Client, app: &App) -> Result<AppDeletion> {
+async fn deleted(client: &Client, app: &App) -> Result<AppDeletion> {
     let name = &app.name;
     // Followed from before, so that the end is not missed.
     let query = EventQuery::of(&app.id).only(&[EventKind::AppDeletion]);

@@ -73,7 +73,11 @@ pub(crate) enum Command {
         yes: bool,
     },
     /// List the apps.
-    Apps,
+    Apps {
+        /// List the deleted ones that can be restored.
+        #[arg(long)]
+        deleted: bool,
+    },
     /// Show the URLs and the release of an app.
     Info,
     /// Open an app in the browser, or print its URL where there is none.
@@ -83,9 +87,21 @@ pub(crate) enum Command {
         /// The new name.
         name: String,
     },
-    /// Delete an app with its routes and releases.
+    /// Bring a deleted app back with its releases, scale, routes, volumes and databases.
+    Restore {
+        /// Its name or id; of several with one name, the last deleted is meant.
+        #[arg(value_name = "APP")]
+        deleted: String,
+        /// Give it another name, if its own is taken.
+        #[arg(long = "as", value_name = "NAME")]
+        name: Option<String>,
+    },
+    /// Delete an app. It can be restored for 7 days.
     #[command(alias = "destroy")]
     Delete {
+        /// Delete it for ever, with its volumes and databases; also if it is deleted already.
+        #[arg(long)]
+        purge: bool,
         /// Do not ask.
         #[arg(short, long)]
         yes: bool,
@@ -474,8 +490,11 @@ pub(crate) enum VolumeCommand {
     Remove {
         #[command(flatten)]
         volume: VolumeName,
-        /// Accepted as by `move`; nothing is asked, since the volume can be restored.
-        #[arg(short, long, hide = true)]
+        /// Delete what it holds for ever; also if it is removed already.
+        #[arg(long)]
+        purge: bool,
+        /// Do not ask before purging.
+        #[arg(short, long)]
         yes: bool,
     },
     /// Bring a removed volume back with what it held.

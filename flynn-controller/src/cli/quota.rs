@@ -4,7 +4,7 @@ use anyhow::Result;
 use flynn_sched::Bytes;
 
 use super::{
-    args::quota::{Limit, QuotaArgs},
+    args::quota::QuotaArgs,
     context::{Context, about},
     output::{ago, table},
 };
@@ -14,13 +14,12 @@ pub(super) async fn run(context: &Context, args: QuotaArgs) -> Result<()> {
     let (client, team) = (context.client()?, &args.team);
     let found = client.quota(team).await;
     let mut quota = about(&format!("team {team}"), "check its name", found)?;
-    let or = |given: Option<Limit>, present| given.map_or(present, |limit| limit.0);
     let limits = TeamLimits {
-        memory_bytes: or(args.memory, quota.limits.memory_bytes),
-        cpu_millis: or(args.cpu, quota.limits.cpu_millis),
-        jobs: or(args.jobs, quota.limits.jobs),
-        databases: or(args.databases, quota.limits.databases),
-        build_minutes: or(args.build_minutes, quota.limits.build_minutes),
+        memory_bytes: args.memory.unwrap_or(quota.limits.memory_bytes),
+        cpu_millis: args.cpu.unwrap_or(quota.limits.cpu_millis),
+        jobs: args.jobs.unwrap_or(quota.limits.jobs),
+        databases: args.databases.unwrap_or(quota.limits.databases),
+        build_minutes: args.build_minutes.unwrap_or(quota.limits.build_minutes),
     };
     if limits != quota.limits {
         quota = client.put_quota(team, &limits).await?;

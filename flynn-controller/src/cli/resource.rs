@@ -8,7 +8,7 @@ use futures::future::join_all;
 
 use super::{
     args::database::{ProviderCommand, ResourceCommand},
-    context::{Context, about, http},
+    context::{Context, about, confirm, http},
     output::{ago, day, note, table},
     release::{deploy_changed, deploy_changed_app},
 };
@@ -75,8 +75,15 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
                 format!("{} runs version {} now.", resource.name, upgraded.version)
             });
         }
-        ResourceCommand::Remove { resource } => {
-            return remove(context, &client, &app, &resource).await;
+        ResourceCommand::Remove {
+            resource,
+            purge: true,
+            yes,
+        } => return purge(context, &client, &app, &resource, yes).await,
+        ResourceCommand::Remove { resource, .. } => {
+            let (resource, others) = choose(&client, &app, &resource).await?;
+            let left = remove(context, &client, &app, &resource, &others).await?;
+            return print_removed(context, &app, &left);
         }
     };
     let (release, _) = deploy_changed(context, |release| {
@@ -176,10 +183,15 @@ async fn rotate(context: &Context, client: &Client, resource: &Resource) -> Resu
 }
 
 /// The app does without it first: what its jobs use must not be deleted.
-async fn remove(context: &Context, client: &Client, app: &App, named: &str) -> Result<()> {
-    let (resource, others) = choose(client, app, named).await?;
+async fn remove(
+    context: &Context,
+    client: &Client,
+    app: &App,
+    resource: &Resource,
+    others: &[Resource],
+) -> Result<Resource> {
     deploy_changed(context, |release| {
-        resource.take_from(&mut release.env, &others);
+        resource.take_from(&mut release.env, others);
         Ok(())
     })
     .await
@@ -190,7 +202,42 @@ async fn remove(context: &Context, client: &Client, app: &App, named: &str) -> R
         )
     })?;
     let left = client.detach_resource(&resource.provider, &resource.id, &app.id);
-    let left = left.await?;
+    Ok(left.await?)
+}
+
+/// Purges a database, and takes it away from the app first if the app has it.
+async fn purge(
+    context: &Context,
+    client: &Client,
+    app: &App,
+    named: &str,
+    yes: bool,
+) -> Result<()> {
+    let mut all = client.all_resources().await?.into_iter();
+    let removed = all.find(|it| it.is_called(named) && it.removed_at.is_some());
+    let (resource, others) = match removed {
+        Some(removed) => (removed, Vec::new()),
+        None => choose(client, app, named).await?,
+    };
+    let name = &resource.name;
+    ensure!(
+        resource.removed_at.is_some() || resource.apps.len() == 1,
+        "other apps use {name}, too; remove it from them first"
+    );
+    confirm(
+        &format!("Purge the database {name}? This cannot be undone."),
+        yes,
+    )?;
+    if resource.removed_at.is_none() {
+        remove(context, client, app, &resource, &others).await?;
+    }
+    patient(context)?
+        .purge_resource(&resource.provider, &resource.id)
+        .await?;
+    context.format.print(name, |name| format!("Purged {name}."))
+}
+
+fn print_removed(context: &Context, app: &App, left: &Resource) -> Result<()> {
     context.format.print(&left.without_env(), |left| {
         let (app, name) = (&app.name, &left.name);
         match left.kept_until() {

@@ -7,6 +7,7 @@ use super::{
     args::{VolumeCommand, VolumeName},
     context::{Context, confirm, release},
     output::{day, note, table},
+    resource::patient,
     scale::scale,
 };
 use crate::{
@@ -71,7 +72,12 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             );
             (volume, text)
         }
-        VolumeCommand::Remove { volume, yes: _ } => {
+        VolumeCommand::Remove {
+            volume,
+            purge: true,
+            yes,
+        } => return purge(context, &client, &app, &volume, yes).await,
+        VolumeCommand::Remove { volume, .. } => {
             check(&client, &app, &volume, true).await?;
             let path = volume.path;
             let volume = client.remove_volume(&app.name, &path).await?;
@@ -92,6 +98,45 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
     };
     replace_jobs(context, &client, &app, &volume).await?;
     context.format.print(&volume, |_| text)
+}
+
+/// Purges a volume, and removes it first if it is in use.
+async fn purge(
+    context: &Context,
+    client: &Client,
+    app: &App,
+    named: &VolumeName,
+    yes: bool,
+) -> Result<()> {
+    let is_used = client
+        .volumes(&app.id)
+        .await?
+        .iter()
+        .any(|it| it.is_called(&named.path) && it.decommissioned_at.is_none());
+    check(client, app, named, is_used).await?;
+    let (path, which) = (
+        &named.path,
+        if is_used {
+            "the volume"
+        } else {
+            "the removed volume"
+        },
+    );
+    confirm(
+        &format!(
+            "Purge {which} {path} of {}? This cannot be undone.",
+            app.name
+        ),
+        yes,
+    )?;
+    let mut id = path.clone();
+    if is_used {
+        let removed = client.remove_volume(&app.id, path).await?;
+        replace_jobs(context, client, app, &removed).await?;
+        id = removed.id;
+    }
+    patient(context)?.purge_volume(&app.id, &id).await?;
+    context.format.print(path, |path| format!("Purged {path}."))
 }
 
 /// Refuses a volume that the app does not have: one that is in use, or else one that was removed.

@@ -99,13 +99,16 @@ async fn judge(work: &Work, claim: &Claim, mut view: View) {
     }
 }
 
-/// Deletes removed volumes and databases when their time has come, and artifacts that no release needs, for ever.
+/// Purges deleted apps, volumes and databases when their time has come, and artifacts that no release needs, for ever.
 async fn purge(work: &Work, mut view: View) {
     loop {
         if let Some((catalog, _)) = view.newest()
             && let Err(error) = work.platform.purge_artifacts(&catalog, Time::now()).await
         {
             tracing::warn!(%error, "artifacts that no release needs cannot be deleted now; the controller tries again");
+        }
+        if let Err(error) = work.platform.purge_apps(Time::now()).await {
+            tracing::warn!(%error, "deleted apps cannot be purged now; the controller tries again");
         }
         if let Err(error) = work.platform.purge_volumes(Time::now()).await {
             tracing::warn!(%error, "removed volumes cannot be deleted now; the controller tries again");
@@ -334,6 +337,10 @@ impl Leader {
 
     async fn delete_app(&self, deletion: &Deletion, state: &ClusterState) -> Result<()> {
         let app = &deletion.app;
+        // The catalog may lag: the deletion may be over, and the app restored.
+        if !self.work.platform.store().is_deleting(app).await? {
+            return Ok(());
+        }
         self.work.platform.remove_routes(app).await?;
         let waited_ms = Time::now()
             .as_millis()

@@ -18,10 +18,10 @@ use super::{
     },
 };
 use crate::model::{
-    App, AppLoad, AppUpdate, Artifact, Autoscale, Cron, Deployment, Drain, Event,
+    App, AppLoad, AppUpdate, Artifact, Autoscale, Cron, DeletedApp, Deployment, Drain, Event,
     ExpandedFormation, Formation, HostSummary, Job, Key, LogLine, NewDeployment, NewDrain, NewExec,
-    NewJob, NewResource, NewRoute, Primary, Provider, Release, Resource, Reveal, Rewind, Rewound,
-    Route, ScaleRequest, SecretValue, TeamLimits, TeamQuota, Upgraded, Volume,
+    NewJob, NewResource, NewRoute, Primary, Provider, Release, Resource, Restore, Restored, Reveal,
+    Rewind, Rewound, Route, ScaleRequest, SecretValue, TeamLimits, TeamQuota, Upgraded, Volume,
 };
 
 /// Makes an answer of what an operation returns.
@@ -131,6 +131,12 @@ operations! {
     POST "/apps/{app}" update_app(app) {AppUpdate} -> App;
     /// Begins to delete an app; an event of kind `app_deletion` tells when it is done.
     DELETE "/apps/{app}" delete_app(app);
+    /// The apps that were deleted and can be restored, the last deleted first.
+    GET "/deleted-apps" deleted_apps() -> Vec<DeletedApp>;
+    /// Restores a deleted app, by id or name.
+    POST "/deleted-apps/{app}/restore" restore_app(app) {Restore} -> Restored;
+    /// Purges a deleted app now, with its volumes and the databases that no other app has.
+    DELETE "/deleted-apps/{app}" purge_app(app);
     /// What all apps do now: their requests, and what their jobs use.
     GET "/load" load() -> Vec<AppLoad>;
     /// What one app does now, in a list of one.
@@ -239,6 +245,8 @@ operations! {
     /// Gives an app a volume back that was removed.
     PUT "/apps/{app}/volumes/{volume}/restore" restore_volume(app, volume) -> Volume;
 
+    /// Purges a removed volume now.
+    POST "/apps/{app}/volumes/{volume}/purge" purge_volume(app, volume);
     /// Those who make databases, newest first.
     GET "/providers" providers() -> Vec<Provider>;
     /// Adds somebody who makes databases of one kind.
@@ -251,6 +259,8 @@ operations! {
     GET "/providers/{provider}/resources/{resource}" resource(provider, resource) -> Resource;
     /// Removes a database from all apps. It can be restored for [`Volume::KEPT`].
     DELETE "/providers/{provider}/resources/{resource}" remove_resource(provider, resource) -> Resource;
+    /// Purges a removed database now.
+    POST "/providers/{provider}/resources/{resource}/purge" purge_resource(provider, resource);
     /// Restores a database to an earlier time. Returns the time that undoes this.
     POST "/providers/{provider}/resources/{resource}/rewind" rewind_resource(provider, resource) {Rewind} -> Rewound;
     /// Changes the password of a database. Its apps need a release with the new variables.

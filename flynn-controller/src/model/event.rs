@@ -96,6 +96,8 @@ kinds! {
     App = "app",
     /// An app was deleted; [`AppDeletionEvent`].
     AppDeletion = "app_deletion",
+    /// A deleted app was purged before its week was over; the data is the [`App`](super::App).
+    AppPurge = "app_purge",
     /// Another release is current; [`AppRelease`].
     AppRelease = "app_release",
     /// [`Artifact`](super::Artifact).
@@ -188,7 +190,7 @@ pub struct AppDeletion {
     /// The resources that no other app had. They can be restored.
     #[serde(deserialize_with = "nullable")]
     pub deleted_resources: Vec<Resource>,
-    /// The ids of its releases, of the newest 1,000 if there are more.
+    /// The ids of its releases, which are kept until it is purged; of the newest 1,000 if there are more.
     #[serde(deserialize_with = "nullable")]
     pub deleted_releases: Vec<Release>,
 }

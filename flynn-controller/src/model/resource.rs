@@ -185,6 +185,11 @@ impl Resource {
         self.removed_at.get_or_insert_with(Time::now);
     }
 
+    /// Ends the week of a removed one now.
+    pub(crate) fn expire(&mut self) {
+        self.removed_at = self.removed_at.map(|_| Time::EXPIRED);
+    }
+
     /// Gives it to an app; to no other one if it had been removed.
     pub(crate) fn attach(&mut self, app: &str) {
         if self.removed_at.take().is_some() {

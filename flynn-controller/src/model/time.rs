@@ -11,6 +11,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub struct Time(Timestamp);
 
 impl Time {
+    /// The time of removal that a purge gives to a record: its week is long over, so nobody can restore it.
+    pub(crate) const EXPIRED: Self = Self(Timestamp::UNIX_EPOCH);
+
     /// The present.
     #[must_use]
     pub fn now() -> Self {

@@ -15,7 +15,7 @@ pub struct Volume {
     /// Its identity, which is also the name of the directory.
     #[serde(deserialize_with = "nullable")]
     pub id: String,
-    /// The app that it was made for. Another app of the same name may have it later.
+    /// The app that it was made for.
     #[serde(deserialize_with = "nullable")]
     pub app: String,
     /// The process type whose jobs see it.

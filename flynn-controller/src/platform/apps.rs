@@ -71,7 +71,7 @@ impl Platform {
     }
 
     /// The route that leads to a user's app by this name.
-    async fn route_of(&self, app: &App, name: &str) -> Option<Route> {
+    pub(super) async fn route_of(&self, app: &App, name: &str) -> Option<Route> {
         let domain = self.default_route_domain.as_ref();
         let domain = domain.filter(|_| !app.is_system())?;
         let route = NewRoute::http(format!("{name}.{domain}"), web_service(app));
@@ -153,7 +153,7 @@ impl Platform {
         self.store.unlink(app, other).await
     }
 
-    /// Begins to delete an app; an `app_deletion` event tells when it is done.
+    /// Begins to delete an app; an `app_deletion` event tells when it is done. It can be [restored](Self::restore_app) for a week.
     ///
     /// # Errors
     ///

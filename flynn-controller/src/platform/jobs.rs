@@ -335,7 +335,10 @@ impl Platform {
             .unwrap_or_default()
         } else {
             let found = match self.release_of(&app.id, &job.release).await {
-                Err(Error::NotFound { .. }) => self.store.release(&job.release).await?,
+                Err(Error::NotFound { .. }) => match self.release(&job.release).await {
+                    Err(Error::NotFound { .. }) => None,
+                    found => Some(found?),
+                },
                 found => Some(found?),
             };
             found.ok_or_else(|| {

@@ -1,6 +1,6 @@
 //! The quotas of teams: what their apps use, and the admission of requests for more.
 //!
-//! A quota bounds what is asked for, not what is placed. The cell's own [`Quota`](flynn_sched::Quota) bounds placement, for one
+//! A quota bounds what is asked for, not what is placed. The cell's own [`Quota`](flynn_sched::quota::Quota) bounds placement, for one
 //! namespace, which is one app here: it would also stop the second set of jobs in a deployment.
 
 use std::time::Duration;
@@ -224,7 +224,7 @@ impl Platform {
             match self.store.change_quota(&team, &count).await {
                 // A damaged record of one team must not keep the jobs of all apps from being recorded.
                 Err(error) if !error.is_transient() => {
-                    tracing::error!(%team, %error, "a build is not counted")
+                    tracing::error!(%team, %error, "a build is not counted");
                 }
                 other => other?,
             }

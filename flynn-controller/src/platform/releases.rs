@@ -111,8 +111,11 @@ impl Platform {
     ///
     /// [`Error::NotFound`].
     pub async fn release(&self, id: &str) -> Result<Release> {
-        let release = self.store.release(id).await?;
-        release.ok_or_else(|| Error::missing(format_args!("release {id}")))
+        match self.store.release(id).await? {
+            // The releases of a deleted app are kept, and hidden.
+            Some(release) if self.store.app(&release.app_id).await?.is_some() => Ok(release),
+            _ => Err(Error::missing(format_args!("release {id}"))),
+        }
     }
 
     /// The releases of an app, newest first.

@@ -294,6 +294,7 @@ impl Platform {
     ) -> Result<Resource> {
         let (_, resource) = self.found_resource(provider, resource).await?;
         let app = self.app(app).await?;
+        self.check_heir(&resource, &app).await?;
         let present = if resource.removed_at.is_none() {
             &*resource.apps
         } else {
@@ -333,6 +334,35 @@ impl Platform {
         self.store.remove_resource(&resource).await
     }
 
+    /// Purges a removed database now. This cannot be undone.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`]; [`Error::Conflict`] while an app has it, or its variables.
+    pub async fn purge_resource(&self, provider: &str, resource: &str) -> Result<()> {
+        let (_, resource) = self.found_resource(provider, resource).await?;
+        let user = self
+            .user_of(&resource, &self.store.resources().await?)
+            .await?;
+        if user.is_some()
+            || self
+                .store
+                .expire_resource(&resource)
+                .await?
+                .removed_at
+                .is_none()
+        {
+            let name = &resource.name;
+            return Err(Error::Conflict {
+                why: format!(
+                    "an app still uses {name}; remove it from all its apps first, with `flynn -a APP resource remove {name}`"
+                ),
+            });
+        }
+        self.purge_data().await;
+        Ok(())
+    }
+
     /// Has providers delete the databases that can no longer be restored, and those whose making was begun and never
     /// finished. One that an app still has the variables of, because it went back to an old release, is the app's
     /// again.
@@ -349,14 +379,14 @@ impl Platform {
         };
         let all = self.store.resources().await?;
         for resource in all.iter().filter(|it| is_due(it)) {
-            if let Err(error) = self.purge_resource(resource, &all).await {
+            if let Err(error) = self.delete_resource(resource, &all).await {
                 tracing::warn!(resource = %resource.name, %error, "a database cannot be deleted now; it is tried again");
             }
         }
         Ok(())
     }
 
-    async fn purge_resource(&self, resource: &Resource, all: &[Resource]) -> Result<()> {
+    async fn delete_resource(&self, resource: &Resource, all: &[Resource]) -> Result<()> {
         if let Some(app) = self.user_of(resource, all).await? {
             return self.store.attach_resource(resource, &app).await.map(drop);
         }

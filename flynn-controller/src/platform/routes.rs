@@ -254,6 +254,22 @@ impl Platform {
         self.store.remove_route(&app.id, &route).await
     }
 
+    /// Gives a restored app one of its routes again, unless it has it already. Other apps get no share of the requests: their
+    /// services may have changed hands.
+    pub(super) async fn restore_route(&self, app: &App, mut route: Route) -> Result<()> {
+        let present = self.all_routes().await?;
+        if present.iter().any(|other| other.id == route.id) {
+            return Ok(());
+        }
+        if let Rule::Http(rule) = &mut route.rule {
+            rule.policy.split = None;
+        }
+        check(&route, &present)?;
+        self.store
+            .put_route(&app.id, &route, Condition::Absent)
+            .await
+    }
+
     /// Removes all routes of an app, whatever depends on them, and its services from the routes of others.
     pub(crate) async fn remove_routes(&self, app: &str) -> Result<()> {
         let parent = parent_ref(app);

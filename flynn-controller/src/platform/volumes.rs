@@ -199,8 +199,7 @@ impl Platform {
         self.set_removed(&app, &volume, Some(Time::now())).await
     }
 
-    /// Gives an app a volume back that was removed, also one of a deleted app of the same name. Of several with one path, one
-    /// must be named by its id.
+    /// Gives an app a volume back that was removed. Of several with one path, one must be named by its id.
     ///
     /// # Errors
     ///
@@ -211,9 +210,25 @@ impl Platform {
         self.set_removed(&app, &volume, None).await
     }
 
+    /// Purges a removed volume now. This cannot be undone.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotFound`], also for a volume that is in use; [`Error::Conflict`] while the app is being deployed.
+    pub async fn purge_volume(&self, app: &str, volume: &str) -> Result<()> {
+        let (app, volume) = self.found_volume(app, volume, false).await?;
+        self.set_removed(&app, &volume, Some(Time::EXPIRED)).await?;
+        self.purge_data().await;
+        Ok(())
+    }
+
     async fn set_removed(&self, app: &App, volume: &Volume, at: Option<Time>) -> Result<Volume> {
         let change = |volumes: &mut Vec<Volume>| {
-            let Some(found) = volumes.iter().position(|known| known.id == volume.id) else {
+            // It may have been restored or purged since it was read.
+            let is_same = |known: &Volume| {
+                (&known.id, known.decommissioned_at) == (&volume.id, volume.decommissioned_at)
+            };
+            let Some(found) = volumes.iter().position(is_same) else {
                 return Err(Error::missing(format_args!("volume {}", volume.path)));
             };
             let mut changed = volumes.remove(found);

@@ -8,7 +8,6 @@ use super::{
     NewEvent, Store, Stored, Txn,
     deployments::{self, deploying_key, plan_failure},
     key, list_all, prefix,
-    releases::{self, last_number_key},
 };
 use crate::{
     Error, Result,
@@ -69,7 +68,7 @@ impl Store {
     }
 
     /// Adds the route that leads to an app by its name, unless somebody else has the domain.
-    async fn plan_first_route(
+    pub(super) async fn plan_first_route(
         &self,
         txn: &mut Txn,
         app: &App,
@@ -206,6 +205,7 @@ impl Store {
                     routes: Vec::new(),
                 },
             );
+            self.plan_tombstone(&mut txn, &stored.value).await?;
             for kind in ["formations", "scales"] {
                 let prefix = prefix(format_args!("state/{kind}/{id}"))?;
                 for entry in list_all(&*self.backend, &prefix).await? {
@@ -224,23 +224,26 @@ impl Store {
         .await
     }
 
-    /// Removes an app whose deletion was begun, with all that belongs to it; its name is free then.
+    /// Is the app being deleted?
+    pub(crate) async fn is_deleting(&self, app: &str) -> Result<bool> {
+        Ok(self.backend.get(&deletion_key(app)?).await?.is_some())
+    }
+
+    /// Removes an app whose deletion was begun, and keeps what it can be restored from; its name is free then.
     pub async fn finish_deletion(&self, app: &str) -> Result<()> {
         self.change(app, || async {
             let Some(stored) = self.find_app(app).await? else {
                 return Ok((Txn::default(), ()));
             };
             let id = &stored.value.id;
-            let deletion = self.read::<Deletion>(&deletion_key(id)?).await?;
-            let routes = deletion.map(|deletion| deletion.value.routes);
+            // Without the mark, the app was restored since the caller heard of its deletion.
+            let Some(mark) = self.read::<Deletion>(&deletion_key(id)?).await? else {
+                return Ok((Txn::default(), ()));
+            };
             let releases = self
                 .list::<Release>(&prefix(format!("state/releases/{id}"))?)
                 .await?;
             let mut keys: Vec<Key> = Vec::new();
-            for release in &releases {
-                keys.push(release.key.clone());
-                keys.push(releases::index_key(&release.value.id)?);
-            }
             let deployments = prefix(format_args!("state/deployments/{id}"))?;
             for record in self.list::<DeploymentRecord>(&deployments).await? {
                 let deployment = &record.value.deployment.id;
@@ -263,7 +266,7 @@ impl Store {
             for key in keys.by_ref() {
                 txn.delete(key);
                 if txn.is_full(&self.backend.limits()) {
-                    self.commit(&txn).await?;
+                    self.commit(txn.unchanged(&mark)).await?;
                     txn = Txn::default();
                 }
             }
@@ -271,7 +274,7 @@ impl Store {
             let deletion = AppDeletionEvent {
                 app_deletion: Some(AppDeletion {
                     app: id.clone(),
-                    deleted_routes: routes.unwrap_or_default(),
+                    deleted_routes: mark.value.routes.clone(),
                     deleted_resources,
                     deleted_releases: releases
                         .into_iter()
@@ -284,15 +287,14 @@ impl Store {
                 }),
                 error: String::new(),
             };
-            self.plan_volumes_removal(&mut txn, stored.value.first_name())
-                .await?;
+            self.plan_burial(&mut txn, &stored.value).await?;
             txn.unchanged(&stored)
+                .unchanged(&mark)
                 .delete(stored.key.clone())
                 .delete(name_key(&stored.value.name)?)
                 .delete(name_key(stored.value.first_name())?)
                 .delete(deploying_key(id)?)
                 .delete(deletion_key(id)?)
-                .delete(last_number_key(id)?)
                 .event(NewEvent::new(EventKind::AppDeletion, id, id, &deletion));
             Ok((txn, ()))
         })

@@ -5,7 +5,7 @@ use flynn_discovery::backend::{Condition, Key};
 use super::{NewEvent, Store, Stored, Txn, key, prefix, values};
 use crate::{
     Error, Result,
-    model::{EventKind, Provider, Resource},
+    model::{EventKind, Provider, Resource, Time},
     provider::Database,
 };
 
@@ -142,6 +142,12 @@ impl Store {
         self.plan_change(resource, "", &Resource::remove).await
     }
 
+    /// Ends the week of a removed database now.
+    #[cfg(feature = "http")]
+    pub(crate) async fn expire_resource(&self, resource: &Resource) -> Result<Resource> {
+        self.plan_change(resource, "", &Resource::expire).await
+    }
+
     async fn plan_change(
         &self,
         resource: &Resource,
@@ -149,23 +155,40 @@ impl Store {
         change: &(dyn Fn(&mut Resource) + Send + Sync),
     ) -> Result<Resource> {
         self.change(&resource.name, || async {
-            let stored = self
-                .read::<Resource>(&resource_key(&resource.name)?)
-                .await?;
-            let stored = stored.filter(|stored| stored.value.id == resource.id);
-            let stored =
-                stored.ok_or_else(|| Error::missing(format_args!("resource {}", resource.name)))?;
-            let mut after = stored.value.clone();
-            change(&mut after);
             let mut txn = Txn::default();
-            if !stored.value.is_of(app) && after.is_of(app) {
+            let (before, after) = self
+                .plan_resource_change(&mut txn, resource, app, change)
+                .await?;
+            if !before.is_of(app) && after.is_of(app) {
                 let app = self.existing_app(app).await?.value;
                 self.expect_alive(&mut txn, &app).await?;
             }
-            plan(&mut txn, &stored, &after, app);
             Ok((txn, after))
         })
         .await
+    }
+
+    /// Adds a change of a database to `txn`; returns the database before and after it.
+    pub(super) async fn plan_resource_change(
+        &self,
+        txn: &mut Txn,
+        resource: &Resource,
+        app: &str,
+        change: &(dyn Fn(&mut Resource) + Send + Sync),
+    ) -> Result<(Resource, Resource)> {
+        let stored = self
+            .read::<Resource>(&resource_key(&resource.name)?)
+            .await?;
+        // One that was purged since the caller read it is gone, though its record is still there.
+        let is_purged = |it: &Resource| it.removed_at == Some(Time::EXPIRED);
+        let stored = stored
+            .filter(|it| it.value.id == resource.id && is_purged(&it.value) == is_purged(resource));
+        let stored =
+            stored.ok_or_else(|| Error::missing(format_args!("resource {}", resource.name)))?;
+        let mut after = stored.value.clone();
+        change(&mut after);
+        plan(txn, &stored, &after, app);
+        Ok((stored.value, after))
     }
 
     /// Adds to `txn` that an app's databases are taken away with it. Returns those that are removed, since no other app

@@ -51,6 +51,7 @@ impl Store {
             let mut txn = Txn::default();
             txn.route(change).event(removed.clone());
             if let Some(mut deletion) = self.read::<Deletion>(&deletion_key(app)?).await? {
+                self.plan_kept_route(&mut txn, app, route).await?;
                 deletion.value.routes.push(removed.data.clone());
                 txn.unchanged(&deletion)
                     .put(deletion.key.clone(), &deletion.value);

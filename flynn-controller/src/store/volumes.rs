@@ -1,4 +1,4 @@
-//! The volumes of apps, by the names of the apps: one that is created anew under the name of a deleted one can have its volumes.
+//! The volumes of apps, by the names of the apps. Those of a deleted app are under its id, which no name can be.
 
 use std::collections::BTreeMap;
 
@@ -48,19 +48,30 @@ impl Store {
         .await
     }
 
-    /// Adds to `txn` that the volumes of an app are removed with it. They can be restored.
-    pub(super) async fn plan_volumes_removal(&self, txn: &mut Txn, app: &str) -> Result<()> {
-        let now = Time::now();
-        let remove = |volumes: &mut Vec<Volume>| {
-            for volume in volumes {
-                volume.decommissioned_at.get_or_insert(now);
-            }
+    /// Adds to `txn` that all volumes go from one key to another. `removed_at` gives each its new time of removal.
+    pub(super) async fn plan_volumes_move(
+        &self,
+        txn: &mut Txn,
+        (from, to): (&str, &str),
+        removed_at: &(dyn Fn(Option<Time>) -> Option<Time> + Send + Sync),
+    ) -> Result<()> {
+        let from = volumes_key(from)?;
+        let Some(stored) = self.read::<Vec<Volume>>(&from).await? else {
+            txn.expect(&from, Condition::Absent);
+            return Ok(());
+        };
+        txn.unchanged(&stored).delete(from);
+        let add = |volumes: &mut Vec<Volume>| {
+            volumes.extend(stored.value.iter().map(|volume| Volume {
+                decommissioned_at: removed_at(volume.decommissioned_at),
+                ..volume.clone()
+            }));
             Ok(())
         };
-        self.plan_volumes(txn, app, &remove).await.map(drop)
+        self.plan_volumes(txn, to, &add).await.map(drop)
     }
 
-    async fn plan_volumes(
+    pub(super) async fn plan_volumes(
         &self,
         txn: &mut Txn,
         app: &str,

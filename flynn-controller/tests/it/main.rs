@@ -11,6 +11,8 @@ mod bootstrap;
 mod cli;
 mod crons;
 mod databases;
+#[cfg(feature = "cli")]
+mod deleted;
 mod deploy;
 #[cfg(feature = "cli")]
 mod drains;

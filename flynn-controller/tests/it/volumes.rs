@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use flynn_controller::{
     http::Client,
-    model::{App, EventKind, Job, Release, Time, Volume, VolumeRequest},
+    model::{App, EventKind, Job, Release, Restore, Time, Volume, VolumeRequest},
     platform::MAX_VOLUMES,
 };
 use flynn_sched::{Cluster as _, JobId};
@@ -146,10 +146,11 @@ async fn a_removed_volume_can_be_restored_for_a_week_though_its_app_was_deleted(
         event.kind == EventKind::AppDeletion
     })
     .await;
-    let (next, _) = blog(&world, &client).await;
-    assert_ne!(next.id, app.id);
-    until_on(&world, "", &[]).await;
-    let restored = client.restore_volume("blog", "/data").await.unwrap();
+    client
+        .restore_app(&app.id, &Restore::default())
+        .await
+        .unwrap();
+    let restored = client.volume("blog", "/data").await.unwrap();
     assert_eq!((&restored.id, &*restored.host_id), (&volume.id, "host1"));
     until_on(&world, "host1", &["/data"]).await;
 

@@ -10,7 +10,10 @@ use std::{
 
 use flynn_controller::{
     Error, Platform, Result, Running,
-    model::{App, AppUpdate, Autoscale, Cron, ProcessType, Release},
+    model::{
+        App, AppUpdate, Autoscale, Cron, ProcessType, Release, Restore, SecretValue, TeamLimits,
+        Time, Volume,
+    },
     store::EventFilter,
 };
 use flynn_discovery::{
@@ -239,6 +242,39 @@ impl User {
         }
     }
 
+    /// Makes the app `blog` with a secret and a volume, and deletes it.
+    async fn deletes(&self) {
+        let app = App {
+            team: Some("red".to_owned()),
+            ..blog("one-by-one")
+        };
+        let limits = TeamLimits {
+            jobs: Some(1),
+            ..TeamLimits::default()
+        };
+        // Only the steps after the deletion are disturbed: `a_deletion` has those before.
+        let platform = &self.world.platform;
+        platform.put_quota("red", limits).await.unwrap();
+        let app = platform.create_app(app).await.unwrap();
+        let release = platform
+            .create_release(release_of(&app, "sleep"))
+            .await
+            .unwrap();
+        platform.set_release("blog", &release.id).await.unwrap();
+        let value = "hunter2".to_owned();
+        platform.seal("blog", SecretValue { value }).await.unwrap();
+        let volume = Volume {
+            job_type: "web".to_owned(),
+            path: "/data".to_owned(),
+            ..Volume::default()
+        };
+        platform.add_volume("blog", volume).await.unwrap();
+        platform.delete_app("blog").await.unwrap();
+        while platform.deleted_apps().await.unwrap().is_empty() {
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+
     async fn deploys(&self, release: Release) -> Release {
         let release = self
             .asks(async |platform| platform.create_release(release.clone()).await)
@@ -370,6 +406,38 @@ async fn a_deletion() {
             other => other,
         };
         user.asks(delete).await;
+    })
+    .await;
+}
+
+/// The answer to an earlier attempt may have been lost.
+fn or_done<T>(answer: Result<T>) -> Result<()> {
+    match answer {
+        Ok(_) | Err(Error::NotFound { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+#[tokio::test]
+async fn a_restore() {
+    survives(async |user| {
+        user.deletes().await;
+        user.asks(async |it| or_done(it.restore_app("blog", Restore::default()).await))
+            .await;
+        assert_eq!(user.world.platform.routes("blog").await.unwrap().len(), 1);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_purge() {
+    survives(async |user| {
+        user.deletes().await;
+        user.asks(async |it| or_done(it.purge_app("blog").await))
+            .await;
+        // The leading controller finishes what was interrupted, every ten minutes.
+        user.world.platform.purge_apps(Time::now()).await.unwrap();
+        assert_eq!(user.world.store().releases(None).await.unwrap(), []);
     })
     .await;
 }

@@ -77,4 +77,18 @@ async fn old_releases_go_with_their_slugs_and_what_is_needed_stays() {
     let left = town.client.releases("hello").await.unwrap();
     let left: Vec<_> = left.iter().map(|release| &release.id).collect();
     assert_eq!(left, [&releases[3], &releases[1]]);
+
+    town.app("other").await;
+    town.client.delete_app("hello").await.unwrap();
+    while town.client.deleted_apps().await.unwrap().is_empty() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let round = async || {
+        collect(&town.client, &*town.blobs, Duration::ZERO)
+            .await
+            .unwrap()
+    };
+    assert_eq!(round().await, 0, "a deleted app keeps its slugs");
+    town.client.purge_app("hello").await.unwrap();
+    assert_eq!(round().await, 2);
 }

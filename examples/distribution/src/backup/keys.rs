@@ -30,6 +30,7 @@ const CLASSES: [(Class, &[&str]); 3] = [
         &[
             "cell/quotas",
             "controller/auth",
+            "controller/deleted",
             "controller/index/deployments",
             "controller/index/last-release",
             "controller/index/releases",

@@ -180,7 +180,14 @@ fn a_push_to_a_deleted_app_is_refused(shared: &Shared) -> Result<()> {
         let (status, body) = cluster.get("gone", "/")?;
         ensure!(status == 404, "{status} {body}");
         Ok(())
-    })
+    })?;
+    cluster.flynn(&["restore", "gone"])?;
+    cluster.eventually("the restored app to answer", || {
+        says(&cluster.get("gone", "/")?.1, &["one "])
+    })?;
+    cluster
+        .flynn(&["-a", "gone", "delete", "--purge", "-y"])
+        .map(drop)
 }
 
 fn a_procfile_without_a_process_type_is_refused(shared: &Shared) -> Result<()> {

@@ -86,6 +86,12 @@ pub(crate) enum ResourceCommand {
     Remove {
         /// Its name, or its kind if the app has one of that kind.
         resource: String,
+        /// Delete what it holds for ever; also if it is removed already.
+        #[arg(long)]
+        purge: bool,
+        /// Do not ask before purging.
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Change a database's password, and restart its apps with the new one.
     ///

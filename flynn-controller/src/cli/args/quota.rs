@@ -26,8 +26,7 @@ pub(crate) struct QuotaArgs {
 }
 
 /// An amount, or `none`.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Limit(pub(crate) Option<u64>);
+type Limit = Option<u64>;
 
 fn size(text: &str) -> Result<Limit, String> {
     let bytes = text.parse::<Bytes>().ok().map(|size| size.0);
@@ -52,7 +51,7 @@ fn count(text: &str) -> Result<Limit, String> {
 
 fn limit(text: &str, amount: Option<u64>, expected: &str) -> Result<Limit, String> {
     match amount.is_some() || text == "none" {
-        true => Ok(Limit(amount)),
+        true => Ok(amount),
         false => Err(format!("use {expected}, or none")),
     }
 }

@@ -109,8 +109,11 @@ async fn a_deleted_app_leaves_its_name_free_and_nothing_behind() {
 
     assert_eq!(store.app("blog").await.unwrap(), None);
     assert_eq!(store.app(&app.id).await.unwrap(), None);
-    assert_eq!(store.release(&release.id).await.unwrap(), None);
-    assert_eq!(store.releases(None).await.unwrap(), []);
+    assert_eq!(
+        store.releases(None).await.unwrap().len(),
+        1,
+        "it is kept for a restore"
+    );
     assert_eq!(store.formations(None).await.unwrap(), []);
     assert!(store.deployment(&deployment.id).await.unwrap().is_none());
     assert_eq!(store.jobs(None).await.unwrap(), []);

@@ -184,8 +184,8 @@ async fn the_catalog_follows_every_change() {
     })
     .await;
     store.finish_deletion(&app.id).await.unwrap();
-    until("nothing is left", &|catalog| {
-        catalog.apps.is_empty() && catalog.releases.is_empty() && catalog.deletions.is_empty()
+    until("only the release is left", &|catalog| {
+        catalog.apps.is_empty() && catalog.releases.len() == 1 && catalog.deletions.is_empty()
     })
     .await;
 }

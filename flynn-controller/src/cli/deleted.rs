@@ -1,0 +1,64 @@
+//! apps --deleted, restore, delete --purge.
+
+use anyhow::Result;
+
+use super::{
+    app,
+    context::{Context, about, confirm},
+    output::{ago, day, note, table},
+    resource::patient,
+};
+use crate::model::Restore;
+
+const HINT: &str = "`flynn apps --deleted` lists the apps that can be restored";
+
+pub(super) async fn list(context: &Context) -> Result<()> {
+    let apps = context.client()?.deleted_apps().await?;
+    context.format.print(&apps, |apps| {
+        let rows = apps.iter().map(|it| {
+            let (deleted, end) = (ago(Some(it.deleted_at)), day(Some(it.kept_until)));
+            [it.app.name.clone(), deleted, end, it.app.id.clone()]
+        });
+        table(["NAME", "DELETED", "KEPT UNTIL", "ID"], rows)
+    })
+}
+
+pub(super) async fn restore(context: &Context, app: &str, name: Option<String>) -> Result<()> {
+    let restored = context.client()?.restore_app(app, &Restore { name }).await;
+    let restored = about(&format!("deleted app {app}"), HINT, restored)?;
+    for line in &restored.notes {
+        note(line);
+    }
+    context.format.print(&restored, |restored| {
+        let name = &restored.app.name;
+        format!("Restored {name}. `flynn -a {name} ps` shows its jobs as they start.")
+    })
+}
+
+/// Purges an app, and deletes it first if it is not deleted yet.
+pub(super) async fn purge(context: &Context, yes: bool, remote: &str) -> Result<()> {
+    let (client, name) = (patient(context)?, context.app()?);
+    let living = match client.app(&name).await {
+        Err(error) if error.is_not_found() => None,
+        found => Some(found?),
+    };
+    let which = if living.is_some() {
+        "the app"
+    } else {
+        "the deleted app"
+    };
+    confirm(
+        &format!("Purge {which} {name} with its volumes and databases? This cannot be undone."),
+        yes,
+    )?;
+    if let Some(app) = &living {
+        app::delete_and_wait(context, &client, app, remote).await?;
+    }
+    let purged = client
+        .purge_app(living.as_ref().map_or(&name, |app| &app.id))
+        .await;
+    about(&format!("app {name}"), HINT, purged)?;
+    context
+        .format
+        .print(&name, |name| format!("Purged {name}."))
+}

@@ -1,0 +1,278 @@
+//! Deleted apps come back for a week, nobody takes their data meanwhile, and a purge leaves nothing.
+
+use std::sync::Arc;
+
+use flynn_controller::{
+    Running,
+    model::{
+        App, NewCertificate, NewJob, NewRoute, Port, PortService, PrivatePem, Release, TeamLimits,
+        Time, Volume,
+    },
+};
+use flynn_discovery::backend::{Prefix, list_all};
+use flynn_router::RouteStore as _;
+
+use crate::{
+    cli::User,
+    databases::{Databases, HOUR_MS, postgres},
+    streams::FakeStreams,
+    world::{World, release_of, scale_to},
+};
+
+/// The app `shop` of the team `red`, with one of all that an app can have.
+struct Shop {
+    world: World,
+    user: User,
+    release: Release,
+    databases: Arc<Databases>,
+    streams: Arc<FakeStreams>,
+    _controller: Running,
+}
+
+async fn shop() -> Shop {
+    let mut world = World::with_hosts(1).await;
+    let (streams, databases) = (Arc::new(FakeStreams::new()), Arc::new(Databases::default()));
+    let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
+    let user = User::of(&mut world, platform.clone()).await;
+    let controller = world.controller();
+    platform
+        .add_provider(postgres(&databases.serve().await))
+        .await
+        .unwrap();
+    let app = App {
+        team: Some("red".to_owned()),
+        ..App::named("shop")
+    };
+    let app = platform.create_app(app).await.unwrap();
+    let mut release = release_of(&app, "sleep");
+    let service = PortService {
+        name: "shop-web".to_owned(),
+        ..PortService::default()
+    };
+    release.processes.get_mut("web").unwrap().ports = vec![Port {
+        service: Some(service),
+        ..Port::default()
+    }];
+    let release = platform.create_release(release).await.unwrap();
+    platform.set_release("shop", &release.id).await.unwrap();
+    for command in [
+        "env set --secret TOKEN=hunter2",
+        "resource add postgres",
+        "volume add web /old",
+        "volume remove /old",
+        "volume add web /data",
+        "cron add @daily ./backup",
+        "drain add https://logs.example.com/",
+    ] {
+        user.says(&format!("-a shop {command}")).await;
+    }
+    let pair = rcgen::generate_simple_self_signed(["shop.example.org".to_owned()]).unwrap();
+    let mut route = NewRoute::http("shop.example.org", "shop-web");
+    route.certificate = Some(NewCertificate {
+        cert: pair.cert.pem(),
+        key: PrivatePem(pair.signing_key.serialize_pem()),
+    });
+    platform.create_route("shop", route).await.unwrap();
+    let release = platform.current_release("shop").await.unwrap().unwrap();
+    platform.scale(scale_to(&release, 2)).await.unwrap();
+    world.until_up(&release, "web", 2).await;
+    Shop {
+        world,
+        user,
+        release,
+        databases,
+        streams,
+        _controller: controller,
+    }
+}
+
+impl Shop {
+    /// All that the API tells of the app's belongings.
+    async fn belongings(&self) -> String {
+        let platform = &self.world.platform;
+        let volumes = platform.volumes("shop").await.unwrap().into_iter();
+        let volumes: Vec<_> = volumes.map(|it| (it.id, it.decommissioned_at)).collect();
+        let drains = platform.drains("shop").await.unwrap().into_iter();
+        let releases = platform.releases("shop").await.unwrap().into_iter();
+        let all = (
+            releases.map(|it| (it.id, it.env)).collect::<Vec<_>>(),
+            platform.formations("shop").await.unwrap(),
+            platform.routes("shop").await.unwrap(),
+            platform.app("shop").await.unwrap().crons,
+            platform.resources("shop").await.unwrap(),
+            drains.map(|it| it.url).collect::<Vec<_>>(),
+            volumes,
+        );
+        serde_json::to_string(&all).unwrap()
+    }
+
+    /// The keys that name the app, or whose values do; events are history.
+    async fn traces(&self) -> Vec<String> {
+        let (id, root) = (&*self.release.app_id, Prefix::root());
+        let mut all = list_all(&*self.world.backend, &root).await.unwrap();
+        all.retain(|it| {
+            it.key.as_str().contains(id) || String::from_utf8_lossy(&it.value).contains(id)
+        });
+        let keys = all.into_iter().map(|entry| entry.key.to_string());
+        let is_passing = |key: &str| {
+            ["controller/events/", "controller/jobs/", "cell/"]
+                .iter()
+                .any(|it| key.starts_with(it))
+        };
+        keys.filter(|key| !is_passing(key)).collect()
+    }
+}
+
+#[tokio::test]
+async fn a_deleted_app_comes_back_with_all_that_it_had() {
+    let shop = shop().await;
+    let Shop {
+        world,
+        user,
+        release,
+        ..
+    } = &shop;
+    let before = shop.belongings().await;
+    let said = user.says("-a shop delete -y").await;
+    assert!(
+        said.contains("`flynn restore shop` brings it back"),
+        "{said}"
+    );
+    world.until_up(release, "web", 0).await;
+    assert!(user.says("apps --deleted").await.contains(&release.app_id));
+
+    let limits = TeamLimits {
+        jobs: Some(2),
+        ..TeamLimits::default()
+    };
+    world.platform.put_quota("red", limits).await.unwrap();
+    let told = user.is_told("restore shop").await;
+    assert!(told.contains("team red would have 3 jobs"), "{told}");
+    user.says("quota red --jobs 3").await;
+    user.says("restore shop").await;
+    world.until_up(release, "web", 2).await;
+    assert_eq!(shop.belongings().await, before);
+    assert_eq!(
+        user.says("-a shop env get TOKEN --reveal").await,
+        "hunter2\n"
+    );
+    let secure = world.platform.routes("shop").await.unwrap().remove(0);
+    assert!(
+        world
+            .store()
+            .routes()
+            .key(&secure.id)
+            .await
+            .unwrap()
+            .is_some()
+    );
+    assert_eq!(world.platform.deleted_apps().await.unwrap(), []);
+}
+
+#[tokio::test]
+async fn who_takes_the_name_of_a_deleted_app_gets_none_of_its_data() {
+    let shop = shop().await;
+    let Shop {
+        world,
+        user,
+        release,
+        ..
+    } = &shop;
+    let platform = &world.platform;
+    user.says("-a shop delete -y").await;
+    user.says("create shop").await;
+    assert_eq!(platform.volumes("shop").await.unwrap(), []);
+    platform.restore_volume("shop", "/data").await.unwrap_err();
+    platform
+        .attach_resource("postgres", "shop-postgres", "shop")
+        .await
+        .unwrap_err();
+    platform.release(&release.id).await.unwrap_err();
+    let job = NewJob {
+        release: release.id.clone(),
+        args: vec!["ls".to_owned()],
+        ..NewJob::default()
+    };
+    platform.run("shop", &job).await.unwrap_err();
+
+    let told = user.is_told("restore shop").await;
+    assert!(told.contains("`flynn restore shop --as NAME`"), "{told}");
+    let told = user.is_told("restore shop --as store").await;
+    assert!(told.contains("shop.example.com/ is not restored"), "{told}");
+    world.until_up(release, "web", 2).await;
+    let routes = platform.routes("store").await.unwrap();
+    let services: Vec<_> = routes.iter().map(|it| it.service.as_str()).collect();
+    assert_eq!(services, ["store-web", "store-web"]);
+    let announced = platform
+        .release(&release.id)
+        .await
+        .unwrap()
+        .processes
+        .remove("web");
+    assert_eq!(
+        announced.unwrap().ports.remove(0).service.unwrap().name,
+        "store-web"
+    );
+    platform.volume("store", "/data").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_purge_leaves_nothing_of_a_volume_a_database_or_an_app() {
+    let shop = shop().await;
+    let Shop {
+        world,
+        user,
+        databases,
+        streams,
+        ..
+    } = &shop;
+    let in_use = world
+        .platform
+        .purge_resource("postgres", "shop-postgres")
+        .await;
+    assert!(in_use.unwrap_err().to_string().contains("still uses"));
+    world
+        .platform
+        .purge_volume("shop", "/data")
+        .await
+        .unwrap_err();
+    world.platform.purge_app("shop").await.unwrap_err();
+    let told = user.is_told("-a shop delete --purge").await;
+    assert!(told.contains("cannot be undone"), "{told}");
+
+    user.says("-a shop volume remove /old --purge -y").await;
+    assert_eq!(streams.removed.lock().len(), 1);
+    user.says("-a shop resource remove postgres --purge -y")
+        .await;
+    assert_eq!(databases.count(), 0);
+    user.says("-a shop resource add postgres").await;
+    assert_eq!(
+        user.says("-a shop delete --purge -y").await,
+        "Purged shop.\n"
+    );
+    assert_eq!((streams.removed.lock().len(), databases.count()), (2, 0));
+    assert_eq!(shop.traces().await, [""; 0]);
+    let told = user.is_told("restore shop").await;
+    assert!(told.contains("deleted app shop does not exist"), "{told}");
+}
+
+#[tokio::test]
+async fn a_deleted_app_is_purged_after_a_week() {
+    let shop = shop().await;
+    let platform = shop
+        .world
+        .platform_with(Arc::<FakeStreams>::clone(&shop.streams));
+    shop.user.says("-a shop delete -y").await;
+    let week_ms = u64::try_from(Volume::KEPT.as_millis()).unwrap();
+    for (after_ms, is_kept) in [(week_ms, true), (week_ms + 2 * HOUR_MS, false)] {
+        let now = Time::from_millis(Time::now().as_millis() + after_ms);
+        platform.purge_apps(now).await.unwrap();
+        platform.purge_volumes(now).await.unwrap();
+        platform.purge_resources(now).await.unwrap();
+        assert_eq!(
+            platform.deleted_apps().await.unwrap().len(),
+            usize::from(is_kept)
+        );
+        assert_eq!(shop.traces().await.is_empty(), !is_kept);
+    }
+}

@@ -133,6 +133,7 @@ impl Alerting {
     }
 }
 
+#[expect(clippy::future_not_send, reason = "a test runs on one thread")]
 async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     let held = async {
         while !holds().await {

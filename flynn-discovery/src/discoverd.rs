@@ -18,12 +18,14 @@ use crate::{
     Backend, Registry, Secret,
     backend::raft::{RaftBackend, RaftConfig, RocksLog, TcpTransport},
     dns::{self, Resolvers},
-    http::{Client, ClientError, Keys, RaftMembers, discovery_router, segment, serve},
+    http::{
+        Client, ClientError, Keys, RaftMembers, discovery_router, metrics::Metrics, segment, serve,
+    },
 };
 
 /// Serve service discovery over HTTP and DNS, with a replicated store on disk.
 ///
-/// It is ready when GET /raft/leader answers 200.
+/// It is ready when GET /raft/leader answers 200. GET /metrics is for Prometheus.
 #[derive(Debug, Parser)]
 #[command(name = "flynn-discoverd", version, after_help = HELP)]
 pub struct Options {
@@ -103,7 +105,18 @@ pub async fn run<W: Future<Output = Result<()>>>(
         api_port: addr.port(),
         raft_port: store(addr)?.port(),
     };
-    let app = discovery_router(registry.clone(), Arc::clone(&backend), Some(Arc::new(info)));
+    let app = discovery_router(
+        registry.clone(),
+        Arc::clone(&backend),
+        Some(Arc::new(info.clone())),
+    );
+    let metrics = async move || {
+        let mut metrics = Metrics::default();
+        let client = |voter: &str| Client::new(vec![voter.to_owned()]);
+        metrics.add_store(&info, client).await;
+        metrics
+    };
+    let app = app.map(|router| router.route("/metrics", axum::routing::get(metrics)));
     let app = if token.is_empty() {
         app.into()
     } else {

@@ -15,6 +15,7 @@ mod envelope;
 mod incoming;
 mod json;
 pub(crate) mod kv;
+pub mod metrics;
 mod routes;
 mod server;
 mod services;

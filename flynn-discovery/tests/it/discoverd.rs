@@ -73,6 +73,8 @@ async fn one_server_answers_http_and_dns_and_keeps_its_services() {
     is_ready(&host).await;
     register(&format!("http://{host}:1111")).await;
     assert_eq!(dig(dns, "+short web.shop.discoverd").await, "10.0.0.1");
+    let metrics = curl(&format!("http://{host}:1111/metrics")).await.unwrap();
+    assert!(metrics.contains("\nflynn_store_voters 1\n"), "{metrics}");
 
     server.kill().await.unwrap();
     let _server = start(&host, &dir, "", &flags);

@@ -9,6 +9,8 @@ mod environment;
 mod handle;
 mod instance;
 mod link;
+#[cfg(feature = "http")]
+mod meter;
 mod registrar;
 mod reporter;
 mod shell;
@@ -26,6 +28,8 @@ pub use builder::{HostBuilder, detect_capacity};
 pub use callers::Callers;
 pub use draining::Drain;
 pub use handle::{AttachRequest, AttachSession, HostHandle, JobView, Jobs};
+#[cfg(feature = "http")]
+pub use meter::Meter;
 pub use world::SystemEnv;
 
 use self::shell::Order;

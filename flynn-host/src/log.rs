@@ -17,7 +17,7 @@ use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 
 #[cfg(feature = "drains")]
-pub use drain::LogDrains;
+pub use drain::{LogDrains, post_outside};
 pub use file::FileLogs;
 pub use memory::MemoryLogs;
 #[cfg(feature = "process")]

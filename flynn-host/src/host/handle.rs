@@ -30,7 +30,7 @@ use crate::{
 /// A handle on a running host. Cheap to clone; it does not keep the host alive.
 #[derive(Clone)]
 pub struct HostHandle {
-    world: Arc<World>,
+    pub(super) world: Arc<World>,
     events: mpsc::Sender<Event>,
     jobs: watch::Receiver<Arc<Jobs>>,
 }

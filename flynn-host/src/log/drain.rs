@@ -22,7 +22,7 @@ use axum::extract::State;
 use flynn_discovery::{
     Backend,
     backend::{Change, Entry, Key, Prefix, WatchEvent},
-    http::{Json, Right, Routes},
+    http::{Json, Right, Routes, metrics::Metrics},
 };
 use flynn_sched::{
     JobId,
@@ -39,6 +39,7 @@ use tokio::{
 use tokio_stream::StreamMap;
 use tokio_util::task::AbortOnDropHandle;
 
+pub use self::sink::post_outside;
 use self::{
     lane::Lane,
     ledger::{Ledger, WINDOW_AGE},
@@ -109,6 +110,30 @@ impl LogDrains {
                 status,
             )
             .map(|router| router.with_state(Arc::clone(&self.lanes)))
+    }
+
+    /// Returns a function that adds the lag and the dropped lines of each drain to a host's metrics.
+    pub fn meter(&self) -> impl Fn(&mut Metrics) + Clone + Send + Sync + use<> {
+        let lanes = Arc::clone(&self.lanes);
+        move |metrics| {
+            for lane in lanes.lock().values() {
+                let status = lane.ledger.lock().status();
+                let app = lane.drain.app.as_ref().map_or("", |app| &app.name);
+                let labels = [("drain", &*lane.drain.id), ("app", app)];
+                metrics
+                    .gauge("flynn_drain_lag_lines", "Lines that wait to be sent.")
+                    .add(&labels, status.lag_lines as f64);
+                metrics
+                    .counter(
+                        "flynn_drain_dropped_lines_total",
+                        "Lines that were lost or refused.",
+                    )
+                    .add(&labels, status.dropped_lines as f64);
+                metrics
+                    .gauge("flynn_drain_failing", "1 if the last attempt failed.")
+                    .add(&labels, status.is_failing.into());
+            }
+        }
     }
 
     /// Ships until it is dropped. Progress is saved every second: lines that were sent since then are sent again by the next run.

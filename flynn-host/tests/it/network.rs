@@ -142,6 +142,11 @@ fn a_job_reaches_the_outside_and_the_router_but_no_other_port_of_its_host() {
             ended = Some(frame);
         }
         assert_eq!(ended, Some(Frame::Exit(5)));
+        // Only a job with a network of its own has counters of traffic.
+        let metrics = flynn_host::host::Meter::start(handle.clone()).read().await;
+        let sent = metrics.samples("flynn_job_network_sent_bytes_total");
+        let apps: Vec<_> = sent.iter().map(|it| it.label("app")).collect();
+        assert_eq!(apps, ["shop"]);
         drop(internal);
         // A dead job's clients must not meet somebody outside.
         let gone = host.cell.place(of("shop", server(80))).await;

@@ -3,6 +3,7 @@
 mod dial;
 mod file;
 mod http;
+mod post;
 mod syslog;
 
 use std::{path::Path, sync::Arc, time::Duration};
@@ -12,6 +13,7 @@ use flynn_discovery::Backend;
 use flynn_sched::remote::log_drain::{LogDrain, Target};
 
 pub(super) use self::file::delete_old_files;
+pub use self::post::post_outside;
 use self::{
     dial::Dialer,
     file::FileSink,

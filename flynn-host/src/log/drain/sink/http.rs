@@ -7,7 +7,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use flynn_sched::{HostId, remote::log_drain::Resource};
-use http::{Method, Request, StatusCode, header};
+use http::{Method, Request, StatusCode, header, request::Builder};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
@@ -91,10 +91,8 @@ impl HttpSink {
     ) -> Result<Request<Full<Bytes>>, BoxError> {
         // The same for a batch that is sent again.
         let digest = |bytes: &[u8]| hex::encode_upper(&Sha256::digest(bytes)[..16]);
-        let request = Request::builder()
-            .header(header::HOST, authority(resource))
-            .header(header::USER_AGENT, "Flynn");
-        let mut request = match api {
+        let request = post_to(resource);
+        let request = match api {
             Api::Logplex { token } => request
                 .header(header::CONTENT_TYPE, "application/logplex-1")
                 .header("logplex-msg-count", batch.sequences.len())
@@ -116,19 +114,17 @@ impl HttpSink {
                     .signed_url(Method::PUT, &name, SIGNATURE_LIFE)
                     .await?;
                 let path = format!("{}?{}", url.path(), url.query().unwrap_or_default());
-                return Ok(request.method(Method::PUT).uri(path).body(body.into())?);
+                return Ok(request_to(resource)
+                    .method(Method::PUT)
+                    .uri(path)
+                    .body(body.into())?);
             }
         };
-        if let Some((user, password)) = &resource.login {
-            let login = BASE64_STANDARD.encode(format!("{user}:{password}"));
-            request = request.header(header::AUTHORIZATION, format!("Basic {login}"));
-        }
-        let request = request.method(Method::POST).uri(&resource.path);
         Ok(request.body(batch.bytes.into())?)
     }
 
     /// Returns the status, and the body of a successful answer.
-    async fn exchange(
+    pub(super) async fn exchange(
         &mut self,
         request: Request<Full<Bytes>>,
     ) -> Result<(StatusCode, Bytes), String> {
@@ -217,6 +213,24 @@ fn refused_items(answer: &[u8]) -> Result<u64, String> {
         }
     }
     Ok(refused)
+}
+
+/// The head of a `POST` to a resource, with its login.
+pub(super) fn post_to(resource: &Resource) -> Builder {
+    let request = request_to(resource)
+        .method(Method::POST)
+        .uri(&resource.path);
+    let Some((user, password)) = &resource.login else {
+        return request;
+    };
+    let login = BASE64_STANDARD.encode(format!("{user}:{password}"));
+    request.header(header::AUTHORIZATION, format!("Basic {login}"))
+}
+
+fn request_to(resource: &Resource) -> Builder {
+    Request::builder()
+        .header(header::HOST, authority(resource))
+        .header(header::USER_AGENT, "Flynn")
 }
 
 /// The value of the header `Host`.

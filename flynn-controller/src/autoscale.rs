@@ -25,6 +25,28 @@ impl Scaler {
         }
     }
 
+    /// How many whole minutes of history [`recalling`](Self::recalling) needs.
+    #[cfg(feature = "http")]
+    pub(crate) const MINUTES: u32 = 5;
+
+    /// A scaler that has seen these minutes already: for each its start, its jobs, and their thousandths of a processor
+    /// together. One job may use `limit_millis`.
+    pub(crate) fn recalling(
+        policy: &Autoscale,
+        minutes: &[(u64, f32, f32)],
+        limit_millis: f64,
+        now_ms: u64,
+    ) -> Self {
+        let mut scaler = Self::new(minutes.first().map_or(now_ms, |first| first.0));
+        for (start_ms, jobs, cpu_millis) in minutes {
+            let jobs = (1..policy.max).find(|count| *count as f32 >= *jobs);
+            let jobs = jobs.unwrap_or(policy.max);
+            let percent = 100.0 * f64::from(*cpu_millis) / (limit_millis * f64::from(jobs));
+            scaler.next(policy, jobs, percent, now_ms.min(start_ms + 60_000));
+        }
+        scaler
+    }
+
     /// How many jobs there should be from now on, if there are `present` ones and each uses so many percent of its processors' limit.
     ///
     /// More jobs are wanted at once, at most twice as many or four more. Fewer are wanted when they were enough all through the last
@@ -104,6 +126,22 @@ mod tests {
         let mut scaler = Scaler::new(7 * MINUTE);
         assert_eq!(scaler.next(&POLICY, 8, 1.0, 8 * MINUTE), 8);
         assert_eq!(scaler.next(&POLICY, 8, 1.0, 13 * MINUTE), 2);
+    }
+
+    #[test]
+    fn a_new_leader_goes_on_from_the_history() {
+        let next = |peak_millis| {
+            let mut minutes: Vec<_> = (0..5).map(|at| (at * MINUTE, 8.0, 80.0)).collect();
+            minutes[3].2 = peak_millis;
+            Scaler::recalling(&POLICY, &minutes, 1000.0, 5 * MINUTE).next(
+                &POLICY,
+                8,
+                1.0,
+                5 * MINUTE,
+            )
+        };
+        assert_eq!(next(80.0), 2);
+        assert_eq!(next(3500.0), 6);
     }
 
     #[test]

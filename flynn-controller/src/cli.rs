@@ -19,6 +19,7 @@ mod job;
 mod key;
 mod limit;
 mod link;
+mod metrics;
 mod output;
 mod problem;
 mod release;
@@ -171,6 +172,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
             process_type,
         } => job::list(&context, all, quiet, process_type.as_deref()).await,
         Command::Top => top::run(&context).await,
+        Command::Metrics(args) => metrics::run(&context, args).await,
         Command::Log(args) => job::log(&context, args).await,
         Command::Drain(args) => drain::run(&context, args).await,
         Command::Run(args) => return job::run(&context, args).await,

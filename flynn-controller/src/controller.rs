@@ -13,6 +13,8 @@
 mod claim;
 mod deployments;
 mod leader;
+#[cfg(feature = "http")]
+mod metrics;
 
 use std::{sync::Arc, time::Duration};
 
@@ -36,7 +38,7 @@ pub struct Controller {
 impl Controller {
     /// How long the work of a controller that died stays untouched.
     pub const CLAIM_TTL: Duration = Duration::from_secs(6);
-    /// How often process types are scaled by their load.
+    /// How often the load is recorded, and process types are scaled by it.
     pub const SCALE_EVERY: Duration = Duration::from_secs(15);
     /// How long a one-off job that has ended stays in the cell.
     pub const RUN_HISTORY: Duration = Duration::from_secs(300);

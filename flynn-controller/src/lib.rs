@@ -10,6 +10,8 @@ pub mod deploy;
 mod error;
 #[cfg(feature = "http")]
 pub mod http;
+#[cfg(feature = "http")]
+pub mod metrics;
 pub mod model;
 pub mod platform;
 pub mod provider;

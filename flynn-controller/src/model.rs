@@ -15,6 +15,7 @@ mod host;
 mod job;
 mod key;
 mod load;
+mod metrics;
 mod process;
 mod release;
 mod resource;
@@ -39,6 +40,7 @@ pub use host::HostSummary;
 pub use job::{Job, JobState, LogLine, NewExec, NewJob};
 pub use key::Key;
 pub use load::{AppLoad, RouteLoad};
+pub use metrics::{History, HistoryQuery, MetricsExport, NewMetricsExport, ScrapeTarget, Series};
 pub use process::{
     HealthCheck, Limits, Port, PortService, ProcessResources, ProcessType, VolumeRequest,
 };

@@ -8,10 +8,16 @@ mod canaries;
 mod crons;
 #[cfg(feature = "http")]
 mod drains;
+#[cfg(feature = "http")]
+mod export;
+#[cfg(feature = "http")]
+mod history;
 mod jobs;
 #[cfg(feature = "http")]
 mod load;
 mod logs;
+#[cfg(feature = "http")]
+mod metrics;
 mod releases;
 #[cfg(feature = "http")]
 mod resources;
@@ -50,6 +56,8 @@ pub struct Platform {
     routers: Option<crate::http::Routers>,
     #[cfg(feature = "http")]
     credentials: Option<flynn_discovery::Credentials>,
+    #[cfg(feature = "http")]
+    egress: Option<Arc<dyn crate::metrics::Egress>>,
     default_route_domain: Option<Arc<str>>,
     auto_tls: Option<Domain>,
 }
@@ -67,6 +75,8 @@ impl Platform {
             routers: None,
             #[cfg(feature = "http")]
             credentials: None,
+            #[cfg(feature = "http")]
+            egress: None,
             default_route_domain: None,
             auto_tls: None,
         }
@@ -97,8 +107,8 @@ impl Platform {
         self
     }
 
-    /// With what it shows to the cell's own [providers](crate::provider) of databases; without it, only others are
-    /// asked.
+    /// With what it shows to the cell's own [providers](crate::provider) of databases, and to components for their
+    /// metrics. Without it, only other providers are asked, and no metrics are recorded.
     #[cfg(feature = "http")]
     #[must_use]
     pub fn with_credentials(
@@ -106,6 +116,14 @@ impl Platform {
         credentials: impl Into<flynn_discovery::Credentials>,
     ) -> Self {
         self.credentials = Some(credentials.into());
+        self
+    }
+
+    /// With the way to a receiver of OTLP; without it, no metrics are pushed.
+    #[cfg(feature = "http")]
+    #[must_use]
+    pub fn with_egress(mut self, egress: Arc<dyn crate::metrics::Egress>) -> Self {
+        self.egress = Some(egress);
         self
     }
 

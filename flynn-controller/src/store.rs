@@ -20,6 +20,7 @@
 //! controller/keys/<fingerprint>                  Key
 //! controller/providers/<name>                    Provider
 //! controller/resources/<name>                    Resource
+//! controller/metrics/otlp                        where metrics are pushed, with its secrets
 //! network/namespaces/<app>/links/<other>         nothing: what hosts follow, see flynn_sched::remote::network
 //! drains/{cluster,apps/<app>}/<id>               what hosts follow, see flynn_sched::remote::log_drain
 //! controller/claims/<name>                       who has it, under a lease
@@ -39,6 +40,8 @@ mod deployments;
 #[cfg(feature = "http")]
 pub(crate) mod drains;
 mod events;
+#[cfg(feature = "http")]
+pub(crate) mod export;
 mod formations;
 mod jobs;
 mod keys;
@@ -207,6 +210,13 @@ impl Store {
             .into_iter()
             .map(|record| record.deployment)
             .collect())
+    }
+
+    /// The deployments of all apps, newest first.
+    #[cfg(feature = "http")]
+    pub(crate) async fn all_deployments(&self) -> Result<impl Iterator<Item = Deployment>> {
+        let records: Vec<DeploymentRecord> = self.list_of("deployments", None).await?;
+        Ok(records.into_iter().map(|record| record.deployment))
     }
 
     /// The recorded jobs of an app, or of all. Of those that are over, the newest [`MAX_FINISHED_JOBS`] of an app

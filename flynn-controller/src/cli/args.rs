@@ -5,6 +5,8 @@
 pub(super) mod database;
 #[path = "args/log.rs"]
 pub(super) mod log;
+#[path = "args/metrics.rs"]
+pub(super) mod metrics;
 #[path = "args/route.rs"]
 pub(super) mod route;
 #[path = "args/webhook.rs"]
@@ -183,6 +185,8 @@ pub(crate) enum Command {
     ///
     /// Shows what their jobs use, too; with -a, only of one app.
     Top,
+    /// Show up to seven days of an app's metrics, or send all metrics to Prometheus or by OTLP.
+    Metrics(metrics::MetricsArgs),
     /// Show the log of an app.
     #[command(alias = "logs")]
     Log(LogArgs),

@@ -86,7 +86,7 @@ pub(super) async fn kill(context: &Context, jobs: &[String]) -> Result<()> {
 }
 
 /// Reads a time, or how long ago it was.
-fn time_of(text: &str) -> Result<Time> {
+pub(super) fn time_of(text: &str) -> Result<Time> {
     let ago = text.parse::<jiff::Span>().ok().and_then(|span| {
         let ago = span.to_duration(jiff::SpanRelativeTo::days_are_24_hours());
         let millis = u64::try_from(ago.ok()?.as_millis().abs()).ok()?;

@@ -9,6 +9,7 @@ use tokio::{io::stdout, time::sleep};
 
 use super::{
     context::{Context, about},
+    metrics::sparkline,
     output::{Format, line, table},
 };
 use crate::model::{AppLoad, RouteLoad};
@@ -56,7 +57,11 @@ fn show(load: &[AppLoad]) -> String {
         let memory = app
             .memory_bytes
             .map_or_else(none, |it| Bytes(it).to_string());
-        let mut own = [app.app.clone(), app.jobs.to_string(), cpu, memory];
+        let hour = match app.last_hour.is_empty() {
+            true => none(),
+            false => sparkline(&app.last_hour),
+        };
+        let mut own = [app.app.clone(), app.jobs.to_string(), cpu, memory, hour];
         let routes = match app.routes.is_empty() {
             true => vec![show_route(&RouteLoad::default(), false)],
             false => {
@@ -69,15 +74,25 @@ fn show(load: &[AppLoad]) -> String {
             }
         };
         routes.into_iter().map(move |route| {
-            let [app, jobs, cpu, memory] = std::mem::take(&mut own);
+            let [app, jobs, cpu, memory, hour] = std::mem::take(&mut own);
             let [requests, errors, p50, p99, up, route] = route;
             [
-                app, jobs, cpu, memory, requests, errors, p50, p99, up, route,
+                app, jobs, cpu, memory, hour, requests, errors, p50, p99, up, route,
             ]
         })
     });
     let header = [
-        "APP", "JOBS", "CPU", "MEMORY", "REQ/S", "ERR/S", "P50", "P99", "UP", "ROUTE",
+        "APP",
+        "JOBS",
+        "CPU",
+        "MEMORY",
+        "LAST HOUR",
+        "REQ/S",
+        "ERR/S",
+        "P50",
+        "P99",
+        "UP",
+        "ROUTE",
     ];
     table(header, lines)
 }

@@ -48,10 +48,15 @@ pub(super) async fn lead(work: Work) {
                         #[cfg(feature = "http")]
                         judge(&work, &claim, view.clone()).await;
                     };
+                    let metrics = async {
+                        #[cfg(feature = "http")]
+                        super::metrics::run(&work, view.clone()).await;
+                    };
                     let purge = purge(&work, view.clone());
                     tokio::join!(
                         following,
                         leading,
+                        metrics,
                         judge,
                         purge,
                         autoscale(&work, view.clone())

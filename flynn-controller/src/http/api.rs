@@ -13,15 +13,16 @@ use super::{
     client::{Answer as Answered, path},
     openapi::{Declared, schema_of},
     server::{
-        For, Object, Problem, Server, apps, events, formations, jobs, keys, logs, releases, routes,
-        sinks, volumes,
+        For, Object, Problem, Server, apps, events, formations, jobs, keys, logs, metrics,
+        releases, routes, sinks, volumes,
     },
 };
 use crate::model::{
     App, AppLoad, AppUpdate, Artifact, Autoscale, Cron, Deployment, Drain, Event,
-    ExpandedFormation, Formation, HostSummary, Job, Key, LogLine, NewDeployment, NewDrain, NewExec,
-    NewJob, NewResource, NewRoute, Primary, Provider, Release, Resource, Rewind, Rewound, Route,
-    ScaleRequest, Upgraded, Volume,
+    ExpandedFormation, Formation, History, HistoryQuery, HostSummary, Job, Key, LogLine,
+    MetricsExport, NewDeployment, NewDrain, NewExec, NewJob, NewMetricsExport, NewResource,
+    NewRoute, Primary, Provider, Release, Resource, Rewind, Rewound, Route, ScaleRequest,
+    ScrapeTarget, Upgraded, Volume,
 };
 
 /// Makes an answer of what an operation returns.
@@ -166,6 +167,13 @@ operations! {
     /// Removes a drain that has the lines of all apps.
     DELETE "/drains/{drain}" remove_cluster_drain(drain) -> Drain;
 
+    /// Where metrics are pushed by OTLP, and how the last push ended.
+    GET "/metrics/otlp" metrics_export() -> MetricsExport;
+    /// Pushes all metrics to a receiver of OTLP every minute, in place of any earlier one.
+    PUT "/metrics/otlp" set_metrics_export() {NewMetricsExport} -> MetricsExport;
+    /// Pushes no more metrics.
+    DELETE "/metrics/otlp" end_metrics_export();
+
     /// All artifacts, newest first.
     GET "/artifacts" artifacts() -> Vec<Artifact>;
     /// Registers an artifact; the one with this kind and URI is returned if there is one.
@@ -279,6 +287,16 @@ operations! {
     GET "/sinks/{sink}" sinks::one -> sinks::Sink;
     /// Removes a syslog drain for all apps.
     DELETE "/sinks/{sink}" sinks::remove -> sinks::Sink;
+    /// The requests of an app, and the jobs of each process type, within the last seven days.
+    GET "/apps/{app}/metrics" metrics::of_app [HistoryQuery] -> History;
+    /// The jobs, processor time, memory and disk of a host within the last seven days.
+    GET "/hosts/{host}/metrics" metrics::of_host [HistoryQuery] -> History;
+    /// The metrics of apps, deployments, certificates and backups, in the text format of Prometheus.
+    GET "/metrics" metrics::own;
+    /// All components with metrics, for the HTTP service discovery of Prometheus.
+    GET "/metrics/targets" metrics::targets -> Vec<ScrapeTarget>;
+    /// The metrics of one component, in the text format of Prometheus.
+    GET "/metrics/{component}/{instance}" metrics::of_component;
     /// Creates a release.
     POST "/releases" releases::create [releases::Maker] {Release} -> Release;
     /// The current release of an app.

@@ -9,10 +9,13 @@ use http::Method;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use super::{ATTACH_PROTOCOL, EventQuery, LogQuery, query::log_path};
+use super::{
+    ATTACH_PROTOCOL, EventQuery, LogQuery,
+    query::{history_path, log_path},
+};
 use crate::model::{
-    App, Deployment, Event, ExpandedFormation, Formation, Job, Key, LogLine, NewDeployment,
-    NewExec, NewJob, NewRoute, Release, ScaleRequest, Volume,
+    App, Deployment, Event, ExpandedFormation, Formation, History, HistoryQuery, Job, Key, LogLine,
+    NewDeployment, NewExec, NewJob, NewRoute, Release, ScaleRequest, Volume,
 };
 
 /// The client of the controller's API: one method for each operation. Apps are named by id or by name.
@@ -83,6 +86,16 @@ impl Client {
         let after = after.map(|name| format!("&after={}", segment(name)));
         let after = after.unwrap_or_default();
         self.http.get(&format!("/apps?count={count}{after}")).await
+    }
+
+    /// The requests of an app, and the jobs of each process type, within the last seven days.
+    pub async fn app_history(&self, app: &str, query: HistoryQuery) -> Answer<History> {
+        self.http.get(&history_path(query, "apps", app)).await
+    }
+
+    /// The jobs, processor time, memory and disk of a host within the last seven days.
+    pub async fn host_history(&self, host: &str, query: HistoryQuery) -> Answer<History> {
+        self.http.get(&history_path(query, "hosts", host)).await
     }
 
     /// Replaces the meta of an app.

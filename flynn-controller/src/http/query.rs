@@ -2,7 +2,11 @@
 
 use flynn_discovery::http::segment;
 
-use crate::{model::EventKind, store::EventFilter, streams::LogQuery};
+use crate::{
+    model::{EventKind, HistoryQuery},
+    store::EventFilter,
+    streams::LogQuery,
+};
 
 /// Which events.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -97,6 +101,15 @@ pub(super) fn log_path(log: &LogQuery, app: &str) -> String {
     let streams = log.streams.join(",");
     query.text("stream_types", (!streams.is_empty()).then_some(&*streams));
     query.on(&format!("/apps/{}/log", segment(app)))
+}
+
+/// The path and query of the history of an app or a host; `kind` is `apps` or `hosts`.
+pub(super) fn history_path(history: HistoryQuery, kind: &str, name: &str) -> String {
+    let mut query = Query::default();
+    query.text("since", history.since.map(|it| it.to_string()).as_deref());
+    query.text("until", history.until.map(|it| it.to_string()).as_deref());
+    query.number("step", history.step);
+    query.on(&format!("/{kind}/{}/metrics", segment(name)))
 }
 
 #[derive(Debug, Default)]

@@ -9,6 +9,7 @@ pub(super) mod formations;
 pub(super) mod jobs;
 pub(super) mod keys;
 pub(super) mod logs;
+pub(super) mod metrics;
 pub(super) mod releases;
 pub(super) mod routes;
 pub(super) mod sinks;

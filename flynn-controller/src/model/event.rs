@@ -134,6 +134,8 @@ kinds! {
     Drain = "drain",
     /// A log drain was removed; [`Drain`](super::Drain).
     DrainDeletion = "drain_deletion",
+    /// [`MetricsExport`](super::MetricsExport), or `null` when it has ended.
+    MetricsExport = "metrics_export",
 }
 
 impl fmt::Display for EventKind {

@@ -17,6 +17,9 @@ pub struct AppLoad {
     /// The memory of its jobs; absent if no host told.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
+    /// Its requests per second in the last hour, in steps of five minutes; `null` where nothing was recorded.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub last_hour: Vec<Option<f32>>,
     /// Its routes; one that services share is there for each of them.
     pub routes: Vec<RouteLoad>,
 }

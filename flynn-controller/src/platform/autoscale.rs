@@ -1,6 +1,6 @@
 //! Counts that follow the load.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use flynn_sched::ClusterState;
 
@@ -141,7 +141,16 @@ impl Platform {
             let total: u64 = used.iter().map(|usage| usage.cpu_millis).sum();
             let percent = 100.0 * total as f64 / (limit as f64 * used.len() as f64);
             let key = (app.id.clone(), name.clone());
-            let scaler = scalers.0.entry(key).or_insert_with(|| Scaler::new(now_ms));
+            let scaler = match scalers.0.entry(key) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => {
+                    #[cfg(feature = "http")]
+                    let past = self.recent_usage(&app.id, name, Scaler::MINUTES).await;
+                    #[cfg(not(feature = "http"))]
+                    let past = [];
+                    new.insert(Scaler::recalling(policy, &past, limit as f64, now_ms))
+                }
+            };
             let wanted = scaler.next(policy, present, percent, now_ms);
             if wanted != present {
                 tracing::info!(app = %app.name, process = %name, percent, present, wanted, "scaling by the load");

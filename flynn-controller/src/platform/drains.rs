@@ -1,6 +1,6 @@
 //! Log drains: the controller keeps them, and each host ships the lines of its own jobs.
 
-mod url;
+pub(super) mod url;
 
 use std::time::Duration;
 

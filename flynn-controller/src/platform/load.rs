@@ -47,7 +47,11 @@ impl Platform {
                 None => Ok(BTreeMap::new()),
             }
         };
-        let (seen, ()) = tokio::join!(seen, self.measure(&state, &mut jobs));
+        let hours = self.last_hour(&state, &apps);
+        let (seen, hours, ()) = tokio::join!(seen, hours, self.measure(&state, &mut jobs));
+        for (app, hour) in hours {
+            loads.entry(parent_ref(&app)).or_default().last_hour = hour;
+        }
         let seen = seen?;
         for job in jobs {
             if let Some(load) = loads.get_mut(&parent_ref(&job.app)) {

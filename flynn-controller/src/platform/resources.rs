@@ -110,12 +110,20 @@ impl Platform {
     /// [`Error::NotFound`].
     pub async fn resource(&self, provider: &str, resource: &str) -> Result<Resource> {
         let (provider, mut resource) = self.found_resource(provider, resource).await?;
-        if let Ok(client) = self.client_of(&provider).await {
-            let client = client.with_timeout(STATUS_DEADLINE);
-            let status = client.get::<DatabaseStatus>(&which(&resource)).await;
-            resource.backup_at = status.unwrap_or_default().backup_at;
-        }
+        let status = self.database_status(&provider, &resource).await;
+        resource.backup_at = status.and_then(|status| status.backup_at);
         Ok(resource)
+    }
+
+    /// `None` if the provider does not answer soon.
+    pub(super) async fn database_status(
+        &self,
+        provider: &Provider,
+        resource: &Resource,
+    ) -> Option<DatabaseStatus> {
+        let client = self.client_of(provider).await.ok()?;
+        let client = client.with_timeout(STATUS_DEADLINE);
+        client.get(&which(resource)).await.ok()
     }
 
     /// Has a database hold what it held at some time, and returns the time that brings its present content back.
@@ -417,13 +425,13 @@ impl Platform {
 }
 
 /// What the cell's own provider makes that has this URL.
-fn own_kind(url: &str) -> Option<&str> {
+pub(super) fn own_kind(url: &str) -> Option<&str> {
     let path = url.strip_prefix("discovery://")?.strip_prefix(SERVICE)?;
     path.strip_prefix('/')
         .filter(|kind| check_name(kind).is_ok())
 }
 
-fn service_of(kind: &str) -> Result<ServiceName> {
+pub(super) fn service_of(kind: &str) -> Result<ServiceName> {
     Ok(ServiceName::parse(format!("{SERVICE}-{kind}"))?)
 }
 

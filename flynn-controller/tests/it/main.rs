@@ -18,6 +18,8 @@ mod drains;
 mod explain;
 mod faulty;
 mod guards;
+#[cfg(feature = "cli")]
+mod metrics;
 mod openapi;
 mod outage;
 mod platform;

@@ -9,20 +9,21 @@ use crate::world::{KEY, World, release_of};
 
 const VERSION: &str = "schemathesis==4.32.5";
 
-/// Installs the program once, beside the compiled tests.
-async fn schemathesis() -> String {
-    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(VERSION);
-    let program = dir.join("bin/schemathesis");
-    if !program.exists() {
+/// Installs a package of Python once, beside the compiled tests. Returns the directory of its programs.
+pub(crate) async fn pip_install(package: &str) -> String {
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(package);
+    let installed = dir.join("installed");
+    if !installed.exists() {
         let dir = dir.to_str().unwrap();
         let _ = std::fs::remove_dir_all(dir);
         run("python3", &["-m", "venv", dir]).await;
-        run(&format!("{dir}/bin/pip"), &["install", "--quiet", VERSION]).await;
+        run(&format!("{dir}/bin/pip"), &["install", "--quiet", package]).await;
+        std::fs::write(installed, "").unwrap();
     }
-    program.to_str().unwrap().to_owned()
+    format!("{}/bin", dir.display())
 }
 
-async fn run(program: &str, args: &[&str]) -> Output {
+pub(crate) async fn run(program: &str, args: &[&str]) -> Output {
     let mut command = Command::new(program);
     // It leaves notes where it runs.
     command.current_dir(env!("CARGO_TARGET_TMPDIR"));
@@ -44,7 +45,7 @@ async fn whatever_the_document_allows_is_answered_as_it_says() {
     let release = platform.create_release(release_of(&app, "ok")).await;
     platform.deploy("blog", &release.unwrap().id).await.unwrap();
     let url = world.serve(platform).await;
-    let program = schemathesis().await;
+    let program = pip_install(VERSION).await + "/schemathesis";
     // Names that there are, so that it does not ask for nothing but strangers.
     let config = tempfile::NamedTempFile::with_suffix(".toml").unwrap();
     let known =

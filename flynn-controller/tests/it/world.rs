@@ -45,7 +45,8 @@ impl World {
         let mut tasks = JoinSet::new();
         for n in 0..count {
             let link = DiscoveryCluster::new(Arc::clone(&backend));
-            tasks.spawn(host(format!("host{n}"), Arc::new(link)));
+            let id = HostId::parse(format!("host{n}")).unwrap();
+            tasks.spawn(obey(a_host(&id), Arc::new(link)));
         }
         let driver = Driver::on_tokio(Arc::<DiscoveryCluster>::clone(&cluster))
             .with_scheduler(ServiceScheduler::new())
@@ -228,9 +229,9 @@ pub(crate) fn job_of(event: &Event) -> Option<(JobState, Job)> {
 }
 
 /// A host that carries out what is assigned to it.
-async fn host(id: String, link: Arc<dyn HostLink>) {
-    let id = HostId::parse(id).unwrap();
-    let membership = link.join(a_host(&id)).await.unwrap();
+pub(crate) async fn obey(host: Host, link: Arc<dyn HostLink>) {
+    let id = host.id.clone();
+    let membership = link.join(host).await.unwrap();
     let mut assignments = link.assignments(&id);
     let mut known: BTreeMap<JobId, Phase> = BTreeMap::new();
     let mut crashing: BTreeSet<JobId> = BTreeSet::new();

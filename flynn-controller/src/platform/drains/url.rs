@@ -7,7 +7,7 @@ use percent_encoding::percent_decode_str;
 use crate::{Error, Result};
 
 /// Reads the URL of a drain; `authority` is for its receiver. Returns the target, and the URL as people may see it.
-pub(super) fn parse(url: &str, authority: &str) -> Result<(Target, String)> {
+pub(in crate::platform) fn parse(url: &str, authority: &str) -> Result<(Target, String)> {
     if !authority.is_empty() && !authority.contains("-----BEGIN CERTIFICATE-----") {
         return Err(Error::invalid("authority", "must be a certificate in PEM"));
     }

@@ -110,7 +110,7 @@ fn role(name: &str) -> Role {
         },
         "scheduler" => Role {
             rights: &[Right::Discover, Right::Store],
-            reads: &["cell/"],
+            reads: &["cell/", "identity/hosts/"],
             writes: &["cell/"],
         },
         "router" => Role {
@@ -441,6 +441,7 @@ pub(crate) mod tests {
         let floating = Floating::new(addr, own.unwrap(), None, watch::Sender::default());
         let drains = flynn_host::log::LogDrains::new(flynn_host::log::FileLogs::new(dir), dir);
         let api = api.merge(floating.routes()).merge(drains.routes());
+        let api = api.merge(flynn_controller::metrics::HistoryFiles::new(dir).routes());
         let routes = Arc::new(MemoryRouteStore::new());
         let router = Router::builder(routes, Arc::new(StaticSource::new())).build();
         let router = flynn_router::api::routes(router.unwrap().monitor());

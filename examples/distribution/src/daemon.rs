@@ -22,6 +22,7 @@ use axum::{
     middleware::{self, Next},
     response::{IntoResponse as _, Redirect, Response},
 };
+use flynn_controller::metrics::HistoryFiles;
 use flynn_discovery::{
     Backend, Credentials, Identity, Registry,
     cli::program,
@@ -55,7 +56,7 @@ use self::{
 use crate::{
     access::Roles,
     identity::{self, Admissions, JOIN, PartsEnv, RENEW},
-    listen,
+    listen, metrics,
     settings::{self, DISCOVERY_PORT, HOST_PORT, Network, Runtime, Settings},
     upgrade::RELEASE,
 };
@@ -255,6 +256,13 @@ impl Home {
         }
         let host = host.await?;
         let mut router = flynn_host::http::router(host.handle().clone()).merge(drains.routes());
+        let own = self.certificate.clone();
+        router = router.merge(metrics::of_daemon(
+            host.handle(),
+            &drains,
+            info.clone(),
+            own,
+        ));
         let shipping = drains.run(host.handle().clone(), Arc::clone(&backend));
         let _shipping = AbortOnDropHandle::new(tokio::spawn(shipping));
         let mut of_servers = JoinSet::new();
@@ -266,6 +274,7 @@ impl Home {
             let floating = Floating::new(self.settings.addr, self.certificate, info, routers);
             of_servers.spawn(Arc::clone(&floating).run());
             router = router.merge(cell_router(cell)).merge(floating.routes());
+            router = router.merge(HistoryFiles::new(self.data_dir.join("metrics")).routes());
         }
         let router = router.guarded(keys.with_open_path("/.well-known/status"));
         let served = serve_as(

@@ -16,6 +16,7 @@ pub mod daemon;
 pub mod host;
 mod identity;
 pub mod member;
+mod metrics;
 pub mod settings;
 mod streams;
 mod upgrade;

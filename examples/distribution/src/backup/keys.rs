@@ -36,6 +36,7 @@ const CLASSES: [(Class, &[&str]); 3] = [
             "controller/index/services",
             "controller/index/services-claimed",
             "controller/keys",
+            "controller/metrics",
             "controller/providers",
             "controller/resources",
             "controller/state/apps",

@@ -11,7 +11,7 @@ use flynn_controller::{
 use flynn_discovery::{Backend, cli::program, http::serve};
 use flynn_router::{DiscoveryRouteStore, Domain, acme::Acme};
 
-use crate::{member::Member, streams::HostStreams};
+use crate::{member::Member, metrics::Outside, streams::HostStreams};
 
 /// The controller as a job of the platform. Several may run.
 ///
@@ -27,6 +27,7 @@ pub async fn main() -> Result<()> {
     let mut platform = Platform::new(Arc::clone(&member.backend), member.cluster())
         .with_streams(Arc::new(streams))
         .with_routers(routers)
+        .with_egress(Arc::new(Outside::of(&member)))
         .with_credentials(member.certificate.clone());
     let mut acme = None;
     if let Ok(domain) = env::var("DEFAULT_ROUTE_DOMAIN") {

@@ -192,6 +192,7 @@ impl Provider {
 
 pub(crate) fn routes(provider: Provider) -> Routes {
     Routes::default()
+        .on(Right::Observe, Method::GET, "/metrics", cluster::metrics)
         .on(Right::Control, Method::POST, "/databases", create)
         .on(Right::Control, Method::GET, "/databases", cluster::status)
         .on(Right::Control, Method::DELETE, "/databases", delete)

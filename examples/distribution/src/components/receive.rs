@@ -1,5 +1,7 @@
 //! The receiver: git over SSH, and builds as jobs.
 
+mod metrics;
+
 use std::{
     env,
     future::pending,
@@ -34,6 +36,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
+use self::metrics::CountedBuilds;
 use crate::{
     access::Roles,
     blobs::{self, make_capability_key},
@@ -109,19 +112,20 @@ async fn receive(has_blob_port: bool) -> Result<()> {
     )
     .with_cell(member.certificate.authority())
     .with_env(env.clone());
+    let runner = CountedBuilds::new(runner);
+    let counted = Arc::clone(&runner);
+    let _metrics = match has_blob_port {
+        true => None,
+        false => crate::metrics::serve(&member, "PORT_2", move || counted.metrics()).await?,
+    };
     let host_key = HostKey::parse(&member::variable("SSH_HOST_KEY")?)?;
-    let receiver = Receiver::builder(
-        http,
-        Arc::new(runner),
-        host_key,
-        data_dir.join("repositories"),
-    )
-    .with_path(env::var("PATH").unwrap_or_default())
-    .with_images(Arc::clone(&blobs), env)
-    .with_domain(&member::variable("DOMAIN")?)
-    .with_http_port(member::port("ROUTER_PORT", 80)?)
-    .build()
-    .await?;
+    let receiver = Receiver::builder(http, runner, host_key, data_dir.join("repositories"))
+        .with_path(env::var("PATH").unwrap_or_default())
+        .with_images(Arc::clone(&blobs), env)
+        .with_domain(&member::variable("DOMAIN")?)
+        .with_http_port(member::port("ROUTER_PORT", 80)?)
+        .build()
+        .await?;
 
     let stopping = CancellationToken::new();
     let stopped = stopping.clone().cancelled_owned();

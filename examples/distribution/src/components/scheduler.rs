@@ -3,15 +3,18 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
-use flynn_discovery::cli::program;
+use flynn_discovery::{cli::program, http::metrics::Metrics};
 use flynn_sched::{
     Driver, JobId, JobSpec, Scheduler,
+    driver::Counters,
     remote::DiscoveryCluster,
     scheduler::{BatchScheduler, CronScheduler, RebalanceScheduler, ServiceScheduler},
     spec::Partition,
 };
 
-use crate::member::Member;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{identity, member::Member, metrics};
 
 /// The scheduler as a job of the platform. Several may run: the first that is up schedules, and the others stand by.
 ///
@@ -22,8 +25,34 @@ pub async fn main() -> Result<()> {
     let stop = program::shutdown()?;
     let member = Member::from_env()?;
     tracing::info!(host = %member.host, "scheduling");
-    run(member.cluster(), own_job(), stop).await;
+    let following = identity::follow(Arc::clone(&member.backend), member.certificate.clone());
+    let _following = AbortOnDropHandle::new(tokio::spawn(following));
+    let driver = driver(member.cluster(), own_job());
+    let counters = driver.counters();
+    let _metrics = metrics::serve(&member, "PORT", move || read(&counters)).await?;
+    driver.run(stop).await;
     Ok(())
+}
+
+fn read(counters: &Counters) -> Metrics {
+    let mut metrics = Metrics::default();
+    for (name, help, count) in [
+        (
+            "placements",
+            "Jobs that were placed.",
+            counters.placements(),
+        ),
+        (
+            "conflicts",
+            "Transactions that were decided again.",
+            counters.conflicts(),
+        ),
+        ("errors", "Failures of the store.", counters.errors()),
+    ] {
+        let name = format!("flynn_scheduler_{name}_total");
+        metrics.counter(&name, help).set(count as f64);
+    }
+    metrics
 }
 
 /// A host whose lease has ended gets this long to come back before its jobs are placed elsewhere.
@@ -42,14 +71,17 @@ pub async fn run(
     job: Option<JobId>,
     shutdown: impl Future<Output = ()> + Send,
 ) {
+    driver(cluster, job).run(shutdown).await;
+}
+
+fn driver(cluster: Arc<DiscoveryCluster>, job: Option<JobId>) -> Driver {
     let driver = Driver::on_tokio(cluster);
     let driver = match job {
         Some(job) => driver.with_job(job),
         None => driver.until_jobs(is_scheduler),
     };
     let schedulers = all().into_iter();
-    let driver = schedulers.fold(driver, Driver::with_scheduler);
-    driver.run(shutdown).await;
+    schedulers.fold(driver, Driver::with_scheduler)
 }
 
 fn is_scheduler(spec: &JobSpec) -> bool {

@@ -144,6 +144,11 @@ fn hosts_keep_a_service_up_without_any_program_of_a_platform(_: &Shared) -> Resu
         })
     };
     up(&cluster, 3)?;
+    cluster.eventually("the metrics to say that a voter is missing", || {
+        let metrics = curl(&cluster.bed.hosts()[alive], "/metrics").output()?;
+        let wanted = ["store_voters 3\n", "store_voters_answering 2\n"];
+        says(&String::from_utf8(metrics.stdout)?, &wanted)
+    })?;
 
     // The same over HTTP, and its end.
     let on_host = |args: &[&str]| {

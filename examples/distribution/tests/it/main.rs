@@ -17,6 +17,7 @@ mod guide;
 mod images;
 mod machines;
 mod membership;
+mod metrics;
 mod names;
 mod operators;
 mod package;
@@ -53,6 +54,7 @@ fn main() -> ExitCode {
         builds::SCENARIOS,
         databases::SCENARIOS,
         users::SCENARIOS,
+        metrics::SCENARIOS,
         drains::SCENARIOS,
         certificates::SCENARIOS,
         terminal::SCENARIOS,

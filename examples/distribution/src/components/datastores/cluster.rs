@@ -1,6 +1,7 @@
 //! The servers that have a database, and what controllers ask of them: backups, fail-over and upgrades.
 
 use std::{
+    collections::BTreeMap,
     net::{Ipv4Addr, SocketAddr},
     path::Path,
     sync::Arc,
@@ -16,7 +17,8 @@ use flynn_controller::{
 };
 use flynn_discovery::{
     Backend, Registry, ServiceName,
-    http::{Failure, Json, Secret},
+    backend::{Prefix, list_all},
+    http::{Failure, Json, Secret, metrics::Metrics},
 };
 use flynn_host::blob::BlobStore;
 use tokio_util::task::AbortOnDropHandle;
@@ -128,6 +130,33 @@ pub(super) async fn status(
     let verified = provider.cluster(&name)?.archive.verified_at(&name).await;
     let backup_at = verified.map_err(refused)?.map(Time::from_millis);
     Ok(Json(DatabaseStatus { backup_at }))
+}
+
+/// The members of each cluster of this kind, and whether it has a primary.
+pub(super) async fn metrics(State(provider): State<Provider>) -> Result<Metrics, Failure> {
+    let (prefix, mut members) = (Prefix::parse("datastores/")?, BTreeMap::new());
+    for entry in list_all(&*provider.store, &prefix).await? {
+        let key = prefix.strip(&entry.key).and_then(|key| key.split_once('/'));
+        if let Some((service, rest)) = key
+            && service.starts_with(provider.kind.name())
+            && (rest == "state" || rest.starts_with("peers/"))
+        {
+            *members.entry(ServiceName::parse(service)?).or_default() += f64::from(rest != "state");
+        }
+    }
+    let (registry, mut metrics) = (Registry::new(provider.store), Metrics::default());
+    for (service, count) in members {
+        let has_primary = registry.leader(&service).await?.is_some();
+        let labels = [("cluster", service.as_str())];
+        let family = metrics.gauge("flynn_database_members", "Live members of a cluster.");
+        family.add(&labels, count);
+        let family = metrics.gauge(
+            "flynn_database_has_primary",
+            "1 if a cluster has a primary.",
+        );
+        family.add(&labels, has_primary.into());
+    }
+    Ok(metrics)
 }
 
 pub(super) async fn rewind(

@@ -1,0 +1,92 @@
+//! `GET /metrics` of the daemon and of the platform's parts, and the controller's way to a receiver of OTLP.
+
+use std::{env, future::pending, sync::Arc};
+
+use anyhow::Result;
+use async_trait::async_trait;
+use flynn_controller::metrics::Egress;
+use flynn_discovery::{
+    Backend, Identity,
+    credentials::Certificate,
+    http::{Client, Keys, RaftInfo, Right, Routes, metrics::Metrics, serve_as},
+};
+use flynn_host::{
+    HostHandle,
+    host::Meter,
+    log::{LogDrains, post_outside},
+};
+use flynn_sched::remote::{DiscoveryCluster, log_drain::Resource};
+use http::Method;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::{access::Roles, member::Member};
+
+/// The metrics of a daemon: its machine, its jobs, its drains, and its member of the store.
+pub(crate) fn of_daemon(
+    host: &HostHandle,
+    drains: &LogDrains,
+    raft: Option<Arc<dyn RaftInfo>>,
+    own: Certificate,
+) -> Routes {
+    let (meter, add_drains) = (Arc::new(Meter::start(host.clone())), drains.meter());
+    let read = async move || {
+        let mut metrics = meter.read().await;
+        add_drains(&mut metrics);
+        if let Some(raft) = &raft {
+            let client = |voter: &str| {
+                let client = Client::new(vec![format!("https://{voter}")])?;
+                Ok(client.with_credentials(own.clone(), Identity::HOST))
+            };
+            metrics.add_store(&**raft, client).await;
+        }
+        metrics
+    };
+    Routes::default().on(Right::Observe, Method::GET, "/metrics", read)
+}
+
+/// Serves the metrics of a part at the port in the variable `port`, until the result is dropped. A job that an earlier release
+/// has described has no such port.
+pub(crate) async fn serve(
+    member: &Member,
+    port: &str,
+    read: impl Fn() -> Metrics + Clone + Send + Sync + 'static,
+) -> Result<Option<AbortOnDropHandle<std::io::Result<()>>>> {
+    if env::var_os(port).is_none() {
+        return Ok(None);
+    }
+    let listener = member.listen(port, "API for metrics").await?;
+    let read = move || std::future::ready(read());
+    let api = Routes::default().on(Right::Observe, Method::GET, "/metrics", read);
+    let roles = Roles::new(DiscoveryCluster::clone(&member.cluster()));
+    let api = api.guarded(Keys::default().with_policy(roles));
+    let serving = serve_as(listener, member.certificate.clone().into(), api, pending());
+    Ok(Some(AbortOnDropHandle::new(tokio::spawn(serving))))
+}
+
+/// Reaches receivers as log drains do.
+#[derive(Debug)]
+pub(crate) struct Outside {
+    host_addr: String,
+    store: Arc<dyn Backend>,
+}
+
+impl Outside {
+    pub(crate) fn of(member: &Member) -> Self {
+        Self {
+            host_addr: member.host_addr.to_string(),
+            store: Arc::clone(&member.backend),
+        }
+    }
+}
+
+#[async_trait]
+impl Egress for Outside {
+    async fn post(
+        &self,
+        to: &Resource,
+        headers: &[(String, String)],
+        body: Vec<u8>,
+    ) -> Result<(), String> {
+        post_outside(to, headers, body, (&self.host_addr, &self.store)).await
+    }
+}

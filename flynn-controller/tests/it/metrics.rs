@@ -73,6 +73,7 @@ impl Server {
     }
 }
 
+#[expect(clippy::future_not_send, reason = "a test runs on one thread")]
 async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     let held = async {
         while !holds().await {

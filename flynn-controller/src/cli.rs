@@ -23,6 +23,7 @@ mod key;
 mod limit;
 mod link;
 mod login;
+mod metrics;
 mod output;
 mod people;
 mod problem;
@@ -199,6 +200,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
             process_type,
         } => job::list(&context, all, quiet, process_type.as_deref()).await,
         Command::Top => top::run(&context).await,
+        Command::Metrics(args) => metrics::run(&context, args).await,
         Command::Log(args) => job::log(&context, args).await,
         Command::Drain(args) => drain::run(&context, args).await,
         Command::Alert(args) => alert::run(&context, args).await,

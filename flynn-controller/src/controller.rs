@@ -13,6 +13,8 @@
 mod claim;
 mod deployments;
 mod leader;
+#[cfg(feature = "http")]
+mod metrics;
 
 use std::{sync::Arc, time::Duration};
 
@@ -37,7 +39,7 @@ pub struct Controller {
 impl Controller {
     /// How long the work of a controller that died stays untouched.
     pub const CLAIM_TTL: Duration = Duration::from_secs(6);
-    /// How often process types are scaled by their load.
+    /// How often the load is recorded, and process types are scaled by it.
     pub const SCALE_EVERY: Duration = Duration::from_secs(15);
     /// How often the leader looks for problems to alert about. The other times of alerts are multiples of this.
     pub const ALERT_EVERY: Duration = Duration::from_secs(15);

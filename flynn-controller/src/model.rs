@@ -18,6 +18,7 @@ mod host;
 mod job;
 mod key;
 mod load;
+mod metrics;
 mod people;
 mod process;
 mod quota;
@@ -49,6 +50,7 @@ pub use host::HostSummary;
 pub use job::{Job, JobState, LogLine, NewExec, NewJob};
 pub use key::Key;
 pub use load::{AppLoad, RouteLoad};
+pub use metrics::{History, HistoryQuery, MetricsExport, NewMetricsExport, ScrapeTarget, Series};
 pub use people::{Account, Grant, Issued, Login, NewAccount, Place, Rights, Role, Team, Token};
 pub use process::{
     HealthCheck, Limits, Port, PortService, ProcessResources, ProcessType, VolumeRequest,

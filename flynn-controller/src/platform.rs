@@ -12,10 +12,16 @@ mod deleted;
 #[cfg(feature = "http")]
 mod drains;
 mod events;
+#[cfg(feature = "http")]
+mod export;
+#[cfg(feature = "http")]
+mod history;
 mod jobs;
 #[cfg(feature = "http")]
 mod load;
 mod logs;
+#[cfg(feature = "http")]
+mod metrics;
 mod people;
 mod quotas;
 mod releases;
@@ -69,6 +75,8 @@ pub struct Platform {
     credentials: Option<flynn_discovery::Credentials>,
     #[cfg(feature = "http")]
     courier: Option<Arc<dyn crate::alert::Courier>>,
+    #[cfg(feature = "http")]
+    egress: Option<Arc<dyn crate::metrics::Egress>>,
     default_route_domain: Option<Arc<str>>,
     auto_tls: Option<Domain>,
 }
@@ -88,6 +96,8 @@ impl Platform {
             credentials: None,
             #[cfg(feature = "http")]
             courier: None,
+            #[cfg(feature = "http")]
+            egress: None,
             default_route_domain: None,
             auto_tls: None,
         }
@@ -133,8 +143,8 @@ impl Platform {
         self
     }
 
-    /// With what it shows to the cell's own [providers](crate::provider) of databases; without it, only others are
-    /// asked.
+    /// With what it shows to the cell's own [providers](crate::provider) of databases, and to components for their
+    /// metrics. Without it, only other providers are asked, and no metrics are recorded.
     #[cfg(feature = "http")]
     #[must_use]
     pub fn with_credentials(
@@ -150,6 +160,14 @@ impl Platform {
     #[must_use]
     pub fn with_courier(mut self, courier: Arc<dyn crate::alert::Courier>) -> Self {
         self.courier = Some(courier);
+        self
+    }
+
+    /// With the way to a receiver of OTLP; without it, no metrics are pushed.
+    #[cfg(feature = "http")]
+    #[must_use]
+    pub fn with_egress(mut self, egress: Arc<dyn crate::metrics::Egress>) -> Self {
+        self.egress = Some(egress);
         self
     }
 

@@ -27,6 +27,7 @@
 //! controller/resources/<name>                    Resource
 //! controller/quotas/<team>                       its limits, build minutes and refusals
 //! secrets/<app or resource>                      the key of its secret variables, see crate::secret
+//! controller/metrics/otlp                        where metrics are pushed, with its secrets
 //! network/namespaces/<app>/links/<other>         nothing: what hosts follow, see flynn_sched::remote::network
 //! drains/{cluster,apps/<app>}/<id>               what hosts follow, see flynn_sched::remote::log_drain
 //! controller/alerts/{cluster,apps/<app>}/<id>    a receiver of alerts, and what it has been told
@@ -51,6 +52,8 @@ mod deleted;
 mod deployments;
 pub(crate) mod drains;
 mod events;
+#[cfg(feature = "http")]
+pub(crate) mod export;
 mod formations;
 mod jobs;
 mod keys;
@@ -233,6 +236,13 @@ impl Store {
             .into_iter()
             .map(|record| record.deployment)
             .collect())
+    }
+
+    /// The deployments of all apps, newest first.
+    #[cfg(feature = "http")]
+    pub(crate) async fn all_deployments(&self) -> Result<impl Iterator<Item = Deployment>> {
+        let records: Vec<DeploymentRecord> = self.list_of("deployments", None).await?;
+        Ok(records.into_iter().map(|record| record.deployment))
     }
 
     /// The recorded jobs of an app, or of all. Of those that are over, the newest [`MAX_FINISHED_JOBS`] of an app

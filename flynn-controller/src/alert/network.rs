@@ -10,6 +10,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use axum::body::Body;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use flynn_discovery::Backend;
 use flynn_host::{
@@ -39,9 +40,9 @@ use tokio::{
 };
 
 use super::{Courier, Message, Target};
-use crate::model::new_id;
+use crate::{metrics::Egress, model::new_id};
 
-/// Sends messages from this process. Receivers are kept out of the cell as those of log drains are.
+/// Sends alerts, and metrics by OTLP, from this process. Receivers are kept out of the cell as those of log drains are.
 #[derive(Debug)]
 pub struct NetworkCourier {
     store: Arc<dyn Backend>,
@@ -60,21 +61,34 @@ impl NetworkCourier {
         Dialer::new(server, is_fenced, &self.host_addr, &self.store)
     }
 
-    /// Always fenced: a request could command a local API.
     async fn request(&self, to: &Resource, method: Method, json: String) -> Result<(), BoxError> {
+        let kind = [("content-type".to_owned(), "application/json".to_owned())];
+        self.exchange(to, method, &kind, json.into()).await
+    }
+
+    /// Always fenced: a request could command a local API.
+    async fn exchange(
+        &self,
+        to: &Resource,
+        method: Method,
+        headers: &[(String, String)],
+        body: Vec<u8>,
+    ) -> Result<(), BoxError> {
         let mut request = Request::builder()
             .method(method)
             .uri(&to.path)
             .header(header::HOST, to.server.host_header())
-            .header(header::USER_AGENT, "Flynn")
-            .header(header::CONTENT_TYPE, "application/json");
+            .header(header::USER_AGENT, "Flynn");
+        for (name, value) in headers {
+            request = request.header(name, value);
+        }
         if let Some((user, password)) = &to.login {
             let login = BASE64_STANDARD.encode(format!("{user}:{password}"));
             request = request.header(header::AUTHORIZATION, format!("Basic {login}"));
         }
         let stream = self.dialer(&to.server, true).connect().await?;
         let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
-        let answer = sender.send_request(request.body(json)?);
+        let answer = sender.send_request(request.body(Body::from(body))?);
         tokio::pin!(answer);
         let answer = tokio::select! {
             answer = &mut answer => answer,
@@ -86,6 +100,28 @@ impl NetworkCourier {
         }
     }
 }
+
+#[async_trait]
+impl Egress for NetworkCourier {
+    async fn post(
+        &self,
+        to: &Resource,
+        headers: &[(String, String)],
+        body: Vec<u8>,
+    ) -> Result<(), String> {
+        match timeout(
+            POST_DEADLINE,
+            self.exchange(to, Method::POST, headers, body),
+        )
+        .await
+        {
+            Ok(sent) => sent.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("no answer within {} s", POST_DEADLINE.as_secs())),
+        }
+    }
+}
+
+const POST_DEADLINE: Duration = Duration::from_secs(20);
 
 #[async_trait]
 impl Courier for NetworkCourier {

@@ -9,6 +9,8 @@ pub(super) mod database;
 pub(super) mod env;
 #[path = "args/log.rs"]
 pub(super) mod log;
+#[path = "args/metrics.rs"]
+pub(super) mod metrics;
 #[path = "args/people.rs"]
 pub(super) mod people;
 #[path = "args/quota.rs"]
@@ -216,6 +218,8 @@ pub(crate) enum Command {
     ///
     /// Shows what their jobs use, too; with -a, only of one app.
     Top,
+    /// Show up to seven days of an app's metrics, or send all metrics to Prometheus or by OTLP.
+    Metrics(metrics::MetricsArgs),
     /// Show the log of an app.
     #[command(alias = "logs")]
     Log(LogArgs),

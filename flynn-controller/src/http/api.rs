@@ -13,17 +13,18 @@ use super::{
     client::{Answer as Answered, path},
     openapi::{Declared, schema_of},
     server::{
-        For, Object, Problem, Server, apps, callers, events, formations, jobs, keys, logs,
+        For, Object, Problem, Server, apps, callers, events, formations, jobs, keys, logs, metrics,
         releases, routes, sinks, volumes,
     },
 };
 use crate::model::{
     Account, AlertReceiver, Alerts, App, AppLoad, AppUpdate, Artifact, AuditQuery, AuditRecord,
     Autoscale, Cron, DeletedApp, Deployment, Drain, Event, ExpandedFormation, Formation, Grant,
-    HostSummary, Issued, Job, Key, LogLine, Login, NewAccount, NewAlertReceiver, NewDeployment,
-    NewDrain, NewExec, NewJob, NewResource, NewRoute, Place, Primary, Provider, Push, Release,
-    Resource, Restore, Restored, Reveal, Rewind, Rewound, Rights, Role, Route, ScaleRequest,
-    SecretValue, Team, TeamLimits, TeamQuota, Token, Upgraded, Volume,
+    History, HistoryQuery, HostSummary, Issued, Job, Key, LogLine, Login, MetricsExport,
+    NewAccount, NewAlertReceiver, NewDeployment, NewDrain, NewExec, NewJob, NewMetricsExport,
+    NewResource, NewRoute, Place, Primary, Provider, Push, Release, Resource, Restore, Restored,
+    Reveal, Rewind, Rewound, Rights, Role, Route, ScaleRequest, ScrapeTarget, SecretValue, Team,
+    TeamLimits, TeamQuota, Token, Upgraded, Volume,
 };
 
 /// Makes an answer of what an operation returns.
@@ -197,6 +198,13 @@ operations! {
     /// Sends a test message to each receiver of the cluster. Those that did not take it have `failures`.
     POST "/alerts/test" test_cluster_alerts() -> Vec<AlertReceiver>;
 
+    /// Where metrics are pushed by OTLP, and how the last push ended.
+    GET "/metrics/otlp" metrics_export() -> MetricsExport;
+    /// Pushes all metrics to a receiver of OTLP every minute, in place of any earlier one.
+    PUT "/metrics/otlp" set_metrics_export() {NewMetricsExport} -> MetricsExport;
+    /// Pushes no more metrics.
+    DELETE "/metrics/otlp" end_metrics_export();
+
     /// All artifacts, newest first.
     GET "/artifacts" artifacts() -> Vec<Artifact>;
     /// Registers an artifact; the one with this kind, URI and app is returned if there is one.
@@ -359,6 +367,16 @@ operations! {
     GET "/sinks/{sink}" sinks::one -> sinks::Sink;
     /// Removes a syslog drain for all apps.
     DELETE "/sinks/{sink}" sinks::remove -> sinks::Sink;
+    /// The requests of an app, and the jobs of each process type, within the last seven days.
+    GET "/apps/{app}/metrics" metrics::of_app [HistoryQuery] -> History;
+    /// The jobs, processor time, memory and disk of a host within the last seven days.
+    GET "/hosts/{host}/metrics" metrics::of_host [HistoryQuery] -> History;
+    /// The metrics of apps, deployments, certificates and backups, in the text format of Prometheus.
+    GET "/metrics" metrics::own;
+    /// All components with metrics, for the HTTP service discovery of Prometheus.
+    GET "/metrics/targets" metrics::targets -> Vec<ScrapeTarget>;
+    /// The metrics of one component, in the text format of Prometheus.
+    GET "/metrics/{component}/{instance}" metrics::of_component;
     /// Creates a release.
     POST "/releases" releases::create [releases::Maker] {Release} -> Release;
     /// The current release of an app.

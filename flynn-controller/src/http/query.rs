@@ -3,7 +3,7 @@
 use flynn_discovery::http::segment;
 
 use crate::{
-    model::{AuditQuery, EventKind},
+    model::{AuditQuery, EventKind, HistoryQuery},
     store::EventFilter,
     streams::LogQuery,
 };
@@ -112,6 +112,15 @@ pub(super) fn audit_path(audit: &AuditQuery) -> String {
     query.text("before", audit.before.as_deref());
     query.number("count", audit.count);
     query.on("/audit")
+}
+
+/// The path and query of the history of an app or a host; `kind` is `apps` or `hosts`.
+pub(super) fn history_path(history: HistoryQuery, kind: &str, name: &str) -> String {
+    let mut query = Query::default();
+    query.text("since", history.since.map(|it| it.to_string()).as_deref());
+    query.text("until", history.until.map(|it| it.to_string()).as_deref());
+    query.number("step", history.step);
+    query.on(&format!("/{kind}/{}/metrics", segment(name)))
 }
 
 #[derive(Debug, Default)]

@@ -148,6 +148,8 @@ kinds! {
     AlertReceiver = "alert_receiver",
     /// A receiver of alerts was removed; [`AlertReceiver`](super::AlertReceiver).
     AlertReceiverDeletion = "alert_receiver_deletion",
+    /// [`MetricsExport`](super::MetricsExport), or `null` when it has ended.
+    MetricsExport = "metrics_export",
 }
 
 impl fmt::Display for EventKind {

@@ -538,7 +538,7 @@ pub(super) fn own_kind(url: &str) -> Option<&str> {
         .filter(|kind| check_name(kind).is_ok())
 }
 
-fn service_of(kind: &str) -> Result<ServiceName> {
+pub(super) fn service_of(kind: &str) -> Result<ServiceName> {
     Ok(ServiceName::parse(format!("{SERVICE}-{kind}"))?)
 }
 

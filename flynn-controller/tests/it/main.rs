@@ -8,6 +8,7 @@
 #[cfg(all(feature = "alerts", feature = "cli"))]
 mod alerts;
 mod api;
+#[cfg(feature = "cli")]
 mod attacks;
 mod bootstrap;
 #[cfg(feature = "cli")]
@@ -23,6 +24,8 @@ mod drains;
 mod explain;
 mod faulty;
 mod guards;
+#[cfg(feature = "cli")]
+mod metrics;
 mod openapi;
 mod outage;
 #[cfg(feature = "cli")]
@@ -35,6 +38,7 @@ mod releases;
 mod replay;
 #[cfg(feature = "cli")]
 mod resources;
+#[cfg(feature = "cli")]
 mod rights;
 #[cfg(feature = "cli")]
 mod route_commands;

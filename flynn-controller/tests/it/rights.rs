@@ -21,6 +21,7 @@ use serde_json::Value;
 
 use crate::{
     databases::Databases,
+    metrics::Server,
     streams::FakeStreams,
     world::{KEY, World, event_where, release_of, scale_to},
 };
@@ -158,6 +159,7 @@ impl Scene {
         }
         let streams = Arc::new(FakeStreams::new());
         let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
+        let platform = platform.with_credentials(Secret::new("any"));
         let url = world.serve(platform.clone()).await;
         let mut apps = Vec::new();
         for (name, team) in [
@@ -211,6 +213,7 @@ impl Scene {
             ("deployment", &deployment.id),
             ("job", &job),
             ("process", "web"),
+            ("host", "host0"),
             ("provider", "whole"),
             ("kind", "http"),
             ("event", "1"),
@@ -339,6 +342,7 @@ impl Scene {
                     .await;
                     controller.stop().await;
                 }
+                ("first-join", host) => drop(Server::join(&self.world, host, false).await),
                 ("as", other) => other.clone_into(&mut request),
                 ("with", body) => write!(request, " {body}").unwrap(),
                 _ => panic!("{route}: {detail} is not understood"),

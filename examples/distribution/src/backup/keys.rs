@@ -39,6 +39,7 @@ const CLASSES: [(Class, &[&str]); 3] = [
             "controller/index/services",
             "controller/index/services-claimed",
             "controller/keys",
+            "controller/metrics",
             "controller/people",
             "controller/providers",
             "controller/quotas",

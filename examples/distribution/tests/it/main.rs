@@ -18,6 +18,7 @@ mod guide;
 mod images;
 mod machines;
 mod membership;
+mod metrics;
 mod names;
 mod operators;
 mod package;
@@ -55,6 +56,7 @@ fn main() -> ExitCode {
         builds::SCENARIOS,
         databases::SCENARIOS,
         users::SCENARIOS,
+        metrics::SCENARIOS,
         drains::SCENARIOS,
         people::SCENARIOS,
         alerts::SCENARIOS,

@@ -34,7 +34,7 @@ mod share;
 mod tokens;
 mod volumes;
 
-use std::{net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use flynn_discovery::Backend;
 use flynn_router::Domain;
@@ -55,6 +55,9 @@ use crate::{
     store::Store,
     streams::JobStreams,
 };
+
+/// How much longer deleted data is kept than it can be restored: clocks of controllers differ.
+const PURGE_MARGIN: Duration = Duration::from_secs(3600);
 
 /// Apps, releases, formations, jobs, deployments and routes as operations, over a store and a cell.
 ///

@@ -172,7 +172,7 @@ fn refusal(addr: SocketAddr, is_local: bool, cell: Option<&Cell>) -> Option<&'st
     } else {
         (is_host || is_local) && !OPEN_PORTS.contains(&addr.port())
     };
-    is_refused.then_some("this receiver may be on the cluster's own machines only at their public addresses, on the ports 80, 443, 514 and 6514")
+    is_refused.then_some("the platform sends to the cluster's own machines only at their public addresses, on the ports 80, 443, 514 and 6514")
 }
 
 /// Does this machine have the address? Only then can it be bound.

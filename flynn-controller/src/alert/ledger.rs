@@ -29,9 +29,9 @@ struct Entry {
     absent_since: Option<Time>,
     is_raised: bool,
     /// It was raised, and the receiver has not heard so.
-    is_news: bool,
+    is_unsent: bool,
     /// Does the receiver believe that it lasts?
-    is_believed: bool,
+    is_notified: bool,
     /// How often it has ended. Each time doubles the calm that ends it the next time.
     endings: u32,
 }
@@ -61,9 +61,8 @@ impl Ledger {
             if self.entries.len() >= MAX_ENTRIES {
                 match self.entries.iter().position(Entry::is_idle) {
                     Some(idle) => drop(self.entries.remove(idle)),
-                    // The apps' problems leave room for those of the cluster, of which there are few.
-                    None if app.is_empty() && self.entries.len() < 2 * MAX_ENTRIES => {}
-                    None => break,
+                    None if self.entries.len() < found.rank(app, alert) * MAX_ENTRIES => {}
+                    None => continue,
                 }
             }
             let mut entry = Entry {
@@ -73,8 +72,8 @@ impl Ledger {
                 sightings: 0,
                 absent_since: None,
                 is_raised: false,
-                is_news: false,
-                is_believed: false,
+                is_unsent: false,
+                is_notified: false,
                 endings: 0,
             };
             entry.seen(alert, now);
@@ -92,7 +91,7 @@ impl Ledger {
     pub(crate) fn sent(&mut self, notices: &[Notice]) {
         for entry in &mut self.entries {
             if let Some(notice) = entry.notice().filter(|it| notices.contains(it)) {
-                (entry.is_news, entry.is_believed) = (false, !notice.is_over);
+                (entry.is_unsent, entry.is_notified) = (false, !notice.is_over);
             }
         }
     }
@@ -104,7 +103,7 @@ impl Entry {
     }
 
     fn is_idle(&self) -> bool {
-        self.sightings == 0 && !self.is_news && !self.is_believed
+        self.sightings == 0 && !self.is_unsent && !self.is_notified
     }
 
     fn seen(&mut self, alert: &Alert, now: Time) {
@@ -122,7 +121,7 @@ impl Entry {
             _ => PATIENCE_LOOKS,
         };
         if self.sightings >= needed {
-            (self.is_raised, self.is_news) = (true, !self.is_believed);
+            (self.is_raised, self.is_unsent) = (true, !self.is_notified);
             self.alert = alert.clone();
         }
     }
@@ -141,8 +140,8 @@ impl Entry {
     }
 
     fn notice(&self) -> Option<Notice> {
-        let is_over = self.is_believed && !self.is_raised;
-        (self.is_news || is_over).then(|| Notice {
+        let is_over = self.is_notified && !self.is_raised;
+        (self.is_unsent || is_over).then(|| Notice {
             alert: self.alert.clone(),
             since: self.since,
             is_over,
@@ -222,17 +221,22 @@ mod tests {
     }
 
     #[test]
-    fn many_problems_share_messages_and_leave_room_for_the_clusters() {
+    fn many_problems_share_messages_and_leave_room_for_graver_ones() {
         let (mut ledger, mut found) = (Ledger::default(), Findings::default());
+        let failed = Alert {
+            kind: AlertKind::DeploymentFailed,
+            ..rules::test()
+        };
         found
             .problems
-            .extend((0..500).map(|n| (n.to_string(), rules::test())));
+            .extend((0..500).map(|n| (n.to_string(), failed.clone())));
         for look in 0..PATIENCE_LOOKS {
             ledger.observe(&found, "", Time::from_millis(look.into()), PACE);
         }
         assert_eq!(ledger.due().len(), MAX_NOTICES);
         found.problems.insert(0, (String::new(), rules::test()));
+        found.problems.push(("last".to_owned(), rules::test()));
         ledger.observe(&found, "", Time::from_millis(9), PACE);
-        assert_eq!(ledger.entries.len(), MAX_ENTRIES + 1);
+        assert_eq!(ledger.entries.len(), MAX_ENTRIES + 2);
     }
 }

@@ -44,6 +44,8 @@ pub(crate) struct DatabaseFacts {
     pub(crate) apps: Vec<String>,
     /// The time of its last good backup, or else of its creation. `None` if its provider was not asked or did not answer.
     pub(crate) safe_at: Option<Time>,
+    /// Was its provider asked?
+    pub(crate) is_asked: bool,
 }
 
 /// The result of one look.
@@ -53,6 +55,8 @@ pub(crate) struct Findings {
     pub(crate) problems: Vec<(String, Alert)>,
     /// Subjects that could not be judged: their problems neither begin nor end.
     pub(crate) unknown: BTreeSet<(AlertKind, String)>,
+    /// The ids of the platform's own apps.
+    pub(crate) system: BTreeSet<String>,
     /// Is a critical part of the platform down?
     pub(crate) is_platform_down: bool,
 }
@@ -62,6 +66,15 @@ impl Findings {
     pub(crate) fn of<'f>(&'f self, app: &'f str) -> impl Iterator<Item = &'f (String, Alert)> {
         let problems = self.problems.iter();
         problems.filter(move |(id, _)| app.is_empty() || id == app)
+    }
+
+    /// Lesser problems leave room in a ledger for those of a higher rank, so that one team's failed deployments hide no outage.
+    pub(crate) fn rank(&self, app: &str, alert: &Alert) -> usize {
+        match alert.kind {
+            _ if app.is_empty() || self.system.contains(app) => 3,
+            AlertKind::DeploymentFailed => 1,
+            _ => 2,
+        }
     }
 
     fn add(&mut self, app: Option<&App>, alert: Option<Alert>) {
@@ -76,6 +89,8 @@ impl Findings {
 /// Applies all rules.
 pub(crate) fn judge(facts: &Facts, now: Time) -> Findings {
     let (mut found, catalog) = (Findings::default(), &facts.catalog);
+    let system = catalog.apps.values().filter(|app| app.is_system());
+    found.system = system.map(|app| app.id.clone()).collect();
     match &facts.voters {
         Some(voters) => found.add(None, reserve(voters, &facts.hosts)),
         None => found
@@ -139,14 +154,31 @@ pub(crate) fn judge(facts: &Facts, now: Time) -> Findings {
         }
     }
     for database in &facts.databases {
-        let Some(safe_at) = database.safe_at else {
+        let name = &database.name;
+        if !database.is_asked {
             found
                 .unknown
-                .insert((AlertKind::BackupTooOld, database.name.clone()));
-            continue;
-        };
+                .insert((AlertKind::BackupUnknown, name.clone()));
+        }
+        if database.safe_at.is_none() {
+            found
+                .unknown
+                .insert((AlertKind::BackupTooOld, name.clone()));
+        }
         for app in database.apps.iter().filter_map(|id| app(id)) {
-            found.add(Some(app), database_backup(database, safe_at, now));
+            let alert = match database.safe_at {
+                Some(safe_at) => database_backup(database, safe_at, now),
+                None if database.is_asked => {
+                    let title = format!("the backups of {name} cannot be checked");
+                    let text = format!(
+                        "The provider of {name} does not say when its last backup was. Its blob store may be away. An admin sees why with:"
+                    );
+                    alert(AlertKind::BackupUnknown, name, &title, text)
+                        .with(format!("flynn -a {} log", database.provider))
+                }
+                None => None,
+            };
+            found.add(Some(app), alert);
         }
     }
     found
@@ -263,7 +295,7 @@ fn database_backup(database: &DatabaseFacts, safe_at: Time, now: Time) -> Option
     }
     let (name, hours) = (&database.name, BACKUP_AGE.as_secs() / 3600);
     let text = format!(
-        "The last backup that passed its trial is over {hours} hours old, or lacks {name}. This shows an operator why:"
+        "The last backup that passed its trial is over {hours} hours old, or lacks {name}. An admin sees why with:"
     );
     alert(
         AlertKind::BackupTooOld,
@@ -374,6 +406,7 @@ mod tests {
                 provider,
                 apps,
                 safe_at,
+                is_asked: safe_at.is_some(),
             });
         }
         let subjects = |facts: &Facts, app: &str, hours| -> Vec<String> {
@@ -389,7 +422,9 @@ mod tests {
         assert_eq!(subjects(&facts, "", 49), ["old"]);
         assert_eq!(subjects(&facts, "", 51), ["the platform", "old"]);
         let unknown = judge(&facts, at(49)).unknown.into_iter().map(|it| it.1);
-        assert!(unknown.eq(["store", "host0", "silent"]));
+        assert!(unknown.eq(["store", "host0", "silent", "silent"]));
+        facts.databases[2].is_asked = true;
+        assert_eq!(subjects(&facts, "a", 48), ["silent"]);
     }
 
     #[test]

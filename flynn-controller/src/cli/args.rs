@@ -31,7 +31,7 @@ use self::{
     database::DatabaseCommand,
     env::EnvCommand,
     log::{DrainArgs, LogArgs},
-    people::PeopleCommand,
+    people::{KeyCommand, PeopleCommand},
     quota::QuotaArgs,
     route::RouteCommand,
     webhook::{DeployCommand, WebhookCommand},
@@ -324,23 +324,6 @@ pub(crate) enum RemoteCommand {
     },
 }
 
-/// `flynn key …`
-#[derive(Debug, Subcommand)]
-pub(crate) enum KeyCommand {
-    /// Add a key that may push.
-    Add {
-        /// The public key's file; the first of ~/.ssh/id_*.pub if left out.
-        file: Option<PathBuf>,
-    },
-    /// List the keys.
-    List,
-    /// Revoke a key.
-    Remove {
-        /// Its name, as the list shows it.
-        key: String,
-    },
-}
-
 /// `flynn limit …`
 #[derive(Debug, Subcommand)]
 pub(crate) enum LimitCommand {
@@ -626,7 +609,7 @@ pub(crate) enum ClusterCommand {
         name: String,
         /// Its domain, or the controller's URL.
         domain: String,
-        /// The cluster's key, or a token; if left out, `flynn login` comes next.
+        /// The cluster's key, or a token; if left out, `flynn login` comes next, or FLYNN_TOKEN has one.
         key: Option<String>,
         /// Make it the default.
         #[arg(short, long)]

@@ -91,6 +91,9 @@ fn text(record: &AuditRecord) -> String {
         .action
         .split('/')
         .map(|part| match check_id("", part) {
+            Ok(()) if record.place.app.as_deref() == Some(part) => {
+                record.place.app_name.clone().unwrap_or_default()
+            }
             Ok(()) => shorten(part, 9),
             Err(_) => part.to_owned(),
         });

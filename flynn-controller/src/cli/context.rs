@@ -32,7 +32,13 @@ impl Context {
         cluster: Option<String>,
         format: Format,
     ) -> Result<Self> {
-        let config = Config::load(&Config::path()?)?;
+        let mut config = Config::load(&Config::path()?)?;
+        // For a CI, which keeps its token in no file.
+        if let Ok(token) = std::env::var("FLYNN_TOKEN") {
+            for cluster in config.clusters.iter_mut().filter(|it| it.key.is_empty()) {
+                token.trim().clone_into(&mut cluster.key);
+            }
+        }
         Ok(Self {
             app,
             cluster,
@@ -177,6 +183,17 @@ pub(super) fn http(cluster: &Cluster) -> Result<Http, ClientError> {
 async fn similar(client: &Client, name: &str) -> Option<String> {
     /// So many letters may be wrong, missing or in the other order.
     const MISTAKES: usize = 2;
+    if client
+        .deleted_apps()
+        .await
+        .ok()?
+        .iter()
+        .any(|it| it.app.name == name)
+    {
+        return Some(format!(
+            "it was deleted, and `flynn restore {name}` brings it back"
+        ));
+    }
     let apps = client.apps().await.ok()?.into_iter();
     let mistakes = |app: &App| strsim::osa_distance(&app.name, name);
     let nearest = apps.min_by_key(mistakes)?;

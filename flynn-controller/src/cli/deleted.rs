@@ -1,6 +1,6 @@
 //! apps --deleted, restore, delete --purge.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::{
     app,
@@ -31,7 +31,7 @@ pub(super) async fn restore(context: &Context, app: &str, name: Option<String>) 
     }
     context.format.print(&restored, |restored| {
         let name = &restored.app.name;
-        format!("Restored {name}. `flynn -a {name} ps` shows its jobs as they start.")
+        format!("Restored {name}. `flynn -a {name} ps` shows its jobs as they start, and `flynn -a {name} remote add` adds its git remote. Its links and alert receivers must be added again.")
     })
 }
 
@@ -42,6 +42,18 @@ pub(super) async fn purge(context: &Context, yes: bool, remote: &str) -> Result<
         Err(error) if error.is_not_found() => None,
         found => Some(found?),
     };
+    let deleted = client.deleted_apps().await?.into_iter().map(|it| it.app);
+    let deleted = deleted.filter(|it| [&*it.name, it.first_name()].contains(&&*name));
+    let ids: Vec<_> = living
+        .iter()
+        .map(|it| format!("{} (running)", it.id))
+        .chain(deleted.map(|it| format!("{} (deleted)", it.id)))
+        .collect();
+    ensure!(
+        ids.len() < 2,
+        "several apps are called {name}: name one by its id with -a: {}",
+        ids.join(", ")
+    );
     if living.is_some() {
         context.on_app_as(Role::Admin).await?;
     }

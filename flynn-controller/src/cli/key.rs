@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::{
-    args::KeyCommand,
+    args::people::KeyCommand,
     context::Context,
     output::{ago, note, table},
 };

@@ -9,7 +9,7 @@ use super::{
     config::{Cluster, Config},
     context::{Context, about, read_password},
     output::{ago, day, note, red, table},
-    people::{USERS, named_place, roles},
+    people::{USERS, add_command, named_place, roles},
 };
 use crate::model::{Grant, Login, Place, Role, Time, Token};
 
@@ -129,9 +129,10 @@ pub(super) async fn token(
                 ..Token::default()
             };
             let issued = client.create_token(&account, &wanted).await?;
-            note(
-                "The token is shown only now. It is a key to `flynn cluster add`, and the password for git over HTTPS and docker login.",
-            );
+            note(&format!(
+                "The token is shown only now. It is the password for git over HTTPS and docker login. For `flynn`, put it into FLYNN_TOKEN, after:\n{}",
+                add_command(context.cluster()?)
+            ));
             context.format.print(&issued, |it| it.secret.clone())
         }
         TokenCommand::Remove { token: named } => {

@@ -125,21 +125,28 @@ pub(super) fn roles(grants: &[Grant]) -> String {
     roles.join(", ")
 }
 
-/// Prints the commands that an invited person types.
-fn tell(context: &Context, invitation: &Issued) -> Result<()> {
+/// The command that adds this cluster elsewhere, without a key.
+pub(super) fn add_command(cluster: &Cluster) -> String {
     let Cluster {
         name,
         controller_url,
         git_url,
         addresses,
         ..
-    } = context.cluster()?;
+    } = cluster;
     let mut add = format!("flynn cluster add {name} {controller_url}");
     for (option, value) in [("git-url", git_url), ("addresses", &addresses.join(","))] {
         if !value.is_empty() {
             add.push_str(&format!(" --{option} {value}"));
         }
     }
+    add
+}
+
+/// Prints the commands that an invited person types.
+fn tell(context: &Context, invitation: &Issued) -> Result<()> {
+    let cluster = context.cluster()?;
+    let (name, add) = (&cluster.name, add_command(cluster));
     let Issued {
         account, secret, ..
     } = invitation;

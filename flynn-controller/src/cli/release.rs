@@ -14,6 +14,7 @@ use crate::{
     model::{
         App, AppUpdate, Deployment, DeploymentStatus, NewDeployment, ProcessType, Release, Resource,
     },
+    secret,
 };
 
 pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> Result<()> {
@@ -96,6 +97,15 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
             let databases = client.resources(&app.name).await?;
             let target = with_current_passwords(&client, target, &databases).await?;
             deploy(&client, &app, &target).await?;
+            for (variable, value) in target.env.iter() {
+                let now = current.env.get(variable);
+                if now.is_some_and(|now| now != value && secret::owner(now) == Some(&app.id)) {
+                    note(&format!(
+                        "The secret {variable} has its earlier value again: if that was replaced for a reason, type `flynn -a {} env set --secret {variable}`.",
+                        app.name
+                    ));
+                }
+            }
             for database in databases {
                 let mut variables = database.env.iter();
                 if variables.any(|(name, value)| target.env.get(name) != Some(value)) {

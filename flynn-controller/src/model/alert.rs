@@ -39,6 +39,8 @@ pub enum AlertKind {
     DiskNearlyFull,
     /// The last backup of the platform, or of a database, is too old.
     BackupTooOld,
+    /// The provider of a database does not say when its last backup was.
+    BackupUnknown,
     /// A process type should have jobs, and none is up.
     AppDown,
     /// An app's last deployment failed.

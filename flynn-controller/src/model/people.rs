@@ -12,6 +12,7 @@ use super::{App, Time, is_false};
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
+#[expect(clippy::exhaustive_enums, reason = "there are four roles, for good")]
 pub enum Role {
     /// Sees apps, jobs, logs, metrics and events, but no variables and no code.
     Viewer,

@@ -109,7 +109,7 @@ impl TeamLimits {
             )
         };
         Some(format!(
-            "team {team} {cause}; {remedy}, or ask an admin for `flynn quota {team} {option}`"
+            "team {team} {cause}; {remedy}, or ask an admin of the cluster for `flynn quota {team} {option}`"
         ))
     }
 }

@@ -1,17 +1,16 @@
 //! Deleted apps: they can be restored for [`Volume::KEPT`](crate::model::Volume::KEPT), and are purged then.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
-use super::{Platform, apps::check_service, quotas::cron_usage};
+use flynn_router::{Route, Rule};
+
+use super::{PURGE_MARGIN, Platform, apps::check_service, quotas::cron_usage};
 use crate::{
     Error, Result,
     model::{App, DeletedApp, Resource, Restore, Restored, Role, Time, check_name},
     reconcile::web_service,
     store::Tombstone,
 };
-
-/// How much longer a deleted app is kept than it can be restored: clocks of controllers differ.
-const PURGE_MARGIN: Duration = Duration::from_secs(3600);
 
 impl Platform {
     /// The apps that were deleted and can be restored, the last deleted first.
@@ -46,7 +45,10 @@ impl Platform {
         let mut notes = Vec::new();
         let app = match self.store.app(&tombstone.app.id).await? {
             Some(begun) => begun,
-            None => self.revive(&tombstone, restore, &mut notes).await?,
+            None => {
+                self.restore_all_but_routes(&tombstone, restore, &mut notes)
+                    .await?
+            }
         };
         for mut route in self.store.kept_routes(&app.id).await? {
             route.service = flynn_discovery::ServiceName::parse(
@@ -57,7 +59,9 @@ impl Platform {
                 Err(Error::DuplicateRoute { .. }) => notes.push(format!(
                     "The route {rule} is not restored: another route has taken its place."
                 )),
-                Err(Error::Invalid { why, .. } | Error::Forbidden { why }) => {
+                Err(
+                    Error::Invalid { why, .. } | Error::Forbidden { why } | Error::Conflict { why },
+                ) => {
                     notes.push(format!("The route {rule} is not restored: {why}."));
                 }
                 other => other?,
@@ -68,7 +72,7 @@ impl Platform {
     }
 
     /// Restores all of an app but its routes, in one change.
-    async fn revive(
+    async fn restore_all_but_routes(
         &self,
         tombstone: &Tombstone,
         restore: Restore,
@@ -84,7 +88,7 @@ impl Platform {
             let is_new = name != app.first_name();
             (app.name, app.first_name) = (name, None);
             if is_new {
-                route = self.route_of(&app, &app.name).await;
+                route = self.route_of_new_name(&tombstone.app, &app).await?;
             }
         }
         app.updated_at = Some(Time::now());
@@ -107,6 +111,26 @@ impl Platform {
             .restore_app(tombstone, &app, &resources, route.as_ref())
             .await?;
         Ok(app)
+    }
+
+    /// The route of the name that an app is restored under, with the rules for visitors that the route of its old name had. An app
+    /// that had none gets none.
+    async fn route_of_new_name(&self, old: &App, app: &App) -> Result<Option<Route>> {
+        let kept = self.store.kept_routes(&app.id).await?;
+        let domain = self.default_route_domain.as_deref().unwrap_or_default();
+        let of_name = |name: &str| {
+            let mut rules = kept.iter().filter_map(|it| it.rule.as_http());
+            rules.find(|it| it.domain.as_str() == format!("{name}.{domain}"))
+        };
+        let (None, Some(before)) = (of_name(&app.name), of_name(&old.name)) else {
+            return Ok(None);
+        };
+        let mut route = self.route_of(app, &app.name).await;
+        if let Some(Rule::Http(rule)) = route.as_mut().map(|it| &mut it.rule) {
+            rule.policy.clone_from(&before.policy);
+            rule.policy.split = None;
+        }
+        Ok(route)
     }
 
     /// The databases that come back with an app. Another team that has one of them now must give it again.
@@ -183,8 +207,7 @@ impl Platform {
     /// Deletes the content of expired volumes and databases now. The leading controller does later what fails here.
     pub(super) async fn purge_data(&self) {
         // It finds what is due of all teams.
-        let mut platform = self.with_all_rights();
-        platform.store = self.store.unaudited();
+        let platform = self.on_the_side();
         let purged = platform.purge_volumes(Time::now()).await;
         #[cfg(feature = "http")]
         let purged = purged.and(platform.purge_resources(Time::now()).await);
@@ -195,7 +218,7 @@ impl Platform {
 
     /// Refuses to give the database of a deleted app to another team.
     #[cfg(feature = "http")]
-    pub(super) async fn check_heir(&self, resource: &Resource, heir: &App) -> Result<()> {
+    pub(super) async fn check_same_team(&self, resource: &Resource, heir: &App) -> Result<()> {
         let mut deleted = self.store.tombstones().await?;
         deleted.retain(|it| resource.removed_at.is_some() && resource.apps.contains(&it.app.id));
         match deleted.iter().all(|it| it.app.team == heir.team) {

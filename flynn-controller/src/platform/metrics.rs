@@ -17,6 +17,7 @@ use super::{
 };
 use crate::{
     Error, Result,
+    alert::rules,
     http::Routers,
     model::{DeploymentStatus, JobState, Place, Role, ScrapeTarget, Time},
     provider,
@@ -121,14 +122,18 @@ impl Platform {
         let apps = self.app_labels().await?;
         let mut last = BTreeMap::new();
         for deployment in self.store.all_deployments().await? {
-            if let Some(app) = apps.get(&parent_ref(&deployment.app)) {
-                last.entry(app).or_insert(deployment.status);
+            // As for alerts, one that is under way or was cancelled does not count.
+            let has_failed = rules::failure(&deployment).is_some();
+            if let Some(app) = apps.get(&parent_ref(&deployment.app))
+                && (has_failed || deployment.status == DeploymentStatus::Complete)
+            {
+                last.entry(app).or_insert(has_failed);
             }
         }
-        for (app, status) in last {
+        for (app, has_failed) in last {
             let help = "1 if the app's last deployment failed.";
             let family = metrics.gauge("flynn_app_deployment_failed", help);
-            family.add(&[("app", app)], (status == DeploymentStatus::Failed).into());
+            family.add(&[("app", app)], has_failed.into());
         }
         for route in self.every_route().await? {
             let certificate = route.rule.as_http().and_then(|it| it.certificate.as_ref());

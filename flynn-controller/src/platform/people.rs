@@ -269,9 +269,9 @@ impl Platform {
             return Err(Error::Conflict { why });
         }
         let mut deleted = self.store.tombstones().await?.into_iter().map(|it| it.app);
-        if let Some(App { name: app, .. }) = deleted.find(|it| place.contains(&it.into())) {
+        if let Some(App { name: app, id, .. }) = deleted.find(|it| place.contains(&it.into())) {
             let why = format!(
-                "{place} has the deleted app {app}: purge it with `flynn -a {app} delete --purge`"
+                "{place} has the deleted app {app}: purge it with `flynn -a {id} delete --purge`"
             );
             return Err(Error::Conflict { why });
         }

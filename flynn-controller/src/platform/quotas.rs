@@ -91,7 +91,7 @@ impl Platform {
 
     /// Admits `more` for an app.
     pub(super) async fn admit(&self, app: &App, more: TeamUsage) -> Result<Admission> {
-        let admission = self.take_turn(app).await?;
+        let admission = self.lock_quota(app).await?;
         self.check_quota(&admission, app, more, &[]).await?;
         Ok(admission)
     }
@@ -232,7 +232,7 @@ impl Platform {
     }
 
     /// Waits until no other request changes what the app's team uses. Teams without limits take no turns.
-    pub(super) async fn take_turn(&self, app: &App) -> Result<Admission> {
+    pub(super) async fn lock_quota(&self, app: &App) -> Result<Admission> {
         let Some(team) = app.team.as_deref().filter(|_| !app.is_system()) else {
             return Ok(Admission::default());
         };

@@ -309,7 +309,7 @@ impl Platform {
         }
         check_id("id", &request.id)?;
         let release = self.release_of(&app.id, &request.release).await?;
-        let turn = self.take_turn(&app).await?;
+        let turn = self.lock_quota(&app).await?;
         let present = self.store.formation(&app.id, &release.id).await?;
         let Formation {
             processes: present,
@@ -447,7 +447,7 @@ impl Platform {
         let release = self.chosen_release(&app, &new.release).await?;
         check_base(&app, &new, &release)?;
         let current = app.release.as_deref().unwrap_or_default();
-        let turn = self.take_turn(&app).await?;
+        let turn = self.lock_quota(&app).await?;
         let mut wanted = self.store.next_formation(&app).await?;
         // A release that has served may always come back with the present counts.
         let is_back = release.served_at.is_some() && !wanted.processes.is_empty();

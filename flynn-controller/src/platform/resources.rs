@@ -9,7 +9,7 @@ use flynn_discovery::{
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, sleep};
 
-use super::Platform;
+use super::{PURGE_MARGIN, Platform};
 use crate::{
     Error, Result,
     model::{
@@ -30,10 +30,6 @@ const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 
 /// How long a provider may take to restore or to upgrade a database. Routers wait as long for the answer.
 const LONG_DEADLINE: Duration = Duration::from_secs(600);
-
-/// How much longer a database is kept than it can be restored, and how long one that nobody has got: clocks of
-/// controllers differ.
-const PURGE_MARGIN: Duration = Duration::from_secs(3600);
 
 impl Platform {
     /// Those who make databases, newest first.
@@ -96,7 +92,7 @@ impl Platform {
         let roles = self.roles().await?;
         let shown = all.into_iter().filter_map(|resource| {
             let of_apps = resource.apps.iter().map(|app| roles.of(app));
-            Some(match of_apps.max().unwrap_or(roles.of(""))? {
+            Some(match of_apps.max().unwrap_or_else(|| roles.of(""))? {
                 Role::Viewer => resource.without_env(),
                 _ => resource,
             })
@@ -268,8 +264,6 @@ impl Platform {
             ..Resource::default()
         };
         check_name(&wanted.name)?;
-        self.with_all_rights().wake(&provider).await?;
-        let client = self.client_of(&provider).await?;
         // A database that was begun for the same apps is counted already, and this request finishes it.
         let is_begun = self.store.resources().await?.iter().any(|it| {
             it.external_id.is_empty()
@@ -277,6 +271,10 @@ impl Platform {
                     == (&wanted.name, &wanted.provider, &wanted.apps)
         });
         let present = if is_begun { &*wanted.apps } else { &[] };
+        // No servers start for a request that is refused. The team's other requests do not wait for them.
+        drop(self.admit_database(&wanted.apps, present).await?);
+        self.on_the_side().wake(&provider).await?;
+        let client = self.client_of(&provider).await?;
         let admissions = self.admit_database(&wanted.apps, present).await?;
         let begun = self.store.begin_resource(wanted.clone(), is_named).await?;
         drop(admissions);
@@ -328,11 +326,18 @@ impl Platform {
         resource: &str,
         app: &str,
     ) -> Result<Resource> {
+        let (_, found) = self
+            .found_resource(Role::Viewer, provider, resource)
+            .await?;
+        let app = self.app_for(Role::Developer, app).await?;
+        // Clients ask again to get its variables back, after a rollback.
+        if found.is_of(&app.id) {
+            return Ok(found);
+        }
         let (_, resource) = self
             .found_resource(Role::Operator, provider, resource)
             .await?;
-        let app = self.app_for(Role::Developer, app).await?;
-        self.check_heir(&resource, &app).await?;
+        self.check_same_team(&resource, &app).await?;
         let present = if resource.removed_at.is_none() {
             &*resource.apps
         } else {

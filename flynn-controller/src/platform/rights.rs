@@ -164,9 +164,16 @@ impl Platform {
         }
     }
 
-    /// The same platform with an admin's rights, for what an operation does on the side. Events still name the caller.
+    /// The same platform with an admin's rights, for a step of an operation that the caller may ask for. Events still name the caller.
     pub(crate) fn with_all_rights(&self) -> Self {
         self.for_caller(self.caller.with_all_rights())
+    }
+
+    /// The same for work that the caller has not asked for, and that the audit log leaves out.
+    pub(super) fn on_the_side(&self) -> Self {
+        let mut platform = self.with_all_rights();
+        platform.store = platform.store.unaudited();
+        platform
     }
 
     /// May the caller read and run these files? They are the code of the app that they were built for.

@@ -321,6 +321,9 @@ impl Platform {
         if let Rule::Http(rule) = &mut route.rule {
             rule.policy.split = None;
         }
+        if let Rule::Tcp { port, .. } | Rule::Udp { port } = route.rule {
+            self.check_port(port).await?;
+        }
         check(&route, &present)?;
         self.check_overlap(app, &route, &present).await?;
         self.store

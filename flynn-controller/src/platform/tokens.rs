@@ -145,10 +145,8 @@ impl Platform {
             }
             let is_login = |it: &TokenRecord| it.token.name == Token::LOGIN;
             let logins = record.tokens.iter().filter(|it| is_login(it)).count();
-            for _ in room..logins {
-                let oldest = record.tokens.iter().position(is_login);
-                record.tokens.remove(oldest.expect("they were counted"));
-            }
+            let oldest = record.tokens.extract_if(.., |it| is_login(it));
+            oldest.take(logins.saturating_sub(room)).for_each(drop);
             let now = Time::now();
             record
                 .tokens

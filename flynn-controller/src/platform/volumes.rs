@@ -1,13 +1,13 @@
 //! Volumes: directories of an app, each on one host, that outlive jobs, releases and, for a while, the app.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc};
 
 use flynn_sched::{
     ClusterState, Group, HostId, Job,
     placement::{HostState, LeastLoaded, Need, Score as _, obstacle},
 };
 
-use super::Platform;
+use super::{PURGE_MARGIN, Platform};
 use crate::{
     Error, Result,
     model::{
@@ -20,9 +20,6 @@ use crate::{
 
 /// How many volumes an app may have, with those that can still be restored.
 pub const MAX_VOLUMES: usize = 100;
-
-/// How much longer the content of a removed volume is kept than the volume can be restored: clocks of controllers differ.
-const PURGE_MARGIN: Duration = Duration::from_secs(3600);
 
 impl Platform {
     /// The volumes of an app, in the order in which they were made, with those that can be restored.

@@ -286,7 +286,7 @@ impl Store {
                 }),
                 error: String::new(),
             };
-            self.plan_burial(&mut txn, &stored.value).await?;
+            self.plan_deletion_end(&mut txn, &stored.value).await?;
             txn.unchanged(&stored)
                 .unchanged(&mark)
                 .delete(stored.key.clone())

@@ -106,7 +106,7 @@ impl Store {
     }
 
     /// Adds to `txn` that the deletion of an app ends, and its week begins.
-    pub(super) async fn plan_burial(&self, txn: &mut Txn, app: &App) -> Result<()> {
+    pub(super) async fn plan_deletion_end(&self, txn: &mut Txn, app: &App) -> Result<()> {
         let stored = self.read::<Tombstone>(&tombstone_key(&app.id)?).await?;
         // A controller of the release before began the deletion, if there is no record.
         let (formations, drains) = stored
@@ -127,7 +127,7 @@ impl Store {
         };
         txn.put(tombstone_key(&app.id)?, &tombstone);
         let remove = |removed_at: Option<Time>| removed_at.or(Some(now));
-        self.plan_volumes_move(txn, (app.first_name(), &app.id), &remove)
+        self.plan_volumes_move(txn, app, (app.first_name(), &app.id), &remove)
             .await
     }
 
@@ -234,7 +234,7 @@ impl Store {
             // Volumes that were removed before the app stay removed.
             let restore =
                 |removed_at: Option<Time>| removed_at.filter(|at| *at != tombstone.deleted_at);
-            self.plan_volumes_move(&mut txn, (&app.id, app.first_name()), &restore)
+            self.plan_volumes_move(&mut txn, app, (&app.id, app.first_name()), &restore)
                 .await?;
             self.plan_first_route(&mut txn, app, route).await?;
             Ok((txn, ()))
@@ -284,8 +284,11 @@ impl Store {
             stored.value.deleted_at = Time::EXPIRED;
             txn.unchanged(&stored)
                 .put(stored.key.clone(), &stored.value);
+            let mut others = self.tombstones().await?;
+            others.retain(|it| it.app.id != app.id && Time::now() < it.kept_until());
             for resource in self.resources().await? {
-                if resource.removed_at.is_some() && resource.apps == [&*app.id] {
+                let is_shared = others.iter().any(|it| it.resources.contains(&resource.id));
+                if resource.removed_at.is_some() && resource.apps == [&*app.id] && !is_shared {
                     self.plan_resource_change(&mut txn, &resource, "", &Resource::expire)
                         .await?;
                 }

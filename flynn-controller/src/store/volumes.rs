@@ -7,7 +7,7 @@ use flynn_discovery::backend::{Condition, Key, list_all};
 use super::{NewEvent, Store, Stored, Txn, key, prefix};
 use crate::{
     Result,
-    model::{EventKind, Time, Volume},
+    model::{App, EventKind, Time, Volume},
     store::VolumeChange,
 };
 
@@ -48,10 +48,11 @@ impl Store {
         .await
     }
 
-    /// Adds to `txn` that all volumes go from one key to another. `removed_at` gives each its new time of removal.
+    /// Adds to `txn` that the volumes of an app go from one key to another. `removed_at` gives each its new time of removal.
     pub(super) async fn plan_volumes_move(
         &self,
         txn: &mut Txn,
+        app: &App,
         (from, to): (&str, &str),
         removed_at: &(dyn Fn(Option<Time>) -> Option<Time> + Send + Sync),
     ) -> Result<()> {
@@ -60,9 +61,14 @@ impl Store {
             txn.expect(&from, Condition::Absent);
             return Ok(());
         };
-        txn.unchanged(&stored).delete(from);
+        // An earlier release kept the volumes of a deleted app under its name.
+        let (own, others): (Vec<_>, Vec<_>) = stored.value.iter().partition(|it| it.app == app.id);
+        match others.is_empty() {
+            true => txn.unchanged(&stored).delete(from),
+            false => txn.unchanged(&stored).put(from, &others),
+        };
         let add = |volumes: &mut Vec<Volume>| {
-            volumes.extend(stored.value.iter().map(|volume| Volume {
+            volumes.extend(own.iter().map(|&volume| Volume {
                 decommissioned_at: removed_at(volume.decommissioned_at),
                 ..volume.clone()
             }));

@@ -115,9 +115,14 @@ impl Shop {
         });
         let keys = all.into_iter().map(|entry| entry.key.to_string());
         let is_passing = |key: &str| {
-            ["controller/events/", "controller/jobs/", "cell/"]
-                .iter()
-                .any(|it| key.starts_with(it))
+            [
+                "controller/audit/",
+                "controller/events/",
+                "controller/jobs/",
+                "cell/",
+            ]
+            .iter()
+            .any(|it| key.starts_with(it))
         };
         keys.filter(|key| !is_passing(key)).collect()
     }
@@ -275,4 +280,47 @@ async fn a_deleted_app_is_purged_after_a_week() {
         );
         assert_eq!(shop.traces().await.is_empty(), !is_kept);
     }
+}
+
+#[tokio::test]
+async fn a_purge_takes_nothing_of_another_app() {
+    let Shop {
+        world,
+        user,
+        databases,
+        ..
+    } = &shop().await;
+    for command in [
+        "create blog --team red",
+        "-a blog resource attach shop-postgres",
+        "-a shop delete -y",
+        "create shop",
+    ] {
+        user.says(command).await;
+    }
+    let told = user.is_told("-a shop delete --purge -y").await;
+    assert!(told.contains("several apps are called shop"), "{told}");
+    user.says("-a blog delete --purge -y").await;
+    assert_eq!(databases.count(), 1);
+    user.says("restore shop --as store").await;
+    assert_eq!(world.platform.resources("store").await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn a_new_name_opens_nothing_to_visitors_that_the_old_one_kept_closed() {
+    let Shop { world, user, .. } = &shop().await;
+    user.says("-a shop route update shop.example.com --maintenance")
+        .await;
+    user.says("-a shop delete -y").await;
+    user.says("restore shop --as store").await;
+    let routes = world.platform.routes("store").await.unwrap();
+    let policy = |domain: &str| {
+        let mut rules = routes.iter().filter_map(|it| it.rule.as_http());
+        rules
+            .find(|it| it.domain.as_str() == domain)
+            .unwrap()
+            .policy
+            .clone()
+    };
+    assert_eq!(policy("store.example.com"), policy("shop.example.com"));
 }

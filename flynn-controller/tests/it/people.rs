@@ -148,6 +148,11 @@ async fn passwords_and_tokens_are_made_listed_and_ended() {
         .await;
     let caller = async || world.platform.caller_with(token.trim()).await.unwrap();
     assert_eq!(caller().await.unwrap().name(), "build");
+    let mut ci = ann.command(FLYNN);
+    ann.says("logout").await;
+    let whoami = ci.env("FLYNN_TOKEN", &token).arg("whoami").output().await;
+    assert!(whoami.unwrap().stdout.starts_with(b"build: "));
+    ann.types("login ann", "battery staple").await;
     let listed = ann.says("token --for build").await;
     has(&listed, "nightly  viewer of the cluster");
     has(&listed, " ago");

@@ -63,7 +63,7 @@ async fn a_team_at_its_limit_gets_no_more_and_can_deploy() {
     user.says("-a shop scale web=2").await;
     user.says("-a blog cron add @daily ./backup").await;
     user.says("-a blog cron add @hourly ./backup").await;
-    let why = "team red would have 4 jobs, and its quota is 3; scale one of its apps down, or ask an admin for `flynn quota red --jobs N`";
+    let why = "team red would have 4 jobs, and its quota is 3; scale one of its apps down, or ask an admin of the cluster for `flynn quota red --jobs N`";
     for more in ["scale web=1", "run -d sleep", "cron add @daily ./other"] {
         let told = user.is_told(&format!("-a blog {more}")).await;
         assert!(told.contains(why), "{more}: {told}");

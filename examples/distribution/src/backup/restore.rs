@@ -173,7 +173,7 @@ fn place_volumes(store: &mut Store, state: &ClusterState) -> Result<BTreeMap<Str
     let mut used: BTreeMap<String, usize> = BTreeMap::new();
     let mut placed = BTreeMap::new();
     change_volumes(store, |name, volumes| {
-        let app = apps.iter().find(|app| app.name == name);
+        let app = apps.iter().find(|app| app.first_name() == name);
         let mut hosts: BTreeMap<String, String> = BTreeMap::new();
         for volume in volumes {
             let tags = formations

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 #[derive(Debug, Args)]
 pub(crate) struct LogArgs {
     /// Follow.
-    #[arg(short, long)]
+    #[arg(short, long, alias = "tail")]
     pub(crate) follow: bool,
     /// Only this job, such as web.1.
     #[arg(short, long)]

@@ -1,4 +1,6 @@
-//! The command lines about accounts, teams, tokens and the audit log.
+//! The command lines about accounts, teams, tokens, SSH keys and the audit log.
+
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -73,7 +75,7 @@ pub(crate) enum UserCommand {
         /// The account.
         name: String,
     },
-    /// Remove an account; its tokens, SSH keys and terminals end at once.
+    /// Remove an account; its tokens, SSH keys and terminals end at once. Admins of a team use `revoke`.
     Remove {
         /// The account.
         name: String,
@@ -88,7 +90,7 @@ pub(crate) enum UserCommand {
 pub(crate) struct GrantArgs {
     /// The account: a to z, 0 to 9 and dashes.
     pub(crate) name: String,
-    /// Each role may do all that those above it may.
+    /// Each role includes the weaker ones.
     pub(crate) role: RoleArg,
     #[command(flatten)]
     pub(crate) place: PlaceArgs,
@@ -163,6 +165,23 @@ pub(crate) enum TokenCommand {
     Remove {
         /// Its id or its name.
         token: String,
+    },
+}
+
+/// `flynn key …`
+#[derive(Debug, Subcommand)]
+pub(crate) enum KeyCommand {
+    /// Add a key that pushes with your roles.
+    Add {
+        /// The public key's file; the first of ~/.ssh/id_*.pub if left out.
+        file: Option<PathBuf>,
+    },
+    /// List the keys.
+    List,
+    /// Revoke a key.
+    Remove {
+        /// Its name, as the list shows it.
+        key: String,
     },
 }
 

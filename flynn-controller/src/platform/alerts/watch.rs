@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flynn_sched::{ClusterState, placement::HostState};
 use futures::{StreamExt as _, future::join_all, stream};
+use rand::seq::SliceRandom as _;
 use tokio::{
     task::{AbortHandle, JoinSet},
     time::{Instant, sleep, timeout, timeout_at},
@@ -173,18 +174,23 @@ impl Platform {
                 .is_some_and(|at| at.after(BACKUP_AGE) < Time::now());
             is_old && it.removed_at.is_none() && (app.is_empty() || it.is_of(app))
         });
+        // If the time is not enough for all, others are left out the next time.
+        resources.shuffle(&mut rand::rng());
         let deadline = Instant::now() + DATABASES_DEADLINE;
         let asked = resources.into_iter().filter_map(|resource| {
             let provider = providers.iter().find(|it| it.id == resource.provider)?;
             let kind = own_kind(&provider.url)?;
             Some(async move {
-                let mut status = None;
+                let mut answer = None;
                 if asks_providers && Instant::now() < deadline {
                     let asked = timeout_at(deadline, self.database_status(provider, &resource));
-                    status = asked.await.ok().flatten();
+                    answer = asked.await.ok();
                 }
                 DatabaseFacts {
-                    safe_at: status.and_then(|it| it.backup_at.or(resource.created_at)),
+                    is_asked: answer.is_some(),
+                    safe_at: answer
+                        .flatten()
+                        .and_then(|it| it.backup_at.or(resource.created_at)),
                     name: resource.name,
                     provider: kind.to_owned(),
                     apps: resource.apps,

@@ -227,6 +227,11 @@ fn own_groups(catalog: &Catalog, record: &DeploymentRecord) -> Option<Vec<Group>
         let mut spec = (*group.spec).clone();
         if name == ProcessType::RELEASE {
             spec.restart = RestartPolicy::Never;
+            // No share and no quota counts it, so it reserves no more than a job does by default.
+            let usual = process_spec(app, release, &[], name, &ProcessType::default()).request;
+            spec.request.cpu_millis = spec.request.cpu_millis.min(usual.cpu_millis);
+            spec.request.memory_bytes = spec.request.memory_bytes.min(usual.memory_bytes);
+            spec.request.disk_bytes = usual.disk_bytes;
             group.kind = GroupKind::Batch {
                 count: 1,
                 retries: 0,

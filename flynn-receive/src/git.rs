@@ -105,11 +105,12 @@ impl Repositories {
         })
     }
 
-    /// Writes the files of a branch elsewhere into the directory `to`; returns its commit.
+    /// Writes the files of a branch elsewhere into the directory `to`; returns its commit. A fetch that `is_fenced` reaches
+    /// nothing [inside](crate::outside).
     pub(crate) async fn fetch(
         &self,
-        url: &str,
-        branch: &str,
+        (url, branch): (&str, &str),
+        is_fenced: bool,
         to: &Path,
         limits: Limits,
     ) -> Result<String> {
@@ -119,7 +120,14 @@ impl Repositories {
         clone
             // One pack holds all of it.
             .arg(format!("--fsize={MAX_PUSH_BYTES}"))
-            .args(["--", "git", "clone", "--quiet", "--bare", "--depth=1"])
+            .args(["--", "git"]);
+        if is_fenced {
+            let addresses = crate::outside::check(&url).await?;
+            clone.args(["-c", "http.followRedirects=false", "-c"]);
+            clone.arg(format!("http.curloptResolve={addresses}"));
+        }
+        clone
+            .args(["clone", "--quiet", "--bare", "--depth=1"])
             .arg(format!("--branch={branch}"))
             .arg("--")
             .arg(&url)

@@ -10,6 +10,7 @@ mod error;
 pub mod garbage;
 mod git;
 mod http;
+mod outside;
 pub mod procfile;
 mod push;
 mod receiver;

@@ -102,8 +102,14 @@ impl Release {
     /// [`Error::Invalid`] names the field.
     pub fn check(&self) -> Result<()> {
         check_env("env", &self.env)?;
+        check_text("meta", self.meta.iter().flat_map(<[_; 2]>::from))?;
         for (name, process) in &self.processes {
             check_type(name)?;
+            // The jobs of a host share a thousand.
+            if process.ports.len() > MAX_PORTS {
+                let why = format!("has a type {name} with more than {MAX_PORTS} ports");
+                return Err(Error::invalid("processes", why));
+            }
             check_env("processes", &process.env)?;
             for service in process.ports.iter().filter_map(|p| p.service.as_ref()) {
                 if let Err(error) = flynn_discovery::ServiceName::parse(&*service.name) {
@@ -138,6 +144,23 @@ impl Release {
         release
     }
 }
+
+/// Refuses more text than events and lists should carry: thousands of them are kept.
+pub(crate) fn check_text<'t>(
+    field: &'static str,
+    parts: impl IntoIterator<Item = &'t String>,
+) -> Result<()> {
+    match parts.into_iter().map(String::len).sum::<usize>() <= MAX_TEXT_BYTES {
+        true => Ok(()),
+        false => Err(Error::invalid(
+            field,
+            format!("must be shorter than {} KiB", MAX_TEXT_BYTES >> 10),
+        )),
+    }
+}
+
+const MAX_TEXT_BYTES: usize = 16 << 10;
+const MAX_PORTS: usize = 16;
 
 pub(crate) fn check_env(field: &'static str, env: &Env) -> Result<()> {
     for (name, value) in env.iter() {

@@ -9,15 +9,14 @@ use super::Platform;
 use crate::{
     Error, Result,
     deploy::{DEFAULT_STRATEGY, DEFAULT_TIMEOUT, STRATEGIES},
-    model::{App, AppUpdate, NewRoute, Place, Role, Time, check_id, check_name, new_id},
+    model::{
+        App, AppUpdate, NewRoute, Place, Role, Time, check_id, check_name, check_text, new_id,
+    },
     reconcile::{OWNER, web_service},
 };
 
 /// The longest time a step of a deployment may be given, in seconds.
 const MAX_TIMEOUT: u32 = 24 * 60 * 60;
-
-/// How long an app's meta may be.
-const MAX_META_BYTES: usize = 16 << 10;
 
 impl Platform {
     /// Creates an app: fills in what is missing (a name, too) and gives a user's app its route.
@@ -57,7 +56,7 @@ impl Platform {
             app.strategy = DEFAULT_STRATEGY.to_owned();
         }
         check_settings(Some(&app.strategy), app.deploy_timeout)?;
-        check_meta(&app.meta)?;
+        check_text("meta", app.meta.iter().flat_map(<[_; 2]>::from))?;
         app.deploy_timeout.get_or_insert(DEFAULT_TIMEOUT);
         app.release = None;
         app.created_at = Some(Time::now());
@@ -104,7 +103,7 @@ impl Platform {
         let mut update = update;
         if let Some(meta) = &mut update.meta {
             self.note_webhook_owner(&before.meta, meta);
-            check_meta(meta)?;
+            check_text("meta", meta.iter().flat_map(<[_; 2]>::from))?;
             self.check_limits_kept(&before.meta, meta)?;
             let is_changed = |key: &&str| meta.get(*key) != before.meta.get(*key);
             let fixed = [App::SYSTEM, App::CRITICAL];
@@ -236,21 +235,6 @@ pub(super) fn check_service(state: &ClusterState, service: &str) -> Result<()> {
             "the app needs the service name {service}, which an operator has given to other jobs: choose another name, or end those with `flynn-host stop {}`",
             group.id
         ))),
-    }
-}
-
-/// Each event of an app holds its meta, and thousands of events are kept.
-fn check_meta(meta: &BTreeMap<String, String>) -> Result<()> {
-    let bytes: usize = meta
-        .iter()
-        .map(|(key, value)| key.len() + value.len())
-        .sum();
-    match bytes <= MAX_META_BYTES {
-        true => Ok(()),
-        false => Err(Error::invalid(
-            "meta",
-            format!("must be shorter than {} KiB", MAX_META_BYTES >> 10),
-        )),
     }
 }
 

@@ -5,7 +5,7 @@ use flynn_sched::scheduler::Timetable;
 use super::Platform;
 use crate::{
     Error, Result,
-    model::{Cron, Overlap, Role, Time},
+    model::{Cron, Overlap, Role, Time, check_text},
     reconcile::cron_id,
 };
 
@@ -57,6 +57,7 @@ impl Platform {
             error: None,
             ..new
         };
+        check_text("args", &new.args)?;
         let Some(command) = new.args.first() else {
             return Err(Error::invalid("args", "must name a command to run"));
         };

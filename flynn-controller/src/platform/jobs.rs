@@ -338,6 +338,7 @@ impl Platform {
             return Err(Error::invalid("args", "must name a command to run"));
         }
         crate::model::check_env("env", &job.env)?;
+        crate::model::check_text("meta", job.meta.iter().flat_map(<[_; 2]>::from))?;
         if job.makes_containers {
             self.require_for("makes_containers", Role::Operator, &Place::CLUSTER)?;
         }

@@ -29,7 +29,7 @@ impl Platform {
     }
 
     /// An account with its places as they are now, and without the roles for apps that were purged.
-    async fn present_account(&self, mut account: Account) -> Result<Account> {
+    pub(super) async fn present_account(&self, mut account: Account) -> Result<Account> {
         for mut grant in std::mem::take(&mut account.grants) {
             if let Some(app) = &grant.place.app {
                 let Some(app) = self.store.app_or_deleted(app).await? else {

@@ -296,14 +296,21 @@ impl Platform {
         let mut formations = self.store.formations(Some(&app.id)).await?;
         if let Some(record) = open {
             let (new, old) = (record.deployment, record.before.unwrap_or_default());
-            formations.retain(|it| it.release != new.new_release && it.release != old.release);
-            let new = self
+            let is_moving =
+                |it: &mut Formation| it.release == new.new_release || it.release == old.release;
+            let moving: Vec<_> = formations.extract_if(.., is_moving).collect();
+            let mut most = self
                 .formation_usage(state, app, &new.new_release, &new.processes)
                 .await?;
-            let old = self
-                .formation_usage(state, app, &old.release, &old.processes)
-                .await?;
-            usage = usage.plus(new.zip(old, u64::max));
+            // With those that run now: somebody may have scaled the new release before.
+            for Formation {
+                release, processes, ..
+            } in moving.iter().chain([&old])
+            {
+                let used = self.formation_usage(state, app, release, processes).await?;
+                most = most.zip(used, u64::max);
+            }
+            usage = usage.plus(most);
         }
         for Formation {
             release, processes, ..

@@ -177,6 +177,7 @@ impl Platform {
         }
         for service in services(&app, &release).keys() {
             check_service(&state, service)?;
+            self.check_service_name(&app, service).await?;
         }
         release.created_at = Some(Time::now());
         release.served_at = None;

@@ -202,6 +202,20 @@ impl Platform {
         Ok(())
     }
 
+    /// Lets only developers of the cluster take a free service name that does not begin with the app's: a later app may need it.
+    pub(super) async fn check_service_name(&self, app: &App, service: &str) -> Result<()> {
+        if service.starts_with(&format!("{}-", app.first_name()))
+            || self.store.owner_of_service(service).await?.is_some()
+        {
+            return Ok(());
+        }
+        let what = format!(
+            "the service {service} does not begin with {}-",
+            app.first_name()
+        );
+        self.require_for(&what, Role::Developer, &Place::CLUSTER)
+    }
+
     /// Refuses a release that newly asks for something of the hosts, unless an operator of the cluster makes it.
     pub(super) fn check_privileges(&self, current: &Release, release: &Release) -> Result<()> {
         let privileges = |release: &Release| -> BTreeSet<String> {

@@ -123,19 +123,22 @@ impl Platform {
     }
 
     /// Refuses a domain that takes requests from the wildcard of an app that the caller does not develop, or a wildcard around such
-    /// an app's domain. Every app may have its name below the platform's domain, and `*` only gets what nobody else wants.
+    /// an app's domain. Below the platform's domain an app has its own names only.
+    /// `*` only gets what nobody else wants.
     async fn check_overlap(&self, app: &App, route: &Route, present: &[Route]) -> Result<()> {
         let Some(domain) = domain_of(route).filter(|_| !self.has(Role::Developer, &Place::CLUSTER))
         else {
             return Ok(());
         };
         let platform = self.default_route_domain.as_deref().unwrap_or_default();
-        if domain
-            .as_str()
-            .strip_suffix(platform)
-            .is_some_and(|name| name == format!("{}.", app.name))
-        {
-            return Ok(());
+        let below = format!(".{domain}");
+        if let Some(names) = below.strip_suffix(&format!(".{platform}")) {
+            let name = names.rsplit('.').next().unwrap_or_default();
+            if [&*app.name, app.first_name()].contains(&name) {
+                return Ok(());
+            }
+            let what = format!("{domain} overlaps the names of other apps");
+            return self.require_for(&what, Role::Developer, &Place::CLUSTER);
         }
         let roles = self.roles().await?;
         let foreign = present
@@ -165,6 +168,7 @@ impl Platform {
         let present: Vec<Route> = self.every_route().await?;
         check(&route, &present)?;
         check_number(app, &present)?;
+        self.check_service_name(app, route.service.as_str()).await?;
         self.check_overlap(app, &route, &present).await?;
         self.check_split(app, &route, None).await?;
         self.prepare_auto_tls(&mut route, None).await?;
@@ -280,6 +284,8 @@ impl Platform {
             .filter(|other| other.id != route.id)
             .collect();
         check(&route, &others)?;
+        self.check_service_name(&app, route.service.as_str())
+            .await?;
         self.check_split(&app, &route, Some(&present)).await?;
         self.write(&app.id, route, Condition::Version(version))
             .await

@@ -12,7 +12,7 @@ use super::Platform;
 use crate::{
     Error, Result,
     auth::{Caller, StaticKeys},
-    model::{Grant, Issued, Key, Login, Place, Role, Time, Token},
+    model::{Grant, Issued, Key, Login, Place, Rights, Role, Time, Token},
     store::{AccountRecord, TokenRecord},
 };
 
@@ -159,15 +159,32 @@ impl Platform {
         Ok(issued)
     }
 
-    /// Is this the person's invitation? Whoever made it has seen it, so it ends with their account.
+    /// Is this the person's invitation? Whoever made it has seen it, so it ends when they could no longer make it.
     async fn is_invited(&self, known: &AccountRecord, secret: &str) -> Result<bool> {
         let invitation = known.invitation.as_ref();
         let Some(invitation) = invitation.filter(|it| matches_secret(it, secret, Time::now()))
         else {
             return Ok(false);
         };
-        let maker = &invitation.token.created_by;
-        Ok(maker.is_empty() || self.store.account(maker).await?.is_some())
+        let Token {
+            created_by,
+            created_at,
+            ..
+        } = &invitation.token;
+        if created_by.is_empty() {
+            return Ok(true);
+        }
+        let maker = self.store.account(created_by).await?.map(|it| it.account);
+        // A later account of the same name is somebody else's.
+        let maker = maker.filter(|it| it.created_at <= *created_at);
+        let rights = Rights {
+            grants: maker.unwrap_or_default().grants,
+            ..Rights::default()
+        };
+        let grants = self.present_account(known.account.clone()).await?.grants;
+        let is_admin = |place: &Place| rights.role_in(place) == Some(Role::Admin);
+        Ok(is_admin(&Place::CLUSTER)
+            || !grants.is_empty() && grants.iter().all(|it| is_admin(&it.place)))
     }
 
     /// Ends the caller's token.

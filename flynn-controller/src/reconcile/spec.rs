@@ -23,6 +23,8 @@ pub const META_TYPE: &str = "flynn-controller.type";
 /// The metadata key of a job on trial with the percentage of the requests that such jobs get together.
 pub const META_TRIAL: &str = "flynn-controller.trial_percent";
 
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 /// What a host makes of a process type.
 #[must_use]
 pub fn process_spec(
@@ -233,7 +235,10 @@ fn check(check: &HealthCheck) -> Check {
     let nanos = |ns: Option<u64>| ns.filter(|ns| *ns > 0).map(Duration::from_nanos);
     Check {
         kind,
-        interval: nanos(check.interval_ns).unwrap_or(default.interval),
+        // The host's daemon makes the checks, outside the job's limits.
+        interval: nanos(check.interval_ns)
+            .unwrap_or(default.interval)
+            .max(MIN_CHECK_INTERVAL),
         threshold: check
             .threshold
             .filter(|n| *n > 0)

@@ -140,6 +140,8 @@ async fn an_invitation_works_once_and_not_after_its_maker_has_gone() {
     let invited: serde_json::Value =
         serde_json::from_str(&scene.send(people.token("admin"), invite).await.1).unwrap();
     scene.client(KEY).delete_account("the-admin").await.unwrap();
+    let namesake = r#"POST /accounts {"name":"the-admin","grant":{"role":"admin","place":{"team":"crimson"}}}"#;
+    assert_eq!(scene.send(KEY, namesake).await.0, 200);
     let back = accept("back-door", invited["secret"].as_str().unwrap());
     assert_eq!(scene.send("", &back).await.0, 403);
 }

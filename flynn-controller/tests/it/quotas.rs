@@ -232,3 +232,28 @@ async fn builds_use_up_the_minutes_of_the_month_and_no_jobs() {
         "{refused}"
     );
 }
+
+#[tokio::test]
+async fn a_deployment_hides_no_jobs_and_its_release_command_reserves_little() {
+    let world = World::with_hosts(1).await;
+    let (platform, _controller) = (&world.platform, world.controller());
+    let (app, _) = of_red(platform, "blog").await;
+    let mut command = ProcessType::command(["sleep"]);
+    let all = Some(60_000);
+    command.resources.cpu = Some(flynn_controller::model::Limits {
+        request: all,
+        limit: all,
+    });
+    let mut release = release_of(&app, "sleep");
+    release
+        .processes
+        .insert(ProcessType::RELEASE.to_owned(), command);
+    let release = platform.create_release(release).await.unwrap();
+    platform.scale(scale_to(&release, 3)).await.unwrap();
+    platform.deploy("blog", &release.id).await.unwrap();
+    world
+        .until("the command runs", |state| state.jobs().count() == 4)
+        .await;
+    assert_eq!(platform.quota("red").await.unwrap().used.jobs, 3);
+    assert!(platform.hosts().await.unwrap()[0].free_cpu_millis > 60_000);
+}

@@ -9,6 +9,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
+use flynn_controller::model::{Place, Rights, Role};
 use flynn_discovery::http::Failure;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -69,6 +70,7 @@ pub(super) async fn deploy(
 pub(super) async fn deploy_image(
     State(api): State<Arc<Api>>,
     Extension(pusher): Extension<Pusher>,
+    Extension(rights): Extension<Rights>,
     Path(app): Path<String>,
     headers: HeaderMap,
     Json(wanted): Json<Wanted>,
@@ -90,7 +92,12 @@ pub(super) async fn deploy_image(
         let turn = pipeline.turn(&app, &pusher).await?;
         let image = match own {
             Some(own) => registry.own_image(&pusher, &own, &wanted.image).await?,
-            None => registry.pull(&turn.app, &wanted, &console, &gone).await?,
+            None => {
+                if rights.role_in(&Place::CLUSTER) < Some(Role::Operator) {
+                    wanted.check_outside().await?;
+                }
+                registry.pull(&turn.app, &wanted, &console, &gone).await?
+            }
         };
         pipeline.deploy_image(&turn, &image, &console, &gone).await
     })

@@ -275,8 +275,9 @@ async fn build(api: &Api, app: &App, webhook: &Webhook) -> Result<()> {
             let source = source.path();
             let limits = api.pushes.source_limits;
             let repositories = &api.pushes.repositories;
+            let is_of_account = app.meta.contains_key(App::WEBHOOK_OWNER);
             let commit = repositories
-                .fetch(repository, branch, source, limits)
+                .fetch((repository, branch), is_of_account, source, limits)
                 .await?;
             pipeline
                 .deploy(&turn, source, Some(&commit), &console, &api.closing)

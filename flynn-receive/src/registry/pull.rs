@@ -32,6 +32,21 @@ fn secret<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Secret>, D::Error
     Ok(text.map(Secret::new))
 }
 
+/// The registry of images that name none.
+const DOCKER_HUB: &str = "docker.io";
+
+impl Wanted {
+    /// Refuses an image of a registry [inside](crate::outside).
+    pub(crate) async fn check_outside(&self) -> Result<()> {
+        match registry_of(self.image.trim_start_matches("docker://")) {
+            DOCKER_HUB => Ok(()),
+            registry => crate::outside::check(&format!("https://{registry}/"))
+                .await
+                .map(drop),
+        }
+    }
+}
+
 impl Registry {
     /// Copies an image here, as one of the app.
     ///
@@ -100,7 +115,7 @@ fn registry_of(name: &str) -> &str {
     let first = name.split_once('/').map_or("", |(first, _)| first);
     match first.contains(['.', ':']) || first == "localhost" {
         true => first,
-        false => "docker.io",
+        false => DOCKER_HUB,
     }
 }
 

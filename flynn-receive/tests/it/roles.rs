@@ -7,9 +7,10 @@ use flynn_controller::{
     model::{App, AuditQuery, Grant, Login, NewAccount, Place, Role},
 };
 use flynn_discovery::http::Client as Http;
-use http::{HeaderMap, header};
+use http::{HeaderMap, Method, header};
+use serde_json::{Value, json};
 
-use crate::tiny::Tiny;
+use crate::{tiny::Tiny, town::eventually, webhooks::call};
 
 /// A person with a role for one app, and the SSH key of the checkout. Returns their token.
 async fn person(tiny: &mut Tiny, name: &str, role: Role, app: &str) -> String {
@@ -137,4 +138,43 @@ async fn uploads_images_and_webhooks_refuse_all_but_developers() {
             assert!(is_refused, "{request}: {status} {text}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_developer_has_nothing_fetched_from_the_receivers_own_machine() {
+    let mut tiny = Tiny::new().await;
+    let token = person(&mut tiny, "bob", Role::Developer, "tiny").await;
+    let blobs = tiny.town.blobs.clone();
+    let change = |it: flynn_receive::ReceiverBuilder| it.with_images(blobs, BTreeMap::new());
+    let receiver = tiny.town.second_receiver(change).await;
+    let at = |addr| {
+        let http = Http::new(vec![format!("http://{addr}")]).unwrap();
+        http.with_key(Secret::new(&*token))
+    };
+    let image = json!({"image": "127.0.0.1:7/a/b"}).to_string();
+    let json = HeaderMap::from_iter([(header::CONTENT_TYPE, "application/json".parse().unwrap())]);
+    let answer = at(receiver.http)
+        .bytes(Method::POST, "/apps/tiny/image", json, image)
+        .await;
+    let answer = axum::body::Body::new(answer.unwrap().into_body());
+    let answer = axum::body::to_bytes(answer, 4096).await.unwrap();
+    assert!(
+        String::from_utf8_lossy(&answer).contains("own machine"),
+        "{answer:?}"
+    );
+
+    let (http, path) = (at(tiny.checkout.http), "/apps/tiny/webhook");
+    let new = json!({"repository": "http://127.0.0.1:7/a", "branch": "main"});
+    let made: Value = http.put(path, &new).await.unwrap();
+    call(
+        &tiny,
+        made["secret"].as_str().unwrap(),
+        &json!({"ref": "refs/heads/main"}),
+    )
+    .await;
+    eventually("the fetch is refused", async || {
+        let shown: Value = http.get(path).await.unwrap();
+        shown.to_string().contains("own machine")
+    })
+    .await;
 }

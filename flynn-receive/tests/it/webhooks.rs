@@ -64,7 +64,7 @@ async fn forge(
 }
 
 /// What the forge's webhook is answered.
-async fn call(tiny: &Tiny, secret: &str, body: &Value) -> (StatusCode, String) {
+pub(crate) async fn call(tiny: &Tiny, secret: &str, body: &Value) -> (StatusCode, String) {
     let body = body.to_string();
     let mut signature = Hmac::<Sha256>::new_from_slice(secret.as_bytes()).unwrap();
     signature.update(body.as_bytes());

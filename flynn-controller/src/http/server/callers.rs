@@ -130,6 +130,10 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
         tracing::warn!(?client, "a login failed");
     } else {
         give_back();
+        if issued.is_ok() {
+            // It has written a record, so it counts for the name.
+            failures.take((Some(&name), None::<IpAddr>), 10 * MAX_FAILURES);
+        }
     }
     issued.map(Json).map_err(Problem).into_response()
 }

@@ -1,0 +1,85 @@
+//! Keeps repositories and registries that people name off the receiver's own machine, and off the metadata service of its cloud.
+
+use std::{env, net::IpAddr};
+
+use http::Uri;
+use tokio::net::lookup_host;
+
+use crate::{Error, Result};
+
+/// Refuses a URL that leads to a loopback or link-local address. Returns `host:port:addresses`, with which curl connects to no others;
+/// nothing if only a proxy can resolve the name.
+pub(crate) async fn check(url: &str) -> Result<String> {
+    let uri = url.parse::<Uri>().unwrap_or_default();
+    // Programs differ in what they take for the host behind a login.
+    let Some(server) = uri
+        .authority()
+        .filter(|it| !it.as_str().contains(['@', '%']))
+    else {
+        return Err(Error::refused(
+            "the URL names no server: check its spelling",
+        ));
+    };
+    let usual = if uri.scheme_str() == Some("http") {
+        80
+    } else {
+        443
+    };
+    let name = format!("{}:{}", server.host(), server.port_u16().unwrap_or(usual));
+    let addrs: Vec<IpAddr> = match lookup_host(&name).await {
+        Ok(found) => found.map(|addr| addr.ip().to_canonical()).collect(),
+        Err(_)
+            if ["https_proxy", "HTTPS_PROXY"]
+                .iter()
+                .any(|it| env::var_os(it).is_some()) =>
+        {
+            return Ok(String::new());
+        }
+        Err(error) => return Err(Error::refused(format!("{server} cannot be found: {error}"))),
+    };
+    if addrs.iter().any(is_inside) {
+        return Err(Error::refused(format!(
+            "{server} is on the cluster's own machine, or link-local: name a server elsewhere"
+        )));
+    }
+    let addrs = addrs.iter().map(|addr| match addr {
+        IpAddr::V4(addr) => addr.to_string(),
+        IpAddr::V6(addr) => format!("[{addr}]"),
+    });
+    Ok(format!("{name}:{}", addrs.collect::<Vec<_>>().join(",")))
+}
+
+fn is_inside(addr: &IpAddr) -> bool {
+    let is_link_local = match addr {
+        IpAddr::V4(addr) => addr.is_link_local(),
+        IpAddr::V6(addr) => addr.is_unicast_link_local(),
+    };
+    is_link_local || addr.is_loopback() || addr.is_unspecified()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn no_spelling_leads_inside() {
+        for server in [
+            "localhost",
+            "127.0.0.9:81",
+            "2130706433",
+            "0.0.0.0",
+            "[::ffff:127.0.0.1]",
+            "169.254.169.254",
+            "a@127.0.0.1",
+        ] {
+            assert!(
+                check(&format!("http://{server}/a")).await.is_err(),
+                "{server}"
+            );
+        }
+        assert_eq!(
+            check("https://10.0.0.7/a").await.unwrap(),
+            "10.0.0.7:443:10.0.0.7"
+        );
+    }
+}

@@ -50,6 +50,10 @@ mod catalog;
 mod claims;
 mod deleted;
 mod deployments;
+#[cfg_attr(
+    not(feature = "http"),
+    expect(dead_code, reason = "only the API adds and removes drains")
+)]
 pub(crate) mod drains;
 mod events;
 #[cfg(feature = "http")]

@@ -423,7 +423,8 @@ async fn https_receivers_get_every_line_beside_a_receiver_that_never_answers() {
     host.add(drain("local", Target::Logplex(of_host))).await;
     let mut web = host.counter("shop", "web", 5000).await;
     host.write(&mut web).await;
-    host.until("local", |it| has_error(it, " may ")).await;
+    host.until("local", |it| has_error(it, "own machines"))
+        .await;
     let lines = web.arrived(|| read_lines(&dir.path().join("picky"))).await;
     let numbers = lines.iter().filter_map(|it| it.text.parse::<u64>().ok());
     assert!(numbers.eq((1..=5000).filter(|n| *n != 13)));
@@ -492,16 +493,15 @@ async fn the_drain_of_an_app_gets_only_its_chosen_lines_and_reaches_nothing_of_t
         name: "all".to_owned(),
     };
     let targets = [
-        to("127.0.0.1"),
-        to("2130706433"),
-        to("::ffff:127.0.0.1"),
-        to("0.0.0.0"),
-        file,
+        (to("127.0.0.1"), "own machines"),
+        (to("2130706433"), "own machines"),
+        (to("::ffff:127.0.0.1"), "own machines"),
+        (to("0.0.0.0"), "special address"),
+        (file, "that file"),
     ];
-    for (n, target) in targets.into_iter().enumerate() {
+    for (n, (target, why)) in targets.into_iter().enumerate() {
         host.add(of_shop(drain(&n.to_string(), target))).await;
-        host.until(&n.to_string(), |it| has_error(it, " may "))
-            .await;
+        host.until(&n.to_string(), |it| has_error(it, why)).await;
     }
     host.end().await;
 }

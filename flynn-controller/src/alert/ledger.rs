@@ -1,4 +1,4 @@
-//! What one receiver has been told, and what it is told next. No IO and no clock.
+//! The problems that one receiver has been told of, and its next message. No IO and no clock.
 //!
 //! There is no queue: an entry compares how a problem is with what the receiver believes. So a receiver that was away gets a
 //! problem's beginning and its end once, however often the problem came and went meanwhile.

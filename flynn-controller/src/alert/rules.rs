@@ -1,4 +1,4 @@
-//! What counts as a problem. No IO and no clock.
+//! The rules that find problems. No IO and no clock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -357,7 +357,7 @@ operations! {
     GET "/apps" apps::all [apps::Which] -> Vec<App>;
     /// Replaces the meta of an app; the other fields do not count.
     POST "/apps/{app}/meta" apps::set_meta {AppUpdate} -> App;
-    /// What the jobs of an app wrote: a line of JSON for each of theirs, or events for who accepts `text/event-stream`.
+    /// What the jobs of an app wrote: a line of JSON for each of theirs, or events for a client that accepts `text/event-stream`.
     GET "/apps/{app}/log" logs::log [logs::Which] -> LogLine;
     /// The syslog drains for all apps, as clients of the original Flynn know them.
     GET "/sinks" sinks::all -> Vec<sinks::Sink>;
@@ -383,7 +383,7 @@ operations! {
     GET "/apps/{app}/release" releases::current -> Release;
     /// Makes a release the current one, without starting or stopping anything.
     PUT "/apps/{app}/release" releases::set_current {releases::Chosen} -> Release;
-    /// All formations with a count above zero, for `?active=true`; those that change, for who accepts `text/event-stream`.
+    /// All formations with a count above zero, for `?active=true`; those that change, for a client that accepts `text/event-stream`.
     GET "/formations" formations::all [formations::Which] -> Vec<ExpandedFormation>;
     /// The formation of a release; with everything it refers to, for `?expand=true`.
     GET "/apps/{app}/formations/{release}" formations::one [formations::Which] -> formations::Asked;
@@ -405,11 +405,11 @@ operations! {
     DELETE "/apps/{app}/routes/{kind}/{route}" routes::delete;
     /// Moves a volume to the host that is named, or to the one with the most room.
     PUT "/apps/{app}/volumes/{volume}/move" volumes::relocate {Volume} -> Volume;
-    /// Events: a list for who accepts `application/json` only, and a stream for all others.
+    /// Events: a list for a client that accepts `application/json` only, and a stream for all others.
     GET "/events" events::all [events::Which] -> Vec<Event>;
     /// One event.
     GET "/events/{event}" events::one -> Event;
-    /// The audit log, newest first; what is added from now on, for who accepts `text/event-stream`.
+    /// The audit log, newest first; new records as they come, for a client that accepts `text/event-stream`.
     GET "/audit" events::audit [AuditQuery] -> Vec<AuditRecord>;
     /// Gives a token for a password or an invitation. It needs no key.
     POST "/login" callers::login {Login} -> Issued;

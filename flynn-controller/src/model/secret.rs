@@ -1,4 +1,4 @@
-//! What is sent to seal a value, and to reveal one.
+//! The requests that seal a value and reveal one.
 
 use std::fmt;
 

@@ -245,7 +245,7 @@ pub(super) struct Roles {
 }
 
 impl Roles {
-    /// The role for the app with this id. What belongs to no app is the cluster's.
+    /// The role for the app with this id. An object without an app belongs to the cluster.
     pub(super) fn of(&self, app: &str) -> Option<Role> {
         self.of_apps.get(app).copied().unwrap_or(self.of_cluster)
     }

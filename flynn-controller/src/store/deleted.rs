@@ -1,4 +1,4 @@
-//! What is kept of deleted apps.
+//! The records of deleted apps.
 //!
 //! The releases and the key of the secrets stay where they are. Whatever others would act on (formations, routes, drains) moves
 //! below `controller/deleted/`. The volumes move from the app's name to its id, where a new app of that name does not find them.
@@ -287,11 +287,21 @@ impl Store {
             let mut others = self.tombstones().await?;
             others.retain(|it| it.app.id != app.id && Time::now() < it.kept_until());
             for resource in self.resources().await? {
-                let is_shared = others.iter().any(|it| it.resources.contains(&resource.id));
-                if resource.removed_at.is_some() && resource.apps == [&*app.id] && !is_shared {
-                    self.plan_resource_change(&mut txn, &resource, "", &Resource::expire)
-                        .await?;
+                if resource.removed_at.is_none() || resource.apps != [&*app.id] {
+                    continue;
                 }
+                let had_it = |it: &&Tombstone| it.resources.contains(&resource.id);
+                let sharing: Vec<_> = others.iter().filter(had_it).map(|it| &it.app).collect();
+                // A database is restored only for the team of its last app, so a deleted app of that team takes this one's place.
+                let heir = sharing.iter().find(|it| it.team == app.team);
+                let change = |it: &mut Resource| match heir {
+                    _ if it.removed_at.is_none() => {}
+                    Some(heir) => it.apps = vec![heir.id.clone()],
+                    None if sharing.is_empty() => it.expire(),
+                    None => {}
+                };
+                self.plan_resource_change(&mut txn, &resource, "", &change)
+                    .await?;
             }
             let expire = |volumes: &mut Vec<Volume>| {
                 for volume in volumes {

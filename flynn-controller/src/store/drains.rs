@@ -127,7 +127,7 @@ pub(super) fn is_copy(id: &str) -> bool {
     id.contains('.')
 }
 
-/// What hosts need to know of a drain's app.
+/// The facts about a drain's app that hosts need.
 pub(crate) fn drained(app: &App) -> Result<DrainedApp> {
     Ok(DrainedApp {
         namespace: Namespace::parse(&*app.id)?,

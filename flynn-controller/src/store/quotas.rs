@@ -10,7 +10,7 @@ use crate::{
     model::{EventKind, Refusal, TeamLimits, TeamUsage, Time},
 };
 
-/// What is stored of a team's quota. All other usage is computed from formations, jobs and databases.
+/// The stored part of a team's quota. All other usage is computed from formations, jobs and databases.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct QuotaRecord {

@@ -1,4 +1,4 @@
-//! Events: a list for who accepts exactly JSON, a stream for all others. And the audit log.
+//! Events: a list for a client that accepts exactly JSON, a stream for all others. And the audit log.
 
 use axum::{
     extract::{Path, Query},

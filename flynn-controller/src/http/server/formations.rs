@@ -30,7 +30,7 @@ pub(in crate::http) struct Which {
     since: Option<String>,
 }
 
-/// A list with `?active=true`, a stream for who accepts events.
+/// A list with `?active=true`, a stream for a client that accepts events.
 pub(in crate::http) async fn all(
     For(platform): For,
     Query(which): Query<Which>,

@@ -49,7 +49,7 @@ struct Message {
     data: Option<LogLine>,
 }
 
-/// Lines of JSON, or events for who accepts them.
+/// Lines of JSON, or events for a client that accepts them.
 pub(in crate::http) async fn log(
     For(platform): For,
     Path(app): Path<String>,

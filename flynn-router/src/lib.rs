@@ -45,8 +45,8 @@ pub use limits::Limits;
 pub use monitor::{BackendStatus, Monitor, RouteStatus};
 pub use network::Network;
 pub use route::{
-    BasicAuth, Domain, HttpPolicy, HttpRule, PathPrefix, RateLimit, RedirectTo, Route, RouteId,
-    RouteKind, Rule, Split,
+    BasicAuth, Delay, Domain, HttpPolicy, HttpRule, PathPrefix, RateLimit, RedirectTo, Route,
+    RouteId, RouteKind, Rule, Split,
 };
 pub use router::{Builder, Router, listen_shared};
 pub use stats::Stats;

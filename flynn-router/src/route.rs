@@ -16,7 +16,7 @@ use self::wire::Wire;
 pub use self::{
     basic_auth::BasicAuth,
     names::{Domain, PathPrefix, RouteId},
-    policy::{HttpPolicy, RateLimit, RedirectTo, Split},
+    policy::{Delay, HttpPolicy, RateLimit, RedirectTo, Split},
 };
 use crate::{Certificate, Error, Result};
 

@@ -241,6 +241,10 @@ fn rules(route: &Route) -> String {
                 said("split", split),
                 said("max-body", policy.max_body_bytes.map(Bytes)),
                 said("timeout", timeout.map(|it| format!("{it:?}"))),
+                said(
+                    "delay",
+                    policy.delay.and_then(|it| Some(format!("{:?}", it.now()?))),
+                ),
             ]);
         }
         Rule::Tcp { proxy_protocol, .. } | Rule::Tls { proxy_protocol, .. } => {

@@ -102,6 +102,8 @@ struct Policy {
     max_body_bytes: Option<u64>,
     /// How long the service may take to begin its answer.
     timeout_ms: Option<NonZeroU64>,
+    /// Hold each request back for `ms`, until the Unix time `until_ms`.
+    delay: Option<BTreeMap<String, u64>>,
 }
 
 /// The JSON of a [`flynn_router::BasicAuth`].

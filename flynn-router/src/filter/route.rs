@@ -36,7 +36,7 @@ impl RouteFilters {
             filters.push(Arc::new(Maintenance(sentence.clone())));
         }
         let gate = policy.basic_auth.clone().map(Gate::new);
-        (!filters.is_empty() || gate.is_some()).then(|| Self {
+        (!filters.is_empty() || gate.is_some() || policy.delay.is_some()).then(|| Self {
             policy: policy.clone(),
             redirect_http: rule.redirect_http,
             filters,
@@ -57,13 +57,19 @@ impl RouteFilters {
     ) -> Option<HttpAnswer> {
         let mut filters = self.filters.iter();
         let answer = filters.find_map(|filter| filter.check(request, now));
-        match &self.gate {
+        let answer = match &self.gate {
             Some(gate) if answer.is_none() => {
                 gate.learn(request, now).await;
                 gate.check(request, now)
             }
             _ => answer,
+        };
+        if answer.is_none()
+            && let Some(delay) = self.policy.delay.and_then(|delay| delay.now())
+        {
+            tokio::time::sleep(delay).await;
         }
+        answer
     }
 }
 

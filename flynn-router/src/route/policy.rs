@@ -36,6 +36,29 @@ pub struct HttpPolicy {
     /// How long the service may take to begin its answer, in place of [`Limits::response_timeout`](crate::Limits).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<NonZeroU64>,
+    /// Hold each request back, to see how clients cope with a slow service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delay: Option<Delay>,
+}
+
+/// How long requests are held back. It ends by itself, so that an experiment that is forgotten slows nobody for ever.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delay {
+    /// The time that each request waits.
+    pub ms: u16,
+    /// The end of the delay, in milliseconds since the Unix epoch.
+    pub until_ms: u64,
+}
+
+impl Delay {
+    /// The time that a request waits now.
+    #[must_use]
+    #[expect(clippy::disallowed_methods, reason = "its end is a time of day")]
+    pub fn now(&self) -> Option<Duration> {
+        let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+        let is_on = since_epoch.is_ok_and(|now| now < Duration::from_millis(self.until_ms));
+        is_on.then(|| Duration::from_millis(self.ms.into()))
+    }
 }
 
 /// Where clients are sent: `https://www.example.test`, with a port if need be.

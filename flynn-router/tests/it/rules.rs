@@ -196,6 +196,20 @@ async fn a_service_that_is_worked_on_is_excused() {
 }
 
 #[tokio::test]
+async fn requests_are_delayed_until_the_delay_ends() {
+    let backend = Backend::named("hello").await;
+    let took = async |delay: &str| {
+        let route = http("test", "www").with_policy(policy(delay));
+        let stage = behind(route, &backend).await;
+        let began = tokio::time::Instant::now();
+        assert_eq!(get(&stage, "").await.status, 200);
+        began.elapsed().as_millis()
+    };
+    assert!(took(r#"{"delay":{"ms":300,"until_ms":99999999999999}}"#).await >= 300);
+    assert!(took(r#"{"delay":{"ms":60000,"until_ms":1}}"#).await < 60_000);
+}
+
+#[tokio::test]
 async fn services_share_a_route_and_a_client_with_a_cookie_stays_with_its_side() {
     let (blue, green) = tokio::join!(Backend::named("blue"), Backend::named("green"));
     let route = http("test", "blue").with_sticky();

@@ -1,16 +1,13 @@
 //! How many jobs a process type should have for its load: decided without clocks or sockets.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
 
 use crate::model::Autoscale;
-
-/// How long fewer jobs must have been enough before some are stopped.
-const CALM: Duration = Duration::from_secs(300);
 
 /// Loads that differ from the target by no more than this share of it change nothing.
 const TOLERANCE: f64 = 0.1;
 
-/// What was wanted for one process type in the last [`CALM`].
+/// What was wanted for one process type within its [cooldown](Autoscale::cooldown).
 #[derive(Debug)]
 pub(crate) struct Scaler {
     since_ms: u64,
@@ -49,8 +46,8 @@ impl Scaler {
 
     /// How many jobs there should be from now on, if there are `present` ones and each uses so many percent of its processors' limit.
     ///
-    /// More jobs are wanted at once, at most twice as many or four more. Fewer are wanted when they were enough all through the last
-    /// five minutes. A type that was scaled to nothing stays so.
+    /// More jobs are wanted at once, at most twice as many or four more. Fewer are wanted when they were enough all through the
+    /// cooldown. A type that was scaled to nothing stays so.
     pub(crate) fn next(
         &mut self,
         policy: &Autoscale,
@@ -70,10 +67,10 @@ impl Scaler {
         };
         let most = present.saturating_mul(2).max(present.saturating_add(4));
         let fitting = fitting.min(most).clamp(policy.min, policy.max);
-        let calm_ms = u64::try_from(CALM.as_millis()).unwrap_or(u64::MAX);
+        let cooldown_ms = u64::try_from(policy.cooldown().as_millis()).unwrap_or(u64::MAX);
         self.wanted.push_back((now_ms, fitting));
         while let Some((at, _)) = self.wanted.front()
-            && at.saturating_add(calm_ms) < now_ms
+            && at.saturating_add(cooldown_ms) < now_ms
         {
             self.wanted.pop_front();
         }
@@ -81,7 +78,7 @@ impl Scaler {
         let highest = highest.unwrap_or(fitting).min(policy.max);
         match fitting >= present {
             true => fitting,
-            false if now_ms < self.since_ms.saturating_add(calm_ms) => present.min(policy.max),
+            false if now_ms < self.since_ms.saturating_add(cooldown_ms) => present.min(policy.max),
             false => highest.min(present),
         }
     }
@@ -95,6 +92,7 @@ mod tests {
         min: 2,
         max: 10,
         cpu: 60,
+        cooldown_seconds: None,
     };
     const MINUTE: u64 = 60_000;
 
@@ -119,6 +117,18 @@ mod tests {
         assert_eq!(scaler.next(&POLICY, 8, 45.0, 6 * MINUTE), 6);
         assert_eq!(scaler.next(&POLICY, 6, 1.0, 7 * MINUTE), 6);
         assert_eq!(scaler.next(&POLICY, 6, 1.0, 13 * MINUTE), 2);
+    }
+
+    #[test]
+    fn a_shorter_cooldown_stops_jobs_sooner() {
+        let policy = Autoscale {
+            cooldown_seconds: Some(20),
+            ..POLICY
+        };
+        let mut scaler = Scaler::new(0);
+        assert_eq!(scaler.next(&policy, 8, 60.0, 0), 8);
+        assert_eq!(scaler.next(&policy, 8, 1.0, 15_000), 8);
+        assert_eq!(scaler.next(&policy, 8, 1.0, 30_000), 2);
     }
 
     #[test]

@@ -382,8 +382,11 @@ pub(crate) struct AutoscaleArgs {
     /// How much of its processor limit each job should use; 60% if nobody says.
     #[arg(long, value_name = "PERCENT", value_parser = percent, requires = "process_type")]
     pub(crate) cpu: Option<u8>,
+    /// How long the load must stay low before jobs are stopped; 300 if nobody says.
+    #[arg(long, value_name = "SECONDS", requires = "process_type")]
+    pub(crate) cooldown: Option<u16>,
     /// Leave the number of jobs as it is from now on.
-    #[arg(long, conflicts_with_all = ["min", "max", "cpu"], requires = "process_type")]
+    #[arg(long, conflicts_with_all = ["min", "max", "cpu", "cooldown"], requires = "process_type")]
     pub(crate) off: bool,
 }
 

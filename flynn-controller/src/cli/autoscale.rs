@@ -14,15 +14,16 @@ pub(super) async fn run(context: &Context, args: AutoscaleArgs) -> Result<()> {
     let Some(process) = args.process_type else {
         return context.format.print(&app.autoscale, |policies| {
             let lines = policies.iter().map(|(name, policy)| {
-                let Autoscale { min, max, cpu } = policy;
+                let Autoscale { min, max, cpu, .. } = policy;
                 [
                     name.clone(),
                     min.to_string(),
                     max.to_string(),
                     format!("{cpu} %"),
+                    format!("{:?}", policy.cooldown()),
                 ]
             });
-            table(["TYPE", "MIN", "MAX", "CPU"], lines)
+            table(["TYPE", "MIN", "MAX", "CPU", "COOLDOWN"], lines)
         });
     };
     if args.off {
@@ -44,15 +45,19 @@ pub(super) async fn run(context: &Context, args: AutoscaleArgs) -> Result<()> {
         min: 1,
         max,
         cpu: 60,
+        cooldown_seconds: None,
     });
     let policy = Autoscale {
         min: args.min.unwrap_or(present.min),
         max,
         cpu: args.cpu.unwrap_or(present.cpu),
+        cooldown_seconds: args.cooldown.or(present.cooldown_seconds),
     };
-    let Autoscale { min, max, cpu } = client.put_autoscale(&app.name, &process, &policy).await?;
+    let cooldown = policy.cooldown().as_secs();
+    let Autoscale { min, max, cpu, .. } =
+        client.put_autoscale(&app.name, &process, &policy).await?;
     note(&format!(
-        "{process} has {min} to {max} jobs, as many as it takes for each to use {cpu} % of its processor limit. Jobs are added within seconds, and stopped after five minutes with less load."
+        "{process} has {min} to {max} jobs, as many as it takes for each to use {cpu} % of its processor limit. Jobs are added within seconds, and stopped after {cooldown} seconds with less load."
     ));
     Ok(())
 }

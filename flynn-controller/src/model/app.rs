@@ -1,6 +1,6 @@
 //! An app: a name, its settings, and which release is current.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -219,4 +219,15 @@ pub struct Autoscale {
     pub max: u32,
     /// How much of its processors' limit each job should use, in percent.
     pub cpu: u8,
+    /// How long fewer jobs must have been enough before some are stopped, in seconds; 300 if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cooldown_seconds: Option<u16>,
+}
+
+impl Autoscale {
+    /// How long fewer jobs must have been enough before some are stopped.
+    #[must_use]
+    pub fn cooldown(&self) -> Duration {
+        Duration::from_secs(self.cooldown_seconds.unwrap_or(300).into())
+    }
 }

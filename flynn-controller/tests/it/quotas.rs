@@ -137,6 +137,7 @@ async fn the_load_scales_a_team_up_to_its_quota() {
         min: 1,
         max: 9,
         cpu: 5,
+        cooldown_seconds: None,
     };
     platform.put_autoscale("shop", "web", policy).await.unwrap();
     world.until_up(&release, "web", 2).await;

@@ -452,6 +452,7 @@ async fn a_count_that_follows_the_load() {
             min: 1,
             max: 3,
             cpu: 10,
+            cooldown_seconds: None,
         };
         user.asks(async |platform| platform.put_autoscale("blog", "web", policy).await)
             .await;

@@ -418,7 +418,12 @@ impl Keeper {
                     upstream,
                     failures,
                 } => {
-                    datastore.copy(&peers[primary], *failures > 0).await?;
+                    let primary = peers.get(primary).ok_or_else(|| Error::Server {
+                        addr: primary.to_string(),
+                        operation: "be copied",
+                        source: "it is gone".into(),
+                    })?;
+                    datastore.copy(primary, *failures > 0).await?;
                     datastore.follow(&peers[upstream], false).await
                 }
             }

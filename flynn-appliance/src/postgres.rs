@@ -266,6 +266,10 @@ impl Postgres {
 
     /// Undoes what `primary` has not, and copies what has changed there.
     async fn rewind(&self, primary: &Peer, connection: &Connection) -> Result<()> {
+        // Until the primary is promoted, it has our history, and the tool would keep what only we have written.
+        while connection.ask(IS_COPY).await? == "t" {
+            sleep(RETRY).await;
+        }
         // The tool reads of which history the primary is from its last checkpoint.
         connection.run("CHECKPOINT").await?;
         self.runner.write(&self.unfinished(), "")?;
@@ -276,6 +280,11 @@ impl Postgres {
                 self.settings.conninfo(&self.id, &primary.addr)
             ),
         ];
+        // After a crash the tool first runs the server, which without our settings deletes the log that the tool needs.
+        let config = self.settings.dir.join(settings::CONFIG);
+        let config = (self.version() >= Some(15) && config.exists())
+            .then(|| format!("--config-file={}", config.display()));
+        let args = args.into_iter().chain(config);
         let program = self.program("pg_rewind")?;
         self.runner.run(&program, args).await?;
         self.runner.write(&self.data().join(STANDBY), "")?;

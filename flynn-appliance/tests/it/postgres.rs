@@ -1,13 +1,21 @@
 //! PostgreSQL in a program that embeds it.
 
 use std::{
-    fs, net::SocketAddr, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc, time::Duration,
+    fs,
+    net::SocketAddr,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    path::Path,
+    sync::Arc,
+    time::Duration,
 };
 
 use flynn_appliance::{
-    Database, Databases, Member, Postgres, PostgresDatabases, Settings, Status, Tls, cluster::Role,
+    Database, Databases, Datastore as _, Member, Postgres, PostgresDatabases, Settings, Status,
+    Stop, Tls,
+    cluster::{Peer, Role, Writes},
 };
 use flynn_discovery::{Backend, Registry, ServiceName, backend::MemoryBackend, http::Secret};
+use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::timeout;
 use tokio_postgres::{Client, NoTls, error::SqlState};
@@ -236,4 +244,60 @@ async fn a_copy_whose_upstream_lacks_the_log_that_it_needs_is_copied_anew() {
     .await;
     copy.shutdown().await;
     first.shutdown().await;
+}
+
+/// Against a server that is not promoted yet, `pg_rewind` sees one history and changes nothing.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_primary_is_repaired_only_when_its_successor_is_promoted() {
+    let dir = directory();
+    let [old, new] = [1, 2].map(|number| {
+        let dir = dir.path().join(number.to_string());
+        Postgres::new(dir, address(52, number), Secret::new(SECRET)).unwrap()
+    });
+    let peer = |server: &Postgres| {
+        let peer = json!({"id": server.id(), "addr": server.addr(), "is_online": true});
+        serde_json::from_value::<Peer>(peer).unwrap()
+    };
+    let connect = async |server: &Postgres| {
+        server.link().await.unwrap();
+        let addr = server.addr().to_string();
+        client(&addr, "flynn", SECRET).await.unwrap()
+    };
+    old.create().await.unwrap();
+    old.lead(&Writes::Alone).await.unwrap();
+    let shop = Database {
+        name: "shop".to_owned(),
+        user: "shop".to_owned(),
+        password: Secret::new("x"),
+    };
+    let databases = PostgresDatabases::new(Secret::new(SECRET));
+    databases.create(&peer(&old).addr, &shop).await.unwrap();
+    new.copy(&peer(&old), true).await.unwrap();
+    let lost = "CREATE TABLE lost (); SELECT pg_switch_wal(); INSERT INTO lost DEFAULT VALUES";
+    connect(&old).await.batch_execute(lost).await.unwrap();
+    old.stop(Stop::AtOnce).await.unwrap();
+    new.follow(&peer(&old), true).await.unwrap();
+    new.link().await.unwrap();
+
+    let inode = || fs::metadata(dir.path().join("1/data")).unwrap().ino();
+    let (successor, data) = (peer(&new), inode());
+    let mut repair = old.copy(&successor, false);
+    let early = timeout(Duration::from_secs(3), &mut repair).await;
+    assert!(early.is_err(), "it did not wait: {early:?}");
+    new.lead(&Writes::Alone).await.unwrap();
+    repair.await.unwrap();
+    assert_eq!(inode(), data, "all data were copied anew");
+    old.follow(&successor, false).await.unwrap();
+    let tables = "SELECT FROM pg_tables WHERE tablename = 'lost'";
+    assert!(
+        connect(&old)
+            .await
+            .query(tables, &[])
+            .await
+            .unwrap()
+            .is_empty()
+    );
+    for server in [old, new] {
+        server.stop(Stop::AtOnce).await.unwrap();
+    }
 }

@@ -12,6 +12,9 @@
 #                        the same on hosts in network namespaces, with addresses of their own and a firewall; as root
 #   make demo NEW=1 STORE=etcd
 #                        the same with the cluster's data in etcd, instead of the hosts' own store; zookeeper works too
+#   make demo TOPOLOGY=acme
+#                        an airline over three zones: two services, a database, the autoscaler, the dashboard, and each fault of
+#                        flynn-chaos once; needs root
 #   make stop            stop the cluster that `make demo` left running
 #   make build           release binaries of the platform, in target/release
 #   make package         the same as a Debian package, and as a tarball for other distributions, in target/dist
@@ -36,7 +39,7 @@ export CARGO_TARGET_DIR
 # Links the RocksDB that .ci/rocksdb compiled once, unless the caller brought one.
 ROCKSDB = export ROCKSDB_LIB_DIR="$${ROCKSDB_LIB_DIR:-$$(.ci/rocksdb '$(CACHE)/rocksdb')}" ROCKSDB_STATIC=1
 # The platform, the command flynn, sdutil, the jobs' shim and flynn-discoverd.
-BUILD = cargo build --locked -p flynn-distribution -p flynn-controller -p flynn-sdutil -p flynn-host -p flynn-discovery --features flynn-controller/cli,flynn-host/docker,flynn-discovery/discoverd
+BUILD = cargo build --locked -p flynn-distribution -p flynn-controller -p flynn-sdutil -p flynn-host -p flynn-discovery -p flynn-chaos --features flynn-controller/cli,flynn-host/docker,flynn-discovery/discoverd
 STARTED = export FLYNN_BUILD_STARTED=$$(date +%s.%N)
 
 .PHONY: help demo stop test upgrade-test soak sim mutants check bench build package clean
@@ -55,17 +58,17 @@ package:
 	@examples/distribution/package/build '$(CARGO_TARGET_DIR)/release' '$(CARGO_TARGET_DIR)/dist'
 
 demo:
-	@.ci/setup build demo $(if $(filter-out process,$(or $(RUNTIME),runc)),containers $(filter crun runsc docker,$(RUNTIME))) $(STORE) $(if $(HOSTS),netns)
+	@.ci/setup build demo $(if $(filter-out process,$(or $(RUNTIME),runc)),containers $(filter crun runsc docker,$(RUNTIME))) $(STORE) $(if $(HOSTS),netns) $(if $(filter acme,$(TOPOLOGY)),netns chaos)
 	@$(STARTED); $(ROCKSDB); \
 	echo "demo: compiling the platform's binaries"; $(BUILD) -p flynn-demo; \
 	export FLYNN_BUILD_FINISHED=$$(date +%s.%N); \
-	exec "$$CARGO_TARGET_DIR/debug/flynn-demo" $(if $(ONCE),--once) $(if $(NEW),--new) $(if $(RUNTIME),--runtime $(RUNTIME)) $(if $(NETWORK),--network $(NETWORK)) $(if $(STORE),--store $(STORE)) $(if $(HOSTS),--hosts $(HOSTS)) --apps examples/apps --table target/demo.json
+	exec "$$CARGO_TARGET_DIR/debug/flynn-demo" $(if $(ONCE),--once) $(if $(NEW),--new) $(if $(RUNTIME),--runtime $(RUNTIME)) $(if $(NETWORK),--network $(NETWORK)) $(if $(STORE),--store $(STORE)) $(if $(HOSTS),--hosts $(HOSTS)) $(if $(TOPOLOGY),--topology $(TOPOLOGY)) --apps examples/apps --table target/demo.json
 
 stop:
 	@exec "$$CARGO_TARGET_DIR/debug/flynn-demo" --stop
 
 test:
-	@.ci/setup build demo containers crun runsc docker etcd zookeeper test package
+	@.ci/setup build demo netns chaos containers crun runsc docker etcd zookeeper test package
 	@$(ROCKSDB); \
 	echo "test: compiling"; cargo test --locked --workspace --exclude flynn-benches --all-features --no-run; \
 	echo "test: running"; PATH="$$PATH:$(CACHE)/seaweedfs/bin" FLYNN_TEST_REQUIRE=$${FLYNN_TEST_REQUIRE:-redis,nginx,git,ssh,python,node,runc,crun,runsc,docker,etcd,zookeeper,avahi,wireguard} \
@@ -108,7 +111,7 @@ bench:
 
 # Each daemon holds a lock on its settings.
 clean:
-	@for lock in $(wildcard $(CARGO_TARGET_DIR)/demo/host*/host.toml $(CARGO_TARGET_DIR)/demo/once/host*/host.toml); do \
+	@for lock in $(wildcard $(CARGO_TARGET_DIR)/demo*/host*/host.toml $(CARGO_TARGET_DIR)/demo*/once/host*/host.toml); do \
 	    flock --nonblock "$$lock" true || { echo "clean: the demo's cluster is running: stop it with \`make stop\`; then \`make clean\` deletes it with its apps" >&2; exit 1; }; \
 	done
 	cargo clean

@@ -156,6 +156,7 @@ impl User<'_> {
             addrs: self.0.router_addrs(),
             host: format!("{other}.{}", self.0.domain()),
             path: "/".to_owned(),
+            is_tls: false,
             clients: 10,
             pause: Duration::from_millis(50),
         });

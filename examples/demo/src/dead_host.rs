@@ -31,6 +31,7 @@ pub(super) async fn kill_a_host(
         addrs: bed.router_addrs(),
         host: format!("{app}.{}", bed.domain()),
         path: "/".to_owned(),
+        is_tls: false,
         clients: 24,
         pause: Duration::from_millis(10),
     });

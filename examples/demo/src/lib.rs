@@ -1,6 +1,7 @@
 //! `make demo`: three hosts boot, apps are pushed, one is scaled, a whole host is killed under load, the power goes, a database
 //! outlives each host, and a table says how long each took. The cluster is left running for whoever wants to try it, and started again by the next `make demo`.
 
+mod acme;
 mod databases;
 mod dead_host;
 mod looking;
@@ -30,7 +31,7 @@ use self::{
     noticing::crash,
     pushing::{create, make_ssh_key, push},
     table::Table,
-    testbed::{StoreKind, Testbed, TestbedOptions, eventually, lan::Lan, load},
+    testbed::{StoreKind, Testbed, TestbedOptions, disks, eventually, lan::Lan, load},
 };
 
 /// How the demo is run.
@@ -76,6 +77,18 @@ pub struct Options {
     /// The port on each host that apps are pushed to.
     #[arg(long, default_value_t = 2222)]
     ssh_port: u16,
+    /// What is shown.
+    #[arg(long, value_enum, default_value = "samples")]
+    topology: Topology,
+}
+
+/// What is shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Topology {
+    /// Sample apps, a dead host and a power cut.
+    Samples,
+    /// An airline over three zones, its autoscaler, and each fault of flynn-chaos. It has a cluster of its own, and needs root.
+    Acme,
 }
 
 /// What hosts are.
@@ -90,6 +103,7 @@ enum Hosts {
 /// The networks of the hosts. The second one is for trying out network devices: nobody has servers there.
 const LOOPBACK: [u8; 3] = [127, 0, 0];
 const LAN: [u8; 3] = [198, 18, 0];
+const LAN_ONCE: [u8; 3] = [198, 19, 0];
 /// Who the machines belong to.
 const OWNER: &str = "demo";
 
@@ -107,6 +121,9 @@ const UNFINISHED: &str = "unfinished";
 /// What the issue of this demo promises; a run that misses it fails with `--once`.
 const FIRST_ANSWER_LIMIT_S: f64 = 10.0;
 
+/// How a shortfall begins that is only a time, which depends on the machine.
+pub const SLOW: &str = "slow";
+
 /// Runs the demo; `false` if something failed or fell short, which was said.
 pub async fn run(options: Options) -> bool {
     let shortfalls = match demo(&options).await {
@@ -119,32 +136,46 @@ pub async fn run(options: Options) -> bool {
     shortfalls.is_empty()
 }
 
-async fn demo(options: &Options) -> Result<Vec<String>> {
-    fs::create_dir_all(options.dir.join("once"))?;
-    let mut dir = fs::canonicalize(&options.dir)?;
-    let hosts = |dir: &Path| [1, 2, 3].map(|n| dir.join(format!("host{n}")));
+/// Runs the demo, and returns what fell short.
+///
+/// # Errors
+///
+/// When it could not be run to its end.
+pub async fn demo(options: &Options) -> Result<Vec<String>> {
+    fs::create_dir_all(&options.dir)?;
+    let samples = fs::canonicalize(&options.dir)?;
+    let airline = samples.with_extension("acme");
     if options.stop {
-        for dir in [&dir, &dir.join("once")] {
-            testbed::kill_all(&hosts(dir)).await?;
-            testbed::stop_services(dir)?;
+        for dir in [&samples, &airline] {
+            for dir in [dir, &dir.join("once")] {
+                stop(dir).await?;
+            }
         }
         Lan::of(OWNER, LAN).remove()?;
         say("nothing runs any more; `make demo` starts the cluster again, with its apps");
         return Ok(Vec::new());
     }
+    let is_acme = options.topology == Topology::Acme;
+    ensure!(
+        !is_acme || nix::unistd::geteuid().is_root(),
+        "the hosts of TOPOLOGY=acme have networks and disks of their own, which needs root: run this with sudo"
+    );
+    let mut dir = if is_acme { airline } else { samples };
     if options.once {
         // Nobody's apps are there.
         dir.push("once");
     }
     let is_new = options.new || options.once || !is_in_use(&dir);
     let is_in_lan = match is_new {
+        _ if is_acme => true,
         true => options.hosts == Hosts::Netns,
         false => is_in_lan(&dir),
     };
     if is_new {
+        fs::create_dir_all(&dir)?;
         testbed::kill_all(&hosts(&dir)).await?;
         testbed::clear_jobs(&hosts(&dir)).await?;
-        testbed::stop_services(&dir)?;
+        stop(&dir).await?;
         fs::remove_dir_all(&dir)?;
         fs::create_dir_all(&dir)?;
         fs::write(dir.join(UNFINISHED), "")?;
@@ -160,10 +191,22 @@ async fn demo(options: &Options) -> Result<Vec<String>> {
         !is_in_lan || (options.store.is_none() && runtime != Runtime::Docker),
         "a store or a Docker Engine on this machine is out of reach for hosts in network namespaces: leave out STORE and RUNTIME=docker"
     );
+    ensure!(
+        !is_acme || runtime != Runtime::Process,
+        "the services of TOPOLOGY=acme find each other by DNS, which needs containers: install runc, and leave out RUNTIME"
+    );
+    if is_acme {
+        hosts(&dir).iter().try_for_each(|host| disks::mount(host))?;
+    }
+    // A run that ends by itself leaves the network of a running demo alone.
+    let (owner, lan) = match options.once {
+        true => (std::process::id().to_string(), LAN_ONCE),
+        false => (OWNER.to_owned(), LAN),
+    };
     let mut bed = Testbed::open(TestbedOptions {
         dir: dir.clone(),
-        network: if is_in_lan { LAN } else { LOOPBACK },
-        lan: is_in_lan.then(|| OWNER.to_owned()),
+        network: if is_in_lan { lan } else { LOOPBACK },
+        lan: is_in_lan.then_some(owner),
         hosts: 3,
         http_port: options.http_port,
         ssh_port: options.ssh_port,
@@ -172,6 +215,10 @@ async fn demo(options: &Options) -> Result<Vec<String>> {
         store: options.store,
     })?;
     let outcome = match is_new {
+        true if is_acme => {
+            bed.use_zones(&acme::ZONES);
+            acme::show(&mut bed, options).await
+        }
         true => show(&mut bed, options).await,
         false => start_again(&mut bed, options).await.map(|()| Vec::new()),
     };
@@ -181,23 +228,43 @@ async fn demo(options: &Options) -> Result<Vec<String>> {
             dir.display()
         ));
     }
+    match outcome.is_ok() && !options.once {
+        true if is_acme => say(&acme::farewell(&bed)?),
+        true => farewell(&bed, options),
+        false => {}
+    }
     if options.once {
         bed.stop_all().await?;
+        // After a failure the disks stay, with the logs.
+        if outcome.is_ok() {
+            stop(&dir).await?;
+        }
     } else if outcome.is_ok() || !is_new {
         bed.leave_running();
         if is_new {
             fs::remove_file(dir.join(UNFINISHED))?;
         }
     }
-    if outcome.is_ok() && !options.once {
-        farewell(&bed, options);
-    }
     outcome
+}
+
+/// The data directories of the cluster in `dir`.
+fn hosts(dir: &Path) -> [PathBuf; 3] {
+    [1, 2, 3].map(|n| dir.join(format!("host{n}")))
+}
+
+/// Stops the cluster in `dir`, and keeps its data.
+async fn stop(dir: &Path) -> Result<()> {
+    testbed::kill_all(&hosts(dir)).await?;
+    testbed::stop_services(dir)?;
+    hosts(dir).iter().try_for_each(|host| disks::unmount(host))
 }
 
 /// May somebody have apps in the cluster in `dir`?
 fn is_in_use(dir: &Path) -> bool {
-    settings_path(&dir.join("host1")).exists() && !dir.join(UNFINISHED).exists()
+    let host = dir.join("host1");
+    (settings_path(&host).exists() || host.with_extension("img").exists())
+        && !dir.join(UNFINISHED).exists()
 }
 
 /// Are the hosts of the cluster in `dir` in network namespaces?

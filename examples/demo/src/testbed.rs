@@ -1,9 +1,9 @@
 //! Several hosts on one machine, each with its own directory, and a loopback address or a network namespace. The demo shows itself on
 //! them, and the distribution's tests break them.
 
+pub mod disks;
 mod engine;
 pub mod lan;
-pub mod load;
 mod processes;
 mod store;
 
@@ -33,8 +33,9 @@ use tokio::{
 };
 
 use self::lan::{Lan, checked};
-pub use self::processes::{clear_jobs, kill_all, kill_job, processes_of, rss_by_program};
+pub use self::processes::{clear_jobs, kill_all, kill_job, memory_of, rss_by_program};
 pub use self::store::StoreKind;
+pub use flynn_chaos::{load, processes::processes_of};
 
 /// Hosts on one machine.
 #[derive(Debug)]
@@ -58,6 +59,7 @@ pub struct TestHost {
     pub addr: IpAddr,
     /// Its data directory.
     pub data_dir: PathBuf,
+    zone: Option<&'static str>,
     runtime: Runtime,
     store: Option<StoreKind>,
     daemon: Option<Child>,
@@ -143,6 +145,7 @@ impl Testbed {
             hosts.push(TestHost {
                 id: id.clone(),
                 addr: settings.addr,
+                zone: None,
                 runtime: settings.runtime,
                 store: settings.store.as_ref().and_then(StoreKind::at),
                 data_dir,
@@ -165,6 +168,7 @@ impl Testbed {
             let id = HostId::parse(format!("host{n}"))?;
             Ok(TestHost {
                 addr: Ipv4Addr::new(a, b, c, n).into(),
+                zone: None,
                 runtime: options.runtime,
                 store: None,
                 data_dir: options.dir.join(id.as_str()),
@@ -195,6 +199,13 @@ impl Testbed {
     #[must_use]
     pub fn lan(&self) -> Option<&Lan> {
         self.lan.as_ref()
+    }
+
+    /// Puts the machines that are not hosts yet into these zones, one into each.
+    pub fn use_zones(&mut self, zones: &[&'static str]) {
+        for (host, zone) in self.hosts.iter_mut().zip(zones) {
+            host.zone = Some(zone);
+        }
     }
 
     /// Runs the programs of another directory from now on.
@@ -333,6 +344,7 @@ impl Testbed {
         command
             .args(["--id", host.id.as_str()])
             .args(["--tag", &format!("host={}", host.id)])
+            .args(host.zone.iter().flat_map(|zone| ["--zone", zone]))
             .args(["--runtime", runtime.get_name()])
             .args(["--network", &String::from(self.options.job_network)])
             .arg("--data-dir")

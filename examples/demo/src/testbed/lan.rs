@@ -193,6 +193,12 @@ impl Lan {
         command
     }
 
+    /// The words that run a command of a shell on a machine.
+    #[must_use]
+    pub fn shell(&self, machine: &str) -> String {
+        format!("nsenter --net={NAMESPACES}/{}", self.namespace(machine))
+    }
+
     /// Stops all that runs in the network of a machine, or lets it go on.
     ///
     /// # Errors

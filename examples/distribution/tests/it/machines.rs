@@ -228,6 +228,7 @@ fn load(cluster: &Cluster) -> Load {
         addrs: cluster.bed.router_addrs(),
         host: format!("steady.{}", cluster.bed.domain()),
         path: "/".to_owned(),
+        is_tls: false,
         clients: 12,
         pause: Duration::from_millis(200),
     })

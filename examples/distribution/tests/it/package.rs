@@ -47,7 +47,13 @@ fn a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs(_: &Shar
     };
     says(&dpkg(&["--install", &package])?, &["flynn-host init"])?;
     ensure!(dpkg(&["--verify", "flynn"])?.is_empty(), "files differ");
-    for program in ["flynn", "flynn-host", "flynn-discoverd", "sdutil"] {
+    for program in [
+        "flynn",
+        "flynn-host",
+        "flynn-chaos",
+        "flynn-discoverd",
+        "sdutil",
+    ] {
         let program = root.join("usr/bin").join(program);
         says(&run(Command::new(program).arg("--version"))?, &[" "])?;
     }

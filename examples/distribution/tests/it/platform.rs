@@ -82,6 +82,7 @@ fn load_of(cluster: &Cluster, app: &str, path: &str) -> Load {
         addrs: cluster.bed.router_addrs(),
         host: format!("{app}.{}", cluster.bed.domain()),
         path: path.to_owned(),
+        is_tls: false,
         clients: 4,
         pause: Duration::from_millis(2),
     })

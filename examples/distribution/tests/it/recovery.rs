@@ -138,6 +138,7 @@ fn a_dead_host_goes_unnoticed_and_a_power_cut_is_survived(_: &Shared) -> Result<
             addrs: cluster.bed.router_addrs(),
             host: format!("steady.{}", cluster.bed.domain()),
             path: "/".to_owned(),
+            is_tls: false,
             clients: 8,
             pause: Duration::from_millis(10),
         })

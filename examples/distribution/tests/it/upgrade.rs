@@ -53,6 +53,7 @@ fn hosts_are_upgraded_one_after_the_other_and_no_request_fails(_: &Shared) -> Re
             addrs: cluster.bed.router_addrs(),
             host: format!("hello.{}", cluster.bed.domain()),
             path: "/".to_owned(),
+            is_tls: false,
             clients: 4,
             pause: Duration::from_millis(20),
         })

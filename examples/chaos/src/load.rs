@@ -2,22 +2,25 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, LazyLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty};
+use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::{Method, Request, client::conn::http1};
 use hyper_util::rt::TokioIo;
+use rustls::{ClientConfig, RootCertStore};
 use tokio::{
+    io::{AsyncRead, AsyncWrite},
     net::TcpStream,
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
+use tokio_rustls::TlsConnector;
 
 /// What a load run saw.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -45,7 +48,7 @@ pub struct Load {
     clients: JoinSet<Client>,
 }
 
-/// One request in how many, and how often.
+/// What clients ask for, and how often.
 #[derive(Debug, Clone)]
 pub struct LoadOptions {
     /// The routers' addresses.
@@ -54,6 +57,8 @@ pub struct LoadOptions {
     pub host: String,
     /// The path.
     pub path: String,
+    /// Speak HTTPS, and trust the authorities of this machine.
+    pub is_tls: bool,
     /// Clients side by side, each with one connection.
     pub clients: usize,
     /// The pause of a client between two requests.
@@ -64,18 +69,20 @@ impl Load {
     /// Starts the clients. They end when the load is finished or dropped.
     #[must_use]
     pub fn start(options: &LoadOptions) -> Self {
+        Self::start_all([options])
+    }
+
+    /// Starts the clients of several URLs, which are reported together.
+    #[must_use]
+    pub fn start_all<'a>(all: impl IntoIterator<Item = &'a LoadOptions>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let mut clients = JoinSet::new();
-        for n in 0..options.clients {
-            let client = Client {
-                method: Method::GET,
-                address: n % options.addrs.len(),
-                options: options.clone(),
-                connection: None,
-                report: Report::default(),
-                times: Vec::new(),
-            };
-            clients.spawn(client.run(Arc::clone(&stop)));
+        for options in all {
+            for n in 0..options.clients {
+                let mut client = Client::new(Method::GET, options.clone());
+                client.address = n % options.addrs.len();
+                clients.spawn(client.run(Arc::clone(&stop)));
+            }
         }
         Self { stop, clients }
     }
@@ -133,18 +140,20 @@ pub async fn ask(method: Method, addrs: &[String], host: &str, path: &str) -> Re
         addrs: addrs.to_vec(),
         host: host.to_owned(),
         path: path.to_owned(),
+        is_tls: false,
         clients: 1,
         pause: Duration::ZERO,
     };
-    let mut client = Client {
-        method,
-        address: 0,
-        options,
-        connection: None,
-        report: Report::default(),
-        times: Vec::new(),
-    };
-    client.request().await
+    Client::new(method, options).request().await
+}
+
+/// Asks once.
+///
+/// # Errors
+///
+/// When the answer is not a 200.
+pub async fn expect_ok(options: &LoadOptions) -> Result<()> {
+    Client::new(Method::GET, options.clone()).expect_ok().await
 }
 
 #[derive(Debug)]
@@ -159,33 +168,53 @@ struct Client {
 
 /// A client gives up on a request after this long.
 const REQUEST_LIMIT: Duration = Duration::from_secs(10);
+const MAX_BODY: usize = 64 << 20;
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 /// It tries the next address after this long.
 pub const ATTEMPT_LIMIT: Duration = Duration::from_secs(2);
 
 impl Client {
+    fn new(method: Method, options: LoadOptions) -> Self {
+        Self {
+            method,
+            address: 0,
+            options,
+            connection: None,
+            report: Report::default(),
+            times: Vec::new(),
+        }
+    }
+
     async fn run(mut self, stop: Arc<AtomicBool>) -> Self {
         while !stop.load(Ordering::Relaxed) {
             let started = Instant::now();
-            let failure = match timeout(REQUEST_LIMIT, self.request()).await {
-                Ok(Ok((200, _))) => None,
-                Ok(Ok((status, body))) => Some(format!(
-                    "status {status}: {}",
-                    String::from_utf8_lossy(&body).trim()
-                )),
-                Ok(Err(error)) => Some(format!("{error:#}")),
-                Err(_) => Some(format!("no answer within {REQUEST_LIMIT:?}")),
-            };
+            let answer = self.expect_ok().await;
             self.times.push(started.elapsed());
             self.report.requests += 1;
-            if let Some(failure) = failure {
+            if let Err(error) = answer {
                 self.report.failed += 1;
-                self.report.first_failure.get_or_insert(failure);
+                self.report
+                    .first_failure
+                    .get_or_insert_with(|| format!("{error:#}"));
                 self.connection = None;
             }
             sleep(self.options.pause).await;
         }
         self
+    }
+
+    async fn expect_ok(&mut self) -> Result<()> {
+        let answer = timeout(REQUEST_LIMIT, self.request()).await;
+        let (status, body) =
+            answer.map_err(|_| anyhow!("no answer within {REQUEST_LIMIT:?}"))??;
+        if status != 200 {
+            // An app wrote this, and a terminal will show it.
+            let body = String::from_utf8_lossy(&body);
+            let start = body.chars().take_while(|letter| !letter.is_control());
+            let start: String = start.take(120).collect();
+            bail!("{} answered {status} {start}", self.options.host);
+        }
+        Ok(())
     }
 
     /// One GET. An address that refuses, breaks the connection before it has answered in full, or is silent, is left for the next:
@@ -219,10 +248,13 @@ impl Client {
             )
             .await??;
             stream.set_nodelay(true)?;
-            let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-            // Ends with the connection, whose other end `sender` is.
-            tokio::spawn(connection);
-            self.connection = Some(sender);
+            self.connection = Some(match self.options.is_tls {
+                true => {
+                    let name = self.options.host.clone().try_into()?;
+                    handshake(tls()?.connect(name, stream).await?).await?
+                }
+                false => handshake(stream).await?,
+            });
         }
         let Some(sender) = &mut self.connection else {
             bail!("not connected")
@@ -235,6 +267,30 @@ impl Client {
             .body(Empty::new())?;
         let response = sender.send_request(request).await?;
         let status = response.status().as_u16();
-        Ok((status, response.into_body().collect().await?.to_bytes()))
+        let body = Limited::new(response.into_body(), MAX_BODY).collect().await;
+        Ok((status, body.map_err(|error| anyhow!(error))?.to_bytes()))
     }
+}
+
+async fn handshake(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> Result<http1::SendRequest<Empty<Bytes>>> {
+    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    // Ends with the connection, whose other end `sender` is.
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
+fn tls() -> Result<TlsConnector> {
+    static ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        Arc::new(roots)
+    });
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(Arc::clone(&ROOTS))
+        .with_no_client_auth();
+    Ok(Arc::new(config).into())
 }

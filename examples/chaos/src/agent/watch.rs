@@ -1,0 +1,87 @@
+//! The agent that harms nothing, and tells how the cell is.
+
+use std::{collections::BTreeMap, path::Path, time::Duration};
+
+use anyhow::Result;
+use flynn_appliance::Status;
+use flynn_discovery::{
+    Backend, ServiceName,
+    backend::{Prefix, list_all},
+};
+use flynn_distribution::settings::{Settings, read_operator};
+use flynn_host::operator::Operator;
+use flynn_sched::Cluster as _;
+use futures::{StreamExt as _, stream};
+use tokio::time::sleep;
+
+use super::say;
+use crate::cell::Cell;
+
+/// Between two looks at the databases, and before a watch that broke begins again.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Prints the cell as a line of JSON, now and after each change.
+pub(super) async fn run(data_dir: &Path) -> Result<()> {
+    let urls = Settings::load(data_dir)?.discovery_urls();
+    let operator = Operator::new(urls, read_operator(data_dir)?)?;
+    let backend = &**operator.backend();
+    let hosts = operator.hosts().await?.into_iter();
+    let voters = hosts.filter(|host| ["leader", "follower"].contains(&host.raft));
+    let voters = voters.map(|host| host.id.to_string()).collect();
+    let (mut state, mut copies) = (
+        operator.cluster().snapshot().await?,
+        count_copies(backend).await?,
+    );
+    let mut states = operator.cluster().watch();
+    let mut counts = Box::pin(stream::repeat(()).then(|()| async {
+        sleep(PAUSE).await;
+        count_copies(backend).await
+    }));
+    let mut told = None;
+    loop {
+        let cell = Cell::of(&state, &voters, &copies);
+        if told.as_ref() != Some(&cell) {
+            say(&serde_json::to_string(&cell)?);
+            told = Some(cell);
+        }
+        // The store may be away: that is what experiments are about.
+        tokio::select! {
+            next = states.next() => match next {
+                Some(Ok(next)) => state = next,
+                _ => {
+                    sleep(PAUSE).await;
+                    states = operator.cluster().watch();
+                }
+            },
+            Some(counted) = counts.next() => copies = counted.unwrap_or(copies),
+        }
+    }
+}
+
+/// See [`Cell::copies`].
+async fn count_copies(backend: &dyn Backend) -> Result<BTreeMap<String, usize>> {
+    let prefix = Prefix::parse("datastores/")?;
+    let mut copies = BTreeMap::new();
+    for entry in list_all(backend, &prefix).await? {
+        let Some(name) = prefix
+            .strip(&entry.key)
+            .and_then(|key| key.strip_suffix("/state"))
+        else {
+            continue;
+        };
+        let status = Status::read(backend, &ServiceName::parse(name)?).await?;
+        let chain = status
+            .state
+            .iter()
+            .filter(|state| state.takes_writes())
+            .flat_map(|state| state.chain());
+        let running = chain.filter(|id| {
+            status
+                .peers
+                .iter()
+                .any(|peer| peer.id == **id && peer.is_online)
+        });
+        copies.insert(name.to_owned(), running.count());
+    }
+    Ok(copies)
+}

@@ -1,0 +1,5 @@
+//! `flynn-chaos`.
+
+fn main() -> std::process::ExitCode {
+    flynn_chaos::main()
+}

@@ -1,0 +1,105 @@
+//! URLs that clients ask for all through an experiment.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use flynn_controller::{
+    cli::config::Cluster,
+    model::{App, Route},
+};
+use flynn_router::Rule;
+use hyper::Uri;
+
+use crate::load::LoadOptions;
+
+#[derive(Debug, Clone)]
+pub(crate) struct Probe {
+    pub(crate) url: String,
+    /// The app that answers, and the route that leads to it.
+    pub(crate) app: App,
+    pub(crate) route: Route,
+    pub(crate) load: LoadOptions,
+}
+
+/// Each probe has so many clients, which pause between two requests: at most 60 requests a second.
+const CLIENTS: usize = 6;
+const PAUSE: Duration = Duration::from_millis(100);
+
+impl Probe {
+    /// The probe of a URL that one of these routes serves.
+    pub(crate) async fn of(url: &str, cluster: &Cluster, routes: &[(App, Route)]) -> Result<Self> {
+        let uri = url
+            .parse::<Uri>()
+            .ok()
+            .filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
+        let uri = uri.with_context(|| {
+            format!("{url} is no URL: write it as https://shop.example.com/health")
+        })?;
+        let (host, is_tls) = (
+            uri.host().unwrap_or_default(),
+            uri.scheme_str() == Some("https"),
+        );
+        let fit = |(_, route): &&(App, Route)| match &route.rule {
+            Rule::Http(rule) => {
+                let (domain, path) = (rule.domain.to_string(), rule.path.to_string());
+                let is_its = domain == host
+                    || domain
+                        .strip_prefix('*')
+                        .is_some_and(|end| host.ends_with(end));
+                (is_its && uri.path().starts_with(path.trim_end_matches('/')))
+                    .then_some((domain == host, path.len()))
+            }
+            _ => None,
+        };
+        let best = routes.iter().filter(|it| fit(it).is_some()).max_by_key(fit);
+        let (app, route) = best.with_context(|| {
+            format!("no route leads to {url}: `flynn route` lists those of an app")
+        })?;
+        let port = uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
+        let known = cluster
+            .addresses
+            .iter()
+            .filter_map(|addr| addr.rsplit_once(':'));
+        let mut addrs: Vec<String> = known.map(|(ip, _)| format!("{ip}:{port}")).collect();
+        if addrs.is_empty() {
+            let found = tokio::net::lookup_host((host, port)).await;
+            addrs.extend(found.into_iter().flatten().map(|addr| addr.to_string()));
+        }
+        ensure!(
+            !addrs.is_empty(),
+            "{host} has no address: name another URL with --probe"
+        );
+        Ok(Self {
+            url: url.to_owned(),
+            app: app.clone(),
+            route: route.clone(),
+            load: LoadOptions {
+                addrs,
+                host: host.to_owned(),
+                path: uri
+                    .path_and_query()
+                    .map_or("/", |path| path.as_str())
+                    .to_owned(),
+                is_tls,
+                clients: CLIENTS,
+                pause: PAUSE,
+            },
+        })
+    }
+
+    /// The URL of the first page behind a route.
+    pub(crate) fn url_of(route: &Route, cluster: &Cluster) -> Option<String> {
+        let Rule::Http(rule) = &route.rule else {
+            return None;
+        };
+        let (domain, path) = (&rule.domain, &rule.path);
+        let is_plain = cluster.controller_url.starts_with("http:");
+        let url = match (rule.redirect_http, cluster.domain().1) {
+            (true, Some(port)) if !is_plain => format!("https://{domain}:{port}{path}"),
+            (true, _) => format!("https://{domain}{path}"),
+            (false, Some(port)) if is_plain => format!("http://{domain}:{port}{path}"),
+            (false, _) => format!("http://{domain}{path}"),
+        };
+        (!url.contains('*')).then_some(url)
+    }
+}

@@ -1,0 +1,170 @@
+//! When the cell noticed a fault, and when its capacity was back.
+
+use std::time::Duration;
+
+use crate::{
+    cell::{Cell, Job},
+    plan::{Fault, Plan},
+};
+
+/// Follows the cell through one experiment.
+#[derive(Debug)]
+pub(crate) struct Recovery {
+    before: Cell,
+    /// The jobs that serve no more, whatever the cell still says of them.
+    harmed: Vec<Job>,
+    /// Do they serve again when the fault ends?
+    is_passing: bool,
+    /// When the cell first told that a harmed job is not up.
+    pub(crate) noticed: Option<Duration>,
+    /// Since when each service has all its jobs; `None` while some are missing.
+    pub(crate) back: Option<Duration>,
+}
+
+impl Recovery {
+    /// All times count from the fault's beginning.
+    pub(crate) fn new(before: Cell, plan: &Plan) -> Self {
+        let harmed = match plan.fault {
+            Fault::Latency | Fault::FullDisk | Fault::Clock => Vec::new(),
+            _ => plan.jobs.iter().filter(|job| job.is_up).cloned().collect(),
+        };
+        let mut recovery = Self {
+            before: before.clone(),
+            harmed,
+            is_passing: !matches!(plan.fault, Fault::Monkey | Fault::Gorilla),
+            noticed: None,
+            back: None,
+        };
+        recovery.see(Duration::ZERO, &before);
+        recovery
+    }
+
+    pub(crate) fn see(&mut self, now: Duration, cell: &Cell) {
+        let is_told_up = |job: &Job| cell.serving().any(|told| is_same_process(told, job));
+        if !self.harmed.iter().all(is_told_up) {
+            self.noticed.get_or_insert(now);
+        }
+        let is_lacking = self.lacking(cell).any(|(_, is_service)| is_service);
+        self.back = (!is_lacking).then(|| self.back.unwrap_or(now));
+    }
+
+    /// The fault has ended.
+    pub(crate) fn end(&mut self, now: Duration, cell: &Cell) {
+        if self.is_passing {
+            self.harmed.clear();
+        }
+        self.see(now, cell);
+    }
+
+    /// What is not yet as it was before.
+    pub(crate) fn outstanding(&self, cell: &Cell) -> Option<String> {
+        if let Some(host) = cell.hosts.iter().find(|host| !host.is_well) {
+            return Some(format!("{} is not well", host.id));
+        }
+        if let Some((group, _)) = self.lacking(cell).next() {
+            return Some(format!("{group} lacks jobs"));
+        }
+        // Their jobs are up long before they have caught up, and until then the next fault would be the second at once.
+        let mut copies = cell.copies.iter();
+        let (database, _) =
+            copies.find(|(name, count)| self.before.copies.get(*name) > Some(*count))?;
+        Some(format!("{database} lacks a copy"))
+    }
+
+    /// The groups that had all their jobs before and have not now, each with whether it is a service. The others run on every host.
+    fn lacking<'c>(&'c self, cell: &'c Cell) -> impl Iterator<Item = (&'c str, bool)> {
+        cell.groups.iter().filter_map(|(id, group)| {
+            let had = self.before.up_in(id).count();
+            let wanted_before = self.before.groups.get(id)?.count.unwrap_or(0) as usize;
+            // An autoscaler may have lowered the count meanwhile.
+            let wanted = group.count.map_or(had, |count| had.min(count as usize));
+            let is_harmed = |job: &Job| self.harmed.iter().any(|it| is_same_process(it, job));
+            let has = cell.up_in(id).filter(|job| !is_harmed(job)).count();
+            (had >= wanted_before && has < wanted).then_some((&*group.name, group.count.is_some()))
+        })
+    }
+}
+
+fn is_same_process(one: &Job, other: &Job) -> bool {
+    (&one.id, one.restarts) == (&other.id, other.restarts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn begin(fault: Fault) -> (Cell, Recovery) {
+        let cell = Cell::of_test(&[("shop", 1), ("shop", 2)]);
+        let plan = Plan {
+            fault,
+            target: String::new(),
+            event: String::new(),
+            harms: [].into(),
+            jobs: vec![cell.jobs[0].clone()],
+            hits_all_apps: false,
+        };
+        (cell.clone(), Recovery::new(cell, &plan))
+    }
+
+    const fn s(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn a_dead_job_is_missing_before_the_cell_knows_it() {
+        let (mut cell, mut recovery) = begin(Fault::Gorilla);
+        recovery.see(s(1), &cell);
+        assert_eq!((recovery.noticed, recovery.back), (None, None));
+        cell.jobs[0].is_up = false;
+        cell.hosts[0].is_well = false;
+        recovery.see(s(2), &cell);
+        cell.jobs.push(Job {
+            id: "new".to_owned(),
+            ..cell.jobs[1].clone()
+        });
+        recovery.see(s(3), &cell);
+        recovery.end(s(9), &cell);
+        assert_eq!((recovery.noticed, recovery.back), (Some(s(2)), Some(s(3))));
+        assert_eq!(recovery.outstanding(&cell).unwrap(), "host1 is not well");
+    }
+
+    #[test]
+    fn a_job_that_was_started_again_in_place_counts() {
+        let (mut cell, mut recovery) = begin(Fault::Monkey);
+        recovery.end(s(1), &cell);
+        assert_eq!(recovery.outstanding(&cell).unwrap(), "shop.web lacks jobs");
+        cell.jobs[0].restarts = 1;
+        recovery.see(s(2), &cell);
+        assert_eq!(
+            (recovery.back, recovery.outstanding(&cell)),
+            (Some(s(2)), None)
+        );
+    }
+
+    #[test]
+    fn a_frozen_job_counts_again_when_the_fault_ends() {
+        let (cell, mut recovery) = begin(Fault::Frozen);
+        recovery.end(s(5), &cell);
+        assert_eq!((recovery.noticed, recovery.back), (None, Some(s(5))));
+    }
+
+    #[test]
+    fn a_database_has_recovered_when_it_has_all_its_copies_again() {
+        let (mut cell, mut recovery) = begin(Fault::Clock);
+        recovery.before.copies.insert("postgres".to_owned(), 3);
+        cell.copies.insert("postgres".to_owned(), 2);
+        assert_eq!(
+            recovery.outstanding(&cell).unwrap(),
+            "postgres lacks a copy"
+        );
+    }
+
+    #[test]
+    fn a_count_that_was_lowered_is_no_loss() {
+        let (mut cell, mut recovery) = begin(Fault::Clock);
+        cell.jobs.pop();
+        cell.groups.get_mut("shop").unwrap().count = Some(1);
+        recovery.see(s(1), &cell);
+        assert_eq!(recovery.back, Some(Duration::ZERO));
+    }
+}

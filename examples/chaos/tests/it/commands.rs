@@ -1,0 +1,154 @@
+//! What keeps `flynn-chaos` from doing more harm than was asked for.
+
+use std::{fs, process::Stdio, time::Duration};
+
+use anyhow::ensure;
+use flynn_chaos::processes::processes_of;
+use flynn_demo::testbed::{Testbed, TestbedOptions, bin_dir, eventually};
+use flynn_distribution::settings::{Network, Runtime};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::Command,
+};
+
+use crate::ONE_AT_A_TIME;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn faults_stay_within_their_bounds() {
+    let _turn = ONE_AT_A_TIME.lock().await;
+    let dir = tempfile::Builder::new()
+        .prefix("flynn-it")
+        .tempdir()
+        .unwrap();
+    let mut bed = Testbed::open(TestbedOptions {
+        dir: dir.path().to_owned(),
+        network: [127, rand::random::<u8>().max(1), rand::random()],
+        lan: None,
+        hosts: 3,
+        http_port: 8080,
+        ssh_port: 2222,
+        runtime: Runtime::detect().0,
+        job_network: Network::default(),
+        store: None,
+    })
+    .unwrap();
+    bed.start_all().unwrap();
+    assert!(bed.bootstrap().output().unwrap().status.success());
+    let site = concat!(env!("CARGO_MANIFEST_DIR"), "/../apps/static-site");
+    for args in [
+        &["create", "--remote=", "shop"][..],
+        &["-a", "shop", "deploy", site],
+        &["-a", "shop", "scale", "web=3"],
+    ] {
+        let output = bed.command("flynn").args(args).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    an_app_that_has_opted_out_is_spared(&bed).await;
+    hosts_that_share_a_machine_keep_its_network_and_its_disk(&bed).await;
+    a_schedule_causes_a_fault_at_each_time(&bed).await;
+    a_host_thaws_however_the_caller_ends(&bed).await;
+    bed.stop_all().await.unwrap();
+}
+
+async fn an_app_that_has_opted_out_is_spared(bed: &Testbed) {
+    let probe = "--probe http://shop.flynn.localhost:8080/";
+    says(bed, "opt-out shop", true, "No fault hits shop").await;
+    for fault in ["monkey", "latency", "frozen"] {
+        let args = format!("run {fault} --radius 100 {probe}");
+        says(bed, &args, false, "because shop has opted out").await;
+    }
+    says(bed, "opt-in shop", true, "Faults may hit shop").await;
+    says(bed, "run monkey --dry-run", true, "allowed").await;
+    says(
+        bed,
+        "run monkey --radius 20",
+        false,
+        "--radius 34 allows that",
+    )
+    .await;
+}
+
+async fn hosts_that_share_a_machine_keep_its_network_and_its_disk(bed: &Testbed) {
+    says(
+        bed,
+        "run gorilla --radius 100",
+        false,
+        "no network of its own",
+    )
+    .await;
+    says(
+        bed,
+        "run full-disk --radius 100",
+        false,
+        "no disk of its own",
+    )
+    .await;
+}
+
+async fn a_schedule_causes_a_fault_at_each_time(bed: &Testbed) {
+    let mut schedule = chaos(bed, "schedule");
+    schedule
+        .args(["* * * * * *", "monkey"])
+        .stdout(Stdio::piped());
+    let mut schedule = schedule.spawn().unwrap();
+    let mut lines = BufReader::new(schedule.stdout.take().unwrap()).lines();
+    let mut passed = 0;
+    while passed < 2 {
+        let line = lines.next_line().await.unwrap().expect("it goes on");
+        passed += usize::from(line.starts_with("passed  a job of shop"));
+    }
+    signal(schedule.id(), Signal::SIGINT);
+    schedule.wait().await.unwrap();
+}
+
+async fn a_host_thaws_however_the_caller_ends(bed: &Testbed) {
+    let host = [bed.hosts()[2].data_dir.clone()];
+    let is_stopped = |pid: &i32| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status"));
+        status.is_ok_and(|status| status.contains("State:\tT"))
+    };
+    let becomes = async |is_frozen: bool| {
+        let look = || async {
+            ensure!(processes_of(&host).iter().any(is_stopped) == is_frozen);
+            Ok(())
+        };
+        eventually("host3 to freeze or to thaw", PATIENCE, look)
+            .await
+            .unwrap();
+    };
+    let args = "run frozen --target host3 --radius 100 --duration 600";
+    let mut run = chaos(bed, args).spawn().unwrap();
+    becomes(true).await;
+    signal(run.id(), Signal::SIGKILL);
+    run.wait().await.unwrap();
+    becomes(false).await;
+}
+
+fn chaos(bed: &Testbed, args: &str) -> Command {
+    let mut command = Command::from(bed.command("flynn-chaos"));
+    let path = format!("PATH={}:$PATH", bin_dir().display());
+    command
+        .args(args.split(' '))
+        .env("FLYNN_CHAOS_SHELL", path)
+        .env("FLYNN_CHAOS_DATA_DIR", bed.dir().join("{host}"))
+        .kill_on_drop(true);
+    command
+}
+
+async fn says(bed: &Testbed, args: &str, is_success: bool, words: &str) {
+    let output = chaos(bed, args).output().await.unwrap();
+    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let is_right = output.status.success() == is_success && said.contains(words);
+    assert!(is_right, "{args}: {}: {said}", output.status);
+}
+
+fn signal(pid: Option<u32>, signal: Signal) {
+    kill(Pid::from_raw(pid.unwrap().try_into().unwrap()), signal).unwrap();
+}

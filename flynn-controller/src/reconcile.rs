@@ -154,13 +154,8 @@ fn changes<'a>(
     let present: BTreeMap<&GroupId, &Arc<Group>> =
         groups.into_iter().map(|group| (&group.id, group)).collect();
     let mut changes = Vec::new();
-    let is_unread = |group: &GroupId| {
-        let mut ids = group.as_str().split('.');
-        let (app, release) = (ids.next(), ids.next());
-        catalog.is_unread(app.unwrap_or_default(), release.unwrap_or_default())
-    };
     for group in present.values().filter(|group| group.owner == OWNER) {
-        if !wanted.contains_key(&group.id) && !is_unread(&group.id) {
+        if !wanted.contains_key(&group.id) && !is_unread(catalog, group) {
             changes.push(Change::RemoveGroup(group.id.clone()));
         }
     }
@@ -176,7 +171,17 @@ fn changes<'a>(
     changes
 }
 
-/// The groups that are none of a formation: crons, and those that deployments have of their own.
+/// Does the group depend on a record that cannot be read? Such a group is not removed.
+fn is_unread(catalog: &Catalog, group: &Group) -> bool {
+    let meta = |key| group.spec.metadata.get(key).map_or("", String::as_str);
+    let app = meta(META_APP);
+    // A cron follows the app's current release.
+    let current = catalog.apps.get(app).and_then(|app| app.release.as_deref());
+    let current = current.filter(|_| matches!(group.kind, GroupKind::Cron(_)));
+    catalog.is_unread(app, current.unwrap_or_else(|| meta(META_RELEASE)))
+}
+
+/// The groups that belong to no formation: those of crons, release commands and canaries.
 fn others(catalog: &Catalog) -> Vec<Group> {
     let mut others = Vec::new();
     for app in catalog.apps.values() {
@@ -185,6 +190,9 @@ fn others(catalog: &Catalog) -> Vec<Group> {
         let Some(release) = release.filter(|_| !catalog.deletions.contains_key(&app.id)) else {
             continue;
         };
+        if catalog.is_unread(&app.id, &release.id) {
+            continue;
+        }
         for cron in &app.crons {
             match cron_group(app, release, &artifacts_of(catalog, release), cron) {
                 Ok(group) => others.push(group),

@@ -393,9 +393,7 @@ impl Leader {
         let mut gone: BTreeSet<GroupId> = BTreeSet::new();
         for group in runs {
             let app = group.spec.metadata.get(META_APP);
-            let has_app = app.is_some_and(|app| {
-                catalog.apps.contains_key(app) && !catalog.deletions.contains_key(app)
-            });
+            let has_app = app.is_some_and(|app| catalog.has_app(app));
             let mut jobs = state.jobs_of(&group.id).peekable();
             let has_run = jobs.peek().is_some()
                 || state

@@ -50,6 +50,12 @@ impl Catalog {
         })
     }
 
+    /// Does the app exist, and is it not being deleted? An app whose record cannot be read exists.
+    pub(crate) fn has_app(&self, app: &str) -> bool {
+        let exists = self.apps.contains_key(app) || self.unread.contains(&format!("apps/{app}"));
+        exists && !self.deletions.contains_key(app)
+    }
+
     /// Scale requests that are being carried out.
     pub fn pending_scales(&self) -> impl Iterator<Item = &Arc<ScaleRequest>> {
         self.scales

@@ -2,15 +2,21 @@
 
 use std::sync::Arc;
 
-use flynn_controller::{Catalog, Store, model::AppUpdate, reconcile::reconcile};
+use flynn_controller::{
+    Catalog, Store,
+    model::{App, AppUpdate, Cron, NewJob},
+    reconcile::reconcile,
+};
 use flynn_discovery::{
     Backend,
     backend::{Condition, Key, MemoryBackend},
 };
 use flynn_router::{DiscoveryRouteStore, RouteStore as _};
-use flynn_sched::{Group, transaction::Change};
+use flynn_sched::{Cluster as _, Group, transaction::Change};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
+
+use crate::world::{World, event_where, is_scaled, release_of, scale_to};
 
 /// As the release before this one wrote it: the app `router` with its release, and two routes.
 const BEFORE: &str = include_str!("../testdata/platform-0.json");
@@ -74,6 +80,80 @@ async fn no_job_ends_because_a_later_release_wrote_a_record_that_cannot_be_read(
         let changes = reconcile(&catalog(&later).await, &groups);
         assert_eq!(changes, [], "{key} {field}");
     }
+}
+
+#[tokio::test]
+async fn crons_and_one_off_jobs_stay_when_their_app_cannot_be_read() {
+    assert_eq!(
+        groups_after_damage(|app, _| format!("apps/{app}")).await,
+        ["cron", "run"]
+    );
+}
+
+#[tokio::test]
+async fn crons_and_one_off_jobs_stay_when_their_release_cannot_be_read() {
+    let key = |app: &str, release: &str| format!("releases/{app}/{release}");
+    assert_eq!(groups_after_damage(key).await, ["cron", "run"]);
+}
+
+/// The kinds of groups that an app with a cron and a one-off job has left, after a new leader has found this record damaged.
+async fn groups_after_damage(record: fn(&str, &str) -> String) -> Vec<String> {
+    let world = World::with_hosts(1).await;
+    let platform = &world.platform;
+    let with_release = async |name| {
+        let app = platform.create_app(App::named(name)).await.unwrap();
+        let release = platform
+            .create_release(release_of(&app, "ok"))
+            .await
+            .unwrap();
+        platform.set_release(name, &release.id).await.unwrap()
+    };
+    let (blog, shop) = (with_release("blog").await, with_release("shop").await);
+    let controller = world.controller();
+    let args = vec!["ok".to_owned()];
+    let cron = Cron {
+        schedule: "@yearly".to_owned(),
+        args: args.clone(),
+        ..Cron::default()
+    };
+    platform.put_cron("blog", cron).await.unwrap();
+    platform
+        .run(
+            "blog",
+            &NewJob {
+                args,
+                ..NewJob::default()
+            },
+        )
+        .await
+        .unwrap();
+    world
+        .until("both are in the cell", |state| state.groups().count() == 2)
+        .await;
+    controller.stop().await;
+
+    let key = Key::parse(format!(
+        "controller/state/{}",
+        record(&blog.app_id, &blog.id)
+    ))
+    .unwrap();
+    world
+        .backend
+        .put(&key, "{".into(), Condition::Any)
+        .await
+        .unwrap();
+    let _controller = world.controller();
+    // A scale takes the leader more than one pass over all apps.
+    platform.scale(scale_to(&shop, 1)).await.unwrap();
+    let mut events = world.store().watch_events(Some(0));
+    event_where(&mut events, "shop is scaled", is_scaled).await;
+
+    let state = world.cluster.snapshot().await.unwrap();
+    let kinds = state.groups().filter_map(|group| {
+        let rest = group.id.as_str().strip_prefix(&blog.app_id)?;
+        rest.split('.').nth(1).map(str::to_owned)
+    });
+    kinds.collect()
 }
 
 #[tokio::test]

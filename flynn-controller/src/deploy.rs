@@ -1,6 +1,6 @@
 //! Deployments, decided without clocks or sockets: which counts come next, whether they were reached, when to give up.
 //!
-//! A [`DeployStrategy`] says in which order jobs move; a [`Rollout`] carries it out step by step. Each step is gated by
+//! The app's strategy says in which order jobs move; a [`Rollout`] carries it out step by step. Each step is gated by
 //! health: new jobs must be up before old ones stop. A rollout that fails is taken back as a whole.
 //!
 //! ```text
@@ -21,22 +21,20 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-pub use self::{
-    observe::{JobFailure, Observed, SETTLE, TypeState, observe},
-    strategy::{
-        AllAtOnce, CANARY, DeployStrategy, InBatches, OneByOne, OneDownOneUp, STRATEGIES, strategy,
-    },
+pub(crate) use self::{
+    observe::{JobFailure, Observed, observe},
+    strategy::{CANARY, DeployStrategy, STRATEGIES},
 };
 use crate::model::{Counts, ProcessType};
 
 /// The strategy of an app that does not name one.
-pub const DEFAULT_STRATEGY: &str = "all-at-once";
+pub(crate) const DEFAULT_STRATEGY: &str = "all-at-once";
 
 /// How long a step may take if the app does not say, in seconds.
-pub const DEFAULT_TIMEOUT: u32 = 120;
+pub(crate) const DEFAULT_TIMEOUT: u32 = 120;
 
 /// How often jobs of the new release may crash before the deployment is given up.
-pub const MAX_CRASHES: u32 = 5;
+pub(crate) const MAX_CRASHES: u32 = 5;
 
 /// How far a deployment is. It is stored after each step, so that any controller can go on with it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -99,7 +97,7 @@ impl Wait {
 
 /// Counts to set, and what to wait for then.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Step {
+pub(crate) struct Step {
     /// How many jobs of the old release.
     pub old: Counts,
     /// How many jobs of the new release.
@@ -110,9 +108,9 @@ pub struct Step {
 
 /// What does not change in the course of a deployment.
 #[derive(Debug, Clone, Copy)]
-pub struct Plan<'a> {
+pub(crate) struct Plan<'a> {
     /// In which order jobs move.
-    pub strategy: &'a dyn DeployStrategy,
+    pub strategy: DeployStrategy,
     /// The counts to reach.
     pub goal: &'a Counts,
     /// How long a step may take.
@@ -125,8 +123,7 @@ pub struct Plan<'a> {
 
 /// What a rollout asks of the world. This enum is everything a deployment can do.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Action {
+pub(crate) enum Action {
     /// Set the counts of both releases to those in the rollout.
     Scale,
     /// All has moved: make the new release current.
@@ -144,7 +141,7 @@ pub enum Action {
 
 impl Rollout {
     /// Takes the state of the jobs; returns what must be done about it.
-    pub fn step(&mut self, plan: Plan<'_>, now_ms: u64, observed: &Observed) -> Action {
+    pub(crate) fn step(&mut self, plan: Plan<'_>, now_ms: u64, observed: &Observed) -> Action {
         self.has_old_served |= observed.old.values().any(|state| state.up > 0);
         let since_ms = *self.since_ms.get_or_insert(now_ms);
         if let Some(failure) = self.count_crashes(plan, observed) {

@@ -21,7 +21,7 @@ pub mod reconcile;
 pub mod secret;
 pub mod store;
 pub mod streams;
-pub mod track;
+mod track;
 
 pub use controller::{Controller, Running};
 pub use error::{Error, Result};

@@ -29,9 +29,6 @@ pub const OWNER: &str = "controller";
 /// The owner of the groups of one-off jobs.
 pub const RUN_OWNER: &str = "controller-run";
 
-/// How urgent a group of a system app is, and one of a user's app.
-pub const PRIORITIES: (u8, u8) = (90, 50);
-
 /// The group of a process type of a release.
 ///
 /// # Errors
@@ -110,7 +107,24 @@ impl Reconciler {
         groups: impl IntoIterator<Item = &'a Arc<Group>>,
     ) -> Vec<Change> {
         let wanted = self.wanted(catalog);
-        changes(catalog, wanted, groups)
+        let present: BTreeMap<&GroupId, &Arc<Group>> =
+            groups.into_iter().map(|group| (&group.id, group)).collect();
+        let mut changes = Vec::new();
+        for group in present.values().filter(|group| group.owner == OWNER) {
+            if !wanted.contains_key(&group.id) && !is_unread(catalog, group) {
+                changes.push(Change::RemoveGroup(group.id.clone()));
+            }
+        }
+        for (id, group) in wanted {
+            match present.get(&id) {
+                Some(present) if present.owner != OWNER => {
+                    tracing::warn!(group = %id, owner = %present.owner, "a group of another owner has the name of one of ours");
+                }
+                Some(present) if **present == group => {}
+                Some(_) | None => changes.push(Change::PutGroup(group)),
+            }
+        }
+        changes
     }
 
     /// The groups that the catalog asks for.
@@ -144,31 +158,6 @@ impl Reconciler {
             .chain(others.map(|group| (group.id.clone(), Arc::new(group))))
             .collect()
     }
-}
-
-fn changes<'a>(
-    catalog: &Catalog,
-    wanted: BTreeMap<GroupId, Arc<Group>>,
-    groups: impl IntoIterator<Item = &'a Arc<Group>>,
-) -> Vec<Change> {
-    let present: BTreeMap<&GroupId, &Arc<Group>> =
-        groups.into_iter().map(|group| (&group.id, group)).collect();
-    let mut changes = Vec::new();
-    for group in present.values().filter(|group| group.owner == OWNER) {
-        if !wanted.contains_key(&group.id) && !is_unread(catalog, group) {
-            changes.push(Change::RemoveGroup(group.id.clone()));
-        }
-    }
-    for (id, group) in wanted {
-        match present.get(&id) {
-            Some(present) if present.owner != OWNER => {
-                tracing::warn!(group = %id, owner = %present.owner, "a group of another owner has the name of one of ours");
-            }
-            Some(present) if **present == group => {}
-            Some(_) | None => changes.push(Change::PutGroup(group)),
-        }
-    }
-    changes
 }
 
 /// Does the group depend on a record that cannot be read? Such a group is not removed.
@@ -298,11 +287,9 @@ fn cron_group(
     })
 }
 
-fn priority(app: &App) -> u8 {
-    match app.is_system() {
-        true => PRIORITIES.0,
-        false => PRIORITIES.1,
-    }
+/// How urgent an app's groups are: the platform's own come before those of users.
+pub(crate) fn priority(app: &App) -> u8 {
+    if app.is_system() { 90 } else { 50 }
 }
 
 /// The jobs of a process type, with those of the app's `volumes` that are for it; `None` if there are to be none.
@@ -346,14 +333,10 @@ pub(crate) fn group(
             .collect();
     }
     Ok(Some(Group {
-        id: group_id(&app.id, &release.id, name)?,
-        kind,
-        spec: Arc::new(spec),
         priority: priority(app),
-        max_unavailable: None,
-        keep: None,
         scheduler: process.scheduler.clone(),
         owner: OWNER.to_owned(),
+        ..Group::new(group_id(&app.id, &release.id, name)?, kind, spec)
     }))
 }
 

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use flynn_sched::{ClusterState, Exceeded, Group, HostId, JobSpec, Phase};
+use flynn_sched::{ClusterState, Exceeded, Group, JobSpec, Phase};
 use sha2::{Digest, Sha256};
 
 use crate::{
@@ -15,20 +15,19 @@ use crate::{
 
 /// The jobs of all apps as clients see them. What a formation lacks because no host can take it is one more job, which is
 /// blocked and says why.
-pub fn jobs(state: &ClusterState) -> impl Iterator<Item = Job> {
+pub(crate) fn jobs(state: &ClusterState) -> impl Iterator<Item = Job> {
     let placed = state.jobs().filter_map(|job| describe(state, job));
     placed.chain(state.groups().filter_map(|group| blocked(state, group)))
 }
 
 /// A job of the cell as clients see it, without its name; `None` if no app owns it.
-#[must_use]
-pub fn describe(state: &ClusterState, job: &flynn_sched::Job) -> Option<Job> {
-    let lost = state
-        .host(&job.host)
-        .is_none_or(|host| host.lost_since_ms.is_some());
+pub(crate) fn describe(state: &ClusterState, job: &flynn_sched::Job) -> Option<Job> {
     let status = &job.status;
-    let (job_state, host_error) = if lost && !status.phase.is_final() {
-        (JobState::Failed, Some(lost_with(&job.host)))
+    let (job_state, host_error) = if is_lost(state, job) && !status.phase.is_final() {
+        (
+            JobState::Failed,
+            Some(format!("host {} was lost", job.host)),
+        )
     } else {
         (phase_state(status.phase, job.is_stopping), last_error(job))
     };
@@ -129,16 +128,17 @@ fn phase_state(phase: Phase, is_stopping: bool) -> JobState {
     }
 }
 
-fn lost_with(host: &HostId) -> String {
-    format!("host {host} was lost")
+/// Is the job's host lost, or gone from the cell?
+pub(crate) fn is_lost(state: &ClusterState, job: &flynn_sched::Job) -> bool {
+    let host = state.host(&job.host);
+    host.is_none_or(|host| host.lost_since_ms.is_some())
 }
 
 /// What is new: jobs whose state differs from the record, and recorded jobs that the cell has forgotten. Jobs that are not
 /// recorded yet are given their names here.
 ///
 /// `recorded` are the jobs as last announced, by UUID; `now` is when a forgotten job counts as ended.
-#[must_use]
-pub fn news(recorded: &BTreeMap<String, Job>, state: &ClusterState, now: Time) -> Vec<Job> {
+pub(crate) fn news(recorded: &BTreeMap<String, Job>, state: &ClusterState, now: Time) -> Vec<Job> {
     let mut news = Vec::new();
     let mut unnamed = Vec::new();
     for cell_job in state.jobs() {
@@ -208,14 +208,11 @@ fn with_names<'s>(
     }
     let mut taken: BTreeSet<(&str, u32)> = BTreeSet::new();
     for job in state.jobs() {
-        let is_lost = state
-            .host(&job.host)
-            .is_none_or(|host| host.lost_since_ms.is_some());
         let is_replaced = state
             .group(&job.group)
             .is_some_and(|group| !Arc::ptr_eq(&group.spec, &job.spec) && group.spec != job.spec);
         let has_left = job.status.phase.is_final()
-            || is_lost
+            || is_lost(state, job)
             || job.is_stopping
             || job.is_moving()
             || is_replaced;
@@ -248,8 +245,7 @@ fn with_names<'s>(
 }
 
 /// Has a formation the jobs it asks for, all up and none too many?
-#[must_use]
-pub fn is_settled(
+pub(crate) fn is_settled(
     state: &ClusterState,
     release: &crate::model::Release,
     counts: &crate::model::Counts,

@@ -7,9 +7,7 @@ use flynn_sched::{ClusterState, GroupId, Phase};
 use super::leader::Leader;
 use crate::{
     Error, Result,
-    deploy::{
-        Action, DEFAULT_STRATEGY, DEFAULT_TIMEOUT, Plan, Rollout, Wait, has_jobs, observe, strategy,
-    },
+    deploy::{Action, DEFAULT_TIMEOUT, DeployStrategy, Plan, Rollout, Wait, has_jobs, observe},
     model::{Deployment, DeploymentEvent, DeploymentStatus, JobState, ProcessType, Time},
     reconcile::group_id,
     store::{Catalog, DeploymentRecord},
@@ -66,12 +64,10 @@ impl Leader {
                 .await?;
             return Ok((record, None));
         };
-        let strategy = strategy(&deployment.strategy, deployment.batch_size)
-            .or_else(|| strategy(DEFAULT_STRATEGY, None))
-            .expect("the default strategy exists");
+        let strategy = DeployStrategy::named(&deployment.strategy, deployment.batch_size);
         let before = record.before.as_ref();
         let plan = Plan {
-            strategy: &*strategy,
+            strategy: strategy.unwrap_or(DeployStrategy::AllAtOnce),
             goal: &deployment.processes,
             timeout: Duration::from_secs(deployment.timeout.unwrap_or(DEFAULT_TIMEOUT).into()),
             trial: deployment
@@ -159,7 +155,7 @@ fn event(deployment: &Deployment, release: &str) -> DeploymentEvent {
     }
 }
 
-/// What to tell of a step that is over.
+/// The events of a step that is over.
 fn reached(deployment: &Deployment, step: &Rollout) -> Vec<DeploymentEvent> {
     match step.wait {
         Wait::Nothing | Wait::Canary | Wait::Trial => Vec::new(),
@@ -169,40 +165,32 @@ fn reached(deployment: &Deployment, step: &Rollout) -> Vec<DeploymentEvent> {
             job_state: Some(JobState::Down),
             ..event(deployment, &deployment.new_release)
         }],
-        Wait::Up => told(deployment, step, true, JobState::Up),
-        Wait::Down => told(deployment, step, false, JobState::Down),
+        Wait::Up => job_events(deployment, step, JobState::Up),
+        Wait::Down => job_events(deployment, step, JobState::Down),
     }
 }
 
-/// What to tell of a step that begins.
+/// The events of a step that begins.
 fn begun(deployment: &Deployment, step: &Rollout) -> Vec<DeploymentEvent> {
     match step.wait {
         Wait::Command | Wait::Canary | Wait::Trial => Vec::new(),
-        Wait::Up => told(deployment, step, true, JobState::Starting),
-        _ => told(deployment, step, false, JobState::Stopping),
+        Wait::Up => job_events(deployment, step, JobState::Starting),
+        _ => job_events(deployment, step, JobState::Stopping),
     }
 }
 
-fn told(
-    deployment: &Deployment,
-    step: &Rollout,
-    is_new: bool,
-    state: JobState,
-) -> Vec<DeploymentEvent> {
-    let release = if is_new {
-        &deployment.new_release
-    } else {
-        deployment
-            .old_release
-            .as_ref()
-            .unwrap_or(&deployment.new_release)
-    };
-    let events = step.moving.iter().map(|name| {
-        let mut event = event(deployment, release);
-        event.status = DeploymentStatus::Running;
-        event.job_type.clone_from(name);
-        event.job_state = Some(state);
-        event
+/// One event for each process type that the step moves. A step starts jobs of the new release, or stops those of the old one.
+fn job_events(deployment: &Deployment, step: &Rollout, state: JobState) -> Vec<DeploymentEvent> {
+    let old = deployment
+        .old_release
+        .as_ref()
+        .filter(|_| step.wait != Wait::Up);
+    let release = old.unwrap_or(&deployment.new_release);
+    let events = step.moving.iter().map(|name| DeploymentEvent {
+        status: DeploymentStatus::Running,
+        job_type: name.clone(),
+        job_state: Some(state),
+        ..event(deployment, release)
     });
     events.collect()
 }

@@ -7,17 +7,21 @@ use flynn_sched::{
     placement::{HostState, Need, Obstacle, obstacle},
 };
 
-use crate::{model::Release, reconcile::group_id};
+use crate::{
+    model::Release,
+    reconcile::group_id,
+    track::{is_lost, last_error},
+};
 
 /// How long a job without a health check must run before it counts as up. A job with one counts at once.
-pub const SETTLE: Duration = Duration::from_secs(3);
+const SETTLE: Duration = Duration::from_secs(3);
 
 /// How long a job that was started again must run before it counts as up.
 const SETTLE_AGAIN: Duration = Duration::from_secs(10);
 
 /// How the jobs of both releases are, by process type.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Observed {
+pub(crate) struct Observed {
     /// Those of the old release.
     pub old: BTreeMap<String, TypeState>,
     /// Those of the new release.
@@ -30,7 +34,7 @@ pub struct Observed {
 
 /// How the jobs of one type are.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TypeState {
+pub(crate) struct TypeState {
     /// How many are up, and not about to stop.
     pub up: u32,
     /// How many are not over.
@@ -60,7 +64,7 @@ impl Default for TypeState {
 
 /// What went wrong with a job.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct JobFailure {
+pub(crate) struct JobFailure {
     /// The job.
     pub job: String,
     /// How often it ended though it should run.
@@ -74,8 +78,7 @@ pub struct JobFailure {
 }
 
 /// Reads the state of both releases from the cell: of the new one the jobs whose groups have `new_id` in their names.
-#[must_use]
-pub fn observe(
+pub(crate) fn observe(
     state: &ClusterState,
     old: Option<&Release>,
     new: &Release,
@@ -120,23 +123,18 @@ fn types(
             let hosts = hosts.filter(|host| !is_barred(host)).count();
             seen.per_count = u32::try_from(hosts).unwrap_or(u32::MAX);
         }
-        for job in state.jobs_of(&group) {
-            let is_lost = state
-                .host(&job.host)
-                .is_none_or(|host| host.lost_since_ms.is_some());
-            if !is_lost {
-                // One of an earlier scale, with other tags say, is yet to be replaced.
-                let is_current =
-                    spec.is_some_and(|spec| Arc::ptr_eq(spec, &job.spec) || **spec == *job.spec);
-                look(job, is_current, now_ms, &mut seen, settles_at_ms);
-            }
+        for job in state.jobs_of(&group).filter(|job| !is_lost(state, job)) {
+            // A job from an earlier scale, with other tags say, will be replaced: it does not count as up.
+            let is_current =
+                spec.is_some_and(|spec| Arc::ptr_eq(spec, &job.spec) || **spec == *job.spec);
+            count_job(job, is_current, now_ms, &mut seen, settles_at_ms);
         }
         types.insert(name.clone(), seen);
     }
     types
 }
 
-fn look(
+fn count_job(
     job: &Job,
     is_current: bool,
     now_ms: u64,
@@ -180,7 +178,7 @@ fn look(
         seen.failures.push(JobFailure {
             job: job.id.to_string(),
             crashes,
-            cause: crate::track::last_error(job),
+            cause: last_error(job),
             exit_status: status.exit_status,
             is_never_ready: status.is_never_ready,
         });

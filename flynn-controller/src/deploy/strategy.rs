@@ -1,21 +1,47 @@
 //! In which order jobs move from the old release to the new one.
 
-use std::fmt;
-
 use super::{Step, Wait};
 use crate::model::Counts;
 
-/// In which order jobs move. Deterministic: the same counts, the same step.
-pub trait DeployStrategy: fmt::Debug + Send + Sync + 'static {
-    /// Its name on the wire.
-    fn name(&self) -> &'static str;
-
-    /// The step after these counts, which were reached; `None` when all has moved.
-    fn next(&self, goal: &Counts, old: &Counts, new: &Counts) -> Option<Step>;
+/// In which order jobs move. Deterministic: the same counts give the same step.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum DeployStrategy {
+    /// All new jobs start at once; when they are up, all old ones stop.
+    AllAtOnce,
+    /// Type by type and job by job: a new one comes up, then an old one goes.
+    OneByOne,
+    /// As `OneByOne`, so many jobs at a time.
+    InBatches(u32),
+    /// Type by type and job by job: an old one goes, then a new one comes up. For jobs of which there must not be more
+    /// than the count, such as those that hold a lock.
+    OneDownOneUp,
 }
 
-/// The names of the shipped strategies.
-pub const STRATEGIES: [&str; 5] = [
+impl DeployStrategy {
+    /// The strategy with this name on the wire, if there is one.
+    pub(crate) fn named(name: &str, batch_size: Option<u32>) -> Option<Self> {
+        Some(match name {
+            "all-at-once" | CANARY => Self::AllAtOnce,
+            "one-by-one" => Self::OneByOne,
+            "one-down-one-up" => Self::OneDownOneUp,
+            "in-batches" => Self::InBatches(batch_size.unwrap_or(DEFAULT_BATCH_SIZE)),
+            _ => return None,
+        })
+    }
+
+    /// The step after these counts, which were reached; `None` when all jobs have moved.
+    pub(crate) fn next(self, goal: &Counts, old: &Counts, new: &Counts) -> Option<Step> {
+        match self {
+            Self::AllAtOnce => all_at_once(goal, old, new),
+            Self::OneByOne => in_batches(goal, old, new, 1),
+            Self::InBatches(size) => in_batches(goal, old, new, size.max(1)),
+            Self::OneDownOneUp => one_down_one_up(goal, old, new),
+        }
+    }
+}
+
+/// The names of the strategies.
+pub(crate) const STRATEGIES: [&str; 5] = [
     "all-at-once",
     "one-by-one",
     "one-down-one-up",
@@ -23,124 +49,50 @@ pub const STRATEGIES: [&str; 5] = [
     CANARY,
 ];
 
-/// The strategy of which deployments [try a canary](crate::model::Deployment::canary) first; then they go on as [`AllAtOnce`].
-pub const CANARY: &str = "canary";
+/// The strategy that [tries a canary](crate::model::Deployment::canary) first, and then goes on as `all-at-once`.
+pub(crate) const CANARY: &str = "canary";
 
-/// The shipped strategy of this name.
-#[must_use]
-pub fn strategy(name: &str, batch_size: Option<u32>) -> Option<Box<dyn DeployStrategy>> {
-    Some(match name {
-        "all-at-once" | CANARY => Box::new(AllAtOnce),
-        "one-by-one" => Box::new(OneByOne),
-        "one-down-one-up" => Box::new(OneDownOneUp),
-        "in-batches" => Box::new(InBatches::new(
-            batch_size.unwrap_or(InBatches::DEFAULT_SIZE),
-        )),
-        _ => return None,
+const DEFAULT_BATCH_SIZE: u32 = 3;
+
+fn all_at_once(goal: &Counts, old: &Counts, new: &Counts) -> Option<Step> {
+    if goal.iter().any(|(name, count)| get(new, name) < *count) {
+        return Some(Step {
+            old: old.clone(),
+            new: merged(new, goal),
+            wait: Wait::Up,
+        });
+    }
+    old.values().any(|count| *count > 0).then(|| Step {
+        old: old.keys().map(|name| (name.clone(), 0)).collect(),
+        new: new.clone(),
+        wait: Wait::Nothing,
     })
 }
 
-/// All new jobs at once; when they are up, all old ones stop.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct AllAtOnce;
-
-impl DeployStrategy for AllAtOnce {
-    fn name(&self) -> &'static str {
-        "all-at-once"
-    }
-
-    fn next(&self, goal: &Counts, old: &Counts, new: &Counts) -> Option<Step> {
-        if goal.iter().any(|(name, count)| get(new, name) < *count) {
+fn one_down_one_up(goal: &Counts, old: &Counts, new: &Counts) -> Option<Step> {
+    for name in names(goal, old) {
+        let (wanted, has_old, has_new) = (get(goal, name), get(old, name), get(new, name));
+        let is_full = has_old + has_new >= wanted;
+        if has_old > 0 && (is_full || has_new >= wanted) {
+            return Some(Step {
+                old: with(old, name, has_old - 1),
+                new: new.clone(),
+                wait: Wait::Down,
+            });
+        }
+        if has_new < wanted {
             return Some(Step {
                 old: old.clone(),
-                new: merged(new, goal),
+                new: with(new, name, has_new + 1),
                 wait: Wait::Up,
             });
         }
-        old.values().any(|count| *count > 0).then(|| Step {
-            old: old.keys().map(|name| (name.clone(), 0)).collect(),
-            new: new.clone(),
-            wait: Wait::Nothing,
-        })
     }
-}
-
-/// Type by type and job by job: a new one comes up, then an old one goes.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct OneByOne;
-
-impl DeployStrategy for OneByOne {
-    fn name(&self) -> &'static str {
-        "one-by-one"
-    }
-
-    fn next(&self, goal: &Counts, old: &Counts, new: &Counts) -> Option<Step> {
-        roll(goal, old, new, 1)
-    }
-}
-
-/// As [`OneByOne`], several jobs at a time.
-#[derive(Debug, Clone, Copy)]
-pub struct InBatches {
-    size: u32,
-}
-
-impl InBatches {
-    /// How many jobs move at a time if nobody says.
-    pub const DEFAULT_SIZE: u32 = 3;
-
-    /// So many jobs at a time, at least one.
-    #[must_use]
-    pub fn new(size: u32) -> Self {
-        Self { size: size.max(1) }
-    }
-}
-
-impl DeployStrategy for InBatches {
-    fn name(&self) -> &'static str {
-        "in-batches"
-    }
-
-    fn next(&self, goal: &Counts, old: &Counts, new: &Counts) -> Option<Step> {
-        roll(goal, old, new, self.size)
-    }
-}
-
-/// Type by type and job by job: an old one goes, then a new one comes up. For jobs of which there must not be more than
-/// the count, such as those that hold a lock.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct OneDownOneUp;
-
-impl DeployStrategy for OneDownOneUp {
-    fn name(&self) -> &'static str {
-        "one-down-one-up"
-    }
-
-    fn next(&self, goal: &Counts, old: &Counts, new: &Counts) -> Option<Step> {
-        for name in names(goal, old) {
-            let (wanted, has_old, has_new) = (get(goal, name), get(old, name), get(new, name));
-            let is_full = has_old + has_new >= wanted;
-            if has_old > 0 && (is_full || has_new >= wanted) {
-                return Some(Step {
-                    old: with(old, name, has_old - 1),
-                    new: new.clone(),
-                    wait: Wait::Down,
-                });
-            }
-            if has_new < wanted {
-                return Some(Step {
-                    old: old.clone(),
-                    new: with(new, name, has_new + 1),
-                    wait: Wait::Up,
-                });
-            }
-        }
-        None
-    }
+    None
 }
 
 /// `batch` new jobs come up, then as many old ones go, type by type.
-fn roll(goal: &Counts, old: &Counts, new: &Counts, batch: u32) -> Option<Step> {
+fn in_batches(goal: &Counts, old: &Counts, new: &Counts, batch: u32) -> Option<Step> {
     for name in names(goal, old) {
         let (wanted, has_old, has_new) = (get(goal, name), get(old, name), get(new, name));
         // Old jobs that the new ones have replaced go first.

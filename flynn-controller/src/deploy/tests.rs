@@ -1,7 +1,7 @@
 use flynn_sched::GroupStatus;
 use proptest::prelude::*;
 
-use super::*;
+use super::{DeployStrategy::*, observe::TypeState, *};
 
 fn counts(pairs: &[(&str, u32)]) -> Counts {
     pairs
@@ -35,7 +35,7 @@ fn failure(job: &str, crashes: u32, cause: &str) -> JobFailure {
     }
 }
 
-fn plan<'a>(strategy: &'a dyn DeployStrategy, goal: &'a Counts) -> Plan<'a> {
+fn plan(strategy: DeployStrategy, goal: &Counts) -> Plan<'_> {
     Plan {
         strategy,
         goal,
@@ -90,7 +90,7 @@ fn one_by_one_moves_job_by_job_in_the_order_of_types() {
                 .collect(),
             ..Observed::default()
         };
-        match rollout.step(plan(&OneByOne, &goal), 0, &observed) {
+        match rollout.step(plan(OneByOne, &goal), 0, &observed) {
             Action::Scale => steps.push((rollout.old.clone(), rollout.new.clone(), rollout.wait)),
             action => {
                 assert_eq!(action, Action::Complete);
@@ -139,7 +139,7 @@ fn one_by_one_moves_job_by_job_in_the_order_of_types() {
 fn all_at_once_starts_all_and_then_stops_all_without_waiting() {
     let goal = counts(&[("web", 2), ("worker", 3)]);
     let mut rollout = begun(&goal);
-    let plan = plan(&AllAtOnce, &goal);
+    let plan = plan(AllAtOnce, &goal);
     let before = Observed {
         old: seen(&[("web", 2), ("worker", 3)]),
         ..Observed::default()
@@ -187,7 +187,7 @@ fn a_type_that_is_gone_from_the_new_release_is_stopped_and_one_that_is_new_is_no
             ),
             ..Observed::default()
         };
-        ends.push(rollout.step(plan(&OneByOne, &goal), 0, &observed));
+        ends.push(rollout.step(plan(OneByOne, &goal), 0, &observed));
     }
     assert!(ends.contains(&Action::Complete));
     assert_eq!(rollout.new, counts(&[("web", 1)]));
@@ -198,7 +198,7 @@ fn a_type_that_is_gone_from_the_new_release_is_stopped_and_one_that_is_new_is_no
 fn jobs_that_keep_crashing_end_it_early_with_their_hosts_words() {
     let goal = counts(&[("web", 2)]);
     let mut rollout = begun(&goal);
-    let plan = plan(&OneByOne, &goal);
+    let plan = plan(OneByOne, &goal);
     rollout.step(plan, 0, &Observed::default());
     let crashing = |restarts| {
         let mut new = seen(&[("web", 0)]);
@@ -224,7 +224,7 @@ fn jobs_that_keep_crashing_end_it_early_with_their_hosts_words() {
 fn crashes_of_replaced_jobs_are_not_forgotten() {
     let goal = counts(&[("web", 1)]);
     let mut rollout = begun(&goal);
-    let plan = plan(&AllAtOnce, &goal);
+    let plan = plan(AllAtOnce, &goal);
     rollout.step(plan, 0, &Observed::default());
     for job in 0..5_u64 {
         let mut new = seen(&[("web", 0)]);
@@ -282,7 +282,7 @@ fn too_long_a_step_ends_it_with_the_cause() {
         ),
     ] {
         let mut rollout = begun(&goal);
-        let plan = plan(&AllAtOnce, &goal);
+        let plan = plan(AllAtOnce, &goal);
         rollout.step(plan, 0, &Observed::default());
         let observed = Observed {
             new: state
@@ -310,7 +310,7 @@ fn a_program_that_never_answers_ends_it_at_once() {
     let mut rollout = begun(&Counts::new());
     let first = Plan {
         is_first: true,
-        ..plan(&AllAtOnce, &goal)
+        ..plan(AllAtOnce, &goal)
     };
     rollout.step(first, 0, &Observed::default());
     let mut new = seen(&[("web", 0)]);
@@ -352,7 +352,7 @@ fn no_job_moves_before_the_release_command_has_ended_well() {
         wait: Wait::Command,
         ..begun(&goal)
     };
-    let plan = plan(&AllAtOnce, &goal);
+    let plan = plan(AllAtOnce, &goal);
     let running = commanded(0, 0);
     assert_eq!(rollout.step(plan, 7, &running), Action::WakeAt(120_007));
     assert_eq!(rollout.step(plan, 9, &running), Action::WakeAt(120_007));
@@ -369,7 +369,7 @@ fn a_release_command_that_fails_or_takes_too_long_ends_it() {
         since_ms: Some(1),
         ..begun(&goal)
     };
-    let plan = plan(&AllAtOnce, &goal);
+    let plan = plan(AllAtOnce, &goal);
     let ends = |now_ms, observed: &Observed, what: &str| {
         let mut rollout = begun.clone();
         let reason = format!("The release command {what}. The previous release is still running.");
@@ -388,7 +388,7 @@ fn the_other_jobs_follow_when_the_canary_has_served_for_its_time() {
     let goal = counts(&[("web", 3)]);
     let plan = Plan {
         trial: Some(Duration::from_secs(60)),
-        ..plan(&AllAtOnce, &goal)
+        ..plan(AllAtOnce, &goal)
     };
     let mut rollout = Rollout {
         wait: Wait::Command,
@@ -441,11 +441,11 @@ fn old_jobs_that_stop_slowly_do_not_fail_the_new_release() {
         ..Observed::default()
     };
     assert_eq!(
-        rollout.step(plan(&OneByOne, &goal), 1, &stuck),
+        rollout.step(plan(OneByOne, &goal), 1, &stuck),
         Action::WakeAt(120_000)
     );
     assert_eq!(
-        rollout.step(plan(&OneByOne, &goal), 120_000, &stuck),
+        rollout.step(plan(OneByOne, &goal), 120_000, &stuck),
         Action::Complete
     );
 }
@@ -454,7 +454,7 @@ fn old_jobs_that_stop_slowly_do_not_fail_the_new_release() {
 fn a_rollout_survives_being_stored() {
     let goal = counts(&[("web", 2)]);
     let mut rollout = begun(&goal);
-    rollout.step(plan(&OneByOne, &goal), 7, &Observed::default());
+    rollout.step(plan(OneByOne, &goal), 7, &Observed::default());
     let stored = serde_json::to_string(&rollout).unwrap();
     assert_eq!(serde_json::from_str::<Rollout>(&stored).unwrap(), rollout);
 }
@@ -530,11 +530,11 @@ fn any_goal() -> impl Strategy<Value = Counts> {
     prop::collection::btree_map("[a-c]", 0..6_u32, 1..4)
 }
 
-fn any_strategy() -> impl Strategy<Value = Box<dyn DeployStrategy>> {
+fn any_strategy() -> impl Strategy<Value = DeployStrategy> {
     prop_oneof![
-        Just(()).prop_map(|()| Box::new(AllAtOnce) as Box<dyn DeployStrategy>),
-        Just(()).prop_map(|()| Box::new(OneByOne) as Box<dyn DeployStrategy>),
-        (0..4_u32).prop_map(|size| Box::new(InBatches::new(size)) as Box<dyn DeployStrategy>),
+        Just(AllAtOnce),
+        Just(OneByOne),
+        (0..4_u32).prop_map(InBatches)
     ]
 }
 
@@ -552,7 +552,7 @@ proptest! {
         let orderly = (0..2000).map(|i| if i % 2 == 0 { Turn::NewComesUp(0) } else { Turn::OldStops(0) });
         let mut is_complete = false;
         for turn in turns.into_iter().chain(orderly) {
-            match rollout.step(plan(&*strategy, &goal), 0, &world.observe()) {
+            match rollout.step(plan(strategy, &goal), 0, &world.observe()) {
                 Action::Complete => { is_complete = true; break; }
                 Action::Fail { reason, .. } => prop_assert!(false, "failed: {reason}"),
                 Action::Scale | Action::WakeAt(_) => {}
@@ -579,7 +579,7 @@ proptest! {
         let orderly = (0..2000).map(|i| if i % 2 == 0 { Turn::NewComesUp(0) } else { Turn::OldStops(0) });
         let mut is_complete = false;
         for turn in turns.into_iter().chain(orderly) {
-            if rollout.step(plan(&OneDownOneUp, &goal), 0, &world.observe()) == Action::Complete {
+            if rollout.step(plan(OneDownOneUp, &goal), 0, &world.observe()) == Action::Complete {
                 is_complete = true;
                 break;
             }
@@ -608,7 +608,7 @@ proptest! {
         let mut now_ms = 0;
         let mut failed = None;
         for _ in 0..2000 {
-            match rollout.step(plan(&*strategy, &goal), now_ms, &world.observe()) {
+            match rollout.step(plan(strategy, &goal), now_ms, &world.observe()) {
                 Action::Fail { reason, .. } => { failed = Some(reason); break; }
                 Action::Complete => prop_assert!(false, "completed without its jobs: {rollout:?}"),
                 Action::Scale => {}

@@ -17,7 +17,7 @@ use crate::{
         App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Place, Release, Role, Time,
         new_id,
     },
-    reconcile::{META_APP, PRIORITIES, RUN_OWNER, launched, one_off_spec, volumes_of},
+    reconcile::{META_APP, RUN_OWNER, launched, one_off_spec, priority, volumes_of},
     streams::{AttachOptions, ByteStream},
     track::{self, describe},
 };
@@ -386,22 +386,15 @@ impl Platform {
                 return Err(Error::invalid("mounts_from", why));
             }
         }
+        let id = GroupId::parse(format!("{}.run.{}", app.id, new_id()))?;
+        let kind = GroupKind::Batch {
+            count: 1,
+            retries: 0,
+        };
         Ok(Group {
-            id: GroupId::parse(format!("{}.run.{}", app.id, new_id()))?,
-            kind: GroupKind::Batch {
-                count: 1,
-                retries: 0,
-            },
-            spec: Arc::new(spec),
-            priority: if app.is_system() {
-                PRIORITIES.0
-            } else {
-                PRIORITIES.1
-            },
-            max_unavailable: None,
-            keep: None,
-            scheduler: None,
+            priority: priority(app),
             owner: RUN_OWNER.to_owned(),
+            ..Group::new(id, kind, spec)
         })
     }
 

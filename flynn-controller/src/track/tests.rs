@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
 use flynn_sched::{
-    Cluster as _, GroupId, Host, HostLink as _, JobId, JobSpec, JobStatus, LocalCluster, Resources,
-    Transaction, clock::ManualClock, cluster::Membership, transaction::Change,
+    Cluster as _, GroupId, Host, HostId, HostLink as _, JobId, JobSpec, JobStatus, LocalCluster,
+    Resources, Transaction, clock::ManualClock, cluster::Membership, transaction::Change,
 };
 
 use super::*;

@@ -32,7 +32,6 @@ enum Proof {
     ApiKey,
     Token(Arc<Token>),
     /// The receiver vouches for it, and says how it knows.
-    #[cfg(feature = "http")]
     Push(Arc<str>),
 }
 
@@ -80,7 +79,6 @@ impl Caller {
     }
 
     /// The owner of an SSH key. A key without an account is a developer of the cluster.
-    #[cfg(feature = "http")]
     pub(crate) fn with_ssh_key(key: &crate::model::Key, account: Option<&Account>) -> Self {
         let fingerprint = key.fingerprint();
         let proof = Proof::Push(format!("SSH key {fingerprint}").into());
@@ -97,7 +95,6 @@ impl Caller {
     }
 
     /// The webhook of the app with this id: at most a developer of that app, and no more than the account that set it.
-    #[cfg(feature = "http")]
     pub(crate) fn webhook(app: &str, owner: Option<&Account>) -> Self {
         let proof = Proof::Push("webhook".into());
         let (role, place) = (Role::Developer, Place::app(app));
@@ -149,7 +146,6 @@ impl Caller {
     }
 
     /// What the audit log says the caller has shown.
-    #[cfg(feature = "http")]
     pub(crate) fn credential(&self) -> String {
         match &self.proof {
             Proof::Platform | Proof::ApiKey => "API key".to_owned(),
@@ -171,7 +167,6 @@ impl Caller {
     }
 
     /// Somebody for whom the receiver asks, such as whoever pushed. Nobody else speaks for others.
-    #[cfg(feature = "http")]
     pub(crate) fn speaking_for(&self, other: &str) -> Result<Self> {
         match self.is_receiver() {
             true => Ok(Self::holder(other)),

@@ -26,7 +26,6 @@ impl Scaler {
     }
 
     /// How many whole minutes of history [`recalling`](Self::recalling) needs.
-    #[cfg(feature = "http")]
     pub(crate) const MINUTES: u32 = 5;
 
     /// A scaler that has seen these minutes already: for each its start, its jobs, and their thousandths of a processor

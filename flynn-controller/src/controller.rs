@@ -173,7 +173,7 @@ struct Work {
     claim_ttl: Duration,
     run_history: Duration,
     scale_every: Duration,
-    #[cfg_attr(not(feature = "http"), expect(dead_code, reason = "alerts need HTTP"))]
+
     alert_every: Duration,
     /// The newest state of the cell, once there is one. The API answers from it, too: it is at hand while somebody follows it.
     state: watch::Receiver<Option<Arc<ClusterState>>>,

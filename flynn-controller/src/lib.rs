@@ -1,4 +1,11 @@
 #![doc = include_str!("../README.md")]
+#![cfg_attr(
+    not(feature = "http"),
+    expect(
+        dead_code,
+        reason = "some helpers serve only the operations that need HTTP"
+    )
+)]
 
 #[cfg(feature = "http")]
 pub mod alert;

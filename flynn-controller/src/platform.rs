@@ -202,7 +202,6 @@ impl Platform {
     }
 
     /// The same platform for somebody whom the caller speaks for: only the receiver may, for whoever pushed.
-    #[cfg(feature = "http")]
     pub(crate) fn speaking_for(&self, other: &str) -> Result<Self> {
         Ok(self.for_caller(self.caller.speaking_for(other)?))
     }

@@ -50,13 +50,8 @@ mod catalog;
 mod claims;
 mod deleted;
 mod deployments;
-#[cfg_attr(
-    not(feature = "http"),
-    expect(dead_code, reason = "only the API adds and removes drains")
-)]
 pub(crate) mod drains;
 mod events;
-#[cfg(feature = "http")]
 pub(crate) mod export;
 mod formations;
 mod jobs;
@@ -194,10 +189,7 @@ impl Store {
 
     /// One artifact.
     pub async fn artifact(&self, id: &str) -> Result<Option<Artifact>> {
-        let Ok(key) = key(format_args!("state/artifacts/{id}")) else {
-            return Ok(None);
-        };
-        Ok(self.read(&key).await?.map(|stored| stored.value))
+        self.lookup(key(format!("state/artifacts/{id}"))).await
     }
 
     /// All artifacts, newest first.
@@ -217,10 +209,7 @@ impl Store {
 
     /// One formation.
     pub async fn formation(&self, app: &str, release: &str) -> Result<Option<Formation>> {
-        Ok(self
-            .find_formation(app, release)
-            .await?
-            .map(|stored| stored.value))
+        self.lookup(formations::formation_key(app, release)).await
     }
 
     /// The formations of an app, or of all, newest first.
@@ -243,7 +232,6 @@ impl Store {
     }
 
     /// The deployments of all apps, newest first.
-    #[cfg(feature = "http")]
     pub(crate) async fn all_deployments(&self) -> Result<impl Iterator<Item = Deployment>> {
         let records: Vec<DeploymentRecord> = self.list_of("deployments", None).await?;
         Ok(records.into_iter().map(|record| record.deployment))
@@ -261,10 +249,7 @@ impl Store {
 
     /// One SSH key.
     pub async fn key(&self, id: &str) -> Result<Option<model::Key>> {
-        let Ok(key) = key(format_args!("keys/{id}")) else {
-            return Ok(None);
-        };
-        Ok(self.read(&key).await?.map(|stored| stored.value))
+        self.lookup(key(format!("keys/{id}"))).await
     }
 
     /// All SSH keys, newest first.
@@ -273,7 +258,6 @@ impl Store {
     }
 
     /// The services that are registered in the same backend.
-    #[cfg(feature = "http")]
     pub(crate) fn registry(&self) -> flynn_discovery::Registry {
         flynn_discovery::Registry::new(Arc::clone(&self.backend))
     }
@@ -291,6 +275,18 @@ impl Store {
             .as_ref()
             .map(Stored::parse)
             .transpose()
+    }
+
+    /// The record at a key that was made of a caller's text. If the text is not valid in a key, there is no such record.
+    async fn lookup<T: DeserializeOwned>(&self, key: Result<Key>) -> Result<Option<T>> {
+        let Ok(key) = key else { return Ok(None) };
+        Ok(self.read(&key).await?.map(|stored| stored.value))
+    }
+
+    /// All keys under a prefix, also those of records that cannot be read.
+    async fn keys_below(&self, prefix: &Prefix) -> Result<Vec<Key>> {
+        let entries = list_all(&*self.backend, prefix).await?;
+        Ok(entries.into_iter().map(|entry| entry.key).collect())
     }
 
     /// All records under a prefix, newest first. One that cannot be read hides no other.

@@ -168,7 +168,6 @@ impl Resource {
     }
 
     /// Has an app with these variables something that leads to it, and to no other of `all`?
-    #[cfg(feature = "http")]
     pub(crate) fn is_in(&self, env: &Env, all: &[Self]) -> bool {
         let is_own = |value: &String| {
             let mut others = all.iter().filter(|other| other.id != self.id);

@@ -217,7 +217,6 @@ impl Platform {
     }
 
     /// Refuses to give the database of a deleted app to another team.
-    #[cfg(feature = "http")]
     pub(super) async fn check_same_team(&self, resource: &Resource, heir: &App) -> Result<()> {
         let mut deleted = self.store.tombstones().await?;
         deleted.retain(|it| resource.removed_at.is_some() && resource.apps.contains(&it.app.id));

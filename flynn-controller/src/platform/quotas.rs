@@ -169,7 +169,6 @@ impl Platform {
     }
 
     /// Admits a database of `apps` to each of their teams that does not have it through the apps `present` already.
-    #[cfg(feature = "http")]
     pub(super) async fn admit_database(
         &self,
         apps: &[String],

@@ -586,7 +586,6 @@ fn check_size(name: &str, spec: &JobSpec) -> Result<()> {
     }
 }
 
-#[cfg(feature = "http")]
 impl Platform {
     /// A formation of a catalog with everything it refers to, as far as the caller may see it.
     pub(crate) fn expand(
@@ -605,7 +604,6 @@ impl Platform {
     }
 }
 
-#[cfg(feature = "http")]
 fn expand(catalog: &Catalog, formation: &Formation) -> ExpandedFormation {
     let release = catalog.releases.get(&formation.release);
     let artifacts = release.iter().flat_map(|release| &release.artifacts);

@@ -176,9 +176,8 @@ impl Platform {
             )
             .await?;
         self.seal_passwords(&resource.id, &mut changed.env).await?;
-        self.store
-            .rotate_resource(&resource, number, &changed)
-            .await
+        let rotate = |it: &mut Resource| it.rotate(number, &changed.env);
+        self.store.change_resource(&resource, "", &rotate).await
     }
 
     /// Makes another server the primary of a database, and of all that share its servers.
@@ -299,7 +298,13 @@ impl Platform {
             });
         }
         self.seal_passwords(&begun.id, &mut made.env).await?;
-        let done = self.store.finish_resource(&begun, &made).await;
+        let finish = |it: &mut Resource| {
+            if it.external_id.is_empty() {
+                it.external_id.clone_from(&made.id);
+                it.env.clone_from(&made.env);
+            }
+        };
+        let done = self.store.change_resource(&begun, "", &finish).await;
         let is_needless = match &done {
             // Somebody else asked at the same time, and this provider makes a new one each time.
             Ok(done) => done.external_id != made.id,
@@ -346,7 +351,9 @@ impl Platform {
         let _admissions = self
             .admit_database(std::slice::from_ref(&app.id), present)
             .await?;
-        self.store.attach_resource(&resource, &app.id).await
+        self.store
+            .change_resource(&resource, &app.id, &|it| it.attach(&app.id))
+            .await
     }
 
     /// Takes a database away from an app. Without any other, it is removed, as by
@@ -371,7 +378,9 @@ impl Platform {
                 resource.name, app.name
             )));
         }
-        self.store.detach_resource(&resource, &app.id).await
+        self.store
+            .change_resource(&resource, &app.id, &|it| it.detach(&app.id))
+            .await
     }
 
     /// Removes a database from all apps. It can be restored for [`Volume::KEPT`](crate::model::Volume::KEPT); then its
@@ -384,7 +393,9 @@ impl Platform {
         let (_, resource) = self
             .found_resource(Role::Operator, provider, resource)
             .await?;
-        self.store.remove_resource(&resource).await
+        self.store
+            .change_resource(&resource, "", &Resource::remove)
+            .await
     }
 
     /// Purges a removed database now. This cannot be undone.
@@ -398,14 +409,8 @@ impl Platform {
             .with_all_rights()
             .user_of(&resource, &self.store.resources().await?)
             .await?;
-        if user.is_some()
-            || self
-                .store
-                .expire_resource(&resource)
-                .await?
-                .removed_at
-                .is_none()
-        {
+        let expire = self.store.change_resource(&resource, "", &Resource::expire);
+        if user.is_some() || expire.await?.removed_at.is_none() {
             let name = &resource.name;
             return Err(Error::Conflict {
                 why: format!(
@@ -442,7 +447,12 @@ impl Platform {
 
     async fn delete_resource(&self, resource: &Resource, all: &[Resource]) -> Result<()> {
         if let Some(app) = self.user_of(resource, all).await? {
-            return self.store.attach_resource(resource, &app).await.map(drop);
+            let attach = |it: &mut Resource| it.attach(&app);
+            return self
+                .store
+                .change_resource(resource, &app, &attach)
+                .await
+                .map(drop);
         }
         let provider = self.provider(&resource.provider).await?;
         delete(&self.client_of(&provider).await?, resource).await?;

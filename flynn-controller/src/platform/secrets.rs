@@ -153,7 +153,6 @@ impl Platform {
     }
 
     /// Seals the passwords among the variables that a provider has given to the database with this id.
-    #[cfg(feature = "http")]
     pub(super) async fn seal_passwords(&self, resource: &str, env: &mut Env) -> Result<()> {
         let keyring = self.store.keyring();
         for (name, value) in env.iter_mut() {
@@ -175,7 +174,6 @@ async fn unsealed(keyring: &Keyring, mut resource: Resource) -> Result<Resource>
 }
 
 /// Is the variable a password by its name, or a URL with one?
-#[cfg(feature = "http")]
 fn is_password(name: &str, value: &str) -> bool {
     let login = value.split_once("://").and_then(|it| it.1.split_once('@'));
     let words = ["PASSWORD", "PWD", "SECRET", "TOKEN", "KEY"];

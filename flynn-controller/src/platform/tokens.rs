@@ -80,7 +80,6 @@ impl Platform {
     }
 
     /// Whoever the receiver asks for: `key:<id>` is the owner of an SSH key, `webhook:<app's id>` an app's webhook.
-    #[cfg(feature = "http")]
     pub(crate) async fn pusher(&self, named: &str) -> Result<Option<Caller>> {
         if let Some(app) = named.strip_prefix("webhook:") {
             let meta = self.store.app(app).await?.unwrap_or_default().meta;

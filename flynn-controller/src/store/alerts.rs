@@ -33,7 +33,7 @@ impl Store {
     }
 
     pub(crate) async fn last_backup(&self) -> Result<Option<Time>> {
-        Ok(self.read(&key("last-backup")?).await?.map(|it| it.value))
+        self.lookup(key("last-backup")).await
     }
 
     /// The receivers of the app with this id, or of the cluster for an empty id; newest first.

@@ -2,12 +2,12 @@
 
 use flynn_discovery::backend::{Condition, Key};
 use flynn_router::Route;
-use flynn_sched::{Namespace, remote::log_drain::LogDrain};
 
 use super::{
     NewEvent, Store, Stored, Txn,
     deployments::{self, deploying_key, plan_failure},
-    key, list_all, prefix,
+    drains::{Drained, drains_prefix},
+    key, prefix,
 };
 use crate::{
     Error, Result,
@@ -171,13 +171,12 @@ impl Store {
 
     /// Makes `txn` depend on the app not being deleted meanwhile.
     pub(super) async fn expect_alive(&self, txn: &mut Txn, app: &App) -> Result<()> {
-        let mark = deletion_key(&app.id)?;
-        if self.backend.get(&mark).await?.is_some() {
+        if self.is_deleting(&app.id).await? {
             return Err(Error::Conflict {
                 why: format!("app {} is being deleted", app.name),
             });
         }
-        txn.expect(&mark, Condition::Absent);
+        txn.expect(&deletion_key(&app.id)?, Condition::Absent);
         Ok(())
     }
 
@@ -207,8 +206,8 @@ impl Store {
             self.plan_tombstone(&mut txn, &stored.value).await?;
             for kind in ["formations", "scales"] {
                 let prefix = prefix(format_args!("state/{kind}/{id}"))?;
-                for entry in list_all(&*self.backend, &prefix).await? {
-                    txn.delete(entry.key);
+                for key in self.keys_below(&prefix).await? {
+                    txn.delete(key);
                 }
             }
             let deploying = deploying_key(id)?;
@@ -251,18 +250,15 @@ impl Store {
             }
             keys.extend(self.claims_of(id).await?);
             keys.extend(self.links_of(&stored.value).await?);
-            let drains = LogDrain::of(Some(&Namespace::parse(&**id)?));
-            let drains = list_all(&*self.backend, &drains).await?;
-            keys.extend(drains.into_iter().map(|entry| entry.key));
+            let drains = drains_prefix(Drained::App(&stored.value))?;
+            keys.extend(self.keys_below(&drains).await?);
             for kind in ["state/formations", "state/scales", "jobs", "alerts/apps"] {
                 let prefix = prefix(format_args!("{kind}/{id}"))?;
-                let entries = list_all(&*self.backend, &prefix).await?;
-                keys.extend(entries.into_iter().map(|entry| entry.key));
+                keys.extend(self.keys_below(&prefix).await?);
             }
             // All at once where it fits; else what is left is removed with the app in the last change.
             let mut txn = Txn::default();
-            let mut keys = keys.into_iter();
-            for key in keys.by_ref() {
+            for key in keys {
                 txn.delete(key);
                 if txn.is_full(&self.backend.limits()) {
                     self.commit(txn.unchanged(&mark)).await?;

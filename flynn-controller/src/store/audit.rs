@@ -79,7 +79,6 @@ impl Store {
     }
 
     /// Records a request that has written no record, or was refused.
-    #[cfg(feature = "http")]
     pub(crate) async fn audit_end(&self, is_refused: bool) -> Result<()> {
         let is_missing = self.request.as_ref().is_some_and(|request| {
             let mut request = request.lock();

@@ -5,15 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use flynn_discovery::backend::{Condition, Key, list_all};
+use flynn_discovery::backend::{Condition, Key};
 use flynn_router::{Certificate, PrivateKey, Route, RouteStore as _};
-use flynn_sched::{Namespace, remote::log_drain::LogDrain};
+use flynn_sched::remote::log_drain::LogDrain;
 use serde::{Deserialize, Serialize};
 
 use super::{
     NewEvent, Store, Stored, Txn,
     apps::{app_key, name_key},
-    drains::is_copy,
+    drains::{Drained, drains_prefix, is_copy},
     formations::{formation_key, scale_event},
     key, prefix,
     releases::{index_key, last_number_key},
@@ -98,7 +98,7 @@ impl Store {
             app: app.clone(),
             deleted_at: Time::now(),
             formations,
-            drains: super::values(self.list(&drains_of(app)?).await?),
+            drains: self.drains(Drained::App(app)).await?,
             resources: Vec::new(),
         };
         txn.put(tombstone_key(&app.id)?, &tombstone);
@@ -225,7 +225,7 @@ impl Store {
             }
             self.plan_team_drains(&mut txn, app).await?;
             for drain in tombstone.drains.iter().filter(|it| !is_copy(&it.id)) {
-                txn.put(drains_of(app)?.key(&drain.id)?, drain);
+                txn.put(drains_prefix(Drained::App(app))?.key(&drain.id)?, drain);
             }
             for resource in resources {
                 self.plan_resource_change(&mut txn, resource, &app.id, &|it| it.attach(&app.id))
@@ -331,15 +331,15 @@ impl Store {
                     return Ok((txn, true));
                 };
                 txn.unchanged(&stored);
-                let routes =
-                    list_all(&*self.backend, &prefix(format!("deleted/routes/{id}"))?).await?;
-                let mut keys: Vec<Key> = routes.into_iter().map(|entry| entry.key).collect();
+                let mut keys = self
+                    .keys_below(&prefix(format!("deleted/routes/{id}"))?)
+                    .await?;
                 if self.backend.get(&app_key(id)?).await?.is_none() {
                     txn.expect(&app_key(id)?, Condition::Absent);
                     let releases = prefix(format!("state/releases/{id}"))?;
-                    for entry in list_all(&*self.backend, &releases).await? {
-                        keys.push(index_key(releases.strip(&entry.key).unwrap_or_default())?);
-                        keys.push(entry.key);
+                    for key in self.keys_below(&releases).await? {
+                        keys.push(index_key(releases.strip(&key).unwrap_or_default())?);
+                        keys.push(key);
                     }
                     keys.extend([last_number_key(id)?, secret::key_of(id)?]);
                 }
@@ -360,8 +360,4 @@ impl Store {
 
 fn tombstone_key(app: &str) -> Result<Key> {
     key(format_args!("deleted/apps/{app}"))
-}
-
-fn drains_of(app: &App) -> Result<flynn_discovery::backend::Prefix> {
-    Ok(LogDrain::of(Some(&Namespace::parse(&*app.id)?)))
 }

@@ -7,7 +7,7 @@ use flynn_discovery::backend::{Condition, Key, Revision};
 use super::{
     MAX_FINISHED_DEPLOYMENTS, NewEvent, Store, Stored, Txn,
     claims::claim_key,
-    formations::{check_types, formation_key, scale_event},
+    formations::{check_types, empty_formation, formation_key, scale_event},
     key, prefix,
 };
 use crate::{
@@ -78,16 +78,10 @@ impl Store {
                 Some(old) => self.find_formation(&app.id, old).await?,
                 None => None,
             };
-            match (&old, &app.release) {
-                (Some(old), _) => {
-                    txn.unchanged(old);
-                }
-                (None, Some(current)) => {
-                    txn.expect(&formation_key(&app.id, current)?, Condition::Absent);
-                }
-                (None, None) => {}
-            }
-            let present = old.as_ref().map(|old| old.value.clone());
+            if let Some(current) = &app.release {
+txn.unchanged_or_absent(&formation_key(&app.id, current)?, old.as_ref());
+}
+let present = old.as_ref().map(|old| old.value.clone());
             let next = self.next_formation(app).await?;
             let mut record = plan(app, &release.value, present, next, first);
             if let Some(new) = self.find_formation(&app.id, &release.value.id).await?
@@ -364,21 +358,10 @@ impl Store {
         let app = &deployment.app;
         let key = formation_key(app, release)?;
         let now = Time::now();
-        let mut formation = match self.find_formation(app, release).await? {
-            Some(stored) => {
-                txn.unchanged(&stored);
-                stored.value
-            }
-            None => {
-                txn.expect(&key, Condition::Absent);
-                Formation {
-                    app: app.clone(),
-                    release: release.to_owned(),
-                    created_at: Some(now),
-                    ..Formation::default()
-                }
-            }
-        };
+        let stored = self.find_formation(app, release).await?;
+        txn.unchanged_or_absent(&key, stored.as_ref());
+        let mut formation =
+            stored.map_or_else(|| empty_formation(app, release, now), |it| it.value);
         if release == deployment.new_release {
             formation.tags = deployment.tags.clone();
         }

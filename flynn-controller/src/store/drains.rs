@@ -155,7 +155,7 @@ fn event(kind: EventKind, drain: &LogDrain) -> NewEvent {
     NewEvent::new(kind, &drain.app, &drain.id, &drain)
 }
 
-fn drains_prefix(of: Drained<'_>) -> Result<Prefix> {
+pub(super) fn drains_prefix(of: Drained<'_>) -> Result<Prefix> {
     Ok(match of {
         Drained::App(app) => LogDrain::of(Some(&Namespace::parse(&*app.id)?)),
         Drained::Team(team) => prefix(format_args!("people/drains/{team}"))?,

@@ -23,7 +23,7 @@ const KEY: &str = "metrics/otlp";
 
 impl Store {
     pub(crate) async fn export(&self) -> Result<Option<Export>> {
-        Ok(self.read(&key(KEY)?).await?.map(|stored| stored.value))
+        self.lookup(key(KEY)).await
     }
 
     /// Replaces the export, or ends it.

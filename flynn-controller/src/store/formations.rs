@@ -45,15 +45,9 @@ impl Store {
             self.expect_not_deploying(&mut txn, &app, &release.value.id)
                 .await?;
             txn.expect(&release.key, Condition::Present);
-            let stored = self.find_formation(&app.id, &release.value.id).await?;
+
             let request = self
-                .plan_scale(
-                    &mut txn,
-                    &app,
-                    &release.value,
-                    stored.as_ref(),
-                    request.clone(),
-                )
+                .plan_scale(&mut txn, &app, &release.value, request.clone())
                 .await?;
             Ok((txn, request))
         })
@@ -66,20 +60,16 @@ impl Store {
         txn: &mut Txn,
         app: &App,
         release: &Release,
-        stored: Option<&Stored<Formation>>,
+
         mut request: ScaleRequest,
     ) -> Result<ScaleRequest> {
         let counts = request.new_processes.iter().flat_map(Counts::keys);
         let tags = request.new_tags.iter().flat_map(|tags| tags.keys());
         check_types(release, counts.chain(tags).chain(&request.restart))?;
         let now = Time::now();
-        let mut formation = stored.map_or_else(
-            || Formation {
-                app: app.id.clone(),
-                release: release.id.clone(),
-                created_at: Some(now),
-                ..Formation::default()
-            },
+        let stored = self.find_formation(&app.id, &release.id).await?;
+        let mut formation = stored.as_ref().map_or_else(
+            || empty_formation(&app.id, &release.id, now),
             |stored| stored.value.clone(),
         );
         request.app.clone_from(&app.id);
@@ -105,22 +95,13 @@ impl Store {
         self.guard_critical(app, release, &formation).await?;
 
         let last_key = scale_key(&app.id, &release.id)?;
-        match self.read::<ScaleRequest>(&last_key).await? {
-            Some(last) => {
-                txn.unchanged(&last);
-                if last.value.state == ScaleState::Pending {
-                    cancel(txn, last.value, now);
-                }
-            }
-            None => {
-                txn.expect(&last_key, Condition::Absent);
-            }
+        let last = self.read::<ScaleRequest>(&last_key).await?;
+        txn.unchanged_or_absent(&last_key, last.as_ref());
+        if let Some(last) = last.filter(|last| last.value.state == ScaleState::Pending) {
+            cancel(txn, last.value, now);
         }
         let formation_key = formation_key(&app.id, &release.id)?;
-        match stored {
-            Some(stored) => txn.unchanged(stored),
-            None => txn.expect(&formation_key, Condition::Absent),
-        };
+        txn.unchanged_or_absent(&formation_key, stored.as_ref());
         let scale = Scale {
             prev_processes: request.old_processes.clone().unwrap_or_default(),
             processes: formation.processes.clone(),
@@ -281,6 +262,15 @@ fn cancel(txn: &mut Txn, mut request: ScaleRequest, now: Time) {
     request.updated_at = Some(now);
     for kind in [EventKind::ScaleRequestCancelation, EventKind::ScaleRequest] {
         txn.event(NewEvent::new(kind, &request.app, &request.id, &request));
+    }
+}
+
+pub(super) fn empty_formation(app: &str, release: &str, now: Time) -> Formation {
+    Formation {
+        app: app.to_owned(),
+        release: release.to_owned(),
+        created_at: Some(now),
+        ..Formation::default()
     }
 }
 

@@ -3,7 +3,7 @@
 use flynn_discovery::backend::{Condition, Key};
 use flynn_sched::{Namespace, remote::network::NetworkKey};
 
-use super::{Outcome, Store, Txn, list_all};
+use super::{Outcome, Store, Txn};
 use crate::{Error, Result, model::App};
 
 impl Store {
@@ -88,9 +88,10 @@ impl Store {
     }
 
     async fn linked(&self, app: &App) -> Result<Vec<Namespace>> {
-        let entries = list_all(&*self.backend, &NetworkKey::links(&namespace(app)?)).await?;
-        let keys = entries.iter().map(|entry| NetworkKey::parse(&entry.key));
-        let others = keys.filter_map(|key| match key {
+        let keys = self
+            .keys_below(&NetworkKey::links(&namespace(app)?))
+            .await?;
+        let others = keys.iter().filter_map(|key| match NetworkKey::parse(key) {
             Some(NetworkKey::Link(_, other)) => Some(other),
             _ => None,
         });

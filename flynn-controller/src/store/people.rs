@@ -5,7 +5,13 @@ use flynn_discovery::backend::Key;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{NewEvent, Store, Txn, key, prefix, quotas::quota_key, values};
+use super::{
+    NewEvent, Store, Txn,
+    drains::{Drained, drains_prefix},
+    key, prefix,
+    quotas::quota_key,
+    values,
+};
 use crate::{
     Error, Result,
     model::{self, Account, EventKind, Team, Token},
@@ -51,10 +57,7 @@ impl AccountRecord {
 
 impl Store {
     pub(crate) async fn account(&self, name: &str) -> Result<Option<AccountRecord>> {
-        let Ok(key) = account_key(name) else {
-            return Ok(None);
-        };
-        Ok(self.read(&key).await?.map(|stored| stored.value))
+        self.lookup(account_key(name)).await
     }
 
     /// All accounts, newest first.
@@ -135,10 +138,7 @@ impl Store {
 
     /// One team.
     pub async fn team(&self, name: &str) -> Result<Option<Team>> {
-        let Ok(key) = team_key(name) else {
-            return Ok(None);
-        };
-        Ok(self.read(&key).await?.map(|stored| stored.value))
+        self.lookup(team_key(name)).await
     }
 
     /// All teams, newest first.
@@ -159,11 +159,11 @@ impl Store {
 
     pub(crate) async fn delete_team(&self, name: &str) -> Result<()> {
         let mut txn = Txn::default();
-        for drain in self
-            .list::<Value>(&prefix(format!("people/drains/{name}"))?)
+        for key in self
+            .keys_below(&drains_prefix(Drained::Team(name))?)
             .await?
         {
-            txn.delete(drain.key);
+            txn.delete(key);
         }
         txn.delete(team_key(name)?)
             .delete(quota_key(name)?)

@@ -1,6 +1,6 @@
 //! The quotas of teams.
 
-use flynn_discovery::backend::{Condition, Key};
+use flynn_discovery::backend::Key;
 use flynn_sched::GroupId;
 use serde::{Deserialize, Serialize};
 
@@ -49,10 +49,7 @@ impl Store {
         self.change(team, || async {
             let mut txn = Txn::default();
             let stored = self.read::<QuotaRecord>(&key).await?;
-            match &stored {
-                Some(stored) => txn.unchanged(stored),
-                None => txn.expect(&key, Condition::Absent),
-            };
+            txn.unchanged_or_absent(&key, stored.as_ref());
             let before = stored.map(|stored| stored.value).unwrap_or_default();
             let mut after = before.clone();
             change(&mut after);

@@ -126,10 +126,7 @@ impl Store {
             }
             let last_number = last_number_key(&app.id)?;
             let last = self.read::<u64>(&last_number).await?;
-            match &last {
-                Some(last) => txn.unchanged(last),
-                None => txn.expect(&last_number, Condition::Absent),
-            };
+            txn.unchanged_or_absent(&last_number, last.as_ref());
             let number = last.map_or(0, |last| last.value) + 1;
             release.number = Some(number);
             let current = self.release(app.release.as_deref().unwrap_or_default());

@@ -6,7 +6,6 @@ use super::{NewEvent, Store, Stored, Txn, key, prefix, values};
 use crate::{
     Error, Result,
     model::{EventKind, Provider, Resource, Time},
-    provider::Database,
 };
 
 impl Store {
@@ -20,7 +19,7 @@ impl Store {
     /// # Errors
     ///
     /// [`Error::Exists`] when another one has the name.
-    pub async fn add_provider(&self, provider: Provider) -> Result<Provider> {
+    pub(crate) async fn add_provider(&self, provider: Provider) -> Result<Provider> {
         let path = key(format_args!("providers/{}", provider.name))?;
         self.change(&provider.name, || async {
             let mut txn = Txn::default();
@@ -54,7 +53,11 @@ impl Store {
     /// # Errors
     ///
     /// [`Error::Exists`] when another one has the name.
-    pub async fn begin_resource(&self, wanted: Resource, is_named: bool) -> Result<Resource> {
+    pub(crate) async fn begin_resource(
+        &self,
+        wanted: Resource,
+        is_named: bool,
+    ) -> Result<Resource> {
         self.change(&wanted.name, || async {
             let mut resource = wanted.clone();
             let mut number = 1;
@@ -86,70 +89,12 @@ impl Store {
         .await
     }
 
-    /// Records what the provider made of a database that was begun. What is on record already stays.
+    /// Changes a database, and returns it. The event is about `app`, which may be empty.
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`] when it was forgotten meanwhile.
-    pub async fn finish_resource(&self, begun: &Resource, made: &Database) -> Result<Resource> {
-        self.plan_change(begun, "", &|resource| {
-            if resource.external_id.is_empty() {
-                resource.external_id.clone_from(&made.id);
-                resource.env.clone_from(&made.env);
-            }
-        })
-        .await
-    }
-
-    /// Records the variables of a database after the change of its password that has this number.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
-    pub async fn rotate_resource(
-        &self,
-        resource: &Resource,
-        number: u32,
-        changed: &Database,
-    ) -> Result<Resource> {
-        self.plan_change(resource, "", &|it| it.rotate(number, &changed.env))
-            .await
-    }
-
-    /// Gives a database to an app; one that was removed is restored for it.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`]; [`Error::Conflict`] while the app is being deleted.
-    pub async fn attach_resource(&self, resource: &Resource, app: &str) -> Result<Resource> {
-        self.plan_change(resource, app, &|it| it.attach(app)).await
-    }
-
-    /// Takes a database away from an app. Without any other, it is removed.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
-    pub async fn detach_resource(&self, resource: &Resource, app: &str) -> Result<Resource> {
-        self.plan_change(resource, app, &|it| it.detach(app)).await
-    }
-
-    /// Removes a database from all apps.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
-    pub async fn remove_resource(&self, resource: &Resource) -> Result<Resource> {
-        self.plan_change(resource, "", &Resource::remove).await
-    }
-
-    /// Ends the week of a removed database now.
-    #[cfg(feature = "http")]
-    pub(crate) async fn expire_resource(&self, resource: &Resource) -> Result<Resource> {
-        self.plan_change(resource, "", &Resource::expire).await
-    }
-
-    async fn plan_change(
+    /// [`Error::NotFound`]; [`Error::Conflict`] if the change gives the database to an app that is being deleted.
+    pub(crate) async fn change_resource(
         &self,
         resource: &Resource,
         app: &str,
@@ -212,7 +157,7 @@ impl Store {
     }
 
     /// Forgets a database that its provider does not have any more.
-    pub async fn forget_resource(&self, resource: &Resource) -> Result<()> {
+    pub(crate) async fn forget_resource(&self, resource: &Resource) -> Result<()> {
         let path = resource_key(&resource.name)?;
         self.change(&resource.name, || async {
             let mut txn = Txn::default();

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use flynn_discovery::{
-    backend::{Compare, Condition, Key, Limits, Op, Revision},
+    backend::{Compare, Condition, Key, Limits, Op},
     rewritten,
 };
 use flynn_router::RouteChange;
@@ -48,6 +48,21 @@ impl Txn {
         self.expect(&stored.key, Condition::Version(stored.version))
     }
 
+    /// The key must still be as it was read: with this record, or absent.
+    pub(super) fn unchanged_or_absent<T>(
+        &mut self,
+        key: &Key,
+        stored: Option<&Stored<T>>,
+    ) -> &mut Self
+    where
+        T: Serialize + DeserializeOwned,
+    {
+        match stored {
+            Some(stored) => self.unchanged(stored),
+            None => self.expect(key, Condition::Absent),
+        }
+    }
+
     pub(super) fn put(&mut self, key: Key, value: &impl Serialize) -> &mut Self {
         let value = serde_json::to_vec(value).expect("the model is JSON");
         self.ops.insert(key.clone(), Op::put(key, value));
@@ -89,8 +104,7 @@ impl Txn {
         self.ops.is_empty() && self.events.is_empty()
     }
 
-    /// What it writes.
-    fn changes(&self) -> Vec<Op> {
+    fn writes(&self) -> Vec<Op> {
         let written = self.ops.values().cloned().map(|op| match op {
             Op::Put { key, value, lease } => {
                 let value = match self.read.get(&key) {
@@ -172,20 +186,16 @@ impl Store {
 
     /// Makes a change, with its record in the audit log if a request asks for it.
     pub(super) async fn commit(&self, txn: &Txn) -> Result<Outcome> {
-        let (mut changes, mut events) = (txn.changes(), txn.events.clone());
-        let Some((key, record)) = self.audit_record(&txn.changed)? else {
-            return self
-                .commit_with_events(&txn.compares, changes, &events)
-                .await;
-        };
-        let json = serde_json::to_vec(&record).expect("the model is JSON");
-        changes.push(Op::put(key, json));
-        events.push(NewEvent::new(EventKind::Audit, "", &record.id, &record));
-        let outcome = self
-            .commit_with_events(&txn.compares, changes, &events)
-            .await?;
-        if let Outcome::Done(_) = outcome {
-            self.audit_written(&record);
+        let (mut ops, mut events) = (txn.writes(), txn.events.clone());
+        let audit = self.audit_record(&txn.changed)?;
+        if let Some((key, record)) = &audit {
+            let json = serde_json::to_vec(record).expect("the model is JSON");
+            ops.push(Op::put(key.clone(), json));
+            events.push(NewEvent::new(EventKind::Audit, "", &record.id, record));
+        }
+        let outcome = self.commit_with_events(&txn.compares, ops, &events).await?;
+        if let (Outcome::Done(_), Some((_, record))) = (&outcome, &audit) {
+            self.audit_written(record);
         }
         Ok(outcome)
     }
@@ -250,7 +260,7 @@ impl Store {
             }
             match self.backend.commit(compares, ops).await {
                 Ok(revision) => {
-                    sequence.known = Some((next, version(revision)));
+                    sequence.known = Some((next, Condition::Version(revision)));
                     return Ok(Outcome::Done(events));
                 }
                 Err(flynn_discovery::Error::Conflict { key }) => {
@@ -300,7 +310,7 @@ fn unknown() -> Error {
 }
 
 /// Waits a little before the next attempt, longer and more randomly the more there were.
-pub(super) async fn pause(attempt: usize) {
+async fn pause(attempt: usize) {
     if attempt == 0 {
         return;
     }
@@ -311,8 +321,4 @@ pub(super) async fn pause(attempt: usize) {
 
 pub(super) fn event_key(id: u64) -> Result<Key> {
     key(format_args!("events/{id:020}"))
-}
-
-fn version(revision: Revision) -> Condition {
-    Condition::Version(revision)
 }

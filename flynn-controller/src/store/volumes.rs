@@ -85,10 +85,7 @@ impl Store {
     ) -> Result<Vec<Volume>> {
         let own = volumes_key(app)?;
         let stored = self.read::<Vec<Volume>>(&own).await?;
-        match &stored {
-            Some(stored) => txn.unchanged(stored),
-            None => txn.expect(&own, Condition::Absent),
-        };
+        txn.unchanged_or_absent(&own, stored.as_ref());
         let before = stored.map(|stored| stored.value).unwrap_or_default();
         let mut after = before.clone();
         change(&mut after)?;

@@ -11,7 +11,7 @@ pub(crate) mod ledger;
 mod network;
 pub(crate) mod rules;
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use async_trait::async_trait;
 use flynn_sched::remote::log_drain::{Resource, Server};
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 pub use self::network::NetworkCourier;
 use crate::model::{Alert, Time};
 
-/// Delivers messages. With the feature `alerts`, `NetworkCourier` is one.
+/// Sends alerts and metrics to the receivers that users name. With the feature `alerts`, `NetworkCourier` is one.
 #[async_trait]
 pub trait Courier: fmt::Debug + Send + Sync + 'static {
     /// Sends one message. A receiver that `is_of_app` was named by a user who must not reach the inside of the cell.
@@ -30,6 +30,29 @@ pub trait Courier: fmt::Debug + Send + Sync + 'static {
     ///
     /// A sentence for the receiver's owner. It holds no credential, and no text of the receiver.
     async fn send(&self, to: &Target, is_of_app: bool, message: &Message) -> Result<(), String>;
+
+    /// Posts metrics with these headers. It must refuse the cell's own addresses.
+    ///
+    /// # Errors
+    ///
+    /// As [`send`](Self::send).
+    async fn post(
+        &self,
+        to: &Resource,
+        headers: &[(String, String)],
+        body: Vec<u8>,
+    ) -> Result<(), String>;
+}
+
+/// Gives up on a courier's call after 20 s: clients of the controller wait for 30 s.
+pub(crate) async fn within_deadline(
+    call: impl Future<Output = Result<(), String>>,
+) -> Result<(), String> {
+    const DEADLINE: Duration = Duration::from_secs(20);
+    let late = |_| Err(format!("no answer within {} s", DEADLINE.as_secs()));
+    tokio::time::timeout(DEADLINE, call)
+        .await
+        .unwrap_or_else(late)
 }
 
 /// Where messages go. `Debug` leaves out everything: paths hold tokens.

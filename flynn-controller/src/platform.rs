@@ -32,6 +32,8 @@ mod routes;
 mod secrets;
 mod share;
 mod tokens;
+#[cfg(feature = "http")]
+mod url;
 mod volumes;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
@@ -78,8 +80,7 @@ pub struct Platform {
     credentials: Option<flynn_discovery::Credentials>,
     #[cfg(feature = "http")]
     courier: Option<Arc<dyn crate::alert::Courier>>,
-    #[cfg(feature = "http")]
-    egress: Option<Arc<dyn crate::metrics::Egress>>,
+
     default_route_domain: Option<Arc<str>>,
     auto_tls: Option<Domain>,
 }
@@ -99,8 +100,7 @@ impl Platform {
             credentials: None,
             #[cfg(feature = "http")]
             courier: None,
-            #[cfg(feature = "http")]
-            egress: None,
+
             default_route_domain: None,
             auto_tls: None,
         }
@@ -158,19 +158,11 @@ impl Platform {
         self
     }
 
-    /// With a way to send alerts; without it, problems are only listed.
+    /// With a way to send alerts and to push metrics. Without it, problems are only listed, and nothing is pushed.
     #[cfg(feature = "http")]
     #[must_use]
     pub fn with_courier(mut self, courier: Arc<dyn crate::alert::Courier>) -> Self {
         self.courier = Some(courier);
-        self
-    }
-
-    /// With the way to a receiver of OTLP; without it, no metrics are pushed.
-    #[cfg(feature = "http")]
-    #[must_use]
-    pub fn with_egress(mut self, egress: Arc<dyn crate::metrics::Egress>) -> Self {
-        self.egress = Some(egress);
         self
     }
 

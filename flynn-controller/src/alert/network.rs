@@ -40,7 +40,7 @@ use tokio::{
 };
 
 use super::{Courier, Message, Target};
-use crate::{metrics::Egress, model::new_id};
+use crate::model::new_id;
 
 /// Sends alerts, and metrics by OTLP, from this process. Receivers are kept out of the cell as those of log drains are.
 #[derive(Debug)]
@@ -102,29 +102,17 @@ impl NetworkCourier {
 }
 
 #[async_trait]
-impl Egress for NetworkCourier {
+impl Courier for NetworkCourier {
     async fn post(
         &self,
         to: &Resource,
         headers: &[(String, String)],
         body: Vec<u8>,
     ) -> Result<(), String> {
-        match timeout(
-            POST_DEADLINE,
-            self.exchange(to, Method::POST, headers, body),
-        )
-        .await
-        {
-            Ok(sent) => sent.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("no answer within {} s", POST_DEADLINE.as_secs())),
-        }
+        let sent = self.exchange(to, Method::POST, headers, body).await;
+        sent.map_err(|error| error.to_string())
     }
-}
 
-const POST_DEADLINE: Duration = Duration::from_secs(20);
-
-#[async_trait]
-impl Courier for NetworkCourier {
     async fn send(&self, to: &Target, is_of_app: bool, message: &Message) -> Result<(), String> {
         let sent = match to {
             Target::Webhook(to) => {

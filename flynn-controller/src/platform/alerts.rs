@@ -6,21 +6,17 @@ mod watch;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::timeout;
 
 use super::{
     Platform,
-    drains::{MAX_AUTHORITY_BYTES, MAX_TEXT_BYTES},
+    url::{MAX_AUTHORITY_BYTES, MAX_URL_BYTES},
 };
 use crate::{
     Error, Result,
-    alert::{Message, Notice, Target, ledger::Ledger, rules},
+    alert::{Message, Notice, Target, ledger::Ledger, rules, within_deadline},
     model::{Alert, AlertReceiver, Alerts, App, NewAlertReceiver, Place, Role, Time, new_id},
     store::alerts::Receiver,
 };
-
-/// How long a receiver may take for a message. Clients of the controller wait for 30 s.
-const SEND_DEADLINE: Duration = Duration::from_secs(20);
 
 #[expect(
     clippy::missing_errors_doc,
@@ -93,9 +89,9 @@ impl Platform {
         app: Option<&App>,
         new: NewAlertReceiver,
     ) -> Result<AlertReceiver> {
-        if new.url.len() > MAX_TEXT_BYTES || new.authority.len() > MAX_AUTHORITY_BYTES {
+        if new.url.len() > MAX_URL_BYTES || new.authority.len() > MAX_AUTHORITY_BYTES {
             return Err(Error::refused(format!(
-                "a receiver has a URL of at most {MAX_TEXT_BYTES} bytes, and at most {MAX_AUTHORITY_BYTES} bytes of authorities"
+                "a receiver has a URL of at most {MAX_URL_BYTES} bytes, and at most {MAX_AUTHORITY_BYTES} bytes of authorities"
             )));
         }
         let (target, url) = url::parse(&new.url, &new.authority)?;
@@ -147,8 +143,7 @@ impl Platform {
         let sent = match &self.courier {
             Some(courier) => {
                 let sent = courier.send(&receiver.target, !shown.app.is_empty(), &message);
-                let late = |_| Err(format!("no answer within {} s", SEND_DEADLINE.as_secs()));
-                timeout(SEND_DEADLINE, sent).await.unwrap_or_else(late)
+                within_deadline(sent).await
             }
             None => Err("this controller was started without a way to send alerts".to_owned()),
         };

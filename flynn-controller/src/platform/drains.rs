@@ -1,6 +1,6 @@
 //! Log drains: the controller keeps them, and each host ships the lines of its own jobs.
 
-pub(super) mod url;
+mod url;
 
 use std::time::Duration;
 
@@ -8,7 +8,10 @@ use flynn_sched::remote::log_drain::{DrainStatus, LogDrain, Target};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::Platform;
+use super::{
+    Platform,
+    url::{MAX_AUTHORITY_BYTES, MAX_URL_BYTES},
+};
 use crate::{
     Error, Result,
     model::{Drain, NewDrain, Place, Role, Time, check_type, new_id},
@@ -19,8 +22,7 @@ use crate::{
 const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 
 /// The longest URL, text and prefix.
-pub(super) const MAX_TEXT_BYTES: usize = 2048;
-pub(super) const MAX_AUTHORITY_BYTES: usize = 32 * 1024;
+const MAX_TEXT_BYTES: usize = MAX_URL_BYTES;
 const MAX_TYPES: usize = 32;
 
 impl Platform {

@@ -1,14 +1,19 @@
 //! The export of all metrics by OTLP. The leading controller pushes them; a push that fails is not repeated.
 
 use flynn_discovery::http::metrics::Metrics;
-use flynn_sched::remote::log_drain::Target as Receiver;
+
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderName, HeaderValue};
 
-use super::{Platform, drains::url, metrics::Target};
+use super::{
+    Platform,
+    metrics::Target,
+    url::{ReceiverUrl, invalid},
+};
 use crate::{
     Error, Result,
-    metrics::{Egress, otlp},
+    alert::{Courier, within_deadline},
+    metrics::otlp,
     model::{MetricsExport, NewMetricsExport, Place, Role, Time, new_id},
     store::export::Export,
 };
@@ -43,11 +48,12 @@ impl Platform {
             let why = format!("the URL, headers and authorities may have {MAX_BYTES} bytes");
             return Err(Error::refused(why));
         }
-        let is_http = new.url.starts_with("https://") || new.url.starts_with("http://");
-        let parsed = is_http.then(|| url::parse(&new.url, &new.authority));
-        let Some((Receiver::Logplex(mut to), url)) = parsed.transpose()? else {
-            return Err(Error::invalid("url", "must begin with https:// or http://"));
-        };
+        let expected = "must begin with https:// or http://";
+        let url = ReceiverUrl::parse(&new.url, &new.authority, expected)?;
+        if !matches!(url.scheme(), "http" | "https") {
+            return Err(invalid(expected));
+        }
+        let (mut to, url) = (url.resource()?, url.redacted());
         if to.path == "/" {
             "/v1/metrics".clone_into(&mut to.path);
         }
@@ -88,7 +94,7 @@ impl Platform {
 
     /// Pushes the metrics if `is_due`, or if the export is new.
     pub(crate) async fn export_metrics(&self, is_due: bool) -> Result<()> {
-        let Some(egress) = &self.egress else {
+        let Some(courier) = &self.courier else {
             return Ok(());
         };
         let export = self.store.export().await?;
@@ -96,11 +102,11 @@ impl Platform {
             return Ok(());
         };
         let targets = self.targets(None).await?;
-        let mut pushes = vec![self.push(&**egress, &export, None)];
+        let mut pushes = vec![self.push(&**courier, &export, None)];
         pushes.extend(
             targets
                 .iter()
-                .map(|it| self.push(&**egress, &export, Some(it))),
+                .map(|it| self.push(&**courier, &export, Some(it))),
         );
         let pushed = stream::iter(pushes).buffer_unordered(PUSHES);
         let error = pushed.try_collect::<()>().await.err();
@@ -113,7 +119,7 @@ impl Platform {
     /// Pushes the metrics of a component, or the controller's own.
     async fn push(
         &self,
-        egress: &dyn Egress,
+        courier: &dyn Courier,
         export: &Export,
         target: Option<&Target>,
     ) -> Result<(), String> {
@@ -137,6 +143,6 @@ impl Platform {
         let body = otlp::request(&resource, &metrics, Time::now().as_millis());
         let mut headers = export.headers.clone();
         headers.push(("content-type".into(), "application/x-protobuf".into()));
-        egress.post(&export.to, &headers, body).await
+        within_deadline(courier.post(&export.to, &headers, body)).await
     }
 }

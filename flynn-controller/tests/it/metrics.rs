@@ -5,8 +5,9 @@ use std::{future::pending, path::Path, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use flynn_controller::{
     Platform,
+    alert::{Courier, Message, Target},
     http::Secret,
-    metrics::{Egress, HistoryFiles},
+    metrics::HistoryFiles,
     model::{App, History, HistoryQuery, Time},
 };
 use flynn_discovery::{backend::Condition, http::serve};
@@ -173,7 +174,11 @@ async fn only_registered_components_are_scraped_and_a_worker_speaks_only_of_itse
 struct Receiver(Mutex<Vec<Vec<u8>>>);
 
 #[async_trait]
-impl Egress for Receiver {
+impl Courier for Receiver {
+    async fn send(&self, _: &Target, _: bool, _: &Message) -> Result<(), String> {
+        unreachable!("alerts have no receiver here")
+    }
+
     async fn post(
         &self,
         to: &Resource,
@@ -194,7 +199,7 @@ async fn opentelemetry_reads_what_is_pushed_and_no_secret_is_shown_again() {
     let mut world = World::with_hosts(0).await;
     let _server = Server::join(&world, "server", false).await;
     let receiver = Arc::new(Receiver::default());
-    let platform = platform_of(&world).with_egress(Arc::clone(&receiver) as _);
+    let platform = platform_of(&world).with_courier(Arc::clone(&receiver) as _);
     let _controller = controller_of(platform.clone());
     let user = User::of(&mut world, platform.clone()).await;
     for bad in [

@@ -25,13 +25,11 @@ pub async fn main() -> Result<()> {
     let listener = member.listen("PORT", "controller").await?;
     let streams = HostStreams::new(member.certificate.clone(), member.urls.clone())?;
     let courier = NetworkCourier::new(Arc::clone(&member.backend), member.host_addr.to_string());
-    let courier = Arc::new(courier);
     let routers = Routers::new(member.registry.clone(), member.certificate.clone());
     let mut platform = Platform::new(Arc::clone(&member.backend), member.cluster())
         .with_streams(Arc::new(streams))
         .with_routers(routers)
-        .with_egress(Arc::<NetworkCourier>::clone(&courier))
-        .with_courier(courier)
+        .with_courier(Arc::new(courier))
         .with_credentials(member.certificate.clone());
     let mut acme = None;
     if let Ok(domain) = env::var("DEFAULT_ROUTE_DOMAIN") {

@@ -1,61 +1,53 @@
-//! The URLs of receivers. No error repeats a URL: it is a secret.
-
-use flynn_sched::remote::log_drain::Resource;
+//! Which kind of alert receiver a URL names.
 
 use crate::{
     Result,
     alert::Target,
-    platform::drains::url::{
-        check_authority, host_and_port, http_server, invalid, login, parameter, path_and_query,
-        server, uri,
-    },
+    platform::url::{ReceiverUrl, invalid},
 };
 
 /// Returns the target, and the URL as people may see it.
 pub(super) fn parse(url: &str, authority: &str) -> Result<(Target, String)> {
-    check_authority(authority)?;
-    let uri = uri(url, KINDS)?;
-    let scheme = uri.scheme_str().unwrap_or_default();
-    let shown = format!("{scheme}://{}", host_and_port(&uri));
-    let kind = match scheme {
-        "smtp" | "smtps" => {
-            let to = parameter(&uri, "to").unwrap_or_default();
-            let shown = format!("{shown}?to={to}");
-            let to: Vec<String> = to.split(',').map(str::to_owned).collect();
-            let login = login(&uri);
-            let user = login.as_ref().map(|(user, _)| user.clone());
-            let from = parameter(&uri, "from").or_else(|| user.filter(|user| is_address(user)));
-            let from = from.unwrap_or_else(|| to[0].clone());
-            if to.len() > MAX_RECIPIENTS || !to.iter().chain([&from]).all(|it| is_address(it)) {
-                return Err(invalid(&format!(
-                    "must name 1 to {MAX_RECIPIENTS} recipients, as in smtp://HOST?to=a@example.com,b@example.com&from=flynn@example.com"
-                )));
-            }
-            let is_tls = scheme == "smtps";
-            let mut server = server(&uri, true, if is_tls { 465 } else { 587 }, authority)?;
-            server.is_tls = is_tls;
-            return Ok((
-                Target::Mail {
-                    server,
-                    login,
-                    from,
-                    to,
-                },
-                shown,
-            ));
-        }
-        "https" if uri.host() == Some("hooks.slack.com") => Target::Slack,
+    let url = ReceiverUrl::parse(url, authority, KINDS)?;
+    let kind = match url.scheme() {
+        "smtp" | "smtps" => return mail(&url),
+        "https" if url.host() == "hooks.slack.com" => Target::Slack,
         "http" | "https" => Target::Webhook,
         "slack+http" | "slack+https" => Target::Slack,
         "heartbeat+http" | "heartbeat+https" => Target::Heartbeat,
         _ => return Err(invalid(KINDS)),
     };
-    let resource = Resource {
-        server: http_server(&uri, scheme, authority)?,
-        path: path_and_query(&uri),
-        login: login(&uri),
-    };
-    Ok((kind(resource), format!("{shown}/…")))
+    Ok((kind(url.resource()?), format!("{}/…", url.origin())))
+}
+
+fn mail(url: &ReceiverUrl<'_>) -> Result<(Target, String)> {
+    let to = url.parameter("to").unwrap_or_default();
+    let shown = format!("{}?to={to}", url.origin());
+    let to: Vec<String> = to.split(',').map(str::to_owned).collect();
+    let login = url.login();
+    let user = login.as_ref().map(|(user, _)| user.clone());
+    let from = url
+        .parameter("from")
+        .or_else(|| user.filter(|user| is_address(user)));
+    let from = from.unwrap_or_else(|| to[0].clone());
+    if to.len() > MAX_RECIPIENTS || !to.iter().chain([&from]).all(|it| is_address(it)) {
+        return Err(invalid(&format!(
+            "must name 1 to {MAX_RECIPIENTS} recipients, as in smtp://HOST?to=a@example.com,b@example.com&from=flynn@example.com"
+        )));
+    }
+    // With STARTTLS the connection begins in the clear, and an authority is allowed all the same.
+    let is_tls = url.scheme() == "smtps";
+    let mut server = url.server(true, if is_tls { 465 } else { 587 })?;
+    server.is_tls = is_tls;
+    Ok((
+        Target::Mail {
+            server,
+            login,
+            from,
+            to,
+        },
+        shown,
+    ))
 }
 
 fn is_address(text: &str) -> bool {

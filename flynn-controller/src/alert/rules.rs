@@ -1,4 +1,6 @@
 //! The rules that find problems. No IO and no clock.
+//!
+//! `metrics/rules.yml` has the same rules for Prometheus, and a test keeps their thresholds equal.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -361,6 +363,19 @@ mod tests {
             addr: n.to_string(),
             is_lost,
             ..HostFacts::default()
+        }
+    }
+
+    #[test]
+    fn the_rules_for_prometheus_have_the_same_thresholds() {
+        let days = |time: Duration| time.as_secs() / 86_400;
+        let free = (100 - FULL_PERCENT) as f64 / 100.0;
+        for rule in [
+            format!("flynn_host_disk_size_bytes < {free}\n"),
+            format!("- time() < {} * 86400\n", days(CERTIFICATE_NOTICE)),
+            format!("backup_age_seconds[1h]) > {} * 86400\n", days(BACKUP_AGE)),
+        ] {
+            assert!(crate::metrics::RULES.contains(&rule), "{rule}");
         }
     }
 

@@ -10,11 +10,15 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
+    hash::{DefaultHasher, Hash as _, Hasher as _},
     io,
     ops::Range,
     os::unix::fs::{DirBuilderExt as _, FileExt as _},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
 use axum::{body::Body, extract::State};
@@ -32,6 +36,8 @@ use super::ring::{self, MINUTES, RECORD_BYTES, RING_BYTES, Row, Rows};
 #[derive(Debug)]
 pub struct HistoryFiles {
     dir: PathBuf,
+    /// A hash of the hour, the apps and the rings of the last batch that pruned.
+    pruned: AtomicU64,
 }
 
 /// The rows of one minute. A later batch of the same minute replaces them.
@@ -64,7 +70,10 @@ pub(crate) const MAX_RINGS: usize = 16;
 impl HistoryFiles {
     /// Keeps the files in `dir`, which is made with the first of them.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
-        Self { dir: dir.into() }
+        Self {
+            dir: dir.into(),
+            pruned: AtomicU64::new(0),
+        }
     }
 
     /// `POST /host/history` and `POST /host/history/read`.
@@ -79,8 +88,19 @@ impl HistoryFiles {
     }
 
     fn write(&self, batch: &Batch) -> io::Result<()> {
-        // First, since a full disk ends the writing.
-        self.prune(batch)?;
+        // Pruning looks at every file, so it is done once an hour, and when apps or rings come or go. It comes first, since a
+        // full disk ends the writing.
+        let mut hasher = DefaultHasher::new();
+        (
+            batch.minute / 60,
+            &batch.apps,
+            Vec::from_iter(batch.rows.keys()),
+        )
+            .hash(&mut hasher);
+        if self.pruned.load(Relaxed) != hasher.finish() {
+            self.prune(batch)?;
+            self.pruned.store(hasher.finish(), Relaxed);
+        }
         for (name, row) in &batch.rows {
             // An app that was deleted in this minute still has rows.
             let app = name
@@ -229,6 +249,20 @@ mod tests {
         };
         let rings = files.read(&selection).unwrap();
         assert_eq!((rings.len(), rings["apps/8/0"].len()), (6, 51));
+    }
+
+    #[test]
+    fn files_are_pruned_once_an_hour_while_apps_and_rings_stay_the_same() {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, mut batch) = (HistoryFiles::new(dir.path()), batch(1, 1));
+        files.write(&batch).unwrap();
+        let stray = dir.path().join("apps/gone");
+        fs::create_dir(&stray).unwrap();
+        for (later, stays) in [(0, true), (60, false)] {
+            batch.minute += later;
+            files.write(&batch).unwrap();
+            assert_eq!(stray.exists(), stays);
+        }
     }
 
     #[test]

@@ -10,11 +10,10 @@
 //!   cell ───watch──▶ state ───┘            └─▶ store: steps of deployments, jobs, finished scales, deletions
 //! ```
 
+mod chores;
 mod claim;
 mod deployments;
 mod leader;
-#[cfg(feature = "http")]
-mod metrics;
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +28,11 @@ use crate::{Platform, store::Catalog};
 #[derive(Debug)]
 pub struct Controller {
     platform: Platform,
-    id: String,
+    timing: Timing,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Timing {
     claim_ttl: Duration,
     run_history: Duration,
     scale_every: Duration,
@@ -49,41 +52,40 @@ impl Controller {
     /// A controller of this platform.
     #[must_use]
     pub fn new(platform: Platform) -> Self {
-        Self {
-            platform,
-            id: crate::model::new_id(),
+        let timing = Timing {
             claim_ttl: Self::CLAIM_TTL,
             run_history: Self::RUN_HISTORY,
             scale_every: Self::SCALE_EVERY,
             alert_every: Self::ALERT_EVERY,
-        }
+        };
+        Self { platform, timing }
     }
 
     /// Replaces [`Self::CLAIM_TTL`].
     #[must_use]
     pub fn with_claim_ttl(mut self, ttl: Duration) -> Self {
-        self.claim_ttl = ttl;
+        self.timing.claim_ttl = ttl;
         self
     }
 
     /// Replaces [`Self::RUN_HISTORY`].
     #[must_use]
     pub fn with_run_history(mut self, history: Duration) -> Self {
-        self.run_history = history;
+        self.timing.run_history = history;
         self
     }
 
     /// Replaces [`Self::SCALE_EVERY`].
     #[must_use]
     pub fn with_scale_every(mut self, interval: Duration) -> Self {
-        self.scale_every = interval;
+        self.timing.scale_every = interval;
         self
     }
 
     /// Replaces [`Self::ALERT_EVERY`].
     #[must_use]
     pub fn with_alert_every(mut self, interval: Duration) -> Self {
-        self.alert_every = interval;
+        self.timing.alert_every = interval;
         self
     }
 
@@ -101,11 +103,7 @@ impl Controller {
         let following = follow(watch, &states, "the cell");
         let work = Work {
             platform: self.platform,
-            holder: self.id,
-            claim_ttl: self.claim_ttl,
-            run_history: self.run_history,
-            scale_every: self.scale_every,
-            alert_every: self.alert_every,
+            timing: self.timing,
             state,
             stopped,
         };
@@ -168,13 +166,7 @@ impl Drop for Running {
 #[derive(Debug, Clone)]
 struct Work {
     platform: Platform,
-    /// The name under which this controller claims.
-    holder: String,
-    claim_ttl: Duration,
-    run_history: Duration,
-    scale_every: Duration,
-
-    alert_every: Duration,
+    timing: Timing,
     /// The newest state of the cell, once there is one. The API answers from it, too: it is at hand while somebody follows it.
     state: watch::Receiver<Option<Arc<ClusterState>>>,
     stopped: watch::Receiver<bool>,

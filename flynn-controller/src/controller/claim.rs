@@ -11,23 +11,21 @@ use crate::{
 };
 
 /// Does `work` for as long as the claim is held and the controller is not told to stop, then gives the claim back.
-/// `None` if the work did not end by itself.
-pub(super) async fn while_held<T>(
+pub(super) async fn while_held(
     store: &Store,
-    claim: Claim,
+    claim: &Claim,
     ttl: Duration,
     stopped: watch::Receiver<bool>,
-    work: impl Future<Output = T>,
-) -> Option<T> {
-    let done = tokio::select! {
-        done = work => Some(done),
-        () = until_lost(store, &claim, ttl) => None,
-        () = until_stopped(stopped) => None,
-    };
-    if let Err(error) = store.release_claim(&claim).await {
+    work: impl Future,
+) {
+    tokio::select! {
+        _ = work => {}
+        () = until_lost(store, claim, ttl) => {}
+        () = until_stopped(stopped) => {}
+    }
+    if let Err(error) = store.release_claim(claim).await {
         tracing::debug!(%error, claim = %claim.name, "a claim could not be given back; it will run out");
     }
-    done
 }
 
 /// Renews a claim until it is lost, or may be.

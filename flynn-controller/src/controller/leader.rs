@@ -1,18 +1,15 @@
 //! What one controller at a time does for the whole platform.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use flynn_sched::{ClusterState, GroupId, GroupKind, Transaction, transaction::Change};
 
-use super::{View, Work, claim::while_held, deployments::stands_in, retry, until_stopped};
+use super::{View, Work, chores, claim::while_held, deployments::stands_in, retry, until_stopped};
 use crate::{
     Result,
     deploy::Wait,
-    model::{Job, Time},
-    platform::{Scalers, jobs_of},
+    model::{Job, Time, new_id},
+    platform::jobs_of,
     reconcile::{META_APP, RUN_OWNER, Reconciler},
     store::{Catalog, Claim, Deletion, DeploymentRecord},
     track::{is_settled, news},
@@ -21,54 +18,25 @@ use crate::{
 /// How often to look though nothing was said to have changed: for what depends on time.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// How often to ask the routers for canaries that fail. They leave such jobs alone for five seconds at least.
-#[cfg(feature = "http")]
-const JUDGE_EVERY: Duration = Duration::from_secs(2);
-
-/// How often to look for removed volumes whose content is to be deleted. A host may have been away the last time.
-const PURGE_EVERY: Duration = Duration::from_secs(600);
-
 /// How long the jobs of a deleted app are waited for.
 const DELETION_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Leads whenever no other controller does.
 pub(super) async fn lead(work: Work) {
+    let (id, ttl) = (new_id(), work.timing.claim_ttl);
     let mut backoff = retry();
     loop {
         let store = work.platform.store();
-        match store.claim("leader", &work.holder, work.claim_ttl).await {
+        match store.claim("leader", &id, ttl).await {
             Ok(Some(claim)) => {
                 backoff.reset();
-                tracing::info!(controller = %work.holder, "this controller leads");
-                let stopped = work.stopped.clone();
+                tracing::info!(controller = %id, "this controller leads");
+
                 let (view, following) = View::of(&work);
                 let leading = Leader::new(work.clone(), claim.clone(), view.clone()).run();
-                let leading = async {
-                    let judge = async {
-                        #[cfg(feature = "http")]
-                        judge(&work, &claim, view.clone()).await;
-                    };
-                    let alert = async {
-                        #[cfg(feature = "http")]
-                        alert(&work, view.clone()).await;
-                    };
-                    let metrics = async {
-                        #[cfg(feature = "http")]
-                        super::metrics::run(&work, view.clone()).await;
-                    };
-                    let purge = purge(&work, view.clone());
-                    tokio::join!(
-                        following,
-                        leading,
-                        metrics,
-                        judge,
-                        alert,
-                        purge,
-                        autoscale(&work, view.clone())
-                    )
-                };
-                let claim = claim.clone();
-                while_held(store, claim, work.claim_ttl, stopped, leading).await;
+                let chores = chores::run(&work, &claim, view);
+                let all = async { tokio::join!(following, leading, chores) };
+                while_held(store, &claim, ttl, work.stopped.clone(), all).await;
             }
             Ok(None) => {}
             Err(error) => {
@@ -77,78 +45,9 @@ pub(super) async fn lead(work: Work) {
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(work.claim_ttl / 4) => {}
+            () = tokio::time::sleep(ttl / 4) => {}
             () = until_stopped(work.stopped.clone()) => return,
         }
-    }
-}
-
-/// Scales process types by their load, for ever.
-async fn autoscale(work: &Work, mut view: View) {
-    let mut scalers = Scalers::default();
-    loop {
-        tokio::time::sleep(work.scale_every).await;
-        if let Some((catalog, state)) = view.newest() {
-            work.platform
-                .autoscale(&mut scalers, &catalog, &state)
-                .await;
-        }
-    }
-}
-
-/// Takes back deployments whose canaries fail their requests, for ever.
-#[cfg(feature = "http")]
-async fn judge(work: &Work, claim: &Claim, mut view: View) {
-    loop {
-        tokio::time::sleep(JUDGE_EVERY).await;
-        if let Some((catalog, state)) = view.newest()
-            && let Err(error) = work.platform.judge_canaries(claim, &catalog, &state).await
-        {
-            tracing::warn!(%error, "the controller cannot tell how canaries do now; it tries again");
-        }
-    }
-}
-
-/// Tells receivers about problems, for ever.
-#[cfg(feature = "http")]
-async fn alert(work: &Work, mut view: View) {
-    let newest = || view.newest();
-    work.platform.watch_problems(work.alert_every, newest).await;
-}
-
-/// Purges deleted apps, volumes, databases and audit records when their time has come, and artifacts that no release needs, for ever.
-async fn purge(work: &Work, mut view: View) {
-    for round in 0_u64.. {
-        if let Some((catalog, _)) = view.newest()
-            && let Err(error) = work.platform.purge_artifacts(&catalog, Time::now()).await
-        {
-            tracing::warn!(%error, "artifacts that no release needs cannot be deleted now; the controller tries again");
-        }
-        if let Err(error) = work.platform.purge_apps(Time::now()).await {
-            tracing::warn!(%error, "deleted apps cannot be purged now; the controller tries again");
-        }
-        if let Err(error) = work.platform.purge_volumes(Time::now()).await {
-            tracing::warn!(%error, "removed volumes cannot be deleted now; the controller tries again");
-        }
-        #[cfg(feature = "http")]
-        if let Err(error) = work.platform.purge_resources(Time::now()).await {
-            tracing::warn!(%error, "removed databases cannot be deleted now; the controller tries again");
-        }
-        // A request that added or removed one may have been interrupted.
-        if let Err(error) = work.platform.store().copy_team_drains(None).await {
-            tracing::warn!(%error, "the drains of teams cannot be given to their apps now; the controller tries again");
-        }
-        // Once a day: it reads them all.
-        if round % 144 == 0
-            && let Err(error) = work
-                .platform
-                .store()
-                .purge_audit(Time::now(), crate::store::MAX_AUDIT_RECORDS)
-                .await
-        {
-            tracing::warn!(%error, "old audit records cannot be deleted now; the controller tries again");
-        }
-        tokio::time::sleep(PURGE_EVERY).await;
     }
 }
 
@@ -373,11 +272,8 @@ impl Leader {
             return Ok(());
         }
         self.work.platform.remove_routes(app).await?;
-        let waited_ms = Time::now()
-            .as_millis()
-            .saturating_sub(deletion.begun_at.as_millis());
         let has_jobs = jobs_of(state, app).any(|job| job.is_active());
-        if has_jobs && u128::from(waited_ms) < DELETION_PATIENCE.as_millis() {
+        if has_jobs && Time::now() < deletion.begun_at.after(DELETION_PATIENCE) {
             return Ok(());
         }
         self.work.platform.store().finish_deletion(app).await
@@ -385,12 +281,11 @@ impl Leader {
 
     /// Removes one-off jobs that ended a while ago, and those of apps that are gone.
     async fn forget_runs(&self, catalog: &Catalog, state: &ClusterState) -> Result<()> {
-        let now_ms = Time::now().as_millis();
-        let history_ms = u64::try_from(self.work.run_history.as_millis()).unwrap_or(u64::MAX);
+        let (now, history) = (Time::now(), self.work.timing.run_history);
         let runs = state.groups().filter(|group| {
             group.owner == RUN_OWNER && matches!(group.kind, GroupKind::Batch { .. })
         });
-        let mut gone: BTreeSet<GroupId> = BTreeSet::new();
+        let mut removals = Vec::new();
         for group in runs {
             let app = group.spec.metadata.get(META_APP);
             let has_app = app.is_some_and(|app| catalog.has_app(app));
@@ -401,14 +296,13 @@ impl Leader {
                     .is_some_and(|status| status.is_complete);
             let is_old = jobs.all(|job| {
                 job.status.phase.is_final()
-                    && job.status.since_ms.saturating_add(history_ms) < now_ms
+                    && Time::from_millis(job.status.since_ms).after(history) < now
             });
             if !has_app || (has_run && is_old) {
-                gone.insert(group.id.clone());
+                removals.push(Change::RemoveGroup(group.id.clone()));
             }
         }
-        self.commit(gone.into_iter().map(Change::RemoveGroup).collect())
-            .await
+        self.commit(removals).await
     }
 }
 

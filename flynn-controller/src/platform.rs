@@ -39,7 +39,7 @@ mod volumes;
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use flynn_discovery::Backend;
-use flynn_router::Domain;
+use flynn_router::{Domain, Route};
 use flynn_sched::Cluster;
 
 pub(crate) use self::autoscale::Scalers;
@@ -245,4 +245,9 @@ impl Platform {
 /// The `parent_ref` of an app's routes.
 pub(crate) fn parent_ref(app: &str) -> String {
     format!("controller/apps/{app}")
+}
+
+/// The id of a route's app.
+pub(crate) fn app_of(route: &Route) -> &str {
+    route.parent_ref.rsplit('/').next().unwrap_or_default()
 }

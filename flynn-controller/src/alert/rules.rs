@@ -11,6 +11,7 @@ use flynn_router::Certificate;
 
 use crate::{
     model::{Alert, AlertKind, App, Deployment, DeploymentStatus, Job, JobState, Route, Time},
+    platform::app_of,
     store::Catalog,
 };
 
@@ -151,7 +152,7 @@ pub(crate) fn judge(facts: &Facts, now: Time) -> Findings {
         }
     }
     for route in &facts.routes {
-        if let Some(app) = route.parent_ref.rsplit('/').next().and_then(app) {
+        if let Some(app) = app(app_of(route)) {
             found.add(Some(app), certificate(&app.name, route, now));
         }
     }

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use serde::{Deserialize, Serialize};
 
 /// The file.
@@ -166,12 +166,8 @@ impl Config {
     ///
     /// When there is none of that name.
     pub fn remove(&mut self, name: &str) -> Result<()> {
-        let before = self.clusters.len();
+        self.cluster(Some(name))?;
         self.clusters.retain(|cluster| cluster.name != name);
-        ensure!(
-            self.clusters.len() < before,
-            "there is no cluster {name}; `flynn cluster` lists them"
-        );
         if self.default.as_deref() == Some(name) {
             self.default = self.clusters.first().map(|cluster| cluster.name.clone());
         }
@@ -184,10 +180,7 @@ impl Config {
     ///
     /// When there is none of that name.
     pub fn set_default(&mut self, name: &str) -> Result<()> {
-        ensure!(
-            self.clusters.iter().any(|cluster| cluster.name == name),
-            "there is no cluster {name}; `flynn cluster` lists them"
-        );
+        self.cluster(Some(name))?;
         self.default = Some(name.to_owned());
         Ok(())
     }

@@ -65,21 +65,17 @@ impl Context {
     /// The app: named, or told by the git remote of the directory we are in.
     pub(super) fn app(&self) -> Result<String> {
         let cluster = self.cluster()?;
+        let remotes = git_remotes();
+        let app_at = |remote: &str| {
+            let (_, url) = remotes.iter().find(|(name, _)| name == remote)?;
+            app_of(cluster, url)
+        };
         if let Some(named) = &self.app {
             // A git remote may be named instead of the app.
-            let remotes = git_remotes();
-            let by_remote = remotes
-                .iter()
-                .find(|(name, _)| name == named)
-                .and_then(|(_, url)| app_of(cluster, url));
-            return Ok(by_remote.unwrap_or_else(|| named.clone()));
+            return Ok(app_at(named).unwrap_or_else(|| named.clone()));
         }
-        let remotes = git_remotes();
         if let Some(configured) = git(&["config", "flynn.remote"]) {
-            let found = remotes
-                .iter()
-                .find(|(name, _)| *name == configured)
-                .and_then(|(_, url)| app_of(cluster, url));
+            let found = app_at(&configured);
             return found.with_context(|| format!("the git remote {configured}, named in flynn.remote, does not lead to an app of cluster {}", cluster.name));
         }
         let mut apps: Vec<(String, String)> = remotes
@@ -136,19 +132,14 @@ impl Context {
 
     fn remote_cluster(&self) -> Option<&Cluster> {
         let remotes = git_remotes();
-        let (_, url) = match &self.app {
-            Some(named) => remotes.iter().find(|(name, _)| name == named)?,
-            None => remotes.iter().find(|(_, url)| {
-                self.config
-                    .clusters
-                    .iter()
-                    .any(|cluster| app_of(cluster, url).is_some())
-            })?,
+        let cluster_of = |(_, url): &(String, String)| {
+            let mut clusters = self.config.clusters.iter();
+            clusters.find(|cluster| app_of(cluster, url).is_some())
         };
-        self.config
-            .clusters
-            .iter()
-            .find(|cluster| app_of(cluster, url).is_some())
+        match &self.app {
+            Some(named) => cluster_of(remotes.iter().find(|(name, _)| name == named)?),
+            None => remotes.iter().find_map(cluster_of),
+        }
     }
 }
 

@@ -24,6 +24,7 @@ use crate::{
     model::{
         App, DeploymentStatus, HostSummary, JobState, Key, Limits, ProcessResources, Route, Time,
     },
+    platform::app_of,
 };
 
 /// What was looked at, and what is wrong with it.
@@ -188,7 +189,7 @@ impl Findings {
         cluster: &Cluster,
     ) -> Result<()> {
         let routes = client.all_routes().await?;
-        let owner = |route: &Route| apps.iter().find(|app| route.parent_ref.ends_with(&app.id));
+        let owner = |route: &Route| apps.iter().find(|app| app.id == app_of(route));
         let mut domains = BTreeSet::new();
         let mut looked_at = 0;
         for route in &routes {

@@ -79,7 +79,8 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
             wanted: counts.get(name).copied().unwrap_or(0),
             jobs: match open {
                 // Those of the release before do the work of those that are still to come.
-                Some(_) => { jobs.iter() }
+                Some(_) => jobs
+                    .iter()
                     .filter(|job| job.process_type == *name && job.is_active())
                     .collect(),
                 None => jobs_of(&jobs, id, name),

@@ -8,6 +8,7 @@ use flynn_sched::Bytes;
 use super::{
     args::metrics::{MetricsArgs, MetricsCommand},
     context::Context,
+    drain::read_authority,
     job::time_of,
     output::{Format, ago, line, note, red, table, yellow},
 };
@@ -212,13 +213,10 @@ fn new_export(
             .context("a header has no name: write NAME: VALUE")?;
         Ok((name.trim().to_owned(), value.trim().to_owned()))
     });
-    let authority = authority.map(|path| {
-        std::fs::read_to_string(&path).with_context(|| format!("{} cannot be read", path.display()))
-    });
     Ok(NewMetricsExport {
         url,
         headers: headers.collect::<Result<_>>()?,
-        authority: authority.transpose()?.unwrap_or_default(),
+        authority: read_authority(authority)?,
     })
 }
 

@@ -190,7 +190,7 @@ pub(super) async fn named_place(context: &Context, team: Option<&str>) -> Result
     }
 }
 
-const TEAMS: &str = "`flynn team` lists the teams";
+pub(super) const TEAMS: &str = "`flynn team` lists the teams";
 
 async fn team(context: &Context, command: Option<TeamCommand>) -> Result<()> {
     let client = context.client()?;

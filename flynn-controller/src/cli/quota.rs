@@ -7,17 +7,14 @@ use super::{
     args::quota::QuotaArgs,
     context::{Context, about},
     output::{ago, table},
+    people::TEAMS,
 };
 use crate::model::{TeamLimits, TeamQuota, cores};
 
 pub(super) async fn run(context: &Context, args: QuotaArgs) -> Result<()> {
     let (client, team) = (context.client()?, &args.team);
     let found = client.quota(team).await;
-    let mut quota = about(
-        &format!("team {team}"),
-        "`flynn team` lists the teams",
-        found,
-    )?;
+    let mut quota = about(&format!("team {team}"), TEAMS, found)?;
     let limits = TeamLimits {
         memory_bytes: args.memory.unwrap_or(quota.limits.memory_bytes),
         cpu_millis: args.cpu.unwrap_or(quota.limits.cpu_millis),

@@ -23,13 +23,12 @@ pub(super) async fn run(context: &Context) -> Result<()> {
     let app = context.named_app()?;
     let is_live = context.format == Format::Text && std::io::stdout().is_terminal();
     loop {
-        let load = match &app {
-            Some(app) => client.load_of(app).await,
-            None => client.load().await,
-        };
         let mut load = match &app {
-            Some(app) => about(&format!("app {app}"), "`flynn apps` lists the apps", load)?,
-            None => load?,
+            Some(app) => {
+                let load = client.load_of(app).await;
+                about(&format!("app {app}"), "`flynn apps` lists the apps", load)?
+            }
+            None => client.load().await?,
         };
         load.sort_by(|a, b| {
             requests(b)

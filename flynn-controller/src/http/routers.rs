@@ -80,7 +80,6 @@ impl Routers {
         let routers = routers.transpose()?.unwrap_or_default().instances;
         let answers = join_all(routers.iter().map(|router| self.ask_one(router, path))).await;
         let answers = answers.into_iter().filter_map(|answer| {
-            let answer: Result<T, ClientError> = answer;
             answer
                 .inspect_err(|error| tracing::debug!(%error, "a router does not tell what it sees"))
                 .ok()

@@ -26,7 +26,7 @@ use axum::{
     routing::get,
 };
 use flynn_discovery::http::{Failure, Health, MAX_JSON_BYTES, read_body, status_route};
-use http::{Method, StatusCode, Uri, header, request::Parts};
+use http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header, request::Parts};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -114,7 +114,18 @@ impl FromRequestParts<Server> for For {
     }
 }
 
-/// What axum refuses by itself, such as a query that it cannot read, it tells in plain text. Clients read the envelope.
+/// The value of a header; empty if it is missing or is no text.
+fn header_text(headers: &HeaderMap, name: HeaderName) -> &str {
+    let value = headers.get(name);
+    value.and_then(|it| it.to_str().ok()).unwrap_or_default()
+}
+
+/// Does the client ask for server-sent events?
+fn accepts_events(headers: &HeaderMap) -> bool {
+    header_text(headers, header::ACCEPT).contains("text/event-stream")
+}
+
+/// Puts axum's own refusals, such as of a query that it cannot read, into the JSON envelope that clients expect.
 async fn in_envelope(response: Response) -> Response {
     let kind = response.headers().get(header::CONTENT_TYPE);
     let is_text = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/plain"));
@@ -135,12 +146,12 @@ async fn in_envelope(response: Response) -> Response {
 
 async fn health(platform: Platform) -> Health {
     // Cheap reads that need the store and the cell to answer.
-    let store = platform.store().app("flynn-controller").await.map(|_| ());
-    let cell = match platform.cluster().snapshot().await {
-        Ok(_) => Ok(()),
-        Err(error) => Err(crate::Error::from(error)),
+    let reads = async {
+        platform.store().app("flynn-controller").await?;
+        platform.cluster().snapshot().await?;
+        Ok::<_, crate::Error>(())
     };
-    match store.and(cell) {
+    match reads.await {
         Ok(()) => Health::healthy(),
         Err(error) => Health::unhealthy(error.to_string()),
     }

@@ -27,8 +27,7 @@ impl Platform {
     /// # Errors
     ///
     /// [`Error::Invalid`] names the field; [`Error::Exists`] when the name is taken.
-    pub async fn create_app(&self, app: App) -> Result<App> {
-        let mut app = app;
+    pub async fn create_app(&self, mut app: App) -> Result<App> {
         if !self.caller.is_platform() {
             if app.meta.contains_key(App::SYSTEM) {
                 let why = format!(
@@ -97,10 +96,10 @@ impl Platform {
     /// # Errors
     ///
     /// [`Error::Invalid`] names the field; [`Error::NotFound`].
-    pub async fn update_app(&self, app: &str, update: AppUpdate) -> Result<App> {
+    pub async fn update_app(&self, app: &str, mut update: AppUpdate) -> Result<App> {
         let before = self.app_for(Role::Developer, app).await?;
         check_settings(update.strategy.as_deref(), update.deploy_timeout)?;
-        let mut update = update;
+
         if let Some(meta) = &mut update.meta {
             self.note_webhook_owner(&before.meta, meta);
             check_text("meta", meta.iter().flat_map(<[_; 2]>::from))?;

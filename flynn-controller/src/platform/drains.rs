@@ -52,10 +52,8 @@ impl Platform {
     ///
     /// [`Error::Invalid`] names the field; [`Error::Exists`] if the app has a drain to that receiver.
     pub async fn add_drain(&self, app: &str, new: NewDrain) -> Result<Drain> {
-        let drain = self
-            .create_drain(Drained::App(&self.app_for(Role::Operator, app).await?), new)
-            .await?;
-        Ok(shown(&drain))
+        let app = self.app_for(Role::Operator, app).await?;
+        Ok(shown(&self.create_drain(Drained::App(&app), new).await?))
     }
 
     /// Sends the lines of all apps to a receiver from now on, those of the platform included.

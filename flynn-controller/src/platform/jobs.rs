@@ -43,10 +43,8 @@ impl Platform {
     pub async fn jobs(&self, app: &str) -> Result<Vec<Job>> {
         let app = self.app(app).await?;
         let state = self.cluster.snapshot().await?;
-        let mut recorded: BTreeMap<String, Job> = BTreeMap::new();
-        for job in self.store.jobs(Some(&app.id)).await? {
-            recorded.insert(job.uuid.clone(), job);
-        }
+        let recorded = self.store.jobs(Some(&app.id)).await?.into_iter();
+        let mut recorded: BTreeMap<_, _> = recorded.map(|job| (job.uuid.clone(), job)).collect();
         let mut jobs: Vec<Job> = track::jobs(&state)
             .filter(|job| job.app == app.id)
             .collect();
@@ -311,26 +309,18 @@ impl Platform {
                 why: "the cell was shut down".to_owned(),
             })
         };
-        match timeout(PLACEMENT_DEADLINE, placed).await {
-            Ok(placed) => {
-                let (job, host) = placed?;
-                Ok(Placed {
-                    job,
-                    host,
-                    unanswered,
-                })
-            }
-            Err(_) => {
-                let state = self.cluster.snapshot().await?;
-                Err(Error::Unavailable {
-                    why: format!(
-                        "the job was not placed within {} s: {}",
-                        PLACEMENT_DEADLINE.as_secs(),
-                        blocked(&state, &id)
-                    ),
-                })
-            }
-        }
+        let Ok(placed) = timeout(PLACEMENT_DEADLINE, placed).await else {
+            let why = blocked(&*self.cluster.snapshot().await?, &id);
+            let seconds = PLACEMENT_DEADLINE.as_secs();
+            let why = format!("the job was not placed within {seconds} s: {why}");
+            return Err(Error::Unavailable { why });
+        };
+        let (job, host) = placed?;
+        Ok(Placed {
+            job,
+            host,
+            unanswered,
+        })
     }
 
     async fn one_off_group(&self, app: &App, job: &NewJob, is_attached: bool) -> Result<Group> {
@@ -344,26 +334,19 @@ impl Platform {
         }
         self.check_sealed(app, vec![&job.env]).await?;
         let release = if job.release.is_empty() {
-            match &app.release {
-                Some(id) => self.store.release(id).await?,
-                None => None,
-            }
-            .unwrap_or_default()
+            self.current_release(&app.id).await?.unwrap_or_default()
         } else {
             let found = match self.release_of(&app.id, &job.release).await {
                 Err(Error::NotFound { .. }) => self.release(&job.release).await,
                 found => found,
             };
-            let found = match found {
-                Err(Error::NotFound { .. }) => None,
-                found => Some(found?),
-            };
-            found.ok_or_else(|| {
-                Error::invalid(
-                    "release",
-                    format!("names {}, which does not exist", job.release),
-                )
-            })?
+            match found {
+                Err(Error::NotFound { .. }) => {
+                    let why = format!("names {}, which does not exist", job.release);
+                    return Err(Error::invalid("release", why));
+                }
+                found => found?,
+            }
         };
         // The variables of another app's release are not the caller's to read.
         if job.release_env && !release.id.is_empty() && release.app_id != app.id {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use flynn_router::{RouteKind, RouteStatus};
 
-use super::{Platform, parent_ref};
+use super::{Platform, app_of};
 use crate::{
     Result,
     model::{App, AppLoad, Job, RouteLoad},
@@ -35,11 +35,11 @@ impl Platform {
             app: app.name.clone(),
             ..AppLoad::default()
         };
-        let loads = apps.iter().map(|app| (parent_ref(&app.id), load(app)));
+        let loads = apps.iter().map(|app| (app.id.clone(), load(app)));
         let mut loads: BTreeMap<String, AppLoad> = loads.collect();
         let state = self.cluster.snapshot().await?;
         let mut jobs: Vec<Job> = track::jobs(&state)
-            .filter(|job| job.is_active() && loads.contains_key(&parent_ref(&job.app)))
+            .filter(|job| job.is_active() && loads.contains_key(&job.app))
             .collect();
         let seen = async {
             match &self.routers {
@@ -50,11 +50,11 @@ impl Platform {
         let hours = self.last_hour(&state, &apps);
         let (seen, hours, ()) = tokio::join!(seen, hours, self.measure(&state, &mut jobs));
         for (app, hour) in hours {
-            loads.entry(parent_ref(&app)).or_default().last_hour = hour;
+            loads.entry(app).or_default().last_hour = hour;
         }
         let seen = seen?;
         for job in jobs {
-            if let Some(load) = loads.get_mut(&parent_ref(&job.app)) {
+            if let Some(load) = loads.get_mut(&job.app) {
                 load.jobs += 1;
                 if let Some(usage) = job.usage {
                     *load.cpu_millis.get_or_insert(0) += usage.cpu_millis;
@@ -63,7 +63,7 @@ impl Platform {
             }
         }
         for route in self.every_route().await? {
-            let Some(load) = loads.get_mut(&route.parent_ref) else {
+            let Some(load) = loads.get_mut(app_of(&route)) else {
                 continue;
             };
             let rule = route.rule.to_string();

@@ -123,9 +123,7 @@ impl Platform {
         }
         Ok(past.chain(follow.run(states)).boxed())
     }
-}
 
-impl Platform {
     /// The id of the routers' app, if the query asks for their lines about `app`.
     async fn router_for(&self, app: &App, query: &LogQuery) -> Result<Option<String>> {
         let is_asked = query.job.is_none()

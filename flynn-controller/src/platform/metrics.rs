@@ -12,7 +12,7 @@ use http::{HeaderMap, Method};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Platform, parent_ref,
+    Platform, app_of,
     resources::{own_kind, service_of},
 };
 use crate::{
@@ -124,7 +124,7 @@ impl Platform {
         for deployment in self.store.all_deployments().await? {
             // As for alerts, one that is under way or was cancelled does not count.
             let has_failed = rules::failure(&deployment).is_some();
-            if let Some(app) = apps.get(&parent_ref(&deployment.app))
+            if let Some(app) = apps.get(&deployment.app)
                 && (has_failed || deployment.status == DeploymentStatus::Complete)
             {
                 last.entry(app).or_insert(has_failed);
@@ -138,7 +138,7 @@ impl Platform {
         for route in self.every_route().await? {
             let certificate = route.rule.as_http().and_then(|it| it.certificate.as_ref());
             if let Some((_, end)) = certificate.and_then(|it| it.validity()) {
-                let app = apps.get(&route.parent_ref).map_or("", String::as_str);
+                let app = apps.get(app_of(&route)).map_or("", String::as_str);
                 let name = "flynn_route_certificate_expiry_timestamp_seconds";
                 let family = metrics.gauge(name, "When the route's certificate ends.");
                 let (id, rule) = (route.id.to_string(), route.rule.to_string());
@@ -224,7 +224,7 @@ impl Platform {
     async fn label_routes(&self, metrics: &mut Metrics) -> Result<()> {
         let (apps, routes) = (self.app_labels().await?, self.every_route().await?);
         let owners = routes.iter();
-        let owners = owners.filter_map(|it| Some((it.id.to_string(), apps.get(&it.parent_ref)?)));
+        let owners = owners.filter_map(|it| Some((it.id.to_string(), apps.get(app_of(it))?)));
         let owners: BTreeMap<_, _> = owners.collect();
         for sample in metrics.families.iter_mut().flat_map(|it| &mut it.samples) {
             if let Some(app) = owners.get(sample.label("id")) {
@@ -234,11 +234,11 @@ impl Platform {
         Ok(())
     }
 
-    /// The label `app` by the `parent_ref` of routes. It is an app's first name, so that series outlive a rename.
+    /// The label `app` by the ids of apps. It is an app's first name, so that series outlive a rename.
     async fn app_labels(&self) -> Result<BTreeMap<String, String>> {
         let apps = self.store.apps().await?.into_iter();
         Ok(apps
-            .map(|app| (parent_ref(&app.id), app.first_name().to_owned()))
+            .map(|app| (app.id.clone(), app.first_name().to_owned()))
             .collect())
     }
 

@@ -6,17 +6,22 @@
 use std::time::Duration;
 
 use flynn_discovery::Backoff;
-use flynn_sched::{ClusterState, Group, GroupKind, JobSpec};
+use flynn_sched::{ClusterState, Group, JobSpec};
 use tokio::{runtime::Handle, time::Instant};
 
-use super::{Platform, crons::most_runs, jobs_of, share::Demand};
+use super::{
+    Platform,
+    crons::most_runs,
+    jobs_of,
+    share::{Demand, batch_demand},
+};
 use crate::{
     Error, Result,
     model::{
         App, Counts, Cron, Formation, Job, NewJob, Place, Refusal, Release, Role, TeamLimits,
         TeamQuota, TeamUsage, Time,
     },
-    reconcile::{META_APP, RUN_OWNER, one_off_spec},
+    reconcile::{RUN_OWNER, one_off_spec},
     store::{AdmittedRun, Claim, QuotaRecord, Store},
 };
 
@@ -317,20 +322,10 @@ impl Platform {
         {
             usage = usage.plus(self.formation_usage(state, app, release, processes).await?);
         }
-        for group in state.groups() {
-            let facts = &group.spec.metadata;
-            if let GroupKind::Batch { count, .. } = group.kind
-                && group.owner == RUN_OWNER
-                && facts.get(META_APP) == Some(&app.id)
-                && !facts.contains_key(NewJob::BUILD_META)
-                && !state
-                    .group_status(&group.id)
-                    .is_some_and(|it| it.is_complete)
-            {
-                usage = usage.plus(Demand::of_jobs(count.into(), &group.spec).into());
-            }
-        }
-        Ok(usage)
+        let is_run = |group: &Group| {
+            group.owner == RUN_OWNER && !group.spec.metadata.contains_key(NewJob::BUILD_META)
+        };
+        Ok(usage.plus(batch_demand(state, app, is_run).into()))
     }
 
     pub(super) async fn formation_usage(

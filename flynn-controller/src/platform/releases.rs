@@ -27,10 +27,10 @@ impl Platform {
     /// # Errors
     ///
     /// [`Error::Invalid`] names the field.
-    pub async fn create_artifact(&self, artifact: Artifact) -> Result<Artifact> {
+    pub async fn create_artifact(&self, mut artifact: Artifact) -> Result<Artifact> {
         // Its URI may name any blob of the cluster.
         self.require(Role::Operator, &Place::CLUSTER)?;
-        let mut artifact = artifact;
+
         if artifact.uri.is_empty() {
             return Err(Error::invalid("uri", "must not be empty"));
         }
@@ -101,9 +101,9 @@ impl Platform {
         let releases = catalog.releases.values();
         let named: BTreeSet<&String> = releases.flat_map(|it| &it.artifacts).collect();
         for artifact in catalog.artifacts.values() {
-            let created_ms = artifact.created_at.map_or(0, Time::as_millis);
-            let age_ms = now.as_millis().saturating_sub(created_ms);
-            let is_old = u128::from(age_ms) > ARTIFACT_PATIENCE.as_millis();
+            let is_old = artifact
+                .created_at
+                .is_none_or(|at| at.after(ARTIFACT_PATIENCE) < now);
             if is_old && !named.contains(&artifact.id) {
                 self.store.delete_artifact(artifact).await?;
             }
@@ -142,8 +142,7 @@ impl Platform {
     /// # Errors
     ///
     /// [`Error::Invalid`] names the field; also for an app or artifact that does not exist.
-    pub async fn create_release(&self, release: Release) -> Result<Release> {
-        let mut release = release;
+    pub async fn create_release(&self, mut release: Release) -> Result<Release> {
         // Clients send what they read of the release before: that one's maker is not this one's.
         release.created_by = self.caller.name().to_owned();
         if release.app_id.is_empty() {
@@ -291,9 +290,9 @@ impl Platform {
     ///
     /// See [`Store::scale`](crate::Store::scale); [`Error::Invalid`] also for more jobs than the app's
     /// [share](App::share) of the cluster has room for.
-    pub async fn scale(&self, request: ScaleRequest) -> Result<ScaleRequest> {
+    pub async fn scale(&self, mut request: ScaleRequest) -> Result<ScaleRequest> {
         let app = self.app_for(Role::Developer, &request.app).await?;
-        let mut request = request;
+
         if request.state != ScaleState::Pending {
             return Err(Error::invalid("state", "must be pending"));
         }
@@ -385,19 +384,57 @@ impl Platform {
         let release = self.release_of(&app.id, release).await?;
         let formation = self.formation(&app.id, &release.id).await?;
         let mut artifacts = Vec::new();
-        let is_developer = self.role_for(&app) >= Some(Role::Developer);
-        for id in release.artifacts.iter().filter(|_| is_developer) {
+        for id in &release.artifacts {
             artifacts.extend(self.store.artifact(id).await?);
         }
-        Ok(ExpandedFormation {
+        Ok(self.shown_formation(app, Some(release), artifacts, &formation))
+    }
+
+    /// The same from a catalog, with the pending scale request; `None` if the caller may not see the app.
+    pub(crate) fn expand(
+        &self,
+        catalog: &Catalog,
+        formation: &Formation,
+    ) -> Option<ExpandedFormation> {
+        let app = self.shown_app(App::clone(catalog.apps.get(&formation.app)?))?;
+        let release = catalog
+            .releases
+            .get(&formation.release)
+            .map(|it| Release::clone(it));
+        let ids = release.iter().flat_map(|release| &release.artifacts);
+        let artifacts = ids
+            .filter_map(|id| Some(Artifact::clone(catalog.artifacts.get(id)?)))
+            .collect();
+        let scale = catalog
+            .scales
+            .get(&(formation.app.clone(), formation.release.clone()));
+        let pending = scale.filter(|it| it.state == ScaleState::Pending);
+        Some(ExpandedFormation {
+            pending_scale_request: pending.map(|it| ScaleRequest::clone(it)),
+            ..self.shown_formation(app, release, artifacts, formation)
+        })
+    }
+
+    /// Only developers see the variables and the artifacts.
+    fn shown_formation(
+        &self,
+        app: App,
+        release: Option<Release>,
+        mut artifacts: Vec<Artifact>,
+        formation: &Formation,
+    ) -> ExpandedFormation {
+        if self.role_for(&app) < Some(Role::Developer) {
+            artifacts.clear();
+        }
+        ExpandedFormation {
+            release: release.map(|it| self.shown_release(&app, it)),
             app: Some(app),
-            release: Some(release),
             artifacts,
-            processes: formation.processes,
-            tags: formation.tags,
+            processes: formation.processes.clone(),
+            tags: formation.tags.clone(),
             updated_at: formation.updated_at,
             ..ExpandedFormation::default()
-        })
+        }
     }
 
     /// The deployments of an app, newest first; those that ended long ago are forgotten.
@@ -583,44 +620,5 @@ fn check_size(name: &str, spec: &JobSpec) -> Result<()> {
             ),
         )),
         _ => Ok(()),
-    }
-}
-
-impl Platform {
-    /// A formation of a catalog with everything it refers to, as far as the caller may see it.
-    pub(crate) fn expand(
-        &self,
-        catalog: &Catalog,
-        formation: &Formation,
-    ) -> Option<ExpandedFormation> {
-        let mut expanded = expand(catalog, formation);
-        let app = self.shown_app(expanded.app.take()?)?;
-        expanded.release = expanded.release.map(|it| self.shown_release(&app, it));
-        if self.role_for(&app) < Some(Role::Developer) {
-            expanded.artifacts.clear();
-        }
-        expanded.app = Some(app);
-        Some(expanded)
-    }
-}
-
-fn expand(catalog: &Catalog, formation: &Formation) -> ExpandedFormation {
-    let release = catalog.releases.get(&formation.release);
-    let artifacts = release.iter().flat_map(|release| &release.artifacts);
-    ExpandedFormation {
-        app: catalog.apps.get(&formation.app).map(|app| (**app).clone()),
-        release: release.map(|release| (**release).clone()),
-        artifacts: artifacts
-            .filter_map(|id| catalog.artifacts.get(id))
-            .map(|artifact| (**artifact).clone())
-            .collect(),
-        processes: formation.processes.clone(),
-        tags: formation.tags.clone(),
-        updated_at: formation.updated_at,
-        deleted: false,
-        pending_scale_request: catalog
-            .pending_scales()
-            .find(|request| request.app == formation.app && request.release == formation.release)
-            .map(|request| (**request).clone()),
     }
 }

@@ -188,15 +188,14 @@ impl Platform {
     /// Refuses the artifacts of apps that the caller does not develop, as if they did not exist.
     pub(super) async fn check_artifacts(&self, app: &App, ids: &[String]) -> Result<()> {
         for id in ids {
-            let Some(artifact) = self.store.artifact(id).await? else {
-                return Err(Error::refused(format!("artifact {id} does not exist")));
-            };
+            let missing = || Error::refused(format!("artifact {id} does not exist"));
+            let artifact = self.store.artifact(id).await?.ok_or_else(missing)?;
             if self.may_use(&artifact).await? {
                 continue;
             }
             let releases = self.store.releases(Some(&app.id)).await?;
             if !releases.iter().any(|it| it.artifacts.contains(id)) {
-                return Err(Error::refused(format!("artifact {id} does not exist")));
+                return Err(missing());
             }
         }
         Ok(())

@@ -8,7 +8,7 @@ use flynn_router::{
     StoredRoute,
 };
 
-use super::{Platform, parent_ref};
+use super::{Platform, app_of, parent_ref};
 use crate::{
     Error, Result,
     model::{App, NewCertificate, NewRoute, Place, Role, Time},
@@ -387,11 +387,6 @@ fn check_number(app: &App, routes: &[Route]) -> Result<()> {
         "app {name} has {own} routes, and may have no more; remove one, or raise the limit with `flynn -a {name} share --routes {}`",
         own.saturating_mul(2).max(1)
     )))
-}
-
-/// The id of a route's app.
-fn app_of(route: &Route) -> &str {
-    route.parent_ref.rsplit('/').next().unwrap_or_default()
 }
 
 fn domain_of(route: &Route) -> Option<&Domain> {

@@ -1,6 +1,6 @@
 //! How much one app may ask for, so that it leaves room for the others.
 
-use flynn_sched::{ClusterState, GroupKind, JobSpec, Resources};
+use flynn_sched::{ClusterState, Group, GroupKind, JobSpec, Resources};
 
 use super::Platform;
 use crate::{
@@ -82,7 +82,7 @@ impl Platform {
         if app.is_system() {
             return Ok(());
         }
-        let mut before = one_off_jobs(state, app);
+        let mut before = batch_demand(state, app, |_| true);
         let mut after = before;
         after.add(wanted);
         for formation in self.lasting_formations(app).await? {
@@ -117,8 +117,8 @@ impl Platform {
     /// The formations of an app. While it is deployed its jobs are there twice: only those count that will stay.
     async fn lasting_formations(&self, app: &App) -> Result<Vec<Formation>> {
         let mut formations = self.store.formations(Some(&app.id)).await?;
-        let deployments = self.store.deployments(&app.id).await?;
-        if let Some(open) = deployments.into_iter().find(|it| !it.status.is_final()) {
+        if let Some(record) = self.store.open_deployment(&app.id).await? {
+            let open = record.deployment;
             let releases = [open.old_release.unwrap_or_default(), open.new_release];
             formations.retain(|formation| !releases.contains(&formation.release));
             let [_, release] = releases;
@@ -132,13 +132,18 @@ impl Platform {
     }
 }
 
-/// The one-off jobs of an app that have not ended, those of its timetables among them.
-fn one_off_jobs(state: &ClusterState, app: &App) -> Demand {
+/// What an app's unfinished batch groups ask for, as far as `counts` accepts them. Runs of crons are such groups, too.
+pub(super) fn batch_demand(
+    state: &ClusterState,
+    app: &App,
+    counts: impl Fn(&Group) -> bool,
+) -> Demand {
     let mut demand = Demand::default();
     for group in state.groups() {
         let is_its = group.spec.metadata.get(META_APP) == Some(&app.id);
         if let GroupKind::Batch { count, .. } = group.kind
             && is_its
+            && counts(group)
             && !state
                 .group_status(&group.id)
                 .is_some_and(|it| it.is_complete)

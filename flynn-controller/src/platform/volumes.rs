@@ -263,10 +263,9 @@ impl Platform {
     /// When the store or the cell cannot be read. A host that fails is logged.
     pub async fn purge_volumes(&self, now: Time) -> Result<()> {
         let state = self.cluster.snapshot().await?;
-        let margin_ms = u64::try_from(PURGE_MARGIN.as_millis()).unwrap_or(u64::MAX);
-        let is_due = |volume: &Volume| {
-            let kept = volume.kept_until().map(Time::as_millis);
-            kept.is_some_and(|kept| kept.saturating_add(margin_ms) < now.as_millis())
+        let is_due = |it: &Volume| {
+            it.kept_until()
+                .is_some_and(|end| end.after(PURGE_MARGIN) < now)
         };
         for (app, volumes) in self.store.volumes().await? {
             for volume in volumes.into_iter().filter(is_due) {

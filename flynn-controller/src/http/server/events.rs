@@ -10,7 +10,7 @@ use http::{HeaderMap, header};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{Answer, For, answer::failure};
+use super::{Answer, For, accepts_events, answer::failure, header_text};
 use crate::{
     Error,
     model::{AuditQuery, Event, EventKind},
@@ -42,7 +42,7 @@ pub(in crate::http) async fn all(
     headers: HeaderMap,
 ) -> Answer<Response> {
     let filter = filter(&which);
-    if accepted(&headers) == "application/json" {
+    if header_text(&headers, header::ACCEPT) == "application/json" {
         return Ok(Json(platform.events(filter).await?).into_response());
     }
     let (past, after) = match (last_seen(&headers)?, which.past, which.count) {
@@ -98,16 +98,11 @@ pub(in crate::http) async fn audit(
     Query(query): Query<AuditQuery>,
     headers: HeaderMap,
 ) -> Answer<Response> {
-    if !accepted(&headers).contains("text/event-stream") {
+    if !accepts_events(&headers) {
         return Ok(Json(platform.audit(query).await?).into_response());
     }
     let records = platform.watch_audit(query, last_seen(&headers)?).await?;
     Ok(events_with_id(records.map(|it| it.map_err(failure))))
-}
-
-fn accepted(headers: &HeaderMap) -> &str {
-    let accepted = headers.get(header::ACCEPT);
-    accepted.and_then(|it| it.to_str().ok()).unwrap_or_default()
 }
 
 /// The last event that a client has seen before its connection broke.

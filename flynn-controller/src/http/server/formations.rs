@@ -8,11 +8,11 @@ use axum::{
 };
 use flynn_discovery::http::{Json, events};
 use futures::{StreamExt as _, stream};
-use http::{HeaderMap, header};
+use http::HeaderMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, For, Object, answer::failure};
+use super::{Answer, For, Object, accepts_events, answer::failure};
 use crate::{
     Error, Platform,
     model::{ExpandedFormation, Formation, ScaleRequest, Time},
@@ -36,10 +36,7 @@ pub(in crate::http) async fn all(
     Query(which): Query<Which>,
     headers: HeaderMap,
 ) -> Answer<Response> {
-    let accepts = headers
-        .get(header::ACCEPT)
-        .and_then(|value| value.to_str().ok());
-    if accepts.is_some_and(|accepts| accepts.contains("text/event-stream")) {
+    if accepts_events(&headers) {
         return Ok(follow(
             &platform,
             which.since.as_deref().and_then(Time::parse),

@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, header};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, For, answer::failure};
+use super::{Answer, For, accepts_events, answer::failure};
 use crate::{
     Error,
     model::{LogLine, Time},
@@ -76,10 +76,7 @@ pub(in crate::http) async fn log(
     };
     let lines = platform.log(&app, query).await?;
     let lines = lines.map(|line| line.map_err(failure));
-    let accepts = headers
-        .get(header::ACCEPT)
-        .and_then(|value| value.to_str().ok());
-    if accepts.is_some_and(|accepts| accepts.contains("text/event-stream")) {
+    if accepts_events(&headers) {
         let messages = lines.map(|line| {
             line.map(|line| Message {
                 event: "message",

@@ -9,7 +9,7 @@ use flynn_router::{Route, RouteId};
 use http::{HeaderMap, header};
 use tokio::sync::Semaphore;
 
-use super::{Answer, For, Object, Server};
+use super::{Answer, For, Object, Server, header_text};
 use crate::{Error, model::NewRoute};
 
 pub(in crate::http) async fn one(
@@ -41,10 +41,7 @@ pub(super) async fn authority(
     headers: HeaderMap,
 ) -> Answer<impl IntoResponse> {
     let _turn = STRANGERS.acquire().await;
-    let host = headers
-        .get(header::HOST)
-        .and_then(|host| host.to_str().ok());
-    let name = host.and_then(|host| host.split(':').next());
+    let name = header_text(&headers, header::HOST).split(':').next();
     let routes = server.platform.every_route().await?;
     let mut rules = routes.iter().filter_map(|route| route.rule.as_http());
     let rule = rules.find(|rule| Some(rule.domain.as_str()) == name && rule.certificate.is_some());

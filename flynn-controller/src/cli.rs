@@ -6,6 +6,7 @@ mod args;
 mod audit;
 mod autoscale;
 mod certificate;
+mod cluster;
 mod completion;
 pub mod config;
 mod context;
@@ -47,10 +48,9 @@ use futures::TryFutureExt as _;
 
 pub use self::context::client;
 use self::{
-    args::{Cli, ClusterCommand, Command},
-    config::{Cluster, Config},
+    args::{Cli, Command},
     context::Context,
-    output::{Format, table},
+    output::Format,
 };
 
 /// Runs the command line.
@@ -217,90 +217,11 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         Command::Release { command } => release::run(&context, command).await,
         Command::Deployment { command } => release::deployments(&context, command).await,
         Command::People(command) => people::run(&context, command).await,
-        Command::Cluster { command } => clusters(format, command),
+        Command::Cluster { command } => cluster::run(format, command),
         Command::Completions { shell } => completion::script(shell),
         Command::Version => format.print(&env!("CARGO_PKG_VERSION"), |version| {
             format!("flynn {version}")
         }),
     }
     .map(|()| ExitCode::SUCCESS)
-}
-
-fn clusters(format: Format, command: Option<ClusterCommand>) -> Result<()> {
-    let path = Config::path()?;
-    let mut config = Config::load(&path)?;
-    match command.unwrap_or(ClusterCommand::List) {
-        ClusterCommand::List => {
-            let shown: Vec<_> = config
-                .clusters
-                .iter()
-                .map(|cluster| {
-                    serde_json::json!({
-                        "name": cluster.name,
-                        "controller_url": cluster.controller_url,
-                        "git_url": cluster.git_url,
-                        "default": config.default.as_ref() == Some(&cluster.name),
-                    })
-                })
-                .collect();
-            return format.print(&shown, |_| {
-                table(
-                    ["NAME", "CONTROLLER URL", "GIT URL"],
-                    config.clusters.iter().map(|cluster| {
-                        let name = &cluster.name;
-                        [
-                            match config.default.as_ref() == Some(name) {
-                                true => format!("{name} (default)"),
-                                false => name.clone(),
-                            },
-                            cluster.controller_url.clone(),
-                            cluster.git_url.clone(),
-                        ]
-                    }),
-                )
-            });
-        }
-        ClusterCommand::Add {
-            name,
-            domain,
-            key,
-            default,
-            force,
-            git_url,
-            addresses,
-        } => {
-            let controller_url = if domain.contains("://") {
-                domain
-            } else {
-                format!("http://controller.{domain}")
-            };
-            let mut cluster = Cluster {
-                name: name.clone(),
-                key: key.unwrap_or_default(),
-                controller_url,
-                git_url: String::new(),
-                addresses,
-            };
-            cluster.git_url =
-                git_url.unwrap_or_else(|| format!("ssh://git@git.{}:2222", cluster.domain().0));
-            config.add(cluster, force, default)?;
-            config.save(&path)?;
-            output::note(&format!("Cluster {name} added."));
-        }
-        ClusterCommand::Remove { name } => {
-            config.remove(&name)?;
-            config.save(&path)?;
-            output::note(&format!("Cluster {name} removed."));
-        }
-        ClusterCommand::Default { name: Some(name) } => {
-            config.set_default(&name)?;
-            config.save(&path)?;
-            output::note(&format!("{name} is now the default cluster."));
-        }
-        ClusterCommand::Default { name: None } => {
-            let name = config.cluster(None)?.name.clone();
-            return format.print(&name, Clone::clone);
-        }
-    }
-    Ok(())
 }

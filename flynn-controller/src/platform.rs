@@ -12,16 +12,16 @@ mod deleted;
 #[cfg(feature = "http")]
 mod drains;
 mod events;
-#[cfg(feature = "http")]
-mod export;
-#[cfg(feature = "http")]
-mod history;
 mod jobs;
 #[cfg(feature = "http")]
 mod load;
 mod logs;
 #[cfg(feature = "http")]
+mod metric_history;
+#[cfg(feature = "http")]
 mod metrics;
+#[cfg(feature = "http")]
+mod otlp;
 mod people;
 mod quotas;
 mod releases;

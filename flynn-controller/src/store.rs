@@ -52,11 +52,11 @@ mod deleted;
 mod deployments;
 pub(crate) mod drains;
 mod events;
-pub(crate) mod export;
 mod formations;
 mod jobs;
 mod keys;
 mod links;
+pub(crate) mod otlp;
 mod people;
 mod quotas;
 mod releases;
@@ -65,7 +65,7 @@ mod routes;
 mod secrets;
 mod services;
 mod txn;
-mod view;
+
 mod volumes;
 
 use std::sync::Arc;
@@ -265,7 +265,7 @@ impl Store {
     /// Follows the desired state: the present one at once, then the newest after every change (a slow reader skips
     /// states, never the last). An `Err` item is the last.
     pub fn watch(&self) -> BoxStream<'static, Result<Catalog>> {
-        view::follow(&*self.backend)
+        catalog::follow(&*self.backend)
     }
 
     async fn read<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<Stored<T>>> {

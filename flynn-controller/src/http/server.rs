@@ -1,6 +1,5 @@
 //! The server of the controller's API: thin handlers over a [`Platform`].
 
-mod absent;
 mod answer;
 pub(super) mod apps;
 mod body;
@@ -14,6 +13,7 @@ pub(super) mod metrics;
 pub(super) mod releases;
 pub(super) mod routes;
 pub(super) mod sinks;
+mod unsupported;
 pub(super) mod volumes;
 
 use std::{fmt, sync::Arc};
@@ -86,7 +86,7 @@ impl Server {
             .route("/ping", get(|| async {}))
             .route("/openapi.json", get(async move || axum::Json(document)))
             .route("/ca-cert", get(routes::authority))
-            .merge(absent::routes())
+            .merge(unsupported::routes())
             .fallback(async || StatusCode::NOT_FOUND)
             .method_not_allowed_fallback(async |method: Method, uri: Uri| {
                 Failure::new(

@@ -1,5 +1,7 @@
 //! The desired state as one value.
 
+mod watch;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -7,6 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::watch::follow;
 use super::DeploymentRecord;
 use crate::model::{App, Artifact, Formation, Release, ScaleRequest, ScaleState, Time, Volume};
 

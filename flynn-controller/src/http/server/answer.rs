@@ -4,7 +4,7 @@ use axum::response::{IntoResponse, Response};
 use flynn_discovery::http::Failure;
 use http::StatusCode;
 
-use super::absent::BACKUP;
+use super::unsupported::BACKUP;
 use crate::Error;
 
 /// An error on its way to the client.

@@ -14,12 +14,12 @@ pub(super) fn routes() -> Router<Server> {
     ];
     let mut routes = Router::new();
     for (path, why) in paths {
-        routes = routes.route(path, any(async move || absent(why)));
+        routes = routes.route(path, any(async move || unsupported(why)));
     }
     routes
 }
 
-fn absent(why: &str) -> Failure {
+fn unsupported(why: &str) -> Failure {
     Failure::new(StatusCode::NOT_IMPLEMENTED, "not_implemented", why)
 }
 

@@ -9,11 +9,11 @@ use flynn_discovery::{
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use serde::de::DeserializeOwned;
 
-use super::{Catalog, prefix};
-use crate::{Error, Result};
+use super::Catalog;
+use crate::{Error, Result, store::prefix};
 
 /// The present catalog at once, then the newest after every change.
-pub(super) fn follow(backend: &dyn Backend) -> BoxStream<'static, Result<Catalog>> {
+pub(in crate::store) fn follow(backend: &dyn Backend) -> BoxStream<'static, Result<Catalog>> {
     let below = match prefix("state") {
         Ok(below) => below,
         Err(error) => return stream::once(async { Err(error) }).boxed(),

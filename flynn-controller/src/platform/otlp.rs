@@ -15,7 +15,7 @@ use crate::{
     alert::{Courier, within_deadline},
     metrics::otlp,
     model::{MetricsExport, NewMetricsExport, Place, Role, Time, new_id},
-    store::export::Export,
+    store::otlp::Export,
 };
 
 /// The most bytes of a URL, its headers and its authorities together.

@@ -1,0 +1,88 @@
+//! cluster list, add, remove, default.
+
+use anyhow::Result;
+
+use super::{
+    args::ClusterCommand,
+    config::{Cluster, Config},
+    output::{Format, note, table},
+};
+
+pub(super) fn run(format: Format, command: Option<ClusterCommand>) -> Result<()> {
+    let path = Config::path()?;
+    let mut config = Config::load(&path)?;
+    match command.unwrap_or(ClusterCommand::List) {
+        ClusterCommand::List => {
+            let shown: Vec<_> = config
+                .clusters
+                .iter()
+                .map(|cluster| {
+                    serde_json::json!({
+                        "name": cluster.name,
+                        "controller_url": cluster.controller_url,
+                        "git_url": cluster.git_url,
+                        "default": config.default.as_ref() == Some(&cluster.name),
+                    })
+                })
+                .collect();
+            return format.print(&shown, |_| {
+                table(
+                    ["NAME", "CONTROLLER URL", "GIT URL"],
+                    config.clusters.iter().map(|cluster| {
+                        let name = &cluster.name;
+                        [
+                            match config.default.as_ref() == Some(name) {
+                                true => format!("{name} (default)"),
+                                false => name.clone(),
+                            },
+                            cluster.controller_url.clone(),
+                            cluster.git_url.clone(),
+                        ]
+                    }),
+                )
+            });
+        }
+        ClusterCommand::Add {
+            name,
+            domain,
+            key,
+            default,
+            force,
+            git_url,
+            addresses,
+        } => {
+            let controller_url = if domain.contains("://") {
+                domain
+            } else {
+                format!("http://controller.{domain}")
+            };
+            let mut cluster = Cluster {
+                name: name.clone(),
+                key: key.unwrap_or_default(),
+                controller_url,
+                git_url: String::new(),
+                addresses,
+            };
+            cluster.git_url =
+                git_url.unwrap_or_else(|| format!("ssh://git@git.{}:2222", cluster.domain().0));
+            config.add(cluster, force, default)?;
+            config.save(&path)?;
+            note(&format!("Cluster {name} added."));
+        }
+        ClusterCommand::Remove { name } => {
+            config.remove(&name)?;
+            config.save(&path)?;
+            note(&format!("Cluster {name} removed."));
+        }
+        ClusterCommand::Default { name: Some(name) } => {
+            config.set_default(&name)?;
+            config.save(&path)?;
+            note(&format!("{name} is now the default cluster."));
+        }
+        ClusterCommand::Default { name: None } => {
+            let name = config.cluster(None)?.name.clone();
+            return format.print(&name, Clone::clone);
+        }
+    }
+    Ok(())
+}

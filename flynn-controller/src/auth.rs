@@ -1,4 +1,4 @@
-//! Who asks.
+//! Callers, their rights, and API keys.
 
 mod backend;
 
@@ -24,14 +24,14 @@ pub struct Caller {
     proof: Proof,
 }
 
-/// What a caller has shown.
+/// How a caller was authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Proof {
-    /// Nothing: it holds the store.
+    /// Not at all: the caller has direct access to the store.
     Platform,
     ApiKey,
     Token(Arc<Token>),
-    /// The receiver vouches for it, and says how it knows.
+    /// The receiver authenticated the caller, in this way.
     Push(Arc<str>),
 }
 

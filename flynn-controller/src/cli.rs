@@ -82,7 +82,7 @@ fn parse() -> Cli {
             let known = table.iter().find(|(theirs, _)| theirs == typed);
             known.map(|(_, ours)| *ours)
         };
-        if let Some(ours) = ours_in(&ELSEWHERE)
+        if let Some(ours) = ours_in(&ALIASES)
             && let Some(at) = args.iter().position(|arg| arg == typed.as_str())
         {
             args.splice(at..=at, ours.split(' ').map(OsString::from));
@@ -98,7 +98,7 @@ fn parse() -> Cli {
 }
 
 /// Commands of other platforms, and ours that do the same.
-const ELSEWHERE: [(&str, &str); 29] = [
+const ALIASES: [(&str, &str); 29] = [
     ("addons", "resource"),
     ("apps:create", "create"),
     ("apps:destroy", "delete"),

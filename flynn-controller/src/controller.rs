@@ -167,7 +167,8 @@ impl Drop for Running {
 struct Work {
     platform: Platform,
     timing: Timing,
-    /// The newest state of the cell, once there is one. The API answers from it, too: it is at hand while somebody follows it.
+    /// The newest state of the cell, once there is one. Every controller follows the cell, leader or not: that keeps the copy
+    /// current from which its API answers.
     state: watch::Receiver<Option<Arc<ClusterState>>>,
     stopped: watch::Receiver<bool>,
 }

@@ -325,7 +325,7 @@ impl Action {
 }
 
 impl Plan<'_> {
-    /// What the pusher wants to know first.
+    /// The sentence of a failure that says whether the app still runs.
     fn outlook(&self) -> &'static str {
         if self.is_first {
             "Nothing of the app is running."

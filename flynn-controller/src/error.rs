@@ -31,7 +31,7 @@ pub enum Error {
         /// That route.
         route: Box<flynn_router::Route>,
     },
-    /// It cannot be done in the present state of things; wait, or change that first.
+    /// The present state forbids it; wait, or change that state first.
     #[error("{why}")]
     Conflict {
         /// What stands in the way.

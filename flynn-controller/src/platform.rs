@@ -106,7 +106,7 @@ impl Platform {
         }
     }
 
-    /// The same platform for another caller: it does what that one may do, and the events name him.
+    /// The same platform with the rights of another caller, whom the events then name.
     #[must_use]
     pub fn for_caller(&self, caller: Caller) -> Self {
         Self {
@@ -138,7 +138,7 @@ impl Platform {
         self
     }
 
-    /// With the routers, who tell what requests apps have.
+    /// With access to the routers, which report the traffic of apps and canaries that fail.
     #[cfg(feature = "http")]
     #[must_use]
     pub fn with_routers(mut self, routers: crate::http::Routers) -> Self {
@@ -146,8 +146,8 @@ impl Platform {
         self
     }
 
-    /// With what it shows to the cell's own [providers](crate::provider) of databases, and to components for their
-    /// metrics. Without it, only other providers are asked, and no metrics are recorded.
+    /// With the credentials for the cell's own [providers](crate::provider) of databases, and for scraping components. Without
+    /// them, only external providers are asked, and no metrics are recorded.
     #[cfg(feature = "http")]
     #[must_use]
     pub fn with_credentials(
@@ -173,8 +173,8 @@ impl Platform {
         self
     }
 
-    /// Lets routes ask for certificates: somebody has to obtain them, such as `flynn_router::acme::Acme`. Their names have to lead
-    /// to where `address` leads.
+    /// Lets routes ask for certificates, which something else obtains, such as `flynn_router::acme::Acme`. A route's domain must
+    /// resolve to the same addresses as `address`.
     #[must_use]
     pub fn with_auto_tls(mut self, address: Domain) -> Self {
         self.auto_tls = Some(address);

@@ -49,15 +49,15 @@ pub fn reconcile<'a>(
     Reconciler::default().changes(catalog, groups)
 }
 
-/// The same again and again: the groups of what has not changed since the last time are not made anew.
+/// [`reconcile`] with a cache: the groups of a formation are built again only when one of its records has changed.
 #[derive(Debug, Default)]
 pub(crate) struct Reconciler {
-    known: BTreeMap<(String, String), Known>,
+    known: BTreeMap<(String, String), Cached>,
 }
 
 /// The groups of a formation.
 #[derive(Debug)]
-struct Known {
+struct Cached {
     sources: Sources,
     groups: Vec<Arc<Group>>,
 }
@@ -149,11 +149,11 @@ impl Reconciler {
             let known = before.remove(key);
             let known = known.filter(|known| known.sources.are_the_same(&sources));
             let groups = known.map_or_else(|| sources.groups(), |known| known.groups);
-            self.known.insert(key.clone(), Known { sources, groups });
+            self.known.insert(key.clone(), Cached { sources, groups });
         }
         let known = self.known.values().flat_map(|known| &known.groups);
         let wanted = known.map(|group| (group.id.clone(), Arc::clone(group)));
-        let others = others(catalog).into_iter();
+        let others = other_groups(catalog).into_iter();
         wanted
             .chain(others.map(|group| (group.id.clone(), Arc::new(group))))
             .collect()
@@ -171,7 +171,7 @@ fn is_unread(catalog: &Catalog, group: &Group) -> bool {
 }
 
 /// The groups that belong to no formation: those of crons, release commands and canaries.
-fn others(catalog: &Catalog) -> Vec<Group> {
+fn other_groups(catalog: &Catalog) -> Vec<Group> {
     let mut others = Vec::new();
     for app in catalog.apps.values() {
         let release = app.release.as_ref();
@@ -192,14 +192,14 @@ fn others(catalog: &Catalog) -> Vec<Group> {
         }
     }
     for record in catalog.open_deployments() {
-        others.extend(own_groups(catalog, record).into_iter().flatten());
+        others.extend(deployment_groups(catalog, record).into_iter().flatten());
     }
     others
 }
 
 /// The groups that a deployment has beside those of the formations: its release command, which is never tried again, or one job of
 /// each process type on trial.
-fn own_groups(catalog: &Catalog, record: &DeploymentRecord) -> Option<Vec<Group>> {
+fn deployment_groups(catalog: &Catalog, record: &DeploymentRecord) -> Option<Vec<Group>> {
     let deployment = &record.deployment;
     let names: Vec<&str> = match record.rollout.wait {
         Wait::Command => vec![ProcessType::RELEASE],
@@ -312,14 +312,15 @@ pub(crate) fn group(
     };
     let mut spec = process_spec(app, release, artifacts, name, process);
     if !process.omni {
-        // Those that the release names became the app's own when it was scaled or deployed, but not in earlier versions.
+        // The app's own volumes replace those that the release names. Formations from earlier versions may have only the named
+        // ones.
         let own: Vec<_> = volumes_of(volumes, name).collect();
         spec.volumes
             .retain(|named| own.iter().all(|own| own.path != named.path));
         spec.volumes.extend(own);
     }
     if let Some(at) = formation.restarted.get(name) {
-        // Jobs of another description are replaced.
+        // A changed spec makes the scheduler replace the jobs.
         spec.metadata
             .insert("flynn-controller.restarted".to_owned(), at.to_string());
     }

@@ -339,7 +339,7 @@ fn values<T>(records: Vec<Stored<T>>) -> Vec<T> {
     records.into_iter().map(|record| record.value).collect()
 }
 
-/// A key below `controller/`. What comes from outside and could not be part of a key cannot exist either.
+/// A key below `controller/`. Text that is not valid in a key names nothing, so the error is "not found".
 fn key(path: impl std::fmt::Display) -> Result<Key> {
     Key::parse(format!("controller/{path}")).map_err(|_| Error::missing("what was asked for"))
 }

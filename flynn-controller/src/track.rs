@@ -13,8 +13,8 @@ use crate::{
     reconcile::{META_APP, META_RELEASE, META_TYPE, OWNER},
 };
 
-/// The jobs of all apps as clients see them. What a formation lacks because no host can take it is one more job, which is
-/// blocked and says why.
+/// The jobs of all apps as clients see them. A group with jobs that no host can take appears as one more job, which is blocked and
+/// says why.
 pub(crate) fn jobs(state: &ClusterState) -> impl Iterator<Item = Job> {
     let placed = state.jobs().filter_map(|job| describe(state, job));
     placed.chain(state.groups().filter_map(|group| blocked(state, group)))
@@ -191,8 +191,8 @@ pub(crate) fn news(recorded: &BTreeMap<String, Job>, state: &ClusterState, now: 
 
 /// Gives each new job the lowest number that is free among the jobs of its type.
 ///
-/// A job that is over, lost, told to leave or not as its group says any more has given its place to its successor. A one-off job has none: its number is
-/// free when the cell has forgotten the job.
+/// A job frees its number when it is over, lost, stopping, moving or outdated, so that its successor gets the same name. A one-off
+/// job keeps its number until the cell forgets it.
 fn with_names<'s>(
     mut jobs: Vec<(&'s flynn_sched::Job, Job)>,
     recorded: &BTreeMap<String, Job>,

@@ -32,7 +32,7 @@ struct Entry {
     is_unsent: bool,
     /// Does the receiver believe that it lasts?
     is_notified: bool,
-    /// How often it has ended. Each time doubles the calm that ends it the next time.
+    /// How often it has ended. Each end doubles the time for which it must be absent to end again.
     endings: u32,
 }
 

@@ -151,7 +151,7 @@ pub(super) async fn open(context: &Context) -> Result<()> {
             .then_some("xdg-open"),
     };
     if let Some(program) = program.filter(|_| std::io::stdout().is_terminal()) {
-        // Whoever has no browser has the URL.
+        // A failure does not matter: the URL was printed.
         let _ = Command::new(program).arg(&url).output();
     }
     Ok(())

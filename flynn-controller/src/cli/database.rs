@@ -132,7 +132,7 @@ impl Client<'_> {
                 let args = [style, "-P", "pager=off", "-c", &query];
                 self.run(PSQL, args.map(str::to_owned).to_vec()).await
             }
-            PgCommand::Dump(to) => saved(to, self.run(PG_DUMP, Vec::new())).await,
+            PgCommand::Dump(to) => dump_to(to, self.run(PG_DUMP, Vec::new())).await,
             PgCommand::Restore { at: Some(at), .. } => self.rewind("pg", &at).await,
             PgCommand::Restore { from, .. } => {
                 read_from(from)?;
@@ -144,7 +144,7 @@ impl Client<'_> {
     async fn mysql(&self, command: MysqlCommand) -> Result<ExitCode> {
         match command {
             MysqlCommand::Console(it) => self.run(MARIADB, it.args).await,
-            MysqlCommand::Dump(to) => saved(to, self.run(MARIADB_DUMP, Vec::new())).await,
+            MysqlCommand::Dump(to) => dump_to(to, self.run(MARIADB_DUMP, Vec::new())).await,
             MysqlCommand::Restore { at: Some(at), .. } => self.rewind("mysql", &at).await,
             MysqlCommand::Restore { from, .. } => {
                 read_from(from)?;
@@ -157,7 +157,7 @@ impl Client<'_> {
         let tool = async |tool| self.run(&format!("{tool} {MONGO_LOGIN}"), Vec::new()).await;
         match command {
             MongodbCommand::Mongo(it) => self.run(MONGOSH, it.args).await,
-            MongodbCommand::Dump(to) => saved(to, tool(MONGODUMP)).await,
+            MongodbCommand::Dump(to) => dump_to(to, tool(MONGODUMP)).await,
             MongodbCommand::Restore { at: Some(at), .. } => self.rewind("mongodb", &at).await,
             MongodbCommand::Restore { from, .. } => {
                 read_from(from)?;
@@ -166,13 +166,13 @@ impl Client<'_> {
         }
     }
 
-    /// Has the database hold what it held at some time.
+    /// Restores the database to an earlier time.
     async fn rewind(&self, command: &str, at: &str) -> Result<ExitCode> {
         let in_utc = || at.parse::<DateTime>().ok().map(|it| format!("{it}Z"));
         let at = Time::parse(at).or_else(|| Time::parse(&in_utc()?));
         let at = at.context("--at takes a time such as '2026-12-24 10:00'")?;
         let (_, app, resource) = self.resource().await?;
-        let (client, to) = (resource::patient(self.context)?, Rewind { at });
+        let (client, to) = (resource::patient_client(self.context)?, Rewind { at });
         let rewound = client.rewind_resource(&resource.provider, &resource.id, &to);
         self.context.format.print(&rewound.await?, |rewound| {
             let (Rewound { at, undo, no_undo }, name) = (rewound, &resource.name);
@@ -246,7 +246,7 @@ impl Client<'_> {
 }
 
 /// Lets `dump` write to a file, which has its name only when all is there.
-async fn saved(to: DumpFile, dump: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
+async fn dump_to(to: DumpFile, dump: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
     let Some(file) = to.file else {
         ensure!(
             !io::stdout().is_terminal(),

@@ -6,7 +6,7 @@ use super::{
     app,
     context::{Context, about, confirm},
     output::{ago, day, note, table},
-    resource::patient,
+    resource::patient_client,
 };
 use crate::model::{Restore, Role};
 
@@ -37,7 +37,7 @@ pub(super) async fn restore(context: &Context, app: &str, name: Option<String>) 
 
 /// Purges an app, and deletes it first if it is not deleted yet.
 pub(super) async fn purge(context: &Context, yes: bool, remote: &str) -> Result<()> {
-    let (client, name) = (patient(context)?, context.app()?);
+    let (client, name) = (patient_client(context)?, context.app()?);
     let living = match client.app(&name).await {
         Err(error) if error.is_not_found() => None,
         found => Some(found?),

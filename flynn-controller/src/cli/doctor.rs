@@ -14,7 +14,7 @@ use tokio::net::lookup_host;
 use super::{
     config::Cluster,
     context::{Context, git, git_remotes, http},
-    explain::{Facts, jobs_of, of_deployment},
+    explain::{Facts, deployment_problem, jobs_of},
     output::{ago, indented},
     problem::{Problem, texts},
 };
@@ -40,7 +40,7 @@ pub(super) async fn run(context: &Context) -> Result<ExitCode> {
     findings
         .looked_at
         .push(format!("the controller at {}", cluster.controller_url));
-    match of_controller(cluster, &context.client()?).await {
+    match check_controller(cluster, &context.client()?).await {
         Ok(clock) => {
             findings.problems.extend(clock);
             findings.look(context, cluster).await?;
@@ -176,7 +176,7 @@ impl Findings {
             };
             if deployment.status != DeploymentStatus::Complete {
                 let releases = client.releases(&app.id).await?;
-                self.add(&app.name, of_deployment(app, &releases, &deployment));
+                self.add(&app.name, deployment_problem(app, &releases, &deployment));
             }
         }
         Ok(())
@@ -266,7 +266,7 @@ impl Findings {
         Ok(())
     }
 
-    /// What goes on without hands is no problem.
+    /// Adds the problems of an app, except those that may end by themselves.
     fn add(&mut self, app: &str, problems: impl IntoIterator<Item = Problem>) {
         let problems = problems.into_iter().filter(|problem| !problem.is_under_way);
         self.problems.extend(problems.map(|problem| Problem {
@@ -277,27 +277,27 @@ impl Findings {
 }
 
 /// Whether the clocks agree; an error if the controller cannot be asked.
-async fn of_controller(cluster: &Cluster, client: &Client) -> Result<Option<Problem>, Problem> {
+async fn check_controller(cluster: &Cluster, client: &Client) -> Result<Option<Problem>, Problem> {
     const PATIENCE: Duration = Duration::from_secs(5);
     let asked = async {
         let http = http(cluster)?.with_timeout(PATIENCE);
         let answer = http.bytes(Method::GET, "/ping", HeaderMap::new(), "");
         let answer = answer.await?;
-        // That needed no key.
+        // The ping needed no key: check the key, too.
         client.apps().await?;
         Ok(answer)
     };
     let answer = match asked.await {
         Ok(answer) => answer,
-        Err(error) => return Err(of_failure(cluster, &error).await),
+        Err(error) => return Err(diagnose(cluster, &error).await),
     };
     let date = answer.headers().get(header::DATE);
     let date = date.and_then(|date| date.to_str().ok());
-    Ok(date.and_then(|date| of_clock(date, Timestamp::now())))
+    Ok(date.and_then(|date| clock_skew(date, Timestamp::now())))
 }
 
 /// Why the controller cannot be asked.
-async fn of_failure(cluster: &Cluster, error: &ClientError) -> Problem {
+async fn diagnose(cluster: &Cluster, error: &ClientError) -> Problem {
     let (name, (domain, _)) = (&cluster.name, cluster.domain());
     let url = &cluster.controller_url;
     let add = format!("flynn cluster add --force {name} {domain} KEY");
@@ -334,7 +334,7 @@ async fn of_failure(cluster: &Cluster, error: &ClientError) -> Problem {
 }
 
 /// Does this machine's clock show another time than the cluster's?
-fn of_clock(date: &str, now: Timestamp) -> Option<Problem> {
+fn clock_skew(date: &str, now: Timestamp) -> Option<Problem> {
     /// An answer takes a while, too.
     const TOLERANCE: SignedDuration = SignedDuration::from_secs(30);
     let there = rfc2822::DateTimeParser::new().parse_timestamp(date).ok()?;
@@ -388,8 +388,8 @@ mod tests {
     #[test]
     fn a_clock_that_is_wrong_is_told() {
         let now = "2026-01-02T03:04:05Z".parse().unwrap();
-        assert_eq!(of_clock("Fri, 02 Jan 2026 03:04:01 GMT", now), None);
-        let behind = of_clock("Fri, 02 Jan 2026 03:14:05 GMT", now).unwrap();
+        assert_eq!(clock_skew("Fri, 02 Jan 2026 03:04:01 GMT", now), None);
+        let behind = clock_skew("Fri, 02 Jan 2026 03:14:05 GMT", now).unwrap();
         let why = "The clock of this machine is 600 s behind the cluster's,";
         assert!(behind.cause.starts_with(why), "{}", behind.cause);
     }

@@ -46,7 +46,7 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
         types: Vec::new(),
         problems: Vec::new(),
     };
-    let problem = newest.and_then(|deployment| of_deployment(&app, &releases, deployment));
+    let problem = newest.and_then(|deployment| deployment_problem(&app, &releases, deployment));
     explained.problems.extend(problem);
     let wanted = open.map(|deployment| deployment.new_release.as_str());
     let Some(id) = wanted.or(app.release.as_deref()) else {
@@ -78,7 +78,7 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
             process,
             wanted: counts.get(name).copied().unwrap_or(0),
             jobs: match open {
-                // Those of the release before do the work of those that are still to come.
+                // Jobs of the old release count until the new ones have replaced them.
                 Some(_) => jobs
                     .iter()
                     .filter(|job| job.process_type == *name && job.is_active())
@@ -139,8 +139,8 @@ fn no_release(app: &App) -> Problem {
     Problem::new(cause).try_command("git push flynn main")
 }
 
-/// What the newest deployment of an app leaves to be said; `None` if the app is as it was to become.
-pub(super) fn of_deployment(
+/// The problem with an app's newest deployment; `None` if it completed or was cancelled.
+pub(super) fn deployment_problem(
     app: &App,
     releases: &[Release],
     deployment: &Deployment,

@@ -176,10 +176,10 @@ pub(super) async fn attached(client: &Client, app: &App, mut job: NewJob) -> Res
     (job.lines, job.columns) = terminal.unwrap_or_default();
     let env = terminal_env(job.tty);
     job.env.extend((*env).clone());
-    // Who is attached has the output; the app's log is for others to read.
+    // The output goes to the user, and stays out of the app's log, which others read.
     job.disable_log = true;
     let connection = client.run_attached(&app.name, &job).await?;
-    converse(connection, &app.name).await
+    attach_stdio(connection, &app.name).await
 }
 
 pub(super) async fn exec(context: &Context, job: &str, args: Vec<String>) -> Result<ExitCode> {
@@ -202,7 +202,7 @@ pub(super) async fn exec(context: &Context, job: &str, args: Vec<String>) -> Res
         client.job(&app.name, job).await,
     )?;
     let connection = client.exec(&app.name, &job.uuid, &command).await?;
-    let status = converse(connection, &app.name).await?;
+    let status = attach_stdio(connection, &app.name).await?;
     if status == ExitCode::from(KILLED) {
         // By its UUID: another job may have its name by now.
         let now = client.job(&app.name, &job.uuid).await;
@@ -226,7 +226,7 @@ fn terminal_env(has_terminal: bool) -> Env {
 }
 
 /// Lends our standard streams to a command elsewhere, until it ends with its exit status.
-async fn converse(connection: Upgraded, app: &str) -> Result<ExitCode> {
+async fn attach_stdio(connection: Upgraded, app: &str) -> Result<ExitCode> {
     let (mut reader, mut writer) = tokio::io::split(connection);
     let output = async {
         loop {

@@ -20,7 +20,7 @@ pub(super) async fn login(
     change_password: bool,
 ) -> Result<()> {
     let cluster = context.cluster()?;
-    // Nobody could tell the cluster's key again.
+    // A login would overwrite the cluster's key, which cannot be shown again.
     ensure!(
         cluster.key.is_empty() || cluster.key.starts_with("flynn_"),
         "a login would replace the key of cluster {0}: keep it, and add the cluster again under another name with `flynn cluster add NAME {1}`",

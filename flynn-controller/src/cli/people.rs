@@ -44,7 +44,7 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
                 .format
                 .print(&client.accounts().await?, |it| list(it));
         }
-        UserCommand::Invite(args) => return tell(context, &create(args, false).await?),
+        UserCommand::Invite(args) => return print_invitation(context, &create(args, false).await?),
         UserCommand::AddService(args) => {
             let name = create(args, true).await?.account;
             note(&format!(
@@ -69,7 +69,7 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
         }
         UserCommand::Reset { name } => {
             let reset = client.reset_account(&name).await;
-            return tell(context, &about(&format!("account {name}"), USERS, reset)?);
+            return print_invitation(context, &about(&format!("account {name}"), USERS, reset)?);
         }
         UserCommand::Remove { name, yes } => {
             confirm(&format!("Remove {name} with all tokens and SSH keys?"), yes)?;
@@ -144,7 +144,7 @@ pub(super) fn add_command(cluster: &Cluster) -> String {
 }
 
 /// Prints the commands that an invited person types.
-fn tell(context: &Context, invitation: &Issued) -> Result<()> {
+fn print_invitation(context: &Context, invitation: &Issued) -> Result<()> {
     let cluster = context.cluster()?;
     let (name, add) = (&cluster.name, add_command(cluster));
     let Issued {

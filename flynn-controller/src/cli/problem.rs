@@ -16,7 +16,7 @@ pub(super) struct Problem {
     /// The command that mends it, or leads there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) command: Option<String>,
-    /// It may end without hands.
+    /// It may end by itself.
     pub(super) is_under_way: bool,
 }
 
@@ -30,7 +30,7 @@ impl Problem {
         }
     }
 
-    /// Something that began then and may end well, if it does not take too long.
+    /// Marks the problem as under way, if it began less than ten minutes ago.
     pub(super) fn since(mut self, began: Option<Time>) -> Self {
         const PATIENCE_MS: u64 = 10 * 60 * 1000;
         let began = began.map_or(0, Time::as_millis);

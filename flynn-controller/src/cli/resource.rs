@@ -74,7 +74,7 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
         }
         ResourceCommand::Upgrade { resource } => {
             let (resource, _) = choose(&client, &app, &resource).await?;
-            let client = patient(context)?;
+            let client = patient_client(context)?;
             let upgraded = client.upgrade_resource(&resource.provider, &resource.id);
             return context.format.print(&upgraded.await?, |upgraded| {
                 format!("{} runs version {} now.", resource.name, upgraded.version)
@@ -122,7 +122,7 @@ fn by_other_name(providers: &[Provider], name: String) -> String {
 }
 
 /// A client that waits for restores and upgrades, a little longer than the controller does.
-pub(super) fn patient(context: &Context) -> Result<Client> {
+pub(super) fn patient_client(context: &Context) -> Result<Client> {
     let http = http(context.cluster()?)?.with_timeout(Duration::from_secs(610));
     Ok(Client::over(http))
 }
@@ -187,7 +187,7 @@ async fn rotate(context: &Context, client: &Client, resource: &Resource) -> Resu
     })
 }
 
-/// The app does without it first: what its jobs use must not be deleted.
+/// Deploys the app without the database first, so that no job uses it when it is removed.
 async fn remove(
     context: &Context,
     client: &Client,
@@ -236,7 +236,7 @@ async fn purge(
     if resource.removed_at.is_none() {
         remove(context, client, app, &resource, &others).await?;
     }
-    patient(context)?
+    patient_client(context)?
         .purge_resource(&resource.provider, &resource.id)
         .await?;
     context.format.print(name, |name| format!("Purged {name}."))

@@ -7,7 +7,7 @@ use super::{
     args::{VolumeCommand, VolumeName},
     context::{Context, confirm, release},
     output::{day, note, table},
-    resource::patient,
+    resource::patient_client,
     scale::scale,
 };
 use crate::{
@@ -135,7 +135,7 @@ async fn purge(
         replace_jobs(context, client, app, &removed).await?;
         id = removed.id;
     }
-    patient(context)?.purge_volume(&app.id, &id).await?;
+    patient_client(context)?.purge_volume(&app.id, &id).await?;
     context.format.print(path, |path| format!("Purged {path}."))
 }
 

@@ -93,7 +93,10 @@ async fn record_metrics(work: &Work, mut view: View) {
     let _ = view.catalog.wait_for(Option::is_some).await;
     loop {
         if let Some((catalog, state)) = view.newest() {
-            let recorded = work.platform.record(&mut recorder, &catalog, &state).await;
+            let recorded = work
+                .platform
+                .record_metrics(&mut recorder, &catalog, &state)
+                .await;
             log_failure("record metrics", recorded);
         }
         sleep(work.timing.scale_every).await;

@@ -22,8 +22,8 @@ impl Leader {
         let mut rollouts = std::mem::take(&mut self.rollouts);
         for stored in catalog.open_deployments() {
             let id = &stored.deployment.id;
-            // Ours is newer than the catalog's for a moment after each step, and has counted every crash. The catalog's is newer
-            // when somebody has paused the deployment or let it go on.
+            // Prefer our copy: the catalog lags for a moment after each step, and lacks the crashes counted since. The catalog's
+            // copy is newer only after a pause or a resume.
             let ours = rollouts.remove(id);
             let ours = ours.filter(|ours| ours.rollout.steps >= stored.rollout.steps);
             let record = ours.unwrap_or_else(|| (**stored).clone());
@@ -116,7 +116,7 @@ impl Leader {
 /// Do jobs of this group stand in for those that a failed deployment had stopped already?
 ///
 /// They stay until the current release has all of its jobs again, but no longer than a step of the deployment may take.
-pub(super) fn stands_in(
+pub(super) fn is_stand_in(
     catalog: &Catalog,
     state: &ClusterState,
     group: &GroupId,

@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use flynn_sched::{ClusterState, GroupId, GroupKind, Transaction, transaction::Change};
 
-use super::{View, Work, chores, claim::while_held, deployments::stands_in, retry, until_stopped};
+use super::{
+    View, Work, chores, claim::while_held, deployments::is_stand_in, retry, until_stopped,
+};
 use crate::{
     Result,
     deploy::Wait,
@@ -15,7 +17,7 @@ use crate::{
     track::{is_settled, news},
 };
 
-/// How often to look though nothing was said to have changed: for what depends on time.
+/// How often the leader wakes without a change, for work that depends on time.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// How long the jobs of a deleted app are waited for.
@@ -92,7 +94,7 @@ impl Leader {
             let now_ms = Time::now().as_millis();
             let wait =
                 wake_ms.map(|wake| Duration::from_millis(wake.saturating_sub(now_ms).max(1)));
-            // A channel that is closed says so for ever: the controller ends then.
+            // A closed channel is ignored: the controller is ending then.
             tokio::select! {
                 Ok(()) = self.view.catalog.changed() => {}
                 Ok(()) = self.view.state.changed() => {}
@@ -106,9 +108,9 @@ impl Leader {
     async fn look(&mut self, catalog: &Catalog, state: &ClusterState) -> (Option<u64>, bool) {
         let now_ms = Time::now().as_millis();
         let mut changes = self.reconciler.changes(catalog, state.groups());
-        let unheard: Vec<GroupId> = changes.iter().filter_map(group_of).collect();
+        let changing: Vec<GroupId> = changes.iter().filter_map(group_of).collect();
         changes.retain(|change| match change {
-            Change::RemoveGroup(group) => !stands_in(catalog, state, group, now_ms),
+            Change::RemoveGroup(group) => !is_stand_in(catalog, state, group, now_ms),
             _ => true,
         });
         let changes = self.without_past_commands(changes).await;
@@ -124,7 +126,7 @@ impl Leader {
             ("record jobs", announced),
             (
                 "finish scale requests",
-                self.finish_scales(catalog, state, &unheard).await,
+                self.finish_scales(catalog, state, &changing).await,
             ),
             ("delete apps", self.delete_apps(catalog, state).await),
             (
@@ -228,19 +230,19 @@ impl Leader {
         Ok(())
     }
 
-    /// `unheard` are the groups of which the cell does not know yet what they are to be: their jobs cannot tell that a
-    /// request is done.
+    /// Completes the scale requests whose jobs have settled. `changing` are the groups that `state` still has in their old form:
+    /// their jobs say nothing about a request yet.
     async fn finish_scales(
         &self,
         catalog: &Catalog,
         state: &ClusterState,
-        unheard: &[GroupId],
+        changing: &[GroupId],
     ) -> Result<()> {
         let now_ms = Time::now().as_millis();
         let mut finished = Ok(());
         for request in catalog.pending_scales() {
             let groups = format!("{}.{}.", request.app, request.release);
-            if unheard.iter().any(|id| id.as_str().starts_with(&groups)) {
+            if changing.iter().any(|id| id.as_str().starts_with(&groups)) {
                 continue;
             }
             let key = (request.app.clone(), request.release.clone());

@@ -71,13 +71,14 @@ pub(crate) struct JobFailure {
     pub crashes: u32,
     /// Why it does not run, in its host's words.
     pub cause: Option<String>,
-    /// With which status it ended; above 125 that is not the program's own word.
+    /// Its exit status. Above 125, it comes from a shell or a signal, not from the program.
     pub exit_status: Option<i32>,
     /// Its program runs, but did not pass its health checks in time.
     pub is_never_ready: bool,
 }
 
-/// Reads the state of both releases from the cell: of the new one the jobs whose groups have `new_id` in their names.
+/// Reads the state of both releases from the cell. `new_id` is the id in the names of the new groups: the release's, or the
+/// deployment's for a release command or a canary.
 pub(crate) fn observe(
     state: &ClusterState,
     old: Option<&Release>,

@@ -46,7 +46,7 @@ pub async fn read(connection: &mut (impl AsyncRead + Unpin)) -> io::Result<Optio
             DATA => {
                 let stream = connection.read_u8().await?;
                 let bytes = text(connection).await?;
-                // Nothing is the end of one stream; the exit comes by itself.
+                // An empty frame ends one stream. The exit status comes in a frame of its own.
                 if !bytes.is_empty() {
                     return Ok(Some(match stream {
                         STDOUT => FromJob::Stdout(bytes),

@@ -128,12 +128,12 @@ impl Platform {
         let receivers = self.store.receivers(id).await?;
         let tests = receivers
             .iter()
-            .map(|it| self.tell(it, vec![notice.clone()]));
+            .map(|it| self.notify(it, vec![notice.clone()]));
         join_all(tests).await.into_iter().collect()
     }
 
     /// Sends one message, and notes the result in the store.
-    async fn tell(&self, receiver: &Receiver, alerts: Vec<Notice>) -> Result<AlertReceiver> {
+    async fn notify(&self, receiver: &Receiver, alerts: Vec<Notice>) -> Result<AlertReceiver> {
         let cluster = self
             .default_route_domain
             .as_deref()

@@ -36,9 +36,9 @@ impl Platform {
                 );
                 return Err(Error::invalid("meta", why));
             }
-            // Jobs are users whom their hosts derive from the id: who chose it could choose another app's user.
+            // Hosts derive the Unix user of a job from the app's id: a caller who chose the id could get another app's user.
             app.id.clear();
-            // Volumes and services go by it.
+            // The first name selects the app's volumes and services.
             app.first_name = None;
             self.check_limits_kept(&BTreeMap::new(), &app.meta)?;
             self.note_webhook_owner(&BTreeMap::new(), &mut app.meta);
@@ -221,7 +221,7 @@ impl Platform {
     }
 }
 
-/// Refuses an app the name of a service that is no app's. An operator keeps it up, and its clients must not meet the app's jobs.
+/// Refuses a service name that an operator's own jobs announce: their clients must not reach the app's jobs.
 pub(super) fn check_service(state: &ClusterState, service: &str) -> Result<()> {
     let others = state.groups().filter(|group| group.owner != OWNER);
     let mut announced = others.flat_map(|group| {

@@ -35,7 +35,7 @@ impl Platform {
         } else {
             rule.tls_problem = dns_problem(&rule.domain, address).await;
         }
-        // Whoever leaves it out does not want to lose it.
+        // An update without a certificate keeps the present one.
         if rule.certificate.is_none() {
             rule.certificate = present.and_then(|present| present.certificate.clone());
         }

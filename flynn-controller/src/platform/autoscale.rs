@@ -127,7 +127,7 @@ impl Platform {
             let present = formation.processes.get(name).copied().unwrap_or_default();
             let is_its = |job: &&Job| (&job.release, &job.process_type) == (&release.id, name);
             let used = jobs.iter().filter(is_its).map(|job| job.usage.as_ref());
-            // Whoever's load is not known may need all that it has.
+            // A job of unknown load may be fully busy: leave the count as it is.
             let Some(used) = used.collect::<Option<Vec<_>>>() else {
                 continue;
             };
@@ -163,7 +163,7 @@ impl Platform {
         if counts.is_empty() {
             return Ok(());
         }
-        // Measuring takes a while: whoever scaled or deployed the app meanwhile knows better.
+        // Measuring takes a while. Do not undo a scale or a deployment that came meanwhile.
         let app_now = self.app(&app.id).await?;
         let formation_now = self.store.formation(&app.id, &release.id).await?;
         let is_same = formation_now.is_some_and(|now| now.processes == formation.processes);
@@ -189,7 +189,7 @@ impl Platform {
     }
 }
 
-/// Refuses counts that the load would soon replace by others. A type that is scaled to nothing stays so.
+/// Refuses a count outside the bounds of autoscaling, which would soon undo it. Zero is allowed, and stays.
 pub(super) fn check_bounds(app: &App, present: &Counts, wanted: &Counts) -> Result<()> {
     for (name, Autoscale { min, max, .. }) in &app.autoscale {
         let count = wanted.get(name).copied().unwrap_or(0);

@@ -9,13 +9,11 @@ use crate::{
     reconcile::cron_id,
 };
 
-/// How many of them an app may have.
 const MAX_CRONS: usize = 100;
 
-/// The longest name of one.
 const MAX_NAME_LEN: usize = 50;
 
-/// How many runs of one there may be at once.
+/// How many runs of a cron may be active at once.
 pub(super) fn most_runs(cron: &Cron) -> u64 {
     match cron.overlap {
         Overlap::Allow => flynn_sched::group::Cron::MAX_ACTIVE.into(),
@@ -69,7 +67,7 @@ impl Platform {
             let command = command.split_whitespace().next().unwrap_or_default();
             let file = command.rsplit('/').next().unwrap_or(command);
             let name = file.split('.').next().unwrap_or(file).to_lowercase();
-            // The same command has a new time; another one of the same program is one more.
+            // The same command replaces its cron. Another command of the same program gets a numbered name.
             let is_free = |name: &String| {
                 let mut others = app.crons.iter().filter(|other| other.args != new.args);
                 others.all(|other| other.name != *name)
@@ -120,7 +118,7 @@ impl Platform {
         Ok(new)
     }
 
-    /// Ends what [`put_cron`](Self::put_cron) began. A run that is under way is stopped.
+    /// Removes a cron. A run that is under way is stopped.
     ///
     /// # Errors
     ///

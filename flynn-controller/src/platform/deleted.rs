@@ -206,8 +206,8 @@ impl Platform {
 
     /// Deletes the content of expired volumes and databases now. The leading controller does later what fails here.
     pub(super) async fn purge_data(&self) {
-        // It finds what is due of all teams.
-        let platform = self.on_the_side();
+        // The purge covers all teams, so it needs an admin's rights.
+        let platform = self.in_background();
         let purged = platform.purge_volumes(Time::now()).await;
         #[cfg(feature = "http")]
         let purged = purged.and(platform.purge_resources(Time::now()).await);

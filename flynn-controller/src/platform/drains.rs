@@ -15,7 +15,7 @@ use super::{
 use crate::{
     Error, Result,
     model::{Drain, NewDrain, Place, Role, Time, check_type, new_id},
-    store::drains::{Drained, drained, shown},
+    store::drains::{DrainScope, drained, shown},
 };
 
 /// How long a host may take to tell how its drains are doing.
@@ -32,7 +32,7 @@ impl Platform {
     ///
     /// [`Error::NotFound`] for an unknown app.
     pub async fn drains(&self, app: &str) -> Result<Vec<Drain>> {
-        self.drains_with_status(Drained::App(&self.app(app).await?))
+        self.drains_with_status(DrainScope::App(&self.app(app).await?))
             .await
     }
 
@@ -43,7 +43,7 @@ impl Platform {
     /// When the store or the cell cannot be read.
     pub async fn cluster_drains(&self) -> Result<Vec<Drain>> {
         self.require(Role::Admin, &Place::CLUSTER)?;
-        self.drains_with_status(Drained::Cluster).await
+        self.drains_with_status(DrainScope::Cluster).await
     }
 
     /// Sends an app's lines to a receiver from now on, and the routers' lines about its requests.
@@ -53,7 +53,7 @@ impl Platform {
     /// [`Error::Invalid`] names the field; [`Error::Exists`] if the app has a drain to that receiver.
     pub async fn add_drain(&self, app: &str, new: NewDrain) -> Result<Drain> {
         let app = self.app_for(Role::Operator, app).await?;
-        Ok(shown(&self.create_drain(Drained::App(&app), new).await?))
+        Ok(shown(&self.create_drain(DrainScope::App(&app), new).await?))
     }
 
     /// Sends the lines of all apps to a receiver from now on, those of the platform included.
@@ -63,7 +63,7 @@ impl Platform {
     /// As [`add_drain`](Self::add_drain).
     pub async fn add_cluster_drain(&self, new: NewDrain) -> Result<Drain> {
         self.require(Role::Admin, &Place::CLUSTER)?;
-        Ok(shown(&self.create_drain(Drained::Cluster, new).await?))
+        Ok(shown(&self.create_drain(DrainScope::Cluster, new).await?))
     }
 
     /// Removes a drain of an app. Lines that still wait are not sent.
@@ -74,7 +74,7 @@ impl Platform {
     pub async fn remove_drain(&self, app: &str, id: &str) -> Result<Drain> {
         let app = self.app_for(Role::Operator, app).await?;
         Ok(shown(
-            &self.store.remove_drain(Drained::App(&app), id).await?,
+            &self.store.remove_drain(DrainScope::App(&app), id).await?,
         ))
     }
 
@@ -85,7 +85,9 @@ impl Platform {
     /// [`Error::NotFound`].
     pub async fn remove_cluster_drain(&self, id: &str) -> Result<Drain> {
         self.require(Role::Admin, &Place::CLUSTER)?;
-        Ok(shown(&self.store.remove_drain(Drained::Cluster, id).await?))
+        Ok(shown(
+            &self.store.remove_drain(DrainScope::Cluster, id).await?,
+        ))
     }
 
     /// The drains that have the lines of all apps of a team, newest first, and how they are doing.
@@ -95,7 +97,7 @@ impl Platform {
     /// [`Error::NotFound`] for an unknown team.
     pub async fn team_drains(&self, team: &str) -> Result<Vec<Drain>> {
         self.team_for(Role::Viewer, team).await?;
-        self.drains_with_status(Drained::Team(team)).await
+        self.drains_with_status(DrainScope::Team(team)).await
     }
 
     /// Sends the lines of all apps of a team to a receiver from now on, also of those that come later.
@@ -105,7 +107,7 @@ impl Platform {
     /// As [`add_drain`](Self::add_drain).
     pub async fn add_team_drain(&self, team: &str, new: NewDrain) -> Result<Drain> {
         self.team_for(Role::Operator, team).await?;
-        let drain = self.create_drain(Drained::Team(team), new).await?;
+        let drain = self.create_drain(DrainScope::Team(team), new).await?;
         self.store.copy_team_drains(Some(team)).await?;
         Ok(shown(&drain))
     }
@@ -117,12 +119,12 @@ impl Platform {
     /// [`Error::NotFound`].
     pub async fn remove_team_drain(&self, team: &str, id: &str) -> Result<Drain> {
         self.team_for(Role::Operator, team).await?;
-        let drain = self.store.remove_drain(Drained::Team(team), id).await?;
+        let drain = self.store.remove_drain(DrainScope::Team(team), id).await?;
         self.store.copy_team_drains(Some(team)).await?;
         Ok(shown(&drain))
     }
 
-    pub(crate) async fn create_drain(&self, of: Drained<'_>, new: NewDrain) -> Result<LogDrain> {
+    pub(crate) async fn create_drain(&self, of: DrainScope<'_>, new: NewDrain) -> Result<LogDrain> {
         for (field, text) in [
             ("url", &new.url),
             ("text", &new.text),
@@ -140,14 +142,14 @@ impl Platform {
         }
         new.process_types.iter().try_for_each(|it| check_type(it))?;
         let (target, shown_url) = url::parse(&new.url, &new.authority)?;
-        if !matches!(of, Drained::Cluster) && matches!(target, Target::File { .. }) {
+        if !matches!(of, DrainScope::Cluster) && matches!(target, Target::File { .. }) {
             let why = "only a drain for all apps may write files on the hosts: add --all-apps";
             return Err(Error::refused(why));
         }
         let drain = LogDrain {
             id: new_id(),
             app: match of {
-                Drained::App(app) => Some(drained(app)?),
+                DrainScope::App(app) => Some(drained(app)?),
                 _ => None,
             },
             target,
@@ -162,7 +164,7 @@ impl Platform {
         Ok(drain)
     }
 
-    async fn drains_with_status(&self, of: Drained<'_>) -> Result<Vec<Drain>> {
+    async fn drains_with_status(&self, of: DrainScope<'_>) -> Result<Vec<Drain>> {
         let mut drains: Vec<Drain> = self.store.drains(of).await?.iter().map(shown).collect();
         let Some(streams) = self.streams.as_ref().filter(|_| !drains.is_empty()) else {
             return Ok(drains);

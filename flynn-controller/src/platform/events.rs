@@ -207,7 +207,7 @@ impl Platform {
         };
         tokio::select! {
             () = expired => {}
-            // Also when nobody can say: clients come again.
+            // An error ends the stream, too: the client reconnects, and is checked again.
             _ = self.until_rights_change() => {}
         }
     }

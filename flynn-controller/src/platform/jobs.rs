@@ -25,7 +25,7 @@ use crate::{
 /// How long a one-off job may wait for a host.
 pub const PLACEMENT_DEADLINE: Duration = Duration::from_secs(15);
 
-/// How long the cell is asked again to remove a job that nobody waits for. Its host would give up on an attached one then.
+/// How long the removal of an abandoned job is retried. After this time, a host ends an attached job by itself.
 const REMOVAL_DEADLINE: Duration = Duration::from_secs(600);
 
 /// How long a job's name is waited for; without a controller that leads there is none.
@@ -205,7 +205,7 @@ impl Platform {
     /// with the reason.
     pub async fn run(&self, app: &str, job: &NewJob) -> Result<Job> {
         let placed = self.place(app, job, false).await?;
-        placed.unanswered.answered();
+        placed.guard.keep();
         Ok(self.with_name(placed.job).await)
     }
 
@@ -222,7 +222,7 @@ impl Platform {
         };
         let id = JobId::parse(&*placed.job.uuid)?;
         let attached = streams.attach(&placed.host, &id, &options).await?;
-        placed.unanswered.answered();
+        placed.guard.keep();
         Ok(attached)
     }
 
@@ -276,7 +276,7 @@ impl Platform {
     async fn place(&self, app: &str, job: &NewJob, is_attached: bool) -> Result<Placed> {
         let app = self.app_for(Role::Developer, app).await?;
         let group = self.one_off_group(&app, job, is_attached).await?;
-        // Whatever the app has, it can be pushed.
+        // Builds are exempt from the share: an app that uses all of it can still be pushed.
         if !self.caller.is_receiver() {
             let state = self.cluster.snapshot().await?;
             let demand = Demand::of_jobs(1, &group.spec);
@@ -287,7 +287,7 @@ impl Platform {
             .audit("command", &job.full_args().join(" "))
             .await?;
         let id = group.id.clone();
-        let unanswered = Unanswered {
+        let guard = RemoveOnDrop {
             platform: self.clone(),
             group: Some(id.clone()),
         };
@@ -316,11 +316,7 @@ impl Platform {
             return Err(Error::Unavailable { why });
         };
         let (job, host) = placed?;
-        Ok(Placed {
-            job,
-            host,
-            unanswered,
-        })
+        Ok(Placed { job, host, guard })
     }
 
     async fn one_off_group(&self, app: &App, job: &NewJob, is_attached: bool) -> Result<Group> {
@@ -414,24 +410,24 @@ impl Platform {
 struct Placed {
     job: Job,
     host: Arc<Host>,
-    unanswered: Unanswered,
+    guard: RemoveOnDrop,
 }
 
 /// A one-off job whose client has no answer yet. If this is dropped, because something failed or the client has gone, the job
 /// is removed: nobody would know of it, and an attached one would wait for its client.
-struct Unanswered {
+struct RemoveOnDrop {
     platform: Platform,
     group: Option<GroupId>,
 }
 
-impl Unanswered {
+impl RemoveOnDrop {
     /// The client has the job.
-    fn answered(mut self) {
+    fn keep(mut self) {
         self.group = None;
     }
 }
 
-impl Drop for Unanswered {
+impl Drop for RemoveOnDrop {
     fn drop(&mut self) {
         let (Some(group), Ok(runtime)) = (self.group.take(), Handle::try_current()) else {
             return;
@@ -441,13 +437,13 @@ impl Drop for Unanswered {
             let remove = Change::RemoveGroup(group);
             let mut backoff = Backoff::default();
             let removed = async {
-                // What took the host from us may have taken the cell's store, too.
+                // The failure that cut off the host may have cut off the cell's store, too.
                 while let Err(error) = platform.commit(remove.clone()).await {
                     tracing::warn!(%error, "a job that nobody waits for could not be removed, trying again");
                     backoff.wait().await;
                 }
             };
-            // Nobody could end this task, so it ends by itself.
+            // The task has no owner, so it needs a deadline.
             let _ = timeout(REMOVAL_DEADLINE, removed).await;
         });
     }
@@ -461,7 +457,7 @@ pub(crate) fn jobs_of<'a>(state: &'a ClusterState, app: &'a str) -> impl Iterato
         .filter_map(|job| describe(state, job))
 }
 
-/// Says which others of its type run.
+/// The error for a job that does not run; it names the jobs of its type that do.
 fn does_not_run(job: &Job, others: &[Job]) -> String {
     let mut names: Vec<&str> = others.iter().map(Job::called).collect();
     names.sort_unstable();

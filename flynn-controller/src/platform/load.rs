@@ -62,7 +62,7 @@ impl Platform {
                 }
             }
         }
-        for route in self.every_route().await? {
+        for route in self.routes_unfiltered().await? {
             let Some(load) = loads.get_mut(app_of(&route)) else {
                 continue;
             };
@@ -71,7 +71,7 @@ impl Platform {
             match seen.get(&route.id) {
                 Some(sides) => load
                     .routes
-                    .extend(sides.iter().map(|side| through(rule, side))),
+                    .extend(sides.iter().map(|side| route_load(rule, side))),
                 None => load.routes.push(RouteLoad {
                     route: rule.to_owned(),
                     service: route.service.to_string(),
@@ -83,7 +83,7 @@ impl Platform {
     }
 }
 
-fn through(rule: &str, route: &RouteStatus) -> RouteLoad {
+fn route_load(rule: &str, route: &RouteStatus) -> RouteLoad {
     let millis = |time: Duration| time.as_secs_f64() * 1000.0;
     let traffic = Some(&route.traffic).filter(|_| route.id.kind == RouteKind::Http);
     let quantile = |share| traffic?.quantile(share).map(millis);

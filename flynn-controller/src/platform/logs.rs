@@ -52,7 +52,7 @@ impl Platform {
         let streams = Arc::clone(self.streams()?);
         let app = self.app(app).await?;
         if app.is_system() {
-            // The controller's has the audit log.
+            // The controller's log contains the audit log.
             self.require(Role::Admin, &Place::CLUSTER)?;
         }
         let query = Arc::new(query);
@@ -88,9 +88,9 @@ impl Platform {
             .collect::<Vec<_>>()
             .await
             .concat();
-        let mut marks: BTreeMap<String, Mark> = BTreeMap::new();
+        let mut cursors: BTreeMap<String, Cursor> = BTreeMap::new();
         for line in &lines {
-            marks.entry(line.job_id.clone()).or_default().pass(line);
+            cursors.entry(line.job_id.clone()).or_default().pass(line);
         }
         lines.sort_by_key(|line| line.timestamp);
         if let Some(most) = query.lines {
@@ -117,8 +117,8 @@ impl Platform {
         };
         for job in jobs {
             if let Some(host) = host_of(&state, &job) {
-                let mark = marks.remove(&job.uuid).unwrap_or_default();
-                follow.add(host, job, lines, mark);
+                let cursor = cursors.remove(&job.uuid).unwrap_or_default();
+                follow.add(host, job, lines, cursor);
             }
         }
         Ok(past.chain(follow.run(states)).boxed())
@@ -140,9 +140,8 @@ impl Platform {
         Ok(router.map(|router| router.id))
     }
 
-    /// The last lines of a job of `group`: of the one that wrote last, and of none that is up if another one is not.
-    /// Few and short, and none if its host does not answer soon: they are to explain a failure that people wait to hear
-    /// of.
+    /// The last lines of the job of `group` that wrote last, to explain a failure. Jobs that are not up are preferred. Empty if the
+    /// host does not answer soon, since a user is waiting.
     pub(crate) async fn last_lines(&self, state: &ClusterState, group: &GroupId) -> Vec<String> {
         let Some(streams) = &self.streams else {
             return Vec::new();
@@ -195,8 +194,8 @@ struct Follow {
 }
 
 impl Follow {
-    /// Follows a job from behind the mark on; `lines` of the past are read again for those that were written meanwhile.
-    fn add(&mut self, host: Arc<Host>, job: Job, lines: usize, mut mark: Mark) {
+    /// Follows a job from the cursor on. Its last `lines` lines are read again, to catch those that were written meanwhile.
+    fn add(&mut self, host: Arc<Host>, job: Job, lines: usize, mut cursor: Cursor) {
         let (platform, streams) = (self.platform.clone(), Arc::clone(&self.streams));
         let query = Arc::clone(&self.query);
         let options = LogOptions {
@@ -216,7 +215,7 @@ impl Follow {
             .filter_map(std::future::ready)
             .flatten()
             .filter(move |line| {
-                std::future::ready(line.as_ref().map_or(true, |line| mark.is_new(line)))
+                std::future::ready(line.as_ref().map_or(true, |line| cursor.is_new(line)))
             });
         self.live.push(lines.boxed());
     }
@@ -233,7 +232,7 @@ impl Follow {
             if let Some(host) = host_of(state, &job) {
                 self.seen.insert(job.uuid.clone());
                 // A new job is read from its first line on.
-                self.add(host, job, CATCH_UP_LINES, Mark::default());
+                self.add(host, job, CATCH_UP_LINES, Cursor::default());
             }
         }
     }
@@ -259,12 +258,12 @@ impl Follow {
 
 /// How far the output of a job was read: the time of its last line, and how many lines have that time.
 #[derive(Debug, Default, Clone, Copy)]
-struct Mark {
+struct Cursor {
     time: Option<Time>,
     count: usize,
 }
 
-impl Mark {
+impl Cursor {
     fn pass(&mut self, line: &LogLine) {
         if line.timestamp > self.time {
             self.time = line.timestamp;
@@ -273,7 +272,7 @@ impl Mark {
         self.count += usize::from(line.timestamp == self.time);
     }
 
-    /// Is the line behind the mark, when the output is read again from before it?
+    /// Does the line come after the cursor? Call this for each line in order, when the output is read again.
     fn is_new(&mut self, line: &LogLine) -> bool {
         if line.timestamp == self.time && self.count > 0 {
             self.count -= 1;

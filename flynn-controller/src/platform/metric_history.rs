@@ -95,7 +95,7 @@ impl Platform {
     }
 
     /// Looks at the hosts and routers, and writes the rows of this minute to every server.
-    pub(crate) async fn record(
+    pub(crate) async fn record_metrics(
         &self,
         recorder: &mut Recorder,
         catalog: &Catalog,

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     Platform, app_of,
-    resources::{own_kind, service_of},
+    resources::{builtin_kind, service_of},
 };
 use crate::{
     Error, Result,
@@ -135,7 +135,7 @@ impl Platform {
             let family = metrics.gauge("flynn_app_deployment_failed", help);
             family.add(&[("app", app)], has_failed.into());
         }
-        for route in self.every_route().await? {
+        for route in self.routes_unfiltered().await? {
             let certificate = route.rule.as_http().and_then(|it| it.certificate.as_ref());
             if let Some((_, end)) = certificate.and_then(|it| it.validity()) {
                 let app = apps.get(app_of(&route)).map_or("", String::as_str);
@@ -168,7 +168,7 @@ impl Platform {
             parts.push((part.to_owned(), ServiceName::parse(service)?, part));
         }
         for provider in self.store.providers().await? {
-            if let Some(kind) = own_kind(&provider.url) {
+            if let Some(kind) = builtin_kind(&provider.url) {
                 parts.push((kind.to_owned(), service_of(kind)?, provider::ROLE));
             }
         }
@@ -191,8 +191,8 @@ impl Platform {
 
     pub(super) fn client_for(&self, target: &Target) -> Result<Client> {
         let credentials = self.credentials.clone();
-        let credentials = credentials.ok_or_else(|| silent(target, "no credentials"))?;
-        let client = Client::new(vec![target.url.clone()]).map_err(|it| silent(target, it))?;
+        let credentials = credentials.ok_or_else(|| no_answer(target, "no credentials"))?;
+        let client = Client::new(vec![target.url.clone()]).map_err(|it| no_answer(target, it))?;
         let client = client.with_credentials_on(credentials, target.role, &target.host);
         Ok(client.with_noun(&target.component).with_timeout(DEADLINE))
     }
@@ -201,12 +201,15 @@ impl Platform {
         let client = self.client_for(target)?;
         let text = async {
             let answer = client.bytes(Method::GET, "/metrics", HeaderMap::new(), ());
-            let body = answer.await.map_err(|it| silent(target, it))?.into_body();
+            let body = answer
+                .await
+                .map_err(|it| no_answer(target, it))?
+                .into_body();
             let text = read_body(Body::new(body), MAX_SCRAPE_BYTES).await;
-            text.map_err(|_| silent(target, "the answer broke off or is too long"))
+            text.map_err(|_| no_answer(target, "the answer broke off or is too long"))
         };
         let text = timeout(DEADLINE, text).await;
-        let text = text.map_err(|it| silent(target, it))??;
+        let text = text.map_err(|it| no_answer(target, it))??;
         let mut metrics = Metrics::parse(&String::from_utf8_lossy(&text));
         if target.role == Identity::WORKER {
             // A worker must not speak for the store or for other components.
@@ -222,7 +225,7 @@ impl Platform {
 
     /// Adds the label `app` to the series of routes: routers do not know apps.
     async fn label_routes(&self, metrics: &mut Metrics) -> Result<()> {
-        let (apps, routes) = (self.app_labels().await?, self.every_route().await?);
+        let (apps, routes) = (self.app_labels().await?, self.routes_unfiltered().await?);
         let owners = routes.iter();
         let owners = owners.filter_map(|it| Some((it.id.to_string(), apps.get(app_of(it))?)));
         let owners: BTreeMap<_, _> = owners.collect();
@@ -251,7 +254,7 @@ impl Platform {
             asked.extend(provider.map(|provider| async move {
                 let backup_at = self.database_status(provider, resource).await?.backup_at;
                 // Other providers may make no backups at all.
-                let made_at = own_kind(&provider.url).and(resource.created_at);
+                let made_at = builtin_kind(&provider.url).and(resource.created_at);
                 Some((provider, resource, backup_at.or(made_at)?))
             }));
         }
@@ -302,7 +305,7 @@ fn add_jobs(metrics: &mut Metrics, state: &ClusterState) {
     }
 }
 
-fn silent(target: &Target, why: impl std::fmt::Display) -> Error {
+fn no_answer(target: &Target, why: impl std::fmt::Display) -> Error {
     let (component, host) = (&target.component, &target.host);
     Error::Unavailable {
         why: format!("flynn-{component} on {host} does not answer: {why}"),

@@ -23,13 +23,16 @@ impl Platform {
     pub async fn accounts(&self) -> Result<Vec<Account>> {
         let mut shown = Vec::new();
         for account in self.store.accounts().await? {
-            shown.extend(self.shown_account(self.present_account(account).await?));
+            shown.extend(self.shown_account(self.account_with_current_places(account).await?));
         }
         Ok(shown)
     }
 
     /// An account with its places as they are now, and without the roles for apps that were purged.
-    pub(super) async fn present_account(&self, mut account: Account) -> Result<Account> {
+    pub(super) async fn account_with_current_places(
+        &self,
+        mut account: Account,
+    ) -> Result<Account> {
         for mut grant in std::mem::take(&mut account.grants) {
             if let Some(app) = &grant.place.app {
                 let Some(app) = self.store.app_or_deleted(app).await? else {
@@ -58,7 +61,9 @@ impl Platform {
     pub(super) async fn administered(&self, name: &str) -> Result<AccountRecord> {
         let missing = || Error::missing(format_args!("account {name}"));
         let record = self.store.account(name).await?.ok_or_else(missing)?;
-        let account = self.present_account(record.account.clone()).await?;
+        let account = self
+            .account_with_current_places(record.account.clone())
+            .await?;
         let shown = self.shown_account(account.clone()).ok_or_else(missing)?;
         if !account.is_service
             || account.grants.is_empty()
@@ -173,7 +178,7 @@ impl Platform {
     /// [`Error::Forbidden`] unless the caller is an admin there; [`Error::NotFound`].
     pub async fn grant(&self, account: &str, grant: Grant) -> Result<()> {
         let grant = self.checked_grant(grant).await?;
-        // Its tokens would get the role, and its admins would no longer be its only ones.
+        // Only the admins of a service account may give it roles: its tokens get the role, and the role changes who administers it.
         if self
             .store
             .account(account)

@@ -25,10 +25,10 @@ use crate::{
     store::{AdmittedRun, Claim, QuotaRecord, Store},
 };
 
-/// How long the requests of a team wait after a controller died with the team's turn.
-const TURN_TTL: Duration = Duration::from_secs(15);
-/// How long a request waits for its team's turn. Clients wait for 30 s.
-const TURN_DEADLINE: Duration = Duration::from_secs(20);
+/// How long a team's lock outlasts a controller that died with it.
+const LOCK_TTL: Duration = Duration::from_secs(15);
+/// How long a request waits for its team's lock. Clients wait for 30 s.
+const LOCK_DEADLINE: Duration = Duration::from_secs(20);
 /// How far a controller's copy of the cell may lag.
 const CELL_LAG: Duration = Duration::from_secs(10);
 const MAX_REFUSALS: usize = 10;
@@ -104,12 +104,12 @@ impl Platform {
     /// Refuses `more` for an app, in place of the formations of the releases `replaced`, if its team has no room for it.
     pub(super) async fn check_quota(
         &self,
-        turn: &Admission,
+        admission: &Admission,
         app: &App,
         more: TeamUsage,
         replaced: &[&str],
     ) -> Result<()> {
-        let (Some(team), Some(_)) = (&app.team, &turn.0) else {
+        let (Some(team), Some(_)) = (&app.team, &admission.0) else {
             return Ok(());
         };
         let record = self.store.quota(team).await?;
@@ -235,7 +235,7 @@ impl Platform {
         Ok(())
     }
 
-    /// Waits until no other request changes what the app's team uses. Teams without limits take no turns.
+    /// Waits until no other request changes what the app's team uses. Teams without limits need no lock.
     pub(super) async fn lock_quota(&self, app: &App) -> Result<Admission> {
         let Some(team) = app.team.as_deref().filter(|_| !app.is_system()) else {
             return Ok(Admission::default());
@@ -243,12 +243,12 @@ impl Platform {
         if self.store.quota(team).await?.limits == TeamLimits::default() {
             return Ok(Admission::default());
         }
-        let (name, deadline) = (format!("quota/{team}"), Instant::now() + TURN_DEADLINE);
+        let (name, deadline) = (format!("quota/{team}"), Instant::now() + LOCK_DEADLINE);
         let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
         while Instant::now() < deadline {
             if let Some(claim) = self
                 .store
-                .claim(&name, self.caller.name(), TURN_TTL)
+                .claim(&name, self.caller.name(), LOCK_TTL)
                 .await?
             {
                 return Ok(Admission(Some((self.store.clone(), claim))));
@@ -306,7 +306,7 @@ impl Platform {
             let mut most = self
                 .formation_usage(state, app, &new.new_release, &new.processes)
                 .await?;
-            // With those that run now: somebody may have scaled the new release before.
+            // The present formations count, too: the new release may have been scaled before its deployment.
             for Formation {
                 release, processes, ..
             } in moving.iter().chain([&old])
@@ -340,7 +340,7 @@ impl Platform {
     }
 }
 
-/// Crons have their room all the time: schedulers start their runs without asking.
+/// A cron counts all the time, since schedulers start its runs without checking the quota.
 pub(super) fn cron_usage<'c>(app: &App, crons: impl IntoIterator<Item = &'c Cron>) -> TeamUsage {
     let spec: JobSpec = one_off_spec(app, &Release::default(), &[], &NewJob::default(), false);
     Demand::of_jobs(crons.into_iter().map(most_runs).sum(), &spec).into()

@@ -143,7 +143,7 @@ impl Platform {
     ///
     /// [`Error::Invalid`] names the field; also for an app or artifact that does not exist.
     pub async fn create_release(&self, mut release: Release) -> Result<Release> {
-        // Clients send what they read of the release before: that one's maker is not this one's.
+        // Clients copy the previous release, with its `created_by`.
         release.created_by = self.caller.name().to_owned();
         if release.app_id.is_empty() {
             return Err(Error::invalid("app_id", "must name the release's app"));
@@ -218,7 +218,7 @@ impl Platform {
         found.ok_or_else(|| Error::missing(format_args!("release {release}")))
     }
 
-    /// The release that a caller chose in the body of a request: what is missing is an error of that body.
+    /// The release that the body of a request names. A missing one makes the request invalid, and is no 404.
     async fn chosen_release(&self, app: &App, release: &str) -> Result<Release> {
         match self.release_of(&app.id, release).await {
             Err(Error::NotFound { what }) => Err(Error::refused(format!(
@@ -309,7 +309,7 @@ impl Platform {
         }
         check_id("id", &request.id)?;
         let release = self.release_of(&app.id, &request.release).await?;
-        let turn = self.lock_quota(&app).await?;
+        let admission = self.lock_quota(&app).await?;
         let present = self.store.formation(&app.id, &release.id).await?;
         let Formation {
             processes: present,
@@ -330,7 +330,7 @@ impl Platform {
         let demand = Demand::of_formation(&state, &app, &release, &wanted);
         self.check_share(&state, &app, demand, &[&release.id])
             .await?;
-        self.check_quota(&turn, &app, demand.into(), &[&release.id])
+        self.check_quota(&admission, &app, demand.into(), &[&release.id])
             .await?;
         let wanted = Formation {
             processes: wanted,
@@ -485,7 +485,7 @@ impl Platform {
         let release = self.chosen_release(&app, &new.release).await?;
         check_base(&app, &new, &release)?;
         let current = app.release.as_deref().unwrap_or_default();
-        let turn = self.lock_quota(&app).await?;
+        let admission = self.lock_quota(&app).await?;
         let mut wanted = self.store.next_formation(&app).await?;
         // A release that has served may always come back with the present counts.
         let is_back = release.served_at.is_some() && !wanted.processes.is_empty();
@@ -498,7 +498,7 @@ impl Platform {
         if !is_back {
             self.check_share(&state, &app, demand, &replaced).await?;
         }
-        self.check_quota(&turn, &app, demand.into(), &replaced)
+        self.check_quota(&admission, &app, demand.into(), &replaced)
             .await?;
         self.make_named_volumes(&app, &release, &wanted).await?;
         let new = NewDeployment {

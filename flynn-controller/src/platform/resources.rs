@@ -32,7 +32,7 @@ const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 const LONG_DEADLINE: Duration = Duration::from_secs(600);
 
 impl Platform {
-    /// Those who make databases, newest first.
+    /// The providers of databases, newest first.
     ///
     /// # Errors
     ///
@@ -65,8 +65,8 @@ impl Platform {
     pub async fn add_provider(&self, provider: Provider) -> Result<Provider> {
         self.require(Role::Admin, &Place::CLUSTER)?;
         check_name(&provider.name)?;
-        let is_url = provider.url.starts_with("http://") && to(&provider.url).is_ok();
-        if !is_url && own_kind(&provider.url).is_none() {
+        let is_url = provider.url.starts_with("http://") && client_at(&provider.url).is_ok();
+        if !is_url && builtin_kind(&provider.url).is_none() {
             let why = format!(
                 "must be like http://provider.example.com/postgres, or discovery://{SERVICE}/postgres for one of the cell's own"
             );
@@ -112,15 +112,13 @@ impl Platform {
         Ok(all)
     }
 
-    /// One database, by id or name, and when its last backup was made that came back, if its provider tells that soon.
+    /// One database, by id or name. It has the time of its last verified backup, if its provider answers soon.
     ///
     /// # Errors
     ///
     /// [`Error::NotFound`].
     pub async fn resource(&self, provider: &str, resource: &str) -> Result<Resource> {
-        let (provider, mut resource) = self
-            .found_resource(Role::Viewer, provider, resource)
-            .await?;
+        let (provider, mut resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         let status = self.database_status(&provider, &resource).await;
         resource.backup_at = status.and_then(|status| status.backup_at);
         Ok(resource)
@@ -134,10 +132,10 @@ impl Platform {
     ) -> Option<DatabaseStatus> {
         let client = self.client_of(provider).await.ok()?;
         let client = client.with_timeout(STATUS_DEADLINE);
-        client.get(&which(resource)).await.ok()
+        client.get(&id_query(resource)).await.ok()
     }
 
-    /// Has a database hold what it held at some time, and returns the time that brings its present content back.
+    /// Restores a database to an earlier time. The answer has the time that undoes this.
     ///
     /// # Errors
     ///
@@ -150,7 +148,7 @@ impl Platform {
         to: Rewind,
     ) -> Result<Rewound> {
         let (provider, resource) = self
-            .found_resource(Role::Operator, provider, resource)
+            .resource_for(Role::Operator, provider, resource)
             .await?;
         self.ask_provider(&provider, &resource, "rewind", &to, LONG_DEADLINE)
             .await
@@ -163,7 +161,7 @@ impl Platform {
     /// As [`rewind_resource`](Self::rewind_resource). The old password may have stopped working: ask again.
     pub async fn rotate_resource(&self, provider: &str, resource: &str) -> Result<Resource> {
         let (provider, resource) = self
-            .found_resource(Role::Operator, provider, resource)
+            .resource_for(Role::Operator, provider, resource)
             .await?;
         let number = resource.rotations.unwrap_or(0) + 1;
         let mut changed: Database = self
@@ -186,9 +184,7 @@ impl Platform {
     ///
     /// As [`rewind_resource`](Self::rewind_resource).
     pub async fn fail_over_resource(&self, provider: &str, resource: &str) -> Result<Primary> {
-        let (provider, resource) = self
-            .found_resource(Role::Viewer, provider, resource)
-            .await?;
+        let (provider, resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         // Other apps' databases share the servers.
         self.require(Role::Operator, &Place::CLUSTER)?;
         self.ask_provider(&provider, &resource, "failover", &(), CREATION_DEADLINE)
@@ -201,9 +197,7 @@ impl Platform {
     ///
     /// As [`rewind_resource`](Self::rewind_resource).
     pub async fn upgrade_resource(&self, provider: &str, resource: &str) -> Result<Upgraded> {
-        let (provider, resource) = self
-            .found_resource(Role::Viewer, provider, resource)
-            .await?;
+        let (provider, resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         // Other apps' databases share the servers.
         self.require(Role::Operator, &Place::CLUSTER)?;
         self.ask_provider(&provider, &resource, "upgrade", &(), LONG_DEADLINE)
@@ -221,13 +215,13 @@ impl Platform {
     ) -> Result<T> {
         let client = self.client_of(provider).await?.with_timeout(deadline);
         self.store.audit(operation, &resource.name).await?;
-        let path = format!("/{operation}{}", which(resource));
+        let path = format!("/{operation}{}", id_query(resource));
         client.post(&path, body).await.map_err(|error| match error {
             error if error.is_not_found() => Error::refused(format!(
                 "provider {} does not offer `{operation}`",
                 provider.name
             )),
-            error => problem(provider, error),
+            error => provider_error(provider, error),
         })
     }
 
@@ -272,7 +266,7 @@ impl Platform {
         let present = if is_begun { &*wanted.apps } else { &[] };
         // No servers start for a request that is refused. The team's other requests do not wait for them.
         drop(self.admit_database(&wanted.apps, present).await?);
-        self.on_the_side().wake(&provider).await?;
+        self.in_background().start_servers(&provider).await?;
         let client = self.client_of(&provider).await?;
         let admissions = self.admit_database(&wanted.apps, present).await?;
         let begun = self.store.begin_resource(wanted.clone(), is_named).await?;
@@ -283,7 +277,7 @@ impl Platform {
             config: new.config,
         };
         let made = client.post::<Database>("", &database).await;
-        // Of what was begun before, there may be something.
+        // After a refusal, keep the record of an earlier attempt: that attempt may have made the database.
         let is_new = begun.id == wanted.id;
         if made
             .as_ref()
@@ -291,7 +285,7 @@ impl Platform {
         {
             self.store.forget_resource(&begun).await?;
         }
-        let mut made = made.map_err(|error| problem(&provider, error))?;
+        let mut made = made.map_err(|error| provider_error(&provider, error))?;
         if made.id.is_empty() {
             return Err(Error::Unavailable {
                 why: format!("provider {} did not say what it made", provider.name),
@@ -331,16 +325,14 @@ impl Platform {
         resource: &str,
         app: &str,
     ) -> Result<Resource> {
-        let (_, found) = self
-            .found_resource(Role::Viewer, provider, resource)
-            .await?;
+        let (_, found) = self.resource_for(Role::Viewer, provider, resource).await?;
         let app = self.app_for(Role::Developer, app).await?;
         // Clients ask again to get its variables back, after a rollback.
         if found.is_of(&app.id) {
             return Ok(found);
         }
         let (_, resource) = self
-            .found_resource(Role::Operator, provider, resource)
+            .resource_for(Role::Operator, provider, resource)
             .await?;
         self.check_same_team(&resource, &app).await?;
         let present = if resource.removed_at.is_none() {
@@ -368,9 +360,7 @@ impl Platform {
         resource: &str,
         app: &str,
     ) -> Result<Resource> {
-        let (_, resource) = self
-            .found_resource(Role::Viewer, provider, resource)
-            .await?;
+        let (_, resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         let app = self.app_for(Role::Operator, app).await?;
         if !resource.apps.contains(&app.id) {
             return Err(Error::missing(format_args!(
@@ -391,7 +381,7 @@ impl Platform {
     /// [`Error::NotFound`].
     pub async fn remove_resource(&self, provider: &str, resource: &str) -> Result<Resource> {
         let (_, resource) = self
-            .found_resource(Role::Operator, provider, resource)
+            .resource_for(Role::Operator, provider, resource)
             .await?;
         self.store
             .change_resource(&resource, "", &Resource::remove)
@@ -404,7 +394,7 @@ impl Platform {
     ///
     /// [`Error::NotFound`]; [`Error::Conflict`] while an app has it, or its variables.
     pub async fn purge_resource(&self, provider: &str, resource: &str) -> Result<()> {
-        let (_, resource) = self.found_resource(Role::Admin, provider, resource).await?;
+        let (_, resource) = self.resource_for(Role::Admin, provider, resource).await?;
         let user = self
             .with_all_rights()
             .user_of(&resource, &self.store.resources().await?)
@@ -422,9 +412,8 @@ impl Platform {
         Ok(())
     }
 
-    /// Has providers delete the databases that can no longer be restored, and those whose making was begun and never
-    /// finished. One that an app still has the variables of, because it went back to an old release, is the app's
-    /// again.
+    /// Deletes the databases that can no longer be restored, and those whose creation never finished. If an app went back to a
+    /// release with the variables of such a database, it gets the database again instead.
     ///
     /// # Errors
     ///
@@ -472,7 +461,7 @@ impl Platform {
     }
 
     /// A database and its provider. A role above the viewer's is needed for all apps that have it.
-    async fn found_resource(
+    async fn resource_for(
         &self,
         role: Role,
         provider: &str,
@@ -487,7 +476,7 @@ impl Platform {
                 self.require(role, &Place::CLUSTER)?;
             }
             for app in &found.apps {
-                let place = self.present_place(&Place::app(app)).await?;
+                let place = self.current_place(&Place::app(app)).await?;
                 let is_seen = self.has(Role::Viewer, &place);
                 self.require(role, if is_seen { &place } else { &Place::CLUSTER })?;
             }
@@ -496,8 +485,8 @@ impl Platform {
     }
 
     /// Starts the cell's own servers of databases, which run from the first use on: one on each host.
-    async fn wake(&self, provider: &Provider) -> Result<()> {
-        let Some(kind) = own_kind(&provider.url) else {
+    async fn start_servers(&self, provider: &Provider) -> Result<()> {
+        let Some(kind) = builtin_kind(&provider.url) else {
             return Ok(());
         };
         let servers = self.store.app(kind).await?;
@@ -523,11 +512,10 @@ impl Platform {
         Ok(())
     }
 
-    /// The way to a provider. Of the cell's own, any instance may be asked: one that cannot help says so, and the next
-    /// is asked.
+    /// A client of a provider. For the cell's own, it tries the instances in turn until one can answer.
     async fn client_of(&self, provider: &Provider) -> Result<Client> {
-        let Some(kind) = own_kind(&provider.url) else {
-            return to(&provider.url).map_err(|error| problem(provider, error));
+        let Some(kind) = builtin_kind(&provider.url) else {
+            return client_at(&provider.url).map_err(|error| provider_error(provider, error));
         };
         let none = || Error::Unavailable {
             why: format!(
@@ -541,13 +529,13 @@ impl Platform {
         if urls.is_empty() {
             return Err(none());
         }
-        let client = Client::new(urls).map_err(|error| problem(provider, error))?;
-        Ok(named(client).with_credentials(credentials, ROLE))
+        let client = Client::new(urls).map_err(|error| provider_error(provider, error))?;
+        Ok(with_provider_defaults(client).with_credentials(credentials, ROLE))
     }
 }
 
-/// What the cell's own provider makes that has this URL.
-pub(super) fn own_kind(url: &str) -> Option<&str> {
+/// The kind of database, such as `postgres`, if this is the URL of one of the cell's own providers.
+pub(super) fn builtin_kind(url: &str) -> Option<&str> {
     let path = url.strip_prefix("discovery://")?.strip_prefix(SERVICE)?;
     path.strip_prefix('/')
         .filter(|kind| check_name(kind).is_ok())
@@ -557,23 +545,23 @@ pub(super) fn service_of(kind: &str) -> Result<ServiceName> {
     Ok(ServiceName::parse(format!("{SERVICE}-{kind}"))?)
 }
 
-fn to(url: &str) -> Result<Client, ClientError> {
-    Client::new(vec![url.to_owned()]).map(named)
+fn client_at(url: &str) -> Result<Client, ClientError> {
+    Client::new(vec![url.to_owned()]).map(with_provider_defaults)
 }
 
-fn named(client: Client) -> Client {
+fn with_provider_defaults(client: Client) -> Client {
     client.with_noun("provider").with_timeout(CREATION_DEADLINE)
 }
 
 /// The query that names a database.
-fn which(resource: &Resource) -> String {
+fn id_query(resource: &Resource) -> String {
     let (id, key) = (segment(&resource.external_id), segment(&resource.id));
     format!("?id={id}&key={key}")
 }
 
 async fn delete(client: &Client, resource: &Resource) -> Result<()> {
     match client
-        .delete::<serde::de::IgnoredAny>(&which(resource))
+        .delete::<serde::de::IgnoredAny>(&id_query(resource))
         .await
     {
         Err(error) if error.is_not_found() => Ok(()),
@@ -597,7 +585,7 @@ fn is_refusal(error: &ClientError) -> bool {
     }
 }
 
-fn problem(provider: &Provider, error: ClientError) -> Error {
+fn provider_error(provider: &Provider, error: ClientError) -> Error {
     let why = format!("provider {}: {error}", provider.name);
     match error {
         ClientError::Status { status, .. } if status.is_client_error() => Error::refused(why),

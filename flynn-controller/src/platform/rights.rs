@@ -20,7 +20,7 @@ impl Platform {
     pub async fn rights(&self) -> Result<Rights> {
         let mut rights = self.caller.rights().clone();
         for grant in rights.grants.iter_mut().chain(&mut rights.scope) {
-            grant.place = self.present_place(&grant.place).await?;
+            grant.place = self.current_place(&grant.place).await?;
         }
         Ok(rights)
     }
@@ -122,7 +122,7 @@ impl Platform {
     }
 
     /// A stored place with the name and the team that its app has now. A purged app is in no team.
-    pub(super) async fn present_place(&self, place: &Place) -> Result<Place> {
+    pub(super) async fn current_place(&self, place: &Place) -> Result<Place> {
         let Some(id) = &place.app else {
             return Ok(place.clone());
         };
@@ -170,7 +170,7 @@ impl Platform {
     }
 
     /// The same for work that the caller has not asked for, and that the audit log leaves out.
-    pub(super) fn on_the_side(&self) -> Self {
+    pub(super) fn in_background(&self) -> Self {
         let mut platform = self.with_all_rights();
         platform.store = platform.store.unaudited();
         platform

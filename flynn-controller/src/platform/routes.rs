@@ -33,13 +33,13 @@ impl Platform {
     ///
     /// When the routes cannot be read.
     pub async fn all_routes(&self) -> Result<Vec<Route>> {
-        let (mut routes, roles) = (self.every_route().await?, self.roles().await?);
+        let (mut routes, roles) = (self.routes_unfiltered().await?, self.roles().await?);
         routes.retain(|route| roles.of(app_of(route)).is_some());
         Ok(routes)
     }
 
-    /// The same, whoever asks.
-    pub(crate) async fn every_route(&self) -> Result<Vec<Route>> {
+    /// All routes, newest first, whatever the caller may see.
+    pub(crate) async fn routes_unfiltered(&self) -> Result<Vec<Route>> {
         let stored = self.store.routes().list().await?.into_iter().rev();
         Ok(stored
             .map(|stored| stored.route.without_password())
@@ -53,7 +53,7 @@ impl Platform {
     /// [`Error::NotFound`] for an unknown app.
     pub async fn routes(&self, app: &str) -> Result<Vec<Route>> {
         let parent = parent_ref(&self.app(app).await?.id);
-        let mut routes = self.every_route().await?;
+        let mut routes = self.routes_unfiltered().await?;
         routes.retain(|route| route.parent_ref == parent);
         Ok(routes)
     }
@@ -108,7 +108,7 @@ impl Platform {
 
     async fn create_exact_route(&self, app: &App, new: &NewRoute) -> Result<Route> {
         let route = self.new_route(app, new).await?;
-        match self.write(&app.id, route, Condition::Absent).await {
+        match self.write_route(&app.id, route, Condition::Absent).await {
             Err(Error::DuplicateRoute { route })
                 if self.roles().await?.of(app_of(&route)).is_none() =>
             {
@@ -165,8 +165,8 @@ impl Platform {
         let now = Time::now().timestamp();
         route.created_at = Some(now);
         route.updated_at = Some(now);
-        let present: Vec<Route> = self.every_route().await?;
-        check(&route, &present)?;
+        let present: Vec<Route> = self.routes_unfiltered().await?;
+        check_against_others(&route, &present)?;
         check_number(app, &present)?;
         self.check_service_name(app, route.service.as_str()).await?;
         self.check_overlap(app, &route, &present).await?;
@@ -175,13 +175,13 @@ impl Platform {
         Ok(route)
     }
 
-    async fn write(&self, app: &str, route: Route, condition: Condition) -> Result<Route> {
+    async fn write_route(&self, app: &str, route: Route, condition: Condition) -> Result<Route> {
         self.store.put_route(app, &route, condition).await?;
         Ok(route.without_password())
     }
 
-    /// Refuses to share requests with a service that is nobody's: whoever took its name later would get them. And with the
-    /// platform's parts, which are asked for themselves only.
+    /// Refuses a split to a service without an owner, since any app could take that name later. Also refuses splits from or to the
+    /// platform's own apps.
     async fn check_split(&self, app: &App, route: &Route, before: Option<&Route>) -> Result<()> {
         let before: Vec<_> = before
             .and_then(split)
@@ -240,7 +240,7 @@ impl Platform {
     /// [`Error::NotFound`], also when another domain is named; [`Error::Invalid`].
     pub async fn update_route(&self, app: &str, id: &RouteId, new: &NewRoute) -> Result<Route> {
         match self.try_to_update_route(app, id, new).await {
-            // Whoever obtained its certificate has just written it.
+            // The ACME client may just have written the route's certificate.
             Err(Error::Contended { .. }) => self.try_to_update_route(app, id, new).await,
             other => other,
         }
@@ -260,7 +260,7 @@ impl Platform {
         }
         new.kind = id.kind.to_string();
         new.id = id.uuid.to_string();
-        // Whoever reads a route does not see its password, and sends it back without.
+        // Clients never get the hash of the password, so they send the route back without it.
         if let Some(auth) = &mut new.policy.basic_auth
             && !auth.has_hash()
             && let Some(rule) = present.rule.as_http()
@@ -278,16 +278,16 @@ impl Platform {
         route.created_at = present.created_at;
         route.updated_at = Some(Time::now().timestamp());
         let others: Vec<Route> = self
-            .every_route()
+            .routes_unfiltered()
             .await?
             .into_iter()
             .filter(|other| other.id != route.id)
             .collect();
-        check(&route, &others)?;
+        check_against_others(&route, &others)?;
         self.check_service_name(&app, route.service.as_str())
             .await?;
         self.check_split(&app, &route, Some(&present)).await?;
-        self.write(&app.id, route, Condition::Version(version))
+        self.write_route(&app.id, route, Condition::Version(version))
             .await
     }
 
@@ -304,7 +304,7 @@ impl Platform {
             .as_http()
             .filter(|rule| rule.path == PathPrefix::root())
         {
-            let routes = self.every_route().await?;
+            let routes = self.routes_unfiltered().await?;
             let has_dependents = routes
                 .iter()
                 .filter(|other| other.id != route.id)
@@ -320,7 +320,7 @@ impl Platform {
     /// Gives a restored app one of its routes again, unless it has it already. Other apps get no share of the requests: their
     /// services may have changed hands.
     pub(super) async fn restore_route(&self, app: &App, mut route: Route) -> Result<()> {
-        let present = self.every_route().await?;
+        let present = self.routes_unfiltered().await?;
         if present.iter().any(|other| other.id == route.id) {
             return Ok(());
         }
@@ -330,7 +330,7 @@ impl Platform {
         if let Rule::Tcp { port, .. } | Rule::Udp { port } = route.rule {
             self.check_port(port).await?;
         }
-        check(&route, &present)?;
+        check_against_others(&route, &present)?;
         self.check_overlap(app, &route, &present).await?;
         self.store
             .put_route(&app.id, &route, Condition::Absent)
@@ -343,7 +343,7 @@ impl Platform {
         for stored in self.store.routes().list().await? {
             self.remove_from_split(app, stored).await?;
         }
-        for route in self.every_route().await? {
+        for route in self.routes_unfiltered().await? {
             if route.parent_ref == parent {
                 self.store.remove_route(app, &route).await?;
             }
@@ -351,7 +351,7 @@ impl Platform {
         Ok(())
     }
 
-    /// Whoever has the app's services next must not get a share of another app's requests.
+    /// Removes the app's services from a route's split: their next owner must not get another app's requests.
     async fn remove_from_split(&self, app: &str, stored: StoredRoute) -> Result<()> {
         let mut kept = BTreeMap::new();
         let Some(split) = split(&stored.route) else {
@@ -419,7 +419,7 @@ fn parse(new: &NewRoute) -> Result<Route> {
     let certificate = match new.take_certificate() {
         Some(NewCertificate { cert, key }) if key.0.is_empty() => Certificate::without_key(&cert),
         Some(NewCertificate { cert, key }) => Certificate::new(&cert, PrivateKey::new(key.0)),
-        None => return read(&new),
+        None => return deserialize(&new),
     };
     let certificate = certificate?;
     if let Ok(domain) = Domain::parse(&*new.domain)
@@ -438,14 +438,14 @@ fn parse(new: &NewRoute) -> Result<Route> {
         )));
     }
     match new.kind.as_str() {
-        "http" => Ok(read(&new)?.with_certificate(certificate)),
+        "http" => Ok(deserialize(&new)?.with_certificate(certificate)),
         _ => Err(Error::refused(
             "Invalid route: only HTTP routes have certificates",
         )),
     }
 }
 
-fn read(new: &NewRoute) -> Result<Route> {
+fn deserialize(new: &NewRoute) -> Result<Route> {
     let value = serde_json::to_value(new).expect("the model is JSON");
     serde_json::from_value(value).map_err(|error| Error::refused(format!("Invalid route: {error}")))
 }
@@ -479,7 +479,7 @@ fn check_tls(route: &Route, present: &[Route]) -> Result<()> {
     Ok(())
 }
 
-fn check(route: &Route, present: &[Route]) -> Result<()> {
+fn check_against_others(route: &Route, present: &[Route]) -> Result<()> {
     check_tls(route, present)?;
     let Some(rule) = route.rule.as_http() else {
         return Ok(());

@@ -17,7 +17,7 @@ pub(super) struct Demand {
 }
 
 impl Demand {
-    /// That of so many jobs of a release.
+    /// The demand of a release with these counts.
     pub(super) fn of_formation(
         state: &ClusterState,
         app: &App,
@@ -70,8 +70,8 @@ impl Platform {
     /// Refuses what would make an app of a user ask for more than its [share](App::share): `wanted`, in place of the formations of the
     /// releases `replaced`.
     ///
-    /// It is checked when somebody asks for more than before, and never again: what runs is replaced and deployed
-    /// whatever became of the cluster meanwhile. Requests at the same moment do not see each other, and may exceed it together.
+    /// Only a request for more than before is refused, so running jobs can always be replaced and deployed again. Concurrent
+    /// requests do not see each other, and may exceed the share together.
     pub(super) async fn check_share(
         &self,
         state: &ClusterState,

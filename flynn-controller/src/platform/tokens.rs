@@ -79,7 +79,7 @@ impl Platform {
         Ok(Some(Caller::with_token(&record.account, token)))
     }
 
-    /// Whoever the receiver asks for: `key:<id>` is the owner of an SSH key, `webhook:<app's id>` an app's webhook.
+    /// The caller on whose behalf the receiver asks: `key:<id>` is the owner of an SSH key, `webhook:<app's id>` an app's webhook.
     pub(crate) async fn pusher(&self, named: &str) -> Result<Option<Caller>> {
         if let Some(app) = named.strip_prefix("webhook:") {
             let meta = self.store.app(app).await?.unwrap_or_default().meta;
@@ -158,7 +158,8 @@ impl Platform {
         Ok(issued)
     }
 
-    /// Is this the person's invitation? Whoever made it has seen it, so it ends when they could no longer make it.
+    /// Is `secret` the account's invitation? Its maker knows the secret, so the invitation is valid only while the maker still has
+    /// the right to make it.
     async fn is_invited(&self, known: &AccountRecord, secret: &str) -> Result<bool> {
         let invitation = known.invitation.as_ref();
         let Some(invitation) = invitation.filter(|it| matches_secret(it, secret, Time::now()))
@@ -180,7 +181,10 @@ impl Platform {
             grants: maker.unwrap_or_default().grants,
             ..Rights::default()
         };
-        let grants = self.present_account(known.account.clone()).await?.grants;
+        let grants = self
+            .account_with_current_places(known.account.clone())
+            .await?
+            .grants;
         let is_admin = |place: &Place| rights.role_in(place) == Some(Role::Admin);
         Ok(is_admin(&Place::CLUSTER)
             || !grants.is_empty() && grants.iter().all(|it| is_admin(&it.place)))
@@ -430,7 +434,7 @@ async fn hashing<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
     };
     let _waiting = WAITING.try_acquire().map_err(|_| busy())?;
     let turn = HASHING.acquire().await.map_err(|_| busy())?;
-    // The turn goes with the work, which goes on when the client has gone.
+    // The permit moves into the task, which goes on when the client disconnects.
     let done = tokio::task::spawn_blocking(move || (work(), turn).0);
     done.await.map_err(|_| busy())
 }

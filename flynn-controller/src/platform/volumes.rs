@@ -33,7 +33,7 @@ impl Platform {
         let mut own = all.remove(app.first_name()).unwrap_or_default();
         // An earlier release kept here the volumes of a deleted app of the same name, which may have been another team's.
         own.retain(|it| it.app == app.id || self.has(Role::Operator, &Place::CLUSTER));
-        self.told(own).await
+        self.with_status(own).await
     }
 
     /// One volume of an app, by id or path; one that is in use, if there is such a one.
@@ -57,7 +57,7 @@ impl Platform {
     pub async fn all_volumes(&self) -> Result<Vec<Volume>> {
         let all = self.store.volumes().await?;
         let (all, roles) = (all.into_values().flatten(), self.roles().await?);
-        self.told(all.filter(|it| roles.of(&it.app).is_some()).collect())
+        self.with_status(all.filter(|it| roles.of(&it.app).is_some()).collect())
             .await
     }
 
@@ -70,7 +70,7 @@ impl Platform {
     /// [`Error::Invalid`] names the field; [`Error::Conflict`] while the app is being deployed.
     pub async fn add_volume(&self, app: &str, wanted: Volume) -> Result<Volume> {
         let app = self.app_for(Role::Developer, app).await?;
-        let (release, formation) = self.current(&app).await?;
+        let (release, formation) = self.current_formation(&app).await?;
         self.make_volume(&app, &release, &formation, wanted).await
     }
 
@@ -90,7 +90,7 @@ impl Platform {
         }
         let present = self.store.volumes().await?.remove(app.first_name());
         let present = present.unwrap_or_default();
-        // Whoever removed one does not want it back with the next job.
+        // Removed volumes count as known, so that a deployment does not make them again.
         let mut known: BTreeSet<_> = present
             .iter()
             .filter(|volume| volume.decommissioned_at.is_none() || volume.app == app.id)
@@ -138,10 +138,10 @@ impl Platform {
                 }
                 Ok(())
             };
-            return self.change(app, same, &resize).await;
+            return self.change_volume(app, same, &resize).await;
         }
         let group = group_with(app, release, formation, &wanted.job_type, &present)?;
-        // Those that a release names have no host, and become the app's own here, but for the platform's.
+        // A volume that a release only names has no host yet, and the new volume may take its path. System apps keep theirs.
         let is_own = |volume: &&flynn_sched::spec::Volume| volume.host.is_some() || app.is_system();
         let mut taken = group.spec.volumes.iter().filter(is_own);
         if let Some(taken) = taken.find(|volume| {
@@ -163,7 +163,7 @@ impl Platform {
             ..Volume::default()
         };
         let add = |volumes: &mut Vec<Volume>| add(volumes, volume.clone());
-        self.change(app, &volume, &add).await
+        self.change_volume(app, &volume, &add).await
     }
 
     /// Lets the jobs of a volume's process type run on another host, with all volumes of the type: on `host`, or if that is
@@ -175,8 +175,8 @@ impl Platform {
     /// [`Error::NotFound`]; [`Error::Invalid`] when the volume is on the host already or the host cannot take the jobs;
     /// [`Error::Conflict`] while the app is being deployed.
     pub async fn move_volume(&self, app: &str, volume: &str, host: &str) -> Result<Volume> {
-        let (app, volume) = self.found_volume(app, volume, true).await?;
-        let (release, formation) = self.current(&app).await?;
+        let (app, volume) = self.volume_for(app, volume, true).await?;
+        let (release, formation) = self.current_formation(&app).await?;
         let group = group_with(&app, &release, &formation, &volume.job_type, &[])?;
         let state = self.cluster.snapshot().await?;
         if host == volume.host_id {
@@ -190,7 +190,7 @@ impl Platform {
             relocate(volumes, &volume.job_type, &host);
             Ok(())
         };
-        self.change(&app, &volume, &change).await
+        self.change_volume(&app, &volume, &change).await
     }
 
     /// Takes a volume away from its app. It can be restored for [`Volume::KEPT`]; then its content is deleted.
@@ -199,7 +199,7 @@ impl Platform {
     ///
     /// [`Error::NotFound`]; [`Error::Conflict`] while the app is being deployed.
     pub async fn remove_volume(&self, app: &str, volume: &str) -> Result<Volume> {
-        let (app, volume) = self.found_volume(app, volume, true).await?;
+        let (app, volume) = self.volume_for(app, volume, true).await?;
         self.set_removed(&app, &volume, Some(Time::now())).await
     }
 
@@ -210,7 +210,7 @@ impl Platform {
     /// [`Error::NotFound`]; [`Error::Invalid`] when another volume has taken its place; [`Error::Conflict`] while the app is
     /// being deployed.
     pub async fn restore_volume(&self, app: &str, volume: &str) -> Result<Volume> {
-        let (app, volume) = self.found_volume(app, volume, false).await?;
+        let (app, volume) = self.volume_for(app, volume, false).await?;
         self.set_removed(&app, &volume, None).await
     }
 
@@ -221,7 +221,7 @@ impl Platform {
     /// [`Error::NotFound`], also for a volume that is in use; [`Error::Conflict`] while the app is being deployed.
     pub async fn purge_volume(&self, app: &str, volume: &str) -> Result<()> {
         let app = self.app_for(Role::Admin, app).await?;
-        let (app, volume) = self.found_volume(&app.id, volume, false).await?;
+        let (app, volume) = self.volume_for(&app.id, volume, false).await?;
         self.set_removed(&app, &volume, Some(Time::EXPIRED)).await?;
         self.purge_data().await;
         Ok(())
@@ -240,11 +240,11 @@ impl Platform {
             changed.decommissioned_at = at;
             add(volumes, changed)
         };
-        self.change(app, volume, &change).await
+        self.change_volume(app, volume, &change).await
     }
 
     /// Changes the volumes of an app; returns what became of one.
-    async fn change(
+    async fn change_volume(
         &self,
         app: &App,
         volume: &Volume,
@@ -298,7 +298,7 @@ impl Platform {
     }
 
     /// The volume of an app with this id or path: one that is in use, or else one that was removed.
-    async fn found_volume(&self, app: &str, named: &str, is_used: bool) -> Result<(App, Volume)> {
+    async fn volume_for(&self, app: &str, named: &str, is_used: bool) -> Result<(App, Volume)> {
         let found = self.app_for(Role::Operator, app).await?;
         let mut volumes = self.volumes(&found.id).await?;
         volumes.retain(|volume| {
@@ -323,7 +323,7 @@ impl Platform {
     }
 
     /// The current release of an app, and its formation.
-    async fn current(&self, app: &App) -> Result<(Release, Formation)> {
+    async fn current_formation(&self, app: &App) -> Result<(Release, Formation)> {
         let release = self.current_release(&app.id).await?.ok_or_else(|| {
             Error::refused(format!(
                 "app {} has no release yet, so it has no process types: push it first",
@@ -334,8 +334,8 @@ impl Platform {
         Ok((release, formation.unwrap_or_default()))
     }
 
-    /// Only those that there are for users, and whether their hosts are up.
-    async fn told(&self, mut volumes: Vec<Volume>) -> Result<Vec<Volume>> {
+    /// Leaves out expired volumes, and fills in the state of the host and the job that uses each.
+    async fn with_status(&self, mut volumes: Vec<Volume>) -> Result<Vec<Volume>> {
         let now = Time::now();
         volumes.retain(|volume| volume.is_kept(now));
         let state = self.cluster.snapshot().await?;
@@ -482,7 +482,7 @@ fn forget(volumes: &mut Vec<Volume>, id: &str, purged: &[String]) {
     });
 }
 
-/// How much a volume may hold, if nobody says.
+/// The size of a volume for which none is given.
 const DEFAULT_SIZE: u64 = 1 << 30;
 
 /// Is one of the paths the other, or in it?

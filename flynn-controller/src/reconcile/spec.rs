@@ -88,14 +88,14 @@ pub fn one_off_spec(
     spec.env.extend((*job.env).clone());
     identify(&mut spec.env, app, release, "");
     if job.tty {
-        // Clients set them too. Programs would believe them, and not the terminal, which knows when its size changes.
+        // Clients send these, too. Programs would prefer them to the size of the terminal, and miss a resize.
         spec.env.remove("COLUMNS");
         spec.env.remove("LINES");
     }
     spec.artifacts = artifacts.iter().map(|artifact| files(artifact)).collect();
     set_resources(&mut spec, &job.resources.clone().unwrap_or_default());
     spec.restart = RestartPolicy::Never;
-    // What a part of the platform keeps would be a way into it.
+    // The data of a system app would give access to the platform.
     if job.data && !app.is_system() {
         spec.volumes.push(Volume {
             name: "data".to_owned(),
@@ -152,7 +152,7 @@ fn common(app: &App, release: &Release, name: &str) -> JobSpec {
     }
 }
 
-/// Who the job is; not for the release to say.
+/// Sets the variables that identify the job. A release cannot override them.
 fn identify(env: &mut BTreeMap<String, String>, app: &App, release: &Release, name: &str) {
     for (key, value) in [
         ("FLYNN_APP_ID", app.id.as_str()),

@@ -6,7 +6,7 @@ use flynn_router::Route;
 use super::{
     NewEvent, Store, Stored, Txn,
     deployments::{self, deploying_key, plan_failure},
-    drains::{Drained, drains_prefix},
+    drains::{DrainScope, drains_prefix},
     key, prefix,
 };
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// How many releases the event of an app's deletion lists: an event has to fit into one value of the backend.
-const MAX_TOLD_RELEASES: usize = 1000;
+const MAX_LISTED_RELEASES: usize = 1000;
 
 impl Store {
     pub(super) async fn find_app(&self, id_or_name: &str) -> Result<Option<Stored<App>>> {
@@ -52,7 +52,7 @@ impl Store {
                 .app_changed(None, &app);
             // The app's first route leads there, before there is a release.
             let service = web_service(&app);
-            if let Some(owner) = self.add_claim(&mut txn, &app, &service).await? {
+            if let Some(owner) = self.plan_service_owner(&mut txn, &app, &service).await? {
                 return Err(Error::invalid(
                     "name",
                     format!(
@@ -248,15 +248,15 @@ impl Store {
                 keys.push(deployments::index_key(deployment)?);
                 keys.push(record.key);
             }
-            keys.extend(self.claims_of(id).await?);
+            keys.extend(self.service_keys_of(id).await?);
             keys.extend(self.links_of(&stored.value).await?);
-            let drains = drains_prefix(Drained::App(&stored.value))?;
+            let drains = drains_prefix(DrainScope::App(&stored.value))?;
             keys.extend(self.keys_below(&drains).await?);
             for kind in ["state/formations", "state/scales", "jobs", "alerts/apps"] {
                 let prefix = prefix(format_args!("{kind}/{id}"))?;
                 keys.extend(self.keys_below(&prefix).await?);
             }
-            // All at once where it fits; else what is left is removed with the app in the last change.
+            // Full batches are committed on the way. The last one also removes the app.
             let mut txn = Txn::default();
             for key in keys {
                 txn.delete(key);
@@ -273,7 +273,7 @@ impl Store {
                     deleted_resources,
                     deleted_releases: releases
                         .into_iter()
-                        .take(MAX_TOLD_RELEASES)
+                        .take(MAX_LISTED_RELEASES)
                         .map(|release| Release {
                             id: release.value.id,
                             ..Release::default()

@@ -44,7 +44,7 @@ impl Store {
         }
     }
 
-    /// The same store for what a request notes on the side.
+    /// The same store, for changes that the audit log leaves out.
     pub(crate) fn unaudited(&self) -> Self {
         Self {
             request: None,

@@ -37,7 +37,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Can something not be read that says how the jobs of this release are to be? Then they stay as they are.
+    /// Is a record unreadable that the jobs of this release depend on? Then the jobs stay as they are.
     pub(crate) fn is_unread(&self, app: &str, release: &str) -> bool {
         let name = self.apps.get(app).map(|app| app.first_name());
         let artifacts = self.releases.get(release).map(|known| &known.artifacts);

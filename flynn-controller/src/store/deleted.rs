@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     NewEvent, Store, Stored, Txn,
     apps::{app_key, name_key},
-    drains::{Drained, drains_prefix, is_copy},
+    drains::{DrainScope, drains_prefix, is_copy},
     formations::{formation_key, scale_event},
     key, prefix,
     releases::{index_key, last_number_key},
@@ -98,7 +98,7 @@ impl Store {
             app: app.clone(),
             deleted_at: Time::now(),
             formations,
-            drains: self.drains(Drained::App(app)).await?,
+            drains: self.drains(DrainScope::App(app)).await?,
             resources: Vec::new(),
         };
         txn.put(tombstone_key(&app.id)?, &tombstone);
@@ -208,7 +208,7 @@ impl Store {
             }
             txn.put(app_key(&app.id)?, app).app_changed(None, app);
             for service in self.plan_services(&mut txn, tombstone, app).await? {
-                if let Some(owner) = self.add_claim(&mut txn, app, &service).await? {
+                if let Some(owner) = self.plan_service_owner(&mut txn, app, &service).await? {
                     return Err(taken(format!(
                         "the service {service} belongs to {owner} now"
                     )));
@@ -225,7 +225,7 @@ impl Store {
             }
             self.plan_team_drains(&mut txn, app).await?;
             for drain in tombstone.drains.iter().filter(|it| !is_copy(&it.id)) {
-                txn.put(drains_prefix(Drained::App(app))?.key(&drain.id)?, drain);
+                txn.put(drains_prefix(DrainScope::App(app))?.key(&drain.id)?, drain);
             }
             for resource in resources {
                 self.plan_resource_change(&mut txn, resource, &app.id, &|it| it.attach(&app.id))

@@ -70,7 +70,7 @@ impl Store {
             txn.expect(&deploying, Condition::Absent)
                 .expect(&release.key, Condition::Present)
                 .unchanged(&stored);
-            self.trim(&mut txn, &app.id).await?;
+            self.plan_history_trim(&mut txn, &app.id).await?;
 
             let is_current = app.release.as_ref() == Some(&release.value.id);
             check_base(app, new, &release.value)?;
@@ -83,7 +83,7 @@ txn.unchanged_or_absent(&formation_key(&app.id, current)?, old.as_ref());
 }
 let present = old.as_ref().map(|old| old.value.clone());
             let next = self.next_formation(app).await?;
-            let mut record = plan(app, &release.value, present, next, first);
+            let mut record = new_record(app, &release.value, present, next, first);
             if let Some(new) = self.find_formation(&app.id, &release.value.id).await?
                 && !is_current
             {
@@ -110,7 +110,7 @@ let present = old.as_ref().map(|old| old.value.clone());
             if !moves && !is_current {
                 // The scale of an app that is stopped goes with its releases, too.
                 if let Some(old) = &old {
-                    self.plan_removal(&mut txn, old).await?;
+                    self.plan_formation_removal(&mut txn, old).await?;
                     if record.rollout.new.is_empty() {
                         self.write_counts(
                             &mut txn,
@@ -121,7 +121,7 @@ let present = old.as_ref().map(|old| old.value.clone());
                         .await?;
                     }
                 }
-                self.switch(&mut txn, &stored, &release.value).await?;
+                self.plan_current_release(&mut txn, &stored, &release.value).await?;
             } else {
                 let current = self.release(app.release.as_deref().unwrap_or_default());
                 let current = current.await?.as_ref().map(Release::name);
@@ -158,7 +158,7 @@ let present = old.as_ref().map(|old| old.value.clone());
     }
 
     /// Adds to `txn` that deployments which ended long ago are forgotten.
-    async fn trim(&self, txn: &mut Txn, app: &str) -> Result<()> {
+    async fn plan_history_trim(&self, txn: &mut Txn, app: &str) -> Result<()> {
         let records = self
             .list::<DeploymentRecord>(&prefix(format!("state/deployments/{app}"))?)
             .await?;
@@ -171,10 +171,9 @@ let present = old.as_ref().map(|old| old.value.clone());
         Ok(())
     }
 
-    /// Takes a deployment a step further, if `claim` is still held and the deployment is not over. Both releases are
-    /// given the counts of its rollout; when its status is complete, its release becomes the current one and the old
-    /// formation is removed. Both are marked as having served if they did. `events` tell of the step. A step that was taken already is not taken again. Returns the
-    /// deployment as it is now.
+    /// Takes a deployment a step further, with `events`, if `claim` is still held and the deployment is not over. A step is taken
+    /// only once. Returns the deployment as it is now. Both releases get the counts of the rollout. The last step makes the new
+    /// release current, removes the old formation, and marks the releases that served.
     ///
     /// # Errors
     ///
@@ -189,7 +188,9 @@ let present = old.as_ref().map(|old| old.value.clone());
         let (app, new) = (&deployment.app, &deployment.new_release);
         self.change(app, || async {
             let mut txn = Txn::default();
-            let stored = self.claimed(&mut txn, claim, &deployment.id).await?;
+            let stored = self
+                .open_under_claim(&mut txn, claim, &deployment.id)
+                .await?;
             if stored.value.rollout.steps + 1 != record.rollout.steps {
                 return Ok((Txn::default(), stored.value));
             }
@@ -209,7 +210,7 @@ let present = old.as_ref().map(|old| old.value.clone());
                     if record.rollout.has_old_served
                         && let Some(mut old) = self.find_release(old).await?
                     {
-                        served(&mut txn, &mut old);
+                        mark_served(&mut txn, &mut old);
                     }
                 }
                 if record.rollout.new.is_empty() && !deployment.processes.is_empty() {
@@ -220,9 +221,10 @@ let present = old.as_ref().map(|old| old.value.clone());
                 let stored = self.existing_app(app).await?;
                 let mut release = self.release_of(app, new).await?;
                 if has_jobs(&record.rollout.new) {
-                    served(&mut txn, &mut release);
+                    mark_served(&mut txn, &mut release);
                 }
-                self.switch(&mut txn, &stored, &release.value).await?;
+                self.plan_current_release(&mut txn, &stored, &release.value)
+                    .await?;
                 txn.delete(deploying_key(app)?);
             } else if !record.rollout.wait.is_about_own_jobs() {
                 self.write_counts(&mut txn, deployment, new, &record.rollout.new)
@@ -237,7 +239,7 @@ let present = old.as_ref().map(|old| old.value.clone());
         .await
     }
 
-    /// Lets a deployment stay as it is, or go on. One that is over, or does so already, is left alone.
+    /// Pauses or resumes a deployment. Nothing changes if it is over, or in that state already.
     ///
     /// # Errors
     ///
@@ -255,7 +257,7 @@ let present = old.as_ref().map(|old| old.value.clone());
             } else {
                 DeploymentStatus::Running
             };
-            // So the leading controller's next step, decided without knowing of this, is not taken.
+            // This invalidates a step that the leader decided before it knew of the change.
             record.rollout.steps += 1;
             record.rollout.since_ms = None;
             let mut txn = Txn::default();
@@ -267,9 +269,8 @@ let present = old.as_ref().map(|old| old.value.clone());
         .await
     }
 
-    /// Ends a deployment without success: the old release has its formation back, the new one none. `why` is told, with
-    /// the last lines of the job that is to blame.
-    /// One that is over stays as it is. Whoever cancels it needs no claim.
+    /// Fails a deployment, with the cause and the last lines of the job to blame. The old release gets its formation back, and the
+    /// new one loses its own. A deployment that is over stays as it is. Cancelling needs no claim.
     ///
     /// # Errors
     ///
@@ -285,7 +286,7 @@ let present = old.as_ref().map(|old| old.value.clone());
         self.change(id, || async {
             let mut txn = Txn::default();
             let stored = match claim {
-                Some(claim) => self.claimed(&mut txn, claim, id).await?,
+                Some(claim) => self.open_under_claim(&mut txn, claim, id).await?,
                 None => self.known_deployment(id).await?,
             };
             if stored.value.deployment.status.is_final() {
@@ -315,7 +316,7 @@ let present = old.as_ref().map(|old| old.value.clone());
     }
 
     /// A deployment that is not over; `txn` depends on that, and on `claim` being held.
-    async fn claimed(
+    async fn open_under_claim(
         &self,
         txn: &mut Txn,
         claim: &Claim,
@@ -342,7 +343,7 @@ let present = old.as_ref().map(|old| old.value.clone());
     ) -> Result<()> {
         if let Some(stored) = self.find_formation(app, release).await? {
             txn.unchanged(&stored);
-            self.plan_removal(txn, &stored).await?;
+            self.plan_formation_removal(txn, &stored).await?;
         }
         Ok(())
     }
@@ -396,8 +397,8 @@ pub(super) fn plan_failure(
     Ok(record.deployment)
 }
 
-/// Adds to `txn` that a release serves now, or did until now. Whoever goes back wants the one that served last.
-pub(super) fn served(txn: &mut Txn, release: &mut Stored<Release>) {
+/// Adds to `txn` that a release serves now, or did until now. A rollback chooses the release that served last.
+pub(super) fn mark_served(txn: &mut Txn, release: &mut Stored<Release>) {
     release.value.served_at = Some(Time::now());
     txn.unchanged(release)
         .put(release.key.clone(), &release.value);
@@ -405,7 +406,7 @@ pub(super) fn served(txn: &mut Txn, release: &mut Stored<Release>) {
 
 /// The deployment of `release`, from the app's settings and the formations of the release before and of the
 /// [next](Store::next_formation).
-fn plan(
+fn new_record(
     app: &App,
     release: &Release,
     before: Option<Formation>,
@@ -430,7 +431,7 @@ fn plan(
     } else {
         &app.strategy
     };
-    // Whoever goes back to a release that has served is in a hurry.
+    // A rollback is urgent, so a release that has served needs no canary.
     let is_new = release.served_at.is_none();
     let is_tried = strategy == CANARY && is_new && has_jobs(&old) && has_jobs(&processes);
     let canary = is_tried.then(|| app.canary());

@@ -20,7 +20,7 @@ const MAX_DRAINS: usize = 8;
 
 /// Whose lines a drain has.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Drained<'a> {
+pub(crate) enum DrainScope<'a> {
     App(&'a App),
     Team(&'a str),
     Cluster,
@@ -28,11 +28,11 @@ pub(crate) enum Drained<'a> {
 
 impl Store {
     /// The drains with their credentials, newest first.
-    pub(crate) async fn drains(&self, of: Drained<'_>) -> Result<Vec<LogDrain>> {
+    pub(crate) async fn drains(&self, of: DrainScope<'_>) -> Result<Vec<LogDrain>> {
         self.list(&drains_prefix(of)?).await.map(values)
     }
 
-    pub(crate) async fn add_drain(&self, of: Drained<'_>, drain: &LogDrain) -> Result<()> {
+    pub(crate) async fn add_drain(&self, of: DrainScope<'_>, drain: &LogDrain) -> Result<()> {
         let key = drains_prefix(of)?.key(&drain.id)?;
         self.change("the drains", || async {
             let mut others = self.drains(of).await?;
@@ -46,7 +46,7 @@ impl Store {
                 return Err(Error::Conflict { why });
             }
             let mut txn = Txn::default();
-            if let Drained::App(app) = of {
+            if let DrainScope::App(app) = of {
                 self.expect_alive(&mut txn, app).await?;
             }
             txn.expect(&key, Condition::Absent)
@@ -58,7 +58,7 @@ impl Store {
         .await
     }
 
-    pub(crate) async fn remove_drain(&self, of: Drained<'_>, id: &str) -> Result<LogDrain> {
+    pub(crate) async fn remove_drain(&self, of: DrainScope<'_>, id: &str) -> Result<LogDrain> {
         if is_copy(id) {
             let why = "this drain belongs to the app's team: remove it with `flynn drain --team TEAM remove`";
             return Err(Error::refused(why));
@@ -100,10 +100,10 @@ impl Store {
     /// Adds to `txn` that an app has the drains of its team, and of no other.
     pub(super) async fn plan_team_drains(&self, txn: &mut Txn, app: &App) -> Result<()> {
         let Some(team) = &app.team else { return Ok(()) };
-        let own = drains_prefix(Drained::App(app))?;
-        let mut surplus = self.drains(Drained::App(app)).await?;
+        let own = drains_prefix(DrainScope::App(app))?;
+        let mut surplus = self.drains(DrainScope::App(app)).await?;
         surplus.retain(|it| is_copy(&it.id));
-        for drain in self.drains(Drained::Team(team)).await? {
+        for drain in self.drains(DrainScope::Team(team)).await? {
             let copy = LogDrain {
                 id: format!("{}.{}", drain.id, app.id),
                 app: Some(drained(app)?),
@@ -155,10 +155,10 @@ fn event(kind: EventKind, drain: &LogDrain) -> NewEvent {
     NewEvent::new(kind, &drain.app, &drain.id, &drain)
 }
 
-pub(super) fn drains_prefix(of: Drained<'_>) -> Result<Prefix> {
+pub(super) fn drains_prefix(of: DrainScope<'_>) -> Result<Prefix> {
     Ok(match of {
-        Drained::App(app) => LogDrain::of(Some(&Namespace::parse(&*app.id)?)),
-        Drained::Team(team) => prefix(format_args!("people/drains/{team}"))?,
-        Drained::Cluster => LogDrain::of(None),
+        DrainScope::App(app) => LogDrain::of(Some(&Namespace::parse(&*app.id)?)),
+        DrainScope::Team(team) => prefix(format_args!("people/drains/{team}"))?,
+        DrainScope::Cluster => LogDrain::of(None),
     })
 }

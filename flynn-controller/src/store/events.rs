@@ -53,7 +53,7 @@ impl Store {
         let most = filter.count.unwrap_or(usize::MAX);
         let mut end = filter.before.unwrap_or(i64::MAX).min(last + 1);
         let mut found = Vec::new();
-        // From the newest on: whoever wants one does not wait for all.
+        // Read backwards in steps, so that a request for a few events does not read all.
         while end > since + 1 && found.len() < most {
             let begin = (end - STEP).max(since);
             let mut events = Vec::new();
@@ -255,7 +255,7 @@ async fn announce(
             }
         };
         backoff.reset();
-        // The first view is what subscribers read for themselves.
+        // Subscribers read the events of the first snapshot themselves.
         let is_first = head.is_none();
         for entry in entries {
             match Stored::<txn::StoredEvent>::parse(&entry) {

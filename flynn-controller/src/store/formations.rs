@@ -4,7 +4,7 @@ use flynn_discovery::backend::{Condition, Key};
 
 use super::{
     NewEvent, Store, Stored, Txn,
-    deployments::{deploying_key, served},
+    deployments::{deploying_key, mark_served},
     key,
     releases::release_key,
 };
@@ -163,7 +163,7 @@ impl Store {
         let formation = self.find_formation(&done.app, &done.release).await?;
         if formation.is_some_and(|formation| formation.value.is_active()) {
             let mut release = self.release_of(&done.app, &done.release).await?;
-            served(&mut txn, &mut release);
+            mark_served(&mut txn, &mut release);
         }
         txn.unchanged(&stored)
             .put(stored.key.clone(), &done)
@@ -195,14 +195,14 @@ impl Store {
                 self.guard_critical(&app, &target.value, &nothing).await?;
             }
             txn.unchanged(&stored);
-            self.plan_removal(&mut txn, &stored).await?;
+            self.plan_formation_removal(&mut txn, &stored).await?;
             Ok((txn, ()))
         })
         .await
     }
 
     /// Adds to `txn` that a formation goes, with its pending scale request.
-    pub(super) async fn plan_removal(
+    pub(super) async fn plan_formation_removal(
         &self,
         txn: &mut Txn,
         stored: &Stored<Formation>,

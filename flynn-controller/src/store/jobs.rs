@@ -14,8 +14,8 @@ use crate::{
 const BATCH: usize = 100;
 
 impl Store {
-    /// Writes down how jobs are. A job whose record would not change causes no event. Those of `known` are not forgotten, by uuid:
-    /// they would be announced again.
+    /// Records the state of jobs, with an event for each that changed. `known` has the UUIDs of the jobs in the cell: their records
+    /// are kept, or they would be announced again.
     pub async fn record_jobs(&self, jobs: Vec<Job>, known: &BTreeSet<String>) -> Result<()> {
         let limits = self.backend.limits();
         // With its events a job is written three times, and its keys are compared.

@@ -42,7 +42,7 @@ impl Store {
         .await
     }
 
-    /// Ends what [`link`](Self::link) has begun, from either side. Returns the other app.
+    /// Ends a link, from either side. Returns the other app.
     ///
     /// # Errors
     ///

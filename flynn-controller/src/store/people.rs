@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     NewEvent, Store, Txn,
-    drains::{Drained, drains_prefix},
+    drains::{DrainScope, drains_prefix},
     key, prefix,
     quotas::quota_key,
     values,
@@ -160,7 +160,7 @@ impl Store {
     pub(crate) async fn delete_team(&self, name: &str) -> Result<()> {
         let mut txn = Txn::default();
         for key in self
-            .keys_below(&drains_prefix(Drained::Team(name))?)
+            .keys_below(&drains_prefix(DrainScope::Team(name))?)
             .await?
         {
             txn.delete(key);

@@ -37,7 +37,7 @@ impl Store {
             if let Some(id) = self.read::<String>(&unique).await?
                 && let Some(existing) = self.read::<Artifact>(&artifact_key(&id.value)?).await?
             {
-                // It is as good as new: whoever deletes old ones that nobody needs leaves it to the release that comes.
+                // Renew its age, so that the purge of unused artifacts spares it until the release is created.
                 let mut renewed = existing.value.clone();
                 renewed.created_at = artifact.created_at;
                 txn.unchanged(&existing).put(existing.key.clone(), &renewed);
@@ -115,7 +115,7 @@ impl Store {
                 txn.expect(&known, Condition::Present);
             }
             for (service, process) in services(&app, &release) {
-                if let Some(owner) = self.add_claim(&mut txn, &app, &service).await? {
+                if let Some(owner) = self.plan_service_owner(&mut txn, &app, &service).await? {
                     return Err(Error::invalid(
                         "processes",
                         format!(
@@ -157,14 +157,15 @@ impl Store {
             let mut txn = Txn::default();
             self.expect_alive(&mut txn, &stored.value).await?;
             txn.unchanged(&target);
-            self.switch(&mut txn, &stored, &target.value).await?;
+            self.plan_current_release(&mut txn, &stored, &target.value)
+                .await?;
             Ok((txn, target.value))
         })
         .await
     }
 
     /// Adds to `txn` that `release` becomes the current one of its app.
-    pub(super) async fn switch(
+    pub(super) async fn plan_current_release(
         &self,
         txn: &mut Txn,
         stored: &Stored<crate::model::App>,

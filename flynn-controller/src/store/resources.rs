@@ -133,7 +133,7 @@ impl Store {
             stored.ok_or_else(|| Error::missing(format_args!("resource {}", resource.name)))?;
         let mut after = stored.value.clone();
         change(&mut after);
-        plan(txn, &stored, &after, app);
+        plan_write(txn, &stored, &after, app);
         Ok((stored.value, after))
     }
 
@@ -149,7 +149,7 @@ impl Store {
             if stored.value.is_of(app) {
                 let mut after = stored.value.clone();
                 after.detach(app);
-                plan(txn, &stored, &after, app);
+                plan_write(txn, &stored, &after, app);
                 removed.extend(after.removed_at.map(|_| after.without_env()));
             }
         }
@@ -171,7 +171,7 @@ impl Store {
     }
 }
 
-fn plan(txn: &mut Txn, stored: &Stored<Resource>, after: &Resource, app: &str) {
+fn plan_write(txn: &mut Txn, stored: &Stored<Resource>, after: &Resource, app: &str) {
     if *after == stored.value {
         return;
     }

@@ -28,7 +28,7 @@ impl Store {
             let mut txn = Txn::default();
             self.expect_alive(&mut txn, &app).await?;
             let service = route.service.as_str();
-            if let Some(owner) = self.add_claim(&mut txn, &app, service).await? {
+            if let Some(owner) = self.plan_service_owner(&mut txn, &app, service).await? {
                 let name = &app.name;
                 let why = format!("must be one of app {name}: {service} belongs to {owner}");
                 return Err(Error::invalid("service", why));

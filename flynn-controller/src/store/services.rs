@@ -1,4 +1,4 @@
-//! Names of services: each belongs to the app that claimed it first, until that app is deleted.
+//! Names of services: each belongs to the app that used it first, until that app is deleted.
 
 use flynn_discovery::backend::{Condition, Key};
 
@@ -23,7 +23,7 @@ const PLATFORM: [&str; 10] = [
 impl Store {
     /// The app that a service belongs to, if it belongs to any.
     pub async fn owner_of_service(&self, service: &str) -> Result<Option<App>> {
-        let claim = claim_key(service)?;
+        let claim = owner_key(service)?;
         let Some(owner) = self.read::<String>(&claim).await? else {
             return Ok(None);
         };
@@ -31,7 +31,7 @@ impl Store {
     }
 
     /// Adds to `txn` that a service belongs to `app`. If it belongs to somebody else, the result says to whom.
-    pub(super) async fn add_claim(
+    pub(super) async fn plan_service_owner(
         &self,
         txn: &mut Txn,
         app: &App,
@@ -44,7 +44,7 @@ impl Store {
         if is_platform && !app.is_system() {
             return Ok(Some("the platform".to_owned()));
         }
-        let claim = claim_key(service)?;
+        let claim = owner_key(service)?;
         match self.read::<String>(&claim).await? {
             None => txn.expect(&claim, Condition::Absent).put(claim, &app.id),
             Some(owner) if owner.value == app.id => txn.unchanged(&owner),
@@ -56,14 +56,14 @@ impl Store {
         Ok(None)
     }
 
-    /// The claims of an app.
-    pub(super) async fn claims_of(&self, app: &str) -> Result<Vec<Key>> {
+    /// The keys that say which services belong to an app.
+    pub(super) async fn service_keys_of(&self, app: &str) -> Result<Vec<Key>> {
         let claims = self.list::<String>(&prefix("index/services")?).await?;
         let own = claims.into_iter().filter(|claim| claim.value == app);
         Ok(own.map(|claim| claim.key).collect())
     }
 }
 
-fn claim_key(service: &str) -> Result<Key> {
+fn owner_key(service: &str) -> Result<Key> {
     key(format_args!("index/services/{service}"))
 }

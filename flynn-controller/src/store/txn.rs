@@ -16,7 +16,7 @@ use crate::{
     model::{Change, Event, EventKind, Time},
 };
 
-/// Makes a record to be written of the one that is stored, and of what this release says in its place.
+/// Merges the stored JSON (the first argument) into the new JSON, so that fields of a later release are kept.
 type Rewrite = fn(&[u8], Vec<u8>) -> Vec<u8>;
 
 /// A change in the making.
@@ -25,7 +25,7 @@ pub(super) struct Txn {
     compares: Vec<Compare>,
     /// One for each key: the last.
     ops: BTreeMap<Key, Op>,
-    /// What was read and may be written anew, with what a later release wrote and this one does not understand.
+    /// The records as they were read. One that is written again keeps the fields that only a later release knows.
     read: BTreeMap<Key, (Bytes, Rewrite)>,
     events: Vec<NewEvent>,
     /// What the audit log says of it.
@@ -152,8 +152,8 @@ pub(super) struct StoredEvent {
 }
 
 impl Store {
-    /// Makes the change that `plan` gives, and returns what it says then. If others were first to change what it rests
-    /// on, it is planned anew.
+    /// Commits the transaction that `plan` builds, and returns the value that came with it. After a conflict, `plan` is called
+    /// again.
     pub(super) async fn change<T, F>(&self, what: &str, plan: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<(Txn, T)>>,
@@ -174,7 +174,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`Error::Exists`] names `what` has it.
+    /// [`Error::Exists`] about `what`, if the key is there.
     pub(super) async fn expect_new(&self, txn: &mut Txn, key: &Key, what: &str) -> Result<()> {
         if self.backend.get(key).await?.is_some() {
             let what = what.to_owned();

@@ -106,7 +106,7 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
         ((Some(&name), client), MAX_FAILURES),
         ((Some(&name), None), 10 * MAX_FAILURES),
     ];
-    // Nobody guesses an invitation, and it must let in whom strangers have locked out.
+    // An invitation cannot be guessed, and must work for an account that strangers have locked out by failed logins.
     if login.password.starts_with("flynn_") && login.new_password.is_some() {
         limits.truncate(1);
     }

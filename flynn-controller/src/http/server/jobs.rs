@@ -133,7 +133,7 @@ async fn join(pending: PendingUpgrade, attached: Box<dyn ByteStream>) {
     let (mut from_client, mut to_client) = split(client);
     let (mut from_host, mut to_host) = split(attached);
     let input = async {
-        // A host that hears nothing any more may still have the job's last words to say.
+        // After the input has ended, the host may still send the job's last output.
         let _ = copy(&mut from_client, &mut to_host).await;
         let _ = to_host.shutdown().await;
         std::future::pending::<()>().await;

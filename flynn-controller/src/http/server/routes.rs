@@ -40,9 +40,9 @@ pub(super) async fn authority(
     State(server): State<Server>,
     headers: HeaderMap,
 ) -> Answer<impl IntoResponse> {
-    let _turn = STRANGERS.acquire().await;
+    let _turn = ANONYMOUS_READS.acquire().await;
     let name = header_text(&headers, header::HOST).split(':').next();
-    let routes = server.platform.every_route().await?;
+    let routes = server.platform.routes_unfiltered().await?;
     let mut rules = routes.iter().filter_map(|route| route.rule.as_http());
     let rule = rules.find(|rule| Some(rule.domain.as_str()) == name && rule.certificate.is_some());
     let certificate = rule.and_then(|rule| rule.certificate.as_ref());
@@ -51,10 +51,10 @@ pub(super) async fn authority(
     Ok((kind, certificate.chain().to_owned()))
 }
 
-/// Nobody needs a key for the above, so only one of all who ask makes the controller read its routes.
-static STRANGERS: Semaphore = Semaphore::const_new(1);
+/// `/ca-cert` needs no key, so only one such request at a time may read the routes.
+static ANONYMOUS_READS: Semaphore = Semaphore::const_new(1);
 
-/// What is not the id of a route is not the id of one that exists.
+/// A malformed id is "not found".
 fn route_id(kind: &str, id: &str) -> Result<RouteId, Error> {
     RouteId::parse(&format!("{kind}/{id}"))
         .map_err(|_| Error::missing(format_args!("route {kind}/{id}")))

@@ -10,7 +10,7 @@ use super::{Answer, For, Object};
 use crate::{
     Error,
     model::{NewDrain, Place, Role, Time},
-    store::drains::Drained,
+    store::drains::DrainScope,
 };
 
 /// A syslog drain for all apps, as the original's clients know it.
@@ -61,7 +61,11 @@ impl From<LogDrain> for Sink {
 
 pub(in crate::http) async fn all(For(platform): For) -> Answer<Json<Vec<Sink>>> {
     platform.require(Role::Admin, &Place::CLUSTER)?;
-    let drains = platform.store().drains(Drained::Cluster).await?.into_iter();
+    let drains = platform
+        .store()
+        .drains(DrainScope::Cluster)
+        .await?
+        .into_iter();
     let sinks = drains.filter(|drain| matches!(drain.target, Target::Syslog(_)));
     Ok(Json(sinks.map(Sink::from).collect()))
 }
@@ -105,7 +109,10 @@ pub(in crate::http) async fn add(
         ..NewDrain::default()
     };
     Ok(Json(
-        platform.create_drain(Drained::Cluster, new).await?.into(),
+        platform
+            .create_drain(DrainScope::Cluster, new)
+            .await?
+            .into(),
     ))
 }
 

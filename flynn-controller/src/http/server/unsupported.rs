@@ -1,4 +1,4 @@
-//! What clients of the original Flynn ask for, and this platform does not have: it says what to do instead.
+//! Routes of the original Flynn that this platform lacks. Each answer says what to do instead.
 
 use axum::{Router, routing::any};
 use flynn_discovery::http::Failure;

@@ -17,7 +17,7 @@ use crate::{
         rules::{self, BACKUP_AGE, DatabaseFacts, Facts, Findings, HostFacts},
     },
     model::Time,
-    platform::resources::own_kind,
+    platform::resources::builtin_kind,
     store::{Catalog, alerts::Receiver},
     track,
 };
@@ -111,7 +111,7 @@ impl Platform {
             }
         };
         if is_due {
-            self.tell(&receiver, due).await?;
+            self.notify(&receiver, due).await?;
         }
         Ok(())
     }
@@ -179,7 +179,7 @@ impl Platform {
         let deadline = Instant::now() + DATABASES_DEADLINE;
         let asked = resources.into_iter().filter_map(|resource| {
             let provider = providers.iter().find(|it| it.id == resource.provider)?;
-            let kind = own_kind(&provider.url)?;
+            let kind = builtin_kind(&provider.url)?;
             Some(async move {
                 let mut answer = None;
                 if asks_providers && Instant::now() < deadline {

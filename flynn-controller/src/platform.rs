@@ -1,4 +1,8 @@
 //! What can be done with a platform: the operations behind every route of the API, for programs that embed it.
+#![expect(
+    clippy::missing_errors_doc,
+    reason = "the type names the errors that all operations have"
+)]
 
 #[cfg(feature = "http")]
 mod alerts;
@@ -67,7 +71,8 @@ const PURGE_MARGIN: Duration = Duration::from_secs(3600);
 /// Clones are handles on the same platform.
 ///
 /// Each operation checks the [`Role`] of its caller. What the caller may not see is [`Error::NotFound`], or left out of a list; what
-/// the caller may see and not do is [`Error::Forbidden`].
+/// the caller may see and not do is [`Error::Forbidden`]. Every operation may also fail with [`Error::NotFound`] when an object
+/// that it names does not exist, and with [`Error::Store`], [`Error::Routes`] or [`Error::Cluster`] when those cannot be reached.
 #[derive(Debug, Clone)]
 pub struct Platform {
     caller: Caller,
@@ -199,20 +204,12 @@ impl Platform {
     }
 
     /// All apps, newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn apps(&self) -> Result<Vec<App>> {
         let apps = self.store.apps().await?.into_iter();
         Ok(apps.filter_map(|app| self.shown_app(app)).collect())
     }
 
     /// So many apps in the order of their names, and only those that come after the name `after`.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn apps_by_name(&self, count: usize, after: Option<&str>) -> Result<Vec<App>> {
         if self.has(Role::Developer, &Place::CLUSTER) {
             let apps = self.store.apps_by_name(count, after).await?.into_iter();
@@ -226,10 +223,6 @@ impl Platform {
     }
 
     /// The app with this id or name.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] names it.
     pub async fn app(&self, id_or_name: &str) -> Result<App> {
         self.app_for(Role::Viewer, id_or_name).await
     }

@@ -108,8 +108,8 @@ use crate::{
 /// Whatever changes is recorded as events in the same atomic change, so that whoever has seen all events knows all
 /// changes. Several controllers may use one backend at once.
 ///
-/// Every method may fail with [`Error::Store`] when the backend cannot be reached, and every change with
-/// [`Error::Contended`] when others change the same thing all the time.
+/// Every method may fail with [`Error::Store`] when the backend cannot be reached. Every change may fail with
+/// [`Error::NotFound`] when its object does not exist, and with [`Error::Contended`] when others change it all the time.
 #[derive(Debug, Clone)]
 pub struct Store {
     backend: Arc<dyn Backend>,

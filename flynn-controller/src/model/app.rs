@@ -39,7 +39,7 @@ pub struct App {
     /// Free-form facts; see [`App::SYSTEM`] and the other constants for those with a meaning.
     #[serde(deserialize_with = "nullable")]
     pub meta: BTreeMap<String, String>,
-    /// How deployments proceed, by [`DeployStrategy`](crate::deploy::DeployStrategy) name.
+    /// How deployments proceed: `all-at-once`, `one-by-one`, `one-down-one-up`, `in-batches` or `canary`.
     #[serde(
         deserialize_with = "nullable",
         skip_serializing_if = "String::is_empty"

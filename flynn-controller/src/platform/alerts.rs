@@ -18,10 +18,6 @@ use crate::{
     store::alerts::Receiver,
 };
 
-#[expect(
-    clippy::missing_errors_doc,
-    reason = "each fails when its app is unknown or the store cannot be reached"
-)]
 impl Platform {
     /// The receivers of an app's alerts, and what is wrong with the app now.
     pub async fn alerts(&self, app: &str) -> Result<Alerts> {

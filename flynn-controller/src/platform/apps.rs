@@ -166,10 +166,6 @@ impl Platform {
     }
 
     /// The apps that are linked with this one, by name. Of those that the caller may not see, it gives name and id only.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn links(&self, app: &str) -> Result<Vec<App>> {
         let others = self.store.links(&self.app(app).await?.id).await?;
         Ok(others.into_iter().map(|it| self.shown_link(it)).collect())

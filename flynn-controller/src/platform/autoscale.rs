@@ -68,10 +68,6 @@ impl Platform {
     }
 
     /// Leaves the count of a process type as it is from now on.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn delete_autoscale(&self, app: &str, process: &str) -> Result<()> {
         let change = |app: &mut App| match app.autoscale.remove(process) {
             Some(_) => Ok(()),

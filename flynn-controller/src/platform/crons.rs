@@ -23,10 +23,6 @@ pub(super) fn most_runs(cron: &Cron) -> u64 {
 
 impl Platform {
     /// The commands of an app that run by a timetable, with their next runs.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn crons(&self, app: &str) -> Result<Vec<Cron>> {
         let app = self.app(app).await?;
         let state = self.cluster.snapshot().await?;
@@ -119,10 +115,6 @@ impl Platform {
     }
 
     /// Removes a cron. A run that is under way is stopped.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn delete_cron(&self, app: &str, name: &str) -> Result<()> {
         let app = self.app_for(Role::Developer, app).await?;
         self.store

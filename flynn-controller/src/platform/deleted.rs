@@ -14,10 +14,6 @@ use crate::{
 
 impl Platform {
     /// The apps that were deleted and can be restored, the last deleted first.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn deleted_apps(&self) -> Result<Vec<DeletedApp>> {
         let mut all = Vec::new();
         for tombstone in self.restorable().await? {
@@ -177,10 +173,6 @@ impl Platform {
     }
 
     /// Purges a deleted app now: its releases, secrets and volumes, and the databases that no other app has. This cannot be undone.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn purge_app(&self, app: &str) -> Result<()> {
         let mut tombstone = self.tombstone(Role::Admin, app).await?;
         self.store.expire_app(&tombstone.app).await?;
@@ -191,10 +183,6 @@ impl Platform {
     }
 
     /// Purges the deleted apps whose week is over. Their volumes and databases have weeks of their own.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be written.
     pub async fn purge_apps(&self, now: Time) -> Result<()> {
         for tombstone in self.store.tombstones().await? {
             if tombstone.kept_until().after(PURGE_MARGIN) < now {

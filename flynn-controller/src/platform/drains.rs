@@ -27,20 +27,12 @@ const MAX_TYPES: usize = 32;
 
 impl Platform {
     /// The drains of an app, newest first, and how they are doing.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn drains(&self, app: &str) -> Result<Vec<Drain>> {
         self.drains_with_status(DrainScope::App(&self.app(app).await?))
             .await
     }
 
     /// The drains that have the lines of all apps, newest first, and how they are doing.
-    ///
-    /// # Errors
-    ///
-    /// When the store or the cell cannot be read.
     pub async fn cluster_drains(&self) -> Result<Vec<Drain>> {
         self.require(Role::Admin, &Place::CLUSTER)?;
         self.drains_with_status(DrainScope::Cluster).await
@@ -67,10 +59,6 @@ impl Platform {
     }
 
     /// Removes a drain of an app. Lines that still wait are not sent.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn remove_drain(&self, app: &str, id: &str) -> Result<Drain> {
         let app = self.app_for(Role::Operator, app).await?;
         Ok(shown(
@@ -79,10 +67,6 @@ impl Platform {
     }
 
     /// Removes a drain that has the lines of all apps.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn remove_cluster_drain(&self, id: &str) -> Result<Drain> {
         self.require(Role::Admin, &Place::CLUSTER)?;
         Ok(shown(
@@ -91,10 +75,6 @@ impl Platform {
     }
 
     /// The drains that have the lines of all apps of a team, newest first, and how they are doing.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown team.
     pub async fn team_drains(&self, team: &str) -> Result<Vec<Drain>> {
         self.team_for(Role::Viewer, team).await?;
         self.drains_with_status(DrainScope::Team(team)).await
@@ -113,10 +93,6 @@ impl Platform {
     }
 
     /// Removes a drain of a team.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn remove_team_drain(&self, team: &str, id: &str) -> Result<Drain> {
         self.team_for(Role::Operator, team).await?;
         let drain = self.store.remove_drain(DrainScope::Team(team), id).await?;

@@ -17,10 +17,6 @@ const MAX_RECORDS: usize = 1000;
 
 impl Platform {
     /// The events that fit, newest first. [`EventFilter::app`] may be a name.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn events(&self, filter: EventFilter) -> Result<Vec<Event>> {
         let (mut filter, seen) = self.visible_apps(filter).await?;
         let Some(seen) = seen else {
@@ -35,10 +31,6 @@ impl Platform {
     }
 
     /// Follows the events that fit: those after `after`, or from now on.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn watch_events(
         &self,
         filter: EventFilter,
@@ -63,10 +55,6 @@ impl Platform {
     }
 
     /// One event.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn event(&self, id: i64) -> Result<Event> {
         let missing = || Error::missing(format_args!("event {id}"));
         let event = self.store.event(id).await?.ok_or_else(missing)?;

@@ -36,10 +36,6 @@ const USAGE_DEADLINE: Duration = Duration::from_secs(1);
 
 impl Platform {
     /// The jobs of an app, newest first: those in the cell, and those that ended not long ago.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn jobs(&self, app: &str) -> Result<Vec<Job>> {
         let app = self.app(app).await?;
         let state = self.cluster.snapshot().await?;
@@ -104,10 +100,6 @@ impl Platform {
     }
 
     /// The hosts of the cell, by id.
-    ///
-    /// # Errors
-    ///
-    /// When the cell cannot be read.
     pub async fn hosts(&self) -> Result<Vec<HostSummary>> {
         let state = self.cluster.snapshot().await?;
         let hosts = state.hosts().map(|known| HostSummary {
@@ -123,10 +115,6 @@ impl Platform {
     }
 
     /// The jobs of all apps that run or are about to, newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the cell cannot be read.
     pub async fn active_jobs(&self) -> Result<Vec<Job>> {
         let state = self.cluster.snapshot().await?;
         let roles = self.roles().await?;
@@ -149,10 +137,6 @@ impl Platform {
     }
 
     /// One job of an app, by id, UUID or name. Of those that had a name, the newest that is not leaving is meant.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn job(&self, app: &str, id: &str) -> Result<Job> {
         let jobs = self.jobs(app).await?;
         let is_leaving = |job: &Job| {
@@ -183,10 +167,6 @@ impl Platform {
     }
 
     /// Stops a job. One that belongs to a formation is replaced.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn kill(&self, app: &str, id: &str) -> Result<()> {
         let app = self.app_for(Role::Developer, app).await?;
         let job = self.job(&app.id, id).await?;

@@ -13,19 +13,11 @@ use crate::{
 
 impl Platform {
     /// What all apps do now. Routers and hosts that do not answer soon are left out.
-    ///
-    /// # Errors
-    ///
-    /// When the store or the cell cannot be read.
     pub async fn load(&self) -> Result<Vec<AppLoad>> {
         self.loads(self.apps().await?).await
     }
 
     /// What one app does now, in a list of one.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`](crate::Error::NotFound) for an unknown app.
     pub async fn load_of(&self, app: &str) -> Result<Vec<AppLoad>> {
         self.loads(vec![self.app(app).await?]).await
     }

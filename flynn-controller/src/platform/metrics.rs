@@ -70,10 +70,6 @@ pub(super) const AT_ONCE: usize = 16;
 
 impl Platform {
     /// All components with metrics, for a Prometheus that reaches the controller at `address`. Lost hosts are listed, too.
-    ///
-    /// # Errors
-    ///
-    /// When the store or the cell cannot be read.
     pub async fn scrape_targets(&self, address: &str) -> Result<Vec<ScrapeTarget>> {
         self.require(Role::Viewer, &Place::CLUSTER)?;
         let listed = |component: &str, instance: &str, host: &str, path: &str| {
@@ -111,10 +107,6 @@ impl Platform {
     }
 
     /// The metrics of apps, deployments, certificates and backups. All controllers answer the same.
-    ///
-    /// # Errors
-    ///
-    /// When the store or the cell cannot be read.
     pub async fn metrics(&self) -> Result<Metrics> {
         self.require(Role::Viewer, &Place::CLUSTER)?;
         let mut metrics = Metrics::default();

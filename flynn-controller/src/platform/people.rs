@@ -16,10 +16,6 @@ const MAX_ACCOUNTS_MADE: usize = 200;
 
 impl Platform {
     /// The caller's account and those with a role where the caller has one, each with those roles only; newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn accounts(&self) -> Result<Vec<Account>> {
         let mut shown = Vec::new();
         for account in self.store.accounts().await? {
@@ -231,10 +227,6 @@ impl Platform {
     }
 
     /// The teams in which the caller has a role, newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn teams(&self) -> Result<Vec<Team>> {
         let mut teams = self.store.teams().await?;
         teams.retain(|team| self.has(Role::Viewer, &Place::team(&team.name)));

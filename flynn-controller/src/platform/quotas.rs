@@ -50,10 +50,6 @@ impl Drop for Admission {
 
 impl Platform {
     /// The limits of a team, what it uses, and what it was refused lately.
-    ///
-    /// # Errors
-    ///
-    /// When the store or the cell cannot be read.
     pub async fn quota(&self, team: &str) -> Result<TeamQuota> {
         self.team_for(Role::Viewer, team).await?;
         let record = self.store.quota(team).await?;
@@ -66,10 +62,6 @@ impl Platform {
     }
 
     /// Replaces the limits of a team. Nothing stops when it uses more already.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be written.
     pub async fn put_quota(&self, team: &str, limits: TeamLimits) -> Result<TeamQuota> {
         self.team_for(Role::Viewer, team).await?;
         self.require(Role::Admin, &Place::CLUSTER)?;

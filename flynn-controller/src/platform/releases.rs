@@ -66,10 +66,6 @@ impl Platform {
     }
 
     /// One artifact.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn artifact(&self, id: &str) -> Result<Artifact> {
         match self.store.artifact(id).await? {
             Some(artifact) if self.may_use(&artifact).await? => Ok(artifact),
@@ -78,10 +74,6 @@ impl Platform {
     }
 
     /// All artifacts, newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn artifacts(&self) -> Result<Vec<Artifact>> {
         let (mut all, roles) = (self.store.artifacts().await?, self.roles().await?);
         all.retain(|artifact| roles.of(&artifact.app) >= Some(Role::Developer));
@@ -89,10 +81,6 @@ impl Platform {
     }
 
     /// Deletes the artifacts that no release names any more.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be written.
     pub async fn purge_artifacts(&self, catalog: &Catalog, now: Time) -> Result<()> {
         if catalog.unread.iter().any(|it| it.starts_with("releases/")) {
             // The unreadable release may name any artifact.
@@ -112,10 +100,6 @@ impl Platform {
     }
 
     /// One release.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn release(&self, id: &str) -> Result<Release> {
         let missing = || Error::missing(format_args!("release {id}"));
         let release = self.store.release(id).await?.ok_or_else(missing)?;
@@ -127,10 +111,6 @@ impl Platform {
     }
 
     /// The releases of an app, newest first.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn releases(&self, app: &str) -> Result<Vec<Release>> {
         let app = self.app(app).await?;
         let releases = self.store.releases(Some(&app.id)).await?.into_iter();
@@ -187,10 +167,6 @@ impl Platform {
     }
 
     /// The current release of an app; `None` if it has none.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn current_release(&self, app: &str) -> Result<Option<Release>> {
         let app = self.app(app).await?;
         let Some(id) = &app.release else {
@@ -253,10 +229,6 @@ impl Platform {
     }
 
     /// The formations of an app, newest first.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn formations(&self, app: &str) -> Result<Vec<Formation>> {
         let app = self.app(app).await?;
         self.store.formations(Some(&app.id)).await
@@ -375,10 +347,6 @@ impl Platform {
     }
 
     /// A formation with everything it refers to.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn expanded_formation(&self, app: &str, release: &str) -> Result<ExpandedFormation> {
         let app = self.app(app).await?;
         let release = self.release_of(&app.id, release).await?;
@@ -438,20 +406,12 @@ impl Platform {
     }
 
     /// The deployments of an app, newest first; those that ended long ago are forgotten.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn deployments(&self, app: &str) -> Result<Vec<Deployment>> {
         let app = self.app(app).await?;
         self.store.deployments(&app.id).await
     }
 
     /// One deployment.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn deployment(&self, id: &str) -> Result<Deployment> {
         self.deployment_for(Role::Viewer, id).await
     }
@@ -509,10 +469,6 @@ impl Platform {
     }
 
     /// Ends a deployment that is under way; the old release stays. One that is over stays as it is.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn cancel_deployment(&self, id: &str) -> Result<Deployment> {
         self.deployment_for(Role::Developer, id).await?;
         self.store
@@ -521,20 +477,12 @@ impl Platform {
     }
 
     /// Lets a deployment stay as it is until it is [resumed](Self::resume_deployment) or cancelled, however long that takes.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn pause_deployment(&self, id: &str) -> Result<Deployment> {
         self.deployment_for(Role::Developer, id).await?;
         self.store.pause_deployment(id, true).await
     }
 
     /// Lets a paused deployment go on.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn resume_deployment(&self, id: &str) -> Result<Deployment> {
         self.deployment_for(Role::Developer, id).await?;
         self.store.pause_deployment(id, false).await

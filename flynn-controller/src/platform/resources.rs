@@ -33,10 +33,6 @@ const LONG_DEADLINE: Duration = Duration::from_secs(600);
 
 impl Platform {
     /// The providers of databases, newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn providers(&self) -> Result<Vec<Provider>> {
         let mut all = self.store.providers().await?;
         if !self.has(Role::Admin, &Place::CLUSTER) {
@@ -47,10 +43,6 @@ impl Platform {
     }
 
     /// One provider, by id or name.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn provider(&self, named: &str) -> Result<Provider> {
         let mut all = self.providers().await?.into_iter();
         let found = all.find(|provider| provider.id == named || provider.name == named);
@@ -81,10 +73,6 @@ impl Platform {
     }
 
     /// The databases of all apps, newest first, with those that can be restored.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn all_resources(&self) -> Result<Vec<Resource>> {
         let (mut all, now) = (self.store.resources().await?, Time::now());
         let is_kept = |it: &Resource| it.kept_until().is_none_or(|until| now < until);
@@ -101,10 +89,6 @@ impl Platform {
     }
 
     /// The databases of an app, newest first.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn resources(&self, app: &str) -> Result<Vec<Resource>> {
         let app = self.app(app).await?;
         let mut all = self.all_resources().await?;
@@ -113,10 +97,6 @@ impl Platform {
     }
 
     /// One database, by id or name. It has the time of its last verified backup, if its provider answers soon.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn resource(&self, provider: &str, resource: &str) -> Result<Resource> {
         let (provider, mut resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         let status = self.database_status(&provider, &resource).await;
@@ -350,10 +330,6 @@ impl Platform {
 
     /// Takes a database away from an app. Without any other, it is removed, as by
     /// [`remove_resource`](Self::remove_resource).
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn detach_resource(
         &self,
         provider: &str,
@@ -375,10 +351,6 @@ impl Platform {
 
     /// Removes a database from all apps. It can be restored for [`Volume::KEPT`](crate::model::Volume::KEPT); then its
     /// provider deletes it.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn remove_resource(&self, provider: &str, resource: &str) -> Result<Resource> {
         let (_, resource) = self
             .resource_for(Role::Operator, provider, resource)

@@ -13,10 +13,6 @@ use crate::{
 
 impl Platform {
     /// Who the caller is, and what they may do.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn rights(&self) -> Result<Rights> {
         let mut rights = self.caller.rights().clone();
         for grant in rights.grants.iter_mut().chain(&mut rights.scope) {
@@ -26,10 +22,6 @@ impl Platform {
     }
 
     /// The caller's role for an app.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn role(&self, app: &str) -> Result<Role> {
         let app = self.app(app).await?;
         Ok(self.role_for(&app).unwrap_or(Role::Viewer))

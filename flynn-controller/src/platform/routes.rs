@@ -28,10 +28,6 @@ pub fn is_route_port(port: u16) -> bool {
 
 impl Platform {
     /// All routes, newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the routes cannot be read.
     pub async fn all_routes(&self) -> Result<Vec<Route>> {
         let (mut routes, roles) = (self.routes_unfiltered().await?, self.roles().await?);
         routes.retain(|route| roles.of(app_of(route)).is_some());
@@ -47,10 +43,6 @@ impl Platform {
     }
 
     /// The routes of an app, newest first.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn routes(&self, app: &str) -> Result<Vec<Route>> {
         let parent = parent_ref(&self.app(app).await?.id);
         let mut routes = self.routes_unfiltered().await?;

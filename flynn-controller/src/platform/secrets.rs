@@ -63,10 +63,6 @@ impl Platform {
     }
 
     /// The clear value of a variable of an app's current release. No other operation returns the value of a secret.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn reveal(&self, app: &str, name: &str, reveal: Reveal) -> Result<SecretValue> {
         let app = self.app_for(Role::Operator, app).await?;
         let release = self.current_release(&app.id).await?.unwrap_or_default();

@@ -39,10 +39,6 @@ static WAITING: Semaphore = Semaphore::const_new(64);
 
 impl Platform {
     /// The account whose token has this secret; `None` if there is no such token, or it has ended.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn caller_with(&self, secret: &str) -> Result<Option<Caller>> {
         let name = secret
             .strip_prefix("flynn_")
@@ -302,10 +298,6 @@ impl Platform {
     }
 
     /// The caller's SSH keys, or all for an admin of the cluster; newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn keys(&self) -> Result<Vec<Key>> {
         let mut keys = self.store.keys().await?;
         keys.retain(|key| self.manages(key));
@@ -313,10 +305,6 @@ impl Platform {
     }
 
     /// One SSH key, by id or fingerprint.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn key(&self, id: &str) -> Result<Key> {
         let missing = || Error::missing(format_args!("key {id}"));
         let key = self
@@ -331,10 +319,6 @@ impl Platform {
     }
 
     /// Removes an SSH key, by id or fingerprint.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn delete_key(&self, id: &str) -> Result<()> {
         self.store.delete_key(&self.key(id).await?.id).await
     }

@@ -23,10 +23,6 @@ pub const MAX_VOLUMES: usize = 100;
 
 impl Platform {
     /// The volumes of an app, in the order in which they were made, with those that can be restored.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn volumes(&self, app: &str) -> Result<Vec<Volume>> {
         let app = self.app(app).await?;
         let mut all = self.store.volumes().await?;
@@ -37,10 +33,6 @@ impl Platform {
     }
 
     /// One volume of an app, by id or path; one that is in use, if there is such a one.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn volume(&self, app: &str, named: &str) -> Result<Volume> {
         let mut volumes = self.volumes(app).await?;
         volumes.retain(|volume| volume.is_called(named));
@@ -50,10 +42,6 @@ impl Platform {
     }
 
     /// The volumes of all apps, also of deleted ones, as far as they can be restored.
-    ///
-    /// # Errors
-    ///
-    /// When the store or the cell cannot be read.
     pub async fn all_volumes(&self) -> Result<Vec<Volume>> {
         let all = self.store.volumes().await?;
         let (all, roles) = (all.into_values().flatten(), self.roles().await?);

@@ -89,10 +89,6 @@ impl Store {
     }
 
     /// Changes what `update` names and leaves the rest. `route` is added, if its domain is free.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn update_app(
         &self,
         app: &str,
@@ -182,10 +178,6 @@ impl Store {
 
     /// Begins to delete an app: its formations are gone at once, a running deployment has failed, and nothing new can
     /// be made of it. Beginning twice succeeds.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn begin_deletion(&self, app: &str) -> Result<()> {
         self.change(app, || async {
             let stored = self.existing_app(app).await?;

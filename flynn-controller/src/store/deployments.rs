@@ -240,10 +240,6 @@ let present = old.as_ref().map(|old| old.value.clone());
     }
 
     /// Pauses or resumes a deployment. Nothing changes if it is over, or in that state already.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn pause_deployment(&self, id: &str, is_paused: bool) -> Result<Deployment> {
         self.change(id, || async {
             let stored = self.known_deployment(id).await?;

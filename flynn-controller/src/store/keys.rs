@@ -34,10 +34,6 @@ impl Store {
     }
 
     /// Removes an SSH key.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn delete_key(&self, id: &str) -> Result<()> {
         let missing = || Error::missing(format_args!("key {id}"));
         let path = key(format_args!("keys/{id}")).map_err(|_| missing())?;

@@ -64,10 +64,6 @@ impl Store {
     }
 
     /// The apps that are linked with this one, by name.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn links(&self, app: &str) -> Result<Vec<App>> {
         let app = self.existing_app(app).await?.value;
         let mut apps = Vec::new();

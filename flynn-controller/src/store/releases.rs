@@ -146,10 +146,6 @@ impl Store {
     }
 
     /// Makes a release the current one of its app, without starting or stopping anything.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn set_release(&self, app: &str, release: &str) -> Result<Release> {
         self.change(app, || async {
             let stored = self.existing_app(app).await?;

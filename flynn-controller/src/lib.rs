@@ -1,4 +1,11 @@
 #![doc = include_str!("../README.md")]
+#![cfg_attr(
+    not(feature = "http"),
+    expect(
+        dead_code,
+        reason = "some helpers serve only the operations that need HTTP"
+    )
+)]
 
 #[cfg(feature = "http")]
 pub mod alert;
@@ -21,7 +28,7 @@ pub mod reconcile;
 pub mod secret;
 pub mod store;
 pub mod streams;
-pub mod track;
+mod track;
 
 pub use controller::{Controller, Running};
 pub use error::{Error, Result};

@@ -1,4 +1,8 @@
 //! What can be done with a platform: the operations behind every route of the API, for programs that embed it.
+#![expect(
+    clippy::missing_errors_doc,
+    reason = "the type names the errors that all operations have"
+)]
 
 #[cfg(feature = "http")]
 mod alerts;
@@ -12,16 +16,16 @@ mod deleted;
 #[cfg(feature = "http")]
 mod drains;
 mod events;
-#[cfg(feature = "http")]
-mod export;
-#[cfg(feature = "http")]
-mod history;
 mod jobs;
 #[cfg(feature = "http")]
 mod load;
 mod logs;
 #[cfg(feature = "http")]
+mod metric_history;
+#[cfg(feature = "http")]
 mod metrics;
+#[cfg(feature = "http")]
+mod otlp;
 mod people;
 mod quotas;
 mod releases;
@@ -32,12 +36,14 @@ mod routes;
 mod secrets;
 mod share;
 mod tokens;
+#[cfg(feature = "http")]
+mod url;
 mod volumes;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use flynn_discovery::Backend;
-use flynn_router::Domain;
+use flynn_router::{Domain, Route};
 use flynn_sched::Cluster;
 
 pub(crate) use self::autoscale::Scalers;
@@ -65,7 +71,8 @@ const PURGE_MARGIN: Duration = Duration::from_secs(3600);
 /// Clones are handles on the same platform.
 ///
 /// Each operation checks the [`Role`] of its caller. What the caller may not see is [`Error::NotFound`], or left out of a list; what
-/// the caller may see and not do is [`Error::Forbidden`].
+/// the caller may see and not do is [`Error::Forbidden`]. Every operation may also fail with [`Error::NotFound`] when an object
+/// that it names does not exist, and with [`Error::Store`], [`Error::Routes`] or [`Error::Cluster`] when those cannot be reached.
 #[derive(Debug, Clone)]
 pub struct Platform {
     caller: Caller,
@@ -78,8 +85,7 @@ pub struct Platform {
     credentials: Option<flynn_discovery::Credentials>,
     #[cfg(feature = "http")]
     courier: Option<Arc<dyn crate::alert::Courier>>,
-    #[cfg(feature = "http")]
-    egress: Option<Arc<dyn crate::metrics::Egress>>,
+
     default_route_domain: Option<Arc<str>>,
     auto_tls: Option<Domain>,
 }
@@ -99,14 +105,13 @@ impl Platform {
             credentials: None,
             #[cfg(feature = "http")]
             courier: None,
-            #[cfg(feature = "http")]
-            egress: None,
+
             default_route_domain: None,
             auto_tls: None,
         }
     }
 
-    /// The same platform for another caller: it does what that one may do, and the events name him.
+    /// The same platform with the rights of another caller, whom the events then name.
     #[must_use]
     pub fn for_caller(&self, caller: Caller) -> Self {
         Self {
@@ -138,7 +143,7 @@ impl Platform {
         self
     }
 
-    /// With the routers, who tell what requests apps have.
+    /// With access to the routers, which report the traffic of apps and canaries that fail.
     #[cfg(feature = "http")]
     #[must_use]
     pub fn with_routers(mut self, routers: crate::http::Routers) -> Self {
@@ -146,8 +151,8 @@ impl Platform {
         self
     }
 
-    /// With what it shows to the cell's own [providers](crate::provider) of databases, and to components for their
-    /// metrics. Without it, only other providers are asked, and no metrics are recorded.
+    /// With the credentials for the cell's own [providers](crate::provider) of databases, and for scraping components. Without
+    /// them, only external providers are asked, and no metrics are recorded.
     #[cfg(feature = "http")]
     #[must_use]
     pub fn with_credentials(
@@ -158,19 +163,11 @@ impl Platform {
         self
     }
 
-    /// With a way to send alerts; without it, problems are only listed.
+    /// With a way to send alerts and to push metrics. Without it, problems are only listed, and nothing is pushed.
     #[cfg(feature = "http")]
     #[must_use]
     pub fn with_courier(mut self, courier: Arc<dyn crate::alert::Courier>) -> Self {
         self.courier = Some(courier);
-        self
-    }
-
-    /// With the way to a receiver of OTLP; without it, no metrics are pushed.
-    #[cfg(feature = "http")]
-    #[must_use]
-    pub fn with_egress(mut self, egress: Arc<dyn crate::metrics::Egress>) -> Self {
-        self.egress = Some(egress);
         self
     }
 
@@ -181,8 +178,8 @@ impl Platform {
         self
     }
 
-    /// Lets routes ask for certificates: somebody has to obtain them, such as `flynn_router::acme::Acme`. Their names have to lead
-    /// to where `address` leads.
+    /// Lets routes ask for certificates, which something else obtains, such as `flynn_router::acme::Acme`. A route's domain must
+    /// resolve to the same addresses as `address`.
     #[must_use]
     pub fn with_auto_tls(mut self, address: Domain) -> Self {
         self.auto_tls = Some(address);
@@ -202,26 +199,17 @@ impl Platform {
     }
 
     /// The same platform for somebody whom the caller speaks for: only the receiver may, for whoever pushed.
-    #[cfg(feature = "http")]
     pub(crate) fn speaking_for(&self, other: &str) -> Result<Self> {
         Ok(self.for_caller(self.caller.speaking_for(other)?))
     }
 
     /// All apps, newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn apps(&self) -> Result<Vec<App>> {
         let apps = self.store.apps().await?.into_iter();
         Ok(apps.filter_map(|app| self.shown_app(app)).collect())
     }
 
     /// So many apps in the order of their names, and only those that come after the name `after`.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn apps_by_name(&self, count: usize, after: Option<&str>) -> Result<Vec<App>> {
         if self.has(Role::Developer, &Place::CLUSTER) {
             let apps = self.store.apps_by_name(count, after).await?.into_iter();
@@ -235,10 +223,6 @@ impl Platform {
     }
 
     /// The app with this id or name.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] names it.
     pub async fn app(&self, id_or_name: &str) -> Result<App> {
         self.app_for(Role::Viewer, id_or_name).await
     }
@@ -254,4 +238,9 @@ impl Platform {
 /// The `parent_ref` of an app's routes.
 pub(crate) fn parent_ref(app: &str) -> String {
     format!("controller/apps/{app}")
+}
+
+/// The id of a route's app.
+pub(crate) fn app_of(route: &Route) -> &str {
+    route.parent_ref.rsplit('/').next().unwrap_or_default()
 }

@@ -29,9 +29,6 @@ pub const OWNER: &str = "controller";
 /// The owner of the groups of one-off jobs.
 pub const RUN_OWNER: &str = "controller-run";
 
-/// How urgent a group of a system app is, and one of a user's app.
-pub const PRIORITIES: (u8, u8) = (90, 50);
-
 /// The group of a process type of a release.
 ///
 /// # Errors
@@ -52,15 +49,15 @@ pub fn reconcile<'a>(
     Reconciler::default().changes(catalog, groups)
 }
 
-/// The same again and again: the groups of what has not changed since the last time are not made anew.
+/// [`reconcile`] with a cache: the groups of a formation are built again only when one of its records has changed.
 #[derive(Debug, Default)]
 pub(crate) struct Reconciler {
-    known: BTreeMap<(String, String), Known>,
+    known: BTreeMap<(String, String), Cached>,
 }
 
 /// The groups of a formation.
 #[derive(Debug)]
-struct Known {
+struct Cached {
     sources: Sources,
     groups: Vec<Arc<Group>>,
 }
@@ -110,7 +107,24 @@ impl Reconciler {
         groups: impl IntoIterator<Item = &'a Arc<Group>>,
     ) -> Vec<Change> {
         let wanted = self.wanted(catalog);
-        changes(catalog, wanted, groups)
+        let present: BTreeMap<&GroupId, &Arc<Group>> =
+            groups.into_iter().map(|group| (&group.id, group)).collect();
+        let mut changes = Vec::new();
+        for group in present.values().filter(|group| group.owner == OWNER) {
+            if !wanted.contains_key(&group.id) && !is_unread(catalog, group) {
+                changes.push(Change::RemoveGroup(group.id.clone()));
+            }
+        }
+        for (id, group) in wanted {
+            match present.get(&id) {
+                Some(present) if present.owner != OWNER => {
+                    tracing::warn!(group = %id, owner = %present.owner, "a group of another owner has the name of one of ours");
+                }
+                Some(present) if **present == group => {}
+                Some(_) | None => changes.push(Change::PutGroup(group)),
+            }
+        }
+        changes
     }
 
     /// The groups that the catalog asks for.
@@ -135,49 +149,29 @@ impl Reconciler {
             let known = before.remove(key);
             let known = known.filter(|known| known.sources.are_the_same(&sources));
             let groups = known.map_or_else(|| sources.groups(), |known| known.groups);
-            self.known.insert(key.clone(), Known { sources, groups });
+            self.known.insert(key.clone(), Cached { sources, groups });
         }
         let known = self.known.values().flat_map(|known| &known.groups);
         let wanted = known.map(|group| (group.id.clone(), Arc::clone(group)));
-        let others = others(catalog).into_iter();
+        let others = other_groups(catalog).into_iter();
         wanted
             .chain(others.map(|group| (group.id.clone(), Arc::new(group))))
             .collect()
     }
 }
 
-fn changes<'a>(
-    catalog: &Catalog,
-    wanted: BTreeMap<GroupId, Arc<Group>>,
-    groups: impl IntoIterator<Item = &'a Arc<Group>>,
-) -> Vec<Change> {
-    let present: BTreeMap<&GroupId, &Arc<Group>> =
-        groups.into_iter().map(|group| (&group.id, group)).collect();
-    let mut changes = Vec::new();
-    let is_unread = |group: &GroupId| {
-        let mut ids = group.as_str().split('.');
-        let (app, release) = (ids.next(), ids.next());
-        catalog.is_unread(app.unwrap_or_default(), release.unwrap_or_default())
-    };
-    for group in present.values().filter(|group| group.owner == OWNER) {
-        if !wanted.contains_key(&group.id) && !is_unread(&group.id) {
-            changes.push(Change::RemoveGroup(group.id.clone()));
-        }
-    }
-    for (id, group) in wanted {
-        match present.get(&id) {
-            Some(present) if present.owner != OWNER => {
-                tracing::warn!(group = %id, owner = %present.owner, "a group of another owner has the name of one of ours");
-            }
-            Some(present) if **present == group => {}
-            Some(_) | None => changes.push(Change::PutGroup(group)),
-        }
-    }
-    changes
+/// Does the group depend on a record that cannot be read? Such a group is not removed.
+fn is_unread(catalog: &Catalog, group: &Group) -> bool {
+    let meta = |key| group.spec.metadata.get(key).map_or("", String::as_str);
+    let app = meta(META_APP);
+    // A cron follows the app's current release.
+    let current = catalog.apps.get(app).and_then(|app| app.release.as_deref());
+    let current = current.filter(|_| matches!(group.kind, GroupKind::Cron(_)));
+    catalog.is_unread(app, current.unwrap_or_else(|| meta(META_RELEASE)))
 }
 
-/// The groups that are none of a formation: crons, and those that deployments have of their own.
-fn others(catalog: &Catalog) -> Vec<Group> {
+/// The groups that belong to no formation: those of crons, release commands and canaries.
+fn other_groups(catalog: &Catalog) -> Vec<Group> {
     let mut others = Vec::new();
     for app in catalog.apps.values() {
         let release = app.release.as_ref();
@@ -185,6 +179,9 @@ fn others(catalog: &Catalog) -> Vec<Group> {
         let Some(release) = release.filter(|_| !catalog.deletions.contains_key(&app.id)) else {
             continue;
         };
+        if catalog.is_unread(&app.id, &release.id) {
+            continue;
+        }
         for cron in &app.crons {
             match cron_group(app, release, &artifacts_of(catalog, release), cron) {
                 Ok(group) => others.push(group),
@@ -195,14 +192,14 @@ fn others(catalog: &Catalog) -> Vec<Group> {
         }
     }
     for record in catalog.open_deployments() {
-        others.extend(own_groups(catalog, record).into_iter().flatten());
+        others.extend(deployment_groups(catalog, record).into_iter().flatten());
     }
     others
 }
 
 /// The groups that a deployment has beside those of the formations: its release command, which is never tried again, or one job of
 /// each process type on trial.
-fn own_groups(catalog: &Catalog, record: &DeploymentRecord) -> Option<Vec<Group>> {
+fn deployment_groups(catalog: &Catalog, record: &DeploymentRecord) -> Option<Vec<Group>> {
     let deployment = &record.deployment;
     let names: Vec<&str> = match record.rollout.wait {
         Wait::Command => vec![ProcessType::RELEASE],
@@ -290,11 +287,9 @@ fn cron_group(
     })
 }
 
-fn priority(app: &App) -> u8 {
-    match app.is_system() {
-        true => PRIORITIES.0,
-        false => PRIORITIES.1,
-    }
+/// How urgent an app's groups are: the platform's own come before those of users.
+pub(crate) fn priority(app: &App) -> u8 {
+    if app.is_system() { 90 } else { 50 }
 }
 
 /// The jobs of a process type, with those of the app's `volumes` that are for it; `None` if there are to be none.
@@ -317,14 +312,15 @@ pub(crate) fn group(
     };
     let mut spec = process_spec(app, release, artifacts, name, process);
     if !process.omni {
-        // Those that the release names became the app's own when it was scaled or deployed, but not in earlier versions.
+        // The app's own volumes replace those that the release names. Formations from earlier versions may have only the named
+        // ones.
         let own: Vec<_> = volumes_of(volumes, name).collect();
         spec.volumes
             .retain(|named| own.iter().all(|own| own.path != named.path));
         spec.volumes.extend(own);
     }
     if let Some(at) = formation.restarted.get(name) {
-        // Jobs of another description are replaced.
+        // A changed spec makes the scheduler replace the jobs.
         spec.metadata
             .insert("flynn-controller.restarted".to_owned(), at.to_string());
     }
@@ -338,14 +334,10 @@ pub(crate) fn group(
             .collect();
     }
     Ok(Some(Group {
-        id: group_id(&app.id, &release.id, name)?,
-        kind,
-        spec: Arc::new(spec),
         priority: priority(app),
-        max_unavailable: None,
-        keep: None,
         scheduler: process.scheduler.clone(),
         owner: OWNER.to_owned(),
+        ..Group::new(group_id(&app.id, &release.id, name)?, kind, spec)
     }))
 }
 

@@ -27,8 +27,7 @@ impl Platform {
     /// # Errors
     ///
     /// [`Error::Invalid`] names the field; [`Error::Exists`] when the name is taken.
-    pub async fn create_app(&self, app: App) -> Result<App> {
-        let mut app = app;
+    pub async fn create_app(&self, mut app: App) -> Result<App> {
         if !self.caller.is_platform() {
             if app.meta.contains_key(App::SYSTEM) {
                 let why = format!(
@@ -37,9 +36,9 @@ impl Platform {
                 );
                 return Err(Error::invalid("meta", why));
             }
-            // Jobs are users whom their hosts derive from the id: who chose it could choose another app's user.
+            // Hosts derive the Unix user of a job from the app's id: a caller who chose the id could get another app's user.
             app.id.clear();
-            // Volumes and services go by it.
+            // The first name selects the app's volumes and services.
             app.first_name = None;
             self.check_limits_kept(&BTreeMap::new(), &app.meta)?;
             self.note_webhook_owner(&BTreeMap::new(), &mut app.meta);
@@ -97,10 +96,10 @@ impl Platform {
     /// # Errors
     ///
     /// [`Error::Invalid`] names the field; [`Error::NotFound`].
-    pub async fn update_app(&self, app: &str, update: AppUpdate) -> Result<App> {
+    pub async fn update_app(&self, app: &str, mut update: AppUpdate) -> Result<App> {
         let before = self.app_for(Role::Developer, app).await?;
         check_settings(update.strategy.as_deref(), update.deploy_timeout)?;
-        let mut update = update;
+
         if let Some(meta) = &mut update.meta {
             self.note_webhook_owner(&before.meta, meta);
             check_text("meta", meta.iter().flat_map(<[_; 2]>::from))?;
@@ -167,10 +166,6 @@ impl Platform {
     }
 
     /// The apps that are linked with this one, by name. Of those that the caller may not see, it gives name and id only.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn links(&self, app: &str) -> Result<Vec<App>> {
         let others = self.store.links(&self.app(app).await?.id).await?;
         Ok(others.into_iter().map(|it| self.shown_link(it)).collect())
@@ -222,7 +217,7 @@ impl Platform {
     }
 }
 
-/// Refuses an app the name of a service that is no app's. An operator keeps it up, and its clients must not meet the app's jobs.
+/// Refuses a service name that an operator's own jobs announce: their clients must not reach the app's jobs.
 pub(super) fn check_service(state: &ClusterState, service: &str) -> Result<()> {
     let others = state.groups().filter(|group| group.owner != OWNER);
     let mut announced = others.flat_map(|group| {

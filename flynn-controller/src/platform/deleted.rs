@@ -14,10 +14,6 @@ use crate::{
 
 impl Platform {
     /// The apps that were deleted and can be restored, the last deleted first.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn deleted_apps(&self) -> Result<Vec<DeletedApp>> {
         let mut all = Vec::new();
         for tombstone in self.restorable().await? {
@@ -177,10 +173,6 @@ impl Platform {
     }
 
     /// Purges a deleted app now: its releases, secrets and volumes, and the databases that no other app has. This cannot be undone.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn purge_app(&self, app: &str) -> Result<()> {
         let mut tombstone = self.tombstone(Role::Admin, app).await?;
         self.store.expire_app(&tombstone.app).await?;
@@ -191,10 +183,6 @@ impl Platform {
     }
 
     /// Purges the deleted apps whose week is over. Their volumes and databases have weeks of their own.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be written.
     pub async fn purge_apps(&self, now: Time) -> Result<()> {
         for tombstone in self.store.tombstones().await? {
             if tombstone.kept_until().after(PURGE_MARGIN) < now {
@@ -206,8 +194,8 @@ impl Platform {
 
     /// Deletes the content of expired volumes and databases now. The leading controller does later what fails here.
     pub(super) async fn purge_data(&self) {
-        // It finds what is due of all teams.
-        let platform = self.on_the_side();
+        // The purge covers all teams, so it needs an admin's rights.
+        let platform = self.in_background();
         let purged = platform.purge_volumes(Time::now()).await;
         #[cfg(feature = "http")]
         let purged = purged.and(platform.purge_resources(Time::now()).await);
@@ -217,7 +205,6 @@ impl Platform {
     }
 
     /// Refuses to give the database of a deleted app to another team.
-    #[cfg(feature = "http")]
     pub(super) async fn check_same_team(&self, resource: &Resource, heir: &App) -> Result<()> {
         let mut deleted = self.store.tombstones().await?;
         deleted.retain(|it| resource.removed_at.is_some() && resource.apps.contains(&it.app.id));

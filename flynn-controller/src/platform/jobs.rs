@@ -17,7 +17,7 @@ use crate::{
         App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Place, Release, Role, Time,
         new_id,
     },
-    reconcile::{META_APP, PRIORITIES, RUN_OWNER, launched, one_off_spec, volumes_of},
+    reconcile::{META_APP, RUN_OWNER, launched, one_off_spec, priority, volumes_of},
     streams::{AttachOptions, ByteStream},
     track::{self, describe},
 };
@@ -25,7 +25,7 @@ use crate::{
 /// How long a one-off job may wait for a host.
 pub const PLACEMENT_DEADLINE: Duration = Duration::from_secs(15);
 
-/// How long the cell is asked again to remove a job that nobody waits for. Its host would give up on an attached one then.
+/// How long the removal of an abandoned job is retried. After this time, a host ends an attached job by itself.
 const REMOVAL_DEADLINE: Duration = Duration::from_secs(600);
 
 /// How long a job's name is waited for; without a controller that leads there is none.
@@ -36,17 +36,11 @@ const USAGE_DEADLINE: Duration = Duration::from_secs(1);
 
 impl Platform {
     /// The jobs of an app, newest first: those in the cell, and those that ended not long ago.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn jobs(&self, app: &str) -> Result<Vec<Job>> {
         let app = self.app(app).await?;
         let state = self.cluster.snapshot().await?;
-        let mut recorded: BTreeMap<String, Job> = BTreeMap::new();
-        for job in self.store.jobs(Some(&app.id)).await? {
-            recorded.insert(job.uuid.clone(), job);
-        }
+        let recorded = self.store.jobs(Some(&app.id)).await?.into_iter();
+        let mut recorded: BTreeMap<_, _> = recorded.map(|job| (job.uuid.clone(), job)).collect();
         let mut jobs: Vec<Job> = track::jobs(&state)
             .filter(|job| job.app == app.id)
             .collect();
@@ -106,10 +100,6 @@ impl Platform {
     }
 
     /// The hosts of the cell, by id.
-    ///
-    /// # Errors
-    ///
-    /// When the cell cannot be read.
     pub async fn hosts(&self) -> Result<Vec<HostSummary>> {
         let state = self.cluster.snapshot().await?;
         let hosts = state.hosts().map(|known| HostSummary {
@@ -125,10 +115,6 @@ impl Platform {
     }
 
     /// The jobs of all apps that run or are about to, newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the cell cannot be read.
     pub async fn active_jobs(&self) -> Result<Vec<Job>> {
         let state = self.cluster.snapshot().await?;
         let roles = self.roles().await?;
@@ -151,10 +137,6 @@ impl Platform {
     }
 
     /// One job of an app, by id, UUID or name. Of those that had a name, the newest that is not leaving is meant.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn job(&self, app: &str, id: &str) -> Result<Job> {
         let jobs = self.jobs(app).await?;
         let is_leaving = |job: &Job| {
@@ -185,10 +167,6 @@ impl Platform {
     }
 
     /// Stops a job. One that belongs to a formation is replaced.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn kill(&self, app: &str, id: &str) -> Result<()> {
         let app = self.app_for(Role::Developer, app).await?;
         let job = self.job(&app.id, id).await?;
@@ -207,7 +185,7 @@ impl Platform {
     /// with the reason.
     pub async fn run(&self, app: &str, job: &NewJob) -> Result<Job> {
         let placed = self.place(app, job, false).await?;
-        placed.unanswered.answered();
+        placed.guard.keep();
         Ok(self.with_name(placed.job).await)
     }
 
@@ -224,7 +202,7 @@ impl Platform {
         };
         let id = JobId::parse(&*placed.job.uuid)?;
         let attached = streams.attach(&placed.host, &id, &options).await?;
-        placed.unanswered.answered();
+        placed.guard.keep();
         Ok(attached)
     }
 
@@ -278,7 +256,7 @@ impl Platform {
     async fn place(&self, app: &str, job: &NewJob, is_attached: bool) -> Result<Placed> {
         let app = self.app_for(Role::Developer, app).await?;
         let group = self.one_off_group(&app, job, is_attached).await?;
-        // Whatever the app has, it can be pushed.
+        // Builds are exempt from the share: an app that uses all of it can still be pushed.
         if !self.caller.is_receiver() {
             let state = self.cluster.snapshot().await?;
             let demand = Demand::of_jobs(1, &group.spec);
@@ -289,7 +267,7 @@ impl Platform {
             .audit("command", &job.full_args().join(" "))
             .await?;
         let id = group.id.clone();
-        let unanswered = Unanswered {
+        let guard = RemoveOnDrop {
             platform: self.clone(),
             group: Some(id.clone()),
         };
@@ -311,26 +289,14 @@ impl Platform {
                 why: "the cell was shut down".to_owned(),
             })
         };
-        match timeout(PLACEMENT_DEADLINE, placed).await {
-            Ok(placed) => {
-                let (job, host) = placed?;
-                Ok(Placed {
-                    job,
-                    host,
-                    unanswered,
-                })
-            }
-            Err(_) => {
-                let state = self.cluster.snapshot().await?;
-                Err(Error::Unavailable {
-                    why: format!(
-                        "the job was not placed within {} s: {}",
-                        PLACEMENT_DEADLINE.as_secs(),
-                        blocked(&state, &id)
-                    ),
-                })
-            }
-        }
+        let Ok(placed) = timeout(PLACEMENT_DEADLINE, placed).await else {
+            let why = blocked(&*self.cluster.snapshot().await?, &id);
+            let seconds = PLACEMENT_DEADLINE.as_secs();
+            let why = format!("the job was not placed within {seconds} s: {why}");
+            return Err(Error::Unavailable { why });
+        };
+        let (job, host) = placed?;
+        Ok(Placed { job, host, guard })
     }
 
     async fn one_off_group(&self, app: &App, job: &NewJob, is_attached: bool) -> Result<Group> {
@@ -344,26 +310,19 @@ impl Platform {
         }
         self.check_sealed(app, vec![&job.env]).await?;
         let release = if job.release.is_empty() {
-            match &app.release {
-                Some(id) => self.store.release(id).await?,
-                None => None,
-            }
-            .unwrap_or_default()
+            self.current_release(&app.id).await?.unwrap_or_default()
         } else {
             let found = match self.release_of(&app.id, &job.release).await {
                 Err(Error::NotFound { .. }) => self.release(&job.release).await,
                 found => found,
             };
-            let found = match found {
-                Err(Error::NotFound { .. }) => None,
-                found => Some(found?),
-            };
-            found.ok_or_else(|| {
-                Error::invalid(
-                    "release",
-                    format!("names {}, which does not exist", job.release),
-                )
-            })?
+            match found {
+                Err(Error::NotFound { .. }) => {
+                    let why = format!("names {}, which does not exist", job.release);
+                    return Err(Error::invalid("release", why));
+                }
+                found => found?,
+            }
         };
         // The variables of another app's release are not the caller's to read.
         if job.release_env && !release.id.is_empty() && release.app_id != app.id {
@@ -386,22 +345,15 @@ impl Platform {
                 return Err(Error::invalid("mounts_from", why));
             }
         }
+        let id = GroupId::parse(format!("{}.run.{}", app.id, new_id()))?;
+        let kind = GroupKind::Batch {
+            count: 1,
+            retries: 0,
+        };
         Ok(Group {
-            id: GroupId::parse(format!("{}.run.{}", app.id, new_id()))?,
-            kind: GroupKind::Batch {
-                count: 1,
-                retries: 0,
-            },
-            spec: Arc::new(spec),
-            priority: if app.is_system() {
-                PRIORITIES.0
-            } else {
-                PRIORITIES.1
-            },
-            max_unavailable: None,
-            keep: None,
-            scheduler: None,
+            priority: priority(app),
             owner: RUN_OWNER.to_owned(),
+            ..Group::new(id, kind, spec)
         })
     }
 
@@ -438,24 +390,24 @@ impl Platform {
 struct Placed {
     job: Job,
     host: Arc<Host>,
-    unanswered: Unanswered,
+    guard: RemoveOnDrop,
 }
 
 /// A one-off job whose client has no answer yet. If this is dropped, because something failed or the client has gone, the job
 /// is removed: nobody would know of it, and an attached one would wait for its client.
-struct Unanswered {
+struct RemoveOnDrop {
     platform: Platform,
     group: Option<GroupId>,
 }
 
-impl Unanswered {
+impl RemoveOnDrop {
     /// The client has the job.
-    fn answered(mut self) {
+    fn keep(mut self) {
         self.group = None;
     }
 }
 
-impl Drop for Unanswered {
+impl Drop for RemoveOnDrop {
     fn drop(&mut self) {
         let (Some(group), Ok(runtime)) = (self.group.take(), Handle::try_current()) else {
             return;
@@ -465,13 +417,13 @@ impl Drop for Unanswered {
             let remove = Change::RemoveGroup(group);
             let mut backoff = Backoff::default();
             let removed = async {
-                // What took the host from us may have taken the cell's store, too.
+                // The failure that cut off the host may have cut off the cell's store, too.
                 while let Err(error) = platform.commit(remove.clone()).await {
                     tracing::warn!(%error, "a job that nobody waits for could not be removed, trying again");
                     backoff.wait().await;
                 }
             };
-            // Nobody could end this task, so it ends by itself.
+            // The task has no owner, so it needs a deadline.
             let _ = timeout(REMOVAL_DEADLINE, removed).await;
         });
     }
@@ -485,7 +437,7 @@ pub(crate) fn jobs_of<'a>(state: &'a ClusterState, app: &'a str) -> impl Iterato
         .filter_map(|job| describe(state, job))
 }
 
-/// Says which others of its type run.
+/// The error for a job that does not run; it names the jobs of its type that do.
 fn does_not_run(job: &Job, others: &[Job]) -> String {
     let mut names: Vec<&str> = others.iter().map(Job::called).collect();
     names.sort_unstable();

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use flynn_router::{RouteKind, RouteStatus};
 
-use super::{Platform, parent_ref};
+use super::{Platform, app_of};
 use crate::{
     Result,
     model::{App, AppLoad, Job, RouteLoad},
@@ -13,19 +13,11 @@ use crate::{
 
 impl Platform {
     /// What all apps do now. Routers and hosts that do not answer soon are left out.
-    ///
-    /// # Errors
-    ///
-    /// When the store or the cell cannot be read.
     pub async fn load(&self) -> Result<Vec<AppLoad>> {
         self.loads(self.apps().await?).await
     }
 
     /// What one app does now, in a list of one.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`](crate::Error::NotFound) for an unknown app.
     pub async fn load_of(&self, app: &str) -> Result<Vec<AppLoad>> {
         self.loads(vec![self.app(app).await?]).await
     }
@@ -35,11 +27,11 @@ impl Platform {
             app: app.name.clone(),
             ..AppLoad::default()
         };
-        let loads = apps.iter().map(|app| (parent_ref(&app.id), load(app)));
+        let loads = apps.iter().map(|app| (app.id.clone(), load(app)));
         let mut loads: BTreeMap<String, AppLoad> = loads.collect();
         let state = self.cluster.snapshot().await?;
         let mut jobs: Vec<Job> = track::jobs(&state)
-            .filter(|job| job.is_active() && loads.contains_key(&parent_ref(&job.app)))
+            .filter(|job| job.is_active() && loads.contains_key(&job.app))
             .collect();
         let seen = async {
             match &self.routers {
@@ -50,11 +42,11 @@ impl Platform {
         let hours = self.last_hour(&state, &apps);
         let (seen, hours, ()) = tokio::join!(seen, hours, self.measure(&state, &mut jobs));
         for (app, hour) in hours {
-            loads.entry(parent_ref(&app)).or_default().last_hour = hour;
+            loads.entry(app).or_default().last_hour = hour;
         }
         let seen = seen?;
         for job in jobs {
-            if let Some(load) = loads.get_mut(&parent_ref(&job.app)) {
+            if let Some(load) = loads.get_mut(&job.app) {
                 load.jobs += 1;
                 if let Some(usage) = job.usage {
                     *load.cpu_millis.get_or_insert(0) += usage.cpu_millis;
@@ -62,8 +54,8 @@ impl Platform {
                 }
             }
         }
-        for route in self.every_route().await? {
-            let Some(load) = loads.get_mut(&route.parent_ref) else {
+        for route in self.routes_unfiltered().await? {
+            let Some(load) = loads.get_mut(app_of(&route)) else {
                 continue;
             };
             let rule = route.rule.to_string();
@@ -71,7 +63,7 @@ impl Platform {
             match seen.get(&route.id) {
                 Some(sides) => load
                     .routes
-                    .extend(sides.iter().map(|side| through(rule, side))),
+                    .extend(sides.iter().map(|side| route_load(rule, side))),
                 None => load.routes.push(RouteLoad {
                     route: rule.to_owned(),
                     service: route.service.to_string(),
@@ -83,7 +75,7 @@ impl Platform {
     }
 }
 
-fn through(rule: &str, route: &RouteStatus) -> RouteLoad {
+fn route_load(rule: &str, route: &RouteStatus) -> RouteLoad {
     let millis = |time: Duration| time.as_secs_f64() * 1000.0;
     let traffic = Some(&route.traffic).filter(|_| route.id.kind == RouteKind::Http);
     let quantile = |share| traffic?.quantile(share).map(millis);

@@ -12,8 +12,8 @@ use http::{HeaderMap, Method};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Platform, parent_ref,
-    resources::{own_kind, service_of},
+    Platform, app_of,
+    resources::{builtin_kind, service_of},
 };
 use crate::{
     Error, Result,
@@ -70,10 +70,6 @@ pub(super) const AT_ONCE: usize = 16;
 
 impl Platform {
     /// All components with metrics, for a Prometheus that reaches the controller at `address`. Lost hosts are listed, too.
-    ///
-    /// # Errors
-    ///
-    /// When the store or the cell cannot be read.
     pub async fn scrape_targets(&self, address: &str) -> Result<Vec<ScrapeTarget>> {
         self.require(Role::Viewer, &Place::CLUSTER)?;
         let listed = |component: &str, instance: &str, host: &str, path: &str| {
@@ -111,10 +107,6 @@ impl Platform {
     }
 
     /// The metrics of apps, deployments, certificates and backups. All controllers answer the same.
-    ///
-    /// # Errors
-    ///
-    /// When the store or the cell cannot be read.
     pub async fn metrics(&self) -> Result<Metrics> {
         self.require(Role::Viewer, &Place::CLUSTER)?;
         let mut metrics = Metrics::default();
@@ -124,7 +116,7 @@ impl Platform {
         for deployment in self.store.all_deployments().await? {
             // As for alerts, one that is under way or was cancelled does not count.
             let has_failed = rules::failure(&deployment).is_some();
-            if let Some(app) = apps.get(&parent_ref(&deployment.app))
+            if let Some(app) = apps.get(&deployment.app)
                 && (has_failed || deployment.status == DeploymentStatus::Complete)
             {
                 last.entry(app).or_insert(has_failed);
@@ -135,10 +127,10 @@ impl Platform {
             let family = metrics.gauge("flynn_app_deployment_failed", help);
             family.add(&[("app", app)], has_failed.into());
         }
-        for route in self.every_route().await? {
+        for route in self.routes_unfiltered().await? {
             let certificate = route.rule.as_http().and_then(|it| it.certificate.as_ref());
             if let Some((_, end)) = certificate.and_then(|it| it.validity()) {
-                let app = apps.get(&route.parent_ref).map_or("", String::as_str);
+                let app = apps.get(app_of(&route)).map_or("", String::as_str);
                 let name = "flynn_route_certificate_expiry_timestamp_seconds";
                 let family = metrics.gauge(name, "When the route's certificate ends.");
                 let (id, rule) = (route.id.to_string(), route.rule.to_string());
@@ -168,7 +160,7 @@ impl Platform {
             parts.push((part.to_owned(), ServiceName::parse(service)?, part));
         }
         for provider in self.store.providers().await? {
-            if let Some(kind) = own_kind(&provider.url) {
+            if let Some(kind) = builtin_kind(&provider.url) {
                 parts.push((kind.to_owned(), service_of(kind)?, provider::ROLE));
             }
         }
@@ -191,8 +183,8 @@ impl Platform {
 
     pub(super) fn client_for(&self, target: &Target) -> Result<Client> {
         let credentials = self.credentials.clone();
-        let credentials = credentials.ok_or_else(|| silent(target, "no credentials"))?;
-        let client = Client::new(vec![target.url.clone()]).map_err(|it| silent(target, it))?;
+        let credentials = credentials.ok_or_else(|| no_answer(target, "no credentials"))?;
+        let client = Client::new(vec![target.url.clone()]).map_err(|it| no_answer(target, it))?;
         let client = client.with_credentials_on(credentials, target.role, &target.host);
         Ok(client.with_noun(&target.component).with_timeout(DEADLINE))
     }
@@ -201,12 +193,15 @@ impl Platform {
         let client = self.client_for(target)?;
         let text = async {
             let answer = client.bytes(Method::GET, "/metrics", HeaderMap::new(), ());
-            let body = answer.await.map_err(|it| silent(target, it))?.into_body();
+            let body = answer
+                .await
+                .map_err(|it| no_answer(target, it))?
+                .into_body();
             let text = read_body(Body::new(body), MAX_SCRAPE_BYTES).await;
-            text.map_err(|_| silent(target, "the answer broke off or is too long"))
+            text.map_err(|_| no_answer(target, "the answer broke off or is too long"))
         };
         let text = timeout(DEADLINE, text).await;
-        let text = text.map_err(|it| silent(target, it))??;
+        let text = text.map_err(|it| no_answer(target, it))??;
         let mut metrics = Metrics::parse(&String::from_utf8_lossy(&text));
         if target.role == Identity::WORKER {
             // A worker must not speak for the store or for other components.
@@ -222,9 +217,9 @@ impl Platform {
 
     /// Adds the label `app` to the series of routes: routers do not know apps.
     async fn label_routes(&self, metrics: &mut Metrics) -> Result<()> {
-        let (apps, routes) = (self.app_labels().await?, self.every_route().await?);
+        let (apps, routes) = (self.app_labels().await?, self.routes_unfiltered().await?);
         let owners = routes.iter();
-        let owners = owners.filter_map(|it| Some((it.id.to_string(), apps.get(&it.parent_ref)?)));
+        let owners = owners.filter_map(|it| Some((it.id.to_string(), apps.get(app_of(it))?)));
         let owners: BTreeMap<_, _> = owners.collect();
         for sample in metrics.families.iter_mut().flat_map(|it| &mut it.samples) {
             if let Some(app) = owners.get(sample.label("id")) {
@@ -234,11 +229,11 @@ impl Platform {
         Ok(())
     }
 
-    /// The label `app` by the `parent_ref` of routes. It is an app's first name, so that series outlive a rename.
+    /// The label `app` by the ids of apps. It is an app's first name, so that series outlive a rename.
     async fn app_labels(&self) -> Result<BTreeMap<String, String>> {
         let apps = self.store.apps().await?.into_iter();
         Ok(apps
-            .map(|app| (parent_ref(&app.id), app.first_name().to_owned()))
+            .map(|app| (app.id.clone(), app.first_name().to_owned()))
             .collect())
     }
 
@@ -251,7 +246,7 @@ impl Platform {
             asked.extend(provider.map(|provider| async move {
                 let backup_at = self.database_status(provider, resource).await?.backup_at;
                 // Other providers may make no backups at all.
-                let made_at = own_kind(&provider.url).and(resource.created_at);
+                let made_at = builtin_kind(&provider.url).and(resource.created_at);
                 Some((provider, resource, backup_at.or(made_at)?))
             }));
         }
@@ -302,7 +297,7 @@ fn add_jobs(metrics: &mut Metrics, state: &ClusterState) {
     }
 }
 
-fn silent(target: &Target, why: impl std::fmt::Display) -> Error {
+fn no_answer(target: &Target, why: impl std::fmt::Display) -> Error {
     let (component, host) = (&target.component, &target.host);
     Error::Unavailable {
         why: format!("flynn-{component} on {host} does not answer: {why}"),

@@ -6,24 +6,29 @@
 use std::time::Duration;
 
 use flynn_discovery::Backoff;
-use flynn_sched::{ClusterState, Group, GroupKind, JobSpec};
+use flynn_sched::{ClusterState, Group, JobSpec};
 use tokio::{runtime::Handle, time::Instant};
 
-use super::{Platform, crons::most_runs, jobs_of, share::Demand};
+use super::{
+    Platform,
+    crons::most_runs,
+    jobs_of,
+    share::{Demand, batch_demand},
+};
 use crate::{
     Error, Result,
     model::{
         App, Counts, Cron, Formation, Job, NewJob, Place, Refusal, Release, Role, TeamLimits,
         TeamQuota, TeamUsage, Time,
     },
-    reconcile::{META_APP, RUN_OWNER, one_off_spec},
+    reconcile::{RUN_OWNER, one_off_spec},
     store::{AdmittedRun, Claim, QuotaRecord, Store},
 };
 
-/// How long the requests of a team wait after a controller died with the team's turn.
-const TURN_TTL: Duration = Duration::from_secs(15);
-/// How long a request waits for its team's turn. Clients wait for 30 s.
-const TURN_DEADLINE: Duration = Duration::from_secs(20);
+/// How long a team's lock outlasts a controller that died with it.
+const LOCK_TTL: Duration = Duration::from_secs(15);
+/// How long a request waits for its team's lock. Clients wait for 30 s.
+const LOCK_DEADLINE: Duration = Duration::from_secs(20);
 /// How far a controller's copy of the cell may lag.
 const CELL_LAG: Duration = Duration::from_secs(10);
 const MAX_REFUSALS: usize = 10;
@@ -45,10 +50,6 @@ impl Drop for Admission {
 
 impl Platform {
     /// The limits of a team, what it uses, and what it was refused lately.
-    ///
-    /// # Errors
-    ///
-    /// When the store or the cell cannot be read.
     pub async fn quota(&self, team: &str) -> Result<TeamQuota> {
         self.team_for(Role::Viewer, team).await?;
         let record = self.store.quota(team).await?;
@@ -61,10 +62,6 @@ impl Platform {
     }
 
     /// Replaces the limits of a team. Nothing stops when it uses more already.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be written.
     pub async fn put_quota(&self, team: &str, limits: TeamLimits) -> Result<TeamQuota> {
         self.team_for(Role::Viewer, team).await?;
         self.require(Role::Admin, &Place::CLUSTER)?;
@@ -99,12 +96,12 @@ impl Platform {
     /// Refuses `more` for an app, in place of the formations of the releases `replaced`, if its team has no room for it.
     pub(super) async fn check_quota(
         &self,
-        turn: &Admission,
+        admission: &Admission,
         app: &App,
         more: TeamUsage,
         replaced: &[&str],
     ) -> Result<()> {
-        let (Some(team), Some(_)) = (&app.team, &turn.0) else {
+        let (Some(team), Some(_)) = (&app.team, &admission.0) else {
             return Ok(());
         };
         let record = self.store.quota(team).await?;
@@ -169,7 +166,6 @@ impl Platform {
     }
 
     /// Admits a database of `apps` to each of their teams that does not have it through the apps `present` already.
-    #[cfg(feature = "http")]
     pub(super) async fn admit_database(
         &self,
         apps: &[String],
@@ -231,7 +227,7 @@ impl Platform {
         Ok(())
     }
 
-    /// Waits until no other request changes what the app's team uses. Teams without limits take no turns.
+    /// Waits until no other request changes what the app's team uses. Teams without limits need no lock.
     pub(super) async fn lock_quota(&self, app: &App) -> Result<Admission> {
         let Some(team) = app.team.as_deref().filter(|_| !app.is_system()) else {
             return Ok(Admission::default());
@@ -239,12 +235,12 @@ impl Platform {
         if self.store.quota(team).await?.limits == TeamLimits::default() {
             return Ok(Admission::default());
         }
-        let (name, deadline) = (format!("quota/{team}"), Instant::now() + TURN_DEADLINE);
+        let (name, deadline) = (format!("quota/{team}"), Instant::now() + LOCK_DEADLINE);
         let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
         while Instant::now() < deadline {
             if let Some(claim) = self
                 .store
-                .claim(&name, self.caller.name(), TURN_TTL)
+                .claim(&name, self.caller.name(), LOCK_TTL)
                 .await?
             {
                 return Ok(Admission(Some((self.store.clone(), claim))));
@@ -302,7 +298,7 @@ impl Platform {
             let mut most = self
                 .formation_usage(state, app, &new.new_release, &new.processes)
                 .await?;
-            // With those that run now: somebody may have scaled the new release before.
+            // The present formations count, too: the new release may have been scaled before its deployment.
             for Formation {
                 release, processes, ..
             } in moving.iter().chain([&old])
@@ -318,20 +314,10 @@ impl Platform {
         {
             usage = usage.plus(self.formation_usage(state, app, release, processes).await?);
         }
-        for group in state.groups() {
-            let facts = &group.spec.metadata;
-            if let GroupKind::Batch { count, .. } = group.kind
-                && group.owner == RUN_OWNER
-                && facts.get(META_APP) == Some(&app.id)
-                && !facts.contains_key(NewJob::BUILD_META)
-                && !state
-                    .group_status(&group.id)
-                    .is_some_and(|it| it.is_complete)
-            {
-                usage = usage.plus(Demand::of_jobs(count.into(), &group.spec).into());
-            }
-        }
-        Ok(usage)
+        let is_run = |group: &Group| {
+            group.owner == RUN_OWNER && !group.spec.metadata.contains_key(NewJob::BUILD_META)
+        };
+        Ok(usage.plus(batch_demand(state, app, is_run).into()))
     }
 
     pub(super) async fn formation_usage(
@@ -346,7 +332,7 @@ impl Platform {
     }
 }
 
-/// Crons have their room all the time: schedulers start their runs without asking.
+/// A cron counts all the time, since schedulers start its runs without checking the quota.
 pub(super) fn cron_usage<'c>(app: &App, crons: impl IntoIterator<Item = &'c Cron>) -> TeamUsage {
     let spec: JobSpec = one_off_spec(app, &Release::default(), &[], &NewJob::default(), false);
     Demand::of_jobs(crons.into_iter().map(most_runs).sum(), &spec).into()

@@ -27,10 +27,10 @@ impl Platform {
     /// # Errors
     ///
     /// [`Error::Invalid`] names the field.
-    pub async fn create_artifact(&self, artifact: Artifact) -> Result<Artifact> {
+    pub async fn create_artifact(&self, mut artifact: Artifact) -> Result<Artifact> {
         // Its URI may name any blob of the cluster.
         self.require(Role::Operator, &Place::CLUSTER)?;
-        let mut artifact = artifact;
+
         if artifact.uri.is_empty() {
             return Err(Error::invalid("uri", "must not be empty"));
         }
@@ -66,10 +66,6 @@ impl Platform {
     }
 
     /// One artifact.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn artifact(&self, id: &str) -> Result<Artifact> {
         match self.store.artifact(id).await? {
             Some(artifact) if self.may_use(&artifact).await? => Ok(artifact),
@@ -78,10 +74,6 @@ impl Platform {
     }
 
     /// All artifacts, newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn artifacts(&self) -> Result<Vec<Artifact>> {
         let (mut all, roles) = (self.store.artifacts().await?, self.roles().await?);
         all.retain(|artifact| roles.of(&artifact.app) >= Some(Role::Developer));
@@ -89,10 +81,6 @@ impl Platform {
     }
 
     /// Deletes the artifacts that no release names any more.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be written.
     pub async fn purge_artifacts(&self, catalog: &Catalog, now: Time) -> Result<()> {
         if catalog.unread.iter().any(|it| it.starts_with("releases/")) {
             // The unreadable release may name any artifact.
@@ -101,9 +89,9 @@ impl Platform {
         let releases = catalog.releases.values();
         let named: BTreeSet<&String> = releases.flat_map(|it| &it.artifacts).collect();
         for artifact in catalog.artifacts.values() {
-            let created_ms = artifact.created_at.map_or(0, Time::as_millis);
-            let age_ms = now.as_millis().saturating_sub(created_ms);
-            let is_old = u128::from(age_ms) > ARTIFACT_PATIENCE.as_millis();
+            let is_old = artifact
+                .created_at
+                .is_none_or(|at| at.after(ARTIFACT_PATIENCE) < now);
             if is_old && !named.contains(&artifact.id) {
                 self.store.delete_artifact(artifact).await?;
             }
@@ -112,10 +100,6 @@ impl Platform {
     }
 
     /// One release.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn release(&self, id: &str) -> Result<Release> {
         let missing = || Error::missing(format_args!("release {id}"));
         let release = self.store.release(id).await?.ok_or_else(missing)?;
@@ -127,10 +111,6 @@ impl Platform {
     }
 
     /// The releases of an app, newest first.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn releases(&self, app: &str) -> Result<Vec<Release>> {
         let app = self.app(app).await?;
         let releases = self.store.releases(Some(&app.id)).await?.into_iter();
@@ -142,9 +122,8 @@ impl Platform {
     /// # Errors
     ///
     /// [`Error::Invalid`] names the field; also for an app or artifact that does not exist.
-    pub async fn create_release(&self, release: Release) -> Result<Release> {
-        let mut release = release;
-        // Clients send what they read of the release before: that one's maker is not this one's.
+    pub async fn create_release(&self, mut release: Release) -> Result<Release> {
+        // Clients copy the previous release, with its `created_by`.
         release.created_by = self.caller.name().to_owned();
         if release.app_id.is_empty() {
             return Err(Error::invalid("app_id", "must name the release's app"));
@@ -188,10 +167,6 @@ impl Platform {
     }
 
     /// The current release of an app; `None` if it has none.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn current_release(&self, app: &str) -> Result<Option<Release>> {
         let app = self.app(app).await?;
         let Some(id) = &app.release else {
@@ -219,7 +194,7 @@ impl Platform {
         found.ok_or_else(|| Error::missing(format_args!("release {release}")))
     }
 
-    /// The release that a caller chose in the body of a request: what is missing is an error of that body.
+    /// The release that the body of a request names. A missing one makes the request invalid, and is no 404.
     async fn chosen_release(&self, app: &App, release: &str) -> Result<Release> {
         match self.release_of(&app.id, release).await {
             Err(Error::NotFound { what }) => Err(Error::refused(format!(
@@ -254,10 +229,6 @@ impl Platform {
     }
 
     /// The formations of an app, newest first.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn formations(&self, app: &str) -> Result<Vec<Formation>> {
         let app = self.app(app).await?;
         self.store.formations(Some(&app.id)).await
@@ -291,9 +262,9 @@ impl Platform {
     ///
     /// See [`Store::scale`](crate::Store::scale); [`Error::Invalid`] also for more jobs than the app's
     /// [share](App::share) of the cluster has room for.
-    pub async fn scale(&self, request: ScaleRequest) -> Result<ScaleRequest> {
+    pub async fn scale(&self, mut request: ScaleRequest) -> Result<ScaleRequest> {
         let app = self.app_for(Role::Developer, &request.app).await?;
-        let mut request = request;
+
         if request.state != ScaleState::Pending {
             return Err(Error::invalid("state", "must be pending"));
         }
@@ -310,7 +281,7 @@ impl Platform {
         }
         check_id("id", &request.id)?;
         let release = self.release_of(&app.id, &request.release).await?;
-        let turn = self.lock_quota(&app).await?;
+        let admission = self.lock_quota(&app).await?;
         let present = self.store.formation(&app.id, &release.id).await?;
         let Formation {
             processes: present,
@@ -331,7 +302,7 @@ impl Platform {
         let demand = Demand::of_formation(&state, &app, &release, &wanted);
         self.check_share(&state, &app, demand, &[&release.id])
             .await?;
-        self.check_quota(&turn, &app, demand.into(), &[&release.id])
+        self.check_quota(&admission, &app, demand.into(), &[&release.id])
             .await?;
         let wanted = Formation {
             processes: wanted,
@@ -376,45 +347,71 @@ impl Platform {
     }
 
     /// A formation with everything it refers to.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn expanded_formation(&self, app: &str, release: &str) -> Result<ExpandedFormation> {
         let app = self.app(app).await?;
         let release = self.release_of(&app.id, release).await?;
         let formation = self.formation(&app.id, &release.id).await?;
         let mut artifacts = Vec::new();
-        let is_developer = self.role_for(&app) >= Some(Role::Developer);
-        for id in release.artifacts.iter().filter(|_| is_developer) {
+        for id in &release.artifacts {
             artifacts.extend(self.store.artifact(id).await?);
         }
-        Ok(ExpandedFormation {
-            app: Some(app),
-            release: Some(release),
-            artifacts,
-            processes: formation.processes,
-            tags: formation.tags,
-            updated_at: formation.updated_at,
-            ..ExpandedFormation::default()
+        Ok(self.shown_formation(app, Some(release), artifacts, &formation))
+    }
+
+    /// The same from a catalog, with the pending scale request; `None` if the caller may not see the app.
+    pub(crate) fn expand(
+        &self,
+        catalog: &Catalog,
+        formation: &Formation,
+    ) -> Option<ExpandedFormation> {
+        let app = self.shown_app(App::clone(catalog.apps.get(&formation.app)?))?;
+        let release = catalog
+            .releases
+            .get(&formation.release)
+            .map(|it| Release::clone(it));
+        let ids = release.iter().flat_map(|release| &release.artifacts);
+        let artifacts = ids
+            .filter_map(|id| Some(Artifact::clone(catalog.artifacts.get(id)?)))
+            .collect();
+        let scale = catalog
+            .scales
+            .get(&(formation.app.clone(), formation.release.clone()));
+        let pending = scale.filter(|it| it.state == ScaleState::Pending);
+        Some(ExpandedFormation {
+            pending_scale_request: pending.map(|it| ScaleRequest::clone(it)),
+            ..self.shown_formation(app, release, artifacts, formation)
         })
     }
 
+    /// Only developers see the variables and the artifacts.
+    fn shown_formation(
+        &self,
+        app: App,
+        release: Option<Release>,
+        mut artifacts: Vec<Artifact>,
+        formation: &Formation,
+    ) -> ExpandedFormation {
+        if self.role_for(&app) < Some(Role::Developer) {
+            artifacts.clear();
+        }
+        ExpandedFormation {
+            release: release.map(|it| self.shown_release(&app, it)),
+            app: Some(app),
+            artifacts,
+            processes: formation.processes.clone(),
+            tags: formation.tags.clone(),
+            updated_at: formation.updated_at,
+            ..ExpandedFormation::default()
+        }
+    }
+
     /// The deployments of an app, newest first; those that ended long ago are forgotten.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn deployments(&self, app: &str) -> Result<Vec<Deployment>> {
         let app = self.app(app).await?;
         self.store.deployments(&app.id).await
     }
 
     /// One deployment.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn deployment(&self, id: &str) -> Result<Deployment> {
         self.deployment_for(Role::Viewer, id).await
     }
@@ -448,7 +445,7 @@ impl Platform {
         let release = self.chosen_release(&app, &new.release).await?;
         check_base(&app, &new, &release)?;
         let current = app.release.as_deref().unwrap_or_default();
-        let turn = self.lock_quota(&app).await?;
+        let admission = self.lock_quota(&app).await?;
         let mut wanted = self.store.next_formation(&app).await?;
         // A release that has served may always come back with the present counts.
         let is_back = release.served_at.is_some() && !wanted.processes.is_empty();
@@ -461,7 +458,7 @@ impl Platform {
         if !is_back {
             self.check_share(&state, &app, demand, &replaced).await?;
         }
-        self.check_quota(&turn, &app, demand.into(), &replaced)
+        self.check_quota(&admission, &app, demand.into(), &replaced)
             .await?;
         self.make_named_volumes(&app, &release, &wanted).await?;
         let new = NewDeployment {
@@ -472,10 +469,6 @@ impl Platform {
     }
 
     /// Ends a deployment that is under way; the old release stays. One that is over stays as it is.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn cancel_deployment(&self, id: &str) -> Result<Deployment> {
         self.deployment_for(Role::Developer, id).await?;
         self.store
@@ -484,20 +477,12 @@ impl Platform {
     }
 
     /// Lets a deployment stay as it is until it is [resumed](Self::resume_deployment) or cancelled, however long that takes.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn pause_deployment(&self, id: &str) -> Result<Deployment> {
         self.deployment_for(Role::Developer, id).await?;
         self.store.pause_deployment(id, true).await
     }
 
     /// Lets a paused deployment go on.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn resume_deployment(&self, id: &str) -> Result<Deployment> {
         self.deployment_for(Role::Developer, id).await?;
         self.store.pause_deployment(id, false).await
@@ -583,46 +568,5 @@ fn check_size(name: &str, spec: &JobSpec) -> Result<()> {
             ),
         )),
         _ => Ok(()),
-    }
-}
-
-#[cfg(feature = "http")]
-impl Platform {
-    /// A formation of a catalog with everything it refers to, as far as the caller may see it.
-    pub(crate) fn expand(
-        &self,
-        catalog: &Catalog,
-        formation: &Formation,
-    ) -> Option<ExpandedFormation> {
-        let mut expanded = expand(catalog, formation);
-        let app = self.shown_app(expanded.app.take()?)?;
-        expanded.release = expanded.release.map(|it| self.shown_release(&app, it));
-        if self.role_for(&app) < Some(Role::Developer) {
-            expanded.artifacts.clear();
-        }
-        expanded.app = Some(app);
-        Some(expanded)
-    }
-}
-
-#[cfg(feature = "http")]
-fn expand(catalog: &Catalog, formation: &Formation) -> ExpandedFormation {
-    let release = catalog.releases.get(&formation.release);
-    let artifacts = release.iter().flat_map(|release| &release.artifacts);
-    ExpandedFormation {
-        app: catalog.apps.get(&formation.app).map(|app| (**app).clone()),
-        release: release.map(|release| (**release).clone()),
-        artifacts: artifacts
-            .filter_map(|id| catalog.artifacts.get(id))
-            .map(|artifact| (**artifact).clone())
-            .collect(),
-        processes: formation.processes.clone(),
-        tags: formation.tags.clone(),
-        updated_at: formation.updated_at,
-        deleted: false,
-        pending_scale_request: catalog
-            .pending_scales()
-            .find(|request| request.app == formation.app && request.release == formation.release)
-            .map(|request| (**request).clone()),
     }
 }

@@ -32,11 +32,7 @@ const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 const LONG_DEADLINE: Duration = Duration::from_secs(600);
 
 impl Platform {
-    /// Those who make databases, newest first.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
+    /// The providers of databases, newest first.
     pub async fn providers(&self) -> Result<Vec<Provider>> {
         let mut all = self.store.providers().await?;
         if !self.has(Role::Admin, &Place::CLUSTER) {
@@ -47,10 +43,6 @@ impl Platform {
     }
 
     /// One provider, by id or name.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn provider(&self, named: &str) -> Result<Provider> {
         let mut all = self.providers().await?.into_iter();
         let found = all.find(|provider| provider.id == named || provider.name == named);
@@ -65,8 +57,8 @@ impl Platform {
     pub async fn add_provider(&self, provider: Provider) -> Result<Provider> {
         self.require(Role::Admin, &Place::CLUSTER)?;
         check_name(&provider.name)?;
-        let is_url = provider.url.starts_with("http://") && to(&provider.url).is_ok();
-        if !is_url && own_kind(&provider.url).is_none() {
+        let is_url = provider.url.starts_with("http://") && client_at(&provider.url).is_ok();
+        if !is_url && builtin_kind(&provider.url).is_none() {
             let why = format!(
                 "must be like http://provider.example.com/postgres, or discovery://{SERVICE}/postgres for one of the cell's own"
             );
@@ -81,10 +73,6 @@ impl Platform {
     }
 
     /// The databases of all apps, newest first, with those that can be restored.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn all_resources(&self) -> Result<Vec<Resource>> {
         let (mut all, now) = (self.store.resources().await?, Time::now());
         let is_kept = |it: &Resource| it.kept_until().is_none_or(|until| now < until);
@@ -101,10 +89,6 @@ impl Platform {
     }
 
     /// The databases of an app, newest first.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app.
     pub async fn resources(&self, app: &str) -> Result<Vec<Resource>> {
         let app = self.app(app).await?;
         let mut all = self.all_resources().await?;
@@ -112,15 +96,9 @@ impl Platform {
         Ok(all)
     }
 
-    /// One database, by id or name, and when its last backup was made that came back, if its provider tells that soon.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
+    /// One database, by id or name. It has the time of its last verified backup, if its provider answers soon.
     pub async fn resource(&self, provider: &str, resource: &str) -> Result<Resource> {
-        let (provider, mut resource) = self
-            .found_resource(Role::Viewer, provider, resource)
-            .await?;
+        let (provider, mut resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         let status = self.database_status(&provider, &resource).await;
         resource.backup_at = status.and_then(|status| status.backup_at);
         Ok(resource)
@@ -134,10 +112,10 @@ impl Platform {
     ) -> Option<DatabaseStatus> {
         let client = self.client_of(provider).await.ok()?;
         let client = client.with_timeout(STATUS_DEADLINE);
-        client.get(&which(resource)).await.ok()
+        client.get(&id_query(resource)).await.ok()
     }
 
-    /// Has a database hold what it held at some time, and returns the time that brings its present content back.
+    /// Restores a database to an earlier time. The answer has the time that undoes this.
     ///
     /// # Errors
     ///
@@ -150,7 +128,7 @@ impl Platform {
         to: Rewind,
     ) -> Result<Rewound> {
         let (provider, resource) = self
-            .found_resource(Role::Operator, provider, resource)
+            .resource_for(Role::Operator, provider, resource)
             .await?;
         self.ask_provider(&provider, &resource, "rewind", &to, LONG_DEADLINE)
             .await
@@ -163,7 +141,7 @@ impl Platform {
     /// As [`rewind_resource`](Self::rewind_resource). The old password may have stopped working: ask again.
     pub async fn rotate_resource(&self, provider: &str, resource: &str) -> Result<Resource> {
         let (provider, resource) = self
-            .found_resource(Role::Operator, provider, resource)
+            .resource_for(Role::Operator, provider, resource)
             .await?;
         let number = resource.rotations.unwrap_or(0) + 1;
         let mut changed: Database = self
@@ -176,9 +154,8 @@ impl Platform {
             )
             .await?;
         self.seal_passwords(&resource.id, &mut changed.env).await?;
-        self.store
-            .rotate_resource(&resource, number, &changed)
-            .await
+        let rotate = |it: &mut Resource| it.rotate(number, &changed.env);
+        self.store.change_resource(&resource, "", &rotate).await
     }
 
     /// Makes another server the primary of a database, and of all that share its servers.
@@ -187,9 +164,7 @@ impl Platform {
     ///
     /// As [`rewind_resource`](Self::rewind_resource).
     pub async fn fail_over_resource(&self, provider: &str, resource: &str) -> Result<Primary> {
-        let (provider, resource) = self
-            .found_resource(Role::Viewer, provider, resource)
-            .await?;
+        let (provider, resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         // Other apps' databases share the servers.
         self.require(Role::Operator, &Place::CLUSTER)?;
         self.ask_provider(&provider, &resource, "failover", &(), CREATION_DEADLINE)
@@ -202,9 +177,7 @@ impl Platform {
     ///
     /// As [`rewind_resource`](Self::rewind_resource).
     pub async fn upgrade_resource(&self, provider: &str, resource: &str) -> Result<Upgraded> {
-        let (provider, resource) = self
-            .found_resource(Role::Viewer, provider, resource)
-            .await?;
+        let (provider, resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         // Other apps' databases share the servers.
         self.require(Role::Operator, &Place::CLUSTER)?;
         self.ask_provider(&provider, &resource, "upgrade", &(), LONG_DEADLINE)
@@ -222,13 +195,13 @@ impl Platform {
     ) -> Result<T> {
         let client = self.client_of(provider).await?.with_timeout(deadline);
         self.store.audit(operation, &resource.name).await?;
-        let path = format!("/{operation}{}", which(resource));
+        let path = format!("/{operation}{}", id_query(resource));
         client.post(&path, body).await.map_err(|error| match error {
             error if error.is_not_found() => Error::refused(format!(
                 "provider {} does not offer `{operation}`",
                 provider.name
             )),
-            error => problem(provider, error),
+            error => provider_error(provider, error),
         })
     }
 
@@ -273,7 +246,7 @@ impl Platform {
         let present = if is_begun { &*wanted.apps } else { &[] };
         // No servers start for a request that is refused. The team's other requests do not wait for them.
         drop(self.admit_database(&wanted.apps, present).await?);
-        self.on_the_side().wake(&provider).await?;
+        self.in_background().start_servers(&provider).await?;
         let client = self.client_of(&provider).await?;
         let admissions = self.admit_database(&wanted.apps, present).await?;
         let begun = self.store.begin_resource(wanted.clone(), is_named).await?;
@@ -284,7 +257,7 @@ impl Platform {
             config: new.config,
         };
         let made = client.post::<Database>("", &database).await;
-        // Of what was begun before, there may be something.
+        // After a refusal, keep the record of an earlier attempt: that attempt may have made the database.
         let is_new = begun.id == wanted.id;
         if made
             .as_ref()
@@ -292,14 +265,20 @@ impl Platform {
         {
             self.store.forget_resource(&begun).await?;
         }
-        let mut made = made.map_err(|error| problem(&provider, error))?;
+        let mut made = made.map_err(|error| provider_error(&provider, error))?;
         if made.id.is_empty() {
             return Err(Error::Unavailable {
                 why: format!("provider {} did not say what it made", provider.name),
             });
         }
         self.seal_passwords(&begun.id, &mut made.env).await?;
-        let done = self.store.finish_resource(&begun, &made).await;
+        let finish = |it: &mut Resource| {
+            if it.external_id.is_empty() {
+                it.external_id.clone_from(&made.id);
+                it.env.clone_from(&made.env);
+            }
+        };
+        let done = self.store.change_resource(&begun, "", &finish).await;
         let is_needless = match &done {
             // Somebody else asked at the same time, and this provider makes a new one each time.
             Ok(done) => done.external_id != made.id,
@@ -326,16 +305,14 @@ impl Platform {
         resource: &str,
         app: &str,
     ) -> Result<Resource> {
-        let (_, found) = self
-            .found_resource(Role::Viewer, provider, resource)
-            .await?;
+        let (_, found) = self.resource_for(Role::Viewer, provider, resource).await?;
         let app = self.app_for(Role::Developer, app).await?;
         // Clients ask again to get its variables back, after a rollback.
         if found.is_of(&app.id) {
             return Ok(found);
         }
         let (_, resource) = self
-            .found_resource(Role::Operator, provider, resource)
+            .resource_for(Role::Operator, provider, resource)
             .await?;
         self.check_same_team(&resource, &app).await?;
         let present = if resource.removed_at.is_none() {
@@ -346,24 +323,20 @@ impl Platform {
         let _admissions = self
             .admit_database(std::slice::from_ref(&app.id), present)
             .await?;
-        self.store.attach_resource(&resource, &app.id).await
+        self.store
+            .change_resource(&resource, &app.id, &|it| it.attach(&app.id))
+            .await
     }
 
     /// Takes a database away from an app. Without any other, it is removed, as by
     /// [`remove_resource`](Self::remove_resource).
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn detach_resource(
         &self,
         provider: &str,
         resource: &str,
         app: &str,
     ) -> Result<Resource> {
-        let (_, resource) = self
-            .found_resource(Role::Viewer, provider, resource)
-            .await?;
+        let (_, resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         let app = self.app_for(Role::Operator, app).await?;
         if !resource.apps.contains(&app.id) {
             return Err(Error::missing(format_args!(
@@ -371,20 +344,20 @@ impl Platform {
                 resource.name, app.name
             )));
         }
-        self.store.detach_resource(&resource, &app.id).await
+        self.store
+            .change_resource(&resource, &app.id, &|it| it.detach(&app.id))
+            .await
     }
 
     /// Removes a database from all apps. It can be restored for [`Volume::KEPT`](crate::model::Volume::KEPT); then its
     /// provider deletes it.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn remove_resource(&self, provider: &str, resource: &str) -> Result<Resource> {
         let (_, resource) = self
-            .found_resource(Role::Operator, provider, resource)
+            .resource_for(Role::Operator, provider, resource)
             .await?;
-        self.store.remove_resource(&resource).await
+        self.store
+            .change_resource(&resource, "", &Resource::remove)
+            .await
     }
 
     /// Purges a removed database now. This cannot be undone.
@@ -393,19 +366,13 @@ impl Platform {
     ///
     /// [`Error::NotFound`]; [`Error::Conflict`] while an app has it, or its variables.
     pub async fn purge_resource(&self, provider: &str, resource: &str) -> Result<()> {
-        let (_, resource) = self.found_resource(Role::Admin, provider, resource).await?;
+        let (_, resource) = self.resource_for(Role::Admin, provider, resource).await?;
         let user = self
             .with_all_rights()
             .user_of(&resource, &self.store.resources().await?)
             .await?;
-        if user.is_some()
-            || self
-                .store
-                .expire_resource(&resource)
-                .await?
-                .removed_at
-                .is_none()
-        {
+        let expire = self.store.change_resource(&resource, "", &Resource::expire);
+        if user.is_some() || expire.await?.removed_at.is_none() {
             let name = &resource.name;
             return Err(Error::Conflict {
                 why: format!(
@@ -417,9 +384,8 @@ impl Platform {
         Ok(())
     }
 
-    /// Has providers delete the databases that can no longer be restored, and those whose making was begun and never
-    /// finished. One that an app still has the variables of, because it went back to an old release, is the app's
-    /// again.
+    /// Deletes the databases that can no longer be restored, and those whose creation never finished. If an app went back to a
+    /// release with the variables of such a database, it gets the database again instead.
     ///
     /// # Errors
     ///
@@ -442,7 +408,12 @@ impl Platform {
 
     async fn delete_resource(&self, resource: &Resource, all: &[Resource]) -> Result<()> {
         if let Some(app) = self.user_of(resource, all).await? {
-            return self.store.attach_resource(resource, &app).await.map(drop);
+            let attach = |it: &mut Resource| it.attach(&app);
+            return self
+                .store
+                .change_resource(resource, &app, &attach)
+                .await
+                .map(drop);
         }
         let provider = self.provider(&resource.provider).await?;
         delete(&self.client_of(&provider).await?, resource).await?;
@@ -462,7 +433,7 @@ impl Platform {
     }
 
     /// A database and its provider. A role above the viewer's is needed for all apps that have it.
-    async fn found_resource(
+    async fn resource_for(
         &self,
         role: Role,
         provider: &str,
@@ -477,7 +448,7 @@ impl Platform {
                 self.require(role, &Place::CLUSTER)?;
             }
             for app in &found.apps {
-                let place = self.present_place(&Place::app(app)).await?;
+                let place = self.current_place(&Place::app(app)).await?;
                 let is_seen = self.has(Role::Viewer, &place);
                 self.require(role, if is_seen { &place } else { &Place::CLUSTER })?;
             }
@@ -486,8 +457,8 @@ impl Platform {
     }
 
     /// Starts the cell's own servers of databases, which run from the first use on: one on each host.
-    async fn wake(&self, provider: &Provider) -> Result<()> {
-        let Some(kind) = own_kind(&provider.url) else {
+    async fn start_servers(&self, provider: &Provider) -> Result<()> {
+        let Some(kind) = builtin_kind(&provider.url) else {
             return Ok(());
         };
         let servers = self.store.app(kind).await?;
@@ -513,11 +484,10 @@ impl Platform {
         Ok(())
     }
 
-    /// The way to a provider. Of the cell's own, any instance may be asked: one that cannot help says so, and the next
-    /// is asked.
+    /// A client of a provider. For the cell's own, it tries the instances in turn until one can answer.
     async fn client_of(&self, provider: &Provider) -> Result<Client> {
-        let Some(kind) = own_kind(&provider.url) else {
-            return to(&provider.url).map_err(|error| problem(provider, error));
+        let Some(kind) = builtin_kind(&provider.url) else {
+            return client_at(&provider.url).map_err(|error| provider_error(provider, error));
         };
         let none = || Error::Unavailable {
             why: format!(
@@ -531,13 +501,13 @@ impl Platform {
         if urls.is_empty() {
             return Err(none());
         }
-        let client = Client::new(urls).map_err(|error| problem(provider, error))?;
-        Ok(named(client).with_credentials(credentials, ROLE))
+        let client = Client::new(urls).map_err(|error| provider_error(provider, error))?;
+        Ok(with_provider_defaults(client).with_credentials(credentials, ROLE))
     }
 }
 
-/// What the cell's own provider makes that has this URL.
-pub(super) fn own_kind(url: &str) -> Option<&str> {
+/// The kind of database, such as `postgres`, if this is the URL of one of the cell's own providers.
+pub(super) fn builtin_kind(url: &str) -> Option<&str> {
     let path = url.strip_prefix("discovery://")?.strip_prefix(SERVICE)?;
     path.strip_prefix('/')
         .filter(|kind| check_name(kind).is_ok())
@@ -547,23 +517,23 @@ pub(super) fn service_of(kind: &str) -> Result<ServiceName> {
     Ok(ServiceName::parse(format!("{SERVICE}-{kind}"))?)
 }
 
-fn to(url: &str) -> Result<Client, ClientError> {
-    Client::new(vec![url.to_owned()]).map(named)
+fn client_at(url: &str) -> Result<Client, ClientError> {
+    Client::new(vec![url.to_owned()]).map(with_provider_defaults)
 }
 
-fn named(client: Client) -> Client {
+fn with_provider_defaults(client: Client) -> Client {
     client.with_noun("provider").with_timeout(CREATION_DEADLINE)
 }
 
 /// The query that names a database.
-fn which(resource: &Resource) -> String {
+fn id_query(resource: &Resource) -> String {
     let (id, key) = (segment(&resource.external_id), segment(&resource.id));
     format!("?id={id}&key={key}")
 }
 
 async fn delete(client: &Client, resource: &Resource) -> Result<()> {
     match client
-        .delete::<serde::de::IgnoredAny>(&which(resource))
+        .delete::<serde::de::IgnoredAny>(&id_query(resource))
         .await
     {
         Err(error) if error.is_not_found() => Ok(()),
@@ -587,7 +557,7 @@ fn is_refusal(error: &ClientError) -> bool {
     }
 }
 
-fn problem(provider: &Provider, error: ClientError) -> Error {
+fn provider_error(provider: &Provider, error: ClientError) -> Error {
     let why = format!("provider {}: {error}", provider.name);
     match error {
         ClientError::Status { status, .. } if status.is_client_error() => Error::refused(why),

@@ -13,23 +13,15 @@ use crate::{
 
 impl Platform {
     /// Who the caller is, and what they may do.
-    ///
-    /// # Errors
-    ///
-    /// When the store cannot be read.
     pub async fn rights(&self) -> Result<Rights> {
         let mut rights = self.caller.rights().clone();
         for grant in rights.grants.iter_mut().chain(&mut rights.scope) {
-            grant.place = self.present_place(&grant.place).await?;
+            grant.place = self.current_place(&grant.place).await?;
         }
         Ok(rights)
     }
 
     /// The caller's role for an app.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn role(&self, app: &str) -> Result<Role> {
         let app = self.app(app).await?;
         Ok(self.role_for(&app).unwrap_or(Role::Viewer))
@@ -122,7 +114,7 @@ impl Platform {
     }
 
     /// A stored place with the name and the team that its app has now. A purged app is in no team.
-    pub(super) async fn present_place(&self, place: &Place) -> Result<Place> {
+    pub(super) async fn current_place(&self, place: &Place) -> Result<Place> {
         let Some(id) = &place.app else {
             return Ok(place.clone());
         };
@@ -170,7 +162,7 @@ impl Platform {
     }
 
     /// The same for work that the caller has not asked for, and that the audit log leaves out.
-    pub(super) fn on_the_side(&self) -> Self {
+    pub(super) fn in_background(&self) -> Self {
         let mut platform = self.with_all_rights();
         platform.store = platform.store.unaudited();
         platform
@@ -188,15 +180,14 @@ impl Platform {
     /// Refuses the artifacts of apps that the caller does not develop, as if they did not exist.
     pub(super) async fn check_artifacts(&self, app: &App, ids: &[String]) -> Result<()> {
         for id in ids {
-            let Some(artifact) = self.store.artifact(id).await? else {
-                return Err(Error::refused(format!("artifact {id} does not exist")));
-            };
+            let missing = || Error::refused(format!("artifact {id} does not exist"));
+            let artifact = self.store.artifact(id).await?.ok_or_else(missing)?;
             if self.may_use(&artifact).await? {
                 continue;
             }
             let releases = self.store.releases(Some(&app.id)).await?;
             if !releases.iter().any(|it| it.artifacts.contains(id)) {
-                return Err(Error::refused(format!("artifact {id} does not exist")));
+                return Err(missing());
             }
         }
         Ok(())

@@ -63,10 +63,6 @@ impl Platform {
     }
 
     /// The clear value of a variable of an app's current release. No other operation returns the value of a secret.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn reveal(&self, app: &str, name: &str, reveal: Reveal) -> Result<SecretValue> {
         let app = self.app_for(Role::Operator, app).await?;
         let release = self.current_release(&app.id).await?.unwrap_or_default();
@@ -153,7 +149,6 @@ impl Platform {
     }
 
     /// Seals the passwords among the variables that a provider has given to the database with this id.
-    #[cfg(feature = "http")]
     pub(super) async fn seal_passwords(&self, resource: &str, env: &mut Env) -> Result<()> {
         let keyring = self.store.keyring();
         for (name, value) in env.iter_mut() {
@@ -175,7 +170,6 @@ async fn unsealed(keyring: &Keyring, mut resource: Resource) -> Result<Resource>
 }
 
 /// Is the variable a password by its name, or a URL with one?
-#[cfg(feature = "http")]
 fn is_password(name: &str, value: &str) -> bool {
     let login = value.split_once("://").and_then(|it| it.1.split_once('@'));
     let words = ["PASSWORD", "PWD", "SECRET", "TOKEN", "KEY"];

@@ -2,12 +2,12 @@
 
 use flynn_discovery::backend::{Condition, Key};
 use flynn_router::Route;
-use flynn_sched::{Namespace, remote::log_drain::LogDrain};
 
 use super::{
     NewEvent, Store, Stored, Txn,
     deployments::{self, deploying_key, plan_failure},
-    key, list_all, prefix,
+    drains::{DrainScope, drains_prefix},
+    key, prefix,
 };
 use crate::{
     Error, Result,
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// How many releases the event of an app's deletion lists: an event has to fit into one value of the backend.
-const MAX_TOLD_RELEASES: usize = 1000;
+const MAX_LISTED_RELEASES: usize = 1000;
 
 impl Store {
     pub(super) async fn find_app(&self, id_or_name: &str) -> Result<Option<Stored<App>>> {
@@ -52,7 +52,7 @@ impl Store {
                 .app_changed(None, &app);
             // The app's first route leads there, before there is a release.
             let service = web_service(&app);
-            if let Some(owner) = self.add_claim(&mut txn, &app, &service).await? {
+            if let Some(owner) = self.plan_service_owner(&mut txn, &app, &service).await? {
                 return Err(Error::invalid(
                     "name",
                     format!(
@@ -89,10 +89,6 @@ impl Store {
     }
 
     /// Changes what `update` names and leaves the rest. `route` is added, if its domain is free.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn update_app(
         &self,
         app: &str,
@@ -171,22 +167,17 @@ impl Store {
 
     /// Makes `txn` depend on the app not being deleted meanwhile.
     pub(super) async fn expect_alive(&self, txn: &mut Txn, app: &App) -> Result<()> {
-        let mark = deletion_key(&app.id)?;
-        if self.backend.get(&mark).await?.is_some() {
+        if self.is_deleting(&app.id).await? {
             return Err(Error::Conflict {
                 why: format!("app {} is being deleted", app.name),
             });
         }
-        txn.expect(&mark, Condition::Absent);
+        txn.expect(&deletion_key(&app.id)?, Condition::Absent);
         Ok(())
     }
 
     /// Begins to delete an app: its formations are gone at once, a running deployment has failed, and nothing new can
     /// be made of it. Beginning twice succeeds.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`].
     pub async fn begin_deletion(&self, app: &str) -> Result<()> {
         self.change(app, || async {
             let stored = self.existing_app(app).await?;
@@ -207,8 +198,8 @@ impl Store {
             self.plan_tombstone(&mut txn, &stored.value).await?;
             for kind in ["formations", "scales"] {
                 let prefix = prefix(format_args!("state/{kind}/{id}"))?;
-                for entry in list_all(&*self.backend, &prefix).await? {
-                    txn.delete(entry.key);
+                for key in self.keys_below(&prefix).await? {
+                    txn.delete(key);
                 }
             }
             let deploying = deploying_key(id)?;
@@ -249,20 +240,17 @@ impl Store {
                 keys.push(deployments::index_key(deployment)?);
                 keys.push(record.key);
             }
-            keys.extend(self.claims_of(id).await?);
+            keys.extend(self.service_keys_of(id).await?);
             keys.extend(self.links_of(&stored.value).await?);
-            let drains = LogDrain::of(Some(&Namespace::parse(&**id)?));
-            let drains = list_all(&*self.backend, &drains).await?;
-            keys.extend(drains.into_iter().map(|entry| entry.key));
+            let drains = drains_prefix(DrainScope::App(&stored.value))?;
+            keys.extend(self.keys_below(&drains).await?);
             for kind in ["state/formations", "state/scales", "jobs", "alerts/apps"] {
                 let prefix = prefix(format_args!("{kind}/{id}"))?;
-                let entries = list_all(&*self.backend, &prefix).await?;
-                keys.extend(entries.into_iter().map(|entry| entry.key));
+                keys.extend(self.keys_below(&prefix).await?);
             }
-            // All at once where it fits; else what is left is removed with the app in the last change.
+            // Full batches are committed on the way. The last one also removes the app.
             let mut txn = Txn::default();
-            let mut keys = keys.into_iter();
-            for key in keys.by_ref() {
+            for key in keys {
                 txn.delete(key);
                 if txn.is_full(&self.backend.limits()) {
                     self.commit(txn.unchanged(&mark)).await?;
@@ -277,7 +265,7 @@ impl Store {
                     deleted_resources,
                     deleted_releases: releases
                         .into_iter()
-                        .take(MAX_TOLD_RELEASES)
+                        .take(MAX_LISTED_RELEASES)
                         .map(|release| Release {
                             id: release.value.id,
                             ..Release::default()

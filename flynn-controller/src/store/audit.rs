@@ -44,7 +44,7 @@ impl Store {
         }
     }
 
-    /// The same store for what a request notes on the side.
+    /// The same store, for changes that the audit log leaves out.
     pub(crate) fn unaudited(&self) -> Self {
         Self {
             request: None,
@@ -79,7 +79,6 @@ impl Store {
     }
 
     /// Records a request that has written no record, or was refused.
-    #[cfg(feature = "http")]
     pub(crate) async fn audit_end(&self, is_refused: bool) -> Result<()> {
         let is_missing = self.request.as_ref().is_some_and(|request| {
             let mut request = request.lock();

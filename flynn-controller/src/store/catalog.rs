@@ -1,5 +1,7 @@
 //! The desired state as one value.
 
+mod watch;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -7,6 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+pub(super) use self::watch::follow;
 use super::DeploymentRecord;
 use crate::model::{App, Artifact, Formation, Release, ScaleRequest, ScaleState, Time, Volume};
 
@@ -34,7 +37,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Can something not be read that says how the jobs of this release are to be? Then they stay as they are.
+    /// Is a record unreadable that the jobs of this release depend on? Then the jobs stay as they are.
     pub(crate) fn is_unread(&self, app: &str, release: &str) -> bool {
         let name = self.apps.get(app).map(|app| app.first_name());
         let artifacts = self.releases.get(release).map(|known| &known.artifacts);
@@ -48,6 +51,12 @@ impl Catalog {
                 _ => false,
             }
         })
+    }
+
+    /// Does the app exist, and is it not being deleted? An app whose record cannot be read exists.
+    pub(crate) fn has_app(&self, app: &str) -> bool {
+        let exists = self.apps.contains_key(app) || self.unread.contains(&format!("apps/{app}"));
+        exists && !self.deletions.contains_key(app)
     }
 
     /// Scale requests that are being carried out.

@@ -1,4 +1,4 @@
-//! What clients of the original Flynn ask for, and this platform does not have: it says what to do instead.
+//! Routes of the original Flynn that this platform lacks. Each answer says what to do instead.
 
 use axum::{Router, routing::any};
 use flynn_discovery::http::Failure;
@@ -14,12 +14,12 @@ pub(super) fn routes() -> Router<Server> {
     ];
     let mut routes = Router::new();
     for (path, why) in paths {
-        routes = routes.route(path, any(async move || absent(why)));
+        routes = routes.route(path, any(async move || unsupported(why)));
     }
     routes
 }
 
-fn absent(why: &str) -> Failure {
+fn unsupported(why: &str) -> Failure {
     Failure::new(StatusCode::NOT_IMPLEMENTED, "not_implemented", why)
 }
 

@@ -1,4 +1,5 @@
 // PostgreSQL, for an app that goes on when the primary dies. DATABASE_URL names whichever server is the primary.
+// acme-web and acme-auth each have a copy of this file.
 const { Pool } = require("pg");
 
 // A dead server is silent, so no attempt waits long. All jobs together may have 20 connections.

@@ -6,6 +6,7 @@
 //!                        ←      ready
 //!   go                   →      does it
 //!                        ←      begun
+//!   hold                 →      or else undoes it soon: the harm may have cut the caller off
 //!   end of input         →      undoes it
 //!                        ←      undone
 //! ```
@@ -29,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader, stdin},
     signal::unix::{SignalKind, signal},
-    time::sleep,
+    time::{sleep, timeout},
 };
 
 use self::daemon::Daemon;
@@ -55,6 +56,8 @@ pub(crate) enum Task {
 
 /// How often a lasting harm is renewed: a stopped job is started again, and a full disk gets room.
 const RENEW_EVERY: Duration = Duration::from_millis(250);
+/// How long the caller may take to confirm that it still reaches the agent.
+const CONFIRM_LIMIT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run() -> Result<()> {
     let (shutdown, mut hangup) = (program::shutdown()?, signal(SignalKind::hangup())?);
@@ -82,11 +85,13 @@ pub(crate) async fn run() -> Result<()> {
     say("ready");
     tokio::pin!(shutdown);
     tokio::select! {
-        Ok(Some(_)) = input.next_line() => {}
+        line = input.next_line() => if line?.is_none() {
+            return Ok(());
+        },
         () = &mut shutdown => return Ok(()),
         () = sleep(Duration::from_secs(60)) => return Ok(()),
     }
-    let begun = victim.begin(limit).await;
+    let mut begun = victim.begin(limit).await;
     if begun.is_ok() {
         say("begun");
         let renewing = async {
@@ -95,8 +100,18 @@ pub(crate) async fn run() -> Result<()> {
                 victim.renew();
             }
         };
+        let holding = async {
+            let held = timeout(CONFIRM_LIMIT, input.next_line()).await;
+            let held = held.context(
+                "the fault cut this connection and was ended early: reach the host by plain SSH",
+            )?;
+            if let Ok(Some(_)) = held {
+                let _ = input.next_line().await;
+            }
+            Ok(())
+        };
         tokio::select! {
-            _ = input.next_line() => {}
+            held = holding => begun = held,
             () = shutdown => {}
             _ = hangup.recv() => {}
             () = sleep(limit) => {}
@@ -174,7 +189,6 @@ impl Victim {
                 // First the network: nobody is to hear how one process notices the death of another.
                 firewall::silence(limit)?;
                 self.daemon.kill().await?;
-                signal_all(&self.processes(), Signal::SIGKILL);
             }
             Harm::Cut { peers, is_one_way } => firewall::cut(peers, *is_one_way, limit)?,
             Harm::SkewClock => {
@@ -191,9 +205,18 @@ impl Victim {
                 self.daemon.kill().await?;
                 self.daemon.start(&variables).await?;
             }
-            Harm::FillDisk | Harm::FreezeJobs(_) | Harm::FreezeDaemon | Harm::FreezeHost => {}
+            Harm::FreezeJobs(_) => {
+                ensure!(!self.processes().is_empty(), "the jobs have no processes");
+            }
+            Harm::FillDisk | Harm::FreezeDaemon | Harm::FreezeHost => {}
         }
         self.renew();
+        if let Some(filler) = &self.filler {
+            ensure!(
+                filler.metadata()?.len() > 0,
+                "this file system cannot be filled: it lacks fallocate"
+            );
+        }
         Ok(())
     }
 
@@ -202,11 +225,13 @@ impl Victim {
             Harm::FreezeJobs(_) | Harm::FreezeDaemon | Harm::FreezeHost => {
                 signal_all(&self.processes(), Signal::SIGSTOP);
             }
+            Harm::PowerOff => signal_all(&self.processes(), Signal::SIGKILL),
             _ => self.filler.iter().for_each(fill),
         }
     }
 
     async fn undo(mut self) -> Result<()> {
+        drop(self.filler.take());
         match &self.harm {
             Harm::KillJob(_) | Harm::FillDisk => Ok(()),
             Harm::FreezeJobs(_) | Harm::FreezeDaemon | Harm::FreezeHost => {

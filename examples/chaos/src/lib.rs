@@ -2,7 +2,7 @@
 //!
 //! | module | what it is |
 //! |---|---|
-//! | `cli` | the commands, and the loop over experiments |
+//! | `cli`, `session` | the commands, and the loop over experiments |
 //! | `cell`, `plan`, `recovery` | cores: hosts and jobs; what a fault may hit; when capacity was back |
 //! | `experiment`, `probe`, `checks`, [`load`], `report` | one fault, measured before, during and after |
 //! | `remote`, `agent`, [`processes`] | the copy of this program on a host, which does the harm and undoes it |
@@ -19,5 +19,6 @@ pub mod processes;
 mod recovery;
 mod remote;
 mod report;
+mod session;
 
 pub use self::cli::main;

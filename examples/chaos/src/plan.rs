@@ -30,6 +30,17 @@ pub(crate) enum Fault {
     Parts,
 }
 
+impl Fault {
+    /// As on the command line.
+    pub(crate) fn name(self) -> String {
+        let value = clap::ValueEnum::to_possible_value(&self);
+        value.map(|it| it.get_name().to_owned()).unwrap_or_default()
+    }
+}
+
+/// The meta key of an app that has opted out.
+pub(crate) const OPTED_OUT: &str = "flynn-chaos-opt-out";
+
 /// What an agent does to its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Harm {
@@ -73,10 +84,9 @@ pub(crate) struct App {
 
 /// Makes plans, and refuses those that would do too much harm.
 #[derive(Debug)]
-pub(crate) struct Planner<'a> {
-    pub(crate) cell: &'a Cell,
+pub(crate) struct Planner {
     /// By id.
-    pub(crate) apps: &'a BTreeMap<String, App>,
+    pub(crate) apps: BTreeMap<String, App>,
     /// The blast radius: the largest share of the hosts, and of the jobs of any process type, that a plan may hit. In percent.
     pub(crate) radius: u8,
 }
@@ -86,14 +96,14 @@ const DAEMONS: &str = "daemons";
 /// The parts that running apps do not need.
 const NOT_NEEDED: [&str; 4] = ["controller", "scheduler", "receive", "dashboard"];
 
-impl Planner<'_> {
+impl Planner {
     /// A plan for each target that this fault could have.
-    pub(crate) fn plans(&self, fault: Fault) -> Vec<Plan> {
-        let hosts = self.cell.hosts.iter();
+    pub(crate) fn plans(&self, cell: &Cell, fault: Fault) -> Vec<Plan> {
+        let hosts = cell.hosts.iter();
         let each_host = |event: &str, harm: &dyn Fn(&Host) -> Harm| {
             let plan = |host: &Host| {
                 let event = format!("{} {event}", host.id);
-                self.on_hosts(fault, &host.id, event, &[host], &harm(host))
+                on_hosts(cell, fault, &host.id, event, &[host], &harm(host))
             };
             hosts.clone().map(plan).collect()
         };
@@ -103,23 +113,23 @@ impl Planner<'_> {
             Harm::Cut { peers, is_one_way }
         };
         match fault {
-            Fault::Monkey => self.monkeys(),
-            Fault::Gorilla => self.gorillas(),
+            Fault::Monkey => self.monkeys(cell),
+            Fault::Gorilla => gorillas(cell),
             Fault::SplitBrain => {
                 each_host("was cut off from the other hosts", &|it| cut(it, false))
             }
             Fault::OneWay => each_host("stopped hearing the other hosts", &|it| cut(it, true)),
-            Fault::Latency => self.delays(),
+            Fault::Latency => self.delays(cell),
             Fault::FullDisk => each_host("ran out of disk space", &|_| Harm::FillDisk),
             Fault::Frozen => each_host("froze", &|_| Harm::FreezeHost),
             Fault::Clock => each_host("had its clock put an hour ahead", &|_| Harm::SkewClock),
-            Fault::Parts => self.parts(),
+            Fault::Parts => self.parts(cell),
         }
     }
 
     /// Says why a plan must not be carried out, if it must not.
-    pub(crate) fn check(&self, plan: &Plan) -> Result<(), String> {
-        let all = &self.cell.jobs;
+    pub(crate) fn check(&self, cell: &Cell, plan: &Plan) -> Result<(), String> {
+        let all = &cell.jobs;
         for job in if plan.hits_all_apps { all } else { &plan.jobs } {
             match self.apps.get(&job.app) {
                 Some(app) if app.is_opted_out => return Err(format!("{} has opted out", app.name)),
@@ -137,27 +147,29 @@ impl Planner<'_> {
                 Err("apps need it; --radius 100 allows that".to_owned())
             }
             Fault::Parts | Fault::Latency => Ok(()),
-            Fault::Monkey => self.check_jobs(plan),
-            _ => self.check_hosts(plan).and_then(|()| self.check_jobs(plan)),
+            Fault::Monkey => self.check_jobs(cell, plan),
+            _ => self
+                .check_hosts(cell, plan)
+                .and_then(|()| self.check_jobs(cell, plan)),
         }
     }
 
-    fn check_hosts(&self, plan: &Plan) -> Result<(), String> {
-        let voters = self.cell.hosts.iter().filter(|host| host.is_voter);
+    fn check_hosts(&self, cell: &Cell, plan: &Plan) -> Result<(), String> {
+        let voters = cell.hosts.iter().filter(|host| host.is_voter);
         let hit = voters.clone();
         let hit = hit.filter(|host| plan.harms.contains_key(&host.id)).count();
-        let (voters, hosts) = (voters.count(), self.cell.hosts.len());
+        let (voters, hosts) = (voters.count(), cell.hosts.len());
         if plan.harms.len() == hosts || (hit > 0 && hit * 2 >= voters) {
             return Err("the other hosts would have no majority; add servers or zones".to_owned());
         }
         self.check_share(plan.harms.len(), hosts, "hosts")
     }
 
-    fn check_jobs(&self, plan: &Plan) -> Result<(), String> {
-        for (id, group) in &self.cell.groups {
+    fn check_jobs(&self, cell: &Cell, plan: &Plan) -> Result<(), String> {
+        for (id, group) in &cell.groups {
             let hit = plan.jobs.iter();
             let hit = hit.filter(|job| job.is_up && job.group == *id).count();
-            let all = self.cell.up_in(id).count();
+            let all = cell.up_in(id).count();
             self.check_share(hit, all, &format!("jobs of {}", group.name))?;
         }
         Ok(())
@@ -172,58 +184,48 @@ impl Planner<'_> {
         }
     }
 
-    fn monkeys(&self) -> Vec<Plan> {
+    fn monkeys(&self, cell: &Cell) -> Vec<Plan> {
         let plan = |job: &Job| {
             let app = self.apps.get(&job.app).filter(|app| !app.is_platform)?;
+            let unmeasured = if app.is_probed {
+                ""
+            } else {
+                ", whose requests are not measured,"
+            };
             Some(Plan {
                 fault: Fault::Monkey,
                 target: app.name.clone(),
-                event: format!("a job of {} on {} was killed", app.name, job.host),
+                event: format!(
+                    "a job of {}{unmeasured} was killed on {}",
+                    app.name, job.host
+                ),
                 harms: [(job.host.clone(), Harm::KillJob(job.id.clone()))].into(),
                 jobs: vec![job.clone()],
                 hits_all_apps: false,
             })
         };
-        self.cell.serving().filter_map(plan).collect()
+        cell.serving().filter_map(plan).collect()
     }
 
-    /// A host without a zone is a zone by itself.
-    fn gorillas(&self) -> Vec<Plan> {
-        let mut zones = BTreeMap::<&str, Vec<&Host>>::new();
-        for host in &self.cell.hosts {
-            let zone = host.zone.as_ref().unwrap_or(&host.id);
-            zones.entry(zone).or_default().push(host);
-        }
-        let plan = |(zone, hosts): (&str, Vec<&Host>)| {
-            let names: Vec<&str> = hosts.iter().map(|host| &*host.id).collect();
-            let event = match names == [zone] {
-                true => format!("{zone} died"),
-                false => format!("zone {zone} ({}) died", names.join(", ")),
-            };
-            self.on_hosts(Fault::Gorilla, zone, event, &hosts, &Harm::PowerOff)
-        };
-        zones.into_iter().map(plan).collect()
-    }
-
-    fn delays(&self) -> Vec<Plan> {
+    fn delays(&self, cell: &Cell) -> Vec<Plan> {
         let probed = self.apps.iter().filter(|(_, app)| app.is_probed);
         let plan = |(id, app): (&String, &App)| Plan {
             fault: Fault::Latency,
             target: app.name.clone(),
             event: format!("the routers slowed {} down", app.name),
             harms: BTreeMap::new(),
-            jobs: self.jobs(|job| job.app == *id),
+            jobs: jobs_of(cell, |job| job.app == *id),
             hits_all_apps: false,
         };
         probed.map(plan).collect()
     }
 
-    fn parts(&self) -> Vec<Plan> {
-        let running: BTreeSet<&String> = self.cell.serving().map(|job| &job.app).collect();
+    fn parts(&self, cell: &Cell) -> Vec<Plan> {
+        let running: BTreeSet<&String> = cell.serving().map(|job| &job.app).collect();
         let parts = self.apps.iter();
         let parts = parts.filter(|(id, app)| app.is_platform && running.contains(id));
         let plan = |(id, app): (&String, &App)| {
-            let jobs = self.jobs(|job| job.app == *id);
+            let jobs = jobs_of(cell, |job| job.app == *id);
             let mut by_host = BTreeMap::<String, Vec<String>>::new();
             for job in &jobs {
                 let ids = by_host.entry(job.host.clone()).or_default();
@@ -242,7 +244,7 @@ impl Planner<'_> {
         };
         let mut plans: Vec<Plan> = parts.map(plan).collect();
         plans.sort_by_key(|plan| (plan.hits_all_apps, plan.target.clone()));
-        let hosts = self.cell.hosts.iter();
+        let hosts = cell.hosts.iter();
         let harms = hosts.map(|host| (host.id.clone(), Harm::FreezeDaemon));
         plans.push(Plan {
             fault: Fault::Parts,
@@ -254,31 +256,49 @@ impl Planner<'_> {
         });
         plans
     }
+}
 
-    fn on_hosts(
-        &self,
-        fault: Fault,
-        target: &str,
-        event: String,
-        hosts: &[&Host],
-        harm: &Harm,
-    ) -> Plan {
-        let harms = hosts.iter().map(|host| (host.id.clone(), harm.clone()));
-        let harms: BTreeMap<_, _> = harms.collect();
-        Plan {
-            fault,
-            target: target.to_owned(),
-            event,
-            jobs: self.jobs(|job| harms.contains_key(&job.host)),
-            harms,
-            hits_all_apps: false,
-        }
+/// A host without a zone is a zone by itself.
+fn gorillas(cell: &Cell) -> Vec<Plan> {
+    let mut zones = BTreeMap::<&str, Vec<&Host>>::new();
+    for host in &cell.hosts {
+        let zone = host.zone.as_ref().unwrap_or(&host.id);
+        zones.entry(zone).or_default().push(host);
     }
+    let plan = |(zone, hosts): (&str, Vec<&Host>)| {
+        let names: Vec<&str> = hosts.iter().map(|host| &*host.id).collect();
+        let event = match names == [zone] {
+            true => format!("{zone} died"),
+            false => format!("zone {zone} ({}) died", names.join(", ")),
+        };
+        on_hosts(cell, Fault::Gorilla, zone, event, &hosts, &Harm::PowerOff)
+    };
+    zones.into_iter().map(plan).collect()
+}
 
-    fn jobs(&self, is_hit: impl Fn(&Job) -> bool) -> Vec<Job> {
-        let jobs = self.cell.jobs.iter();
-        jobs.filter(|job| is_hit(job)).cloned().collect()
+fn on_hosts(
+    cell: &Cell,
+    fault: Fault,
+    target: &str,
+    event: String,
+    hosts: &[&Host],
+    harm: &Harm,
+) -> Plan {
+    let harms = hosts.iter().map(|host| (host.id.clone(), harm.clone()));
+    let harms: BTreeMap<_, _> = harms.collect();
+    Plan {
+        fault,
+        target: target.to_owned(),
+        event,
+        jobs: jobs_of(cell, |job| harms.contains_key(&job.host)),
+        harms,
+        hits_all_apps: false,
     }
+}
+
+fn jobs_of(cell: &Cell, is_hit: impl Fn(&Job) -> bool) -> Vec<Job> {
+    let jobs = cell.jobs.iter();
+    jobs.filter(|job| is_hit(job)).cloned().collect()
 }
 
 #[cfg(test)]
@@ -294,13 +314,13 @@ mod tests {
             is_probed: true,
         };
         let apps = ["shop", "bank", "router", "controller"];
-        let apps = &apps.map(|name| (name.to_owned(), app(name))).into();
-        let planner = Planner { cell, apps, radius };
-        let verdict = |plan: &Plan| match planner.check(plan) {
+        let apps = apps.map(|name| (name.to_owned(), app(name))).into();
+        let planner = Planner { apps, radius };
+        let verdict = |plan: &Plan| match planner.check(cell, plan) {
             Ok(()) => plan.target.clone(),
             Err(why) => format!("{}: {why}", plan.target),
         };
-        planner.plans(fault).iter().map(verdict).collect()
+        planner.plans(cell, fault).iter().map(verdict).collect()
     }
 
     #[test]

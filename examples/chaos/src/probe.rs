@@ -5,12 +5,17 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use flynn_controller::{
     cli::config::Cluster,
+    http::Client,
     model::{App, Route},
 };
+use flynn_discovery::cli::output::note;
 use flynn_router::Rule;
 use hyper::Uri;
 
-use crate::load::LoadOptions;
+use crate::{
+    load::{self, LoadOptions},
+    plan::OPTED_OUT,
+};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Probe {
@@ -25,9 +30,53 @@ pub(crate) struct Probe {
 const CLIENTS: usize = 6;
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// At most so many apps are probed when nobody names URLs.
+const MOST_PROBES: usize = 10;
+
 impl Probe {
+    /// The probes of these URLs, or without any, of the first page of each app.
+    pub(crate) async fn all(
+        client: &Client,
+        cluster: &Cluster,
+        urls: &[String],
+    ) -> Result<Vec<Self>> {
+        let apps = client.apps().await?;
+        let routes = client.all_routes().await?.into_iter().filter_map(|route| {
+            let app = apps
+                .iter()
+                .find(|app| route.parent_ref.ends_with(&app.id))?;
+            Some((app.clone(), route))
+        });
+        let routes: Vec<_> = routes.collect();
+        let mut probes = Vec::<Self>::new();
+        for url in urls {
+            probes.push(Self::of(url, cluster, &routes).await?);
+        }
+        for (app, route) in routes.iter().filter(|_| urls.is_empty()) {
+            let is_wanted = !app.is_system()
+                && !app.meta.contains_key(OPTED_OUT)
+                && probes.len() < MOST_PROBES
+                && probes.iter().all(|probe| probe.app.id != app.id);
+            if let Some(url) = Self::url_of(route, cluster).filter(|_| is_wanted) {
+                let answering = async {
+                    let probe = Self::of(&url, cluster, &routes).await?;
+                    load::expect_ok(&probe.load).await.map(|()| probe)
+                };
+                match answering.await {
+                    Ok(probe) => probes.push(probe),
+                    Err(error) => note(&format!("{url} is not measured: {error:#}")),
+                }
+            }
+        }
+        ensure!(
+            !probes.is_empty(),
+            "no app answers 200 on its first page, so nothing can be measured: name a URL with --probe"
+        );
+        Ok(probes)
+    }
+
     /// The probe of a URL that one of these routes serves.
-    pub(crate) async fn of(url: &str, cluster: &Cluster, routes: &[(App, Route)]) -> Result<Self> {
+    async fn of(url: &str, cluster: &Cluster, routes: &[(App, Route)]) -> Result<Self> {
         let uri = url
             .parse::<Uri>()
             .ok()
@@ -88,7 +137,7 @@ impl Probe {
     }
 
     /// The URL of the first page behind a route.
-    pub(crate) fn url_of(route: &Route, cluster: &Cluster) -> Option<String> {
+    fn url_of(route: &Route, cluster: &Cluster) -> Option<String> {
         let Rule::Http(rule) = &route.rule else {
             return None;
         };

@@ -13,8 +13,7 @@ pub(crate) struct Recovery {
     before: Cell,
     /// The jobs that serve no more, whatever the cell still says of them.
     harmed: Vec<Job>,
-    /// Do they serve again when the fault ends?
-    is_passing: bool,
+    fault: Fault,
     /// When the cell first told that a harmed job is not up.
     pub(crate) noticed: Option<Duration>,
     /// Since when each service has all its jobs; `None` while some are missing.
@@ -31,7 +30,7 @@ impl Recovery {
         let mut recovery = Self {
             before: before.clone(),
             harmed,
-            is_passing: !matches!(plan.fault, Fault::Monkey | Fault::Gorilla),
+            fault: plan.fault,
             noticed: None,
             back: None,
         };
@@ -40,17 +39,18 @@ impl Recovery {
     }
 
     pub(crate) fn see(&mut self, now: Duration, cell: &Cell) {
-        let is_told_up = |job: &Job| cell.serving().any(|told| is_same_process(told, job));
-        if !self.harmed.iter().all(is_told_up) {
+        let is_reported_up = |job: &Job| cell.serving().any(|told| is_same_process(told, job));
+        if !self.harmed.iter().all(is_reported_up) {
             self.noticed.get_or_insert(now);
         }
-        let is_lacking = self.lacking(cell).any(|(_, is_service)| is_service);
+        let is_lacking = self.lacking(cell).any(|(_, is_capacity)| is_capacity);
         self.back = (!is_lacking).then(|| self.back.unwrap_or(now));
     }
 
     /// The fault has ended.
     pub(crate) fn end(&mut self, now: Duration, cell: &Cell) {
-        if self.is_passing {
+        // Jobs that were not killed serve again.
+        if !matches!(self.fault, Fault::Monkey | Fault::Gorilla) {
             self.harmed.clear();
         }
         self.see(now, cell);
@@ -71,16 +71,17 @@ impl Recovery {
         Some(format!("{database} lacks a copy"))
     }
 
-    /// The groups that had all their jobs before and have not now, each with whether it is a service. The others run on every host.
+    /// The groups that have fewer jobs than before, each with whether that counts as lost capacity.
     fn lacking<'c>(&'c self, cell: &'c Cell) -> impl Iterator<Item = (&'c str, bool)> {
         cell.groups.iter().filter_map(|(id, group)| {
             let had = self.before.up_in(id).count();
-            let wanted_before = self.before.groups.get(id)?.count.unwrap_or(0) as usize;
             // An autoscaler may have lowered the count meanwhile.
             let wanted = group.count.map_or(had, |count| had.min(count as usize));
             let is_harmed = |job: &Job| self.harmed.iter().any(|it| is_same_process(it, job));
             let has = cell.up_in(id).filter(|job| !is_harmed(job)).count();
-            (had >= wanted_before && has < wanted).then_some((&*group.name, group.count.is_some()))
+            // Nothing replaces the job that a lost host had of a group that runs on every host.
+            let is_capacity = group.count.is_some() || self.fault == Fault::Monkey;
+            (has < wanted).then_some((&*group.name, is_capacity))
         })
     }
 }
@@ -157,6 +158,15 @@ mod tests {
             recovery.outstanding(&cell).unwrap(),
             "postgres lacks a copy"
         );
+    }
+
+    #[test]
+    fn a_group_that_was_short_of_jobs_before_can_lose_more() {
+        let (mut cell, mut recovery) = begin(Fault::Monkey);
+        cell.groups.get_mut("shop").unwrap().count = Some(3);
+        recovery.before = cell.clone();
+        recovery.see(s(1), &cell);
+        assert_eq!(recovery.back, None);
     }
 
     #[test]

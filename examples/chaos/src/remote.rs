@@ -1,8 +1,8 @@
 //! An agent on a host, reached through a shell such as `ssh`.
 
-use std::{process::Stdio, time::Duration};
+use std::{pin::pin, process::Stdio, time::Duration};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
     process::{Child, ChildStdout, Command},
@@ -22,7 +22,7 @@ pub(crate) struct Shell {
         long,
         value_name = "COMMAND",
         env = "FLYNN_CHAOS_SHELL",
-        default_value = "ssh -o BatchMode=yes root@{host}"
+        default_value = "ssh -o BatchMode=yes -o ConnectTimeout=5 root@{host}"
     )]
     shell: String,
     /// Name the data directory of the hosts; it may hold {host}, too.
@@ -83,26 +83,33 @@ impl Remote {
         }
     }
 
-    /// Waits until the agent has done its next step.
-    pub(crate) async fn step(&mut self) -> Result<String> {
-        let line = timeout(STEP_LIMIT, self.line()).await;
-        line.map_err(|_| anyhow!("{} did not answer within {STEP_LIMIT:?}", self.host))?
-    }
-
-    /// The next state of the cell, from an agent that watches.
-    ///
-    /// # Cancel safety
-    ///
-    /// Nothing is lost.
-    pub(crate) async fn cell(&mut self) -> Result<Cell> {
-        let line = self.line().await?;
-        Ok(serde_json::from_str(&line)?)
+    /// Waits until the agent says this word.
+    pub(crate) async fn expect(&mut self, word: &str) -> Result<()> {
+        self.wait_for(|line| (line == word).then_some(())).await
     }
 
     /// Has the agent undo its harm, and waits for that.
     pub(crate) async fn finish(mut self) -> Result<()> {
         drop(self.child.stdin.take());
-        self.step().await.map(drop)
+        self.expect("undone").await
+    }
+
+    /// Skips the lines that `read` does not understand: shells print some at login.
+    async fn wait_for<T>(&mut self, read: impl Fn(&str) -> Option<T> + Send + Sync) -> Result<T> {
+        let reading = async {
+            loop {
+                if let Some(value) = read(&self.line().await?) {
+                    return Ok(value);
+                }
+            }
+        };
+        let value = timeout(STEP_LIMIT, reading).await;
+        value.map_err(|_| {
+            anyhow!(
+                "{} did not answer within {STEP_LIMIT:?}: see that --shell asks no questions",
+                self.host
+            )
+        })?
     }
 
     async fn line(&mut self) -> Result<String> {
@@ -122,5 +129,55 @@ impl Remote {
                 self.host
             ),
         })
+    }
+}
+
+/// The cell, as an agent on one host tells it.
+#[derive(Debug)]
+pub(crate) struct Observer {
+    agent: Remote,
+    pub(crate) cell: Cell,
+}
+
+impl Observer {
+    /// Asks the first of these hosts that can tell. Workers cannot.
+    pub(crate) async fn start(
+        shell: &Shell,
+        hosts: impl IntoIterator<Item = &String>,
+    ) -> Result<Self> {
+        const MOST_TRIES: usize = 8;
+        let mut first_error = None;
+        for host in hosts.into_iter().take(MOST_TRIES) {
+            let mut agent = Remote::start(shell, host, Task::Watch).await?;
+            match agent.wait_for(|line| serde_json::from_str(line).ok()).await {
+                Ok(cell) => return Ok(Self { agent, cell }),
+                Err(error) => _ = first_error.get_or_insert(error),
+            }
+        }
+        Err(first_error.unwrap_or_else(|| anyhow!("no host answers: see `flynn doctor`")))
+    }
+
+    /// Follows the cell while `work` is done. The work is finished also when the agent is lost, because it may have harm to undo.
+    pub(crate) async fn during<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+        mut see: impl FnMut(&Cell),
+    ) -> Result<T> {
+        let mut work = pin!(work);
+        loop {
+            let line = tokio::select! {
+                done = &mut work => return Ok(done),
+                line = self.agent.line() => line,
+            };
+            let Some(cell) = line.ok().and_then(|line| serde_json::from_str(&line).ok()) else {
+                work.await;
+                bail!(
+                    "the connection to {} broke, so nothing more was measured: see `flynn doctor`",
+                    self.agent.host
+                );
+            };
+            self.cell = cell;
+            see(&self.cell);
+        }
     }
 }

@@ -243,7 +243,9 @@ fn rules(route: &Route) -> String {
                 said("timeout", timeout.map(|it| format!("{it:?}"))),
                 said(
                     "delay",
-                    policy.delay.and_then(|it| Some(format!("{:?}", it.now()?))),
+                    policy
+                        .delay
+                        .and_then(|it| Some(format!("{:?}", it.current()?))),
                 ),
             ]);
         }

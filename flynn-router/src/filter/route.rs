@@ -65,7 +65,7 @@ impl RouteFilters {
             _ => answer,
         };
         if answer.is_none()
-            && let Some(delay) = self.policy.delay.and_then(|delay| delay.now())
+            && let Some(delay) = self.policy.delay.and_then(|delay| delay.current())
         {
             tokio::time::sleep(delay).await;
         }

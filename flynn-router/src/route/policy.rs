@@ -54,7 +54,7 @@ impl Delay {
     /// The time that a request waits now.
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "its end is a time of day")]
-    pub fn now(&self) -> Option<Duration> {
+    pub fn current(&self) -> Option<Duration> {
         let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         let is_on = since_epoch.is_ok_and(|now| now < Duration::from_millis(self.until_ms));
         is_on.then(|| Duration::from_millis(self.ms.into()))

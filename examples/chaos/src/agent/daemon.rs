@@ -41,7 +41,7 @@ enum Start {
 }
 
 /// A daemon has so many times 20 ms to die or to start.
-const LOOKS: u32 = 500;
+const MOST_POLLS: u32 = 500;
 
 impl Daemon {
     /// The daemons on this machine.
@@ -112,7 +112,7 @@ impl Daemon {
         }
         // The next daemon needs the lock, which goes when the last thread has ended.
         let settings = fs::File::open(settings_path(&self.data_dir))?;
-        for _ in 0..LOOKS {
+        for _ in 0..MOST_POLLS {
             if settings.try_lock().is_ok() {
                 return Ok(());
             }
@@ -151,7 +151,7 @@ impl Daemon {
             }
         };
         started.context("the daemon cannot be started again: start it by hand")?;
-        for _ in 0..LOOKS {
+        for _ in 0..MOST_POLLS {
             sleep(Duration::from_millis(20)).await;
             if let Some(daemon) = Self::all().find(|it| it.data_dir == self.data_dir) {
                 self.pid = daemon.pid;

@@ -25,13 +25,20 @@ pub(super) fn clear() -> Result<()> {
 }
 
 fn drop_packets(addrs: &[String], is_one_way: bool, limit: Duration) -> Result<()> {
+    let connection = std::env::var("SSH_CONNECTION").unwrap_or_default();
+    let port = connection
+        .rsplit(' ')
+        .next()
+        .and_then(|port| port.parse().ok());
+    let ssh: u16 = port.unwrap_or(22);
     let chain = |hook: &str, device: &str, side: &str| {
         format!(
             "chain {hook} {{
                 type filter hook {hook} priority -300
                 {device} lo accept
-                tcp dport 22 accept
-                tcp sport 22 accept
+                meta l4proto ipv6-icmp accept
+                tcp dport {ssh} accept
+                tcp sport {ssh} accept
                 ip {side} @v4 drop
                 ip6 {side} @v6 drop
             }}\n"

@@ -1,8 +1,12 @@
 //! The agent that harms nothing, and tells how the cell is.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    time::Duration,
+};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use flynn_appliance::Status;
 use flynn_discovery::{
     Backend, ServiceName,
@@ -22,12 +26,16 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// Prints the cell as a line of JSON, now and after each change.
 pub(super) async fn run(data_dir: &Path) -> Result<()> {
-    let urls = Settings::load(data_dir)?.discovery_urls();
-    let operator = Operator::new(urls, read_operator(data_dir)?)?;
+    let settings = Settings::load(data_dir)?;
+    let operator = Operator::new(settings.discovery_urls(), read_operator(data_dir)?)?;
     let backend = &**operator.backend();
     let hosts = operator.hosts().await?.into_iter();
     let voters = hosts.filter(|host| ["leader", "follower"].contains(&host.raft));
-    let voters = voters.map(|host| host.id.to_string()).collect();
+    let voters: BTreeSet<_> = voters.map(|host| host.id.to_string()).collect();
+    ensure!(
+        settings.store.is_some() || !voters.is_empty(),
+        "the store does not say who votes: see `flynn-host list`"
+    );
     let (mut state, mut copies) = (
         operator.cluster().snapshot().await?,
         count_copies(backend).await?,

@@ -124,16 +124,35 @@ async fn a_host_thaws_however_the_caller_ends(bed: &Testbed) {
             .unwrap();
     };
     let args = "run frozen --target host3 --radius 100 --duration 600";
-    let mut run = chaos(bed, args).spawn().unwrap();
-    becomes(true).await;
-    signal(run.id(), Signal::SIGKILL);
-    run.wait().await.unwrap();
-    becomes(false).await;
+    for end in [Signal::SIGINT, Signal::SIGKILL] {
+        let run = chaos(bed, args).stdout(Stdio::piped()).spawn().unwrap();
+        becomes(true).await;
+        signal(run.id(), end);
+        let output = run.wait_with_output().await.unwrap();
+        assert!(
+            output.stdout.is_empty(),
+            "an interrupted experiment has no verdict"
+        );
+        becomes(false).await;
+        let well = || async {
+            let hosts = Command::from(bed.command("flynn-host"))
+                .args(["list", "--data-dir"])
+                .arg(&host[0])
+                .output()
+                .await?;
+            ensure!(hosts.status.success() && !String::from_utf8(hosts.stdout)?.contains("lost"));
+            Ok(())
+        };
+        eventually("host3 to be back", PATIENCE, well)
+            .await
+            .unwrap();
+    }
 }
 
 fn chaos(bed: &Testbed, args: &str) -> Command {
     let mut command = Command::from(bed.command("flynn-chaos"));
-    let path = format!("PATH={}:$PATH", bin_dir().display());
+    // Shells print things at login.
+    let path = format!("echo Welcome; PATH={}:$PATH", bin_dir().display());
     command
         .args(args.split(' '))
         .env("FLYNN_CHAOS_SHELL", path)

@@ -22,7 +22,9 @@
 #   make sim HOURS=50    members of the store on an invented network, under faults, for that many hours of its time; SEED= chooses
 #                        where to begin; writes target/sim.json
 #   make mutants         plant mistakes in the Raft and lease core, one at a time, and see that the tests notice; half an hour
-#   make check           formatting, lints, documentation, import directions, packages
+#   make check           formatting, lints, documentation, import directions, dependencies (deny.toml), packages
+#   make semver          find changes of the libraries' API since 0.1 that the version does not allow; needs cargo-semver-checks;
+#                        CRATE=flynn-sched for one
 #   make bench           run the benches side by side with their peers (BENCH=router for one); writes target/bench/*.json
 #   make clean           delete the build, and the cluster of `make demo` with its apps; refuses while that runs
 
@@ -39,7 +41,7 @@ ROCKSDB = export ROCKSDB_LIB_DIR="$${ROCKSDB_LIB_DIR:-$$(.ci/rocksdb '$(CACHE)/r
 BUILD = cargo build --locked -p flynn-distribution -p flynn-controller -p flynn-sdutil -p flynn-host -p flynn-discovery --features flynn-controller/cli,flynn-host/docker,flynn-discovery/discoverd
 STARTED = export FLYNN_BUILD_STARTED=$$(date +%s.%N)
 
-.PHONY: help demo stop test upgrade-test soak sim mutants check bench build package clean
+.PHONY: help demo stop test upgrade-test soak sim mutants check semver bench build package clean
 help:
 	@sed -n 's/^#   //p' Makefile
 
@@ -98,6 +100,14 @@ mutants:
 check:
 	@.ci/setup build check
 	@$(ROCKSDB); .ci/check
+
+# The commit of the tag v0.1.0, so that a clone needs no tags; and the crates that it had.
+V0_1 = 617fbab23ddd9d4096dd5ec537f67a76de55955c
+V0_1_CRATES = flynn-controller flynn-discovery flynn-host flynn-receive flynn-router flynn-sched flynn-sdutil
+semver:
+	@.ci/setup build
+	@cargo semver-checks --version >/dev/null 2>&1 || { echo "semver: cargo-semver-checks is missing: install it with \`cargo install --locked cargo-semver-checks\`" >&2; exit 1; }
+	@$(ROCKSDB); cargo semver-checks --baseline-rev $(V0_1) $(addprefix -p ,$(or $(CRATE),$(V0_1_CRATES)))
 
 # These benches run our programs.
 RUNS_PROGRAMS = $(filter databases push,$(or $(BENCH),push))

@@ -1,6 +1,6 @@
 //! The platform, and what a test does with it.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
 use flynn_controller::{
     http::{Client, ClientError, Secret},
@@ -24,7 +24,6 @@ use crate::{
 };
 
 /// A platform in this process. Dropping it blocks until its processes, files and ports are gone.
-#[derive(Debug)]
 pub struct Flynn {
     hosts: BTreeMap<String, LocalHost>,
     _threads: Threads,
@@ -198,6 +197,16 @@ impl Flynn {
         let release = self.client.release_of(app, &release).await?;
         let formation = self.client.formation(app, &release.id).await?;
         Ok((release, formation.unwrap_or_default().processes))
+    }
+}
+
+impl fmt::Debug for Flynn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Flynn")
+            .field("hosts", &self.hosts.keys())
+            .field("controller_url", &self.controller_url())
+            .field("router_addr", &self.router_addr())
+            .finish_non_exhaustive()
     }
 }
 

@@ -174,7 +174,8 @@ impl JobState {
 
     /// Its turn to start has come.
     pub(crate) fn begin(&mut self, out: &mut Vec<Command>) {
-        if self.status.started_at_ms.is_some() {
+        // A command that cannot be run has a status and no start. It counts too: deployments give up by this number.
+        if self.status.started_at_ms.is_some() || self.status.exit_status.is_some() {
             self.status.restarts += 1;
         }
         self.run += 1;

@@ -89,6 +89,14 @@ async fn a_failed_deployment_says_why() {
 }
 
 #[tokio::test]
+async fn a_missing_command_fails_before_the_deployment_times_out() {
+    let flynn = start(1).await;
+    let error = flynn.deploy("shop", ["/no/such"]).await.unwrap_err();
+    let expected = "failed five times: could not start \"/no/such\"";
+    assert!(error.to_string().contains(expected), "{error}");
+}
+
+#[tokio::test]
 async fn the_client_reads_logs_and_sets_secrets() {
     let flynn = start(1).await;
     let client = flynn.client();

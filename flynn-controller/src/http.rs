@@ -2,6 +2,7 @@
 
 mod api;
 pub mod attach;
+mod change;
 mod client;
 mod follow;
 mod openapi;

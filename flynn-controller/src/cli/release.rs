@@ -1,7 +1,6 @@
 //! release list, show, rollback, delete; deployment list, cancel, pause, resume, timeout, strategy, batch-size.
 
 use anyhow::{Context as _, Result, ensure};
-use flynn_discovery::http::ClientError;
 use futures::TryStreamExt as _;
 
 use super::{
@@ -11,9 +10,7 @@ use super::{
 };
 use crate::{
     http::Client,
-    model::{
-        App, AppUpdate, Deployment, DeploymentStatus, NewDeployment, ProcessType, Release, Resource,
-    },
+    model::{App, AppUpdate, Deployment, DeploymentStatus, ProcessType, Release, Resource},
     secret,
 };
 
@@ -293,9 +290,6 @@ pub(super) fn name_in(releases: &[Release], id: &str) -> String {
         .map_or_else(|| id.to_owned(), Release::name)
 }
 
-/// How often a change is begun again because another release became the current one.
-const MAX_ATTEMPTS: u32 = 20;
-
 /// Makes a release from the current one by a change, deploys it, and says so.
 pub(super) async fn deploy_change(
     context: &Context,
@@ -323,52 +317,14 @@ pub(super) async fn deploy_changed(
 /// As [`deploy_changed`], for any app.
 pub(super) async fn deploy_changed_app(
     client: Client,
-    mut app: App,
+    app: App,
     change: impl Fn(&mut Release) -> Result<()>,
 ) -> Result<(Release, bool)> {
-    let mut attempt = 1;
-    loop {
-        let current = match app.release {
-            Some(_) => release(&client, &app, None).await?,
-            // An app can be given variables before it is first pushed.
-            None => Release::default(),
-        };
-        let mut new = current.clone();
-        change(&mut new)?;
-        // A deployment that is under way may be about to change the same.
-        let is_settled = async || -> Result<bool> {
-            let deployments = client.deployments(&app.id).await?;
-            Ok(deployments.iter().all(|one| one.status.is_final()))
-        };
-        if new == current && app.release.is_some() && is_settled().await? {
-            // A new release would restart every job, and a rollback lead to the same.
-            return Ok((current, false));
-        }
-        let release = client
-            .create_release(&Release {
-                id: String::new(),
-                app_id: app.id.clone(),
-                ..new
-            })
-            .await?;
-        match begin(&client, &app, &release).await {
-            Ok(deployment) => {
-                follow(&client, &deployment).await?;
-                return Ok((release, true));
-            }
-            Err(error @ ClientError::Status { .. }) => {
-                // Nobody has asked for it by itself.
-                let _ = client.delete_release(&app.id, &release.id).await;
-                // It would undo what another one changed: make it again, from that one.
-                if !error.is_conflict() || attempt == MAX_ATTEMPTS {
-                    return Err(error.into());
-                }
-                attempt += 1;
-                app = client.app(&app.id).await?;
-            }
-            Err(error) => return Err(error.into()),
-        }
+    let (release, deployment) = client.begin_change(app, change).await?;
+    if let Some(deployment) = &deployment {
+        follow(&client, deployment).await?;
     }
+    Ok((release, deployment.is_some()))
 }
 
 /// The release, or a new copy of it if passwords of these databases have changed since it was made.
@@ -377,15 +333,10 @@ async fn with_current_passwords(
     old: Release,
     databases: &[Resource],
 ) -> Result<Release> {
-    let mut new = old.clone();
-    for database in databases {
-        database.update_password(&mut new.env);
-    }
-    if new == old {
+    let new = client.with_current_passwords(&old, databases).await?;
+    if new.id == old.id {
         return Ok(old);
     }
-    new.id.clear();
-    let new = client.create_release(&new).await?;
     note(&format!(
         "A database's password has changed since {}: {} is a copy with the new one.",
         old.name(),
@@ -417,13 +368,7 @@ pub(super) async fn check_type(client: &Client, app: &App, name: &str) -> Result
 
 /// Deploys a release and waits for the end.
 pub(super) async fn deploy(client: &Client, app: &App, release: &Release) -> Result<()> {
-    follow(client, &begin(client, app, release).await?).await
-}
-
-/// Begins to deploy a release. It is a conflict when the app has another one by now than `app` says.
-async fn begin(client: &Client, app: &App, release: &Release) -> Result<Deployment, ClientError> {
-    let new = NewDeployment::of(&release.id).based_on(app.release.as_deref());
-    client.create_deployment(&app.name, &new).await
+    follow(client, &client.begin_deployment(app, release).await?).await
 }
 
 /// Waits for the end of a deployment; Ctrl-C cancels it.

@@ -11,6 +11,9 @@ use super::{Time, time};
 pub struct HostSummary {
     /// Its identity.
     pub id: String,
+    /// The zone that it fails with, if its operator named one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// Since when it does not answer; absent while it does.
     #[serde(
         deserialize_with = "time::optional",
@@ -26,6 +29,8 @@ pub struct HostSummary {
     pub cpu_millis: u64,
     /// Processor time that is left for new jobs, in thousandths of a processor.
     pub free_cpu_millis: u64,
+    /// Memory that the host has for jobs.
+    pub memory_bytes: u64,
     /// Memory that is left for new jobs.
     pub free_memory_bytes: u64,
 }

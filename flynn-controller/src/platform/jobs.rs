@@ -114,11 +114,13 @@ impl Platform {
         let state = self.cluster.snapshot().await?;
         let hosts = state.hosts().map(|known| HostSummary {
             id: known.id().to_string(),
+            zone: known.host.zone.clone(),
             lost_since: known.lost_since_ms.map(Time::from_millis),
             is_draining: known.host.is_draining,
             unhealthy: known.host.unhealthy.clone(),
             cpu_millis: known.host.capacity.cpu_millis,
             free_cpu_millis: known.free().cpu_millis,
+            memory_bytes: known.host.capacity.memory_bytes,
             free_memory_bytes: known.free().memory_bytes,
         });
         Ok(hosts.collect())

@@ -143,13 +143,20 @@ fn too_many(why: String) -> Response {
 }
 
 /// The client's address as the router tells it, then the address that the connection has. Clients write the earlier entries.
+///
+/// One client is believed about whom it asks for: a program at the router's own address, such as the dashboard. That program could
+/// as well connect here, and say the same. Otherwise a stranger's wrong passwords would lock everybody out of the dashboard.
 fn addresses(request: &Request) -> Vec<IpAddr> {
+    let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
+    let peer = peer.map(|peer| peer.ip());
     let told = request.headers().get_all("x-forwarded-for").iter();
     let told = told.flat_map(|value| value.to_str().unwrap_or_default().split(','));
-    let mut all = Vec::from_iter(told.last().and_then(|it| it.trim().parse().ok()));
-    let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
-    all.extend(peer.map(|peer| peer.ip()));
-    all
+    let mut told = told.rev().map(|it| it.trim().parse::<IpAddr>().ok());
+    let client = match told.next().flatten() {
+        Some(client) if Some(client) == peer => told.next().flatten().or(peer),
+        client => client,
+    };
+    client.into_iter().chain(peer).collect()
 }
 
 /// Counts what each key does within a time, in memory of a fixed size. Keys may share a count, but nobody can choose with whom.
@@ -205,6 +212,21 @@ impl Throttle {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_program_beside_the_router_names_its_client() {
+        for (told, client) in [
+            ("203.0.113.9, 10.0.0.1", "203.0.113.9"),
+            ("203.0.113.9, 198.51.100.7", "198.51.100.7"),
+            ("203.0.113.9, 10.0.0.1, 10.0.0.1", "10.0.0.1"),
+            ("10.0.0.1", "10.0.0.1"),
+        ] {
+            let router = ConnectInfo(SocketAddr::from(([10, 0, 0, 1], 4711)));
+            let request = Request::get("/").header("x-forwarded-for", told);
+            let request = request.extension(router).body(Body::empty()).unwrap();
+            assert_eq!(addresses(&request)[0].to_string(), client, "{told}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_key_has_room_again_when_its_time_is_over() {

@@ -51,6 +51,7 @@ pub(crate) fn router(api: Arc<Api>, controller: Http) -> Router {
             "/apps/{app}/webhook",
             get(webhook::show).put(webhook::set).delete(webhook::remove),
         )
+        .route("/apps/{app}/webhook/deploy", post(webhook::deploy))
         .with_state(Arc::clone(&api));
     let images = api.registry.clone().map(Registry::guarded_router);
     let routes = routes.merge(images.unwrap_or_default());

@@ -99,6 +99,14 @@ pub(super) async fn webhook(context: &Context, command: Option<WebhookCommand>) 
             let new = json!({ "repository": repository, "branch": branch });
             receiver.put(&path, &new).await?
         }
+        WebhookCommand::Deploy => {
+            let () = receiver.post(&format!("{path}/deploy"), &json!({})).await?;
+            let name = &app.name;
+            note(&format!(
+                "The branch is deployed now; `flynn -a {name} webhook` shows how it goes."
+            ));
+            return Ok(());
+        }
         WebhookCommand::Remove => {
             let () = receiver.delete(&path).await?;
             note(&format!(

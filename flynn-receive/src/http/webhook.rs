@@ -10,7 +10,7 @@ use axum::{
 };
 use flynn_controller::{
     http::Client,
-    model::{App, Time},
+    model::{App, Push, Time},
 };
 use flynn_discovery::http::Failure;
 use futures::TryStreamExt as _;
@@ -41,6 +41,9 @@ pub(super) struct Webhook {
     /// What the last build wrote.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     output: String,
+    /// A build runs, or waits for its turn.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_building: bool,
 }
 
 impl Webhook {
@@ -93,6 +96,7 @@ pub(super) async fn show(
     let output = output.unwrap_or_default();
     Ok(Json(Webhook::of(&app).map(|webhook| Webhook {
         output: String::from_utf8_lossy(&output).into_owned(),
+        is_building: api.pushes.repositories.promise_of(&app.id).exists(),
         ..webhook
     })))
 }
@@ -110,6 +114,7 @@ pub(super) async fn set(
     let new = Webhook {
         secret: uuid::Uuid::new_v4().simple().to_string(),
         output: String::new(),
+        is_building: false,
         ..new
     };
     let mut app = app(&pusher, &name).await?;
@@ -130,6 +135,30 @@ pub(super) async fn remove(
     changed.map(drop).map_err(refuse)
 }
 
+/// Deploys the branch now, as a call of the webhook would. The answer comes at once; the build goes on.
+pub(super) async fn deploy(
+    State(api): State<Arc<Api>>,
+    Extension(pusher): Extension<Pusher>,
+    Path(name): Path<String>,
+) -> Answer<()> {
+    let app = app(&pusher, &name).await?;
+    let Some(webhook) = Webhook::of(&app) else {
+        let why = format!(
+            "{} has no repository: connect one with `flynn webhook add`",
+            app.name
+        );
+        return Err(Failure::new(StatusCode::CONFLICT, "webhook", why).into_response());
+    };
+    // The build is recorded as the webhook's; this records who asked for it.
+    let what = format!("deploy branch {}", webhook.branch);
+    let noted = controller(&pusher).note_push(&app.id, &Push { what }).await;
+    noted.map_err(refuse)?;
+    begin(&api, app, webhook).map_err(|error| {
+        let why = format!("the receiver's disk takes nothing ({error}): try again");
+        Failure::unavailable(why).into_response()
+    })
+}
+
 /// Somebody has pushed elsewhere, or so they say. The answer comes at once; the build goes on.
 pub(super) async fn called(
     State(api): State<Arc<Api>>,
@@ -137,7 +166,7 @@ pub(super) async fn called(
     request: Request,
 ) -> (StatusCode, String) {
     #[derive(Deserialize)]
-    struct Push {
+    struct Call {
         #[serde(rename = "ref", default)]
         pushed: String,
     }
@@ -170,7 +199,7 @@ pub(super) async fn called(
     if !webhook.has_signed(&head.headers, &body) {
         return wrong();
     }
-    let Ok(Push { pushed }) = serde_json::from_slice(&body) else {
+    let Ok(Call { pushed }) = serde_json::from_slice(&body) else {
         let why = "choose application/json as the content type of the webhook\n";
         return (StatusCode::UNSUPPORTED_MEDIA_TYPE, why.to_owned());
     };

@@ -99,6 +99,7 @@ async fn uploads_images_and_webhooks_refuse_all_but_developers() {
         "GET /apps/tiny/webhook",
         r#"PUT /apps/tiny/webhook {"repository":"https://a.test/","branch":"main"}"#,
         "DELETE /apps/tiny/webhook",
+        "POST /apps/tiny/webhook/deploy",
         "POST /v2/tiny/blobs/uploads/",
         "PATCH /v2/tiny/blobs/uploads/1",
         "PUT /v2/tiny/blobs/uploads/1?digest=sha256:D",

@@ -139,7 +139,9 @@ async fn who_pushes_to_a_forge_has_the_branch_deployed() {
 
     // Whoever looks sees why a build failed.
     tiny.commit(&[("Procfile", "\n")]).await;
-    call(&tiny, secret, &pushed).await;
+    // A developer can start the build without a push.
+    let deploy = format!("{path}/deploy");
+    let () = http.post(&deploy, &json!({})).await.unwrap();
     eventually("the failure is shown", async || {
         output()
             .await
@@ -147,6 +149,11 @@ async fn who_pushes_to_a_forge_has_the_branch_deployed() {
     })
     .await;
     let () = http.delete(path).await.unwrap();
+    let refused = http.post::<()>(&deploy, &json!({})).await.unwrap_err();
+    assert!(
+        refused.to_string().contains("has no repository"),
+        "{refused}"
+    );
     let (status, _) = call(&tiny, secret, &pushed).await;
     assert_eq!(status, StatusCode::FORBIDDEN);
 }

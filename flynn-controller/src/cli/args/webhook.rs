@@ -28,6 +28,8 @@ pub(crate) enum WebhookCommand {
         #[arg(short, long, default_value = "main")]
         branch: String,
     },
+    /// Deploy the branch now, without a push.
+    Deploy,
     /// Deploy nothing any more when somebody pushes there.
     Remove,
 }

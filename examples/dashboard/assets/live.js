@@ -1,0 +1,134 @@
+// Keeps a page up to date, and sends its forms without leaving it. The server renders everything; this only moves it into place.
+'use strict';
+
+const main = document.querySelector('main');
+const parse = (html) => new DOMParser().parseFromString(html, 'text/html');
+
+// Makes `old` look like `fresh` by the smallest changes, so that focus, selection, typed text and open details stay.
+// Elements with `data-own` belong to scripts, and are left alone.
+function morph(old, fresh) {
+  if (old.nodeType !== Node.ELEMENT_NODE) {
+    if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
+    return;
+  }
+  for (const name of new Set([...old.getAttributeNames(), ...fresh.getAttributeNames()])) {
+    const value = fresh.getAttribute(name);
+    if (name === 'open' || name === 'aria-busy' || old.getAttribute(name) === value) continue;
+    if (value === null) old.removeAttribute(name);
+    else old.setAttribute(name, value);
+  }
+  const follows = old.matches('.console') && old.scrollHeight - old.scrollTop - old.clientHeight < 8;
+  // Each new child takes over the first old one of its kind: of the same tag, id and action.
+  const kind = (node) => [node.nodeName, node.getAttribute?.('id'), node.getAttribute?.('action')].join();
+  const isShared = (node) => !node.hasAttribute?.('data-own');
+  const spare = Map.groupBy([...old.childNodes].filter(isShared), kind);
+  const pairs = [...fresh.childNodes].filter(isShared).map((node) => [spare.get(kind(node))?.shift(), node]);
+  for (const node of [...spare.values()].flat()) node.remove();
+  let previous = null;
+  for (const [known, node] of pairs) {
+    if (known) morph(known, node);
+    const child = known ?? node;
+    const isInPlace = known && (!previous || previous.compareDocumentPosition(known) & Node.DOCUMENT_POSITION_FOLLOWING);
+    if (!isInPlace && previous) previous.after(child);
+    else if (!isInPlace) old.prepend(child);
+    previous = child;
+  }
+  if (follows) old.scrollTop = old.scrollHeight;
+}
+
+let timer, newest;
+async function refresh() {
+  const seconds = Number(main.dataset.every ?? 0);
+  if (!seconds) return;
+  clearTimeout(timer);
+  const mine = (newest = {});
+  const stale = document.getElementById('stale');
+  try {
+    if (document.hidden) return;
+    const answer = await fetch(location.href, { signal: AbortSignal.timeout(40_000) });
+    if (answer.redirected) return location.assign(answer.url);
+    const page = parse(await answer.text());
+    // An answer that was overtaken would turn the page back.
+    if (mine !== newest) return;
+    if (!answer.ok) throw new Error(page.getElementById('why')?.textContent ?? `status ${answer.status}`);
+    const hadFocus = main.contains(document.activeElement);
+    morph(main, page.querySelector('main'));
+    if (hadFocus && document.activeElement === document.body) main.focus({ preventScroll: true });
+    stale.hidden = true;
+    document.dispatchEvent(new Event('refreshed'));
+  } catch (error) {
+    const text = `This page is out of date: ${error.message}`;
+    if (stale.textContent !== text) stale.textContent = text;
+    stale.hidden = false;
+  } finally {
+    if (mine === newest) timer = setTimeout(refresh, seconds * 1000);
+  }
+}
+timer = setTimeout(refresh, main.dataset.every * 1000);
+document.addEventListener('visibilitychange', refresh);
+
+function ask(question) {
+  const dialog = document.getElementById('question');
+  document.getElementById('question-text').textContent = question;
+  dialog.returnValue = '';
+  dialog.showModal();
+  return new Promise((resolve) => dialog.addEventListener('close', () => resolve(dialog.returnValue === 'yes'), { once: true }));
+}
+
+let fading;
+function tell(text) {
+  const done = document.getElementById('done');
+  done.textContent = text;
+  done.hidden = false;
+  clearTimeout(fading);
+  fading = setTimeout(() => (done.hidden = true), 8000);
+}
+
+function showIn(form, kind, text) {
+  const answer = Object.assign(document.createElement('p'), { className: kind, textContent: text, role: 'alert' });
+  answer.dataset.own = '';
+  form.append(answer);
+}
+
+document.addEventListener('submit', async (event) => {
+  const form = event.target;
+  if (form.getAttribute('method') !== 'post') return;
+  event.preventDefault();
+  if (form.ariaBusy) return;
+  // Read before the question: the page may change while it is open.
+  const url = form.getAttribute('action');
+  const body = new URLSearchParams(new FormData(form, event.submitter));
+  const question = event.submitter?.dataset.ask ?? (Number(body.get('count') ?? 1) === 0 && form.dataset.askZero);
+  if (question && !(await ask(question))) return;
+  form.querySelector('[data-own]')?.remove();
+  form.ariaBusy = 'true';
+  try {
+    const answer = await fetch(url, { method: 'POST', body });
+    if (answer.redirected) return location.assign(answer.url);
+    const text = await answer.text();
+    if (!answer.ok) return showIn(form, 'error', text || `status ${answer.status}`);
+    if ('shows' in form.dataset) showIn(form, 'shown', text);
+    else tell(text);
+    await refresh();
+    // Unless somebody has gone on typing.
+    const isAsSent = [...new FormData(form)].every(([name, value]) => body.get(name) === value);
+    if (isAsSent) form.reset();
+  } catch (error) {
+    showIn(form, 'error', `The dashboard did not answer (${error.message}). The change may or may not have happened.`);
+  } finally {
+    form.ariaBusy = null;
+  }
+});
+
+for (const output of document.querySelectorAll('.console')) output.scrollTop = output.scrollHeight;
+
+// The link of an invitation has it behind the `#`.
+const invited = new URLSearchParams(location.hash.slice(1));
+const invitation = document.getElementById('invitation');
+if (invitation && invited.has('invitation')) {
+  invitation.elements.name.value = invited.get('name');
+  invitation.elements.password.value = invited.get('invitation');
+  history.replaceState(null, '', location.pathname);
+  invitation.closest('details').open = true;
+  invitation.elements.new_password.focus();
+}

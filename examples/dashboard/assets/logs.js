@@ -1,0 +1,45 @@
+// Follows an app's log. Lines only ever become text, never markup.
+'use strict';
+{
+  const MAX_LINES = 2000;
+  const log = document.getElementById('log');
+  const state = document.getElementById('log-state');
+  let waiting = [];
+
+  const span = (className, textContent) => Object.assign(document.createElement('span'), { className, textContent });
+
+  function draw() {
+    const follows = log.scrollHeight - log.scrollTop - log.clientHeight < 8;
+    for (const line of waiting) {
+      const row = document.createElement('div');
+      const who = line.source === 'app' ? line.job_name : line.source;
+      const text = line.msg.replace(/\x1b\[[\d;]*[A-Za-z]/g, '');
+      row.append(span('time', `${line.timestamp?.slice(11, 19) ?? ''} `), span('who', `${who ?? ''} `), text);
+      log.append(row);
+    }
+    waiting = [];
+    while (log.childElementCount > MAX_LINES) log.firstElementChild.remove();
+    if (follows) log.scrollTop = log.scrollHeight;
+  }
+
+  function follow() {
+    const source = new EventSource(`${location.pathname}/lines${location.search}`);
+    source.onopen = () => {
+      // Each connection begins with the last lines.
+      log.replaceChildren();
+      waiting = [];
+      state.textContent = 'Following. Times are UTC.';
+    };
+    source.onmessage = (event) => {
+      if (waiting.push(JSON.parse(event.data)) === 1) requestAnimationFrame(draw);
+      // A hidden page draws nothing.
+      if (waiting.length > MAX_LINES) waiting.shift();
+    };
+    source.onerror = () => {
+      source.close();
+      state.textContent = 'The log broke off, or was refused. Trying again…';
+      setTimeout(follow, 3000);
+    };
+  }
+  follow();
+}

@@ -1,0 +1,80 @@
+//! What keeps other pages out. Users' apps are at `*.DOMAIN`, the same site as the dashboard, so `SameSite` protects nothing here.
+
+use axum::{
+    extract::Request,
+    http::{HeaderMap, HeaderValue, StatusCode, header},
+    middleware::Next,
+    response::{IntoResponse as _, Response},
+};
+
+use crate::problem::Problem;
+
+/// Nothing from other hosts, no inline scripts, no frames.
+pub(crate) const POLICY: &str = "default-src 'none'; script-src 'self'; connect-src 'self'; img-src 'self'; \
+     form-action 'self'; base-uri 'none'; frame-ancestors 'none'; style-src 'self'";
+
+/// Refuses changes and terminals that another page asks for, and gives each answer its protecting headers.
+pub(crate) async fn guard(request: Request, next: Next) -> Response {
+    let is_page = request.method().is_safe() && !request.headers().contains_key(header::UPGRADE);
+    let mut response = match is_page || is_from_us(request.headers()) {
+        true => next.run(request).await,
+        false => {
+            let why = "this request did not come from the dashboard's own pages";
+            Problem::new(StatusCode::FORBIDDEN, why).into_response()
+        }
+    };
+    if is_page && let Some(problem) = response.extensions_mut().remove::<Problem>() {
+        response = problem.into_page();
+    }
+    for (name, value) in [
+        ("content-security-policy", POLICY),
+        ("cache-control", "no-store"),
+        ("cross-origin-opener-policy", "same-origin"),
+        ("cross-origin-resource-policy", "same-origin"),
+        ("referrer-policy", "same-origin"),
+        ("x-content-type-options", "nosniff"),
+    ] {
+        let header = response.headers_mut().entry(name);
+        header.or_insert_with(|| HeaderValue::from_static(value));
+    }
+    response
+}
+
+fn is_from_us(headers: &HeaderMap) -> bool {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let origin = text("origin").and_then(|origin| origin.strip_prefix("https://"));
+    // Browsers do not send it for every WebSocket.
+    let site = text("sec-fetch-site");
+    origin.is_some() && origin == text("host") && site.is_none_or(|site| site == "same-origin")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_own_origin_may_change_something() {
+        for (origin, site, expected) in [
+            ("https://dashboard.a.test", "same-origin", true),
+            ("https://dashboard.a.test", "", true),
+            ("https://dashboard.a.test", "same-site", false),
+            ("https://shop.a.test", "", false),
+            ("https://dashboard.a.test:3000", "", false),
+            ("http://dashboard.a.test", "", false),
+            ("null", "same-origin", false),
+            ("", "", false),
+        ] {
+            let mut headers = HeaderMap::new();
+            for (name, value) in [
+                ("host", "dashboard.a.test"),
+                ("origin", origin),
+                ("sec-fetch-site", site),
+            ] {
+                if !value.is_empty() {
+                    headers.insert(name, HeaderValue::from_static(value));
+                }
+            }
+            assert_eq!(is_from_us(&headers), expected, "{origin} {site}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Databases, with the age of their last good backup.
+
+use askama::Template;
+use flynn_controller::model::{App, NewResource, Provider, Resource};
+use futures::{StreamExt as _, stream, try_join};
+
+use super::{Form, Named, Page, deploy_change, page, to_the_end};
+use crate::{
+    person::{OnApp, Person},
+    problem::{Answer, Problem},
+    words::{self, State},
+};
+
+#[derive(Template)]
+#[template(path = "databases.html")]
+struct All {
+    me: Person,
+    apps: Vec<App>,
+    databases: Vec<Database>,
+}
+
+#[derive(Template)]
+#[template(path = "app_databases.html")]
+struct OfApp {
+    me: Person,
+    app: App,
+    providers: Vec<Provider>,
+    databases: Vec<Database>,
+}
+
+struct Database {
+    resource: Resource,
+    kind: String,
+    backup: State,
+}
+
+pub(super) async fn all(me: Person) -> Page {
+    let client = &me.client;
+    let (apps, providers, resources) =
+        try_join!(client.apps(), client.providers(), client.all_resources())?;
+    let databases = described(&me, &providers, resources).await;
+    page(&All {
+        me,
+        apps,
+        databases,
+    })
+}
+
+pub(super) async fn of_app(OnApp(me, app): OnApp) -> Page {
+    let (mut providers, resources) =
+        try_join!(me.client.providers(), me.client.resources(&app.id))?;
+    providers.reverse();
+    let databases = described(&me, &providers, resources).await;
+    page(&OfApp {
+        me,
+        app,
+        providers,
+        databases,
+    })
+}
+
+/// Only the answer about one database has its backup.
+async fn described(me: &Person, providers: &[Provider], resources: Vec<Resource>) -> Vec<Database> {
+    let described = stream::iter(resources).map(async |resource| {
+        let backup = match me.client.resource(&resource.provider, &resource.id).await {
+            Ok(told) if told.backup_at.is_some() => State::new("good", words::ago(&told.backup_at)),
+            Ok(_) => State::new("busy", "none yet"),
+            Err(_) => State::new("idle", "unknown"),
+        };
+        let provider = providers.iter().find(|it| it.id == resource.provider);
+        let kind = provider.map(|it| it.name.clone()).unwrap_or_default();
+        Database {
+            resource,
+            kind,
+            backup,
+        }
+    });
+    described.buffered(ASKED_AT_ONCE).collect().await
+}
+
+pub(super) async fn add(OnApp(me, app): OnApp, Form(provider): Form<Named>) -> Answer<String> {
+    to_the_end(async move {
+        let new = NewResource { apps: vec![app.id.clone()], ..NewResource::default() };
+        let made = me.client.add_resource(&provider.name, &new).await?;
+        let name = &made.name;
+        let deployed = deploy_change(&me.client, app, |it| made.add_to(&mut it.env)).await;
+        let outcome = format!("{name} is there, but the app does not know it (`flynn resource attach {name}` tries again)");
+        deployed.map_err(|problem| problem.after(&outcome))?;
+        Ok(format!("The app has the variables of {name} now."))
+    })
+    .await
+}
+
+/// The app does without it first: what its jobs use must not be removed.
+pub(super) async fn remove(
+    OnApp(me, app): OnApp,
+    Form(Named { name }): Form<Named>,
+) -> Answer<String> {
+    // Otherwise the variables would be taken away, and then the removal refused.
+    if !me.operates(&app) {
+        return Err(Problem::invalid("only operators remove databases"));
+    }
+    let mut others = me.client.resources(&app.id).await?;
+    let at = others.iter().position(|it| it.is_called(&name));
+    let it = others
+        .remove(at.ok_or_else(|| Problem::invalid(format!("the app has no database {name}")))?);
+    to_the_end(async move {
+        let id = app.id.clone();
+        let deployed = deploy_change(&me.client, app, |release| {
+            it.take_from(&mut release.env, &others);
+        });
+        deployed
+            .await
+            .map_err(|problem| problem.after(&format!("{name} stays")))?;
+        me.client.detach_resource(&it.provider, &it.id, &id).await?;
+        Ok(format!(
+            "{name} is removed. For 7 days `flynn resource restore {name}` brings it back."
+        ))
+    })
+    .await
+}
+
+const ASKED_AT_ONCE: usize = 8;

@@ -1,0 +1,259 @@
+//! An app's repository and its build, the deployment under way, and the releases to go back to.
+
+use askama::Template;
+use flynn_controller::{
+    deploy::STRATEGIES,
+    http::{Client, ClientError, EventQuery},
+    model::{App, AppUpdate, Deployment, DeploymentStatus, EventKind, Job, Release},
+};
+use flynn_discovery::http::segment;
+use futures::try_join;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{Form, Named, Page, page};
+use crate::{
+    person::{OnApp, Person},
+    problem::Answer,
+    words::{self, State},
+};
+
+#[derive(Template)]
+#[template(path = "deploy.html")]
+struct Deploy {
+    me: Person,
+    app: App,
+    source: Option<Source>,
+    /// Why the receiver did not tell the source. Rolling back must work without it.
+    no_receiver: Option<ClientError>,
+    /// The oldest one that is under way, or else the last one.
+    deployment: Option<Deployment>,
+    steps: Vec<String>,
+    releases: Vec<Release>,
+}
+
+impl Deploy {
+    /// The percentage of the requests that the new release gets, while it is tried.
+    fn canary_percent(&self) -> Option<u8> {
+        let open = self.deployment.as_ref().filter(|it| !it.status.is_final());
+        open?.canary.as_ref().map(|canary| canary.percent)
+    }
+
+    fn is_current(&self, release: &Release) -> bool {
+        self.app.release.as_ref() == Some(&release.id)
+    }
+}
+
+/// The app's webhook, as the receiver shows it.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Source {
+    repository: String,
+    branch: String,
+    secret: String,
+    output: String,
+    is_building: bool,
+}
+
+impl Source {
+    /// The repository without the login that its URL may hold.
+    fn shown(&self) -> String {
+        let (scheme, rest) = self.repository.split_once("://").unwrap_or_default();
+        match rest.split('/').next().and_then(|server| server.rfind('@')) {
+            Some(at) => format!("{scheme}://***{}", &rest[at..]),
+            None => self.repository.clone(),
+        }
+    }
+
+    /// The end of the build's output, without the codes for colours.
+    fn tail(&self) -> String {
+        let start = self.output.len().saturating_sub(MAX_OUTPUT_BYTES);
+        let mut parts = self.output[self.output.floor_char_boundary(start)..].split("\x1b[");
+        let first = parts.next().unwrap_or_default();
+        let rest = parts.map(|part| part.split_once(char::is_alphabetic).unwrap_or_default().1);
+        [first].into_iter().chain(rest).collect()
+    }
+}
+
+pub(super) async fn show(OnApp(me, app): OnApp) -> Page {
+    let client = &me.client;
+    let (deployments, releases) = try_join!(client.deployments(&app.id), client.releases(&app.id))?;
+    let source = match me.develops(&app) && !app.is_system() {
+        true => me.receiver.get(&webhook(&app)).await,
+        false => Ok(None),
+    };
+    let (source, no_receiver) = match source {
+        Ok(source) => (source, None),
+        Err(error) => (None, Some(error)),
+    };
+    let open = deployments.iter().rfind(|it| !it.status.is_final());
+    let deployment = open.or_else(|| deployments.first()).cloned();
+    let steps = match &deployment {
+        Some(deployment) => steps(client, deployment, &releases).await?,
+        None => Vec::new(),
+    };
+    page(&Deploy {
+        me,
+        app,
+        source,
+        no_receiver,
+        deployment,
+        steps,
+        releases,
+    })
+}
+
+/// The log of a deployment: what became of the app's jobs while it was under way.
+async fn steps(
+    client: &Client,
+    deployment: &Deployment,
+    releases: &[Release],
+) -> Answer<Vec<String>> {
+    let of_app = EventQuery {
+        count: Some(MAX_STEPS),
+        ..EventQuery::of(&deployment.app)
+    };
+    let own = of_app
+        .clone()
+        .only(&[EventKind::Deployment])
+        .about(&deployment.id);
+    let own = client.list_events(&own).await?;
+    let Some((last, first)) = own.first().zip(own.last()) else {
+        return Ok(Vec::new());
+    };
+    let meanwhile = EventQuery {
+        since: Some(first.id),
+        before: deployment.status.is_final().then_some(last.id),
+        ..of_app.only(&[EventKind::Job])
+    };
+    let events = client.list_events(&meanwhile).await?.into_iter().rev();
+    let steps = events.filter_map(|event| {
+        let job: Job = serde_json::from_value(event.data).ok()?;
+        let (time, release) = (
+            words::utc(&event.created_at),
+            words::release(releases, &job.release),
+        );
+        Some(format!(
+            "{time}  {} of {release} is {}",
+            job.name, job.state
+        ))
+    });
+    let last_lines = deployment.last_lines.iter().map(|line| format!("| {line}"));
+    Ok(steps.chain(last_lines).collect())
+}
+
+/// Connects the repository if it is a new one, and deploys its branch.
+pub(super) async fn build(OnApp(me, app): OnApp, Form(mut new): Form<Source>) -> Answer<String> {
+    let known: Option<Source> = me.receiver.get(&webhook(&app)).await?;
+    let known = known.unwrap_or_default();
+    if new.repository == known.shown() {
+        new.repository.clone_from(&known.repository);
+    }
+    let mut said = format!("Building {}.", new.branch);
+    if (&new.repository, &new.branch) != (&known.repository, &known.branch) {
+        let body = json!({ "repository": new.repository, "branch": new.branch });
+        let _: Source = me.receiver.put(&webhook(&app), &body).await?;
+        if !known.secret.is_empty() {
+            said.push_str(" The webhook has a new secret: enter it at the repository.");
+        }
+    }
+    let () = me
+        .receiver
+        .post(&format!("{}/deploy", webhook(&app)), &json!({}))
+        .await?;
+    Ok(said)
+}
+
+pub(super) async fn disconnect(OnApp(me, app): OnApp) -> Answer<&'static str> {
+    let () = me.receiver.delete(&webhook(&app)).await?;
+    Ok("The repository is disconnected.")
+}
+
+#[derive(Deserialize)]
+pub(super) struct Steer {
+    deployment: String,
+    to: Direction,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Direction {
+    Pause,
+    Resume,
+    Cancel,
+}
+
+pub(super) async fn steer(
+    me: Person,
+    Form(Steer { deployment, to }): Form<Steer>,
+) -> Answer<String> {
+    let changed = match to {
+        Direction::Pause => me.client.pause_deployment(&deployment).await?,
+        Direction::Resume => me.client.resume_deployment(&deployment).await?,
+        Direction::Cancel => me.client.cancel_deployment(&deployment).await?,
+    };
+    let status = changed.status;
+    Ok(changed
+        .error
+        .unwrap_or_else(|| format!("The deployment is {status}.")))
+}
+
+pub(super) async fn roll_back(OnApp(me, app): OnApp, Form(to): Form<Named>) -> Answer<String> {
+    let client = &me.client;
+    let (old, databases) = try_join!(
+        client.release_of(&app.id, &to.name),
+        client.resources(&app.id)
+    )?;
+    let release = client.with_current_passwords(&old, &databases).await?;
+    client.begin_deployment(&app, &release).await?;
+    Ok(format!(
+        "Rolling back to {}, with the variables that it had.",
+        old.name()
+    ))
+}
+
+#[derive(Deserialize)]
+pub(super) struct Strategy {
+    strategy: String,
+    percent: u8,
+    seconds: u32,
+}
+
+pub(super) async fn set_strategy(
+    OnApp(me, app): OnApp,
+    Form(new): Form<Strategy>,
+) -> Answer<&'static str> {
+    let mut meta = app.meta;
+    meta.insert(App::CANARY_PERCENT.to_owned(), new.percent.to_string());
+    meta.insert(App::CANARY_SECONDS.to_owned(), new.seconds.to_string());
+    let update = AppUpdate {
+        strategy: Some(new.strategy),
+        meta: Some(meta),
+        ..AppUpdate::default()
+    };
+    me.client.update_app(&app.id, &update).await?;
+    Ok("The next deployment will use this.")
+}
+
+fn webhook(app: &App) -> String {
+    format!("/apps/{}/webhook", segment(&app.id))
+}
+
+const MAX_OUTPUT_BYTES: usize = 32 << 10;
+const MAX_STEPS: usize = 100;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_is_shown_without_its_login_and_its_colours() {
+        let source = Source {
+            repository: "https://ann:p@ss@forge.test/a@b.git".to_owned(),
+            output: "a \x1b[1;31mred\x1b[0m word".to_owned(),
+            ..Source::default()
+        };
+        assert_eq!(source.shown(), "https://***@forge.test/a@b.git");
+        assert_eq!(source.tail(), "a red word");
+    }
+}

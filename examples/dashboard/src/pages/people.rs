@@ -1,0 +1,133 @@
+//! People, teams and roles.
+
+use askama::Template;
+use flynn_controller::model::{Account, App, Grant, NewAccount, Place, Role, Team};
+use flynn_discovery::http::segment;
+use futures::try_join;
+use serde::Deserialize;
+
+use super::{Form, Named, Page, page};
+use crate::{
+    person::Person,
+    problem::{Answer, Problem},
+    words::{self, State},
+};
+
+#[derive(Template)]
+#[template(path = "people.html")]
+struct People {
+    me: Person,
+    accounts: Vec<Account>,
+    teams: Vec<Team>,
+    apps: Vec<App>,
+    /// Where the person gives and takes roles.
+    places: Vec<Place>,
+    is_cluster_admin: bool,
+}
+
+impl People {
+    fn may_revoke(&self, place: &Place) -> bool {
+        // A grant for an app does not name the app's team.
+        let app = self
+            .apps
+            .iter()
+            .find(|app| Some(&app.id) == place.app.as_ref());
+        self.me
+            .has(Role::Admin, &app.map_or_else(|| place.clone(), Place::from))
+    }
+}
+
+/// A place as the value of a field.
+fn value_of(place: &Place) -> String {
+    match (&place.app, &place.team) {
+        (Some(app), _) => format!("app:{app}"),
+        (None, Some(team)) => format!("team:{team}"),
+        (None, None) => "cluster:".to_owned(),
+    }
+}
+
+fn place_of(value: &str) -> Answer<Place> {
+    match value.split_once(':') {
+        Some(("app", app)) => Ok(Place::app(app)),
+        Some(("team", team)) => Ok(Place::team(team)),
+        Some(("cluster", "")) => Ok(Place::CLUSTER),
+        _ => Err(Problem::invalid("choose where the role holds")),
+    }
+}
+
+pub(super) async fn show(me: Person) -> Page {
+    let client = &me.client;
+    let (mut accounts, teams, apps) = try_join!(client.accounts(), client.teams(), client.apps())?;
+    accounts.sort_by(|a, b| a.name.cmp(&b.name));
+    let of_teams = teams.iter().map(|team| Place::team(&team.name));
+    let of_apps = apps.iter().filter(|app| !app.is_system()).map(Place::from);
+    let places = of_teams.chain(of_apps).chain([Place::CLUSTER]);
+    let places = places.filter(|place| me.has(Role::Admin, place)).collect();
+    let is_cluster_admin = me.has(Role::Admin, &Place::CLUSTER);
+    page(&People {
+        me,
+        accounts,
+        teams,
+        apps,
+        places,
+        is_cluster_admin,
+    })
+}
+
+#[derive(Deserialize)]
+pub(super) struct NewRole {
+    name: String,
+    role: Role,
+    place: String,
+}
+
+impl NewRole {
+    fn grant(&self) -> Answer<Grant> {
+        Ok(Grant {
+            role: self.role,
+            place: place_of(&self.place)?,
+        })
+    }
+}
+
+/// Answers with the link for the person. Browsers send nothing behind `#`, so the invitation is in no log.
+pub(super) async fn invite(me: Person, Form(new): Form<NewRole>) -> Answer<String> {
+    let new = NewAccount {
+        grant: new.grant()?,
+        name: new.name,
+        is_service: false,
+    };
+    let issued = me.client.create_account(&new).await?;
+    let (url, name) = (me.site.url_of_part("dashboard"), segment(&issued.account));
+    Ok(format!(
+        "Send {} this link. It works once, within 7 days:\n{url}/sign-in#name={name}&invitation={}",
+        issued.account,
+        segment(&issued.secret)
+    ))
+}
+
+pub(super) async fn grant(me: Person, Form(new): Form<NewRole>) -> Answer<String> {
+    me.client.grant(&new.name, &new.grant()?).await?;
+    Ok(format!("{} is {} there now.", new.name, new.role))
+}
+
+pub(super) async fn revoke(me: Person, Form(old): Form<NewRole>) -> Answer<String> {
+    me.client.revoke(&old.name, &place_of(&old.place)?).await?;
+    Ok(format!("{} has lost the role.", old.name))
+}
+
+pub(super) async fn remove(me: Person, Form(Named { name }): Form<Named>) -> Answer<String> {
+    me.client.delete_account(&name).await?;
+    Ok(format!("{name} is removed."))
+}
+
+pub(super) async fn create_team(me: Person, Form(Named { name }): Form<Named>) -> Answer<String> {
+    let team = me
+        .client
+        .create_team(&Team {
+            name,
+            created_at: None,
+        })
+        .await?;
+    Ok(format!("Created the team {}.", team.name))
+}

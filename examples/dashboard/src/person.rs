@@ -1,0 +1,162 @@
+//! Who asks: the token in their cookie, the clients that show it, and what they may do.
+
+use std::{collections::HashMap, sync::Arc};
+
+use axum::{
+    extract::{FromRequestParts, OriginalUri, Path},
+    http::{HeaderMap, HeaderName, StatusCode, header, request::Parts},
+};
+use flynn_controller::{
+    http::{Client, Secret},
+    model::{App, Place, Rights, Role},
+};
+use flynn_discovery::http::Client as Http;
+use parking_lot::Mutex;
+
+use crate::{
+    Site,
+    problem::{Answer, Problem},
+};
+
+/// Somebody who is signed in. Their rights only decide what is offered; the API decides what is done.
+pub(crate) struct Person {
+    pub(crate) client: Client,
+    pub(crate) receiver: Http,
+    pub(crate) rights: Rights,
+    pub(crate) site: Arc<Site>,
+    /// The page that they asked for.
+    path: String,
+}
+
+impl Person {
+    pub(crate) fn develops(&self, app: &App) -> bool {
+        self.rights.role_for(app) >= Some(Role::Developer)
+    }
+
+    pub(crate) fn operates(&self, app: &App) -> bool {
+        self.rights.role_for(app) >= Some(Role::Operator)
+    }
+
+    pub(crate) fn has(&self, role: Role, place: &Place) -> bool {
+        self.rights.role_in(place) >= Some(role)
+    }
+
+    pub(crate) fn is_admin_anywhere(&self) -> bool {
+        let mut grants = self.rights.grants.iter().chain(&self.rights.scope);
+        grants.any(|grant| self.has(Role::Admin, &grant.place))
+    }
+
+    /// Has the page this name as a part of its path? Part 1 is the section, 3 an app's tab.
+    pub(crate) fn is_at(&self, part: usize, name: &str) -> bool {
+        let section = if part == 1 { "apps" } else { "" };
+        let at = self.path.split('/').nth(part).filter(|at| !at.is_empty());
+        at.unwrap_or(section) == name
+    }
+
+    /// Counts a log or a terminal of theirs as open, until the result is dropped.
+    pub(crate) fn open_stream(&self) -> Answer<Arc<()>> {
+        let mut open = self.site.streams.0.lock();
+        open.retain(|_, count| Arc::strong_count(count) > 1);
+        let count = open.entry(self.rights.name.clone()).or_default();
+        if Arc::strong_count(count) > MAX_STREAMS {
+            let why = format!("you have {MAX_STREAMS} logs and terminals open: close some");
+            return Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, why));
+        }
+        Ok(Arc::clone(count))
+    }
+}
+
+impl FromRequestParts<Arc<Site>> for Person {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, site: &Arc<Site>) -> Answer<Self> {
+        let session = Session::of(&parts.headers).ok_or_else(Problem::signed_out)?;
+        let http = |name| part(site, name, &parts.headers).with_key(session.token.clone());
+        let client = Client::over(http("controller"));
+        let uri = parts.extensions.get::<OriginalUri>();
+        Ok(Self {
+            rights: client.rights().await?,
+            client,
+            receiver: http("git").with_noun("receiver"),
+            site: Arc::clone(site),
+            path: uri.map_or("", |uri| uri.path()).to_owned(),
+        })
+    }
+}
+
+/// A person, and the app that the path names.
+pub(crate) struct OnApp(pub(crate) Person, pub(crate) App);
+
+impl FromRequestParts<Arc<Site>> for OnApp {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, site: &Arc<Site>) -> Answer<Self> {
+        let me = Person::from_request_parts(parts, site).await?;
+        let name = Path::<String>::from_request_parts(parts, site).await;
+        let app = me.client.app(&name.map_err(Problem::invalid)?).await?;
+        Ok(Self(me, app))
+    }
+}
+
+/// A client of a part of the platform. It names the browser's address, for the audit log and the limit on wrong passwords.
+pub(crate) fn part(site: &Site, name: &str, asked: &HeaderMap) -> Http {
+    let http = site
+        .router
+        .clone()
+        .with_host(&format!("{name}.{}", site.domain));
+    // The router wrote the last entry, and the browser any earlier ones.
+    let told = asked.get_all(FORWARDED_FOR).iter().next_back();
+    let browser = told.and_then(|told| told.to_str().ok()?.rsplit(',').next()?.trim().parse().ok());
+    match browser {
+        Some(browser) => http.with_header(FORWARDED_FOR, browser),
+        None => http,
+    }
+}
+
+/// What the cookie holds.
+pub(crate) struct Session {
+    pub(crate) token: Secret,
+    /// The token was given for a password, and ends at sign-out. One that was pasted is in use elsewhere.
+    pub(crate) is_login: bool,
+}
+
+impl Session {
+    pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
+        let lines = headers.get_all(header::COOKIE).iter();
+        let mut cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        // As bytes: apps of the same domain can add cookies that are not text.
+        let value = cookies.find_map(|it| it.trim_ascii().strip_prefix(COOKIE.as_bytes()))?;
+        let (kind, token) = str::from_utf8(value).ok()?.split_once('.')?;
+        let token = String::from_utf8(hex::decode(token).ok()?).ok()?;
+        Some(Self {
+            token: Secret::new(token),
+            is_login: kind == "login",
+        })
+    }
+
+    /// The `Set-Cookie` that begins it. A pasted key is forgotten when the browser closes.
+    pub(crate) fn cookie(&self) -> String {
+        let token = hex::encode(self.token.expose());
+        match self.is_login {
+            true => format!("{COOKIE}login.{token}; {ATTRIBUTES}; Max-Age={LOGIN_SECONDS}"),
+            false => format!("{COOKIE}key.{token}; {ATTRIBUTES}"),
+        }
+    }
+
+    /// The `Set-Cookie` that ends it.
+    pub(crate) fn no_cookie() -> String {
+        format!("{COOKIE}; {ATTRIBUTES}; Max-Age=0")
+    }
+}
+
+/// The open logs and terminals of each account: as many as there are clones of its count.
+#[derive(Debug, Default)]
+pub(crate) struct Streams(Mutex<HashMap<String, Arc<()>>>);
+
+/// With this prefix, browsers let no other host of the domain set the cookie.
+const COOKIE: &str = "__Host-flynn=";
+const ATTRIBUTES: &str = "Path=/; Secure; HttpOnly; SameSite=Lax";
+const LOGIN_SECONDS: u32 = 30 * 24 * 60 * 60;
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+/// How many logs and terminals an account may have open at one copy of the dashboard.
+const MAX_STREAMS: usize = 32;

@@ -35,8 +35,8 @@ CARGO_TARGET_DIR ?= $(CURDIR)/target
 export CARGO_TARGET_DIR
 # Links the RocksDB that .ci/rocksdb compiled once, unless the caller brought one.
 ROCKSDB = export ROCKSDB_LIB_DIR="$${ROCKSDB_LIB_DIR:-$$(.ci/rocksdb '$(CACHE)/rocksdb')}" ROCKSDB_STATIC=1
-# The platform, the command flynn, sdutil, the jobs' shim and flynn-discoverd.
-BUILD = cargo build --locked -p flynn-distribution -p flynn-controller -p flynn-sdutil -p flynn-host -p flynn-discovery --features flynn-controller/cli,flynn-host/docker,flynn-discovery/discoverd
+# The platform, its dashboard, the command flynn, sdutil, the jobs' shim and flynn-discoverd.
+BUILD = cargo build --locked -p flynn-distribution -p flynn-dashboard -p flynn-controller -p flynn-sdutil -p flynn-host -p flynn-discovery --features flynn-controller/cli,flynn-host/docker,flynn-discovery/discoverd
 STARTED = export FLYNN_BUILD_STARTED=$$(date +%s.%N)
 
 .PHONY: help demo stop test upgrade-test soak sim mutants check bench build package clean

@@ -154,6 +154,16 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
     if has_users {
         routers_answer(&cluster, limit).await?;
         note("The platform is up.");
+        if steps.iter().any(|step| step.id() == "dashboard-route") {
+            let port = match options.https_port {
+                443 => String::new(),
+                port => format!(":{port}"),
+            };
+            let domain = &options.domain;
+            note(&format!(
+                "Its dashboard is at https://dashboard.{domain}{port}"
+            ));
+        }
         if key.is_none() {
             note("Users' keys are valid as before. If they are lost, add --new-key.");
         }

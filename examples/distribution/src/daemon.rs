@@ -474,6 +474,7 @@ fn ports_of_routes(backend: Arc<dyn Backend>) -> impl Stream<Item = BTreeSet<u16
 fn binaries(bin_dir: &Path) -> Vec<PathBuf> {
     let names = [
         "controller",
+        "dashboard",
         "datastores",
         "host",
         "receive",

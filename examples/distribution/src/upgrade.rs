@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use flynn_controller::{
-    Platform,
+    Error, Platform,
     bootstrap::{Bootstrap, Step},
     model::{App, ScaleRequest},
     reconcile::META_APP,
@@ -226,9 +226,11 @@ async fn renew_platform(operator: &Operator) -> Result<()> {
         PATIENCE,
     );
     let renewed = async {
-        let mut is_whole = true;
+        let mut left_out: Vec<&str> = Vec::new();
         for step in &steps {
-            if !renewing.knows(step) {
+            // A user's app that has the name of a new part must not get the part's route.
+            let is_of_left_out = left_out.iter().any(|id| step.id() == format!("{id}-route"));
+            if is_of_left_out || !renewing.knows(step) {
                 continue;
             }
             let app = platform.app(step.id()).await.ok().filter(App::is_system);
@@ -238,9 +240,9 @@ async fn renew_platform(operator: &Operator) -> Result<()> {
             };
             match renewing.step(step).await {
                 // The others do not depend on it.
-                Err(why @ flynn_controller::Error::Invalid { .. }) => {
+                Err(why @ (Error::Invalid { .. } | Error::DuplicateRoute { .. })) => {
                     note(&format!("{}: {why}", step.id()));
-                    is_whole = false;
+                    left_out.push(step.id());
                 }
                 done => drop(done.with_context(|| format!("step {}", step.id()))?),
             }
@@ -255,7 +257,7 @@ async fn renew_platform(operator: &Operator) -> Result<()> {
             }
         }
         ensure!(
-            is_whole,
+            left_out.is_empty(),
             "the platform runs {RELEASE}, without what could not be added: do what is said above, then type this again"
         );
         Ok(())

@@ -78,7 +78,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app(
     let told = String::from_utf8_lossy(&made.stdout);
     says(
         &told,
-        &["apps: 9", "slugs: 1, images: 1, volumes: 1, databases: 2;"],
+        &["apps: 10", "slugs: 1, images: 1, volumes: 1, databases: 2;"],
     )?;
     // What is new in the store must be given a class.
     ensure!(made.stderr.is_empty(), "{made:?}");
@@ -131,7 +131,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app(
     let restored = checked(restored, "restore")?;
     says(
         &String::from_utf8(restored.stdout)?,
-        &["apps: 9", "slugs: 1, images: 1, volumes: 1, databases: 2;"],
+        &["apps: 10", "slugs: 1, images: 1, volumes: 1, databases: 2;"],
     )?;
     let answers = |version: &str| {
         let (status, body) = new.get("diary", "/")?;

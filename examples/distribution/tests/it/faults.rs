@@ -204,7 +204,7 @@ fn a_truncated_raft_log_is_told_and_the_member_joins_anew(_: &Shared) -> Result<
         cluster
             .flynn_json(&["apps"])?
             .as_array()
-            .is_some_and(|apps| apps.len() == 8),
+            .is_some_and(|apps| apps.len() == 9),
         "apps are missing"
     );
     Ok(())

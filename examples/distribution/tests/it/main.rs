@@ -10,6 +10,7 @@ mod backup;
 mod blobs;
 mod builds;
 mod certificates;
+mod dashboard;
 mod databases;
 mod drains;
 mod faults;
@@ -62,6 +63,7 @@ fn main() -> ExitCode {
         alerts::SCENARIOS,
         certificates::SCENARIOS,
         terminal::SCENARIOS,
+        dashboard::SCENARIOS,
         platform::SCENARIOS,
         operators::SCENARIOS,
         faults::SCENARIOS,

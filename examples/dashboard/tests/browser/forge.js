@@ -15,7 +15,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         pass
 print('listening on port', os.environ['PORT'], flush=True)
 print('<script>alert("markup in a log is only text")</script>', flush=True)
-http.server.ThreadingHTTPServer(('0.0.0.0', int(os.environ['PORT'])), Handler).serve_forever()
+# Not 0.0.0.0: a job of another cluster on this machine may have the same port, at another address.
+http.server.ThreadingHTTPServer((os.environ['EXTERNAL_IP'], int(os.environ['PORT'])), Handler).serve_forever()
 `;
 
 // Resolves to the server, and the repository's URL.

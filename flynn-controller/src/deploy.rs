@@ -21,9 +21,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::strategy::STRATEGIES;
 pub(crate) use self::{
     observe::{JobFailure, Observed, observe},
-    strategy::{CANARY, DeployStrategy, STRATEGIES},
+    strategy::{CANARY, DeployStrategy},
 };
 use crate::model::{Counts, ProcessType};
 

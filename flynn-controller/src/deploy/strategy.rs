@@ -41,7 +41,7 @@ impl DeployStrategy {
 }
 
 /// The names of the strategies.
-pub(crate) const STRATEGIES: [&str; 5] = [
+pub const STRATEGIES: [&str; 5] = [
     "all-at-once",
     "one-by-one",
     "one-down-one-up",

@@ -449,10 +449,29 @@ impl Keeper {
                 },
                 event = next(events) => self.view.apply(event?),
             }
-            if self.next_step() != Step::Be(role.clone()) {
+            if !self.is_still_due(&role) {
                 self.local.forget();
                 return Ok(());
             }
+        }
+    }
+
+    /// A join goes on when another member has joined meanwhile: beginning anew would copy all data again.
+    fn is_still_due(&self, role: &Role) -> bool {
+        match (role, self.next_step()) {
+            (
+                Role::Join {
+                    primary,
+                    upstream,
+                    failures: 0,
+                },
+                Step::Be(Role::Join {
+                    primary: due,
+                    failures: 0,
+                    ..
+                }),
+            ) => *primary == due && self.view.peers.contains_key(upstream),
+            (role, due) => due == Step::Be(role.clone()),
         }
     }
 

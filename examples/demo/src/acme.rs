@@ -4,6 +4,7 @@
 use std::{env, fs, path::PathBuf, process::Stdio, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use flynn_distribution::components::scheduler::LOST_GRACE;
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
@@ -83,15 +84,19 @@ async fn start(bed: &mut Testbed, options: &Options, table: &mut Table) -> Resul
     table.seconds("builds_s", "two slugs built", builds);
 
     flynn(bed, &["-a", WEB, "resource", "add", "postgres"]).await?;
-    let databases = super::looking::flynn_json(bed, &["-a", WEB, "resource"]).await?;
-    let database = databases[0]["id"]
-        .as_str()
-        .context("a database has an id")?;
-    flynn(bed, &["-a", AUTH, "resource", "attach", database]).await?;
-    flynn(bed, &["-a", WEB, "run", "node", "load.js"]).await?;
-    for app in [AUTH, WEB] {
-        flynn(bed, &["-a", app, "scale", "web=2"]).await?;
-    }
+    let auth = async {
+        flynn(
+            bed,
+            &["-a", AUTH, "resource", "attach", "acme-web-postgres"],
+        )
+        .await?;
+        flynn(bed, &["-a", AUTH, "scale", "web=2"]).await
+    };
+    tokio::try_join!(
+        auth,
+        flynn(bed, &["-a", WEB, "run", "node", "load.js"]),
+        flynn(bed, &["-a", WEB, "scale", "web=2"]),
+    )?;
     let (addrs, host) = (bed.router_addrs(), host(bed));
     eventually(
         "the first correct answer",
@@ -188,9 +193,9 @@ async fn scale_out_and_in(bed: &Testbed, table: &mut Table) -> Result<u64> {
 async fn shake(bed: &Testbed, table: &mut Table) -> Result<Vec<String>> {
     let mut shortfalls = Vec::new();
     let mut report = String::new();
-    let mut slowest = Duration::ZERO;
     for args in [
-        "run monkey gorilla split-brain one-way frozen --radius 67 --duration 6",
+        "run monkey --target acme-web",
+        "run gorilla split-brain one-way frozen --radius 67 --duration 7",
         "run latency full-disk clock parts --radius 100 --duration 4",
     ] {
         say(&format!("flynn-chaos {args}"));
@@ -209,10 +214,36 @@ async fn shake(bed: &Testbed, table: &mut Table) -> Result<Vec<String>> {
             if outcome["passed"] != true {
                 shortfalls.push(text.to_owned());
             }
-            if ["monkey", "gorilla"].contains(&outcome["fault"].as_str().unwrap_or_default()) {
-                let [noticed, back] = ["noticed_ms", "capacity_back_ms"]
-                    .map(|key| outcome[key].as_u64().unwrap_or(0));
-                slowest = slowest.max(Duration::from_millis(back.saturating_sub(noticed)));
+            let [noticed, back] = ["noticed_ms", "capacity_back_ms"]
+                .map(|key| outcome[key].as_u64().map(Duration::from_millis));
+            let replaced = back.map(|back| back.saturating_sub(noticed.unwrap_or_default()));
+            let since_known_dead = match (outcome["fault"].as_str(), replaced) {
+                (Some("monkey"), Some(took)) => {
+                    table.millis(
+                        "job_replaced_ms",
+                        "a job replaced, after its death was noticed",
+                        took,
+                    );
+                    took
+                }
+                // A host whose lease has ended may still come back. It counts as dead after the schedulers' grace.
+                (Some("gorilla"), Some(took)) => {
+                    table.millis(
+                        "zone_replaced_ms",
+                        "a zone's jobs replaced, after its lease ended",
+                        took,
+                    );
+                    table.millis(
+                        "zone_grace_ms",
+                        "  of this, the wait for it to come back",
+                        LOST_GRACE,
+                    );
+                    took.saturating_sub(LOST_GRACE)
+                }
+                _ => continue,
+            };
+            if since_known_dead > REPLACED_LIMIT {
+                shortfalls.push(format!("{SLOW}: dead jobs were replaced after {since_known_dead:?}, more than {REPLACED_LIMIT:?}"));
             }
         }
         let status = chaos.wait().await?;
@@ -222,16 +253,6 @@ async fn shake(bed: &Testbed, table: &mut Table) -> Result<Vec<String>> {
         }
     }
     fs::write(bed.dir().join("chaos.txt"), report)?;
-    table.millis(
-        "replaced_ms",
-        "dead jobs replaced, once known to be dead",
-        slowest,
-    );
-    if slowest > REPLACED_LIMIT {
-        shortfalls.push(format!(
-            "{SLOW}: dead jobs were replaced after {slowest:?}, more than {REPLACED_LIMIT:?}"
-        ));
-    }
     Ok(shortfalls)
 }
 

@@ -56,7 +56,7 @@ fn read(counters: &Counters) -> Metrics {
 }
 
 /// A host whose lease has ended gets this long to come back before its jobs are placed elsewhere.
-const LOST_GRACE: Duration = Duration::from_secs(1);
+pub const LOST_GRACE: Duration = Duration::from_secs(1);
 
 /// The job that this process is, as its host tells it: `host-job`.
 fn own_job() -> Option<JobId> {

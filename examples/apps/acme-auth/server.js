@@ -3,6 +3,7 @@ const http = require("node:http");
 const { read } = require("./database");
 
 async function answer(path, response) {
+  if (path === "/") return [200, (await read(response, "select count(*) as customers from customers"))[0]];
   const [, id] = path.match(/^\/customers\/(\w+)$/) ?? [];
   const [customer] = id ? await read(response, "select id, name from customers where id = $1", [id]) : [];
   return customer ? [200, customer] : [404, null];

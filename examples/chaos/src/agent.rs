@@ -25,6 +25,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use flynn_discovery::cli::program;
+use flynn_distribution::settings::Settings;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -42,6 +43,8 @@ use crate::{
 /// What an agent is told.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
+    /// The id of the host that is meant.
+    pub(crate) host: String,
     pub(crate) data_dir: PathBuf,
     pub(crate) task: Task,
 }
@@ -63,7 +66,11 @@ pub(crate) async fn run() -> Result<()> {
     let (shutdown, mut hangup) = (program::shutdown()?, signal(SignalKind::hangup())?);
     let mut input = BufReader::new(stdin()).lines();
     let order = input.next_line().await?.unwrap_or_default();
-    let Order { data_dir, task } = serde_json::from_str(&order)
+    let Order {
+        host,
+        data_dir,
+        task,
+    } = serde_json::from_str(&order)
         .context("this order is not understood: install the same release on all machines")?;
     let data_dir = fs::canonicalize(&data_dir).with_context(|| {
         format!(
@@ -71,6 +78,11 @@ pub(crate) async fn run() -> Result<()> {
             data_dir.display()
         )
     })?;
+    let id = Settings::load(&data_dir)?.id;
+    ensure!(
+        id.as_str() == host,
+        "the shell leads to {id}: let --shell lead to {{host}}"
+    );
     let (harm, limit) = match task {
         Task::Harm(harm, limit) => (harm, limit),
         Task::Watch => {

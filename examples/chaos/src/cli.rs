@@ -79,10 +79,10 @@ pub(crate) struct Options {
     /// Hit at most this share of the hosts, and of the jobs of any process type.
     #[arg(long, value_name = "PERCENT", default_value_t = 50, value_parser = clap::value_parser!(u8).range(1..=100))]
     pub(crate) radius: u8,
-    /// Let each fault last so long.
+    /// Let each fault last so long: 4 to 600.
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(4..=600))]
     pub(crate) duration: u64,
-    /// Delay requests so long in the fault `latency`.
+    /// Delay requests so long in the fault `latency`: at most 1500.
     #[arg(long, value_name = "MILLISECONDS", default_value_t = 300, value_parser = clap::value_parser!(u16).range(1..=1500))]
     pub(crate) delay: u16,
     /// Measure by asking for this URL, which must answer 200; may be repeated. The default is the first page of each app.
@@ -103,7 +103,7 @@ pub fn main() -> ExitCode {
 
 async fn command(cli: Cli) -> Result<ExitCode> {
     let connect = || -> Result<(Cluster, Client)> {
-        let config = Config::load(&Config::path()?)?;
+        let config = Config::of_user()?;
         let cluster = config.cluster(cli.cluster.as_deref())?;
         Ok((cluster.clone(), flynn_controller::cli::client(cluster)?))
     };

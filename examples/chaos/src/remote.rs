@@ -40,6 +40,8 @@ pub(crate) struct Shell {
 pub(crate) struct Remote {
     host: String,
     child: Child,
+    /// It has answered, so the shell works.
+    is_reached: bool,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
@@ -67,11 +69,16 @@ impl Remote {
         let mut remote = Self {
             host: host.to_owned(),
             child,
+            is_reached: false,
             lines: BufReader::new(stdout).lines(),
         };
         let data_dir = shell.data_dir.replace("{host}", host).into();
         remote
-            .send(&serde_json::to_string(&Order { data_dir, task })?)
+            .send(&serde_json::to_string(&Order {
+                host: host.to_owned(),
+                data_dir,
+                task,
+            })?)
             .await;
         Ok(remote)
     }
@@ -99,6 +106,7 @@ impl Remote {
         let reading = async {
             loop {
                 if let Some(value) = read(&self.line().await?) {
+                    self.is_reached = true;
                     return Ok(value);
                 }
             }
@@ -124,6 +132,10 @@ impl Remote {
         let said = said.lines().last().unwrap_or("the agent ended").trim();
         Err(match said.strip_prefix("flynn-chaos: ") {
             Some(why) => anyhow!("{}: {why}", self.host),
+            None if self.is_reached => anyhow!(
+                "the agent on {} was lost ({said}), and its fault may go on: restart that machine if `flynn doctor` finds it unwell",
+                self.host
+            ),
             None => anyhow!(
                 "flynn-chaos cannot be run on {} ({said}): say with --shell how to become root there",
                 self.host

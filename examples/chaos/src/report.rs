@@ -83,6 +83,9 @@ impl fmt::Display for Outcome {
         )?;
         let mut lines = Vec::new();
         match (self.capacity_back, self.noticed) {
+            _ if self.may_fail => {
+                write!(f, ", and they waited for up to {}", time(during.slowest))?
+            }
             _ if self.fault == Fault::Parts => {}
             (Some(Duration::ZERO), _) => write!(f, "; no capacity was lost")?,
             (Some(back), noticed) => {
@@ -91,7 +94,7 @@ impl fmt::Display for Outcome {
             }
             (None, _) => write!(f, "; capacity did not come back")?,
         }
-        for (heading, works) in [("Still worked", true), ("Did not work", false)] {
+        for (heading, works) in [("Still worked", true), ("No answer within 3 s", false)] {
             let names = self.works.iter().filter(|(_, it)| **it == works);
             let names: Vec<&str> = names.map(|(name, _)| name.as_str()).collect();
             if !names.is_empty() {

@@ -1,6 +1,9 @@
 //! One invocation of `run` or `schedule`: chooses experiments, and prints what they showed.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use anyhow::{Result, bail};
 use flynn_controller::{cli::config::Cluster, http::Client, model::Time};
@@ -63,6 +66,12 @@ impl<'a> Session<'a> {
             note(&format!("Would ask for {}", probe.url));
         }
         let (cell, planner) = self.survey(&probes).await?;
+        if !self.options.json {
+            line(&format!(
+                "{:12} {:14} {:18} VERDICT",
+                "FAULT", "TARGET", "HOSTS"
+            ));
+        }
         for fault in self.options.faults() {
             for plan in planner.plans(&cell, *fault) {
                 let (target, refusal) = (&plan.target, planner.check(&cell, &plan).err());
@@ -180,7 +189,10 @@ impl<'a> Session<'a> {
             return spared("its jobs or hosts changed just now".to_owned());
         };
         match planner.check(cell, &plan) {
-            Ok(()) => experiment.run(&plan).await.map(Ok),
+            Ok(()) => {
+                note(&format!("now     {} hits {}.", fault.name(), plan.target));
+                experiment.run(&plan).await.map(Ok)
+            }
             Err(why) => spared(why),
         }
     }
@@ -202,7 +214,25 @@ impl<'a> Session<'a> {
                 apps.insert(app.id, facts);
             }
             let radius = self.options.radius;
-            Ok((observer.cell, Planner { apps, radius }))
+            let (cell, planner) = (observer.cell, Planner { apps, radius });
+            let plans = self
+                .options
+                .faults()
+                .iter()
+                .flat_map(|fault| planner.plans(&cell, *fault));
+            let targets: BTreeSet<String> = plans.map(|plan| plan.target).collect();
+            if let Some(target) = self
+                .options
+                .target
+                .as_ref()
+                .filter(|it| !targets.contains(*it))
+            {
+                bail!(
+                    "{target} is no target of these faults: choose one of {}",
+                    Vec::from_iter(targets).join(", ")
+                );
+            }
+            Ok((cell, planner))
         })
         .await
     }

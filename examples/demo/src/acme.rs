@@ -289,7 +289,7 @@ pub(super) fn farewell(bed: &Testbed) -> Result<String> {
          \n    export FLYNNRC={rc} PATH={bin}:$PATH\
          \n    export {shell_name}='{shell}' {dir_name}='{dir}'\
          \n    flynn-chaos run --all --dry-run\
-         \n    flynn-chaos run gorilla --target b --radius 67\
+         \n    flynn-chaos run gorilla --target b\
          \n\
          \nthe dashboard: chromium --host-resolver-rules='MAP *.{domain} {addr}' https://dashboard.{domain}:{https}/\
          \nsign in with the `Key` in {rc}\

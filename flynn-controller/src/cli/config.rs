@@ -103,6 +103,21 @@ impl Config {
         Ok(Path::new(&home).join(".flynnrc"))
     }
 
+    /// The user's file, for talking to clusters. One without a key has `FLYNN_TOKEN`: a CI keeps its token in no file.
+    ///
+    /// # Errors
+    ///
+    /// As [`path`](Self::path) and [`load`](Self::load).
+    pub fn of_user() -> Result<Self> {
+        let mut config = Self::load(&Self::path()?)?;
+        if let Ok(token) = env::var("FLYNN_TOKEN") {
+            for cluster in config.clusters.iter_mut().filter(|it| it.key.is_empty()) {
+                token.trim().clone_into(&mut cluster.key);
+            }
+        }
+        Ok(config)
+    }
+
     /// Reads the file; one that does not exist is empty.
     ///
     /// # Errors

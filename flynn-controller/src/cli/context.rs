@@ -32,13 +32,7 @@ impl Context {
         cluster: Option<String>,
         format: Format,
     ) -> Result<Self> {
-        let mut config = Config::load(&Config::path()?)?;
-        // For a CI, which keeps its token in no file.
-        if let Ok(token) = std::env::var("FLYNN_TOKEN") {
-            for cluster in config.clusters.iter_mut().filter(|it| it.key.is_empty()) {
-                token.trim().clone_into(&mut cluster.key);
-            }
-        }
+        let config = Config::of_user()?;
         Ok(Self {
             app,
             cluster,

@@ -44,9 +44,9 @@ pub struct HttpPolicy {
 /// How long requests are held back. It ends by itself, so that an experiment that is forgotten slows nobody for ever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delay {
-    /// The time that each request waits.
+    /// The time that each request waits; at most two seconds count.
     pub ms: u16,
-    /// The end of the delay, in milliseconds since the Unix epoch.
+    /// The end of the delay, in milliseconds since the Unix epoch. Requests wait only in the hour before it.
     pub until_ms: u64,
 }
 
@@ -56,8 +56,9 @@ impl Delay {
     #[expect(clippy::disallowed_methods, reason = "its end is a time of day")]
     pub fn current(&self) -> Option<Duration> {
         let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        let is_on = since_epoch.is_ok_and(|now| now < Duration::from_millis(self.until_ms));
-        is_on.then(|| Duration::from_millis(self.ms.into()))
+        let left = Duration::from_millis(self.until_ms).checked_sub(since_epoch.ok()?)?;
+        // A request that waits keeps its connection, also when the client has gone.
+        (left <= Duration::from_secs(3600)).then(|| Duration::from_millis(self.ms.min(2000).into()))
     }
 }
 

@@ -205,8 +205,14 @@ async fn requests_are_delayed_until_the_delay_ends() {
         assert_eq!(get(&stage, "").await.status, 200);
         began.elapsed().as_millis()
     };
-    assert!(took(r#"{"delay":{"ms":300,"until_ms":99999999999999}}"#).await >= 300);
-    assert!(took(r#"{"delay":{"ms":60000,"until_ms":1}}"#).await < 60_000);
+    #[expect(clippy::disallowed_methods, reason = "the end is a time of day")]
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    let until_ms = u64::try_from(now.unwrap().as_millis()).unwrap() + 600_000;
+    let delay = format!(r#"{{"delay":{{"ms":300,"until_ms":{until_ms}}}}}"#);
+    assert!(took(&delay).await >= 300);
+    let current = |ms, until_ms| flynn_router::Delay { ms, until_ms }.current();
+    assert_eq!(current(u16::MAX, until_ms).unwrap().as_secs(), 2);
+    assert_eq!((current(300, 1), current(300, u64::MAX)), (None, None));
 }
 
 #[tokio::test]

@@ -49,8 +49,8 @@ impl Daemon {
         processes().filter_map(Self::of)
     }
 
-    /// A job can call itself `flynn-host daemon`, and its program must never be started as root. So a daemon is of our own user, is
-    /// no job, and has the settings of a host open.
+    /// Anybody can call a process `flynn-host daemon`, also one of a setuid program, and its variables must never be given to a
+    /// program of root. So a daemon runs that program, wholly as our own user, and holds the lock of its data directory.
     fn of(pid: i32) -> Option<Self> {
         let words = |file| -> Vec<OsString> {
             let text = read(pid, file);
@@ -64,22 +64,17 @@ impl Daemon {
         };
         let link = |name: &str| fs::read_link(format!("/proc/{pid}/{name}")).ok();
         let args = words("cmdline");
-        let is_daemon = Path::new(args.first()?).ends_with("flynn-host")
+        let program = link("exe")?;
+        // The name ends with " (deleted)" after a later release was installed.
+        let is_daemon = program.file_name()?.as_bytes().starts_with(b"flynn-host")
             && args.iter().any(|arg| arg == "daemon")
-            && fs::metadata(format!("/proc/{pid}")).ok()?.uid() == nix::unistd::geteuid().as_raw()
+            && is_ours(pid)
             && job_of(pid).is_none();
-        let open = is_daemon.then(|| fs::read_dir(format!("/proc/{pid}/fd")).ok())??;
-        let open = open.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
-        let mut dirs = open.filter_map(|file| {
-            let dir = file.parent()?;
-            (settings_path(dir) == file).then(|| dir.to_owned())
-        });
-        let data_dir = dirs.next()?;
+        let data_dir = is_daemon.then(|| locked_dir(pid))??;
         let start = match unit_of(pid) {
             Some(unit) => Start::Unit(unit),
             None => Start::Process {
-                // The file may have been replaced by a later release.
-                program: link("exe")?.with_file_name("flynn-host"),
+                program: program.with_file_name("flynn-host"),
                 args: args[1..].to_vec(),
                 env: words("environ"),
                 dir: link("cwd").filter(|dir| dir.is_dir())?,
@@ -162,6 +157,30 @@ impl Daemon {
     }
 }
 
+/// Are the real, effective, saved and file user of a process all our own?
+fn is_ours(pid: i32) -> bool {
+    let status = String::from_utf8_lossy(&read(pid, "status")).into_owned();
+    let users = status.lines().find_map(|line| line.strip_prefix("Uid:"));
+    let own = nix::unistd::geteuid().to_string();
+    users.is_some_and(|users| users.split_whitespace().all(|user| user == own))
+}
+
+/// The data directory whose settings a process has locked.
+fn locked_dir(pid: i32) -> Option<PathBuf> {
+    let inode = |path: &Path| fs::metadata(path).map(|it| (it.dev(), it.ino())).ok();
+    let mut open = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+    open.find_map(|descriptor| {
+        let file = fs::read_link(descriptor.path()).ok()?;
+        let dir = file.parent().filter(|dir| settings_path(dir) == file)?;
+        let info = read(pid, &format!("fdinfo/{}", descriptor.file_name().to_str()?));
+        let is_locked = info
+            .split(|byte| *byte == b'\n')
+            .any(|line| line.starts_with(b"lock:"));
+        // In another mount namespace, the same name is another file.
+        (is_locked && inode(&file)? == inode(&descriptor.path())?).then(|| dir.to_owned())
+    })
+}
+
 /// The unit of systemd whose main process this is.
 fn unit_of(pid: i32) -> Option<String> {
     let cgroups = String::from_utf8(read(pid, "cgroup")).ok()?;
@@ -194,4 +213,33 @@ fn start_unit(unit: &str, variables: &[(&str, String)]) -> Result<()> {
     let started = systemctl(&["daemon-reload"]).and_then(|()| systemctl(&["start", unit]));
     fs::remove_file(drop_in)?;
     systemctl(&["daemon-reload"]).and(started)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_that_only_looks_like_a_daemon_is_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().canonicalize().unwrap();
+        let program = dir.join("flynn-host");
+        output("cp", &["/bin/sh", program.to_str().unwrap()]).unwrap();
+        let settings = fs::File::create(settings_path(&dir)).unwrap();
+        let mut process = Command::new(program)
+            .args(["-c", "echo; read line", "daemon"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(settings.try_clone().unwrap())
+            .spawn()
+            .unwrap();
+        std::io::Read::read_exact(process.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+        let found = || Daemon::of(process.id().try_into().unwrap()).map(|it| it.data_dir);
+
+        assert_eq!(found(), None, "it does not hold the lock");
+        settings.lock().unwrap();
+        assert_eq!(found(), Some(dir));
+        process.kill().unwrap();
+        process.wait().unwrap();
+    }
 }

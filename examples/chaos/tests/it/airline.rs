@@ -43,13 +43,16 @@ async fn the_airline_scales_out_and_in_and_withstands_each_fault() {
         ("an hour ahead", "; 0 of "),
         (
             "of controller stopped",
-            "Did not work: starting a job, the API.",
+            "No answer within 3 s: starting a job, the API.",
         ),
-        ("of receive stopped", "Did not work: git's SSH login."),
-        ("of postgres stopped", "Did not work: acme-web."),
+        (
+            "of receive stopped",
+            "No answer within 3 s: git's SSH login.",
+        ),
+        ("of postgres stopped", "No answer within 3 s: acme-web."),
         (
             "of router stopped",
-            "Did not work: acme-web, git's SSH login, starting a job, the API.",
+            "No answer within 3 s: acme-web, git's SSH login, starting a job, the API.",
         ),
         ("of scheduler stopped", "Still worked: acme-web"),
         ("every host's daemon stopped", "starting a job, the API."),

@@ -65,6 +65,18 @@ async fn an_app_that_has_opted_out_is_spared(bed: &Testbed) {
         says(bed, &args, false, "because shop has opted out").await;
     }
     says(bed, "opt-in shop", true, "Faults may hit shop").await;
+    says(
+        bed,
+        "run monkey --dry-run --target shpo",
+        false,
+        "choose one of shop",
+    )
+    .await;
+    let elsewhere = format!(
+        "run frozen --target host3 --radius 100 --data-dir {}",
+        bed.hosts()[0].data_dir.display()
+    );
+    says(bed, &elsewhere, false, "the shell leads to host1").await;
     says(bed, "run monkey --dry-run", true, "allowed").await;
     says(
         bed,

@@ -140,7 +140,14 @@ impl Bootstrap {
                 self.values.insert(id.clone(), key);
                 Ok("made".to_owned())
             }
-            Action::DeployApp(app) => self.deploy_app(app).await,
+            Action::DeployApp(app) => {
+                let done = self.deploy_app(app).await?;
+                // The app may have a secret from an interrupted bootstrap. Later apps that share it must get the same.
+                if let Some(release) = deployed(&self.platform, &app.id).await? {
+                    manifest::learn(&json!(app.env), &json!(release.env), &mut self.values);
+                }
+                Ok(done)
+            }
             Action::WaitJobs { .. } => self.wait_jobs().await,
             Action::AddProvider { name, url, .. } => {
                 let provider = Provider {

@@ -20,5 +20,8 @@ pub use server::Server;
 /// What a connection of attached standard streams speaks after its upgrade: see [`attach`].
 pub const ATTACH_PROTOCOL: &str = "flynn-attach/0";
 
+/// The header in which the dashboard shows its secret: see [`Server::with_dashboard`].
+pub const DASHBOARD_HEADER: http::HeaderName = http::HeaderName::from_static("flynn-dashboard");
+
 /// The header in which the receiver names a pusher, whose rights it then has.
 const PUSHER_HEADER: http::HeaderName = http::HeaderName::from_static("flynn-pusher");

@@ -53,6 +53,8 @@ pub struct Server {
     changes: Arc<callers::Throttle>,
     /// How many logins have failed.
     failures: Arc<callers::Throttle>,
+    /// The secret that only the dashboard has.
+    dashboard: Option<super::Secret>,
 }
 
 impl fmt::Debug for Server {
@@ -74,7 +76,15 @@ impl Server {
             attached: Arc::default(),
             changes: Arc::new(callers::Throttle::of_changes()),
             failures: Arc::new(callers::Throttle::of_failures()),
+            dashboard: None,
         }
+    }
+
+    /// Believes a client that shows this secret about the address of its browser. The secret gives no role.
+    #[must_use]
+    pub fn with_dashboard(mut self, secret: super::Secret) -> Self {
+        self.dashboard = Some(secret).filter(|secret| !secret.expose().is_empty());
+        self
     }
 
     /// The routes.

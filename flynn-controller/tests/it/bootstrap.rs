@@ -53,6 +53,8 @@ async fn a_repeated_bootstrap_replaces_no_key_in_use_unless_it_is_told_to() {
         caller.map(|caller| caller.name().to_owned())
     };
     assert_eq!(second.get("admin-key"), None);
+    // Later steps get the values that an earlier app has.
+    assert_eq!(second["part-key"], first["part-key"]);
     assert_eq!(holder(&first["admin-key"]).await.as_deref(), Some("admin"));
 
     let third = run(start(&world, "80").with_new_keys()).await.unwrap();

@@ -19,7 +19,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{For, Object, Problem, Server};
-use crate::{Result, auth::Caller, http::PUSHER_HEADER, model::Login};
+use crate::{
+    Result,
+    auth::Caller,
+    http::{DASHBOARD_HEADER, PUSHER_HEADER, Secret},
+    model::Login,
+};
 
 /// How many changes an account may ask one controller for in a day. More would soon push all else out of the audit log.
 const MAX_CHANGES: u32 = 10_000;
@@ -57,7 +62,8 @@ pub(super) async fn authenticate(
             ));
         }
         let action = format!("{} {path}", request.method());
-        platform = platform.audited(&action, caller.credential(), addresses(&request));
+        let from = addresses(&request, server.dashboard.as_ref());
+        platform = platform.audited(&action, caller.credential(), from);
     }
     request.extensions_mut().insert(For(platform.clone()));
     let response = next.run(request).await;
@@ -95,7 +101,7 @@ async fn caller(server: &Server, headers: &HeaderMap) -> Result<Option<Caller>> 
 }
 
 pub(in crate::http) async fn login(State(server): State<Server>, request: Request) -> Response {
-    let from = addresses(&request);
+    let from = addresses(&request, server.dashboard.as_ref());
     let Object(login) = match Object::<Login>::from_request(request, &()).await {
         Ok(login) => login,
         Err(failure) => return failure.into_response(),
@@ -144,16 +150,21 @@ fn too_many(why: String) -> Response {
 
 /// The client's address as the router tells it, then the address that the connection has. Clients write the earlier entries.
 ///
-/// One client is believed about whom it asks for: a program at the router's own address, such as the dashboard. That program could
-/// as well connect here, and say the same. Otherwise a stranger's wrong passwords would lock everybody out of the dashboard.
-fn addresses(request: &Request) -> Vec<IpAddr> {
+/// Only the dashboard is believed about one more entry, or a stranger's wrong passwords would lock everybody out of it.
+/// It must show its secret: users' jobs have the same address.
+fn addresses(request: &Request, dashboard: Option<&Secret>) -> Vec<IpAddr> {
+    let shown = request.headers().get(DASHBOARD_HEADER);
+    let shown = shown.and_then(|value| value.to_str().ok()).map(Secret::new);
+    let is_dashboard = dashboard
+        .zip(shown)
+        .is_some_and(|(ours, shown)| ours.matches(&shown));
     let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
     let peer = peer.map(|peer| peer.ip());
     let told = request.headers().get_all("x-forwarded-for").iter();
     let told = told.flat_map(|value| value.to_str().unwrap_or_default().split(','));
     let mut told = told.rev().map(|it| it.trim().parse::<IpAddr>().ok());
     let client = match told.next().flatten() {
-        Some(client) if Some(client) == peer => told.next().flatten().or(peer),
+        client if is_dashboard => told.next().flatten().or(client),
         client => client,
     };
     client.into_iter().chain(peer).collect()
@@ -214,17 +225,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_program_beside_the_router_names_its_client() {
-        for (told, client) in [
-            ("203.0.113.9, 10.0.0.1", "203.0.113.9"),
-            ("203.0.113.9, 198.51.100.7", "198.51.100.7"),
-            ("203.0.113.9, 10.0.0.1, 10.0.0.1", "10.0.0.1"),
-            ("10.0.0.1", "10.0.0.1"),
+    fn only_the_dashboard_names_its_client() {
+        let secret = Secret::new("right");
+        for (told, shown, client) in [
+            ("203.0.113.9, 10.0.0.1", Some("right"), "203.0.113.9"),
+            ("203.0.113.9, 10.0.0.1", Some("guessed"), "10.0.0.1"),
+            ("203.0.113.9, 10.0.0.1", None, "10.0.0.1"),
+            ("203.0.113.9, 10.0.0.2, 10.0.0.1", Some("right"), "10.0.0.2"),
+            ("10.0.0.1", Some("right"), "10.0.0.1"),
         ] {
             let router = ConnectInfo(SocketAddr::from(([10, 0, 0, 1], 4711)));
-            let request = Request::get("/").header("x-forwarded-for", told);
+            let mut request = Request::get("/").header("x-forwarded-for", told);
+            if let Some(shown) = shown {
+                request = request.header(DASHBOARD_HEADER, shown);
+            }
             let request = request.extension(router).body(Body::empty()).unwrap();
-            assert_eq!(addresses(&request)[0].to_string(), client, "{told}");
+            let believed = addresses(&request, Some(&secret))[0];
+            assert_eq!(believed.to_string(), client, "{told} {shown:?}");
+            assert_eq!(addresses(&request, None)[0].to_string(), "10.0.0.1");
         }
     }
 

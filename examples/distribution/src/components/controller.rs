@@ -7,7 +7,7 @@ use flynn_controller::{
     Controller, Platform,
     alert::NetworkCourier,
     auth::BackendKeys,
-    http::{Routers, Server},
+    http::{Routers, Secret, Server},
 };
 use flynn_discovery::{Backend, cli::program, http::serve};
 use flynn_router::{DiscoveryRouteStore, Domain, acme::Acme};
@@ -42,7 +42,10 @@ pub async fn main() -> Result<()> {
         }
     }
     let keys = BackendKeys::follow(member.backend);
-    let server = Server::new(platform.clone(), Arc::new(keys));
+    let mut server = Server::new(platform.clone(), Arc::new(keys));
+    if let Ok(secret) = env::var("DASHBOARD_SECRET") {
+        server = server.with_dashboard(Secret::new(secret));
+    }
     let controller = Controller::new(platform).start();
     // One of all controllers works, and the others wait until it is gone.
     let acme = acme.map(|acme| tokio::spawn(acme.run()));

@@ -6,7 +6,7 @@ mod git;
 mod upload;
 pub(crate) mod webhook;
 
-use std::{collections::HashSet, sync::Arc};
+use std::{collections::HashMap, sync::Arc};
 
 use axum::{
     Router,
@@ -29,8 +29,8 @@ use crate::{push::Pushes, registry::Registry, ssh::Pusher};
 pub(crate) struct Api {
     pub(crate) pushes: Arc<Pushes>,
     pub(crate) registry: Option<Registry>,
-    /// Apps whose webhook was called and that wait for their turn, by id.
-    pub(crate) waiting: Mutex<HashSet<String>>,
+    /// Apps whose webhook was called and that wait for their turn, by id; with the person who asked for the build, if one did.
+    pub(crate) waiting: Mutex<HashMap<String, Option<Pusher>>>,
     /// A permit for each byte that calls of webhooks may hold in memory.
     pub(crate) buffered: Semaphore,
     /// Cancelled when the receiver shuts down.

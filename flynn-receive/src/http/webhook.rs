@@ -101,7 +101,7 @@ pub(super) async fn show(
     })))
 }
 
-/// Sets what is deployed, with a new secret.
+/// Sets what is deployed, with a new secret. A change of the branch alone keeps the secret, which the forge has.
 pub(super) async fn set(
     Extension(pusher): Extension<Pusher>,
     Path(name): Path<String>,
@@ -111,13 +111,17 @@ pub(super) async fn set(
         let why = "must be a URL that begins with https://";
         return Err(Failure::validation("repository", why).into_response());
     }
+    let mut app = app(&pusher, &name).await?;
+    let secret = match Webhook::of(&app) {
+        Some(old) if old.repository == new.repository && old.branch != new.branch => old.secret,
+        _ => uuid::Uuid::new_v4().simple().to_string(),
+    };
     let new = Webhook {
-        secret: uuid::Uuid::new_v4().simple().to_string(),
+        secret,
         output: String::new(),
         is_building: false,
         ..new
     };
-    let mut app = app(&pusher, &name).await?;
     let json = serde_json::to_string(&new).expect("it is JSON");
     app.meta.insert(App::WEBHOOK.to_owned(), json);
     let changed = controller(&pusher).set_meta(&app.id, &app.meta).await;
@@ -135,7 +139,7 @@ pub(super) async fn remove(
     changed.map(drop).map_err(refuse)
 }
 
-/// Deploys the branch now, as a call of the webhook would. The answer comes at once; the build goes on.
+/// Deploys the branch now, with the rights of the caller. The answer comes at once; the build goes on.
 pub(super) async fn deploy(
     State(api): State<Arc<Api>>,
     Extension(pusher): Extension<Pusher>,
@@ -149,11 +153,15 @@ pub(super) async fn deploy(
         );
         return Err(Failure::new(StatusCode::CONFLICT, "webhook", why).into_response());
     };
-    // The build is recorded as the webhook's; this records who asked for it.
     let what = format!("deploy branch {}", webhook.branch);
     let noted = controller(&pusher).note_push(&app.id, &Push { what }).await;
     noted.map_err(refuse)?;
-    begin(&api, app, webhook).map_err(|error| {
+    // Somebody else may have chosen the repository, so its `flynn.toml` must not raise limits.
+    let pusher = Pusher {
+        may_set_limits: false,
+        ..pusher
+    };
+    begin(&api, app, Some(pusher)).map_err(|error| {
         let why = format!("the receiver's disk takes nothing ({error}): try again");
         Failure::unavailable(why).into_response()
     })
@@ -211,7 +219,7 @@ pub(super) async fn called(
         "{branch} is deployed now; `flynn -a {} webhook` shows how it goes\n",
         app.name
     );
-    if let Err(error) = begin(&api, app, webhook) {
+    if let Err(error) = begin(&api, app, None) {
         warn!(%error, "a webhook's build could not be promised");
         return later("the receiver's disk takes nothing");
     }
@@ -245,9 +253,8 @@ pub(crate) async fn resume(api: Arc<Api>) {
                 app => break app.ok(),
             }
         };
-        let webhook = app.as_ref().and_then(Webhook::of);
-        let begun = match app.zip(webhook) {
-            Some((app, webhook)) => begin(&api, app, webhook),
+        let begun = match app {
+            Some(app) => begin(&api, app, None),
             None => std::fs::remove_file(api.pushes.repositories.promise_of(&id)),
         };
         if let Err(error) = begun {
@@ -257,21 +264,24 @@ pub(crate) async fn resume(api: Arc<Api>) {
 }
 
 /// Promises a build, so that the next receiver here goes on with it if this one stops, and begins it.
-fn begin(api: &Arc<Api>, app: App, webhook: Webhook) -> io::Result<()> {
+///
+/// The build has the rights of `asker`, or else those of the webhook's owner.
+fn begin(api: &Arc<Api>, app: App, asker: Option<Pusher>) -> io::Result<()> {
     let mut waiting = api.waiting.lock();
-    // One that waits will take the branch as it is then.
-    if waiting.contains(&app.id) {
+    // One that waits will take the webhook and the branch as they are then.
+    if let Some(earlier) = waiting.get_mut(&app.id) {
+        *earlier = asker.or_else(|| earlier.take());
         return Ok(());
     }
     std::fs::write(api.pushes.repositories.promise_of(&app.id), "")?;
-    waiting.insert(app.id.clone());
+    waiting.insert(app.id.clone(), asker);
     let working = Arc::clone(api);
     api.tasks.spawn(async move {
-        if let Err(error) = build(&working, &app, &webhook).await {
+        if let Err(error) = build(&working, &app).await {
             warn!(app = app.name, %error, "what a webhook's build writes is lost");
         }
         let waiting = working.waiting.lock();
-        if !working.closing.is_cancelled() && !waiting.contains(&app.id) {
+        if !working.closing.is_cancelled() && !waiting.contains_key(&app.id) {
             let _ = std::fs::remove_file(working.pushes.repositories.promise_of(&app.id));
         }
     });
@@ -279,7 +289,7 @@ fn begin(api: &Arc<Api>, app: App, webhook: Webhook) -> io::Result<()> {
 }
 
 /// Deploys the branch as it is now, and keeps what that writes.
-async fn build(api: &Api, app: &App, webhook: &Webhook) -> Result<()> {
+async fn build(api: &Api, app: &App) -> Result<()> {
     let failed = || Error::storage("keep the output of a build");
     let pipeline = &api.pushes.pipeline;
     let pusher = pipeline.webhook_of(app);
@@ -287,26 +297,32 @@ async fn build(api: &Api, app: &App, webhook: &Webhook) -> Result<()> {
         turn = pipeline.next_turn(app, &pusher) => Some(turn),
         () = api.closing.cancelled() => None,
     };
-    api.waiting.lock().remove(&app.id);
-    let Some(turn) = turn else { return Ok(()) };
+    let asker = api.waiting.lock().remove(&app.id).flatten();
+    let Some(mut turn) = turn else { return Ok(()) };
+    turn.pusher = asker.unwrap_or(pusher);
     let log = api.pushes.repositories.log_of(&app.id);
     let mut log = fs::File::create(log).await.map_err(failed())?;
     let (console, mut written) = Console::new();
     let working = async {
-        let Webhook {
-            repository, branch, ..
-        } = webhook;
-        console
-            .line(format!("-----> {}: fetching {branch}...", Time::now()))
-            .await;
         let work = async {
+            // The webhook may have been changed or removed while this build waited.
+            turn.app = pipeline.app(&app.id).await?;
+            let Some(Webhook {
+                repository, branch, ..
+            }) = Webhook::of(&turn.app)
+            else {
+                return Ok(());
+            };
+            console
+                .line(format!("-----> {}: fetching {branch}...", Time::now()))
+                .await;
             let source = api.pushes.repositories.scratch("source")?;
             let source = source.path();
             let limits = api.pushes.source_limits;
             let repositories = &api.pushes.repositories;
-            let is_of_account = app.meta.contains_key(App::WEBHOOK_OWNER);
+            let is_of_account = turn.app.meta.contains_key(App::WEBHOOK_OWNER);
             let commit = repositories
-                .fetch((repository, branch), is_of_account, source, limits)
+                .fetch((&repository, &branch), is_of_account, source, limits)
                 .await?;
             pipeline
                 .deploy(&turn, source, Some(&commit), &console, &api.closing)

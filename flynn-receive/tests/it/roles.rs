@@ -10,7 +10,11 @@ use flynn_discovery::http::Client as Http;
 use http::{HeaderMap, Method, header};
 use serde_json::{Value, json};
 
-use crate::{tiny::Tiny, town::eventually, webhooks::call};
+use crate::{
+    tiny::Tiny,
+    town::eventually,
+    webhooks::{call, serve_repository},
+};
 
 /// A person with a role for one app, and the SSH key of the checkout. Returns their token.
 async fn person(tiny: &mut Tiny, name: &str, role: Role, app: &str) -> String {
@@ -178,4 +182,28 @@ async fn a_developer_has_nothing_fetched_from_the_receivers_own_machine() {
         shown.to_string().contains("own machine")
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_webhooks_branch_is_deployed_with_the_rights_of_who_asks_for_it() {
+    let mut tiny = Tiny::new().await;
+    let stop = tokio_util::sync::CancellationToken::new();
+    let _stop = stop.clone().drop_guard();
+    let repository = serve_repository(&tiny.checkout.dir, &stop).await;
+    let token = person(&mut tiny, "bob", Role::Developer, "tiny").await;
+    let http = Http::new(vec![format!("http://{}", tiny.checkout.http)]).unwrap();
+    let owner = http.clone().with_key(Secret::new(crate::town::ALICE));
+    let new = json!({"repository": repository, "branch": "main"});
+    let _: Value = owner.put("/apps/tiny/webhook", &new).await.unwrap();
+
+    let (bob, deploy) = (
+        http.with_key(Secret::new(token)),
+        "/apps/tiny/webhook/deploy",
+    );
+    let () = bob.post(deploy, &json!({})).await.unwrap();
+    eventually("the branch is deployed", async || {
+        tiny.release().await.is_some()
+    })
+    .await;
+    assert_eq!(tiny.release().await.unwrap().created_by, "bob");
 }

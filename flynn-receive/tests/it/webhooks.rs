@@ -189,3 +189,34 @@ async fn a_build_that_a_forge_was_promised_is_made_when_the_receiver_is_back() {
     eventually("the promise is kept", async || !promise.exists()).await;
     again.shut_down().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_build_that_waits_takes_the_webhook_as_it_is_at_its_turn() {
+    let slow = Slow::new().await;
+    let stop = CancellationToken::new();
+    let _stop = stop.clone().drop_guard();
+    let repository = serve_repository(&slow.tiny.checkout.dir, &stop).await;
+    let url = format!("http://{}", slow.tiny.checkout.http);
+    let http = Http::new(vec![url]).unwrap().with_key(Secret::new(ALICE));
+    let (path, deploy) = ("/apps/tiny/webhook", "/apps/tiny/webhook/deploy");
+    let set = async |repository: &str, branch: &str| {
+        let new = json!({ "repository": repository, "branch": branch });
+        http.put::<Value>(path, &new).await.unwrap()["secret"].clone()
+    };
+    let first = set("https://elsewhere.test/a.git", "other").await;
+    let mut secrets = Vec::new();
+    for branch in ["main", "second", "third"] {
+        secrets.push(set(&repository, branch).await);
+        let () = http.post(deploy, &json!({})).await.unwrap();
+        assert!(slow.is_running().await);
+    }
+    assert_ne!(secrets[0], first, "another repository gets a new secret");
+    assert_eq!(secrets[0], secrets[2], "another branch keeps the secret");
+
+    slow.release();
+    eventually("the last branch is fetched", async || {
+        let shown: Value = http.get(path).await.unwrap();
+        shown.to_string().contains("fetching third")
+    })
+    .await;
+}

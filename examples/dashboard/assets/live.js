@@ -47,6 +47,8 @@ async function refresh() {
     if (document.hidden) return;
     const answer = await fetch(location.href, { signal: AbortSignal.timeout(40_000) });
     if (answer.redirected) return location.assign(answer.url);
+    // The page that failed has its own header and scripts, so it is loaded whole.
+    if ('failed' in main.dataset && answer.status < 500) return location.reload();
     const page = parse(await answer.text());
     // An answer that was overtaken would turn the page back.
     if (mine !== newest) return;
@@ -88,7 +90,20 @@ function showIn(form, kind, text) {
   const answer = Object.assign(document.createElement('p'), { className: kind, textContent: text, role: 'alert' });
   answer.dataset.own = '';
   form.append(answer);
+  return answer;
 }
+
+// A secret goes after 30 seconds, and when the tab is hidden.
+function showBriefly(form, secret) {
+  if (document.hidden) return;
+  const shown = showIn(form, 'shown', secret);
+  setTimeout(() => shown.remove(), 30_000);
+  document.addEventListener('visibilitychange', () => shown.remove(), { once: true });
+}
+
+// A sign-out closes the logs and terminals of the other tabs, too. A pasted key stays valid, so the server does not end them.
+const signOuts = new BroadcastChannel('sign-out');
+signOuts.onmessage = () => location.assign('/sign-in');
 
 document.addEventListener('submit', async (event) => {
   const form = event.target;
@@ -104,10 +119,12 @@ document.addEventListener('submit', async (event) => {
   form.ariaBusy = 'true';
   try {
     const answer = await fetch(url, { method: 'POST', body });
+    if (answer.redirected && url === '/sign-out') signOuts.postMessage('');
     if (answer.redirected) return location.assign(answer.url);
     const text = await answer.text();
     if (!answer.ok) return showIn(form, 'error', text || `status ${answer.status}`);
-    if ('shows' in form.dataset) showIn(form, 'shown', text);
+    if (form.dataset.shows === 'briefly') showBriefly(form, text);
+    else if ('shows' in form.dataset) showIn(form, 'shown', text);
     else tell(text);
     await refresh();
     // Unless somebody has gone on typing.

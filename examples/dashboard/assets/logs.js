@@ -35,9 +35,12 @@
       // A hidden page draws nothing.
       if (waiting.length > MAX_LINES) waiting.shift();
     };
-    source.onerror = () => {
+    source.onerror = async () => {
       source.close();
       state.textContent = 'The log broke off, or was refused. Trying again…';
+      // An EventSource does not tell why. The page does: it leads to the sign-in when the session is over.
+      const page = await fetch(location.href, { signal: AbortSignal.timeout(10_000) }).catch(() => null);
+      if (page?.redirected) return location.assign(page.url);
       setTimeout(follow, 3000);
     };
   }

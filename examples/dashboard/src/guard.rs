@@ -10,8 +10,19 @@ use axum::{
 use crate::problem::Problem;
 
 /// Nothing from other hosts, no inline scripts, no frames.
-pub(crate) const POLICY: &str = "default-src 'none'; script-src 'self'; connect-src 'self'; img-src 'self'; \
-     form-action 'self'; base-uri 'none'; frame-ancestors 'none'; style-src 'self'";
+macro_rules! policy {
+    (styles: $styles:literal) => {
+        concat!(
+            "default-src 'none'; script-src 'self'; connect-src 'self'; img-src 'self'; style-src ",
+            $styles,
+            "; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+        )
+    };
+}
+
+const POLICY: &str = policy!(styles: "'self'");
+/// xterm.js writes style elements.
+pub(crate) const TERMINAL_POLICY: &str = policy!(styles: "'self' 'unsafe-inline'");
 
 /// Refuses changes and terminals that another page asks for, and gives each answer its protecting headers.
 pub(crate) async fn guard(request: Request, next: Next) -> Response {

@@ -25,7 +25,7 @@ use axum::{
     routing::{get, post},
 };
 use flynn_controller::{
-    http::Client,
+    http::{Client, ClientError},
     model::{App, DeploymentStatus, Release},
 };
 use flynn_discovery::http::read_body;
@@ -35,6 +35,7 @@ use tokio::time::timeout;
 
 use crate::{
     Site,
+    person::Person,
     problem::{Answer, Problem},
 };
 
@@ -81,7 +82,6 @@ pub(crate) fn routes() -> Router<Arc<Site>> {
         .route("/sign-in", get(sign_in::show).post(sign_in::with_password))
         .route("/sign-in/token", post(sign_in::with_token))
         .route("/sign-out", post(sign_in::sign_out))
-        .route("/ping", get(async || ()))
         .fallback(async || Problem::new(StatusCode::NOT_FOUND, "there is no such page"))
 }
 
@@ -142,22 +142,61 @@ async fn deploy_change(
     Ok(())
 }
 
-/// Does work of several steps to its end, even if the browser goes away. The browser waits only for a while.
-async fn to_the_end(work: impl Future<Output = Answer<String>> + Send + 'static) -> Answer<String> {
-    match timeout(BROWSER_WAITS, tokio::spawn(timeout(MAX_WORK, work))).await {
-        Ok(Ok(Ok(outcome))) => outcome,
-        Ok(_) => Err(Problem::new(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "the work broke off: try again",
-        )),
-        Err(_) => {
-            Ok("This takes longer, and goes on. The tab Deploy shows how it ends.".to_owned())
+/// Does work of several steps to its end, even if the browser goes away, and logs the outcome. The browser waits only for a while.
+async fn to_the_end(
+    me: &Person,
+    what: String,
+    work: impl Future<Output = Answer<String>> + Send + 'static,
+) -> Answer<String> {
+    let broke_off = || {
+        let why = "the change was not finished: see what is missing, and try again";
+        Problem::new(StatusCode::INTERNAL_SERVER_ERROR, why)
+    };
+    let (open, who) = (me.open_stream()?, me.rights.name.clone());
+    let task = tokio::spawn(async move {
+        let _while_open = open;
+        let outcome = timeout(MAX_WORK, work).await;
+        let outcome = outcome.unwrap_or_else(|_| Err(broke_off()));
+        match outcome.clone().map_err(Problem::into_sentence) {
+            Ok(_) => tracing::info!(who, what, "a change is done"),
+            Err(why) => tracing::warn!(who, what, why, "a change failed"),
         }
+        outcome
+    });
+    match timeout(BROWSER_WAITS, task).await {
+        Ok(outcome) => outcome.unwrap_or_else(|_| Err(broke_off())),
+        Err(_) => Ok(STILL_WORKING.to_owned()),
     }
 }
 
+/// Waits only briefly for a part that a page can do without: people must be able to scale and roll back while it is down.
+async fn briefly<T>(
+    part: &str,
+    answer: impl Future<Output = Result<T, ClientError>>,
+) -> Result<T, String> {
+    match timeout(PAGE_WAITS, answer).await {
+        Ok(answer) => answer.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("the {part} does not answer")),
+    }
+}
+
+const STILL_WORKING: &str = "This is not finished, and may still fail. Check the result here later; `flynn -a dashboard log` has the cause of a failure.";
+/// How many calls a list makes at once for its rows.
+const ASKED_AT_ONCE: usize = 4;
+const PAGE_WAITS: Duration = Duration::from_secs(2);
 /// Enough for a chain of certificates.
 const MAX_FORM_BYTES: usize = 128 << 10;
 const BROWSER_WAITS: Duration = Duration::from_secs(20);
 /// A deployment that is paused for longer is no longer waited for.
 const MAX_WORK: Duration = Duration::from_secs(60 * 60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_page_does_not_wait_for_a_silent_part() {
+        let silent = briefly::<()>("receiver", std::future::pending()).await;
+        assert_eq!(silent.unwrap_err(), "the receiver does not answer");
+    }
+}

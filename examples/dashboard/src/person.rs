@@ -7,7 +7,7 @@ use axum::{
     http::{HeaderMap, HeaderName, StatusCode, header, request::Parts},
 };
 use flynn_controller::{
-    http::{Client, Secret},
+    http::{Client, DASHBOARD_HEADER, Secret},
     model::{App, Place, Rights, Role},
 };
 use flynn_discovery::http::Client as Http;
@@ -53,13 +53,15 @@ impl Person {
         at.unwrap_or(section) == name
     }
 
-    /// Counts a log or a terminal of theirs as open, until the result is dropped.
+    /// Counts a log, a terminal or a slow change of theirs as open, until the result is dropped.
     pub(crate) fn open_stream(&self) -> Answer<Arc<()>> {
         let mut open = self.site.streams.0.lock();
         open.retain(|_, count| Arc::strong_count(count) > 1);
         let count = open.entry(self.rights.name.clone()).or_default();
         if Arc::strong_count(count) > MAX_STREAMS {
-            let why = format!("you have {MAX_STREAMS} logs and terminals open: close some");
+            let why = format!(
+                "you have {MAX_STREAMS} logs, terminals and unfinished changes: close some, or wait"
+            );
             return Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, why));
         }
         Ok(Arc::clone(count))
@@ -100,10 +102,11 @@ impl FromRequestParts<Arc<Site>> for OnApp {
 
 /// A client of a part of the platform. It names the browser's address, for the audit log and the limit on wrong passwords.
 pub(crate) fn part(site: &Site, name: &str, asked: &HeaderMap) -> Http {
-    let http = site
-        .router
-        .clone()
-        .with_host(&format!("{name}.{}", site.domain));
+    let host = format!("{name}.{}", site.domain);
+    let mut http = site.router.clone().with_host(&host);
+    if name == "controller" {
+        http = http.with_header(DASHBOARD_HEADER, site.secret.clone());
+    }
     // The router wrote the last entry, and the browser any earlier ones.
     let told = asked.get_all(FORWARDED_FOR).iter().next_back();
     let browser = told.and_then(|told| told.to_str().ok()?.rsplit(',').next()?.trim().parse().ok());
@@ -134,13 +137,14 @@ impl Session {
         })
     }
 
-    /// The `Set-Cookie` that begins it. A pasted key is forgotten when the browser closes.
+    /// The `Set-Cookie` that begins it.
     pub(crate) fn cookie(&self) -> String {
         let token = hex::encode(self.token.expose());
-        match self.is_login {
-            true => format!("{COOKIE}login.{token}; {ATTRIBUTES}; Max-Age={LOGIN_SECONDS}"),
-            false => format!("{COOKIE}key.{token}; {ATTRIBUTES}"),
-        }
+        let (kind, seconds) = match self.is_login {
+            true => ("login", LOGIN_SECONDS),
+            false => ("key", KEY_SECONDS),
+        };
+        format!("{COOKIE}{kind}.{token}; {ATTRIBUTES}; Max-Age={seconds}")
     }
 
     /// The `Set-Cookie` that ends it.
@@ -149,14 +153,16 @@ impl Session {
     }
 }
 
-/// The open logs and terminals of each account: as many as there are clones of its count.
+/// The open logs, terminals and slow changes of each account: as many as there are clones of its count.
 #[derive(Debug, Default)]
 pub(crate) struct Streams(Mutex<HashMap<String, Arc<()>>>);
 
 /// With this prefix, browsers let no other host of the domain set the cookie.
 const COOKIE: &str = "__Host-flynn=";
 const ATTRIBUTES: &str = "Path=/; Secure; HttpOnly; SameSite=Lax";
-const LOGIN_SECONDS: u32 = 30 * 24 * 60 * 60;
+const LOGIN_SECONDS: u32 = 12 * 60 * 60;
+/// Short, because a pasted key may be the cluster's.
+const KEY_SECONDS: u32 = 60 * 60;
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-/// How many logs and terminals an account may have open at one copy of the dashboard.
+/// How many logs, terminals and slow changes an account may have open at one copy of the dashboard.
 const MAX_STREAMS: usize = 32;

@@ -1,14 +1,16 @@
 //! An app at a glance: its load, its process types with their counts, and its jobs.
 
+use std::collections::BTreeSet;
+
 use askama::Template;
 use axum::response::Redirect;
 use flynn_controller::model::{
     Alert, App, Counts, Job, JobState, ProcessType, Release, ScaleRequest,
 };
-use futures::try_join;
+use futures::{join, try_join};
 use serde::Deserialize;
 
-use super::{Form, Named, Page, page, routes::Address};
+use super::{Form, Named, Page, briefly, page, routes::Address};
 use crate::{
     person::{OnApp, Person},
     problem::{Answer, Problem},
@@ -21,7 +23,8 @@ struct Overview {
     me: Person,
     app: App,
     addresses: Vec<Address>,
-    problems: Vec<Alert>,
+    /// Or why they are unknown.
+    problems: Result<Vec<Alert>, String>,
     /// A label and a figure each.
     figures: Vec<(&'static str, String)>,
     processes: Vec<Process>,
@@ -39,14 +42,28 @@ struct Process {
 
 pub(super) async fn show(OnApp(me, app): OnApp) -> Page {
     let client = &me.client;
-    let (mut jobs, releases, formations, routes, alerts, load) = try_join!(
-        client.jobs_with_usage(&app.id),
-        client.releases(&app.id),
-        client.formations(&app.id),
-        client.routes(&app.id),
-        client.alerts(&app.id),
-        client.load_of(&app.id),
-    )?;
+    let jobs = async {
+        // A host that is down does not tell what its jobs use.
+        match briefly("controller", client.jobs_with_usage(&app.id)).await {
+            Ok(jobs) => Ok(jobs),
+            Err(_) => client.jobs(&app.id).await,
+        }
+    };
+    let needed = async {
+        try_join!(
+            jobs,
+            client.releases(&app.id),
+            client.formations(&app.id),
+            client.routes(&app.id),
+        )
+    };
+    let (needed, alerts, load) = join!(
+        needed,
+        briefly("controller", client.alerts(&app.id)),
+        briefly("controller", client.load_of(&app.id)),
+    );
+    let (mut jobs, releases, formations, routes) = needed?;
+    let load = load.unwrap_or_default();
     jobs.retain(Job::is_active);
     jobs.sort_by(|a, b| {
         (&a.process_type, a.name.len(), &a.name).cmp(&(&b.process_type, b.name.len(), &b.name))
@@ -64,15 +81,13 @@ pub(super) async fn show(OnApp(me, app): OnApp) -> Page {
             .filter(|(name, _)| ProcessType::is_scaled(name))
             .map(|(name, process)| {
                 let count = counts.get(name).copied().unwrap_or(0);
-                let up = jobs
-                    .iter()
-                    .filter(|job| job.process_type == *name && job.state == JobState::Up);
+                let (up, wanted) = up_and_wanted(&jobs, name, count, process.omni);
                 Process {
                     name: name.clone(),
                     command: command(process),
                     is_omni: process.omni,
                     count,
-                    state: State::of_count(up.count(), count as usize),
+                    state: State::of_count(up, wanted),
                 }
             });
     let processes = processes.collect();
@@ -94,7 +109,7 @@ pub(super) async fn show(OnApp(me, app): OnApp) -> Page {
             .rev()
             .filter_map(|it| Address::of(&me.site, it))
             .collect(),
-        problems: alerts.problems,
+        problems: alerts.map(|alerts| alerts.problems),
         figures: figures
             .map(|(label, figure)| (label, figure.unwrap_or_else(|| "–".to_owned())))
             .into(),
@@ -104,6 +119,15 @@ pub(super) async fn show(OnApp(me, app): OnApp) -> Page {
         me,
         app,
     })
+}
+
+/// How many of an app's active jobs of one type are up, and how many should be. An omni type has its count on each host with a job of it.
+pub(super) fn up_and_wanted(jobs: &[Job], name: &str, count: u32, is_omni: bool) -> (usize, usize) {
+    let own = || jobs.iter().filter(|job| job.process_type == name);
+    let hosts: BTreeSet<_> = own().map(|job| &job.host_id).collect();
+    let times = if is_omni { hosts.len().max(1) } else { 1 };
+    let up = own().filter(|job| job.state == JobState::Up).count();
+    (up, count as usize * times)
 }
 
 /// The command as it is in the Procfile, without the script that builds put in front of it.
@@ -136,13 +160,11 @@ pub(super) async fn restart(
     OnApp(me, app): OnApp,
     Form(Named { name }): Form<Named>,
 ) -> Answer<String> {
-    let release = current(&app)?;
-    let formation = me.client.formation(&app.id, release).await?;
-    let mut counts = formation.unwrap_or_default().processes;
-    counts.retain(|known, _| *known == name);
     let request = ScaleRequest {
+        app: app.id.clone(),
+        release: current(&app)?.to_owned(),
         restart: vec![name.clone()],
-        ..ScaleRequest::to(&app.id, release, counts)
+        ..ScaleRequest::default()
     };
     me.client.scale(&request).await?;
     Ok(format!("The jobs of {name} are being replaced."))
@@ -165,4 +187,22 @@ pub(super) async fn delete(OnApp(me, app): OnApp) -> Answer<Redirect> {
 pub(super) fn current(app: &App) -> Answer<&str> {
     let release = app.release.as_deref();
     release.ok_or_else(|| Problem::invalid(format!("{} has no release: deploy it first", app.name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_omni_type_is_wanted_on_each_host() {
+        let jobs = [("a", JobState::Up), ("b", JobState::Starting)].map(|(host, state)| Job {
+            process_type: "edge".to_owned(),
+            host_id: host.to_owned(),
+            state,
+            ..Job::default()
+        });
+        assert_eq!(up_and_wanted(&jobs, "edge", 1, true), (1, 2));
+        assert_eq!(up_and_wanted(&jobs, "edge", 1, false), (1, 1));
+        assert_eq!(up_and_wanted(&jobs, "web", 3, false), (0, 3));
+    }
 }

@@ -2,11 +2,13 @@
 
 use askama::Template;
 use axum::{extract::Query, response::Redirect};
-use flynn_controller::model::{App, DeletedApp, Deployment, Job, JobState, Place, Restore, Role};
-use futures::{future::join_all, try_join};
+use flynn_controller::model::{
+    App, DeletedApp, Deployment, ExpandedFormation, Job, Place, Restore, Role,
+};
+use futures::{StreamExt as _, stream, try_join};
 use serde::Deserialize;
 
-use super::{Form, Named, Page, given, page, routes::Address};
+use super::{ASKED_AT_ONCE, Form, Named, Page, app::up_and_wanted, given, page, routes::Address};
 use crate::{
     person::Person,
     problem::Answer,
@@ -51,40 +53,24 @@ pub(super) async fn show(me: Person, Query(which): Query<Which>) -> Page {
     let next = (apps.len() > PAGE).then(|| apps[PAGE - 1].name.clone());
     apps.truncate(PAGE);
     deleted.truncate(PAGE);
-    let rows = apps.into_iter().map(async |app| {
-        let is_up = |job: &&Job| {
-            job.app == app.id && job.state == JobState::Up && !job.process_type.is_empty()
-        };
-        let formations = formations
-            .iter()
-            .filter(|it| it.app.as_ref().is_some_and(|of| of.id == app.id));
-        // In a deployment there are two, and each is on its way.
-        let wanted = formations
-            .map(|it| it.processes.values().sum::<u32>())
-            .max();
-        let state = match (&app.release, wanted) {
-            (None, None) => State::new("idle", "not deployed"),
-            _ => State::of_count(
-                jobs.iter().filter(is_up).count(),
-                wanted.unwrap_or(0) as usize,
-            ),
-        };
+    let last = stream::iter(apps).map(async |app| {
         // The app may have been deleted just now.
         let deployments = client.deployments(&app.id).await.unwrap_or_default();
+        (app, deployments.into_iter().next())
+    });
+    let apps: Vec<_> = last.buffered(ASKED_AT_ONCE).collect().await;
+    let rows = apps.into_iter().map(|(app, deployment)| {
         let own = routes
             .iter()
             .filter(|route| route.parent_ref.ends_with(&app.id));
         Row {
-            state,
-            deployment: deployments.into_iter().next(),
+            state: state(&app, &jobs, &formations),
+            deployment,
             address: own.rev().find_map(|route| Address::of(&me.site, route)),
             app,
         }
     });
-    let (platform, rows) = join_all(rows)
-        .await
-        .into_iter()
-        .partition(|row| row.app.is_system());
+    let (platform, rows) = rows.partition(|row| row.app.is_system());
     let places = teams.into_iter().map(|team| Place::team(team.name));
     let places = [Place::CLUSTER].into_iter().chain(places);
     let places = places.filter(|place| me.has(Role::Developer, place));
@@ -97,6 +83,33 @@ pub(super) async fn show(me: Person, Query(which): Query<Which>) -> Page {
         deleted,
         teams,
     })
+}
+
+fn state(app: &App, jobs: &[Job], formations: &[ExpandedFormation]) -> State {
+    let jobs: Vec<_> = jobs
+        .iter()
+        .filter(|job| job.app == app.id)
+        .cloned()
+        .collect();
+    let own = formations
+        .iter()
+        .filter(|it| it.app.as_ref().is_some_and(|of| of.id == app.id));
+    let sums = own.map(|formation| {
+        let each = formation.processes.iter().map(|(name, count)| {
+            let process = formation
+                .release
+                .as_ref()
+                .and_then(|it| it.processes.get(name));
+            up_and_wanted(&jobs, name, *count, process.is_some_and(|it| it.omni))
+        });
+        each.fold((0, 0), |sum, (up, wanted)| (sum.0 + up, sum.1 + wanted))
+    });
+    // In a deployment there are two, and each is on its way.
+    match sums.max_by_key(|(_, wanted)| *wanted) {
+        Some((up, wanted)) => State::of_count(up, wanted),
+        None if app.release.is_some() => State::of_count(0, 0),
+        None => State::new("idle", "not deployed"),
+    }
 }
 
 #[derive(Deserialize)]

@@ -4,7 +4,7 @@ use askama::Template;
 use flynn_controller::model::{App, NewResource, Provider, Resource};
 use futures::{StreamExt as _, stream, try_join};
 
-use super::{Form, Named, Page, deploy_change, page, to_the_end};
+use super::{ASKED_AT_ONCE, Form, Named, Page, deploy_change, page, to_the_end};
 use crate::{
     person::{OnApp, Person},
     problem::{Answer, Problem},
@@ -79,11 +79,13 @@ async fn described(me: &Person, providers: &[Provider], resources: Vec<Resource>
 }
 
 pub(super) async fn add(OnApp(me, app): OnApp, Form(provider): Form<Named>) -> Answer<String> {
-    to_the_end(async move {
+    let what = format!("add a {} database to {}", provider.name, app.name);
+    let client = me.client.clone();
+    to_the_end(&me, what, async move {
         let new = NewResource { apps: vec![app.id.clone()], ..NewResource::default() };
-        let made = me.client.add_resource(&provider.name, &new).await?;
+        let made = client.add_resource(&provider.name, &new).await?;
         let name = &made.name;
-        let deployed = deploy_change(&me.client, app, |it| made.add_to(&mut it.env)).await;
+        let deployed = deploy_change(&client, app, |it| made.add_to(&mut it.env)).await;
         let outcome = format!("{name} is there, but the app does not know it (`flynn resource attach {name}` tries again)");
         deployed.map_err(|problem| problem.after(&outcome))?;
         Ok(format!("The app has the variables of {name} now."))
@@ -104,20 +106,20 @@ pub(super) async fn remove(
     let at = others.iter().position(|it| it.is_called(&name));
     let it = others
         .remove(at.ok_or_else(|| Problem::invalid(format!("the app has no database {name}")))?);
-    to_the_end(async move {
+    let what = format!("remove database {name} from {}", app.name);
+    let client = me.client.clone();
+    to_the_end(&me, what, async move {
         let id = app.id.clone();
-        let deployed = deploy_change(&me.client, app, |release| {
+        let deployed = deploy_change(&client, app, |release| {
             it.take_from(&mut release.env, &others);
         });
         deployed
             .await
             .map_err(|problem| problem.after(&format!("{name} stays")))?;
-        me.client.detach_resource(&it.provider, &it.id, &id).await?;
+        client.detach_resource(&it.provider, &it.id, &id).await?;
         Ok(format!(
             "{name} is removed. For 7 days `flynn resource restore {name}` brings it back."
         ))
     })
     .await
 }
-
-const ASKED_AT_ONCE: usize = 8;

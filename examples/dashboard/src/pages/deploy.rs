@@ -3,18 +3,18 @@
 use askama::Template;
 use flynn_controller::{
     deploy::STRATEGIES,
-    http::{Client, ClientError, EventQuery},
+    http::{Client, EventQuery},
     model::{App, AppUpdate, Deployment, DeploymentStatus, EventKind, Job, Release},
 };
 use flynn_discovery::http::segment;
-use futures::try_join;
+use futures::{join, try_join};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{Form, Named, Page, page};
+use super::{Form, Named, Page, briefly, page};
 use crate::{
     person::{OnApp, Person},
-    problem::Answer,
+    problem::{Answer, Problem},
     words::{self, State},
 };
 
@@ -25,7 +25,7 @@ struct Deploy {
     app: App,
     source: Option<Source>,
     /// Why the receiver did not tell the source. Rolling back must work without it.
-    no_receiver: Option<ClientError>,
+    no_receiver: Option<String>,
     /// The oldest one that is under way, or else the last one.
     deployment: Option<Deployment>,
     steps: Vec<String>,
@@ -58,10 +58,24 @@ pub(super) struct Source {
 impl Source {
     /// The repository without the login that its URL may hold.
     fn shown(&self) -> String {
-        let (scheme, rest) = self.repository.split_once("://").unwrap_or_default();
-        match rest.split('/').next().and_then(|server| server.rfind('@')) {
-            Some(at) => format!("{scheme}://***{}", &rest[at..]),
-            None => self.repository.clone(),
+        match split_login(&self.repository) {
+            (scheme, Some(_), rest) => format!("{scheme}://{HIDDEN}@{rest}"),
+            _ => self.repository.clone(),
+        }
+    }
+
+    /// Puts the stored login back into a URL that was shown without it. Another server must not get the login.
+    fn with_login(&self, typed: &str) -> Answer<String> {
+        let (scheme, Some(HIDDEN), rest) = split_login(typed) else {
+            return Ok(typed.to_owned());
+        };
+        match split_login(&self.repository) {
+            (known, Some(login), old) if known == scheme && server(old) == server(rest) => {
+                Ok(format!("{scheme}://{login}@{rest}"))
+            }
+            _ => Err(Problem::invalid(format!(
+                "no login is stored for this server: write USER:TOKEN in the place of {HIDDEN}"
+            ))),
         }
     }
 
@@ -75,13 +89,30 @@ impl Source {
     }
 }
 
+/// A URL's scheme, its login, and the rest.
+fn split_login(url: &str) -> (&str, Option<&str>, &str) {
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    match server(rest).rfind('@') {
+        Some(at) => (scheme, Some(&rest[..at]), &rest[at + 1..]),
+        None => (scheme, None, rest),
+    }
+}
+
+fn server(rest: &str) -> &str {
+    rest.split('/').next().unwrap_or_default()
+}
+
 pub(super) async fn show(OnApp(me, app): OnApp) -> Page {
     let client = &me.client;
-    let (deployments, releases) = try_join!(client.deployments(&app.id), client.releases(&app.id))?;
-    let source = match me.develops(&app) && !app.is_system() {
-        true => me.receiver.get(&webhook(&app)).await,
-        false => Ok(None),
+    let source = async {
+        match me.develops(&app) && !app.is_system() {
+            true => briefly("receiver", me.receiver.get(&webhook(&app))).await,
+            false => Ok(None),
+        }
     };
+    let needed = async { try_join!(client.deployments(&app.id), client.releases(&app.id)) };
+    let (needed, source) = join!(needed, source);
+    let (deployments, releases) = needed?;
     let (source, no_receiver) = match source {
         Ok(source) => (source, None),
         Err(error) => (None, Some(error)),
@@ -146,14 +177,12 @@ async fn steps(
 pub(super) async fn build(OnApp(me, app): OnApp, Form(mut new): Form<Source>) -> Answer<String> {
     let known: Option<Source> = me.receiver.get(&webhook(&app)).await?;
     let known = known.unwrap_or_default();
-    if new.repository == known.shown() {
-        new.repository.clone_from(&known.repository);
-    }
+    new.repository = known.with_login(&new.repository)?;
     let mut said = format!("Building {}.", new.branch);
     if (&new.repository, &new.branch) != (&known.repository, &known.branch) {
         let body = json!({ "repository": new.repository, "branch": new.branch });
-        let _: Source = me.receiver.put(&webhook(&app), &body).await?;
-        if !known.secret.is_empty() {
+        let stored: Source = me.receiver.put(&webhook(&app), &body).await?;
+        if !known.secret.is_empty() && stored.secret != known.secret {
             said.push_str(" The webhook has a new secret: enter it at the repository.");
         }
     }
@@ -239,6 +268,8 @@ fn webhook(app: &App) -> String {
     format!("/apps/{}/webhook", segment(&app.id))
 }
 
+/// Stands for the login in a URL.
+const HIDDEN: &str = "***";
 const MAX_OUTPUT_BYTES: usize = 32 << 10;
 const MAX_STEPS: usize = 100;
 
@@ -255,5 +286,30 @@ mod tests {
         };
         assert_eq!(source.shown(), "https://***@forge.test/a@b.git");
         assert_eq!(source.tail(), "a red word");
+    }
+
+    #[test]
+    fn an_edited_url_keeps_its_login_only_on_the_same_server() {
+        let source = Source {
+            repository: "https://ann:pw@forge.test/a".to_owned(),
+            ..Source::default()
+        };
+        for (typed, stored) in [
+            (
+                "https://***@forge.test/b",
+                Some("https://ann:pw@forge.test/b"),
+            ),
+            (
+                "https://bob:x@forge.test/a",
+                Some("https://bob:x@forge.test/a"),
+            ),
+            ("https://forge.test/a", Some("https://forge.test/a")),
+            ("https://***@other.test/a", None),
+            ("https://***@forge.test:444/a", None),
+            ("http://***@forge.test/a", None),
+        ] {
+            assert_eq!(source.with_login(typed).ok().as_deref(), stored, "{typed}");
+        }
+        assert!(Source::default().with_login(&source.shown()).is_err());
     }
 }

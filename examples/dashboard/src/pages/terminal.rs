@@ -28,7 +28,7 @@ use tokio_tungstenite::{
 
 use super::{app::current, page};
 use crate::{
-    guard::POLICY,
+    guard::TERMINAL_POLICY,
     person::{OnApp, Person},
     problem::{Answer, Problem},
 };
@@ -51,11 +51,7 @@ pub(super) struct Which {
 }
 
 pub(super) async fn show(OnApp(me, app): OnApp, Query(which): Query<Which>) -> impl IntoResponse {
-    // xterm.js writes style elements. Scripts stay as strict as everywhere.
-    let policy = [(
-        header::CONTENT_SECURITY_POLICY,
-        format!("{POLICY} 'unsafe-inline'"),
-    )];
+    let policy = [(header::CONTENT_SECURITY_POLICY, TERMINAL_POLICY)];
     (
         policy,
         page(&Terminal {

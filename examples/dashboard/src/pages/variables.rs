@@ -57,14 +57,15 @@ pub(super) async fn set(OnApp(me, app): OnApp, Form(new): Form<Variable>) -> Ans
     if is_secret {
         value = me.client.seal(&id, &SecretValue { value }).await?.value;
     }
-    to_the_end(async move {
-        deploy_change(&me.client, app, |it| {
+    let (client, what) = (me.client.clone(), format!("set {name} of {}", app.name));
+    to_the_end(&me, what, async move {
+        deploy_change(&client, app, |it| {
             it.env.insert(name.clone(), value.clone());
         })
         .await?;
         if is_secret {
             // Earlier releases may have the same variable unsealed.
-            me.client.mark_secret(&id, &name).await?;
+            client.mark_secret(&id, &name).await?;
         }
         Ok(format!("{name} is set."))
     })
@@ -86,8 +87,9 @@ pub(super) async fn remove(
     OnApp(me, app): OnApp,
     Form(Named { name }): Form<Named>,
 ) -> Answer<String> {
-    to_the_end(async move {
-        deploy_change(&me.client, app, |it| drop(it.env.remove(&name))).await?;
+    let (client, what) = (me.client.clone(), format!("remove {name} of {}", app.name));
+    to_the_end(&me, what, async move {
+        deploy_change(&client, app, |it| drop(it.env.remove(&name))).await?;
         Ok(format!("{name} is removed."))
     })
     .await

@@ -150,6 +150,8 @@ scenario('a secret is in no page until it is revealed', async () => {
   await inspect(page, 'variables');
   await button(page, 'Reveal STRIPE_KEY').click();
   await sees(page, 'sk_hush');
+  await page.evaluate(() => document.dispatchEvent(new Event('visibilitychange')));
+  assert.ok(!(await page.content()).includes('sk_hush'));
 });
 
 scenario('a deployment is paused, resumed and cancelled, and a release is rolled back', async () => {
@@ -284,7 +286,12 @@ scenario("wrong passwords count for the browser's address, and the audit log has
   const guesses = await Promise.all(Array.from({ length: 21 }, () => signIn('127.0.0.66', 'guessed')));
   assert.ok(guesses.includes(429));
   assert.equal(await signIn('127.0.0.77', 'correct+horse+battery'), 303);
+  // A user's job has the router's address, as the dashboard has. It is not believed.
+  const forged = { method: 'POST', localAddress: ROUTER, body: '{"name":"eve","password":"correct horse battery"}' };
+  const headers = { 'content-type': 'application/json', 'x-forwarded-for': '203.0.113.9' };
+  assert.equal((await request(`${DASHBOARD.replace('dashboard', 'controller')}/login`, { ...forged, headers })).statusCode, 200);
   await page.goto('/audit?who=eve');
+  assert.ok(!(await page.content()).includes('203.0.113.9'));
   await sees(page, 'from 127.0.0.77');
   await sees(page, 'refused');
   await page.goto('/audit?app=shop');
@@ -318,16 +325,23 @@ scenario('an explorer finds no error', async (t) => {
   assert.ok(pages.size >= 20 && pressed.size >= 20);
   // This platform has no authority to obtain a certificate from, and says so.
   expectFaults(page, '400 /apps/shop/routes/certificate');
+  // It has pressed Deploy. That build must not meet the changes of the next scenario.
+  await page.goto('/apps/shop/deploy');
+  await page.locator('#source:has(#output):not(:has(.state))').waitFor();
 });
 
 scenario('what was added is removed, and a deleted app is restored', async () => {
   const gone = (text) => page.getByRole('main').getByText(text, { exact: true }).waitFor({ state: 'detached' });
+  const logs = await eve.context().newPage();
+  await logs.goto('/apps/shop/logs');
+  await sees(logs, 'Following.');
   await eve.goto('/');
   await page.goto('/people');
   await confirm(page, 'Revoke viewer of app shop from eve');
   await sees(eve, 'No apps yet.');
   await confirm(page, 'Remove eve');
   await button(eve, 'Sign in').waitFor();
+  await button(logs, 'Sign in').waitFor();
   await page.goto('/apps/shop/routes');
   await page.locator('section', { hasText: 'www.example.com' }).getByRole('button', { name: 'Remove' }).click();
   await button(page, 'Yes').click();

@@ -43,9 +43,16 @@ async function refresh() {
   clearTimeout(timer);
   const mine = (newest = {});
   const stale = document.getElementById('stale');
+  const warn = (why) => {
+    const text = `This page is out of date: ${why}`;
+    if (stale.textContent !== text) stale.textContent = text;
+    stale.hidden = false;
+  };
+  // A host that died answers nothing, and the page must not go on showing it as well.
+  const late = setTimeout(warn, 5000, 'the dashboard is slow to answer');
   try {
     if (document.hidden) return;
-    const answer = await fetch(location.href, { signal: AbortSignal.timeout(40_000) });
+    const answer = await fetch(location.href, { signal: AbortSignal.timeout(15_000) });
     if (answer.redirected) return location.assign(answer.url);
     // The page that failed has its own header and scripts, so it is loaded whole.
     if ('failed' in main.dataset && answer.status < 500) return location.reload();
@@ -59,10 +66,9 @@ async function refresh() {
     stale.hidden = true;
     document.dispatchEvent(new Event('refreshed'));
   } catch (error) {
-    const text = `This page is out of date: ${error.message}`;
-    if (stale.textContent !== text) stale.textContent = text;
-    stale.hidden = false;
+    warn(error.message);
   } finally {
+    clearTimeout(late);
     if (mine === newest) timer = setTimeout(refresh, seconds * 1000);
   }
 }

@@ -84,7 +84,7 @@ impl fmt::Display for Outcome {
         let mut lines = Vec::new();
         match (self.capacity_back, self.noticed) {
             _ if self.may_fail => {
-                write!(f, ", and they waited for up to {}", time(during.slowest))?
+                write!(f, ", and they waited for up to {}", time(during.slowest))?;
             }
             _ if self.fault == Fault::Parts => {}
             (Some(Duration::ZERO), _) => write!(f, "; no capacity was lost")?,

@@ -7,7 +7,7 @@ use crate::model::Autoscale;
 /// Loads that differ from the target by no more than this share of it change nothing.
 const TOLERANCE: f64 = 0.1;
 
-/// What was wanted for one process type within its [cooldown](Autoscale::cooldown).
+/// The counts that one process type needed within its [cooldown](Autoscale::cooldown).
 #[derive(Debug)]
 pub(crate) struct Scaler {
     since_ms: u64,

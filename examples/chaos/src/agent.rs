@@ -40,7 +40,7 @@ use crate::{
     processes::{processes_of, processes_of_jobs, signal_all},
 };
 
-/// What an agent is told.
+/// The first line that an agent reads.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
     /// The id of the host that is meant.

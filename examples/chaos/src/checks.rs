@@ -16,7 +16,7 @@ use tokio::{
 
 use crate::{load, probe::Probe};
 
-/// What takes longer than this does not work.
+/// A check that takes longer than this has failed.
 pub(crate) const LIMIT: Duration = Duration::from_secs(3);
 
 /// Tries all of it at once. For each check its name, and whether it works.

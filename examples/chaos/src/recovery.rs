@@ -56,7 +56,7 @@ impl Recovery {
         self.see(now, cell);
     }
 
-    /// What is not yet as it was before.
+    /// The first host, group or database that has not recovered.
     pub(crate) fn outstanding(&self, cell: &Cell) -> Option<String> {
         if let Some(host) = cell.hosts.iter().find(|host| !host.is_well) {
             return Some(format!("{} is not well", host.id));

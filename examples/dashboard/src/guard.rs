@@ -1,4 +1,4 @@
-//! What keeps other pages out. Users' apps are at `*.DOMAIN`, the same site as the dashboard, so `SameSite` protects nothing here.
+//! The checks and headers that keep other pages out. Users' apps are at `*.DOMAIN`, the same site as the dashboard, so `SameSite` protects nothing here.
 
 use axum::{
     extract::Request,

@@ -1,4 +1,4 @@
-//! Who asks: the token in their cookie, the clients that show it, and what they may do.
+//! The person who is signed in: their cookie, their API clients and their rights.
 
 use std::{collections::HashMap, sync::Arc};
 

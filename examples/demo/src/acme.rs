@@ -256,7 +256,7 @@ async fn shake(bed: &Testbed, table: &mut Table) -> Result<Vec<String>> {
     Ok(shortfalls)
 }
 
-/// What tells `flynn-chaos` how to reach the hosts.
+/// The variables that tell `flynn-chaos` how to reach the hosts.
 fn variables(bed: &Testbed) -> Result<[(&'static str, String); 3]> {
     let lan = bed.lan().context("the hosts are machines")?;
     let path = env::var("PATH").unwrap_or_default();

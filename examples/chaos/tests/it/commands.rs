@@ -1,4 +1,4 @@
-//! What keeps `flynn-chaos` from doing more harm than was asked for.
+//! `flynn-chaos` does no more harm than was asked for.
 
 use std::{fs, process::Stdio, time::Duration};
 

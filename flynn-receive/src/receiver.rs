@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use flynn_controller::{http::Client, model::Key};
 use flynn_discovery::http::{Client as Http, serve};
 use parking_lot::Mutex;
-use tokio::{net::TcpListener, sync::Semaphore, time::Instant, try_join};
+use tokio::{net::TcpListener, sync::Semaphore, try_join};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::info;
 
@@ -215,75 +215,44 @@ impl ReceiverBuilder {
     }
 }
 
-/// Lets push whoever has a key that the controller knows, with the roles of its account.
+/// Accepts the SSH keys that the controller knows, each with the roles of its account.
+///
+/// Nothing is cached, so a key works as soon as it is added. A lookup reads one record.
 #[derive(Debug)]
 pub struct ControllerKeys {
     controller: Client,
-    /// The keys, and when they were asked for. Held while they are asked for, so that many logins ask once.
-    known: tokio::sync::Mutex<Option<(Instant, Arc<Vec<Key>>)>>,
 }
 
 impl ControllerKeys {
     /// Asks `controller`.
     #[must_use]
-    pub fn new(controller: Client) -> Self {
-        Self {
-            controller,
-            known: tokio::sync::Mutex::new(None),
-        }
-    }
-
-    /// The keys, no older than `age`.
-    async fn keys(&self, age: Duration) -> Result<Arc<Vec<Key>>> {
-        let mut known = self.known.lock().await;
-        if let Some((at, keys)) = &*known
-            && at.elapsed() < age
-        {
-            return Ok(Arc::clone(keys));
-        }
-        let keys = self
-            .controller
-            .keys()
-            .await
-            .map_err(|e| Error::Unavailable {
-                what: "the controller",
-                why: e.to_string(),
-            })?;
-        let keys = Arc::new(keys);
-        *known = Some((Instant::now(), Arc::clone(&keys)));
-        Ok(keys)
+    pub const fn new(controller: Client) -> Self {
+        Self { controller }
     }
 }
 
 #[async_trait]
 impl Authenticator for ControllerKeys {
     async fn identify(&self, key: &PushKey) -> Result<Option<Pusher>> {
-        // One who is not known yet may have been added just now.
-        for age in [KEYS_ARE_GOOD_FOR, UNKNOWN_KEYS_ARE_GOOD_FOR] {
-            let keys = self.keys(age).await?;
-            if let Some(known) = keys.iter().find(|known| same_key(&known.key, &key.line)) {
-                let name = [&known.account, &known.comment]
-                    .into_iter()
-                    .find(|it| !it.is_empty());
-                let pusher = Pusher {
-                    may_set_limits: !known.account.is_empty(),
-                    ..Pusher::named(name.unwrap_or(&key.fingerprint))
-                };
-                return Ok(Some(pusher.with_controller(self.controller.for_key(known))));
-            }
-        }
-        Ok(None)
+        let Some(id) = Key::id_from(&key.fingerprint) else {
+            return Ok(None);
+        };
+        let known = self.controller.key(&id).await;
+        let known = known.map_err(|error| Error::Unavailable {
+            what: "the controller",
+            why: error.to_string(),
+        })?;
+        Ok(known.map(|known| {
+            let name = [&known.account, &known.comment]
+                .into_iter()
+                .find(|it| !it.is_empty());
+            let pusher = Pusher {
+                may_set_limits: !known.account.is_empty(),
+                ..Pusher::named(name.unwrap_or(&key.fingerprint))
+            };
+            pusher.with_controller(self.controller.for_key(&known))
+        }))
     }
-}
-
-/// Compares type and data of two lines of `.pub` files.
-fn same_key(known: &str, offered: &str) -> bool {
-    let mut known = known.split_whitespace();
-    let mut offered = offered.split_whitespace();
-    let pair = |words: &mut std::str::SplitWhitespace<'_>| {
-        Some((words.next()?.to_owned(), words.next()?.to_owned()))
-    };
-    matches!((pair(&mut known), pair(&mut offered)), (Some(a), Some(b)) if a == b)
 }
 
 /// Where programs are found if nothing else is said.
@@ -291,9 +260,3 @@ pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bi
 
 /// How long a push waits for a deployment of its app that is under way.
 pub const TURN_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// How long a list of keys is used: a key that was removed logs in that much longer, but pushes nothing.
-const KEYS_ARE_GOOD_FOR: Duration = Duration::from_secs(3);
-
-/// How long a list is used that lacks the key: strangers cannot make us ask more often than that.
-const UNKNOWN_KEYS_ARE_GOOD_FOR: Duration = Duration::from_millis(200);

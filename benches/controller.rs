@@ -142,9 +142,7 @@ async fn bench() -> Result<()> {
         client.apps().await?;
         Ok(vec![page, millis(began)])
     };
-    report
-        .alone("goal: a page in ≤ 50 ms", ROUNDS, &lists, listed)
-        .await?;
+    report.alone(ROUNDS, &lists, listed).await?;
 
     let mut turn = 0;
     let follows = Metric::lower(case("from a scale request to the cell's group"), "ms");
@@ -164,9 +162,7 @@ async fn bench() -> Result<()> {
         }
         Ok(vec![millis(began)])
     };
-    report
-        .alone("goal: ≤ 10 ms", ROUNDS, &[follows], reconciled)
-        .await?;
+    report.alone(ROUNDS, &[follows], reconciled).await?;
 
     let mut turn = ROUNDS;
     let starts = Metric::lower(case("from a deployment's request to its first job"), "ms");
@@ -187,9 +183,7 @@ async fn bench() -> Result<()> {
         }
         Ok(vec![millis(began)])
     };
-    report
-        .alone("goal: ≤ 100 ms", ROUNDS, &[starts], deployed)
-        .await?;
+    report.alone(ROUNDS, &[starts], deployed).await?;
 
     let query = EventQuery::default().only(&[EventKind::Route]);
     let opened = stream::iter(0..STREAMS).map(async |_| client.events(&query, None).await);
@@ -207,16 +201,12 @@ async fn bench() -> Result<()> {
         heard.sort_by(f64::total_cmp);
         Ok(vec![heard[STREAMS * 99 / 100]])
     };
-    report
-        .alone("goal: ≤ 20 ms", ROUNDS, &[heard], told)
-        .await?;
+    report.alone(ROUNDS, &[heard], told).await?;
 
     let memory = format!("{STREAMS} streams and {}", case("memory"));
     let memory = Metric::lower(memory, "MiB");
     report
-        .alone("goal: ≤ 200 MiB", 1, &[memory], async || {
-            Ok(vec![controller.resident_mib()?])
-        })
+        .alone(1, &[memory], async || Ok(vec![controller.resident_mib()?]))
         .await?;
     report.write()
 }

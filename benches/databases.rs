@@ -106,7 +106,7 @@ async fn add_to_apps(report: &mut Report, dir: &Path) -> Result<()> {
         bed.stop_all().await?;
         times
     };
-    report.alone("goal: ≤ 5 s", 5, &metrics, round).await
+    report.alone(5, &metrics, round).await
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -51,16 +51,12 @@ async fn compare() -> Result<()> {
     let mut report = Report::new("discovery");
     let metric = Metric::lower("memory of 100,000 watches", "MiB");
     report
-        .alone("goal: ≤ 64 MiB", 1, &[metric], async || {
-            watches(100_000).await
-        })
+        .alone(1, &[metric], async || watches(100_000).await)
         .await?;
     let latency = ["p50", "p99"]
         .map(|figure| Metric::lower(format!("DNS, 10,000 questions a second, {figure}"), "µs"));
     report
-        .alone("goal: p99 ≤ 1 ms", ROUNDS, &latency, async || {
-            dns::questions(dir.path()).await
-        })
+        .alone(ROUNDS, &latency, async || dns::questions(dir.path()).await)
         .await?;
 
     let embedded = Arc::new(Embedded::start(dir.path()).await?);

@@ -69,7 +69,6 @@ fn bench() -> Result<()> {
         ("among processes", "process"),
     ];
     for (how, name) in cases {
-        let goal = "goals: ≤ 60 s, ≤ 60 MiB, ≤ 1 %, ≤ 2 MiB";
         let case = |what: &str| format!("{} jobs {how}{what}", agent::JOBS);
         let metrics = [
             Metric::lower(case(""), "s"),
@@ -78,17 +77,16 @@ fn bench() -> Result<()> {
             Metric::lower(case(", private memory of a shim"), "MiB"),
         ];
         let measure = async || agent::measure(&dir.join(name), name);
-        runtime.block_on(report.alone(goal, 1, &metrics, measure))?;
+        runtime.block_on(report.alone(1, &metrics, measure))?;
     }
     report.write()
 }
 
 async fn starts(report: &mut Report, dir: &Path) -> Result<()> {
     let job = Job::new(&dir.join("process"), processes(&dir.join("process"))?)?;
-    let goal = "goal: ≤ 10 ms";
     let metrics = [Metric::lower("start of a job among processes", "ms")];
     report
-        .alone(goal, ROUNDS, &metrics, async || job.start().await)
+        .alone(ROUNDS, &metrics, async || job.start().await)
         .await?;
 
     let docker = Docker::start(dir)?;

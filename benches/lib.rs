@@ -15,6 +15,8 @@
 
 #[path = "lib/docker.rs"]
 mod docker;
+#[path = "lib/goals.rs"]
+mod goals;
 #[path = "lib/program.rs"]
 mod program;
 #[path = "lib/report.rs"]

@@ -103,12 +103,7 @@ async fn bench() -> Result<()> {
     let script = format!("{NEEDLES} & {WRITER}");
     let search = async || with_host(&script, async |dir, _, _| slowest_search(dir).await).await;
     report
-        .alone(
-            "goal: ≤ 1000 ms",
-            ROUNDS,
-            &[Metric::lower(case, "ms")],
-            search,
-        )
+        .alone(ROUNDS, &[Metric::lower(case, "ms")], search)
         .await?;
     report.write()
 }

@@ -47,10 +47,7 @@ async fn measure(user: &User<'_>) -> Result<()> {
     )
     .await?;
 
-    for (goal, case, megabytes) in [
-        ("≤ 2 s", "no dependencies", 0),
-        ("≤ 10 s", "60 MB of random bytes", 60),
-    ] {
+    for (case, megabytes) in [("no dependencies", 0), ("60 MB of random bytes", 60)] {
         let mut round = 0;
         let push = async || {
             round += 1;
@@ -59,16 +56,14 @@ async fn measure(user: &User<'_>) -> Result<()> {
             user.time(&app, PUSH).await
         };
         let metric = Metric::lower(format!("first push until the app answers, {case}"), "s");
-        report
-            .alone(&format!("goal: {goal}"), ROUNDS, &[metric], push)
-            .await?;
+        report.alone(ROUNDS, &[metric], push).await?;
     }
 
     user.create("large", 100).await?;
     user.run("large", PUSH).await?;
     let set = async || user.time("large", "flynn env set CHANGED=$$").await;
     let metric = Metric::lower("`env set` with a slug of 100 MB", "s");
-    report.alone("goal: ≤ 2 s", ROUNDS, &[metric], set).await?;
+    report.alone(ROUNDS, &[metric], set).await?;
 
     user.create("image", 0).await?;
     user.run("image", DOCKERFILE).await?;
@@ -79,9 +74,7 @@ async fn measure(user: &User<'_>) -> Result<()> {
     );
     let deploy = async || user.time("image", &deploy).await;
     let metric = Metric::lower("`deploy image`, the image is present", "s");
-    report
-        .alone("goal: ≤ 1 s", ROUNDS, &[metric], deploy)
-        .await?;
+    report.alone(ROUNDS, &[metric], deploy).await?;
 
     let apps: Vec<_> = (0..PUSHES).map(|n| format!("many-{n}")).collect();
     for app in &apps {
@@ -94,9 +87,7 @@ async fn measure(user: &User<'_>) -> Result<()> {
         Metric::lower(case("p99 of another app"), "ms"),
     ];
     let many = async || user.push_all(&apps, "mb0-1").await;
-    report
-        .alone("goal: p99 ≤ 50 ms", ROUNDS, &metrics, many)
-        .await?;
+    report.alone(ROUNDS, &metrics, many).await?;
     report.write()
 }
 

@@ -96,8 +96,7 @@ fn memory(dir: &Path, upstream: SocketAddr) -> Result<Row> {
     const ROUTES: usize = 100_000;
     let router = ours::start(dir, upstream, ROUTES)?;
     let mib = router.program.resident_mib()?;
-    let row = Row::alone(MEMORY, "MiB", mib, Better::Lower, 1);
-    Ok(row.with_limit("goal: ≤ 64 MiB, the whole process"))
+    Ok(Row::alone(MEMORY, "MiB", mib, Better::Lower, 1))
 }
 
 const MEMORY: &str = "memory of 100,000 routes";

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::median;
+use crate::{goals, median};
 
 /// What a bench found.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub struct Row {
     /// More than 1 means ours is better.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ratio: Option<f64>,
-    /// What bounds the figure and where the bound comes from, where no peer can run.
+    /// The goal, if the figure has one. It is set when the report is written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<String>,
     /// How many rounds the medians are of.
@@ -68,13 +68,6 @@ impl Row {
             better,
             more: BTreeMap::new(),
         }
-    }
-
-    /// Says what bounds the figure.
-    #[must_use]
-    pub fn with_limit(mut self, limit: &str) -> Self {
-        self.limit = Some(limit.to_owned());
-        self
     }
 
     /// Adds what else was found.
@@ -197,10 +190,9 @@ impl Report {
         Ok(())
     }
 
-    /// Runs ours alone, where no peer can run; `limit` says what bounds the figures and where that comes from.
+    /// Runs ours alone, where no peer can run.
     pub async fn alone(
         &mut self,
-        limit: &str,
         rounds: usize,
         metrics: &[Metric],
         mut ours: impl AsyncFnMut() -> Result<Vec<f64>>,
@@ -211,24 +203,9 @@ impl Report {
         }
         for (i, metric) in metrics.iter().enumerate() {
             let ours = column(&our_rounds, i)?;
-            println!(
-                "{}: {} {} ({limit})",
-                metric.case,
-                figure(ours),
-                metric.unit
-            );
-            self.rows.push(Row {
-                case: metric.case.clone(),
-                unit: metric.unit.to_owned(),
-                ours,
-                peer: None,
-                peer_name: None,
-                ratio: None,
-                limit: Some(limit.to_owned()),
-                rounds,
-                better: metric.better,
-                more: BTreeMap::new(),
-            });
+            let Metric { case, unit, better } = metric;
+            println!("{case}: {} {unit}", figure(ours));
+            self.push(Row::alone(case, unit, ours, *better, rounds));
         }
         Ok(())
     }
@@ -255,8 +232,11 @@ impl Report {
         }
     }
 
-    /// Writes `target/bench/<name>.json` and this bench's table in `benches/README.md`.
-    pub fn write(self) -> Result<()> {
+    /// Writes `target/bench/<name>.json` and, in `benches/README.md`, this bench's table and its lines in the table of goals.
+    pub fn write(mut self) -> Result<()> {
+        for row in &mut self.rows {
+            row.limit = goals::of(self.name, row);
+        }
         let root = workspace_root();
         let dir = root.join("target/bench");
         fs::create_dir_all(&dir)?;
@@ -264,7 +244,8 @@ impl Report {
         fs::write(&path, serde_json::to_vec_pretty(&self.rows)?)?;
         println!("wrote {}", path.display());
         let readme = root.join("benches/README.md");
-        let text = fs::read_to_string(&readme).unwrap_or_else(|_| INTRODUCTION.to_owned());
+        let text = fs::read_to_string(&readme)?;
+        let text = with_section(&text, "Goals", &goals::table(&text, self.name, &self.rows));
         fs::write(&readme, with_section(&text, self.name, &self.table()))?;
         Ok(())
     }
@@ -281,7 +262,6 @@ impl Report {
         );
         for row in &self.rows {
             let value = |v: Option<f64>| v.map(figure).unwrap_or_default();
-            let against = row.peer_name.as_ref().or(row.limit.as_ref());
             let ratio = row.ratio.map(|r| format!("{r:.2}")).unwrap_or_default();
             // Writing to a string cannot fail.
             let _ = writeln!(
@@ -291,7 +271,7 @@ impl Report {
                 row.unit,
                 value(Some(row.ours)),
                 value(row.peer),
-                against.map_or("", String::as_str),
+                row.peer_name.as_deref().unwrap_or_default(),
                 row.rounds,
             );
         }
@@ -300,7 +280,7 @@ impl Report {
 }
 
 /// The value with three digits that say something, and all digits before the point.
-fn figure(value: f64) -> String {
+pub(crate) fn figure(value: f64) -> String {
     let mut decimals = 2_usize;
     let mut magnitude = value.abs();
     while decimals > 0 && magnitude >= 10.0 {
@@ -380,14 +360,6 @@ fn commit() -> String {
         None => "unknown".to_owned(),
     }
 }
-
-const INTRODUCTION: &str = "\
-# Benches
-
-Each claim is a ratio from one run: ours and a real peer's in turn (A B A B …), medians, both free of errors, the same
-work, durability, threads and cores. A ratio over 1 means ours is better. Run one with
-`cargo bench -p flynn-benches --bench router`; it writes `target/bench/<name>.json` and its table below.
-";
 
 #[cfg(test)]
 mod tests {

@@ -97,12 +97,20 @@ pub(crate) fn run(report: &mut Report, dir: &Path, upstream: SocketAddr) -> Resu
     let (answered, failed) = (answered as f64, failed as f64);
     let all = format!("{NAME}, all");
     let per_second = answered / seconds;
-    report
-        .push(Row::alone(NAME, "failed requests", failed, Better::Lower, 1).with_limit("goal: 0"));
-    report.push(
-        Row::alone(&all, "requests/s", per_second, Better::Higher, 1)
-            .with_limit("asked for: 12,800"),
-    );
+    report.push(Row::alone(
+        NAME,
+        "failed requests",
+        failed,
+        Better::Lower,
+        1,
+    ));
+    report.push(Row::alone(
+        &all,
+        "requests/s",
+        per_second,
+        Better::Higher,
+        1,
+    ));
     Ok(())
 }
 

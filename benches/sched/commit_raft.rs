@@ -39,7 +39,6 @@ struct Plan {
 }
 
 const ROUNDS: usize = 3;
-const LIMIT: &str = "at least 20,000 placements/s";
 
 /// One scheduler whose batches follow each other, and four at once.
 pub(crate) async fn report(report: &mut Report) -> Result<()> {
@@ -62,7 +61,7 @@ pub(crate) async fn report(report: &mut Report) -> Result<()> {
             Metric::lower(case(", refused and placed anew"), "jobs"),
         ];
         let run = async || run(plan).await;
-        report.alone(LIMIT, ROUNDS, &metrics, run).await?;
+        report.alone(ROUNDS, &metrics, run).await?;
     }
     Ok(())
 }

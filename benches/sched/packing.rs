@@ -74,7 +74,6 @@ pub(crate) fn run(report: &mut Report) -> Result<()> {
         Better::Lower,
         1,
     )
-    .with_limit("goal: ≤ 5 %; the worst of three mixes")
     .with("mixes", json!(mixes));
     report.push(row);
     Ok(())

@@ -60,7 +60,6 @@ pub(crate) fn run(report: &mut Report) -> Result<()> {
         costs.push((hosts, cost));
         if hosts == 10_000 {
             let row = Row::alone("place_1m_10k", "s", seconds, Better::Lower, ROUNDS)
-                .with_limit("goal: ≤ 10 s, p99 of a decision ≤ 1 ms, ≤ 512 MiB per million")
                 .with("seconds", json!(seconds))
                 .with("wall_seconds", json!(of(|batch| batch.wall)))
                 .with("placed_seconds", json!(of(|batch| batch.placed)))
@@ -72,6 +71,13 @@ pub(crate) fn run(report: &mut Report) -> Result<()> {
                 .with("peak_rss_mib", json!(peak_mib()))
                 .with("verified", json!(true));
             report.push(row);
+            for (what, unit, value) in [
+                ("p99 of a decision", "µs", online.p99_us),
+                ("memory of the cell", "MiB", state_mib),
+            ] {
+                let case = format!("place_1m_10k, {what}");
+                report.push(Row::alone(&case, unit, value, Better::Lower, 1));
+            }
         }
     }
     let (first, last) = (costs[0], costs[costs.len() - 1]);
@@ -89,7 +95,6 @@ pub(crate) fn run(report: &mut Report) -> Result<()> {
         Better::Lower,
         ROUNDS,
     )
-    .with_limit("100, 1,000 and 10,000 hosts with 100 tasks each")
     .with("sizes", json!(sizes));
     report.push(row);
     Ok(())

@@ -17,7 +17,6 @@ use serde_json::json;
 use tokio::time::Instant;
 
 const ROUNDS: usize = 3;
-const LIMIT: &str = "it completes";
 const MIB: u64 = 1 << 20;
 /// The sizes of the jobs that are there, eight of which fill a host.
 const SIZES: [u64; 8] = [512, 1024, 1536, 1024, 512, 1024, 1536, 1024];
@@ -45,7 +44,7 @@ pub(crate) async fn report(report: &mut Report) -> Result<()> {
             seconds.extend(figures.first());
             Ok::<_, anyhow::Error>(figures)
         };
-        report.alone(LIMIT, ROUNDS, &metrics, run).await?;
+        report.alone(ROUNDS, &metrics, run).await?;
         costs.push((hosts, 1e6 * median(&seconds) / hosts as f64));
     }
     let (few, many) = (costs[0], costs[costs.len() - 1]);
@@ -58,9 +57,7 @@ pub(crate) async fn report(report: &mut Report) -> Result<()> {
         .map(|(hosts, us)| json!({"hosts": hosts, "us_per_placement": us}))
         .collect();
     let case = "preempt, exponent of cost per placement";
-    let row = Row::alone(case, "", exponent, Better::Lower, ROUNDS)
-        .with_limit("500 and 5,000 full hosts, and as many jobs that make their room")
-        .with("sizes", json!(sizes));
+    let row = Row::alone(case, "", exponent, Better::Lower, ROUNDS).with("sizes", json!(sizes));
     report.push(row);
     Ok(())
 }

@@ -21,15 +21,12 @@ const HOSTS: [usize; 3] = [100, 1_000, 10_000];
 /// On each host, and in each group.
 const JOBS: usize = 10;
 const REPORTS: usize = 50;
-const LIMIT: &str = "goal: ≤ 1 ms with 10,000 hosts, and not growing with the cell";
 
 pub(crate) async fn report(report: &mut Report) -> Result<()> {
     for hosts in HOSTS {
         let case = format!("status_report, {hosts} hosts");
         let metrics = [Metric::lower(case, "ms")];
-        report
-            .alone(LIMIT, 1, &metrics, async || run(hosts).await)
-            .await?;
+        report.alone(1, &metrics, async || run(hosts).await).await?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Machines that are network namespaces, each with an address of its own and the firewall of the operator's guide. A bridge joins
+//! Machines that are network namespaces, each with an address of its own and the firewall of `docs/three-servers.md`. A bridge joins
 //! them, in one more namespace.
 //!
 //! ```text
@@ -232,9 +232,9 @@ impl Lan {
         format!("{}-{machine}", self.name)
     }
 
-    /// What the operator's guide has servers let in.
+    /// The firewall that the guide gives each server.
     fn firewall(&self) -> String {
-        let guide = include_str!("../../../../docs/operators.md");
+        let guide = include_str!("../../../../docs/three-servers.md");
         let rules = guide.split("\n```nft\n").nth(1);
         let rules = rules.and_then(|rules| rules.split("\n```").next());
         let [a, b, c] = self.network;

@@ -1,4 +1,4 @@
-//! The operator's guide, carried out: commands that are read from its text, on machines that are network namespaces.
+//! The guides for operators, carried out: commands that are read from their text, on machines that are network namespaces.
 
 use std::{
     collections::BTreeMap,
@@ -35,8 +35,11 @@ fn its_commands_make_a_platform_of_three_servers_replace_a_dead_one_and_back_up(
         eprintln!("skipped: making network namespaces needs root");
         return Ok(());
     }
-    let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operators.md");
-    let guide = fs::read_to_string(guide)?;
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    let mut guide = String::new();
+    for page in ["three-servers.md", "operators.md", "recovery.md"] {
+        guide += &fs::read_to_string(docs.join(page))?;
+    }
     let mut site = Site::new()?;
     carry_out(&guide, &mut site).with_context(|| site.logs())
 }
@@ -48,7 +51,9 @@ fn carry_out(guide: &str, site: &mut Site) -> Result<()> {
     }
     site.run("laptop", REPOSITORY)?;
 
-    site.follow(block(guide, "Three servers from nothing")?)?;
+    site.follow(block(guide, "Set up the servers")?)?;
+    site.follow(block(guide, "Start the platform")?)?;
+    site.follow(block(guide, "Push an app")?)?;
     site.until_serving(&["server1", "server2", "server3"])?;
 
     site.follow(block(guide, "Add workers")?)?;
@@ -65,7 +70,7 @@ fn carry_out(guide: &str, site: &mut Site) -> Result<()> {
     site.eventually("server3 to be lost", |site| {
         says(&site.run("server1", "flynn-host list")?, &["lost"])
     })?;
-    site.follow(block(guide, "Replace a dead server")?)?;
+    site.follow(block(guide, "A host is gone")?)?;
     site.until_serving(&["server1", "server2", "server4"])?;
     let hosts = site.run("server1", "flynn-host list")?;
     ensure!(!hosts.contains("server3"), "it is still there:\n{hosts}");

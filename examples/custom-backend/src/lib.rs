@@ -224,3 +224,8 @@ async fn unblocked<T: Send + 'static>(
 const NAME: &str = "json";
 const LIMITS: Limits = Limits::of_memory(Duration::from_millis(100));
 const EXPIRY_RETRY: Duration = Duration::from_secs(1);
+
+/// Has the tests compile the guide's code.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/write-a-backend.md")]
+struct Guide;

@@ -110,3 +110,8 @@ impl<Ours: ContainerRuntime, Strangers: ContainerRuntime> ContainerRuntime
         Ok(containers)
     }
 }
+
+/// Has the tests compile the guide's code.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/write-a-runtime.md")]
+struct Guide;

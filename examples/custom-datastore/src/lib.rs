@@ -1,0 +1,5 @@
+//! This library only has the tests compile the code in `docs/write-a-datastore.md`. The example is `main.rs`.
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/write-a-datastore.md")]
+struct Guide;

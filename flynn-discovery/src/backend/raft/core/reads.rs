@@ -1,7 +1,5 @@
 //! Linearizable reads: confirm that the leader leads, then wait until the state is as new as the question.
 
-use bytes::Bytes;
-
 use super::Ticket;
 use crate::backend::{LeaseId, raft::member::MemberId};
 
@@ -20,33 +18,32 @@ pub(crate) enum Waiter {
     },
 }
 
-/// Reads in batches: while one round is on its way, the next gathers.
+/// Reads in batches: while one round is under way, the waiters of the next one gather.
+///
+/// A confirmed round also confirms all earlier rounds, because it began after their waiters had come.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    me: MemberId,
-    session: u64,
-    rounds: u64,
+    /// Member and session: with a round's number, this is a context that no other round has.
+    prefix: Vec<u8>,
+    last_round: u64,
+    /// The tick at which the last round began, until it is confirmed or overdue.
+    started: Option<u64>,
+    /// Waiters that came after the last round began.
     waiting: Vec<Waiter>,
-    round: Option<Round>,
-    /// Confirmed rounds, in order of the entry their waiters need applied.
+    /// Waiters by the number of their first round.
+    unconfirmed: Vec<(u64, Vec<Waiter>)>,
+    /// Waiters by the index of the entry that must be applied before they are answered.
     confirmed: Vec<(u64, Vec<Waiter>)>,
-}
-
-#[derive(Debug)]
-struct Round {
-    context: Bytes,
-    started: u64,
-    waiters: Vec<Waiter>,
 }
 
 impl Reads {
     pub(crate) fn new(me: MemberId, session: u64) -> Self {
         Self {
-            me,
-            session,
-            rounds: 0,
+            prefix: [me.get().to_be_bytes(), session.to_be_bytes()].concat(),
+            last_round: 0,
+            started: None,
             waiting: Vec::new(),
-            round: None,
+            unconfirmed: Vec::new(),
             confirmed: Vec::new(),
         }
     }
@@ -55,45 +52,45 @@ impl Reads {
         self.waiting.push(waiter);
     }
 
-    /// Starts a round if one is due; the core is to confirm its context.
-    pub(crate) fn start(&mut self, now: u64) -> Option<Bytes> {
-        if self.round.is_some() || self.waiting.is_empty() {
+    /// Starts a round if one is due, and returns the context for the leader to confirm.
+    pub(crate) fn start(&mut self, now: u64) -> Option<Vec<u8>> {
+        if self.started.is_some() || (self.waiting.is_empty() && self.unconfirmed.is_empty()) {
             return None;
         }
-        self.rounds += 1;
-        let mut context = Vec::with_capacity(24);
-        for part in [self.me.get(), self.session, self.rounds] {
-            context.extend_from_slice(&part.to_be_bytes());
+        self.last_round += 1;
+        self.started = Some(now);
+        if !self.waiting.is_empty() {
+            let waiters = std::mem::take(&mut self.waiting);
+            self.unconfirmed.push((self.last_round, waiters));
         }
-        let context = Bytes::from(context);
-        self.round = Some(Round {
-            context: context.clone(),
-            started: now,
-            waiters: std::mem::take(&mut self.waiting),
-        });
-        Some(context)
+        Some([&self.prefix[..], &self.last_round.to_be_bytes()].concat())
     }
 
-    /// The leader led when it saw this context, and `index` was committed then.
+    /// The leader still led when it saw this context, and `index` was committed then.
     pub(crate) fn confirm(&mut self, context: &[u8], index: u64) {
-        if let Some(round) = self.round.take_if(|round| round.context == context) {
-            self.confirmed.push((index, round.waiters));
+        let round = context.strip_prefix(&self.prefix[..]);
+        let Some(round) = round.and_then(|round| round.try_into().ok()) else {
+            return;
+        };
+        let round = u64::from_be_bytes(round);
+        if round == self.last_round {
+            self.started = None;
         }
+        let batches = self
+            .unconfirmed
+            .extract_if(.., |(first, _)| *first <= round);
+        self.confirmed
+            .extend(batches.map(|(_, waiters)| (index, waiters)));
     }
 
-    /// Gives up on a round that was started at tick `before` or earlier, so that another takes its waiters.
+    /// Lets another round begin if the last one began at tick `before` or earlier: it may be lost. It may also be just
+    /// slow, so its confirmation still counts.
     pub(crate) fn retry(&mut self, before: u64) {
-        if let Some(round) = self.round.take_if(|round| round.started <= before) {
-            let newer = std::mem::replace(&mut self.waiting, round.waiters);
-            self.waiting.extend(newer);
-        }
+        self.started.take_if(|started| *started <= before);
     }
 
     /// Those whose answer is in the state, now that `applied` is.
     pub(crate) fn ready(&mut self, applied: u64) -> Vec<Waiter> {
-        if self.confirmed.is_empty() {
-            return Vec::new();
-        }
         self.confirmed
             .extract_if(.., |(index, _)| *index <= applied)
             .flat_map(|(_, waiters)| waiters)
@@ -103,27 +100,29 @@ impl Reads {
     /// Removes the callers whose time is over.
     pub(crate) fn expire(&mut self, now: u64) -> Vec<Ticket> {
         let mut over = Vec::new();
-        let rounds = self.round.iter_mut().map(|round| &mut round.waiters);
-        let confirmed = self.confirmed.iter_mut().map(|(_, waiters)| waiters);
-        for waiters in rounds.chain(confirmed).chain([&mut self.waiting]) {
-            waiters.retain(|waiter| match waiter {
-                Waiter::Read(ticket, deadline) if *deadline <= now => {
-                    over.push(*ticket);
-                    false
-                }
-                Waiter::Read(..) | Waiter::Renewal { .. } => true,
-            });
-        }
+        self.retain(|waiter| match waiter {
+            Waiter::Read(ticket, deadline) if *deadline <= now => {
+                over.push(*ticket);
+                false
+            }
+            Waiter::Read(..) | Waiter::Renewal { .. } => true,
+        });
         over
     }
 
-    /// Forgets the renewals: this member does not lead, and whoever asked will ask the new leader.
+    /// Drops the renewals: this member no longer leads, and their senders will ask the new leader.
     pub(crate) fn drop_renewals(&mut self) {
-        let rounds = self.round.iter_mut().map(|round| &mut round.waiters);
-        let confirmed = self.confirmed.iter_mut().map(|(_, waiters)| waiters);
-        for waiters in rounds.chain(confirmed).chain([&mut self.waiting]) {
-            waiters.retain(|waiter| !matches!(waiter, Waiter::Renewal { .. }));
+        self.retain(|waiter| !matches!(waiter, Waiter::Renewal { .. }));
+    }
+
+    fn retain(&mut self, mut keep: impl FnMut(&Waiter) -> bool) {
+        for batches in [&mut self.unconfirmed, &mut self.confirmed] {
+            batches.retain_mut(|(_, waiters)| {
+                waiters.retain(&mut keep);
+                !waiters.is_empty()
+            });
         }
+        self.waiting.retain(keep);
     }
 }
 
@@ -141,10 +140,28 @@ mod tests {
         reads.retry(0);
         let second = reads.start(1).unwrap();
         assert_ne!(first, second);
-        reads.confirm(&first, 7);
-        assert!(reads.ready(7).is_empty(), "the first round is over");
         reads.confirm(&second, 7);
         assert!(reads.ready(6).is_empty());
         assert_eq!(reads.ready(7).len(), 2);
+        assert!(reads.start(1).is_none(), "nobody waits");
+    }
+
+    #[test]
+    fn a_late_confirmation_counts_only_for_waiters_that_came_before_its_round() {
+        let me = MemberId::from_name("a");
+        let mut reads = Reads::new(me, 1);
+        reads.push(Waiter::Read(Ticket(1), 100));
+        let first = reads.start(0).unwrap();
+        reads.push(Waiter::Read(Ticket(2), 100));
+        reads.retry(0);
+        reads.start(1).unwrap();
+
+        let mut earlier_run = Reads::new(me, 2);
+        earlier_run.push(Waiter::Read(Ticket(3), 100));
+        reads.confirm(&earlier_run.start(0).unwrap(), 7);
+        assert_eq!(reads.ready(7), []);
+
+        reads.confirm(&first, 7);
+        assert_eq!(reads.ready(7), [Waiter::Read(Ticket(1), 100)]);
     }
 }

@@ -65,7 +65,7 @@ impl Core {
         if self.leader.is_some()
             && let Some(context) = self.reads.start(self.ticks)
         {
-            self.node.read_index(context.to_vec());
+            self.node.read_index(context);
         }
     }
 

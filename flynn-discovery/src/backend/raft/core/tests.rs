@@ -598,3 +598,34 @@ fn a_leader_that_was_deposed_while_it_stood_still_renews_nothing() {
     }
     assert!(!cluster.members[frozen].replica.core.leads());
 }
+
+/// A round trip takes longer than a member waits before it repeats a read, but is too short for an election.
+#[test]
+fn reads_and_renewals_are_answered_when_the_other_members_are_slow() {
+    let (mut cluster, leader) = Cluster::start(3);
+    let lease = cluster.grant(leader);
+    let follower = (leader + 1) % 3;
+    let tickets = [
+        cluster.call(leader, Call::Read),
+        cluster.call(follower, Call::Read),
+        cluster.renew(follower, lease),
+    ];
+    for _ in 0..12 {
+        let delayed = std::mem::take(&mut cluster.network);
+        for _ in 0..2 {
+            cluster.now += TICK;
+            for i in 0..3 {
+                let now = cluster.now;
+                cluster.hand(i, true, |replica| replica.core.tick(now));
+            }
+        }
+        let newer = std::mem::replace(&mut cluster.network, delayed);
+        cluster.deliver_once();
+        cluster.network.splice(..0, newer);
+    }
+    assert_eq!(cluster.leader(), Some(leader));
+    for ticket in tickets {
+        let answer = cluster.answer(ticket);
+        assert!(matches!(answer, Some(Ok(None))), "{ticket:?}: {answer:?}");
+    }
+}

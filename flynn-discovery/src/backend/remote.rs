@@ -103,21 +103,21 @@ impl Store {
     }
 
     /// The commits that one request takes along, without those that nobody waits for any more.
-    fn together(&self) -> Vec<Waiting> {
+    fn next_batch(&self) -> Option<Vec<Waiting>> {
         let mut waiting = self.waiting.lock();
         waiting.retain(|(_, answer)| !answer.is_closed());
         let mut bytes = 0;
         let fitting = waiting.iter().take_while(|(commit, _)| {
             bytes += weight(commit);
-            bytes <= MOST_BYTES_TOGETHER
+            bytes <= MAX_BATCH_BYTES
         });
         let count = fitting.count().max(1).min(waiting.len());
-        waiting.drain(..count).collect()
+        (count > 0).then(|| waiting.drain(..count).collect())
     }
 
-    async fn send(self: Arc<Self>, together: Vec<Waiting>) {
+    async fn send(&self, batch: Vec<Waiting>) {
         let started = Instant::now();
-        let (commits, answers): (Vec<Commit>, Vec<_>) = together.into_iter().unzip();
+        let (commits, answers): (Vec<Commit>, Vec<_>) = batch.into_iter().unzip();
         let sent = self.client.post("/kv/commit", &commits);
         let sent: Result<Vec<Result<Revision>>, ClientError> = sent.await;
         match sent {
@@ -174,20 +174,20 @@ impl Backend for RemoteBackend {
         self.store.waiting.lock().push((commit, answer));
         tokio::select! {
             biased;
-            result = &mut answered => return result.unwrap_or_else(|_| Err(strange())),
+            result = &mut answered => return result.unwrap_or_else(|_| Err(unexpected_answer())),
             permit = Arc::clone(&self.requests).acquire_owned() => {
-                let together = self.store.together();
-                if !together.is_empty() {
-                    let store = Arc::clone(&self.store);
-                    // In a task of its own: others wait for it, too, and this call may be dropped.
-                    tokio::spawn(async move {
-                        store.send(together).await;
-                        drop(permit);
-                    });
-                }
+                let store = Arc::clone(&self.store);
+                // In a task of its own: this call may be dropped, and the request carries other callers' commits, too.
+                tokio::spawn(async move {
+                    // Until the queue is empty: the first batch may be full before this caller's commit is in it.
+                    while let Some(batch) = store.next_batch() {
+                        store.send(batch).await;
+                    }
+                    drop(permit);
+                });
             }
         }
-        answered.await.unwrap_or_else(|_| Err(strange()))
+        answered.await.unwrap_or_else(|_| Err(unexpected_answer()))
     }
 
     /// A grant that was sent and not answered counts as not carried out: a lease that nobody knows ends by itself.
@@ -201,7 +201,7 @@ impl Backend for RemoteBackend {
             .await
         {
             Ok(Outcome::Granted(lease)) => Ok(lease),
-            Ok(Outcome::Committed(_)) => Err(strange()),
+            Ok(Outcome::Committed(_)) => Err(unexpected_answer()),
             Err(error) => Err(read_error(error)),
         }
     }
@@ -340,7 +340,7 @@ fn weight(Commit { compares, ops }: &Commit) -> usize {
     keys.sum::<usize>() + ops.iter().map(value).sum::<usize>()
 }
 
-fn strange() -> Error {
+fn unexpected_answer() -> Error {
     Error::Protocol {
         why: "the server answered another question".to_owned(),
     }
@@ -403,7 +403,7 @@ const NAME: &str = "remote";
 
 /// How many requests with commits are under way at once. More would leave fewer commits for each.
 const MAX_REQUESTS: usize = 4;
-const MOST_BYTES_TOGETHER: usize = 4 * 1024 * 1024;
+const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// How long a server may take to answer. Longer than a replicated store waits for its majority, so that what it says of
 /// that is heard.
@@ -415,3 +415,38 @@ const LONGEST_WAIT: Duration = Duration::from_secs(2);
 
 /// A watch that says nothing for so long is lost.
 const SILENCE: Duration = Duration::from_secs(4 * WATCH_KEEP_ALIVE.as_secs());
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::{
+        backend::MemoryBackend,
+        http::{kv_router, serve},
+    };
+
+    #[tokio::test]
+    async fn a_commit_is_sent_though_its_caller_sent_another_and_that_caller_has_gone() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = listener.local_addr().unwrap().to_string();
+        let app = kv_router(Arc::new(MemoryBackend::new()));
+        tokio::spawn(serve(listener, app, std::future::pending()));
+        let remote = RemoteBackend::connect(vec![url], None).await.unwrap();
+        // Two of these do not fit into one request.
+        let large = || {
+            let put = |key| Op::put(Key::parse(key).unwrap(), vec![0; 700 << 10]);
+            remote.commit(Vec::new(), ["a", "b", "c"].map(put).into())
+        };
+        let all = u32::try_from(MAX_REQUESTS).unwrap();
+        let busy = remote.requests.acquire_many(all).await.unwrap();
+        let (mut first, mut second) = (large(), large());
+        assert!((&mut first).now_or_never().is_none());
+        assert!((&mut second).now_or_never().is_none());
+        drop(busy);
+        assert!((&mut second).now_or_never().is_none());
+        drop(first);
+        let answer = tokio::time::timeout(2 * REQUEST_TIMEOUT, second).await;
+        answer.expect("the second commit is sent").unwrap();
+    }
+}

@@ -139,7 +139,9 @@ impl ServiceState {
 
     fn put(&mut self, entry: &Entry) -> Option<ServiceEvent> {
         if let Some(id) = self.keys.instances.strip(&entry.key) {
-            let instance = read_instance(id, entry)?;
+            let Some(instance) = read_instance(id, entry) else {
+                return self.delete(&entry.key);
+            };
             return Some(match self.candidates.insert(instance.clone()) {
                 Some(previous) if previous.created == instance.created => {
                     ServiceEvent::Update(instance)
@@ -148,7 +150,9 @@ impl ServiceState {
             });
         }
         if entry.key == self.keys.meta {
-            let metadata = read_metadata(entry)?;
+            let Some(metadata) = read_metadata(entry) else {
+                return self.delete(&entry.key);
+            };
             self.metadata = Some(metadata.clone());
             return Some(ServiceEvent::Metadata(Some(metadata)));
         }

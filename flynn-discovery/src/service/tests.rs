@@ -174,3 +174,17 @@ fn what_is_not_readable_is_left_out() {
         ["up b 2", "leader b"]
     );
 }
+
+#[test]
+fn a_watcher_and_a_new_reader_agree_after_a_value_became_unreadable() {
+    let mut www = Fixture::new(LeaderPolicy::Oldest);
+    www.commit(vec![www.up("a", ":1"), www.meta("1")]);
+    www.commit(vec![www.up("b", ":1")]);
+    let key = www.keys.instance(&InstanceId::parse("a").unwrap());
+    assert_eq!(
+        www.commit(vec![Op::put(key, "{"), www.meta("{")]),
+        ["down a 2", "meta none", "leader b"]
+    );
+    let new = ServiceState::of(www.keys.clone(), www.kv.entries().cloned().collect());
+    assert_eq!(new.instances(), www.state.instances());
+}

@@ -159,6 +159,8 @@ impl Backend for RestrictedBackend {
     }
 
     async fn commit(&self, mut compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision> {
+        // First, because checking the claims takes quadratic time and a read of the store for each.
+        self.limits().check(&compares, &ops)?;
         for compare in &compares {
             self.check(Access::Read, compare.key.as_str())?;
         }
@@ -324,5 +326,15 @@ mod tests {
         let needed = store.put(&other, "1".into(), Condition::Any);
         needed.await.unwrap();
         put("1").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_oversized_transaction_is_refused_before_the_rules_see_it() {
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let forbidden = |i| Op::delete(Key::parse(format!("others/{i}")).unwrap());
+        let ops = (0..=store.limits().ops).map(forbidden).collect();
+        let restricted = RestrictedBackend::new(store, Arc::new(ReadAllWriteOwn));
+        let refused = restricted.commit(vec![], ops).await;
+        assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
     }
 }

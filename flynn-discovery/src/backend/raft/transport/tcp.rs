@@ -412,7 +412,12 @@ async fn send<W: AsyncWrite + Unpin + Send>(
             buffer.put_u32(u32::try_from(frame.len()).unwrap_or(u32::MAX));
             buffer.put_slice(&frame);
         }
-        match timeout(STALL, output.write_all_buf(&mut buffer)).await {
+        let write = async {
+            output.write_all_buf(&mut buffer).await?;
+            // TLS keeps the end of a large write until it is flushed.
+            output.flush().await
+        };
+        match timeout(STALL, write).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) | Err(_) => return false,
         }

@@ -132,3 +132,14 @@ async fn whoever_says_nothing_takes_no_members_place() {
         .await
         .unwrap();
 }
+
+/// TLS, too, keeps bytes back until it is flushed.
+#[tokio::test(start_paused = true)]
+async fn a_frame_does_not_wait_in_the_buffer_of_its_stream() {
+    let (near, mut far) = tokio::io::duplex(1024);
+    let (queue, mut frames) = tokio::sync::mpsc::channel(1);
+    queue.send(Bytes::from_static(b"frame")).await.unwrap();
+    tokio::spawn(async move { send(tokio::io::BufWriter::new(near), &mut frames).await });
+    let length = timeout(PING / 2, far.read_u32()).await;
+    assert_eq!(length.expect("it is sent at once").unwrap(), 5);
+}

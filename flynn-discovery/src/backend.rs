@@ -257,7 +257,7 @@ impl Revision {
     /// The one after it.
     #[must_use]
     pub fn next(self) -> Self {
-        Self(self.0 + 1)
+        Self(self.0.saturating_add(1))
     }
 }
 

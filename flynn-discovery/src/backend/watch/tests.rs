@@ -205,6 +205,7 @@ fn a_watch_goes_on_where_it_was_for_as_long_as_the_hub_remembers() {
         begun_anew,
         "a revision that is not there yet"
     );
+    assert_eq!(again("a/", u64::MAX), begun_anew, "a client may name any");
     store.hub.reset();
     assert_eq!(again("a/", 3), begun_anew, "what was before is unknown");
     for _ in 0..100 {

@@ -312,11 +312,11 @@ impl Driver {
             let snapshot = snapshot_of(&machine);
             let _ = sender.send(Event::SnapshotBuilt(Box::new(snapshot)));
         };
-        if let Err(error) = std::thread::Builder::new()
-            .name("raft-snapshot".to_owned())
-            .spawn(build)
-        {
-            tracing::warn!(%error, "no thread for a snapshot; it is tried again");
+        let thread = std::thread::Builder::new().name("raft-snapshot".to_owned());
+        if let Err(error) = thread.spawn(build.clone()) {
+            // The core asks for no other snapshot until it has this one.
+            tracing::warn!(%error, "cannot start a thread for a snapshot; building it on the member's thread");
+            build();
         }
     }
 

@@ -419,20 +419,10 @@ impl Registry {
     async fn renew(&self, keys: &ServiceKeys, instance: &Instance, entry: &Entry) -> Result<u64> {
         let present = read_instance(instance.id.as_str(), entry);
         let is_same = present.is_some_and(|present| {
-            let Instance {
-                id,
-                addr,
-                proto,
-                attributes,
-                created: _,
-            } = &present;
-            (id, addr, proto, attributes)
-                == (
-                    &instance.id,
-                    &instance.addr,
-                    &instance.proto,
-                    &instance.attributes,
-                )
+            Instance {
+                created: instance.created,
+                ..present
+            } == *instance
         });
         if !is_same {
             let compares = [

@@ -10,9 +10,7 @@ use std::{ops::Bound, time::Duration};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Change, Compare, Condition, Entry, Key, Lease, LeaseId, ListOptions, Op, Page, Prefix, Revision,
-};
+use super::{Change, Compare, Entry, Key, Lease, LeaseId, ListOptions, Op, Page, Prefix, Revision};
 use crate::{Error, Result};
 
 /// Keys, leases and the revision counter, as an immutable-when-shared structure: a clone costs O(1) and is a snapshot.
@@ -355,8 +353,7 @@ impl KvState {
     /// Would this transaction be carried out?
     fn admit(&self, compares: &[Compare], ops: &[Op]) -> Result<()> {
         for Compare { key, condition } in compares {
-            let holds = *condition == Condition::Any || condition.holds(self.entries.get(key));
-            if !holds {
+            if !condition.holds(self.entries.get(key)) {
                 return Err(Error::Conflict { key: key.clone() });
             }
         }

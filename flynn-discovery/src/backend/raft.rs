@@ -39,7 +39,6 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures::{StreamExt, stream::BoxStream};
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -335,7 +334,7 @@ impl RaftBackend {
     }
 
     async fn command(&self, command: Command) -> Result<Outcome> {
-        let body: Bytes = encode_command(&command)?;
+        let body = encode_command(&command);
         let len = body.len();
         match self.caller.call(Call::Command(body), len).await? {
             Some(outcome) => Ok(outcome),

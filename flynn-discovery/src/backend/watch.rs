@@ -16,10 +16,7 @@ use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     fmt,
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -39,7 +36,6 @@ pub struct WatchHub {
 struct Shared {
     backend: &'static str,
     queue_bytes: usize,
-    watchers: AtomicUsize,
     registry: Mutex<Watchers>,
 }
 
@@ -96,7 +92,6 @@ impl WatchHub {
             shared: Arc::new(Shared {
                 backend,
                 queue_bytes,
-                watchers: AtomicUsize::new(0),
                 registry: Mutex::default(),
             }),
         }
@@ -161,7 +156,7 @@ impl WatchHub {
     /// How many watches there are.
     #[must_use]
     pub fn watchers(&self) -> usize {
-        self.shared.watchers.load(Ordering::SeqCst)
+        self.shared.registry.lock().queues().count()
     }
 
     /// A watch of `prefix`, from the revision `after` on if the hub still remembers what came since. `snapshot` gives the
@@ -192,7 +187,6 @@ impl WatchHub {
             .entry(prefix.clone())
             .or_default()
             .insert(id, Arc::clone(&queue));
-        self.shared.watchers.fetch_add(1, Ordering::SeqCst);
         WatchStream {
             hub: self.clone(),
             id,
@@ -289,7 +283,6 @@ impl Drop for WatchStream {
                 watchers.by_prefix.remove(&self.prefix);
             }
         }
-        self.hub.shared.watchers.fetch_sub(1, Ordering::SeqCst);
     }
 }
 

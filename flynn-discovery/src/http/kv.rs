@@ -104,10 +104,7 @@ async fn list(Store(store): Store, query: Asked<ListQuery>) -> Answer<Json<Page>
     let Asked(Query(query)) = query;
     let options = ListOptions {
         after: query.after,
-        limit: query
-            .limit
-            .unwrap_or(ListOptions::MAX_LIMIT)
-            .clamp(1, ListOptions::MAX_LIMIT),
+        limit: query.limit.unwrap_or(ListOptions::MAX_LIMIT),
     };
     Ok(Json(store.list(&query.prefix, options).await?))
 }

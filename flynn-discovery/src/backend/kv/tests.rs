@@ -4,6 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
+use crate::backend::Condition;
 
 fn key(text: &str) -> Key {
     Key::parse(text).unwrap()

@@ -313,17 +313,8 @@ impl std::fmt::Debug for Core {
 }
 
 /// A command as it stands in the log.
-///
-/// # Errors
-///
-/// [`Error::Invalid`] when it cannot be encoded.
-pub(crate) fn encode_command(command: &Command) -> Result<Bytes> {
-    postcard::to_stdvec(command)
-        .map(Bytes::from)
-        .map_err(|error| Error::Invalid {
-            what: "command".to_owned(),
-            why: error.to_string(),
-        })
+pub(crate) fn encode_command(command: &Command) -> Bytes {
+    super::machine::encode(command).into()
 }
 
 pub(crate) fn unavailable(why: impl Into<String>) -> Error {

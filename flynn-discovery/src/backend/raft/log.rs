@@ -136,23 +136,6 @@ pub struct LogEntry {
     pub context: Bytes,
 }
 
-impl LogEntry {
-    /// About how much room it takes.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.data.len() + self.context.len() + ENTRY_OVERHEAD
-    }
-
-    /// Never: every entry takes room.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        false
-    }
-}
-
-/// What an entry takes besides its data.
-const ENTRY_OVERHEAD: usize = 32;
-
 /// One change of the state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(

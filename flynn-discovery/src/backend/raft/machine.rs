@@ -273,7 +273,7 @@ fn numbered(kind: u8, number: u64) -> Vec<u8> {
     bytes
 }
 
-fn encode<T: serde::Serialize + ?Sized>(value: &T) -> Vec<u8> {
+pub(crate) fn encode<T: serde::Serialize + ?Sized>(value: &T) -> Vec<u8> {
     postcard::to_stdvec(value).expect("plain values in memory can always be encoded")
 }
 

@@ -81,7 +81,7 @@ impl Core {
 
     /// Ends every call, because this core stops.
     pub(crate) fn give_up_all(&mut self) {
-        let given_up = self.requests.give_up();
+        let given_up = self.requests.expire(u64::MAX);
         self.give_up(given_up);
         for ticket in self.reads.expire(u64::MAX) {
             self.answer(ticket, Err(unavailable("it stops")));

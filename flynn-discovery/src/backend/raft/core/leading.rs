@@ -69,10 +69,9 @@ impl Core {
         let command = Command::Expire {
             leases: leases.clone(),
         };
-        if let Ok(body) = encode_command(&command) {
-            let seq = self.requests.submit(None, false, body, deadline);
-            self.leases.ends_by(seq, &leases);
-        }
+        let body = encode_command(&command);
+        let seq = self.requests.submit(None, false, body, deadline);
+        self.leases.ends_by(seq, &leases);
     }
 
     pub(super) fn renew(

@@ -12,7 +12,7 @@ use super::{Core, MAX_BATCH_BYTES, MAX_FORWARDED_BYTES};
 use crate::{
     Error,
     backend::raft::{
-        machine::Machine,
+        machine::{self, Machine},
         member::{MAX_VOTERS, MemberChange, MemberId},
         wire::{Batch, Frame, Refused, Request},
     },
@@ -311,9 +311,7 @@ const MAX_LAG: u64 = 1000;
 
 impl MemberChange {
     pub(super) fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self)
-            .expect("plain values in memory can always be encoded")
-            .into()
+        machine::encode(self).into()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Error> {

@@ -152,12 +152,8 @@ impl Requests {
 
     /// Removes the requests whose time is over.
     pub(crate) fn expire(&mut self, now: u64) -> Vec<GivenUp> {
-        let is_over = |p: &Pending| p.deadline <= now;
-        if !self.pending.values().any(is_over) {
-            return Vec::new();
-        }
         self.pending
-            .extract_if(.., |_, p| is_over(p))
+            .extract_if(.., |_, pending| pending.deadline <= now)
             .map(|(_, pending)| GivenUp {
                 ticket: pending.ticket,
                 is_ambiguous: pending.copies > 0,
@@ -173,17 +169,6 @@ impl Requests {
             .map(|(_, pending)| GivenUp {
                 ticket: pending.ticket,
                 is_ambiguous: true,
-            })
-            .collect()
-    }
-
-    /// Removes all of them.
-    pub(crate) fn give_up(&mut self) -> Vec<GivenUp> {
-        std::mem::take(&mut self.pending)
-            .into_values()
-            .map(|pending| GivenUp {
-                ticket: pending.ticket,
-                is_ambiguous: pending.copies > 0,
             })
             .collect()
     }

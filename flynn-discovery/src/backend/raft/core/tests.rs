@@ -243,7 +243,7 @@ impl Cluster {
     }
 
     fn grant(&mut self, i: usize) -> LeaseId {
-        let command = encode_command(&Command::grant(TTL)).unwrap();
+        let command = encode_command(&Command::grant(TTL));
         let ticket = self.call(i, Call::Command(command));
         self.deliver();
         match self.answer(ticket) {
@@ -269,7 +269,7 @@ fn a_member_promises_nothing_that_its_disk_did_not_take() {
         let (mut cluster, leader) = Cluster::start(count);
         let last = (leader + 1) % count;
         cluster.members[last].hands.is_broken = true;
-        let command = Call::Command(encode_command(&Command::grant(TTL)).unwrap());
+        let command = Call::Command(encode_command(&Command::grant(TTL)));
         let member = &mut cluster.members[last];
         if count == 1 {
             member.replica.core.call(Ticket(1), command);
@@ -463,7 +463,7 @@ fn a_deposed_leaders_request_to_end_leases_is_dropped() {
 fn who_is_no_member_writes_nothing() {
     let (mut cluster, leader) = Cluster::start(3);
     let stranger = MemberId::from_name("stranger");
-    let command = encode_command(&Command::grant(TTL)).unwrap();
+    let command = encode_command(&Command::grant(TTL));
     let request = |origin: MemberId, seq| Request {
         origin: origin.get(),
         session: 1,

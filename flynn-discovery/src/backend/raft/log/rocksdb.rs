@@ -21,7 +21,7 @@ use rocksdb::{
 use super::{
     Batch, HardState, Identity, LogEntry, LogError, LogStore, Position, Recovered, StateChange,
 };
-use crate::{BoxError, backend::raft::wire::WEntry};
+use crate::backend::raft::{machine::encode, wire::WEntry};
 
 /// A log store in a directory of its own.
 ///
@@ -41,20 +41,6 @@ struct Open {
     writes: u64,
     last_index: u64,
     compacted: u64,
-    sync: WriteOptions2,
-    buffer: Vec<u8>,
-}
-
-/// Two ready-made sets of options; the library's type cannot be cloned or printed.
-struct WriteOptions2 {
-    synced: WriteOptions,
-    plain: WriteOptions,
-}
-
-impl std::fmt::Debug for WriteOptions2 {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("WriteOptions")
-    }
 }
 
 impl RocksLog {
@@ -218,19 +204,12 @@ impl LogStore for RocksLog {
         }
         super::check(&self.place(), &recovered)?;
         let last = recovered.entries.last().map(|e| e.position);
-        let mut synced = WriteOptions::default();
-        synced.set_sync(true);
         self.open = Some(Open {
             db,
             highwater,
             writes,
             last_index: last.unwrap_or(recovered.compacted).index,
             compacted: recovered.compacted.index,
-            sync: WriteOptions2 {
-                synced,
-                plain: WriteOptions::default(),
-            },
-            buffer: Vec::new(),
         });
         Ok(recovered)
     }
@@ -246,10 +225,6 @@ impl LogStore for RocksLog {
         open.write(batch, sync).map_err(|error| match error {
             WriteError::Rocks(error) => self.failed(error),
             WriteError::Io(error) => self.io(error),
-            WriteError::Encode(error) => LogError::Failed {
-                place: self.place(),
-                source: error,
-            },
         })?;
         self.open = Some(open);
         Ok(())
@@ -259,7 +234,6 @@ impl LogStore for RocksLog {
 enum WriteError {
     Rocks(rocksdb::Error),
     Io(io::Error),
-    Encode(BoxError),
 }
 
 impl Open {
@@ -267,17 +241,16 @@ impl Open {
         let db = &self.db;
         let (log, state, meta) = (family(db, LOG), family(db, STATE), family(db, META));
         let mut to = WriteBatch::default();
-        let encode = |value: &dyn Encode| value.encode();
         if let Some(position) = batch.reset_to {
             to.delete_range_cf(log, 0_u64.to_be_bytes(), u64::MAX.to_be_bytes());
             // Keys of the state begin with a letter.
             to.delete_range_cf(state, [0_u8], [0xff_u8]);
-            to.put_cf(meta, COMPACTED, encode(&position)?);
+            to.put_cf(meta, COMPACTED, encode(&position));
             self.last_index = position.index;
             self.compacted = position.index;
         }
         if let Some(hard_state) = batch.hard_state {
-            to.put_cf(meta, HARD_STATE, encode(&hard_state)?);
+            to.put_cf(meta, HARD_STATE, encode(&hard_state));
         }
         if let (Some(first), Some(last)) = (batch.entries.first(), batch.entries.last()) {
             let (first, last) = (first.position.index, last.position.index);
@@ -289,11 +262,7 @@ impl Open {
         }
         for entry in batch.entries {
             let index = entry.position.index.to_be_bytes();
-            self.buffer.clear();
-            encode_entry(entry)
-                .encode(&mut self.buffer)
-                .map_err(|e| WriteError::Encode(e.into()))?;
-            to.put_cf(log, index, &self.buffer);
+            to.put_cf(log, index, encode_entry(entry).encode_to_vec());
         }
         for change in batch.state {
             match change {
@@ -302,46 +271,28 @@ impl Open {
             }
         }
         if let Some(applied) = batch.applied {
-            to.put_cf(meta, APPLIED, encode(&applied)?);
+            to.put_cf(meta, APPLIED, encode(&applied));
         }
         if let Some(position) = batch.compact_to {
             let end = (position.index + 1).to_be_bytes();
             to.delete_range_cf(log, self.compacted.to_be_bytes(), end);
-            to.put_cf(meta, COMPACTED, encode(&position)?);
+            to.put_cf(meta, COMPACTED, encode(&position));
             self.compacted = position.index;
         }
         if let Some(identity) = batch.identity {
-            to.put_cf(meta, IDENTITY, encode(&identity)?);
+            to.put_cf(meta, IDENTITY, encode(&identity));
         }
         self.writes += 1;
-        to.put_cf(meta, WRITES, encode(&self.writes)?);
-        let options = if sync {
-            &self.sync.synced
-        } else {
-            &self.sync.plain
-        };
-        self.db.write_opt(to, options).map_err(WriteError::Rocks)?;
+        to.put_cf(meta, WRITES, encode(&self.writes));
+        let mut options = WriteOptions::default();
+        options.set_sync(sync);
+        self.db.write_opt(to, &options).map_err(WriteError::Rocks)?;
         if sync {
             self.highwater.set(self.writes).map_err(WriteError::Io)?;
         }
         Ok(())
     }
 }
-
-trait Encode {
-    fn encode(&self) -> Result<Vec<u8>, WriteError>;
-}
-
-macro_rules! encode_with_postcard {
-    ($($type:ty),*) => {$(
-        impl Encode for $type {
-            fn encode(&self) -> Result<Vec<u8>, WriteError> {
-                postcard::to_stdvec(self).map_err(|e| WriteError::Encode(e.into()))
-            }
-        }
-    )*};
-}
-encode_with_postcard!(Position, HardState, Identity, u64);
 
 fn encode_entry(entry: LogEntry) -> WEntry {
     WEntry {

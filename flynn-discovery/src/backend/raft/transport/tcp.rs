@@ -290,7 +290,7 @@ struct Link {
 
 impl Link {
     async fn run(self, mut frames: mpsc::Receiver<Bytes>) {
-        let mut backoff = self.backoff();
+        let mut backoff = Backoff::new(RECONNECT_MIN, RECONNECT_MAX);
         let mut last_error = String::new();
         loop {
             let (peer, addr) = (self.peer, &self.addr);
@@ -307,7 +307,7 @@ impl Link {
                     tracing::debug!(%peer, %addr, "connected");
                     self.inbox.refused(peer, None);
                     last_error.clear();
-                    backoff = self.backoff();
+                    backoff.reset();
                     let (input, output) = tokio::io::split(stream);
                     tokio::select! {
                         is_over = send(output, &mut frames) => if is_over { return },
@@ -339,17 +339,12 @@ impl Link {
                     Err(mpsc::error::TryRecvError::Disconnected) => return,
                 }
             }
-            let pause = backoff.next().unwrap_or(RECONNECT_MAX);
             tokio::select! {
-                () = sleep(pause) => {}
+                () = backoff.wait() => {}
                 () = self.greeter.accepted() => {}
                 () = frames_closed(&mut frames) => return,
             }
         }
-    }
-
-    fn backoff(&self) -> Backoff {
-        Backoff::new(RECONNECT_MIN, RECONNECT_MAX)
     }
 }
 

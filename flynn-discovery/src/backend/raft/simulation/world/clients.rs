@@ -92,7 +92,7 @@ impl World {
         };
         self.next_ticket += 1;
         let ticket = Ticket(self.next_ticket);
-        let call = Call::Command(encode_command(&command).unwrap());
+        let call = Call::Command(encode_command(&command));
         self.turn(member, false, |replica| replica.core.call(ticket, call));
     }
 
@@ -194,7 +194,7 @@ fn write(register: usize, value: u64, compares: Vec<Compare>) -> Call {
         compares,
         ops: vec![op],
     };
-    Call::Command(encode_command(&command).unwrap())
+    Call::Command(encode_command(&command))
 }
 
 pub(super) fn value_of(bytes: Option<&[u8]>) -> u64 {

@@ -100,23 +100,16 @@ impl Backend for JsonBackend {
     async fn commit(&self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision> {
         LIMITS.check(&compares, &ops)?;
         let command = Command::Commit { compares, ops };
-        match Shared::apply(&self.shared, command).await? {
-            Outcome::Committed(revision) => Ok(revision),
-            other => unreachable!("a commit is answered with a revision, not {other:?}"),
-        }
+        Ok(Shared::apply(&self.shared, command).await?.revision())
     }
 
     async fn grant(&self, ttl: Duration) -> Result<Lease> {
-        let ttl = ttl.max(LIMITS.min_ttl);
-        match Shared::apply(&self.shared, Command::grant(ttl)).await? {
-            Outcome::Granted(lease) => {
-                let mut deadlines = self.shared.deadlines();
-                deadlines.insert(lease.id, lease.ttl, Instant::now());
-                self.shared.sooner.notify_one();
-                Ok(lease)
-            }
-            other => unreachable!("a grant is answered with a lease, not {other:?}"),
-        }
+        let command = Command::grant(ttl.max(LIMITS.min_ttl));
+        let lease = Shared::apply(&self.shared, command).await?.lease();
+        let mut deadlines = self.shared.deadlines();
+        deadlines.insert(lease.id, lease.ttl, Instant::now());
+        self.shared.sooner.notify_one();
+        Ok(lease)
     }
 
     async fn keep_alive(&self, lease: LeaseId) -> Result<()> {

@@ -1,5 +1,7 @@
 //! A client of any Flynn API: keeps connections, tries each endpoint, says clearly what went wrong.
 
+mod connector;
+mod exchange;
 mod payload;
 
 use std::{fmt, sync::Arc, time::Duration};
@@ -7,24 +9,18 @@ use std::{fmt, sync::Arc, time::Duration};
 use axum::body::Body;
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
-use http_body_util::{BodyExt, Limited};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use hyper::body::Incoming;
-use hyper_util::{
-    client::legacy::{Client as Pool, connect::HttpConnector},
-    rt::{TokioExecutor, TokioTimer},
-};
+use hyper_util::client::legacy::Client as Pool;
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::time::{Instant, error::Elapsed};
 
-use self::payload::Payload;
+use self::{connector::Connector, payload::Payload};
 use super::{
     ClientError, STREAM_SILENCE, Secret, Upgraded,
     auth::authorization,
     client_error::root_cause,
     endpoints::Endpoints,
-    envelope::Envelope,
-    incoming::{self, Format, Source},
+    incoming::{self, Format},
     upgrade::PendingUpgrade,
 };
 use crate::Credentials;
@@ -45,31 +41,8 @@ pub struct Client {
     timeout: Duration,
 }
 
-/// How long connecting may take.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// How long an answer may take: its head, and then its body (of a stream, only its head).
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long an idle connection is kept; servers keep theirs longer.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Probes on a silent connection, so that a host that lost its power is noticed in the middle of a stream.
-const PROBE_AFTER: Duration = Duration::from_secs(5);
-const PROBE_EVERY: Duration = Duration::from_secs(2);
-const PROBES: u32 = 3;
-
-/// The same between servers of one cell: whoever follows services must know of a dead host as soon as its lease ends.
-#[cfg(feature = "tls")]
-const PROBE_IN_CELL: Duration = Duration::from_secs(1);
-#[cfg(feature = "tls")]
-const PROBES_IN_CELL: u32 = 2;
-
-/// The most redirects that are followed.
-const MAX_REDIRECTS: usize = 5;
-
-/// The largest JSON answer that is read.
-const MAX_ANSWER_BYTES: usize = 64 * 1024 * 1024;
 
 impl Client {
     /// A client of the service at `endpoints`, each a URL like `http://127.0.0.1:1111` or `host:port`.
@@ -81,7 +54,7 @@ impl Client {
     /// [`ClientError::Invalid`] when one is not a URL, or there is none.
     pub fn new(endpoints: Vec<String>) -> Result<Self, ClientError> {
         Ok(Self {
-            pool: pool(plain()),
+            pool: connector::pool(connector::plain()),
             endpoints: Endpoints::parse(&endpoints)?,
             authorization: None,
             headers: HeaderMap::new(),
@@ -136,7 +109,7 @@ impl Client {
                 Credentials::Fingerprint(cell) => cell.client(host),
             };
             Self {
-                pool: pool(encrypted(tls, role)),
+                pool: connector::pool(connector::encrypted(tls, role)),
                 ..self
             }
         }
@@ -367,239 +340,6 @@ impl Client {
             silence,
         ))
     }
-
-    /// Sends a request to the endpoints in turn until one answers it.
-    async fn exchange(
-        &self,
-        method: &Method,
-        path: &str,
-        headers: &HeaderMap,
-        payload: &Payload,
-    ) -> Result<(Response<Incoming>, Source), ClientError> {
-        let mut failed = None;
-        for (index, base) in self.endpoints.in_turn() {
-            let source = Source {
-                noun: Arc::clone(&self.noun),
-                endpoint: base.to_owned(),
-                request: format!("{method} {path}"),
-            };
-            let url = format!("{base}{path}");
-            match self.follow(method, url, headers, payload, &source).await {
-                Ok(response) => {
-                    self.endpoints.worked(index);
-                    return Ok((response, source));
-                }
-                Err(Attempt::Final(error)) => {
-                    match error {
-                        ClientError::Timeout { .. } | ClientError::Lost { .. } => {
-                            self.endpoints.failed(index);
-                        }
-                        _ => self.endpoints.worked(index),
-                    }
-                    return Err(error);
-                }
-                Err(Attempt::Next(error)) if payload.can_be_sent() => {
-                    self.endpoints.failed(index);
-                    // What a server that is there said, or did not say, outweighs that another one is gone.
-                    let keep = matches!(
-                        (&failed, &error),
-                        (
-                            Some(
-                                ClientError::Status { .. }
-                                    | ClientError::Timeout { .. }
-                                    | ClientError::Lost { .. }
-                            ),
-                            ClientError::Refused { .. }
-                        )
-                    );
-                    if !keep {
-                        failed = Some(error);
-                    }
-                }
-                Err(Attempt::Next(error)) => return Err(error),
-            }
-        }
-        Err(failed.expect("there is always at least one endpoint"))
-    }
-
-    /// Sends a request to one endpoint, and to where that sends it.
-    async fn follow(
-        &self,
-        method: &Method,
-        mut url: String,
-        headers: &HeaderMap,
-        payload: &Payload,
-        source: &Source,
-    ) -> Result<Response<Incoming>, Attempt> {
-        for _ in 0..=MAX_REDIRECTS {
-            let response = self.send(method, &url, headers, payload, source).await?;
-            let status = response.status();
-            if matches!(
-                status,
-                StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT
-            ) {
-                let to = location(&url, &response)
-                    .ok_or_else(|| Attempt::Final(source.protocol("a redirect to nowhere")))?;
-                // With a certificate, the other server has to show who it is.
-                if self.authorization.is_some() && server(&to) != server(&url) {
-                    let why = "a redirect to another server, which is not shown the key";
-                    return Err(Attempt::Final(source.protocol(why)));
-                }
-                url = to;
-                if !payload.can_be_sent() {
-                    let why = "a redirect after the body had been sent";
-                    return Err(Attempt::Final(source.protocol(why)));
-                }
-                continue;
-            }
-            if status.is_client_error() || status.is_server_error() {
-                let error = self.refusal(response, source).await;
-                let next = matches!(
-                    &error,
-                    ClientError::Status { status: StatusCode::SERVICE_UNAVAILABLE, code, retry: true, .. }
-                        if code == "service_unavailable"
-                );
-                return Err(if next {
-                    Attempt::Next(error)
-                } else {
-                    Attempt::Final(error)
-                });
-            }
-            return Ok(response);
-        }
-        Err(Attempt::Final(source.protocol("too many redirects")))
-    }
-
-    async fn send(
-        &self,
-        method: &Method,
-        url: &str,
-        headers: &HeaderMap,
-        payload: &Payload,
-        source: &Source,
-    ) -> Result<Response<Incoming>, Attempt> {
-        let uri: Uri = url.parse().map_err(|_| {
-            Attempt::Final(ClientError::Invalid {
-                what: format!("path of {}", source.request),
-                why: "it is not a path of a URL; encode its segments".to_owned(),
-            })
-        })?;
-        let mut request = Request::new(payload.body());
-        *request.method_mut() = method.clone();
-        *request.uri_mut() = uri;
-        *request.headers_mut() = headers.clone();
-        request.headers_mut().extend(self.headers.clone());
-        if let Some(value) = &self.authorization {
-            request
-                .headers_mut()
-                .insert(header::AUTHORIZATION, value.clone());
-        }
-        match self.answer(self.pool.request(request), payload).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(e)) if e.is_connect() => Err(Attempt::Next(ClientError::Refused {
-                noun: self.noun.to_string(),
-                endpoint: self.endpoints.list(),
-                why: root_cause(&e),
-            })),
-            Ok(Err(e)) => {
-                let error = source.lost(root_cause(&e));
-                Err(unless_safe(method, error))
-            }
-            Err(_) => {
-                let error = ClientError::Timeout {
-                    noun: self.noun.to_string(),
-                    endpoint: source.endpoint.clone(),
-                    request: source.request.clone(),
-                    after: self.timeout,
-                };
-                Err(unless_safe(method, error))
-            }
-        }
-    }
-
-    /// Waits for an answer as long as may be: a body that is still on its way is progress.
-    async fn answer<T>(
-        &self,
-        answer: impl Future<Output = T>,
-        payload: &Payload,
-    ) -> Result<T, Elapsed> {
-        let start = Instant::now();
-        tokio::pin!(answer);
-        loop {
-            let deadline = payload.waiting_since(start) + self.timeout;
-            match tokio::time::timeout_at(deadline, &mut answer).await {
-                Err(_) if payload.waiting_since(start) + self.timeout > deadline => {}
-                outcome => return outcome,
-            }
-        }
-    }
-
-    async fn collect(
-        &self,
-        response: Response<Incoming>,
-        source: &Source,
-    ) -> Result<Bytes, ClientError> {
-        let body = Limited::new(response.into_body(), MAX_ANSWER_BYTES).collect();
-        match tokio::time::timeout(self.timeout, body).await {
-            Ok(Ok(body)) => Ok(body.to_bytes()),
-            Ok(Err(e)) => Err(source.lost(root_cause(&*e))),
-            Err(_) => {
-                Err(source.lost(format!("its body did not arrive within {:?}", self.timeout)))
-            }
-        }
-    }
-
-    /// The error a bad status stands for.
-    async fn refusal(&self, response: Response<Incoming>, source: &Source) -> ClientError {
-        let status = response.status();
-        let is_json = response
-            .headers()
-            .get(header::CONTENT_TYPE)
-            .is_some_and(|value| value.as_bytes().starts_with(b"application/json"));
-        if status == StatusCode::UNAUTHORIZED {
-            return ClientError::Denied {
-                noun: self.noun.to_string(),
-                endpoint: source.endpoint.clone(),
-            };
-        }
-        if status == StatusCode::NOT_FOUND && !is_json {
-            let (_, path) = source.request.split_once(' ').unwrap_or_default();
-            return ClientError::NotFound {
-                noun: self.noun.to_string(),
-                path: path.to_owned(),
-            };
-        }
-        let body = match self.collect(response, source).await {
-            Ok(body) => body,
-            Err(error) => return error,
-        };
-        match serde_json::from_slice::<Envelope>(&body) {
-            Ok(envelope) if is_json => ClientError::Status {
-                status,
-                code: envelope.code,
-                message: envelope.message,
-                detail: envelope.detail,
-                retry: envelope.retry,
-            },
-            _ => {
-                let text = String::from_utf8_lossy(&body);
-                let line = text.lines().next().unwrap_or_default();
-                ClientError::Status {
-                    status,
-                    code: String::new(),
-                    message: format!(
-                        "the {} answered {} with {status}{}{}",
-                        self.noun,
-                        source.request,
-                        if line.is_empty() { "" } else { ": " },
-                        line.chars().take(300).collect::<String>()
-                    ),
-                    detail: None,
-                    retry: false,
-                }
-            }
-        }
-    }
 }
 
 impl fmt::Debug for Client {
@@ -610,90 +350,6 @@ impl fmt::Debug for Client {
             .field("has_key", &self.authorization.is_some())
             .finish_non_exhaustive()
     }
-}
-
-/// What one attempt came to.
-enum Attempt {
-    /// Not carried out here, or safe to repeat: another endpoint may be asked.
-    Next(ClientError),
-    /// The answer, whichever endpoint is asked.
-    Final(ClientError),
-}
-
-/// A request that was sent is only sent again if that cannot do harm.
-fn unless_safe(method: &Method, error: ClientError) -> Attempt {
-    if method.is_safe() {
-        Attempt::Next(error)
-    } else {
-        Attempt::Final(error)
-    }
-}
-
-/// Every connection of a client is made here.
-fn pool(connector: Connector) -> Pool<Connector, Body> {
-    Pool::builder(TokioExecutor::new())
-        .pool_timer(TokioTimer::new())
-        .pool_idle_timeout(IDLE_TIMEOUT)
-        .build(connector)
-}
-
-#[cfg(not(feature = "tls"))]
-type Connector = HttpConnector;
-#[cfg(feature = "tls")]
-type Connector = hyper_rustls::HttpsConnector<HttpConnector>;
-
-#[cfg(not(feature = "tls"))]
-fn plain() -> Connector {
-    tcp()
-}
-
-#[cfg(feature = "tls")]
-fn plain() -> Connector {
-    hyper_rustls::HttpsConnector::from((tcp(), crate::credentials::trusts_nobody()))
-}
-
-/// Refuses URLs that are not `https`.
-#[cfg(feature = "tls")]
-fn encrypted(tls: rustls::ClientConfig, role: &'static str) -> Connector {
-    let role = rustls::pki_types::ServerName::try_from(role).expect("a role is a name");
-    let mut tcp = tcp();
-    tcp.enforce_http(false);
-    tcp.set_keepalive(Some(PROBE_IN_CELL));
-    tcp.set_keepalive_interval(Some(PROBE_IN_CELL));
-    tcp.set_keepalive_retries(Some(PROBES_IN_CELL));
-    hyper_rustls::HttpsConnectorBuilder::new()
-        .with_tls_config(tls)
-        .https_only()
-        .with_server_name_resolver(hyper_rustls::FixedServerNameResolver::new(role))
-        .enable_http1()
-        .wrap_connector(tcp)
-}
-
-fn tcp() -> HttpConnector {
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    connector.set_keepalive(Some(PROBE_AFTER));
-    connector.set_keepalive_interval(Some(PROBE_EVERY));
-    connector.set_keepalive_retries(Some(PROBES));
-    connector
-}
-
-/// Where a redirect leads: a URL, or a path at the same server.
-fn location(from: &str, response: &Response<Incoming>) -> Option<String> {
-    let to = response.headers().get(header::LOCATION)?.to_str().ok()?;
-    if to.starts_with("http://") || to.starts_with("https://") {
-        return Some(to.to_owned());
-    }
-    let from: Uri = from.parse().ok()?;
-    to.starts_with('/')
-        .then(|| format!("{}://{}{to}", from.scheme_str()?, from.authority()?).into())?
-}
-
-/// The scheme, host and port of a URL.
-fn server(url: &str) -> Option<(String, String)> {
-    let url: Uri = url.parse().ok()?;
-    Some((url.scheme_str()?.to_owned(), url.authority()?.to_string()))
 }
 
 fn encode(body: &(impl Serialize + ?Sized)) -> Result<Bytes, ClientError> {

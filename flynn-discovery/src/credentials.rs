@@ -105,7 +105,7 @@ impl Credentials {
 
     /// Do callers show who they are?
     #[cfg(feature = "http")]
-    pub(crate) fn name_callers(&self) -> bool {
+    pub(crate) fn identify_callers(&self) -> bool {
         !matches!(self, Self::Secret(_))
     }
 

@@ -16,6 +16,8 @@ pub mod discoverd;
 pub mod dns;
 mod error;
 mod event;
+#[cfg(any(feature = "http", feature = "raft"))]
+mod handshakes;
 pub mod health;
 #[cfg(feature = "http")]
 pub mod http;
@@ -38,8 +40,6 @@ mod registry;
 mod secret;
 mod service;
 mod source;
-#[cfg(any(feature = "http", feature = "raft"))]
-mod strangers;
 pub mod terminal;
 
 #[doc(inline)]

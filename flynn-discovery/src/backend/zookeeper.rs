@@ -8,13 +8,13 @@
 //! PREFIX/logs/0, 1, …    the logs; only the newest takes records   (log.rs: what they mean, follow.rs: who reads them)
 //! PREFIX/snapshots       which snapshot is the newest, and its parts
 //! PREFIX/leases/ID       written by each renewal of a lease        (leases.rs)
-//! PREFIX/elected         of the one client that expires leases, writes snapshots and deletes old logs  (elected.rs)
+//! PREFIX/elected         of the one client that expires leases, writes snapshots and deletes old logs  (maintenance.rs)
 //! ```
 
-mod elected;
 mod follow;
 mod leases;
 mod log;
+mod maintenance;
 mod session;
 
 use std::{
@@ -138,7 +138,7 @@ impl ZooKeeperBackend {
             // Who cannot follow the log any more must not stay elected.
             tokio::select! {
                 () = follow::follow(&both) => {}
-                () = elected::run_for_election(&both) => {}
+                () = maintenance::run_for_election(&both) => {}
             }
         });
         let backend = Self { task, shared };

@@ -43,7 +43,7 @@ pub struct Certificate(Arc<Inner>);
 
 struct Inner {
     pem: Secret,
-    shown: Arc<Shown>,
+    shown: Arc<CurrentKey>,
     identity: Identity,
     authority: Fingerprint,
     client: Arc<ClientConfig>,
@@ -79,15 +79,15 @@ impl fmt::Debug for Certificate {
 
 /// What others are shown in new connections.
 #[derive(Debug)]
-struct Shown(Mutex<Arc<CertifiedKey>>);
+struct CurrentKey(Mutex<Arc<CertifiedKey>>);
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CurrentKey {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0.lock()))
     }
 }
 
-impl ResolvesClientCert for Shown {
+impl ResolvesClientCert for CurrentKey {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0.lock()))
     }
@@ -116,12 +116,12 @@ impl Certificate {
         let identity = identity(own).ok_or_else(|| invalid("it names nobody"))?;
         let fingerprint = Fingerprint::of(authority);
         let certified = CertifiedKey::from_der(chain.clone(), key, &provider()).map_err(invalid)?;
-        let shown = Arc::new(Shown(Mutex::new(Arc::new(certified))));
+        let shown = Arc::new(CurrentKey(Mutex::new(Arc::new(certified))));
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone()).map_err(invalid)?;
         let roots = Arc::new(roots);
         let admitted = Arc::default();
-        let servers = OfCell {
+        let servers = CellVerifier {
             authority: fingerprint,
             admitted: Arc::clone(&admitted),
             host: None,
@@ -215,7 +215,7 @@ impl Certificate {
         };
         let admitted = Arc::clone(&self.0.admitted);
         admitted.check(&caller)?;
-        let stream = Checked {
+        let stream = AdmittedStream {
             stream,
             other: caller.clone(),
             admitted,
@@ -245,7 +245,7 @@ impl Certificate {
     pub(crate) fn client(&self, host: Option<&str>) -> ClientConfig {
         let mut client = ClientConfig::clone(&self.0.client);
         if let Some(host) = host {
-            let servers = OfCell {
+            let servers = CellVerifier {
                 authority: self.0.authority,
                 admitted: Arc::clone(&self.0.admitted),
                 host: Some(host.to_owned()),
@@ -258,13 +258,13 @@ impl Certificate {
 }
 
 /// A connection that breaks when the other side's host is removed from the cell.
-struct Checked {
+struct AdmittedStream {
     stream: TlsStream<TcpStream>,
     other: Identity,
     admitted: Arc<Admitted>,
 }
 
-impl AsyncRead for Checked {
+impl AsyncRead for AdmittedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -275,7 +275,7 @@ impl AsyncRead for Checked {
     }
 }
 
-impl AsyncWrite for Checked {
+impl AsyncWrite for AdmittedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -320,7 +320,7 @@ impl Fingerprint {
             .with_protocol_versions(&[&TLS13])
             .expect(HAS_TLS13)
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(OfCell {
+            .with_custom_certificate_verifier(Arc::new(CellVerifier {
                 authority: self,
                 admitted: Arc::default(),
                 host: host.map(str::to_owned),
@@ -361,14 +361,14 @@ impl FromStr for Fingerprint {
 
 /// Trusts servers that show a certificate of this authority and the authority's own, as long as their hosts are in the cell.
 #[derive(Debug)]
-struct OfCell {
+struct CellVerifier {
     authority: Fingerprint,
     admitted: Arc<Admitted>,
     /// Only those on this host.
     host: Option<String>,
 }
 
-impl ServerCertVerifier for OfCell {
+impl ServerCertVerifier for CellVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

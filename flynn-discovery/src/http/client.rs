@@ -20,7 +20,7 @@ use super::{
     auth::authorization,
     client_error::root_cause,
     endpoints::Endpoints,
-    incoming::{self, Format},
+    stream_reader::{self, Format},
     upgrade::PendingUpgrade,
 };
 use crate::Credentials;
@@ -294,15 +294,15 @@ impl Client {
         })?;
         headers.insert(header::UPGRADE, value);
         let payload = Payload::Whole(encode(body)?);
-        let (response, source) = self.exchange(&method, path, &headers, &payload).await?;
+        let (response, target) = self.exchange(&method, path, &headers, &payload).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             let why = format!("{} instead of switching to {protocol}", response.status());
-            return Err(source.protocol(why));
+            return Err(target.protocol(why));
         }
         PendingUpgrade::of_response(response)
             .connected()
             .await
-            .map_err(|e| source.lost(root_cause(&e)))
+            .map_err(|e| target.lost(root_cause(&e)))
     }
 
     async fn json<T: DeserializeOwned>(
@@ -316,10 +316,10 @@ impl Client {
             headers.insert(header::CONTENT_TYPE, APPLICATION_JSON);
         }
         let payload = Payload::Whole(body);
-        let (response, source) = self.exchange(&method, path, &headers, &payload).await?;
-        let body = self.collect(response, &source).await?;
+        let (response, target) = self.exchange(&method, path, &headers, &payload).await?;
+        let body = self.collect(response, &target).await?;
         let text: &[u8] = if body.is_empty() { b"null" } else { &body };
-        serde_json::from_slice(text).map_err(|e| source.protocol(e.to_string()))
+        serde_json::from_slice(text).map_err(|e| target.protocol(e.to_string()))
     }
 
     async fn stream<T: DeserializeOwned + Send + 'static>(
@@ -330,12 +330,12 @@ impl Client {
         silence: Duration,
     ) -> Result<BoxStream<'static, Result<T, ClientError>>, ClientError> {
         let payload = Payload::Whole(Bytes::new());
-        let (response, source) = self
+        let (response, target) = self
             .exchange(&Method::GET, path, &headers, &payload)
             .await?;
-        Ok(incoming::items(
+        Ok(stream_reader::items(
             response.into_body(),
-            source,
+            target,
             format,
             silence,
         ))

@@ -95,13 +95,13 @@ struct ListQuery {
 
 async fn get_entry(
     Store(store): Store,
-    Asked(Query(KeyQuery { key })): Asked<KeyQuery>,
+    Params(Query(KeyQuery { key })): Params<KeyQuery>,
 ) -> Answer<Json<Option<Entry>>> {
     Ok(Json(store.get(&key).await?))
 }
 
-async fn list(Store(store): Store, query: Asked<ListQuery>) -> Answer<Json<Page>> {
-    let Asked(Query(query)) = query;
+async fn list(Store(store): Store, query: Params<ListQuery>) -> Answer<Json<Page>> {
+    let Params(Query(query)) = query;
     let options = ListOptions {
         after: query.after,
         limit: query.limit.unwrap_or(ListOptions::MAX_LIMIT),
@@ -153,7 +153,7 @@ struct WatchQuery {
 
 async fn watch(
     Store(store): Store,
-    Asked(Query(WatchQuery { prefix, after })): Asked<WatchQuery>,
+    Params(Query(WatchQuery { prefix, after })): Params<WatchQuery>,
 ) -> Response {
     let lines = store.watch_pages(&prefix, after);
     let lines = lines.map(|event| event.map_err(Failure::from));
@@ -167,9 +167,9 @@ async fn limits(Store(store): Store) -> Json<Limits> {
 type Answer<T> = Result<T, Failure>;
 
 /// A query whose errors have our envelope.
-struct Asked<T>(Query<T>);
+struct Params<T>(Query<T>);
 
-impl<T: serde::de::DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Asked<T> {
+impl<T: serde::de::DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {

@@ -178,7 +178,7 @@ async fn check(State(guard): State<Arc<Guard>>, mut request: Request, next: Next
             .into_response();
         }
     }
-    let rules = Arc::new(Callers {
+    let rules = Arc::new(CallerRules {
         caller,
         policy: Arc::clone(policy),
     });
@@ -188,12 +188,12 @@ async fn check(State(guard): State<Arc<Guard>>, mut request: Request, next: Next
 
 /// What one caller may do with the store.
 #[derive(Debug)]
-struct Callers {
+struct CallerRules {
     caller: Identity,
     policy: Arc<dyn Policy>,
 }
 
-impl Rules for Callers {
+impl Rules for CallerRules {
     fn may(&self, access: Access, keys: &str) -> bool {
         self.policy.may_touch(&self.caller, access, keys)
     }

@@ -32,7 +32,7 @@ use tokio::{
 use tower::ServiceExt;
 
 use super::{Failure, Secret, stream::Endless};
-use crate::{Credentials, Identity, credentials::Stream, strangers::Strangers};
+use crate::{Credentials, Identity, credentials::Stream, handshakes::Handshakes};
 
 /// Serves `app` over HTTP/1.1 with keep-alive and upgrades until `shutdown`.
 ///
@@ -76,7 +76,7 @@ pub async fn serve_as(
 ) -> io::Result<()> {
     let app = app.into();
     let (closing, is_closing) = watch::channel(false);
-    let mut strangers = Strangers::new(MAX_STRANGERS);
+    let mut handshakes = Handshakes::new(MAX_STRANGERS);
     let mut connections = JoinSet::new();
     let mut shares = Shares::default();
     tokio::pin!(shutdown);
@@ -94,7 +94,7 @@ pub async fn serve_as(
                         is_closing: is_closing.clone(),
                         _share: share,
                     };
-                    strangers.greet(connection.greet(stream));
+                    handshakes.spawn(connection.greet(stream));
                 }
                 // Not a listening socket: accepting again cannot mend it.
                 Err(e) if e.kind() == io::ErrorKind::InvalidInput => return Err(e),
@@ -104,7 +104,7 @@ pub async fn serve_as(
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
-            Some(known) = strangers.next() => {
+            Some(known) = handshakes.next() => {
                 connections.spawn(known);
             }
             Some(_) = connections.join_next() => {}
@@ -114,7 +114,7 @@ pub async fn serve_as(
     drop(listener);
     closing.send_replace(true);
     let drained = async {
-        while let Some(known) = strangers.next().await {
+        while let Some(known) = handshakes.next().await {
             connections.spawn(known);
         }
         while connections.join_next().await.is_some() {}
@@ -196,7 +196,7 @@ impl Connection {
                 return ready(()).boxed();
             }
         };
-        let is_stranger = caller.is_none() && self.credentials.name_callers();
+        let is_stranger = caller.is_none() && self.credentials.identify_callers();
         let serving = self.serve(stream, caller).boxed();
         if !is_stranger {
             return serving;

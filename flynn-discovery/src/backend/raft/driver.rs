@@ -30,7 +30,7 @@ use super::{
     log::{Batch, LogError, LogStore},
     machine::Machine,
     member::{Addresses, MemberId, Peer},
-    replica::{Failure, Foundation, Host, Replica, snapshot_of},
+    replica::{Failure, Replica, ReplicaConfig, Shell, snapshot_of},
     status::{RaftRole, RaftStatus},
     transport::{Inbox, Local, SnapshotFrame, Transport},
     wire::Frame,
@@ -146,7 +146,7 @@ impl Driver {
             return Ok(()); // nobody waits for this member any more
         }
         let result = loop {
-            match self.turn_over(&mut replica) {
+            match self.run_loop(&mut replica) {
                 Ok(Ended::Stopped) => break Ok(()),
                 Ok(Ended::Full(error)) => match self.wait_for_room(&mut replica.core, &error) {
                     Ok(Some(again)) => replica = again,
@@ -181,7 +181,7 @@ impl Driver {
             exact_election_ticks: None,
             request_ticks: self.config.request_ticks(),
         };
-        let foundation = Foundation {
+        let config = ReplicaConfig {
             cell: self.config.cell.clone(),
             founds: (self.config.is_founding).then(|| (rand::random(), self.config.addr.clone())),
             max_entries: self.config.max_log_entries,
@@ -189,7 +189,7 @@ impl Driver {
         };
         let shared = Arc::clone(&self.shared);
         let now = Instant::now();
-        let opened = Replica::open(settings, &foundation, recovered, &shared.machine, self, now);
+        let opened = Replica::open(settings, &config, recovered, &shared.machine, self, now);
         let replica = opened.map_err(|failure| self.fail(failure))?;
         self.shared.hub.reset();
         if let Some((inbox, runtime)) = self.starting.take() {
@@ -207,7 +207,7 @@ impl Driver {
     }
 
     /// The loop.
-    fn turn_over(&mut self, replica: &mut Replica) -> Result<Ended> {
+    fn run_loop(&mut self, replica: &mut Replica) -> Result<Ended> {
         let shared = Arc::clone(&self.shared);
         let tick = RaftConfig::TICK;
         let mut next_tick = Instant::now() + tick;
@@ -285,8 +285,8 @@ impl Driver {
                 core.call(ticket, call);
             }
             Event::Shutdown => {
-                let has_heir = core.hand_over(&self.shared.machine.read());
-                self.stop = Some(if has_heir {
+                let has_successor = core.hand_over(&self.shared.machine.read());
+                self.stop = Some(if has_successor {
                     Stop::HandedOver(now + self.config.election_timeout)
                 } else {
                     Stop::Now
@@ -376,7 +376,7 @@ impl Driver {
     }
 }
 
-impl Host for Driver {
+impl Shell for Driver {
     fn perform(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
@@ -411,11 +411,11 @@ impl Host for Driver {
         self.shared.hub.publish(revision, changes);
     }
 
-    fn replaced(&mut self) {
+    fn state_replaced(&mut self) {
         self.shared.hub.reset();
     }
 
-    fn regrouped(&mut self) {
+    fn members_changed(&mut self) {
         self.has_new_members = true;
         self.set_peers();
     }

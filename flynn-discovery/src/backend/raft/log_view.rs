@@ -131,7 +131,7 @@ impl LogView {
     }
 
     /// Does a peer need a snapshot? Asking answers for the time being.
-    pub(crate) fn take_wish(&self) -> bool {
+    pub(crate) fn take_snapshot_request(&self) -> bool {
         self.wants_snapshot.take()
     }
 

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// What a replica is given to work with.
-pub(crate) trait Host {
+pub(crate) trait Shell {
     /// Carries out effects, in their order.
     fn perform(&mut self, effects: Vec<Effect>);
 
@@ -30,15 +30,15 @@ pub(crate) trait Host {
     fn committed(&mut self, revision: Revision, changes: Vec<Change>);
 
     /// The state was replaced by a snapshot.
-    fn replaced(&mut self);
+    fn state_replaced(&mut self);
 
     /// Who takes part has changed.
-    fn regrouped(&mut self);
+    fn members_changed(&mut self);
 }
 
 /// Who a replica is.
 #[derive(Debug, Clone)]
-pub(crate) struct Foundation {
+pub(crate) struct ReplicaConfig {
     pub(crate) cell: String,
     /// The cluster that it founds, and where it is itself, should its store be new. Otherwise it waits to be added.
     pub(crate) founds: Option<(u64, String)>,
@@ -47,7 +47,7 @@ pub(crate) struct Foundation {
     pub(crate) max_bytes: usize,
 }
 
-/// One member, driven by a [`Host`].
+/// One member, driven by a [`Shell`].
 #[derive(Debug)]
 pub(crate) struct Replica {
     pub(crate) core: Core,
@@ -68,15 +68,15 @@ impl Replica {
     /// A member over what its store holds; a store without an identity becomes its own. The state goes into `machine`.
     pub(crate) fn open(
         settings: Settings,
-        foundation: &Foundation,
+        config: &ReplicaConfig,
         recovered: Recovered,
         machine: &RwLock<Machine>,
-        host: &mut impl Host,
+        shell: &mut impl Shell,
         now: Instant,
     ) -> Result<Self, Failure> {
         let (state, view) = match &recovered.identity {
             Some(_) => restore(recovered)?,
-            None => begin(settings.me, foundation, host)?,
+            None => begin(settings.me, config, shell)?,
         };
         let applied = state.applied.index;
         let mut core = Core::new(settings, view, applied, now).map_err(Failure::State)?;
@@ -86,7 +86,7 @@ impl Replica {
         *machine.write() = state;
         Ok(Self {
             core,
-            bounds: (foundation.max_entries, foundation.max_bytes),
+            bounds: (config.max_entries, config.max_bytes),
             unwritten: Batch::default(),
             unwritten_bytes: 0,
         })
@@ -96,33 +96,33 @@ impl Replica {
     pub(crate) fn advance(
         &mut self,
         machine: &RwLock<Machine>,
-        host: &mut impl Host,
+        shell: &mut impl Shell,
         is_tick: bool,
     ) -> Result<(), Failure> {
         self.core.flush(&machine.read());
         while let Some(turn) = self.core.begin() {
-            host.perform(self.core.effects());
+            shell.perform(self.core.effects());
             if let Some(snapshot) = &turn.snapshot {
-                self.install(machine, host, snapshot)?;
+                self.install(machine, shell, snapshot)?;
             }
-            self.apply(machine, host, turn.committed.clone())?;
+            self.apply(machine, shell, turn.committed.clone())?;
             if let Some(hard_state) = turn.hard_state {
                 self.unwritten.hard_state = Some(hard_state);
             }
             if turn.must_sync {
                 self.unwritten.entries = turn.entries.iter().map(to_stored).collect();
-                self.write(machine, host, true).map_err(Failure::Store)?;
+                self.write(machine, shell, true).map_err(Failure::Store)?;
             }
             let committed = self.core.finish(turn);
-            self.apply(machine, host, committed)?;
+            self.apply(machine, shell, committed)?;
             self.core.settle(&machine.read());
-            host.perform(self.core.effects());
+            shell.perform(self.core.effects());
         }
         // A round of reads may have been confirmed without anything else to do.
         self.core.settle(&machine.read());
-        host.perform(self.core.effects());
+        shell.perform(self.core.effects());
         if self.unwritten_bytes > MAX_UNWRITTEN_BYTES || is_tick {
-            self.write(machine, host, false).map_err(Failure::Store)?;
+            self.write(machine, shell, false).map_err(Failure::Store)?;
         }
         Ok(())
     }
@@ -131,7 +131,7 @@ impl Replica {
     pub(crate) fn write(
         &mut self,
         machine: &RwLock<Machine>,
-        host: &mut impl Host,
+        shell: &mut impl Shell,
         sync: bool,
     ) -> Result<(), LogError> {
         if self.unwritten.is_empty() {
@@ -150,13 +150,13 @@ impl Replica {
             let (entries, bytes) = self.bounds;
             batch.compact_to = self.core.compact(&machine.read(), entries, bytes);
         }
-        host.write(batch, sync)
+        shell.write(batch, sync)
     }
 
     fn apply(
         &mut self,
         machine: &RwLock<Machine>,
-        host: &mut impl Host,
+        shell: &mut impl Shell,
         entries: Vec<Entry>,
     ) -> Result<(), Failure> {
         if entries.is_empty() {
@@ -170,7 +170,7 @@ impl Replica {
                 .apply(&mut machine, entries, &mut changes)
                 .map_err(Failure::State)?;
             for (revision, commit) in std::mem::take(&mut changes.commits) {
-                host.committed(revision, commit);
+                shell.committed(revision, commit);
             }
             self.unwritten.applied = Some(machine.applied);
             has_new_members
@@ -180,10 +180,10 @@ impl Replica {
         if has_new_members {
             // A removed member deletes its store as soon as it hears of the removal. After a restart, this member must know by itself
             // that the removal was committed: the other one could not vote for it again.
-            self.write(machine, host, true).map_err(Failure::Store)?;
+            self.write(machine, shell, true).map_err(Failure::Store)?;
             // What those are told who are members no more leaves while there is still a way to them.
-            host.perform(self.core.effects());
-            host.regrouped();
+            shell.perform(self.core.effects());
+            shell.members_changed();
         }
         Ok(())
     }
@@ -191,7 +191,7 @@ impl Replica {
     fn install(
         &mut self,
         machine: &RwLock<Machine>,
-        host: &mut impl Host,
+        shell: &mut impl Shell,
         snapshot: &Snapshot,
     ) -> Result<(), Failure> {
         let metadata = snapshot.get_metadata();
@@ -215,8 +215,8 @@ impl Replica {
         };
         self.core.installed(&state);
         *machine.write() = state;
-        host.replaced();
-        host.regrouped();
+        shell.state_replaced();
+        shell.members_changed();
         Ok(())
     }
 }
@@ -255,10 +255,10 @@ fn restore(recovered: Recovered) -> Result<(Machine, LogView), Failure> {
 /// A new store: of the founder, or of a member that the leader is yet to fill.
 fn begin(
     me: MemberId,
-    foundation: &Foundation,
-    host: &mut impl Host,
+    config: &ReplicaConfig,
+    shell: &mut impl Shell,
 ) -> Result<(Machine, LogView), Failure> {
-    let (machine, position) = match &foundation.founds {
+    let (machine, position) = match &config.founds {
         // With the first entry applied, so that whoever comes later needs a snapshot: a log from its first entry would not say
         // who the founder is.
         Some((cluster, addr)) => {
@@ -273,7 +273,7 @@ fn begin(
         commit: position.index,
     };
     let identity = Identity {
-        cell: foundation.cell.clone(),
+        cell: config.cell.clone(),
         member: me,
     };
     let batch = Batch {
@@ -284,7 +284,7 @@ fn begin(
         identity: Some(identity),
         ..Batch::default()
     };
-    host.write(batch, true).map_err(Failure::Store)?;
+    shell.write(batch, true).map_err(Failure::Store)?;
     let conf_state = machine.membership.conf_state();
     let view = LogView::new(position, [], hard_state, conf_state);
     Ok((machine, view))

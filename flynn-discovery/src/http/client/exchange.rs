@@ -9,7 +9,9 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, error::Elapsed};
 
 use super::{Client, payload::Payload};
-use crate::http::{ClientError, client_error::root_cause, envelope::Envelope, incoming::Source};
+use crate::http::{
+    ClientError, client_error::root_cause, envelope::Envelope, stream_reader::Target,
+};
 
 impl Client {
     /// Sends a request to the endpoints in turn until one answers it.
@@ -19,19 +21,19 @@ impl Client {
         path: &str,
         headers: &HeaderMap,
         payload: &Payload,
-    ) -> Result<(Response<Incoming>, Source), ClientError> {
+    ) -> Result<(Response<Incoming>, Target), ClientError> {
         let mut failed = None;
         for (index, base) in self.endpoints.in_turn() {
-            let source = Source {
+            let target = Target {
                 noun: Arc::clone(&self.noun),
                 endpoint: base.to_owned(),
                 request: format!("{method} {path}"),
             };
             let url = format!("{base}{path}");
-            match self.follow(method, url, headers, payload, &source).await {
+            match self.follow(method, url, headers, payload, &target).await {
                 Ok(response) => {
                     self.endpoints.worked(index);
-                    return Ok((response, source));
+                    return Ok((response, target));
                 }
                 Err(Attempt::Final(error)) => {
                     match error {
@@ -73,31 +75,31 @@ impl Client {
         mut url: String,
         headers: &HeaderMap,
         payload: &Payload,
-        source: &Source,
+        target: &Target,
     ) -> Result<Response<Incoming>, Attempt> {
         for _ in 0..=MAX_REDIRECTS {
-            let response = self.send(method, &url, headers, payload, source).await?;
+            let response = self.send(method, &url, headers, payload, target).await?;
             let status = response.status();
             if matches!(
                 status,
                 StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT
             ) {
                 let to = location(&url, &response)
-                    .ok_or_else(|| Attempt::Final(source.protocol("a redirect to nowhere")))?;
+                    .ok_or_else(|| Attempt::Final(target.protocol("a redirect to nowhere")))?;
                 // With a certificate, the other server has to show who it is.
                 if self.authorization.is_some() && server(&to) != server(&url) {
                     let why = "a redirect to another server, which is not shown the key";
-                    return Err(Attempt::Final(source.protocol(why)));
+                    return Err(Attempt::Final(target.protocol(why)));
                 }
                 url = to;
                 if !payload.can_be_sent() {
                     let why = "a redirect after the body had been sent";
-                    return Err(Attempt::Final(source.protocol(why)));
+                    return Err(Attempt::Final(target.protocol(why)));
                 }
                 continue;
             }
             if status.is_client_error() || status.is_server_error() {
-                let error = self.refusal(response, source).await;
+                let error = self.refusal(response, target).await;
                 let next = matches!(
                     &error,
                     ClientError::Status { status: StatusCode::SERVICE_UNAVAILABLE, code, retry: true, .. }
@@ -111,7 +113,7 @@ impl Client {
             }
             return Ok(response);
         }
-        Err(Attempt::Final(source.protocol("too many redirects")))
+        Err(Attempt::Final(target.protocol("too many redirects")))
     }
 
     async fn send(
@@ -120,11 +122,11 @@ impl Client {
         url: &str,
         headers: &HeaderMap,
         payload: &Payload,
-        source: &Source,
+        target: &Target,
     ) -> Result<Response<Incoming>, Attempt> {
         let uri: Uri = url.parse().map_err(|_| {
             Attempt::Final(ClientError::Invalid {
-                what: format!("path of {}", source.request),
+                what: format!("path of {}", target.request),
                 why: "it is not a path of a URL; encode its segments".to_owned(),
             })
         })?;
@@ -146,14 +148,14 @@ impl Client {
                 why: root_cause(&e),
             })),
             Ok(Err(e)) => {
-                let error = source.lost(root_cause(&e));
+                let error = target.lost(root_cause(&e));
                 Err(unless_safe(method, error))
             }
             Err(_) => {
                 let error = ClientError::Timeout {
                     noun: self.noun.to_string(),
-                    endpoint: source.endpoint.clone(),
-                    request: source.request.clone(),
+                    endpoint: target.endpoint.clone(),
+                    request: target.request.clone(),
                     after: self.timeout,
                 };
                 Err(unless_safe(method, error))
@@ -181,20 +183,20 @@ impl Client {
     pub(super) async fn collect(
         &self,
         response: Response<Incoming>,
-        source: &Source,
+        target: &Target,
     ) -> Result<Bytes, ClientError> {
         let body = Limited::new(response.into_body(), MAX_ANSWER_BYTES).collect();
         match tokio::time::timeout(self.timeout, body).await {
             Ok(Ok(body)) => Ok(body.to_bytes()),
-            Ok(Err(e)) => Err(source.lost(root_cause(&*e))),
+            Ok(Err(e)) => Err(target.lost(root_cause(&*e))),
             Err(_) => {
-                Err(source.lost(format!("its body did not arrive within {:?}", self.timeout)))
+                Err(target.lost(format!("its body did not arrive within {:?}", self.timeout)))
             }
         }
     }
 
     /// The error a bad status stands for.
-    async fn refusal(&self, response: Response<Incoming>, source: &Source) -> ClientError {
+    async fn refusal(&self, response: Response<Incoming>, target: &Target) -> ClientError {
         let status = response.status();
         let is_json = response
             .headers()
@@ -203,17 +205,17 @@ impl Client {
         if status == StatusCode::UNAUTHORIZED {
             return ClientError::Denied {
                 noun: self.noun.to_string(),
-                endpoint: source.endpoint.clone(),
+                endpoint: target.endpoint.clone(),
             };
         }
         if status == StatusCode::NOT_FOUND && !is_json {
-            let (_, path) = source.request.split_once(' ').unwrap_or_default();
+            let (_, path) = target.request.split_once(' ').unwrap_or_default();
             return ClientError::NotFound {
                 noun: self.noun.to_string(),
                 path: path.to_owned(),
             };
         }
-        let body = match self.collect(response, source).await {
+        let body = match self.collect(response, target).await {
             Ok(body) => body,
             Err(error) => return error,
         };
@@ -234,7 +236,7 @@ impl Client {
                     message: format!(
                         "the {} answered {} with {status}{}{}",
                         self.noun,
-                        source.request,
+                        target.request,
                         if line.is_empty() { "" } else { ": " },
                         line.chars().take(300).collect::<String>()
                     ),

@@ -142,7 +142,7 @@ impl Core {
                 Waiter::Renewal { .. } => {}
             }
         }
-        if self.node.store().take_wish() && !mem::replace(&mut self.is_building, true) {
+        if self.node.store().take_snapshot_request() && !mem::replace(&mut self.is_building, true) {
             self.effects.push(Effect::BuildSnapshot);
         }
     }

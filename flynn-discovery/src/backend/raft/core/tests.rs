@@ -18,7 +18,7 @@ use crate::{
             log::{Batch, LogError, LogStore, MemoryLog},
             machine::{FORMAT_NUMBER, Machine},
             member::{MemberId, Peer},
-            replica::{Foundation, Host, Replica, snapshot_of},
+            replica::{Replica, ReplicaConfig, Shell, snapshot_of},
             wire::{self, Frame, Request},
         },
     },
@@ -31,11 +31,11 @@ const TTL: Duration = Duration::from_secs(2);
 struct Member {
     replica: Replica,
     machine: RwLock<Machine>,
-    hands: Hands,
+    shell: TestShell,
 }
 
 #[derive(Default)]
-struct Hands {
+struct TestShell {
     log: MemoryLog,
     effects: Vec<Effect>,
     /// Its disk fails.
@@ -44,7 +44,7 @@ struct Hands {
     told: Vec<usize>,
 }
 
-impl Host for Hands {
+impl Shell for TestShell {
     fn perform(&mut self, effects: Vec<Effect>) {
         self.effects.extend(effects);
     }
@@ -61,9 +61,9 @@ impl Host for Hands {
 
     fn committed(&mut self, _: Revision, _: Vec<Change>) {}
 
-    fn replaced(&mut self) {}
+    fn state_replaced(&mut self) {}
 
-    fn regrouped(&mut self) {
+    fn members_changed(&mut self) {
         let is_word = |effect: &&Effect| matches!(effect, Effect::Send(_, Frame::Removed));
         self.told.push(self.effects.iter().filter(is_word).count());
     }
@@ -101,20 +101,20 @@ impl Cluster {
                 exact_election_ticks: Some(10 + 3 * i),
                 request_ticks: 200,
             };
-            let foundation = Foundation {
+            let config = ReplicaConfig {
                 cell: "test".to_owned(),
                 founds: (i == 0).then(|| (1, peer.addr.clone())),
                 max_entries: 1000,
                 max_bytes: 1 << 20,
             };
             let machine = RwLock::new(Machine::default());
-            let mut hands = Hands::default();
-            let recovered = hands.log.recover().unwrap();
-            let opened = Replica::open(settings, &foundation, recovered, &machine, &mut hands, now);
+            let mut shell = TestShell::default();
+            let recovered = shell.log.recover().unwrap();
+            let opened = Replica::open(settings, &config, recovered, &machine, &mut shell, now);
             Member {
                 replica: opened.unwrap(),
                 machine,
-                hands,
+                shell,
             }
         });
         let mut cluster = Self {
@@ -157,9 +157,9 @@ impl Cluster {
         event(&mut member.replica);
         let advanced = member
             .replica
-            .advance(&member.machine, &mut member.hands, is_tick);
+            .advance(&member.machine, &mut member.shell, is_tick);
         assert!(advanced.is_ok(), "{advanced:?}");
-        for effect in std::mem::take(&mut member.hands.effects) {
+        for effect in std::mem::take(&mut member.shell.effects) {
             match effect {
                 Effect::Send(to, frame) => self.send(i, to, frame),
                 Effect::Answer(ticket, result) => self.answers.push((ticket, result)),
@@ -268,7 +268,7 @@ fn a_member_promises_nothing_that_its_disk_did_not_take() {
     for count in [1, 3] {
         let (mut cluster, leader) = Cluster::start(count);
         let last = (leader + 1) % count;
-        cluster.members[last].hands.is_broken = true;
+        cluster.members[last].shell.is_broken = true;
         let command = Call::Command(encode_command(&Command::grant(TTL)));
         let member = &mut cluster.members[last];
         if count == 1 {
@@ -286,9 +286,9 @@ fn a_member_promises_nothing_that_its_disk_did_not_take() {
         let member = &mut cluster.members[last];
         let advanced = member
             .replica
-            .advance(&member.machine, &mut member.hands, false);
+            .advance(&member.machine, &mut member.shell, false);
         assert!(advanced.is_err());
-        let said = &member.hands.effects;
+        let said = &member.shell.effects;
         let is_promise = |effect: &Effect| match effect {
             Effect::Answer(..) => true,
             Effect::Send(_, Frame::Raft(message)) => {
@@ -342,7 +342,7 @@ fn the_word_of_a_removal_is_sent_before_the_way_to_the_removed_member_is_closed(
     cluster.is_cut_off[removed] = true;
     let change = MemberChange::Remove(cluster.ids[removed]);
     for member in &mut cluster.members {
-        member.hands.told.clear();
+        member.shell.told.clear();
     }
     let ticket = cluster.call(leader, Call::Change(change));
     let mut words = Vec::new();
@@ -354,7 +354,7 @@ fn the_word_of_a_removal_is_sent_before_the_way_to_the_removed_member_is_closed(
     }
     assert!(matches!(cluster.answer(ticket), Some(Ok(_))));
     assert!(words.contains(&leader), "{words:?}");
-    assert_eq!(cluster.members[leader].hands.told, [1]);
+    assert_eq!(cluster.members[leader].shell.told, [1]);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::{
         NAME,
         core::{Core, unavailable},
         log::{Batch, Identity, LogError},
-        replica::{Failure, Host, Replica},
+        replica::{Failure, Replica, Shell},
         status::RaftRole,
     },
 };

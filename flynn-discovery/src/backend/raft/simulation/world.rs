@@ -24,7 +24,7 @@ use crate::{
             log::{Batch, LogError, LogStore, MemoryLog},
             machine::Machine,
             member::{Addresses, Member as Participant, MemberId, Peer},
-            replica::{Failure, Foundation, Host, Replica, snapshot_of},
+            replica::{Failure, Replica, ReplicaConfig, Shell, snapshot_of},
             wire::Frame,
         },
     },
@@ -129,14 +129,14 @@ struct Disk {
 }
 
 /// What a member does in one step.
-struct Hands<'a> {
+struct TestShell<'a> {
     disk: &'a mut Disk,
     effects: Vec<Effect>,
     /// The last revision that its watchers were told; `None` when they are to take the present state.
     told: Option<Revision>,
 }
 
-impl Host for Hands<'_> {
+impl Shell for TestShell<'_> {
     fn perform(&mut self, effects: Vec<Effect>) {
         self.effects.extend(effects);
     }
@@ -165,11 +165,11 @@ impl Host for Hands<'_> {
         }
     }
 
-    fn replaced(&mut self) {
+    fn state_replaced(&mut self) {
         self.told = None;
     }
 
-    fn regrouped(&mut self) {}
+    fn members_changed(&mut self) {}
 }
 
 impl Disk {
@@ -343,7 +343,7 @@ impl World {
         let now = self.instant();
         let session = self.random.random();
         let ticks = self.random.random_range(10..20);
-        let foundation = Foundation {
+        let config = ReplicaConfig {
             cell: "simulated".to_owned(),
             founds: (i == 0 && !self.is_founded).then(|| (self.random.random(), "0".to_owned())),
             max_entries: 40,
@@ -371,12 +371,12 @@ impl World {
             .recover()
             .expect("a disk keeps its contract");
         let machine = RwLock::new(Machine::default());
-        let mut hands = Hands {
+        let mut shell = TestShell {
             disk: &mut member.disk,
             effects: Vec::new(),
             told: None,
         };
-        match Replica::open(settings, &foundation, recovered, &machine, &mut hands, now) {
+        match Replica::open(settings, &config, recovered, &machine, &mut shell, now) {
             Ok(replica) => {
                 member.running = Some(Running {
                     replica,
@@ -421,16 +421,16 @@ impl World {
         let id = member.peer.id;
         let voters = machine.read().membership.voters.clone();
         event(&mut replica);
-        let mut hands = Hands {
+        let mut shell = TestShell {
             disk: &mut member.disk,
             effects: Vec::new(),
             told: Some(machine.read().kv.revision()),
         };
-        let result = replica.advance(&machine, &mut hands, is_tick);
+        let result = replica.advance(&machine, &mut shell, is_tick);
         // What left before the stop has left, answers too.
-        let Hands {
+        let TestShell {
             mut effects, told, ..
-        } = hands;
+        } = shell;
         if machine.read().membership.voters != voters {
             // Also one that applies its log again: what is committed in the same turn was by the voters before.
             self.changed_at = self.now;

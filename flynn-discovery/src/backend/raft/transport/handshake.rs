@@ -184,17 +184,17 @@ impl Greeter {
         if !challenge.why.is_empty() {
             return Err(denied(challenge.why));
         }
-        let both = Both {
+        let transcript = Transcript {
             hello: &hello,
             nonce: &challenge.nonce,
             incarnation: challenge.incarnation,
         };
-        if !self.verify("listener", &both, &challenge.proof) {
+        if !self.verify("listener", &transcript, &challenge.proof) {
             // It learns that it was not believed, and nothing of the token.
             let _ = write(stream, &Proof::default()).await;
             return Err(denied(other_token(to)));
         }
-        let proof = self.prove("connector", &both);
+        let proof = self.prove("connector", &transcript);
         write(stream, &Proof { proof }).await?;
         let verdict: Verdict = read(stream).await?;
         if verdict.why.is_empty() {
@@ -227,7 +227,7 @@ impl Greeter {
             return Err(denied(why));
         }
         let incarnation = self.local.incarnation;
-        let both = Both {
+        let transcript = Transcript {
             hello: &hello,
             nonce: &nonce,
             incarnation,
@@ -235,13 +235,13 @@ impl Greeter {
         let challenge = Challenge {
             why: String::new(),
             incarnation,
-            proof: self.prove("listener", &both),
+            proof: self.prove("listener", &transcript),
             nonce: nonce.clone(),
         };
         write(stream, &challenge).await?;
         let proof: Proof = read(stream).await?;
         let peer = MemberId::new(hello.from)?;
-        let is_believed = self.verify("connector", &both, &proof.proof);
+        let is_believed = self.verify("connector", &transcript, &proof.proof);
         let is_removed = is_believed && self.removed.lock().contains(&peer);
         let why = if !is_believed {
             Some(other_token(peer))
@@ -361,32 +361,32 @@ impl Greeter {
         None
     }
 
-    fn prove(&self, side: &str, both: &Both<'_>) -> Bytes {
-        Bytes::copy_from_slice(&self.mac(side, both).finalize().into_bytes())
+    fn prove(&self, side: &str, transcript: &Transcript<'_>) -> Bytes {
+        Bytes::copy_from_slice(&self.mac(side, transcript).finalize().into_bytes())
     }
 
-    fn verify(&self, side: &str, both: &Both<'_>, proof: &[u8]) -> bool {
+    fn verify(&self, side: &str, transcript: &Transcript<'_>, proof: &[u8]) -> bool {
         // Compares in constant time.
-        self.mac(side, both).verify_slice(proof).is_ok()
+        self.mac(side, transcript).verify_slice(proof).is_ok()
     }
 
-    fn mac(&self, side: &str, both: &Both<'_>) -> Hmac<Sha256> {
+    fn mac(&self, side: &str, transcript: &Transcript<'_>) -> Hmac<Sha256> {
         let mut mac =
             <Hmac<Sha256> as KeyInit>::new_from_slice(self.credentials.shared_secret().as_bytes())
                 .expect("a key of any length will do");
         // The hello is self-delimiting with its length before it, so no two handshakes give the same bytes.
-        let hello = both.hello.encode_to_vec();
-        for part in [side.as_bytes(), &hello, both.nonce] {
+        let hello = transcript.hello.encode_to_vec();
+        for part in [side.as_bytes(), &hello, transcript.nonce] {
             mac.update(&(part.len() as u64).to_be_bytes());
             mac.update(part);
         }
-        mac.update(&both.incarnation.to_be_bytes());
+        mac.update(&transcript.incarnation.to_be_bytes());
         mac
     }
 }
 
 /// What both sides said, which both prove to have heard.
-struct Both<'a> {
+struct Transcript<'a> {
     hello: &'a Hello,
     nonce: &'a [u8],
     incarnation: u64,

@@ -32,7 +32,7 @@ use crate::{
         wire::Frame,
     },
     credentials::Stream,
-    strangers::Strangers,
+    handshakes::Handshakes,
 };
 
 /// Members over TCP. With a certificate, what they say is encrypted, and each is the host that the certificate names. With a
@@ -176,21 +176,21 @@ impl Drop for TcpTransport {
 
 /// Accepts connections until it is dropped, and its connections with it.
 async fn listen(listener: TcpListener, greeter: Arc<Greeter>, inbox: Inbox) {
-    let mut strangers = Strangers::new(MAX_STRANGERS);
+    let mut handshakes = Handshakes::new(MAX_STRANGERS);
     let mut members = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, addr)) => {
                     let greeter = Arc::clone(&greeter);
-                    strangers.greet(async move { (addr, greet(stream, &greeter).await) });
+                    handshakes.spawn(async move { (addr, greet(stream, &greeter).await) });
                 }
                 Err(error) => {
                     tracing::warn!(%error, "accept failed");
                     sleep(ACCEPT_PAUSE).await;
                 }
             },
-            Some(greeting) = strangers.next() => match greeting {
+            Some(greeting) = handshakes.next() => match greeting {
                 (addr, Ok((_, greeted))) if members.len() >= MAX_CONNECTIONS => {
                     tracing::warn!(%addr, "too many connections; refused");
                     greeter.lost(&greeted);

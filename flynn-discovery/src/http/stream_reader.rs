@@ -24,13 +24,13 @@ pub const STREAM_SILENCE: Duration = Duration::from_secs(75);
 
 /// Who is being read, for messages.
 #[derive(Debug, Clone)]
-pub(crate) struct Source {
+pub(crate) struct Target {
     pub(crate) noun: Arc<str>,
     pub(crate) endpoint: String,
     pub(crate) request: String,
 }
 
-impl Source {
+impl Target {
     pub(crate) fn lost(&self, why: impl Into<String>) -> ClientError {
         ClientError::Lost {
             noun: self.noun.to_string(),
@@ -52,7 +52,7 @@ impl Source {
 /// The lines of a body.
 struct Lines {
     lines: BoxStream<'static, Result<String, LinesCodecError>>,
-    source: Source,
+    target: Target,
     silence: Duration,
 }
 
@@ -61,11 +61,11 @@ impl Lines {
     async fn next(&mut self) -> Result<Option<String>, ClientError> {
         let Ok(line) = tokio::time::timeout(self.silence, self.lines.next()).await else {
             let why = format!("silence for {} s", self.silence.as_secs());
-            return Err(self.source.lost(why));
+            return Err(self.target.lost(why));
         };
         line.transpose().map_err(|error| match error {
-            LinesCodecError::MaxLineLengthExceeded => self.source.protocol("a line without end"),
-            LinesCodecError::Io(error) => self.source.lost(root_cause(&error)),
+            LinesCodecError::MaxLineLengthExceeded => self.target.protocol("a line without end"),
+            LinesCodecError::Io(error) => self.target.lost(root_cause(&error)),
         })
     }
 
@@ -143,7 +143,7 @@ pub(crate) enum Format {
 /// The items of a stream; it ends after the first error, or when the server ends it.
 pub(crate) fn items<T: DeserializeOwned + Send + 'static>(
     body: Incoming,
-    source: Source,
+    target: Target,
     format: Format,
     silence: Duration,
 ) -> BoxStream<'static, Result<T, ClientError>> {
@@ -151,7 +151,7 @@ pub(crate) fn items<T: DeserializeOwned + Send + 'static>(
     let codec = LinesCodec::new_with_max_length(MAX_LINE_BYTES);
     let lines = Lines {
         lines: FramedRead::new(bytes, codec).boxed(),
-        source,
+        target,
         silence,
     };
     stream::unfold(Some(lines), move |lines| async move {
@@ -163,7 +163,7 @@ pub(crate) fn items<T: DeserializeOwned + Send + 'static>(
         let item = match next {
             Ok(None) => return None,
             Ok(Some(text)) => serde_json::from_str(&text)
-                .map_err(|e| lines.source.protocol(format!("{e} in the stream"))),
+                .map_err(|e| lines.target.protocol(format!("{e} in the stream"))),
             Err(e) => Err(e),
         };
         let lines = item.is_ok().then_some(lines);

@@ -6,30 +6,31 @@ use tokio::task::{AbortHandle, JoinSet};
 
 /// Greetings under way. When there are too many, the oldest is ended, so that silent callers block nobody.
 #[derive(Debug)]
-pub(crate) struct Strangers<T> {
-    greetings: JoinSet<T>,
-    ages: VecDeque<AbortHandle>,
+pub(crate) struct Handshakes<T> {
+    tasks: JoinSet<T>,
+    oldest_first: VecDeque<AbortHandle>,
     most: usize,
 }
 
-impl<T: Send + 'static> Strangers<T> {
+impl<T: Send + 'static> Handshakes<T> {
     /// None yet, and never more than `most`.
     pub(crate) fn new(most: usize) -> Self {
         Self {
-            greetings: JoinSet::new(),
-            ages: VecDeque::new(),
+            tasks: JoinSet::new(),
+            oldest_first: VecDeque::new(),
             most,
         }
     }
 
     /// Begins a greeting.
-    pub(crate) fn greet(&mut self, greeting: impl Future<Output = T> + Send + 'static) {
-        self.ages.push_back(self.greetings.spawn(greeting));
-        if self.ages.len() > self.most {
-            self.ages.retain(|greeting| !greeting.is_finished());
+    pub(crate) fn spawn(&mut self, handshake: impl Future<Output = T> + Send + 'static) {
+        self.oldest_first.push_back(self.tasks.spawn(handshake));
+        if self.oldest_first.len() > self.most {
+            self.oldest_first
+                .retain(|handshake| !handshake.is_finished());
         }
-        if self.ages.len() > self.most
-            && let Some(oldest) = self.ages.pop_front()
+        if self.oldest_first.len() > self.most
+            && let Some(oldest) = self.oldest_first.pop_front()
         {
             oldest.abort();
         }
@@ -42,8 +43,8 @@ impl<T: Send + 'static> Strangers<T> {
     /// Nothing is lost.
     pub(crate) async fn next(&mut self) -> Option<T> {
         loop {
-            if let Ok(greeted) = self.greetings.join_next().await? {
-                return Some(greeted);
+            if let Ok(outcome) = self.tasks.join_next().await? {
+                return Some(outcome);
             }
         }
     }

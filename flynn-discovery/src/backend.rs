@@ -1,4 +1,4 @@
-//! The one trait everything rests on: a consistent store of small values with leases, watches and transactions.
+//! The store's trait: small values with leases, watches and transactions.
 //!
 //! Implement [`Backend`] to bring your own store; use `Registry` over it in an application.
 
@@ -60,7 +60,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// The kind of backend, for messages: `memory`, `raft`, `remote`, ….
     fn name(&self) -> &'static str;
 
-    /// How much it takes at once.
+    /// The size limits of its transactions, and its shortest lease.
     fn limits(&self) -> Limits;
 
     /// Reads one key: as it is after every write that was acknowledged before the call.
@@ -119,12 +119,12 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// As [`commit`](Self::commit).
     async fn revoke(&self, lease: LeaseId) -> Result<()>;
 
-    /// Follows the keys under `prefix`, from the revision `after` on if the backend still has what came since.
+    /// Follows the keys under `prefix`. Resumes after the revision `after`, if the backend still has the later changes.
     ///
-    /// Else the stream begins with [`WatchEvent::Reset`], and it says that again whenever changes may have been missed (a
-    /// slow consumer, a lost connection, a snapshot). A large set comes in pages. In between, each transaction that touched
-    /// the prefix is one [`WatchEvent::Changes`], in the order of revisions, none missing. The stream reconnects by itself;
-    /// an `Err` item is its last and means it cannot go on (access denied, closed).
+    /// Otherwise the stream begins with [`WatchEvent::Reset`], and sends another reset whenever changes may have been
+    /// missed (a slow consumer, a lost connection, a snapshot). A large set comes in pages. Between resets, each
+    /// transaction that touched the prefix is one [`WatchEvent::Changes`], in the order of revisions, with none
+    /// missing. The stream reconnects by itself. An `Err` is its last item (access denied, backend closed).
     ///
     /// # Cancel safety
     ///
@@ -139,7 +139,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Cancel safety
     ///
-    /// As there.
+    /// As [`watch_pages`](Self::watch_pages).
     fn watch(&self, prefix: &Prefix) -> BoxStream<'static, Result<WatchEvent>> {
         in_one_piece(self.watch_pages(prefix, None))
     }
@@ -254,7 +254,7 @@ fn in_one_piece(
 pub struct Revision(pub u64);
 
 impl Revision {
-    /// The one after it.
+    /// The next revision.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
@@ -294,12 +294,12 @@ pub struct Entry {
     pub lease: Option<LeaseId>,
 }
 
-/// What must hold of a key.
+/// A condition on a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Condition {
-    /// Anything.
+    /// Always holds.
     Any,
     /// The key does not exist.
     Absent,
@@ -319,7 +319,7 @@ impl Condition {
         })
     }
 
-    /// Does it hold of `entry`?
+    /// Whether the condition holds for `entry`; `None` is an absent key.
     #[must_use]
     pub fn holds(self, entry: Option<&Entry>) -> bool {
         match self {
@@ -336,7 +336,7 @@ impl Condition {
 pub struct Compare {
     /// The key it is about.
     pub key: Key,
-    /// What must hold of it.
+    /// The condition on the key.
     pub condition: Condition,
 }
 
@@ -388,13 +388,13 @@ impl Op {
     }
 }
 
-/// Which page of a list.
+/// Selects one page of a list.
 #[derive(Debug, Clone)]
 pub struct ListOptions {
     /// Only keys after this one.
     pub after: Option<Key>,
-    /// At most so many, and at least one; default and upper bound [`ListOptions::MAX_LIMIT`]. A page of large values may
-    /// hold fewer: [`Page::more`] says whether the list goes on.
+    /// The most entries to return, from one to [`ListOptions::MAX_LIMIT`], which is the default. A page of large values
+    /// may hold fewer: [`Page::more`] says whether the list goes on.
     pub limit: usize,
 }
 
@@ -423,23 +423,23 @@ pub struct Page {
     pub more: bool,
 }
 
-/// What a watch says.
+/// An event of a watch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum WatchEvent {
-    /// The whole set as of `revision`; forget what was known before.
+    /// The whole set as of `revision`. It replaces all earlier events.
     Reset {
         /// All entries under the prefix, in the order of their keys; the first page of them if there are more.
         entries: Vec<Entry>,
         /// The revision of this view.
         revision: Revision,
-        /// Is the next event [`More`](Self::More) of this set? Only [`Backend::watch_pages`] says so.
+        /// Whether a [`More`](Self::More) with the next page follows. Only [`Backend::watch_pages`] sets this.
         has_more: bool,
     },
     /// The next page of a set that a [`Reset`](Self::Reset) began.
     More {
-        /// The entries, behind those of the pages before.
+        /// The entries that follow those of the previous page.
         entries: Vec<Entry>,
         /// Does another page follow?
         has_more: bool,
@@ -475,7 +475,7 @@ impl Change {
     }
 }
 
-/// A duration in serde's terms: whole milliseconds.
+/// Serializes a duration as whole milliseconds.
 mod milliseconds {
     use std::time::Duration;
 
@@ -490,7 +490,7 @@ mod milliseconds {
     }
 }
 
-/// A value in serde's terms: bytes, or base64 where there are none, as in JSON.
+/// Serializes a value as bytes, or as base64 in text formats such as JSON.
 mod value {
     use std::borrow::Cow;
 

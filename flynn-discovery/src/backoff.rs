@@ -60,7 +60,7 @@ impl Default for Backoff {
 impl Iterator for Backoff {
     type Item = Duration;
 
-    /// Never `None`: whoever waits decides when to give up.
+    /// Never `None`: the caller decides when to give up.
     fn next(&mut self) -> Option<Duration> {
         Some(self.step())
     }

@@ -1,4 +1,5 @@
-//! What command lines and services share: how a program runs and ends, how it prints, and how it lends its terminal to another.
+//! Shared parts of command lines and services: running and exiting, printing, and attaching the terminal to a remote
+//! program.
 
 pub mod interactive;
 pub mod output;

@@ -1,4 +1,4 @@
-//! What a program shows to the others of its cell, and by what it knows them.
+//! How the programs of a cell authenticate each other.
 
 #[cfg(feature = "tls")]
 mod authority;
@@ -23,16 +23,16 @@ use crate::Secret;
 #[cfg(feature = "raft")]
 use crate::backend::raft::MemberId;
 
-/// What a program shows to the others of its cell, and by what it knows them. A [`Secret`] converts into it.
+/// A program's proof of identity within its cell: a shared secret or a certificate. A [`Secret`] converts into it.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Credentials {
-    /// A secret that all share. What they say is not encrypted.
+    /// A shared secret. Connections are not encrypted.
     Secret(Secret),
-    /// A certificate of the cell's authority: it says who its holder is, and everything is encrypted.
+    /// A certificate of the cell's authority, which names its holder. Connections are encrypted.
     #[cfg(feature = "tls")]
     Certificate(Certificate),
-    /// Nothing yet, but the fingerprint of the cell's authority: enough to ask for a certificate.
+    /// Only the fingerprint of the cell's authority: enough to request a certificate.
     #[cfg(feature = "tls")]
     Fingerprint(Fingerprint),
 }
@@ -50,10 +50,10 @@ impl From<Certificate> for Credentials {
     }
 }
 
-/// Who the holder of a certificate is: what it does, and on which host.
+/// The holder of a certificate: its role and its host.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Identity {
-    /// What it does, such as `host` or `router`.
+    /// Its role, such as `host` or `router`.
     pub role: String,
     /// The host it is on.
     pub host: String,
@@ -64,7 +64,8 @@ pub struct Identity {
 impl Identity {
     /// The role of a host's daemon. The host may have a member of the store.
     pub const HOST: &str = "host";
-    /// The role of the daemon of a host that must not have one. What it shows does not pass for the store's servers.
+    /// The role of a worker's daemon. A worker has no member of the store, and its certificate is not accepted as a
+    /// server's.
     pub const WORKER: &str = "worker";
 }
 
@@ -79,7 +80,7 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 impl Credentials {
-    /// What a file or variable holds: a certificate with its key, or else a secret.
+    /// Parses the text of a file or variable: a certificate with its key in PEM, or else a secret.
     ///
     /// # Errors
     ///
@@ -103,13 +104,13 @@ impl Credentials {
         format!("{scheme}://{addr}")
     }
 
-    /// Do callers show who they are?
+    /// Whether callers identify themselves by certificates.
     #[cfg(feature = "http")]
     pub(crate) fn identify_callers(&self) -> bool {
         !matches!(self, Self::Secret(_))
     }
 
-    /// Begins a conversation that somebody else opened. Tells who that is, if it has shown a certificate.
+    /// Accepts a connection, and returns the caller's identity if it has shown a certificate.
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
@@ -123,7 +124,7 @@ impl Credentials {
         }
     }
 
-    /// Begins a conversation with a program of this role. Tells which one it is, if it has shown a certificate.
+    /// Connects to a server of this role, and returns its identity if it has shown a certificate.
     #[cfg(feature = "raft")]
     pub(crate) async fn connect(
         &self,
@@ -162,7 +163,7 @@ impl Credentials {
         }
     }
 
-    /// What both sides of a conversation know; nothing, where certificates say who they are.
+    /// The shared secret; empty with certificates.
     #[cfg(feature = "raft")]
     pub(crate) fn shared_secret(&self) -> &str {
         match self {

@@ -80,7 +80,7 @@ pub async fn run<W: Future<Output = Result<()>>>(
     };
     ensure!(
         !token.is_empty() || voters == [me] && me.ip().is_loopback() && addr.ip().is_loopback(),
-        "without a secret, everybody who reaches {addr} could change what is found: set FLYNN_CLUSTER_TOKEN to the same value on all servers, or use 127.0.0.1 for a single one"
+        "without a secret, everybody who reaches {addr} could change the services: set FLYNN_CLUSTER_TOKEN to the same value on all servers, or use 127.0.0.1 for a single one"
     );
     let api = listen(addr).await?;
     let members = listen(store(addr)?).await?;
@@ -123,7 +123,7 @@ pub async fn run<W: Future<Output = Result<()>>>(
         let keys = Keys::new(vec![token.clone()]);
         app.guarded(keys.with_open_path("/ping").with_open_path("/raft/leader"))
     };
-    // A founder, and who has joined before, has the others' answer already.
+    // Returns at once for a founder, and soon for a server that has joined before.
     let joining = join(&raft, &voters, me, &token);
     let joined = async {
         joining.await?;
@@ -162,7 +162,7 @@ pub async fn run<W: Future<Output = Result<()>>>(
     outcome
 }
 
-/// Has the others add this server, if they have not yet, or if it has moved; then takes its vote, if it is to have one.
+/// Asks the other servers to add this one, unless a leader finds it first. Then becomes a voter, if it is in `voters`.
 async fn join(
     raft: &RaftBackend,
     voters: &[SocketAddr],

@@ -1,4 +1,4 @@
-//! Services as DNS names, for programs that know nothing of us.
+//! Services as DNS names, for programs that do not use this crate.
 //!
 //! | name | stands for |
 //! |---|---|
@@ -93,7 +93,7 @@ impl Sockets {
         self.udp.local_addr()
     }
 
-    /// Tells strangers what is public. Without this, everybody is told everything.
+    /// Answers strangers only about the public domain. Without this, every client may ask for every service.
     #[must_use]
     pub fn with_public(mut self, public: watch::Receiver<Option<Public>>) -> Self {
         self.public = Some(public);
@@ -134,7 +134,7 @@ pub async fn serve(
                 let Some((len, client)) = accepted(received).await else { continue };
                 let question = datagram[..len].to_vec();
                 let answer = Arc::clone(&server).answer(question, Transport::Udp, client.ip());
-                // A question that we cannot bear must not end all others.
+                // A panic on one question must not end the server.
                 let mut answer = AssertUnwindSafe(answer).catch_unwind().boxed();
                 // Most are known at once. A full queue loses answers, as the network may.
                 if let Some(answer) = (&mut answer).now_or_never() {
@@ -175,7 +175,7 @@ async fn accepted<T>(received: io::Result<T>) -> Option<T> {
     }
 }
 
-/// The answer that is awaited, for as long as somebody does.
+/// The pending answer of another name server, while any client waits for it.
 type Asked = WeakShared<BoxFuture<'static, Option<Vec<u8>>>>;
 
 #[derive(Debug)]
@@ -184,12 +184,12 @@ struct Server {
     services: Services,
     resolvers: Resolvers,
     public: Option<watch::Receiver<Option<Public>>>,
-    /// What other name servers are being asked, over TCP or not.
+    /// The questions that are being forwarded, and whether by TCP.
     forwarded: Mutex<HashMap<(Vec<u8>, bool), Asked>>,
 }
 
 impl Server {
-    /// The answer to a message; none to what is no question.
+    /// The answer to a message; `None` if it is no question.
     async fn answer(
         self: Arc<Self>,
         bytes: Vec<u8>,
@@ -250,7 +250,7 @@ impl Server {
         answer::encode(reply, &request, transport)
     }
 
-    /// Is this client known to be a stranger? Those leave room for others' connections.
+    /// Whether this client is known to be a stranger. Strangers get at most half of the connections.
     fn is_stranger(&self, client: IpAddr) -> bool {
         let known = self.public.as_ref().map(watch::Receiver::borrow);
         let known = known.as_ref().and_then(|public| public.as_ref());
@@ -262,7 +262,7 @@ impl Server {
         client.is_loopback() || client == self.own.ip()
     }
 
-    /// What there is for this client if it is a stranger.
+    /// The public domain's data if this client is a stranger; else `None`.
     async fn public_for(&self, client: IpAddr) -> Option<Public> {
         if self.is_here(client) {
             return None;
@@ -315,7 +315,7 @@ impl Server {
     }
 }
 
-/// The refusal of what cannot be read, if it seems to be a question.
+/// The format error for an unreadable message, if its header says that it is a question.
 fn malformed(bytes: &[u8]) -> Option<Vec<u8>> {
     let flags = simple_dns::header_buffer::has_flags(bytes, PacketFlag::RESPONSE);
     let mut reply = Packet::new_reply(simple_dns::header_buffer::id(bytes).ok()?);

@@ -1,4 +1,4 @@
-//! What can go wrong, named by what the caller can do about it.
+//! The errors of this crate, named by what the caller can do about them.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
 /// The result of a discovery operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a discovery operation failed. Sent to another process, it keeps what a caller can act upon.
+/// Why a discovery operation failed. It keeps its variant when it is sent to another process.
 #[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

@@ -1,15 +1,15 @@
-//! What can be heard about a service.
+//! The events of a service's watch.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::Instance;
 
-/// What a watch of a service says.
+/// An event of a service's watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ServiceEvent {
-    /// The whole service as it is; forget what was known before. First, and again when something may have been missed.
+    /// The whole service; it replaces all earlier events. It comes first, and again when events may have been missed.
     Reset {
         /// Its instances, the oldest first.
         instances: Vec<Instance>,
@@ -35,6 +35,6 @@ pub enum ServiceEvent {
 pub struct Metadata {
     /// The data, free to choose.
     pub data: Value,
-    /// What to compare with when setting it; grows with each change.
+    /// The version to pass when setting the metadata; it grows with each change.
     pub index: u64,
 }

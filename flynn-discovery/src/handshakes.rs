@@ -1,10 +1,10 @@
-//! Connections whose other side has not said who it is.
+//! A bounded set of connections whose peers are not authenticated yet.
 
 use std::collections::VecDeque;
 
 use tokio::task::{AbortHandle, JoinSet};
 
-/// Greetings under way. When there are too many, the oldest is ended, so that silent callers block nobody.
+/// Handshakes under way. When there are too many, the oldest is aborted, so that silent peers block nobody.
 #[derive(Debug)]
 pub(crate) struct Handshakes<T> {
     tasks: JoinSet<T>,
@@ -13,7 +13,7 @@ pub(crate) struct Handshakes<T> {
 }
 
 impl<T: Send + 'static> Handshakes<T> {
-    /// None yet, and never more than `most`.
+    /// An empty set that holds at most `most` handshakes.
     pub(crate) fn new(most: usize) -> Self {
         Self {
             tasks: JoinSet::new(),
@@ -22,7 +22,7 @@ impl<T: Send + 'static> Handshakes<T> {
         }
     }
 
-    /// Begins a greeting.
+    /// Begins a handshake.
     pub(crate) fn spawn(&mut self, handshake: impl Future<Output = T> + Send + 'static) {
         self.oldest_first.push_back(self.tasks.spawn(handshake));
         if self.oldest_first.len() > self.most {
@@ -36,7 +36,7 @@ impl<T: Send + 'static> Handshakes<T> {
         }
     }
 
-    /// What the next greeting led to; `None` when none is under way.
+    /// The outcome of the next handshake that ends; `None` when none is under way.
     ///
     /// # Cancel safety
     ///

@@ -1,4 +1,4 @@
-//! Is an instance fit to serve? Checks, and when to believe them.
+//! Health checks, and a monitor that debounces their results.
 //!
 //! ```no_run
 //! # async fn example() -> flynn_discovery::Result<()> {
@@ -42,7 +42,7 @@ pub use self::{
 /// One way to find out whether an instance is fit to serve.
 #[async_trait]
 pub trait HealthCheck: fmt::Debug + Send + Sync + 'static {
-    /// Checks once. It need not bound its own time: whoever calls it does.
+    /// Checks once. The caller enforces the timeout.
     ///
     /// # Errors
     ///
@@ -77,7 +77,7 @@ impl Unhealthy {
 pub enum HealthEvent {
     /// It is fit to serve.
     Up,
-    /// It no longer is.
+    /// It is no longer fit to serve.
     Down {
         /// What the last check said.
         why: String,

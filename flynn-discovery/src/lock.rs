@@ -1,4 +1,4 @@
-//! Locks: leased keys that one holder at a time has, with a number that tells late holders from present ones.
+//! Distributed locks: leased keys with a fencing number.
 
 use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
@@ -18,10 +18,10 @@ use crate::{
 
 /// A lock that this process holds. Dropping it releases it in the background.
 ///
-/// No lock can stop its holder: a process that was paused, or cut off, may go on for a moment after the lock has gone to
-/// another. So whatever the lock protects must refuse late holders itself. Each holder has a higher
-/// [`number`](Self::number) than those before it: a storage that remembers the highest number it has seen refuses lower
-/// ones. What lies in the same store is simpler: add [`held`](Self::held) to the compares of each transaction.
+/// No lock can stop its holder: a process that was paused or cut off may go on after another has taken the lock. So the
+/// protected resource must refuse late holders itself. Each holder has a higher [`number`](Self::number) than the
+/// earlier ones: let the resource remember the highest number and refuse lower ones. For data in the same store, add
+/// [`held`](Self::held) to the compares of each transaction.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -113,7 +113,7 @@ impl Lock {
         self.number.0
     }
 
-    /// Holds in a transaction of the same store for as long as the lock is ours.
+    /// A compare that holds as long as this holder has the lock.
     #[must_use]
     pub fn held(&self) -> Compare {
         Compare {
@@ -129,7 +129,7 @@ impl Lock {
         let _ = is_lost.wait_for(|is_lost| *is_lost).await;
     }
 
-    /// Gives the lock to whoever waits for it.
+    /// Releases the lock.
     ///
     /// # Errors
     ///
@@ -151,8 +151,8 @@ impl fmt::Debug for Lock {
     }
 }
 
-/// Renews the lease until the lock is released, or until another may have it: when no renewal was confirmed for as long as
-/// the lease lives, counted from when that renewal was asked for.
+/// Renews the lease until the lock is released or may be lost. It may be lost one `ttl` after the last confirmed
+/// renewal was requested.
 async fn keep(
     backend: Arc<dyn Backend>,
     Lease { id, ttl }: Lease,

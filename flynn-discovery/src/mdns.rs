@@ -175,7 +175,7 @@ pub(crate) async fn register(service: &ServiceName, instance: Instance) -> Resul
     }))
 }
 
-/// Says goodbye when it ends.
+/// Withdraws the announcement when it is dropped.
 struct Announced(ServiceDaemon);
 
 impl Drop for Announced {
@@ -275,7 +275,7 @@ async fn browse(
     }
 }
 
-/// What others call the service.
+/// The DNS-SD type of the service.
 fn kind(service: &ServiceName) -> Result<String> {
     let name = service.as_str();
     let fits = name.len() <= 15
@@ -401,7 +401,7 @@ fn closed() -> Error {
     Error::Closed { backend: "mDNS" }
 }
 
-/// What a registry asks of its store is refused: there is none.
+/// Refuses every call: the local network has no store.
 #[async_trait]
 impl Backend for LocalNetwork {
     fn name(&self) -> &'static str {

@@ -1,4 +1,4 @@
-//! The standard library's mutex, whose guards are at hand: where a holder panicked, the others go on.
+//! A mutex that ignores poisoning.
 
 use std::sync::{MutexGuard, PoisonError};
 

@@ -1,12 +1,12 @@
-//! Records that several releases of a program write: what one of them does not understand outlives its changes.
+//! Rewrites JSON records without losing the fields of a later release.
 
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 /// The JSON of a changed record, to be written in place of `stored`, from which the change was made.
 ///
-/// A later release may have written fields and values that this one does not know. They stay as they are, unless the change
-/// is about them: whatever `T` says of both records alike is taken from `stored`.
+/// A later release may have written fields and values that `T` does not know. They are kept unless the change touches
+/// them: every part that `T` reads alike in both records is taken from `stored`.
 ///
 /// ```
 /// use serde::{Deserialize, Serialize};
@@ -34,11 +34,12 @@ pub fn rewritten<T: Serialize + DeserializeOwned>(stored: &[u8], changed: Vec<u8
         let merged = merged(&stored, &known, serde_json::from_slice(&changed)?);
         serde_json::to_vec(&merged).map(Some)
     };
-    // Of a record that cannot be read, nothing is known that could be kept.
+    // Nothing can be kept of an unreadable record.
     merge().ok().flatten().unwrap_or(changed)
 }
 
-/// `changed`, which was made of `known`, with what `stored` says beyond that.
+/// Merges into `changed` the parts of `stored` that are missing from `known`, which is `stored` as this release reads
+/// it.
 fn merged(stored: &Value, known: &Value, changed: Value) -> Value {
     if *known == changed {
         return stored.clone();

@@ -39,7 +39,7 @@ pub struct Registration {
     status: watch::Receiver<RegistrationStatus>,
 }
 
-/// How a registration stands.
+/// The status of a registration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RegistrationStatus {
@@ -91,7 +91,7 @@ impl Registration {
             status: told,
         };
         if let Err(error) = keeper.write(Condition::Any).await {
-            // Only tidiness: nobody renews it.
+            // If this fails, the lease expires by itself.
             let _ = keeper.backend.revoke(lease).await;
             return Err(error);
         }
@@ -104,7 +104,7 @@ impl Registration {
         })
     }
 
-    /// A registration that `keep` carries out, which is given its orders and tells how it stands.
+    /// A registration whose task is `keep`, which receives the orders and reports the status.
     #[cfg(feature = "mdns")]
     pub(crate) fn kept_by<F: Future<Output = ()> + Send + 'static>(
         service: &ServiceName,
@@ -134,13 +134,13 @@ impl Registration {
         &self.id
     }
 
-    /// How it stands now.
+    /// The present status.
     #[must_use]
     pub fn status(&self) -> RegistrationStatus {
         *self.status.borrow()
     }
 
-    /// How it stands, and how it stands after each change; ends with the registration.
+    /// The present status, then each change; ends with the registration.
     #[must_use]
     pub fn statuses(&self) -> BoxStream<'static, RegistrationStatus> {
         let mut status = self.status.clone();
@@ -175,8 +175,8 @@ impl Registration {
         self.order(Order::Deregister { answer }, answered).await
     }
 
-    /// Ends the registration and leaves the instance there for `ttl`: whoever registers it again meanwhile, such as the
-    /// same program after a restart, takes it over without a gap.
+    /// Ends the registration but leaves the instance listed for `ttl`. If the program restarts and registers within
+    /// that time, there is no gap.
     ///
     /// # Errors
     ///
@@ -214,7 +214,7 @@ struct Keeper {
     instance: Instance,
     ttl: Duration,
     lease: LeaseId,
-    /// The last leases before it: the store may come back as it was then.
+    /// The previous leases: a store that was restored may still hold the instance under one of them.
     earlier: VecDeque<LeaseId>,
     /// Is the instance written with `lease`, as far as we know? It is not between a new lease and its first write.
     is_written: bool,
@@ -296,7 +296,7 @@ impl Keeper {
         }
         if !self.is_written {
             match self.in_time("commit", self.write(Condition::Absent)).await {
-                // One about another key is what the store's server wants of this host, which may still come.
+                // A conflict on another key is a claim of `RestrictedBackend` that may hold later: it is retried.
                 Err(Error::Conflict { key }) if key == self.key => {
                     let entry = self.in_time("get", self.backend.get(&self.key)).await?;
                     let by = entry.as_ref().and_then(|entry| entry.lease);
@@ -421,7 +421,7 @@ impl Keeper {
             .await
     }
 
-    /// Revokes for as long as it makes a difference.
+    /// Retries the revocation until the lease would have expired anyway.
     async fn give_up(&self) {
         let revoked = timeout(self.ttl, async {
             let mut backoff = Backoff::default();

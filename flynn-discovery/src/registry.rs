@@ -170,7 +170,7 @@ impl Registry {
         }
     }
 
-    /// What is fixed about a service; `None` if it does not exist.
+    /// The configuration of a service; `None` if it does not exist.
     ///
     /// # Errors
     ///
@@ -180,7 +180,7 @@ impl Registry {
         Ok(entry.map(|entry| read_json(&entry).unwrap_or_default()))
     }
 
-    /// The names of all services, in order.
+    /// The names of all services, in the order of their keys.
     ///
     /// # Errors
     ///
@@ -230,8 +230,7 @@ impl Registry {
         Registration::start(Arc::clone(&self.backend), service, instance, options.ttl).await
     }
 
-    /// Registers an instance, or renews it, until `ttl` from now: for callers whose instances speak for themselves,
-    /// such as servers of a protocol with heartbeats.
+    /// Registers or renews an instance for `ttl`. This is for servers whose clients send heartbeats.
     ///
     /// Other contents than before are an update. Returns the instance with its place in the order.
     ///
@@ -459,7 +458,7 @@ impl Registry {
             .commit(compares.into_iter().flatten().collect(), vec![op])
             .await;
         if committed.is_err() {
-            // Only tidiness: nobody renews it.
+            // If this fails, the lease expires by itself.
             let _ = self.backend.revoke(lease).await;
         }
         Ok(committed?.0)
@@ -493,7 +492,7 @@ impl Registry {
     }
 }
 
-/// The op that writes an instance; its age is the store's to know.
+/// The op that writes an instance. `created` is left out: it is read from the entry.
 pub(crate) fn put_instance(key: Key, instance: &Instance, lease: Option<LeaseId>) -> Op {
     let value = to_json(&Instance {
         created: 0,
@@ -513,7 +512,7 @@ pub(crate) fn no_service(service: &ServiceName) -> Error {
     }
 }
 
-/// What the key of metadata must be for its index to be `expected`.
+/// The condition that the metadata has the index `expected`.
 fn at(expected: u64) -> Condition {
     match expected {
         0 => Condition::Absent,
@@ -521,7 +520,7 @@ fn at(expected: u64) -> Condition {
     }
 }
 
-/// The answer to setting metadata, in the words of services.
+/// Translates the conflicts of a metadata commit into errors about the service.
 fn explain(
     service: &ServiceName,
     keys: &ServiceKeys,

@@ -1,4 +1,4 @@
-//! One service as the store tells it: entries and changes in, service events out. No IO.
+//! The state of one service: the store's events in, service events out. No IO.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -8,7 +8,7 @@ use crate::{
     leader::Candidates,
 };
 
-/// What is fixed when a service is created.
+/// The configuration of a service, fixed at its creation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -126,7 +126,7 @@ impl ServiceState {
         }
     }
 
-    /// The leader is told after what made it one, and told anew when it was chosen anew.
+    /// The leader event, if the leader has changed or was chosen again.
     fn tell_leader(&mut self, was_chosen: bool) -> Option<ServiceEvent> {
         let leader = self.leader().cloned();
         let identity = leader.as_ref().map(identity);
@@ -206,8 +206,7 @@ fn read_chosen(entry: &Entry) -> Option<InstanceId> {
     InstanceId::parse(id).ok()
 }
 
-/// A value somebody else damaged must not take the readers of the rest down with it: it is told to the operator and
-/// counts as absent.
+/// Logs an unreadable value and treats it as absent, so that it does not stop the readers of the other keys.
 pub(crate) fn read_json<T: DeserializeOwned>(entry: &Entry) -> Option<T> {
     match serde_json::from_slice(&entry.value) {
         Ok(value) => Some(value),

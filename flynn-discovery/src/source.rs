@@ -1,4 +1,4 @@
-//! Who answers for a service: the one question that routers, DNS, rendered configurations and balancers ask.
+//! Sources of a service's instances, for routers, DNS, rendered configurations and balancers.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ use crate::{Backoff, Instance, InstanceId, Registry, Result, ServiceEvent, Servi
 pub trait Source: fmt::Debug + Send + Sync + 'static {
     /// The whole set at once and again after each change; the empty set for a service that does not exist.
     ///
-    /// An `Err` item is the last one. Keep to the last set then, and follow anew.
+    /// An `Err` is the last item. Keep the last set then, and follow again.
     fn follow(&self, service: &ServiceName) -> BoxStream<'static, Result<InstanceSet>>;
 }
 

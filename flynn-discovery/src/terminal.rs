@@ -1,14 +1,13 @@
-//! What jobs wrote, on people's terminals.
+//! Makes untrusted text safe to print on a terminal.
 
 use std::borrow::Cow;
 
 const RESET: &str = "\x1b[0m";
 
-/// A text that cannot command the terminal it is printed on: control characters are shown as `^[`, line ends, tabs and
-/// colours stay.
+/// Escapes control characters, as in `^[`. Line feeds, tabs and colours stay.
 #[must_use]
 pub fn harmless(text: &str) -> Cow<'_, str> {
-    // Some turn the direction of a line, so that it reads as another one.
+    // Bidirectional overrides can make a line read as another one.
     let turns = |c| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let is_command = |c: char| c.is_control() && !matches!(c, '\n' | '\t') || turns(c);
     if !text.contains(is_command) {

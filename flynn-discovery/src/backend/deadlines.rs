@@ -1,4 +1,4 @@
-//! When leases end: kept beside a [`KvState`](super::kv::KvState), by whoever owns the clock.
+//! The expiry times of leases. The process that owns the clock keeps them beside its [`KvState`](super::kv::KvState).
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -50,7 +50,7 @@ impl Deadlines {
 
     /// Gives `lease` its full time from `now` on; `false` when there is no such lease.
     ///
-    /// A deadline that is later already stays: `now` may be when the renewal was asked for, and the lease have been
+    /// A later deadline stays: `now` may be the time of the request, and the lease may have been
     /// [postponed](Self::postpone) since.
     pub fn renew(&mut self, lease: LeaseId, now: Instant) -> bool {
         let Some(deadline) = self.by_lease.get_mut(&lease) else {
@@ -63,10 +63,10 @@ impl Deadlines {
         true
     }
 
-    /// Gives every lease so much more time, because for so long nobody could have renewed it.
+    /// Extends every lease by the length of a pause in which no renewal could arrive.
     ///
-    /// A lease is given that at most [`MAX_POSTPONED`](Self::MAX_POSTPONED) times between two renewals: whoever lets so
-    /// many occasions pass is gone, and an owner of the clock that is held up all the time must not keep it for ever.
+    /// A lease is extended at most [`MAX_POSTPONED`](Self::MAX_POSTPONED) times between two renewals. Otherwise a
+    /// process that pauses all the time would keep the leases of dead holders for ever.
     pub fn postpone(&mut self, by: Duration) {
         for (lease, deadline) in &mut self.by_lease {
             if deadline.postponed < Self::MAX_POSTPONED {
@@ -91,7 +91,7 @@ impl Deadlines {
         self.queue.clear();
     }
 
-    /// The leases whose time is over at `now`, the longest overdue first; they stay until they are removed.
+    /// The leases that have expired at `now`, the longest overdue first. They stay until they are removed.
     pub fn due(&self, now: Instant) -> impl Iterator<Item = LeaseId> {
         self.queue
             .iter()

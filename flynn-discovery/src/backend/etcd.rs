@@ -1,4 +1,4 @@
-//! An etcd cluster that somebody runs already.
+//! The backend over an existing etcd cluster.
 //!
 //! Each method is one request of etcd's API, so other programs may read and write the same keys. What a deployment needs to
 //! know is in the documentation of [`EtcdBackend`].
@@ -193,14 +193,14 @@ impl Backend for EtcdBackend {
     }
 }
 
-/// The client, with the answers in our terms.
+/// The etcd client, with retries and this crate's errors.
 #[derive(Clone)]
 struct Etcd {
     client: Client,
 }
 
 impl Etcd {
-    /// Sends a request, and again while it was certainly not carried out, or `may_repeat`, until its time is over.
+    /// Sends a request. Retries until the timeout if it was certainly not carried out, or if `may_repeat`.
     async fn request<T>(
         &self,
         may_repeat: bool,
@@ -281,7 +281,8 @@ impl Etcd {
         }
     }
 
-    /// How many operations a transaction may have: we ask for as many as other stores take, and else know the default.
+    /// The most operations in a transaction: as many as other backends take if etcd accepts a probe of that size, else
+    /// etcd's default.
     async fn most_ops(&self) -> Result<usize> {
         let many = Limits::of_memory(Duration::ZERO).ops;
         let compare = || EtcdCompare::mod_revision("0", CompareOp::Greater, -1);
@@ -292,7 +293,7 @@ impl Etcd {
         });
         match asked.await {
             Ok(_) => Ok(many),
-            // Also if we may not see this key: our user may have a prefix of its own.
+            // A user that is limited to its own prefix may not read the probe's key.
             Err(Fault::Invalid(_) | Fault::Denied(_)) => Ok(Limits::LEAST.ops),
             Err(fault) => Err(fault.certain()),
         }
@@ -389,7 +390,7 @@ fn conflict(compares: &[Compare], answer: &TxnResponse) -> Error {
     }
 }
 
-/// `None` for keys that no program of ours has written.
+/// `None` for another program's key that is no valid [`Key`].
 fn entry(pair: KeyValue) -> Option<Entry> {
     let key = Key::parse(pair.key_str().ok()?).ok()?;
     let (version, created) = (
@@ -411,7 +412,7 @@ fn revision(number: i64) -> Revision {
     Revision(number.unsigned_abs())
 }
 
-/// The keys below `prefix` and behind `after`, from the first to the one that is not part of it any more.
+/// The half-open range of the keys below `prefix` that follow `after`.
 fn range(prefix: &Prefix, after: Option<&Key>) -> (Vec<u8>, Vec<u8>) {
     let mut end = prefix.as_str().as_bytes().to_vec();
     match end.last_mut() {
@@ -431,7 +432,7 @@ fn range(prefix: &Prefix, after: Option<&Key>) -> (Vec<u8>, Vec<u8>) {
 /// Why a request failed, by what can be done about it.
 #[derive(Debug)]
 enum Fault {
-    /// It was certainly not carried out, and may be soon.
+    /// It was certainly not carried out; a retry may succeed.
     NotDone(String),
     /// It may have been carried out.
     InDoubt(String),
@@ -442,7 +443,7 @@ enum Fault {
     Denied(String),
     /// An operator must act.
     Full(String),
-    /// The revision that was asked for is forgotten.
+    /// etcd has compacted the requested revision.
     Compacted(String),
 }
 

@@ -156,7 +156,7 @@ macro_rules! text_like {
                 serializer.serialize_str(&self.0)
             }
         }
-        // Written by hand: the text is checked where it lies and copied once.
+        // Written by hand, so that the text is copied only once.
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 struct Text;

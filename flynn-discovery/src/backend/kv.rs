@@ -13,13 +13,13 @@ use serde::{Deserialize, Serialize};
 use super::{Change, Compare, Entry, Key, Lease, LeaseId, ListOptions, Op, Page, Prefix, Revision};
 use crate::{Error, Result};
 
-/// Keys, leases and the revision counter, as an immutable-when-shared structure: a clone costs O(1) and is a snapshot.
+/// Keys, leases and the revision counter. A clone is a snapshot and costs O(1).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KvState {
     entries: OrdMap<Key, Entry>,
     leases: OrdMap<LeaseId, LeasedKeys>,
     revision: Revision,
-    /// Leases are numbered from one and no number is given twice, so that a late renewal never hits a stranger's lease.
+    /// Lease ids count from one and are never reused, so a late renewal cannot hit another holder's lease.
     last_lease: LeaseId,
 }
 
@@ -36,9 +36,9 @@ struct LeasedKeys {
 pub enum Command {
     /// [`Backend::commit`](super::Backend::commit).
     Commit {
-        /// What must hold.
+        /// The preconditions.
         compares: Vec<Compare>,
-        /// What to do then.
+        /// The changes.
         ops: Vec<Op>,
     },
     /// Makes a new lease; the state chooses its id.
@@ -46,7 +46,7 @@ pub enum Command {
         /// How long it lives without being renewed, in milliseconds.
         ttl_ms: u64,
     },
-    /// Ends a lease on its owner's wish.
+    /// Ends a lease at its holder's request.
     Revoke {
         /// The lease.
         lease: LeaseId,
@@ -59,7 +59,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// A grant for `ttl`, which is brought into the range of lease times.
+    /// A grant for `ttl`, clamped to between one millisecond and [`MAX_TTL`].
     #[must_use]
     pub fn grant(ttl: Duration) -> Self {
         let ttl = ttl.clamp(Duration::from_millis(1), MAX_TTL);
@@ -72,12 +72,12 @@ impl Command {
 /// The longest lease; a longer time is shortened to it.
 pub const MAX_TTL: Duration = Duration::from_hours(366 * 24);
 
-/// What a command did.
+/// The result of applying a command.
 #[derive(Debug)]
 pub struct Applied {
-    /// The answer to whoever asked.
+    /// The answer for the caller.
     pub result: Result<Outcome>,
-    /// What watchers are to be told, if anything changed; in the order of the ops.
+    /// The changes for watchers, in the order of the ops; `None` if nothing changed.
     pub changes: Option<(Revision, Vec<Change>)>,
 }
 
@@ -97,7 +97,7 @@ impl Outcome {
     ///
     /// # Panics
     ///
-    /// Of a grant.
+    /// If the command was a grant.
     #[must_use]
     pub fn revision(self) -> Revision {
         match self {
@@ -110,7 +110,7 @@ impl Outcome {
     ///
     /// # Panics
     ///
-    /// Of anything else.
+    /// If the command was not a grant.
     #[must_use]
     pub fn lease(self) -> Lease {
         match self {
@@ -120,7 +120,7 @@ impl Outcome {
     }
 }
 
-/// What of a state is not entries: the small first part of a snapshot.
+/// The first part of a snapshot: everything but the entries.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Header {
@@ -159,8 +159,8 @@ impl KvState {
 
     /// Carries out one command. A refused command changes nothing.
     ///
-    /// It checks no [`Limits`](super::Limits): those of the release that accepted the command may have been others, and
-    /// every copy of the state must come to the same result.
+    /// It checks no [`Limits`](super::Limits): the release that accepted the command may have had other limits, and
+    /// every replica must reach the same result.
     pub fn apply(&mut self, command: Command) -> Applied {
         match command {
             Command::Commit { compares, ops } => self.commit(&compares, ops),
@@ -257,7 +257,7 @@ impl KvState {
             .map(|lease| Duration::from_millis(lease.ttl_ms))
     }
 
-    /// Every lease that lives, for whoever keeps their deadlines.
+    /// All live leases.
     pub fn leases(&self) -> impl Iterator<Item = LeaseInfo> {
         self.leases.iter().map(|(id, lease)| LeaseInfo {
             id: *id,
@@ -280,7 +280,7 @@ impl KvState {
         self.entries.values()
     }
 
-    /// The state a snapshot was taken of.
+    /// Restores a state from a snapshot.
     ///
     /// # Errors
     ///
@@ -350,7 +350,7 @@ impl KvState {
         self.applied(revision, changes)
     }
 
-    /// Would this transaction be carried out?
+    /// Checks the compares and the leases of a transaction.
     fn admit(&self, compares: &[Compare], ops: &[Op]) -> Result<()> {
         for Compare { key, condition } in compares {
             if !condition.holds(self.entries.get(key)) {
@@ -369,7 +369,7 @@ impl KvState {
         Ok(())
     }
 
-    /// Writes an entry and gives it the creation of the one it replaces.
+    /// Writes an entry. It inherits `created` from the entry that it replaces.
     fn put(&mut self, entry: &mut Entry) {
         let previous_lease = if let Some(present) = self.entries.get_mut(&entry.key) {
             entry.created = present.created;
@@ -416,7 +416,7 @@ impl KvState {
         self.applied(self.revision.next(), changes)
     }
 
-    /// Counts the revision, if there was a change.
+    /// Advances the revision if anything changed.
     fn applied(&mut self, revision: Revision, changes: Vec<Change>) -> Applied {
         let has_changes = !changes.is_empty();
         if has_changes {

@@ -1,4 +1,4 @@
-//! What a backend takes: the sizes that callers keep to, and the check that refuses the rest.
+//! The size limits of a backend, and their check.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -22,7 +22,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// What every backend takes. A caller that keeps to it need not ask.
+    /// The limits that every backend supports.
     pub const LEAST: Self = Self {
         ops: 128,
         commit_bytes: 900 * 1024,
@@ -42,8 +42,8 @@ impl Limits {
         }
     }
 
-    /// Refuses a transaction over a limit, or with two ops on one key. To be called before the transaction is sent or
-    /// logged: whoever applies it later has accepted it already.
+    /// Refuses a transaction over a limit, or with two ops on one key. Call it before the transaction is sent or
+    /// logged: replicas apply it without checking.
     ///
     /// # Errors
     ///

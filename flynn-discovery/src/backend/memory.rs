@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{Error, Result, mutex::Mutex};
 
-/// A complete [`Backend`] in this process's memory. What is in it ends with it, and so do its watches.
+/// A complete [`Backend`] in this process's memory. Dropping it discards the data and ends the watches.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -44,7 +44,7 @@ pub struct MemoryBackend {
 struct Shared {
     store: Mutex<Store>,
     hub: WatchHub,
-    /// The next deadline has come nearer.
+    /// Wakes the expiry task when a lease was granted.
     sooner: Notify,
 }
 

@@ -1,4 +1,4 @@
-//! A backend within a backend: everything below a namespace.
+//! A namespace within another backend.
 
 use std::{sync::Arc, time::Duration};
 
@@ -153,7 +153,7 @@ impl Backend for PrefixedBackend {
 }
 
 impl PrefixedBackend {
-    /// The answer with the caller's name of the key in it.
+    /// Strips the namespace from the key of a conflict.
     fn in_namespace<T>(&self, answer: Result<T>) -> Result<T> {
         match answer {
             Err(Error::Conflict { key }) => Err(Error::Conflict {

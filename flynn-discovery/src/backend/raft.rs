@@ -8,11 +8,12 @@
 //!                                 Transport (TCP, channels) ◀──▶ the other members
 //! ```
 //!
-//! Every member takes every call: writes go to the leader's log and are answered where they were asked, once they are
-//! applied there; reads are confirmed by the leader and served from the member's own state, as are watches.
+//! Every member takes every call. A write goes to the leader's log, and the member that was asked answers once it has
+//! applied the write. The leader confirms a read, and the member serves it from its own state. Watches follow the
+//! member's own state.
 //!
-//! What the parts are: [`MemberId`] and [`Peer`] name members, [`RaftConfig`] says whether this one founds the cluster, a
-//! [`LogStore`] keeps one member's log, a [`Transport`] carries frames.
+//! [`MemberId`] and [`Peer`] name members, [`RaftConfig`] says whether this member founds the cluster, a [`LogStore`]
+//! keeps its log, and a [`Transport`] carries frames.
 
 mod config;
 mod core;
@@ -71,8 +72,8 @@ use crate::{Error, Result};
 
 /// One member of a Raft cluster, as a [`Backend`].
 ///
-/// Dropping it stops the member at once, as a crash would; [`shutdown`](Self::shutdown) hands the leadership over
-/// first, so that the others do not have to notice.
+/// Dropping it stops the member at once, as a crash would. [`shutdown`](Self::shutdown) hands the leadership over
+/// first, so that the others need not wait for an election timeout.
 pub struct RaftBackend {
     me: Peer,
     shared: Arc<Shared>,
@@ -80,7 +81,7 @@ pub struct RaftBackend {
     refusals: Refusals,
 }
 
-/// The way to the driver.
+/// Sends calls to the driver thread.
 #[derive(Clone)]
 struct Caller {
     events: mpsc::Sender<Event>,
@@ -103,7 +104,7 @@ impl RaftBackend {
         transport: impl Transport,
     ) -> Result<Self> {
         config.check()?;
-        // Should the store be new.
+        // Used only if the store is new.
         let member = MemberId::new_on(&config.host);
         let addr = config.addr.clone();
         let (events, receiver) = mpsc::channel();
@@ -190,11 +191,11 @@ impl RaftBackend {
         self.me.clone()
     }
 
-    /// What this member knows at present.
+    /// This member's view of itself and its cluster.
     #[must_use]
     pub fn status(&self) -> RaftStatus {
         let mut status = self.shared.status.borrow().clone();
-        // What was just applied is part of it, though not yet told to those who follow.
+        // The driver may not have published the last applied entries yet.
         let machine = self.shared.machine.read();
         status.applied = machine.applied.index;
         status.members = machine.membership.members();
@@ -207,7 +208,7 @@ impl RaftBackend {
         self.shared.status.subscribe()
     }
 
-    /// Waits until a leader is known, at most so long.
+    /// Waits until a leader is known.
     ///
     /// # Errors
     ///
@@ -243,7 +244,7 @@ impl RaftBackend {
         ))
     }
 
-    /// Why most voters refuse this member, if they do. One refusal does not tell which of the two members is wrong.
+    /// The reason why most voters refuse this member, if they do. A single refusal may be the other member's fault.
     fn refused_by_most(&self) -> Option<String> {
         let members = self.status().members;
         let voters = members.iter().filter(|m| m.role == MemberRole::Voter);
@@ -254,9 +255,9 @@ impl RaftBackend {
         reasons.first().filter(|_| is_most).copied().cloned()
     }
 
-    /// Adds a member without a vote. It gets a snapshot, then follows; [`promote`](Self::promote) makes it a voter. A member that is
-    /// there already has this address from now on. One that was at this address before and does not answer has lost its store, and
-    /// the new one takes its place.
+    /// Adds a member without a vote; [`promote`](Self::promote) makes it a voter. For an existing member, this updates
+    /// the address. If another member has this address and does not answer, it has lost its store, and the new one
+    /// replaces it.
     ///
     /// # Errors
     ///
@@ -307,9 +308,9 @@ impl RaftBackend {
     ///
     /// # Errors
     ///
-    /// Why the member had stopped before, if it was not told to.
+    /// The member's error, if it had failed before.
     pub async fn shutdown(&self) -> Result<(), Arc<Error>> {
-        // A member that has stopped already hears nothing any more.
+        // Fails only if the member has stopped already.
         let _ = self.caller.events.send(Event::Shutdown);
         self.closed().await
     }
@@ -318,7 +319,7 @@ impl RaftBackend {
     ///
     /// # Errors
     ///
-    /// Why it stopped, if it was not told to.
+    /// The member's error, if it failed.
     pub fn closed(&self) -> impl Future<Output = Result<(), Arc<Error>>> + Send + 'static {
         let mut ended = self.caller.ended.clone();
         async move {
@@ -394,8 +395,8 @@ impl Backend for RaftBackend {
         let (shared, caller) = (Arc::clone(&self.shared), self.caller.clone());
         let prefix = prefix.clone();
         let watch = async move {
-            // So that the first reset holds what was acknowledged before, wherever that was. A member that cannot
-            // confirm it tells what it knows: old news of services is better than none.
+            // Catch up, so that the first reset holds every acknowledged write. Without a leader, start from the local
+            // state: stale services are better than none.
             if let Err(error) = caller.call(Call::Read, 0).await {
                 tracing::warn!(%prefix, %error, "a watch begins with what may be old");
             }
@@ -460,7 +461,7 @@ fn closed() -> Error {
 
 pub(crate) const NAME: &str = "raft";
 
-/// How many calls may be under way at a member; a large one counts as several. More of them wait.
+/// The most calls under way at a member; further calls wait. A large call counts as several.
 const MAX_CALLS: usize = 8192;
 
 /// A call counts as one more for each of these bytes.

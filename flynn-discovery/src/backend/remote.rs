@@ -35,9 +35,9 @@ use crate::{
 /// A [`Backend`] at the other end of HTTP: any of several servers that show the same store, such as the hosts of one
 /// cluster.
 ///
-/// Requests go to the server that answered last, and to the next when it refuses a connection. Commits of the same moment
-/// share a request; each is carried out or refused for itself. A watch reconnects for ever, and goes on where it was if the
-/// server remembers the changes since.
+/// Requests go to the server that answered last, and to the next one when it refuses a connection. Concurrent commits
+/// share a request; each is carried out or refused on its own. A watch reconnects for ever, and resumes without a reset
+/// if the server remembers the changes.
 #[derive(Debug)]
 pub struct RemoteBackend {
     store: Arc<Store>,
@@ -48,9 +48,9 @@ pub struct RemoteBackend {
 #[derive(Debug)]
 struct Store {
     client: Client,
-    /// Learned from the first server that told.
+    /// From the first server that answered.
     limits: OnceLock<Limits>,
-    /// Commits that wait for a request to take them along. Each caller waits for a request of its own, too.
+    /// Commits that are not sent yet. Each of their callers also waits for a permit to send.
     waiting: Mutex<Vec<Waiting>>,
 }
 
@@ -102,7 +102,7 @@ impl Store {
         Ok(())
     }
 
-    /// The commits that one request takes along, without those that nobody waits for any more.
+    /// Takes the commits for one request, and drops those whose callers have gone.
     fn next_batch(&self) -> Option<Vec<Waiting>> {
         let mut waiting = self.waiting.lock();
         waiting.retain(|(_, answer)| !answer.is_closed());
@@ -247,11 +247,11 @@ impl Backend for RemoteBackend {
     }
 }
 
-/// One watch, over as many connections as it takes.
+/// A watch that reconnects by itself.
 struct Watch {
     store: Arc<Store>,
     path: String,
-    /// The last revision that was told whole; the next connection goes on from there.
+    /// The last revision that was delivered completely; the next connection resumes after it.
     after: Option<Revision>,
     /// The revision of a reset of which pages are to come.
     begun: Option<Revision>,
@@ -304,7 +304,7 @@ impl Watch {
         let lines = match &mut self.lines {
             Some(lines) => lines,
             None => {
-                // Whoever watches a store commits to it soon, and sizes the commit by the limits.
+                // A caller that watches usually commits soon, and sizes its commits by the limits.
                 if let Err(error) = self.store.learn_limits().await {
                     tracing::debug!(%error, "the store's limits are not known yet");
                 }
@@ -342,11 +342,11 @@ fn weight(Commit { compares, ops }: &Commit) -> usize {
 
 fn unexpected_answer() -> Error {
     Error::Protocol {
-        why: "the server answered another question".to_owned(),
+        why: "the server's answer does not fit the request".to_owned(),
     }
 }
 
-/// What an error means for an operation that changes nothing, or may be repeated without harm.
+/// The error of an operation that changes nothing, or that is safe to repeat.
 fn read_error(error: ClientError) -> Error {
     match error {
         ClientError::Refused { .. } | ClientError::Timeout { .. } | ClientError::Lost { .. } => {
@@ -375,14 +375,14 @@ fn read_error(error: ClientError) -> Error {
     }
 }
 
-/// What it means for one that may have been carried out.
+/// The error of an operation that may have been carried out.
 fn write_error(error: ClientError, operation: &'static str, started: Instant) -> Error {
     match error {
         ClientError::Timeout { .. } | ClientError::Lost { .. } => Error::Unknown {
             operation,
             after: started.elapsed(),
         },
-        // A server that broke while it worked on it (or whatever stands before it) does not know either.
+        // After an unexpected 5xx of the server or a proxy, the outcome is unknown.
         ClientError::Status {
             status,
             ref code,
@@ -405,8 +405,7 @@ const NAME: &str = "remote";
 const MAX_REQUESTS: usize = 4;
 const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// How long a server may take to answer. Longer than a replicated store waits for its majority, so that what it says of
-/// that is heard.
+/// How long a server may take to answer. Longer than Raft's request timeout, so that its more precise error arrives.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Between attempts to watch again. Short at first: the next server is usually there.

@@ -1,4 +1,4 @@
-//! A backend for somebody who may not have all of it.
+//! Access control: a backend that enforces one caller's rules.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{Error, Result, registry::to_json};
 
-/// What is done with keys.
+/// A kind of access to keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Access {
@@ -25,43 +25,44 @@ pub enum Access {
     Delete,
 }
 
-/// What somebody may do with a store.
+/// One caller's permissions in a store.
 pub trait Rules: fmt::Debug + Send + Sync + 'static {
-    /// May all keys that begin so be read, written or deleted?
+    /// Whether the caller has this access to all keys that begin with `keys`.
     fn may(&self, access: Access, keys: &str) -> bool;
 
-    /// What this change takes, beside the right to change its key.
+    /// The further condition for this change, beside the right to change its key.
     fn claim(&self, op: &Op) -> Claim;
 
-    /// May a lease be renewed and ended that this host was granted? `None`: nobody knows which host it was.
+    /// Whether the caller may renew and revoke a lease that was granted to the host `lease_of`; `None` if its host is
+    /// unknown.
     fn may_end(&self, lease_of: Option<&str>) -> bool;
 
     /// The host whose rules these are.
     fn host(&self) -> &str;
 
-    /// Who it is, for messages.
+    /// The caller's name, for messages.
     fn name(&self) -> String;
 }
 
-/// What a change takes, beside the right to change its key.
+/// A further condition for a change, beside the right to change its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Claim {
-    /// Nothing.
+    /// No further condition.
     Nothing,
-    /// The value of this key names the [host](Rules::host), by a JSON object with the field `host`. A key that says so of itself is
-    /// free while it does not exist.
+    /// The caller's [host](Rules::host) must own this key: its value is a JSON object whose field `host` names that
+    /// host. If this is the changed key itself, it may also be absent.
     Named(Key),
-    /// This key exists.
+    /// This key must exist.
     Exists(Key),
-    /// Another value: nobody may write this one there.
+    /// The value is not allowed under this key: the change is denied.
     Other,
 }
 
 /// Refuses what its rules do not allow. Nothing of a transaction is carried out if any part is refused.
 ///
-/// A [claim](Rules::claim) that does not hold is a [conflict](Error::Conflict), as if the transaction had a compare on it. Each lease that is
-/// granted here gets a key, `leases/<lease>`, that says to which host, and ends with it.
+/// A [claim](Rules::claim) that does not hold is a [conflict](Error::Conflict), as if the transaction had a compare on
+/// it. For each lease that it grants, the key `leases/<lease>` names the host until the lease ends.
 #[derive(Debug, Clone)]
 pub struct RestrictedBackend {
     inner: Arc<dyn Backend>,
@@ -69,7 +70,7 @@ pub struct RestrictedBackend {
 }
 
 impl RestrictedBackend {
-    /// What these rules allow of `inner`.
+    /// Restricts `inner` by `rules`.
     #[must_use]
     pub fn new(inner: Arc<dyn Backend>, rules: Arc<dyn Rules>) -> Self {
         Self { inner, rules }
@@ -97,7 +98,7 @@ impl RestrictedBackend {
         owner(value).is_some_and(|host| host == self.rules.host())
     }
 
-    /// What must still hold when `key` is changed, so that nothing of another host is.
+    /// Checks that the caller's host owns `claim`, and returns the compare that keeps this true until `key` is changed.
     async fn hold(&self, claim: Key, key: &Key) -> Result<Compare> {
         let condition = match self.inner.get(&claim).await? {
             Some(entry) if self.is_own(&entry.value) => Condition::Version(entry.version),
@@ -110,7 +111,7 @@ impl RestrictedBackend {
         })
     }
 
-    /// `false`: a lease that the caller may not know of, or none at all.
+    /// Whether the caller may renew or revoke the lease. `false` if its host is unknown: treat the lease as gone.
     async fn may_end(&self, lease: LeaseId) -> Result<bool> {
         let entry = self.inner.get(&lease_key(lease)).await?;
         let host = entry.and_then(|entry| owner(&entry.value));
@@ -122,7 +123,7 @@ impl RestrictedBackend {
     }
 }
 
-/// Whose something is, beside whatever else its value says.
+/// The field of a value that names its owner.
 #[derive(Serialize, Deserialize)]
 struct Owner {
     host: String,
@@ -208,7 +209,7 @@ impl Backend for RestrictedBackend {
             lease: Some(lease.id),
         };
         if let Err(error) = self.inner.commit(Vec::new(), vec![put]).await {
-            // Only tidiness: nobody renews it.
+            // If this fails, the lease expires by itself.
             let _ = self.inner.revoke(lease.id).await;
             return Err(error);
         }

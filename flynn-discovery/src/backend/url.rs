@@ -1,4 +1,4 @@
-//! Stores that other people run, by their URL.
+//! URLs of existing etcd and ZooKeeper clusters.
 
 use std::{fmt, path::PathBuf, str::FromStr, sync::Arc};
 
@@ -12,13 +12,13 @@ use crate::{Error, Result, Secret};
 /// Where a store is that runs already: `etcd://[USER@]HOST[:PORT][,HOST[:PORT]…][/PREFIX][?ca=FILE[&cert=FILE&key=FILE]]`,
 /// or the same with `zk://` for ZooKeeper.
 ///
-/// With `ca`, the file of the authority that signed the servers' certificates, all that is said is encrypted. A password is
-/// not part of the URL, which lands in logs.
+/// `ca` is the file of the authority that signed the servers' certificates; it turns TLS on. A password is not part of
+/// the URL, because URLs are logged.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct StoreUrl(String);
 
-/// How a store knows us, and how we know the store.
+/// Authentication and TLS for an existing store.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct StoreOptions {

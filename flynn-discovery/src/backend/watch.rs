@@ -1,4 +1,4 @@
-//! Tells watchers of prefixes what was committed, without ever waiting for one of them.
+//! Delivers committed changes to watchers of prefixes, without ever waiting for a watcher.
 //!
 //! ```text
 //!  writer ── publish ──▶ WatchHub ──▶ queue of one watcher ──▶ WatchStream ── Reset, Changes, … ──▶ consumer
@@ -6,9 +6,9 @@
 //!                                     overflow: forgotten whole     └── snapshot, taken when a Reset is due
 //! ```
 //!
-//! A watcher's queue exists before its snapshot is taken, and whatever the snapshot holds already is dropped from the
-//! queue by revision. So nothing is missed or told twice, and neither side holds the other's lock. A queue that is full
-//! is forgotten and marked: its watcher takes a fresh snapshot when it comes round.
+//! A watcher's queue exists before its snapshot is taken, and changes that the snapshot holds are dropped from the
+//! queue by revision. So no change is missed or delivered twice, and neither side holds the other's lock. A full queue
+//! is emptied and marked, and its watcher takes a new snapshot at its next poll.
 //!
 //! The hub remembers the last commits, so that a watch whose connection was lost goes on without a snapshot.
 
@@ -97,8 +97,8 @@ impl WatchHub {
         }
     }
 
-    /// Tells the watchers what one commit changed. To be called once for each commit, in the order of revisions, and
-    /// after a snapshot taken by a watcher would hold the commit.
+    /// Sends the changes of one commit to the watchers. Call it once for each commit, in the order of revisions, and
+    /// only when a watcher's snapshot would hold the commit.
     pub fn publish(&self, revision: Revision, changes: Vec<Change>) {
         if changes.is_empty() {
             return;
@@ -218,7 +218,7 @@ pub struct WatchStream {
     snapshot: Box<dyn FnMut() -> KvState + Send>,
     /// The revision of the last reset: the queue may still hold changes that were part of it.
     seen: Revision,
-    /// The state that a reset tells, and the last key of it that was told.
+    /// The snapshot of a paged reset, and the last key that was delivered.
     rest: Option<(KvState, Key)>,
     is_done: bool,
 }
@@ -312,7 +312,7 @@ impl History {
         }
     }
 
-    /// What changed under `prefix` after this revision; `None` if that is not known any more, or not yet.
+    /// The changes under `prefix` after this revision; `None` if the revision is outside of the history.
     fn since(&self, after: Revision, prefix: &Prefix) -> Option<VecDeque<Arc<Batch>>> {
         let (first, last) = (self.batches.front()?, self.batches.back()?);
         if after.next() < first.revision || after > last.revision {

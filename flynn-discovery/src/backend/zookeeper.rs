@@ -1,4 +1,4 @@
-//! A ZooKeeper cluster that somebody runs already.
+//! The backend over an existing ZooKeeper cluster.
 //!
 //! ZooKeeper's own versions, ephemeral znodes and watches cannot keep the contract of [`Backend`]. It is used as an ordered
 //! log instead: a change is one sequential znode, and every client applies the changes, in their order, to a [`KvState`] in
@@ -83,9 +83,9 @@ struct Shared {
 struct Store {
     /// `None` until the first snapshot is loaded.
     replica: Option<Replica>,
-    /// Who waits for the outcome of a command.
+    /// The callers that wait for the outcome of a command.
     senders: HashMap<CommandId, oneshot::Sender<Answer>>,
-    /// Who waits until everything is applied that is in the log now.
+    /// The callers that wait until the present end of the log is applied.
     readers: Vec<oneshot::Sender<()>>,
     /// The elected client, while it waits for the state at the end of a log.
     snapshot: Option<oneshot::Sender<(u64, KvState)>>,
@@ -135,7 +135,7 @@ impl ZooKeeperBackend {
         });
         let both = Arc::clone(&shared);
         let task = tokio::spawn(async move {
-            // Who cannot follow the log any more must not stay elected.
+            // A client that cannot follow the log must not stay elected.
             tokio::select! {
                 () = follow::follow(&both) => {}
                 () = maintenance::run_for_election(&both) => {}
@@ -226,8 +226,8 @@ impl Backend for ZooKeeperBackend {
     ) -> BoxStream<'static, Result<WatchEvent>> {
         let (shared, prefix) = (Arc::clone(&self.shared), prefix.clone());
         let watch = async move {
-            // So that the first reset holds what was acknowledged before, by any client. Without ZooKeeper a watch begins
-            // with what is known: old news of services is better than none.
+            // Catch up, so that the first reset holds every acknowledged write. Without ZooKeeper, start from the local
+            // state: stale services are better than none.
             if let Err(error) = shared.catch_up().await {
                 tracing::warn!(%prefix, %error, "a watch begins with what may be old");
             }
@@ -297,7 +297,8 @@ impl Shared {
         }
     }
 
-    /// Appends a record to this log until that is certain, and then waits for ever: the answer comes when it is applied.
+    /// Appends a record to this log, with retries. Returns only on a fatal error: the answer comes when the record is
+    /// applied.
     async fn append(&self, log: u64, record: &Record, may_be_done: &AtomicBool) -> Error {
         let (path, bytes) = (record_prefix(log), log::encode(record));
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
@@ -327,7 +328,7 @@ impl Shared {
         }
     }
 
-    /// Awaits the outcome of a command that is going to be in the present log.
+    /// Registers a waiter for the outcome of a command, and returns the log to append it to.
     fn expect(&self, id: CommandId) -> Result<(u64, Expected<'_>)> {
         let (sender, received) = oneshot::channel();
         let mut store = self.store.lock();
@@ -456,7 +457,7 @@ impl Store {
     }
 }
 
-/// The outcome of a command, which nobody awaits any more when this is dropped.
+/// The pending outcome of a command. Dropping it removes the waiter.
 struct Expected<'a> {
     shared: &'a Shared,
     id: CommandId,

@@ -1,4 +1,4 @@
-//! Commands that lend their standard streams, and the user's terminal if there is one, to a program elsewhere.
+//! Attaches the standard streams, and the user's terminal if there is one, to a remote program.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -23,12 +23,12 @@ pub fn terminal_size() -> Option<(u16, u16)> {
     Some(size.map_or((0, 0), |size| (size.ws_row, size.ws_col)))
 }
 
-/// Lends the standard streams to a program elsewhere that has a terminal if there is one here: what the user says is passed to
-/// `send`, until `output` ends. A terminal sends every key, ctrl-C too, and is afterwards as it was, whatever happens.
+/// Passes the user's input to `send` until `output` ends. If there is a terminal, it is put into raw mode, so that the
+/// remote program gets every key, ctrl-C too. The terminal is always restored.
 ///
 /// # Errors
 ///
-/// The error of `output`; or this command was told to end, and has a terminal to give back.
+/// The error of `output`; or this command got a signal to end while the terminal was in raw mode.
 pub async fn lend<E>(
     output: impl Future<Output = Result<ExitCode>>,
     send: impl AsyncFnMut(Input) -> Result<(), E>,
@@ -36,7 +36,8 @@ pub async fn lend<E>(
     converse(User::listen(terminal_size().is_some())?, output, send).await
 }
 
-/// As [`lend`], for a program elsewhere that has no terminal: one that is here still edits lines, and turns ctrl-C into a signal.
+/// As [`lend`], for a remote program without a terminal: the local terminal still edits lines, and turns ctrl-C into a
+/// signal.
 ///
 /// # Errors
 ///
@@ -63,7 +64,7 @@ async fn converse<E>(
     };
     let ended = tokio::select! {
         ended = output => ended,
-        () = input => Err(anyhow!("was told to end, and so was the program elsewhere")),
+        () = input => Err(anyhow!("stopped by a signal; the remote program was told to end, too")),
     };
     if ended.is_err() {
         user.clear_up();
@@ -71,7 +72,7 @@ async fn converse<E>(
     ended
 }
 
-/// Writes output of the program elsewhere to a standard stream.
+/// Writes output of the remote program to a standard stream.
 ///
 /// # Errors
 ///
@@ -81,9 +82,9 @@ pub async fn write(mut to: impl AsyncWrite + Unpin, bytes: &[u8]) -> io::Result<
     to.flush().await
 }
 
-/// What the user has to say.
+/// The user's standard input, signals and terminal.
 struct User {
-    /// How the terminal was, if the program elsewhere has it.
+    /// The terminal's settings before raw mode; `None` if it is not in raw mode.
     before: Option<Termios>,
     stdin: Stdin,
     buffer: BytesMut,
@@ -92,34 +93,34 @@ struct User {
     resized: Signal,
     interrupt: Signal,
     terminate: Signal,
-    /// Ends a command that keeps its terminal, or has none, as it ends others.
+    /// Handled only in raw mode; otherwise SIGHUP has its default effect.
     hang_up: Option<Signal>,
 }
 
-/// One thing that the user says.
+/// One input from the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(
     clippy::exhaustive_enums,
     reason = "whoever lends a terminal must pass on all of it"
 )]
 pub enum Input {
-    /// Standard input; no bytes are its end.
+    /// Bytes of standard input; empty at its end.
     Data(Bytes),
-    /// A signal to a command that keeps its terminal, or has none.
+    /// A signal to pass on. Sent only when the terminal is not in raw mode.
     Signal(u32),
     /// The terminal has so many rows and columns now.
     Resize(u16, u16),
 }
 
 impl User {
-    /// Listens to standard input and signals, and takes the terminal if the program elsewhere `has_terminal`.
+    /// Listens to standard input and signals, and enters raw mode if the remote program `has_terminal`.
     fn listen(has_terminal: bool) -> io::Result<Self> {
         let mut user = Self {
             before: None,
             stdin: tokio::io::stdin(),
             buffer: BytesMut::new(),
             is_open: true,
-            // It may have been since the program was asked for.
+            // The terminal may have been resized since the program was requested.
             is_resized: has_terminal,
             resized: signal(SignalKind::window_change())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -139,7 +140,7 @@ impl User {
         Ok(user)
     }
 
-    /// The next thing that the user says. `None`: this command was told to end, and has a terminal to give back.
+    /// The next input. `None`: this command got a signal to end, and must restore the terminal.
     async fn next(&mut self) -> Option<Input> {
         let signal = loop {
             if std::mem::take(&mut self.is_resized)
@@ -164,8 +165,8 @@ impl User {
         self.before.is_none().then_some(Input::Signal(number))
     }
 
-    /// Clears up on the terminal after a program that had no time for it: leaves its screen, shows the cursor, frees the mouse, and
-    /// begins a line.
+    /// Resets the terminal after a program that ended abruptly: leaves the alternate screen, shows the cursor, turns
+    /// mouse reports off, and begins a new line.
     fn clear_up(&self) {
         if self.before.is_some() {
             let mut out = io::stdout();
@@ -190,5 +191,5 @@ async fn received(signal: &mut Option<Signal>) {
 }
 
 const MAX_INPUT: usize = 16 * 1024;
-/// As xterm understands it, and whatever follows xterm.
+/// Escape sequences of xterm and compatible terminals.
 const CLEAR_UP: &[u8] = b"\x1b[?47l\x1b[?25h\x1b[?1000;1002;1003;1006;2004l\x1b[0m\r\n\x1b[J";

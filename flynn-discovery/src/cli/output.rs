@@ -48,7 +48,7 @@ pub fn table<const N: usize>(
     header: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
-    // What others wrote forges no row.
+    // Line breaks in a cell must not forge a row.
     let rows = rows
         .into_iter()
         .map(|row| row.map(|cell| cell.replace(['\n', '\r'], " ")));
@@ -60,7 +60,7 @@ pub fn table<const N: usize>(
 const GAP: usize = 2;
 
 fn lay_out<const N: usize>(rows: &[[String; N]], columns: usize) -> String {
-    /// Texts in less than this would be towers: they get lines of their own instead.
+    /// If less width is left for the last column, its texts get lines of their own.
     const NARROW: usize = 24;
     let width = |at: usize| rows.iter().map(|row| columns_of(&row[at])).max();
     let widths: Vec<usize> = (0..N).map(|at| width(at).unwrap_or(0)).collect();
@@ -90,7 +90,7 @@ fn lay_out<const N: usize>(rows: &[[String; N]], columns: usize) -> String {
     lines.join("\n")
 }
 
-/// A text in lines that begin with so many blanks, and end before the terminal does.
+/// Wraps a text to the terminal's width, with each line indented by `indent` blanks.
 pub fn indented(text: &str, indent: usize) -> String {
     wrap(text, indent, columns())
 }
@@ -116,24 +116,24 @@ fn wrap(text: &str, indent: usize, columns: usize) -> String {
     wrapped
 }
 
-/// How many columns the terminal has; where there is none, lines have no end.
+/// The terminal's width; unlimited without a terminal.
 fn columns() -> usize {
     let size = tcgetwinsize(stdout()).ok();
     let columns = size.map(|size| usize::from(size.ws_col));
     columns.filter(|columns| *columns > 0).unwrap_or(usize::MAX)
 }
 
-/// Marks what has to be mended.
+/// Colours a problem red.
 pub fn red(text: &str) -> String {
     coloured("31", text)
 }
 
-/// Marks what is changing.
+/// Colours a state in transition yellow.
 pub fn yellow(text: &str) -> String {
     coloured("33", text)
 }
 
-/// Only at a terminal whose user has nothing against colours, see <https://no-color.org>.
+/// Colours only at a terminal, and not with `NO_COLOR`: see <https://no-color.org>.
 fn coloured(colour: &str, text: &str) -> String {
     let is_unwanted = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty())
         || std::env::var_os("TERM").is_some_and(|kind| kind == "dumb");
@@ -160,7 +160,7 @@ pub fn note(text: &str) {
     eprintln!("{}", text_for(&std::io::stderr(), text));
 }
 
-/// Jobs' output and errors are among what is printed: files get it as it is, a terminal obeys none of it.
+/// Escapes control characters for a terminal, since the text may come from a job. Files get the text unchanged.
 fn text_for<'t>(out: &impl IsTerminal, text: &'t str) -> Cow<'t, str> {
     if out.is_terminal() {
         harmless(text)

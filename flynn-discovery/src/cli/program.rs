@@ -86,13 +86,13 @@ fn run(name: &str, main: impl Future<Output = Result<ExitCode>>) -> ExitCode {
     })
 }
 
-/// Says what a command line should have been, and gives the exit status of bad usage.
+/// Prints a usage error, and returns the exit status for it.
 pub fn bad_usage(name: &str, why: &str) -> ExitCode {
     note(&format!("{name}: {why}"));
     ExitCode::from(BAD_USAGE)
 }
 
-/// The error and its causes in one line, without what is said twice.
+/// The error and its causes in one line, without repetitions.
 fn sentence(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {

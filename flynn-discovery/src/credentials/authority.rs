@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{Error, Result, Secret};
 
-/// The authority of a cell. Whoever has its key can be anybody in the cell.
+/// The certificate authority of a cell. Its key can sign any identity.
 pub struct Authority {
     issuer: Issuer<'static, rcgen::KeyPair>,
     certificate: String,
@@ -77,7 +77,7 @@ impl Authority {
         ))
     }
 
-    /// By what those who join know the authority.
+    /// The fingerprint by which joining hosts recognise the authority.
     ///
     /// # Panics
     ///
@@ -117,7 +117,7 @@ impl Authority {
                 why: "roles and hosts have names without dots".to_owned(),
             });
         }
-        // The last name is for those who ask for any program of this role.
+        // The second name is for clients that accept any server of this role.
         let Identity {
             role,
             host,
@@ -141,7 +141,8 @@ impl Authority {
         Ok(format!("{}{}", certificate.pem(), self.certificate))
     }
 
-    /// Whom it has [signed](Self::sign) a certificate for, and for which public key. The certificate may have ended by date.
+    /// Verifies a certificate that this authority has [signed](Self::sign), and returns its identity and public key.
+    /// The certificate may have expired.
     ///
     /// # Errors
     ///
@@ -234,7 +235,7 @@ impl KeyPair {
         self.0.der_bytes()
     }
 
-    /// With what [`Authority::sign`] gave for it.
+    /// Combines the key with the certificate that [`Authority::sign`] returned for it.
     ///
     /// # Errors
     ///
@@ -261,7 +262,7 @@ fn new_key() -> rcgen::KeyPair {
     rcgen::KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the system has random numbers")
 }
 
-/// Of every authority's own certificate; it is told from others by its key.
+/// The parameters of an authority's own certificate. Authorities differ only in their keys.
 fn params() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = named("cell");
@@ -280,7 +281,7 @@ fn named(name: &str) -> DistinguishedName {
 /// Since the Unix epoch. No certificate of ours begins later than this, or ends earlier.
 const IN_2000: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
 
-/// A point of the curve P-256 at the end of what says which curve it is on.
+/// The length of a P-256 point, which is the end of a `SubjectPublicKeyInfo`.
 const PUBLIC_KEY_BYTES: usize = 65;
 
 const KEYS_SIGN: &str = "a new key signs";

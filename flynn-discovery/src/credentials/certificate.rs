@@ -36,8 +36,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use super::{Identity, KeyPair, Stream};
 use crate::{Error, Result, Secret, mutex::Mutex};
 
-/// A certificate with its key, and that of the authority which signed it. Copies are renewed together, and know of the same
-/// admissions.
+/// A certificate with its key and the authority's certificate. Clones share renewals and the list of admitted hosts.
 #[derive(Clone)]
 pub struct Certificate(Arc<Inner>);
 
@@ -77,7 +76,7 @@ impl fmt::Debug for Certificate {
     }
 }
 
-/// What others are shown in new connections.
+/// The certificate for new connections; a renewal replaces it.
 #[derive(Debug)]
 struct CurrentKey(Mutex<Arc<CertifiedKey>>);
 
@@ -132,9 +131,9 @@ impl Certificate {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(servers))
             .with_client_cert_resolver(Arc::clone(&shown) as _);
-        // A server that is known from before would not show its certificate again.
+        // A resumed session would skip the check of the server's certificate.
         client.resumption = Resumption::disabled();
-        // Whoever joins the cell has no certificate yet.
+        // A joining host has no certificate yet.
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider())
             .allow_unauthenticated()
             .build()
@@ -155,13 +154,14 @@ impl Certificate {
         })))
     }
 
-    /// What [`from_pem`](Self::from_pem) reads.
+    /// The key and both certificates, for [`from_pem`](Self::from_pem).
     #[must_use]
     pub fn to_pem(&self) -> Secret {
         self.0.pem.clone()
     }
 
-    /// What it was first [signed](super::Authority::sign) as: all of it but the key, for others to [read](super::Authority::read).
+    /// The certificates without the key, as they were first [signed](super::Authority::sign), for
+    /// [`Authority::read`](super::Authority::read).
     #[must_use]
     pub fn signed(&self) -> &str {
         let pem = self.0.pem.expose();
@@ -169,7 +169,8 @@ impl Certificate {
         &pem[begin.unwrap_or(pem.len())..]
     }
 
-    /// Shows others from now on what [`Authority::sign`](super::Authority::sign) has given for the same key.
+    /// Uses a new certificate for the same key, from [`Authority::sign`](super::Authority::sign), in all new
+    /// connections.
     ///
     /// # Errors
     ///
@@ -184,20 +185,20 @@ impl Certificate {
         Ok(())
     }
 
-    /// Whom it names.
+    /// The identity in the certificate.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.0.identity
     }
 
-    /// By what those without a certificate know the authority that signed this one.
+    /// The fingerprint of the authority that signed this certificate.
     #[must_use]
     pub fn authority(&self) -> Fingerprint {
         self.0.authority
     }
 
-    /// The hosts in the cell, each with the number of its admission. From now on others, and what runs on them, are refused, also
-    /// on connections that they have.
+    /// Sets the hosts of the cell, each with the number of its admission. From now on, certificates of other hosts are
+    /// refused, also on open connections.
     pub fn admit(&self, hosts: HashMap<String, u64>) {
         *self.0.admitted.0.lock() = Some(hosts);
     }
@@ -223,7 +224,7 @@ impl Certificate {
         Ok((Box::new(stream), Some(caller)))
     }
 
-    /// Begins a conversation with a program of this role, and tells on which host it is.
+    /// Connects to a server of this role, and returns its identity.
     #[cfg(feature = "raft")]
     pub(super) async fn connect(
         &self,
@@ -313,7 +314,7 @@ impl Fingerprint {
         Self(Sha256::digest(certificate).into())
     }
 
-    /// TLS with whoever shows a certificate of this authority, or only with those on `host`, and without one of one's own.
+    /// TLS without a client certificate, with any server of this authority or only with those on `host`.
     #[cfg(feature = "http")]
     pub(crate) fn client(self, host: Option<&str>) -> ClientConfig {
         let mut client = ClientConfig::builder_with_provider(provider())
@@ -436,7 +437,7 @@ impl ServerCertVerifier for CellVerifier {
     }
 }
 
-/// Whom a certificate names. The authority has checked it.
+/// The identity in a certificate. This does not verify the certificate.
 pub(super) fn identity(certificate: &CertificateDer<'_>) -> Option<Identity> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     let mut names = certificate.valid_dns_names();
@@ -471,5 +472,5 @@ fn invalid(error: impl fmt::Display) -> Error {
 #[cfg(feature = "http")]
 const HAS_TLS13: &str = "the provider has TLS 1.3";
 
-/// How long greeting may take.
+/// The timeout of a TLS handshake.
 const PATIENCE: Duration = Duration::from_secs(5);

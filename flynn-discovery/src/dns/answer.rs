@@ -187,7 +187,7 @@ pub(super) fn encode(
 }
 
 fn record(name: &Name<'static>, data: RData<'static>) -> ResourceRecord<'static> {
-    // Instances come and go: nobody may keep what we say.
+    // A TTL of zero: instances come and go.
     ResourceRecord::new(name.clone(), CLASS::IN, 0, data)
 }
 
@@ -198,7 +198,7 @@ pub(super) fn address(ip: IpAddr) -> RData<'static> {
     }
 }
 
-/// An instance that is registered with a host name has none.
+/// The instance's IP address and port; `None` if it is registered with a host name.
 fn addr(instance: &Instance) -> Option<SocketAddr> {
     instance.addr.parse().ok()
 }
@@ -225,7 +225,7 @@ fn name(text: &str) -> Option<Name<'static>> {
     Name::new(text).ok().map(Name::into_owned)
 }
 
-/// The record about the zone. Beside no answers it says how long nobody need ask again: not at all.
+/// The zone's SOA record. Its minimum of zero forbids caching of empty answers.
 pub(super) fn authority(now: u32) -> ResourceRecord<'static> {
     let soa = SOA {
         mname: Name::new_unchecked("ns.discoverd"),

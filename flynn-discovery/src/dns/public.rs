@@ -1,4 +1,4 @@
-//! What strangers are told: where the names of one domain lead.
+//! Answers for strangers, the clients outside of the cell: the addresses of one public domain.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -10,7 +10,7 @@ use simple_dns::{
 
 use super::answer::{MAX_UDP_ADDRESSES, Transport, address, labels};
 
-/// Who may ask for services, and what everybody else is told.
+/// The network that may ask for services, and the domain that all other clients may ask for.
 ///
 /// Questions from other addresses than the server's own wait until this is known.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Healthy is what a program says by exiting with zero.
+//! A health check that runs a program: exit status zero is healthy.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -40,7 +40,7 @@ impl ExecCheck {
 impl HealthCheck for ExecCheck {
     async fn check(&self) -> Result<(), Unhealthy> {
         let program = self.program.display();
-        // What it complains about goes where this process complains.
+        // The program inherits standard error.
         let status = Command::new(&self.program)
             .args(&self.args)
             .stdin(Stdio::null())

@@ -1,4 +1,4 @@
-//! Healthy is what answers an HTTP request with the expected status.
+//! A health check that expects a status for an HTTP request.
 
 use async_trait::async_trait;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -61,7 +61,7 @@ impl HealthCheck for HttpCheck {
             let line = lines.next_segment().await;
             let line = line.map_err(|error| failed(error.to_string()))?;
             let line = line.ok_or_else(|| failed("no answer".to_owned()))?;
-            // Of all lines only those with a status matter; one below 200 announces another.
+            // Only status lines matter. A 1xx status is followed by another one.
             match status_of(&line) {
                 Some(answered) if answered == *status => return Ok(()),
                 Some(answered) if answered >= 200 => {

@@ -1,8 +1,8 @@
-//! When to believe a check: a pure core.
+//! Debounces the results of health checks. No IO.
 
 use std::time::Duration;
 
-/// How often to check, and how many results it takes to change one's mind.
+/// How often to check, and how many results in a row change the state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MonitorConfig {
@@ -47,7 +47,7 @@ impl MonitorConfig {
     }
 }
 
-/// What is believed of an instance.
+/// The state of an instance, as the monitor sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Health {
@@ -55,11 +55,11 @@ pub enum Health {
     Starting,
     /// It is fit to serve.
     Up,
-    /// It was, and is not any more.
+    /// It was up before, and is not fit to serve now.
     Down,
 }
 
-/// Turns results of checks into a belief that does not flap.
+/// Turns the results of checks into a state that does not flap.
 ///
 /// ```text
 ///              first success                threshold failures in a row
@@ -76,7 +76,7 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// A monitor that believes nothing yet.
+    /// A monitor in the state [`Health::Starting`].
     #[must_use]
     pub fn new(config: MonitorConfig) -> Self {
         Self {
@@ -86,7 +86,7 @@ impl Monitor {
         }
     }
 
-    /// Takes the result of one check; did it change the belief?
+    /// Takes the result of one check, and returns whether the state changed.
     pub fn record(&mut self, is_healthy: bool) -> bool {
         let (needed, other) = match (self.health, is_healthy) {
             (Health::Starting, true) => (1, Health::Up),
@@ -106,7 +106,7 @@ impl Monitor {
         true
     }
 
-    /// What is believed.
+    /// The present state.
     #[must_use]
     pub fn health(&self) -> Health {
         self.health

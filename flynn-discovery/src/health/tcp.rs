@@ -1,4 +1,4 @@
-//! Healthy is what accepts a connection.
+//! A health check that opens a TCP connection.
 
 use async_trait::async_trait;
 use tokio::net::TcpStream;

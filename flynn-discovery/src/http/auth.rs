@@ -1,4 +1,4 @@
-//! Who may call: a shared key, as Flynn's clients send it.
+//! Authentication by a shared key, in the forms that Flynn's clients send.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -30,7 +30,7 @@ impl Keys {
         }
     }
 
-    /// Lets those in who show a certificate, as far as `policy` allows.
+    /// Also accepts callers with a certificate, as far as `policy` allows.
     #[must_use]
     pub fn with_policy(mut self, policy: impl Policy) -> Self {
         self.policy = Some(Arc::new(policy));
@@ -52,7 +52,7 @@ impl Keys {
             .fold(false, |found, ours| found | ours.matches(key))
     }
 
-    /// Is one of ours presented?
+    /// Whether the headers present one of the keys.
     #[must_use]
     pub fn opens(&self, headers: &HeaderMap) -> bool {
         presented_key(headers).is_some_and(|key| self.contains(&key))
@@ -66,7 +66,7 @@ impl Keys {
         policy.is_some_and(|(policy, caller)| policy.may(caller, right))
     }
 
-    /// Needs this request no key? Browsers ask with `OPTIONS` before they authenticate.
+    /// Whether this request needs no key. Browsers send `OPTIONS` before they authenticate.
     pub(super) fn is_open(&self, request: &Request) -> bool {
         let path = request.uri().path();
         request.method() == http::Method::OPTIONS || self.open.iter().any(|open| open == path)
@@ -77,7 +77,7 @@ impl Keys {
     }
 }
 
-/// The answer to whoever presents nothing that is known: 401 with an empty body, as Flynn does.
+/// The answer without a known key or certificate: 401 with an empty body, as Flynn does.
 pub(super) fn unauthorized() -> Response {
     let challenge = HeaderValue::from_static("Basic realm=\"flynn\"");
     let challenge = [(header::WWW_AUTHENTICATE, challenge)];

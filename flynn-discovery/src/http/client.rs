@@ -244,7 +244,7 @@ impl Client {
         self.lines_within(path, STREAM_SILENCE).await
     }
 
-    /// As [`lines`](Self::lines), for a server that breaks its silence more often.
+    /// As [`lines`](Self::lines), with another timeout for a silent server.
     pub(crate) async fn lines_within<T: DeserializeOwned + Send + 'static>(
         &self,
         path: &str,
@@ -254,9 +254,10 @@ impl Client {
         self.stream(path, headers, Format::Lines, silence).await
     }
 
-    /// Sends any body, as it comes, and gives the answer as it comes. Other statuses than 2xx and 3xx are errors.
+    /// Streams a request body and returns the streaming answer. Statuses other than 2xx and 3xx are errors.
     ///
-    /// The time for the answer counts from the body's last part. A body that nobody has begun to read when a connection is refused goes to the next endpoint.
+    /// The timeout counts from the last part of the body. If an endpoint refuses the connection before the body is
+    /// read, the next endpoint gets the request.
     ///
     /// # Errors
     ///

@@ -47,7 +47,7 @@ pub enum ClientError {
         /// Why.
         why: String,
     },
-    /// The server said no.
+    /// The server answered with an error status.
     #[error("{}", if message.is_empty() { status.to_string() } else { message.clone() })]
     Status {
         /// The status.

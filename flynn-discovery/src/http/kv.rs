@@ -39,11 +39,11 @@ use crate::{
 /// The largest transaction that is accepted, as JSON.
 pub const MAX_COMMIT_BYTES: usize = 32 * 1024 * 1024;
 
-/// A watch says that it lives this often; [`RemoteBackend`](crate::backend::RemoteBackend) gives up on one that does
-/// not.
+/// The interval of a watch's keep-alive lines. [`RemoteBackend`](crate::backend::RemoteBackend) reconnects when they
+/// stop.
 pub(crate) const WATCH_KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// The store's routes, `/kv/…`, over `backend`. Those who present a key get all there is.
+/// The store's routes, `/kv/…`, over `backend`. A caller with a key may use the whole store.
 pub fn kv_router(backend: Arc<dyn Backend>) -> Routes {
     let routes = Routes::default()
         .on(Right::Store, Method::GET, "/kv/get", get_entry)

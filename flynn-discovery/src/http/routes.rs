@@ -1,4 +1,4 @@
-//! Routes, each with the right that it takes.
+//! Authorization: each route declares the right that it needs.
 
 use std::{collections::HashMap, fmt, sync::Arc};
 
@@ -42,23 +42,24 @@ pub enum Right {
     Certify,
 }
 
-/// What the holders of certificates may do; everything else is refused.
+/// The permissions of certificate holders; everything else is refused.
 pub trait Policy: fmt::Debug + Send + Sync + 'static {
-    /// Has this caller the right?
+    /// Whether the caller has this right.
     fn may(&self, caller: &Identity, right: Right) -> bool;
 
-    /// May this caller read, write or delete all keys that begin so?
+    /// Whether the caller has this access to all keys that begin with `keys`.
     fn may_touch(&self, caller: &Identity, access: Access, keys: &str) -> bool;
 
-    /// What this change takes, beside that the caller [may touch](Self::may_touch) its key.
+    /// The further condition for this change, beside that the caller [may touch](Self::may_touch) its key.
     fn claim(&self, caller: &Identity, op: &Op) -> Claim;
 
-    /// May this caller renew and end a lease that this host was granted? `None`: it was granted without this API.
+    /// Whether the caller may renew and revoke a lease that was granted to the host `lease_of`; `None` if it was not
+    /// granted through this API.
     fn may_end(&self, caller: &Identity, lease_of: Option<&str>) -> bool;
 }
 
-/// The routes of an API. [`guarded`](Self::guarded), they are a router for callers that may; converted into a router without
-/// that, they are for everybody.
+/// The routes of an API, each with its right. [`guarded`](Self::guarded) makes a router that checks them; a plain
+/// conversion into a router checks nothing.
 #[derive(Debug, Clone)]
 pub struct Routes<S = ()> {
     router: Router<S>,
@@ -75,7 +76,7 @@ impl<S: Clone + Send + Sync + 'static> Default for Routes<S> {
 }
 
 impl<S: Clone + Send + Sync + 'static> Routes<S> {
-    /// Adds one.
+    /// Adds a route that needs `right`.
     ///
     /// # Panics
     ///
@@ -111,7 +112,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         self
     }
 
-    /// All of them.
+    /// The method, path and right of each route.
     pub fn rights(&self) -> impl Iterator<Item = (&Method, &'static str, Right)> {
         let rights = self.rights.iter();
         rights.map(|((method, path), right)| (method, *path, *right))
@@ -119,7 +120,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
 }
 
 impl Routes {
-    /// For those who present one of `keys`, and for those whose certificate gives them the right of the route.
+    /// A router that admits callers with one of `keys`, and callers whose certificate gives them the route's right.
     ///
     /// Without a key and a certificate the answer is 401 with an empty body, as Flynn's; without the right it is 403.
     pub fn guarded(self, keys: Keys) -> Router {

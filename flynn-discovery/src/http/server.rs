@@ -1,4 +1,4 @@
-//! The accept loop of every API: bounded, for each address too, logged, and ending when it is told to.
+//! The accept loop of every API, with connection limits, request logs and graceful shutdown.
 
 use std::{
     collections::HashMap,
@@ -57,9 +57,9 @@ pub async fn serve(
     serve_as(listener, Secret::new("").into(), app, shutdown).await
 }
 
-/// As [`serve`], and shows these credentials to clients. With a certificate, everything is encrypted, and the caller's
-/// [`Identity`] is in the request's extensions, if it has shown a certificate of the same cell. Callers without one take no
-/// place from those who have one: of their connections the oldest is closed when there are more than 2048.
+/// As [`serve`], with credentials. With a certificate, connections are encrypted, and the request's extensions hold the
+/// [`Identity`] of a caller that has shown a certificate of the same cell. Callers without a certificate have their own
+/// limit of 2048 connections, beyond which their oldest is closed.
 ///
 /// # Errors
 ///
@@ -134,19 +134,20 @@ const MAX_STRANGERS: usize = MAX_CONNECTIONS / 2;
 /// More connections of one address are closed at once.
 const MAX_OF_ADDRESS: usize = MAX_CONNECTIONS / 4;
 
-/// How many connections each address has: as many as there are clones of its share, beside the one here.
+/// Counts the connections of each address: each holds a clone of the address's `Arc`.
 #[derive(Debug, Default)]
 struct Shares(HashMap<IpAddr, Arc<()>>);
 
 impl Shares {
-    /// A part of the address's share, until it is dropped; `None` if it has all of it already. The loopback has no share.
+    /// Counts one more connection until the result is dropped; `None` if the address is at its limit. The loopback has
+    /// no limit.
     fn take(&mut self, address: IpAddr) -> Option<Arc<()>> {
         if self.0.len() > MAX_CONNECTIONS {
             self.0.retain(|_, share| Arc::strong_count(share) > 1);
         }
         let address = address.to_canonical();
         if address.is_loopback() {
-            // All programs of a machine call from there, and each may choose among its addresses: no share would be one's own.
+            // All local programs share these addresses and may choose any of them, so a limit would isolate nobody.
             return Some(Arc::default());
         }
         let share = self.0.entry(address).or_default();
@@ -179,12 +180,13 @@ struct Connection {
     credentials: Credentials,
     remote: SocketAddr,
     is_closing: watch::Receiver<bool>,
-    /// Of its address.
+    /// Counts this connection for its address.
     _share: Arc<()>,
 }
 
 impl Connection {
-    /// Learns who calls, and returns what is left to do: nothing for a caller without the certificate that others have.
+    /// Authenticates the caller, and returns the future that serves it. A caller without a required certificate is
+    /// served right here, so that it stays under the limit for strangers.
     async fn greet(self, stream: TcpStream) -> BoxFuture<'static, ()> {
         if let Err(cause) = stream.set_nodelay(true) {
             tracing::debug!(%cause, "cannot set TCP_NODELAY");

@@ -373,7 +373,7 @@ fn name(service: &str) -> Answer<ServiceName> {
     Ok(ServiceName::parse(service)?)
 }
 
-/// The name of a service that should exist: under a name that is not one there is none.
+/// The name of a service that should exist: an invalid name is a 404.
 fn existing(service: &str) -> Answer<ServiceName> {
     ServiceName::parse(service)
         .map_err(|_| Failure::not_found(format!("service {service:?} does not exist")))

@@ -8,7 +8,7 @@ use axum::{
 use http::{HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
 
-/// How a service is.
+/// The health of a service.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Health {
     is_healthy: bool,

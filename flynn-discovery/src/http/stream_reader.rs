@@ -19,10 +19,10 @@ use super::{ClientError, client_error::root_cause, envelope::Envelope};
 /// The longest line of a stream.
 pub const MAX_LINE_BYTES: usize = 16 * 1024 * 1024;
 
-/// A stream that says nothing for so long, not even that it is still there, is taken for lost.
+/// A stream without even a keep-alive for this long counts as lost.
 pub const STREAM_SILENCE: Duration = Duration::from_secs(75);
 
-/// Who is being read, for messages.
+/// The server and the request, for error messages.
 #[derive(Debug, Clone)]
 pub(crate) struct Target {
     pub(crate) noun: Arc<str>,

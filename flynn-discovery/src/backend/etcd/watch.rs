@@ -1,4 +1,4 @@
-//! Follows keys in etcd, over as many connections as it takes.
+//! A watch of etcd that reconnects by itself.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -22,9 +22,9 @@ pub(super) struct Watch {
 }
 
 enum Stage {
-    /// Everything after this revision is to be told; the whole set first if there is none.
+    /// Not connected: resume after this revision, or list the whole set if there is none.
     Lost(Option<Revision>),
-    /// A reset has begun; the pages behind this key are to come.
+    /// A reset has begun; the pages after this key follow.
     Listing(Revision, Key),
     Following {
         told: Revision,
@@ -79,7 +79,7 @@ impl Watch {
                 let (at, last) = (*at, last.clone());
                 match self.list(Some((at, last))).await {
                     Err(error) => {
-                        // The revision may be forgotten: a new set.
+                        // The revision may be compacted: begin a new reset.
                         self.stage = Stage::Lost(None);
                         Err(error)
                     }
@@ -214,5 +214,5 @@ fn changes(answer: &WatchResponse) -> Vec<WatchEvent> {
         .collect()
 }
 
-/// How much etcd may tell at once to a watch that is behind.
+/// The largest message to a watch that lags.
 const MOST_BYTES: usize = 16 * 1024 * 1024;

@@ -53,8 +53,8 @@ impl RaftConfig {
 
     /// Founds a cluster, of which this member is the only voter at first, if its store is empty.
     ///
-    /// Say so once, for the first start of the first member: if its disk is lost later, it would found an empty cluster beside the
-    /// one that the others still hold.
+    /// Use it only for the first start of the first member. Otherwise, after the loss of its disk, that member founds
+    /// an empty cluster beside the existing one.
     #[must_use]
     pub fn founding(mut self) -> Self {
         self.is_founding = true;
@@ -75,7 +75,7 @@ impl RaftConfig {
         self
     }
 
-    /// When the log is compacted: members that lag further behind need a snapshot.
+    /// The size at which the log is compacted. Members that lag further behind need a snapshot.
     #[must_use]
     pub fn with_max_log(mut self, entries: usize, bytes: usize) -> Self {
         self.max_log_entries = entries;

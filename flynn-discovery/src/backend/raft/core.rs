@@ -7,8 +7,8 @@
 //!                   store, Machine
 //! ```
 //!
-//! Whoever drives it repeats: hand in events; [`flush`](Core::flush); then, while [`begin`](Core::begin) gives a turn,
-//! apply what it says is committed, write what it says must be written, and [`finish`](Core::finish) it.
+//! Its driver repeats three steps: hand in events; call [`flush`](Core::flush); while [`begin`](Core::begin) returns a
+//! turn, apply its committed entries, write its new entries, and call [`finish`](Core::finish).
 
 mod answers;
 mod apply;
@@ -48,7 +48,7 @@ use crate::{
     },
 };
 
-/// A caller that waits for an answer; the driver knows who it is.
+/// Identifies a call; the driver maps it to the waiting caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Ticket(pub(crate) u64);
 
@@ -59,7 +59,7 @@ pub(crate) enum Call {
     Command(Bytes),
     /// A change of the membership.
     Change(MemberChange),
-    /// Answered when this member's state is as new as the question.
+    /// Answered when this member has applied every write that was committed before the call.
     Read,
     /// Renew a lease.
     KeepAlive(LeaseId),
@@ -69,13 +69,13 @@ pub(crate) enum Call {
 #[derive(Debug)]
 pub(crate) enum Effect {
     Send(MemberId, Frame),
-    /// A snapshot is large and goes its own way; [`Core::snapshot_sent`] is to follow.
+    /// A snapshot has its own connection; the driver answers with [`Core::snapshot_sent`].
     SendSnapshot(MemberId, Box<Message>),
     /// `None` answers a read or a renewal.
     Answer(Ticket, Result<Option<Outcome>>),
-    /// A peer lags behind the log: [`Core::snapshot_built`] is to follow.
+    /// A peer lags behind the log; the driver answers with [`Core::snapshot_built`].
     BuildSnapshot,
-    /// A member says where it is reached.
+    /// A member has announced its address.
     Locate(Peer),
 }
 
@@ -85,7 +85,7 @@ pub(crate) struct Settings {
     pub(crate) me: MemberId,
     /// Where the others reach this member.
     pub(crate) addr: String,
-    /// This run of the process.
+    /// Identifies this run of the process.
     pub(crate) session: u64,
     pub(crate) tick: Duration,
     pub(crate) heartbeat_ticks: usize,
@@ -111,7 +111,7 @@ pub(crate) struct Core {
     ticks: u64,
     /// A tick has come since the last flush.
     has_ticked: bool,
-    /// The time that was told last.
+    /// The time of the last event.
     now: Instant,
     leader: Option<MemberId>,
     term: u64,
@@ -124,9 +124,9 @@ pub(crate) struct Core {
     is_removed: bool,
     /// The tick at which each other member was last heard.
     heard: BTreeMap<MemberId, u64>,
-    /// What members said lately of where they are.
+    /// The addresses that members have announced lately.
     located: BTreeMap<MemberId, String>,
-    /// The voters, as far as they are known, and where they are: to say who is missing.
+    /// The known voters with their addresses, for the message that names the missing ones.
     voters: Vec<(MemberId, String)>,
 }
 
@@ -196,7 +196,7 @@ impl Core {
         })
     }
 
-    /// Tells the time, before events are handed in: after a pause of this member's the last tick's is long past.
+    /// Sets the time. Call it before handing in events: after a pause, the time of the last tick is long past.
     pub(crate) fn set_now(&mut self, now: Instant) {
         let held_up = now.saturating_duration_since(mem::replace(&mut self.now, now));
         let election_ticks = u32::try_from(self.settings.election_ticks).unwrap_or(u32::MAX);
@@ -206,7 +206,7 @@ impl Core {
         }
     }
 
-    /// Some time has passed: about one tick.
+    /// Advances the timers by one tick.
     pub(crate) fn tick(&mut self, now: Instant) {
         self.set_now(now);
         self.ticks += 1;
@@ -233,7 +233,7 @@ impl Core {
         }
     }
 
-    /// A caller asks.
+    /// Takes a call; an [`Effect::Answer`] with its ticket follows.
     pub(crate) fn call(&mut self, ticket: Ticket, call: Call) {
         let deadline = self.ticks + self.settings.request_ticks;
         match call {
@@ -249,7 +249,7 @@ impl Core {
         }
     }
 
-    /// What is to be done, in this order.
+    /// Takes the effects that the driver must carry out, in this order.
     pub(crate) fn effects(&mut self) -> Vec<Effect> {
         mem::take(&mut self.effects)
     }

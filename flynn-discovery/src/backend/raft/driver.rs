@@ -51,11 +51,11 @@ pub(crate) struct Shared {
 /// One member, from its store to its callers.
 pub(crate) struct Driver {
     config: RaftConfig,
-    /// As the store says, once it is open; until then, who it is if the store is new.
+    /// Read from the store when it is opened; a new store gets this id.
     me: MemberId,
     store: Box<dyn LogStore>,
     transport: Arc<dyn Transport>,
-    /// With what the transport is yet to be started: it greets in the name of the member.
+    /// The transport's inbox and runtime, until the store is open: the handshake needs the member's id.
     starting: Option<(Inbox, Handle)>,
     shared: Arc<Shared>,
     events: Receiver<Event>,
@@ -83,7 +83,7 @@ enum Stop {
 /// How a run of the loop ended.
 enum Ended {
     Stopped,
-    /// Room may come back.
+    /// The disk is full; the member waits for room.
     Full(LogError),
 }
 
@@ -121,7 +121,7 @@ impl Driver {
         }
     }
 
-    /// Opens the store and runs until it is told to stop. `opened` hears how opening went, and who this member is.
+    /// Opens the store and runs until it is told to stop. `opened` gets the member's id, or the error of opening.
     ///
     /// # Errors
     ///
@@ -130,13 +130,13 @@ impl Driver {
         let mut replica = match self.open() {
             Ok(replica) => replica,
             Err(error) => {
-                // Whoever hears of it may open the store again at once.
+                // Close the store first: the caller may open it again at once.
                 drop(self);
                 let _ = opened.send(Err(error));
                 return Ok(());
             }
         };
-        // What came before the transport knew this member's cluster may be another cluster's.
+        // Frames that arrived before the transport knew the cluster's id may be from another cluster.
         while let Ok(event) = self.events.try_recv() {
             if matches!(event, Event::Frame(..)) {
                 self.waiting_frames.fetch_sub(1, Ordering::Relaxed);
@@ -173,7 +173,7 @@ impl Driver {
         let settings = Settings {
             me: self.me,
             addr: self.config.addr.clone(),
-            // A new one each time: what an earlier core of this process asked is not what this one asks.
+            // A new one for each core, because each numbers its requests from one.
             session: rand::random(),
             tick: RaftConfig::TICK,
             heartbeat_ticks: self.config.heartbeat_ticks(),
@@ -206,7 +206,7 @@ impl Driver {
         Ok(replica)
     }
 
-    /// The loop.
+    /// Runs the member until it stops or its disk is full.
     fn run_loop(&mut self, replica: &mut Replica) -> Result<Ended> {
         let shared = Arc::clone(&self.shared);
         let tick = RaftConfig::TICK;
@@ -260,7 +260,7 @@ impl Driver {
         }
     }
 
-    /// Is there something that those who follow the status wait for?
+    /// Whether the status must be published before the next tick.
     fn has_news(&self, core: &Core) -> bool {
         let status = self.shared.status.borrow();
         self.has_new_members
@@ -349,8 +349,8 @@ impl Driver {
         };
         let mut members = machine.membership.members();
         if core.leader().is_none() {
-            // The log cannot learn who has moved, so this is where they say they are. With a leader it is what the log knows: whoever
-            // moves one member after the other can rely on it.
+            // Without a leader the log cannot record moves, so report the announced addresses. With a leader, report
+            // the logged ones: an operator who moves one member after the other relies on them.
             let addrs = self.addresses.all(&machine.membership);
             for member in &mut members {
                 member.addr.clone_from(&addrs[&member.id]);
@@ -424,5 +424,5 @@ impl Shell for Driver {
 /// How many events are taken in before they are acted upon.
 const MAX_EVENTS_PER_TURN: usize = 4096;
 
-/// A write that takes longer is worth a word: a few of them, and the others elect a new leader.
+/// A slower write is logged: a few of them make the others elect a new leader.
 const SLOW_WRITE: Duration = Duration::from_millis(300);

@@ -1,4 +1,4 @@
-//! What happens to a member: from its callers, its transport and the driver itself.
+//! The events that the driver receives from callers, from the transport and from itself.
 
 use raft::eraftpb::Snapshot;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -6,7 +6,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use super::{core::Call, member::MemberId, wire::Frame};
 use crate::{Result, backend::kv::Outcome};
 
-/// What the driver is told.
+/// An event for the driver.
 #[derive(Debug)]
 pub(crate) enum Event {
     Frame(MemberId, Frame),

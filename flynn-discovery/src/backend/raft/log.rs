@@ -58,7 +58,7 @@ pub struct Batch {
     pub applied: Option<Position>,
     /// Forget the log up to and including this position.
     pub compact_to: Option<Position>,
-    /// Who this store belongs to.
+    /// The store's owner.
     pub identity: Option<Identity>,
 }
 
@@ -79,7 +79,7 @@ impl Batch {
 /// Everything a store holds.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// Who it belongs to; `None` for an empty store.
+    /// The store's owner; `None` for an empty store.
     pub identity: Option<Identity>,
     /// Term, vote and commit index.
     pub hard_state: HardState,
@@ -93,8 +93,8 @@ pub struct Recovered {
     pub state: Vec<(Bytes, Bytes)>,
 }
 
-/// Who a store belongs to. A store is of one member of one cell for ever, and a member has one store: who lost it joins as
-/// another member. So nobody votes who has forgotten what it promised.
+/// The owner of a store. A store belongs to one member of one cell for ever. A host that has lost its store joins as a
+/// new member, so no member votes after forgetting its promises.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The cell's name.
@@ -130,9 +130,9 @@ pub struct LogEntry {
     pub position: Position,
     /// What kind of entry, in the consensus core's numbering.
     pub kind: u8,
-    /// What it says.
+    /// The payload.
     pub data: Bytes,
-    /// What belongs to a membership change.
+    /// The context of a membership change.
     pub context: Bytes,
 }
 
@@ -195,11 +195,11 @@ pub enum LogError {
     },
 }
 
-/// Checks what every store must hold of itself after a crash.
+/// Checks that the recovered log, state and hard state are consistent.
 ///
 /// # Errors
 ///
-/// [`LogError::Damaged`] names what contradicts what.
+/// [`LogError::Damaged`] names the contradiction.
 pub fn check(place: &str, recovered: &Recovered) -> Result<(), LogError> {
     let damaged = |what: String| {
         Err(LogError::Damaged {

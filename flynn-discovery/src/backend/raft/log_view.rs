@@ -1,4 +1,4 @@
-//! The part of the log that is kept, in memory: what the consensus core reads.
+//! The log in memory, as the storage that raft-rs reads.
 //!
 //! The log is compacted before it grows large, so all of it fits. The core therefore never waits for a disk, and runs
 //! unchanged in a simulation.
@@ -12,7 +12,7 @@ use raft::{
 
 use super::log::{HardState, LogEntry, Position};
 
-/// The log behind its compacted part, with a snapshot for those who need more.
+/// The entries after the compacted part, and a snapshot for peers that lag further behind.
 #[derive(Debug)]
 pub(crate) struct LogView {
     compacted: Position,
@@ -130,7 +130,7 @@ impl LogView {
         self.snapshot.is_some()
     }
 
-    /// Does a peer need a snapshot? Asking answers for the time being.
+    /// Whether a peer has needed a snapshot since the last call.
     pub(crate) fn take_snapshot_request(&self) -> bool {
         self.wants_snapshot.take()
     }

@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// Keys and leases, who takes part, and which requests were carried out.
+/// Keys and leases, the membership, and the requests that were carried out.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Machine {
     pub(crate) kv: KvState,
@@ -31,7 +31,7 @@ pub(crate) struct Machine {
     pub(crate) applied: Position,
 }
 
-/// What entries did, for the store, for watchers and for whoever keeps the leases' time.
+/// The results of applied entries: for the store, for watchers and for the lease deadlines.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) state: Vec<StateChange>,
@@ -88,7 +88,7 @@ impl Machine {
         result
     }
 
-    /// Completes the changes of some entries: what is written once for all of them.
+    /// Adds the records that are written once for a batch of entries: header, sessions and membership.
     pub(crate) fn seal(&self, changes: &mut Changes, origins: &[MemberId], has_new_members: bool) {
         changes.state.push(self.put_header());
         for origin in origins {
@@ -163,7 +163,7 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Who takes part in which cluster.
+    /// The records of the membership and the cluster's id.
     pub(crate) fn founding(&self) -> Vec<StateChange> {
         vec![self.put_membership(), self.put_cluster()]
     }

@@ -1,4 +1,4 @@
-//! Who takes part: identities, addresses, roles.
+//! Members: their ids, addresses and roles.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
@@ -33,7 +33,7 @@ impl MemberId {
         Self(Self::half_of(host) | u64::from(rand::random::<u32>().max(1)))
     }
 
-    /// Can this be a member on the host that a certificate names so?
+    /// Whether this id belongs to the host with this name, as a certificate names it.
     #[must_use]
     pub fn is_on(self, host: &str) -> bool {
         self.0 & Self::HALF == Self::half_of(host)
@@ -130,7 +130,7 @@ pub struct Member {
     pub role: MemberRole,
 }
 
-/// A change of who takes part.
+/// A change of the membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum MemberChange {
     AddLearner(Peer),
@@ -139,11 +139,10 @@ pub(crate) enum MemberChange {
     Remove(MemberId),
 }
 
-/// The most voters of a cluster: five, since more make every write slower and the loss of a majority no less likely, and one more
-/// while it takes another's place.
+/// The most voters of a cluster: five, and one more during a replacement. More voters only make writes slower.
 pub const MAX_VOTERS: usize = 6;
 
-/// Who takes part, as the log says: part of the replicated state.
+/// The membership according to the log; part of the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Membership {
     pub(crate) voters: Vec<u64>,
@@ -161,7 +160,7 @@ pub(crate) struct Membership {
 const MAX_REMOVED: usize = 256;
 
 impl Membership {
-    /// The voters and their addresses, in the order of these.
+    /// The voters with their addresses, sorted by address.
     pub(crate) fn voters(&self) -> Vec<(MemberId, String)> {
         let ids = self.voters.iter().filter_map(|id| MemberId::new(*id).ok());
         let mut voters: Vec<_> = ids
@@ -256,7 +255,8 @@ impl Membership {
 /// Where the other members are reached.
 #[derive(Debug, Default)]
 pub(crate) struct Addresses {
-    /// What members said of themselves, with what the log said then: as soon as that is another address, it is newer.
+    /// For each member: its address in the log when it announced one, and the announced address. If the log's address
+    /// changes later, the log wins.
     told: BTreeMap<MemberId, (Option<String>, String)>,
 }
 
@@ -266,7 +266,7 @@ impl Addresses {
         self.told.insert(peer.id, (logged, peer.addr));
     }
 
-    /// Those of all members, and of those who spoke to one that does not know the members yet.
+    /// The addresses of all members, and of peers that announced themselves before this member knew the membership.
     pub(crate) fn all(&mut self, membership: &Membership) -> BTreeMap<MemberId, String> {
         let mut addrs = membership.addrs.clone();
         self.told

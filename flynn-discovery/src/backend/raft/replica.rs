@@ -18,7 +18,7 @@ use crate::{
     backend::{Change, Revision},
 };
 
-/// What a replica is given to work with.
+/// The IO of a replica: the driver's disk and network, or simulated ones.
 pub(crate) trait Shell {
     /// Carries out effects, in their order.
     fn perform(&mut self, effects: Vec<Effect>);
@@ -32,15 +32,16 @@ pub(crate) trait Shell {
     /// The state was replaced by a snapshot.
     fn state_replaced(&mut self);
 
-    /// Who takes part has changed.
+    /// The membership has changed.
     fn members_changed(&mut self);
 }
 
-/// Who a replica is.
+/// The settings of a replica's store.
 #[derive(Debug, Clone)]
 pub(crate) struct ReplicaConfig {
     pub(crate) cell: String,
-    /// The cluster that it founds, and where it is itself, should its store be new. Otherwise it waits to be added.
+    /// The cluster id and this member's address, if it founds a cluster when its store is new. Otherwise it waits to be
+    /// added.
     pub(crate) founds: Option<(u64, String)>,
     /// Bounds of the log.
     pub(crate) max_entries: usize,
@@ -92,7 +93,7 @@ impl Replica {
         })
     }
 
-    /// Acts upon what was handed in since the last time. `is_tick` says that it is time to write what has gathered.
+    /// Acts on the events since the last call. On a tick it also writes the applied state.
     pub(crate) fn advance(
         &mut self,
         machine: &RwLock<Machine>,
@@ -140,7 +141,7 @@ impl Replica {
         self.unwritten_bytes = 0;
         let mut batch = std::mem::take(&mut self.unwritten);
         if batch.applied.is_some() {
-            // What is applied was committed; a store in which it was not could not be opened.
+            // Recovery needs a stored commit index that is not below the applied one.
             let applied = machine.read().applied.index;
             let mut hard_state = batch.hard_state.unwrap_or_else(|| self.core.hard_state());
             hard_state.commit = hard_state.commit.max(applied);
@@ -181,7 +182,7 @@ impl Replica {
             // A removed member deletes its store as soon as it hears of the removal. After a restart, this member must know by itself
             // that the removal was committed: the other one could not vote for it again.
             self.write(machine, shell, true).map_err(Failure::Store)?;
-            // What those are told who are members no more leaves while there is still a way to them.
+            // Send `Frame::Removed` before the connections to the removed members are closed.
             shell.perform(self.core.effects());
             shell.members_changed();
         }
@@ -259,8 +260,8 @@ fn begin(
     shell: &mut impl Shell,
 ) -> Result<(Machine, LogView), Failure> {
     let (machine, position) = match &config.founds {
-        // With the first entry applied, so that whoever comes later needs a snapshot: a log from its first entry would not say
-        // who the founder is.
+        // Start with the first entry compacted, so that every later member gets a snapshot: the log alone would not
+        // name the founder.
         Some((cluster, addr)) => {
             let membership = Membership::initial(&[Peer::new(me, addr)]);
             (Machine::initial(*cluster, membership, FIRST), FIRST)
@@ -293,5 +294,5 @@ fn begin(
 /// Where the log of a new cluster begins.
 const FIRST: Position = Position { index: 1, term: 1 };
 
-/// Changes of the state wait for company up to this size.
+/// Applied changes are buffered up to this size, or until the next write or tick.
 const MAX_UNWRITTEN_BYTES: usize = 1 << 20;

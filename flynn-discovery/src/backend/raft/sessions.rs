@@ -1,4 +1,4 @@
-//! Which requests have been carried out: what makes it safe to send a request again.
+//! The table of requests that were carried out, which makes retries safe.
 //!
 //! Every member numbers its requests within a session (one run of its process). The log may hold a request twice,
 //! because its origin did not know what became of the first copy; the second is passed over, by every member alike,
@@ -111,8 +111,8 @@ impl Session {
     }
 }
 
-/// How many sessions of one member are remembered: so often may a member restart while a copy of a request of its
-/// earlier life still waits in some leader's queue.
+/// The sessions that are remembered for each member. A member may restart this often while a leader still queues one of
+/// its old requests.
 const SESSIONS_PER_MEMBER: usize = 4;
 
 /// How many gaps between carried out requests are remembered; requests in older gaps are never carried out any more.

@@ -1,7 +1,7 @@
 //! Members on an invented network with invented disks and clocks, under faults, from a seed.
 //!
-//! The store is the real thing: [`Replica`], its core and state machine, and its contract; only what hosts do for their members is
-//! told again, in `world/hosts.rs`.
+//! The simulation runs the real [`Replica`] with its core and state machine. Only the hosts' management of their
+//! members is modelled, in `world/hosts.rs`.
 //!
 //! The world around it drops, delays, repeats and reorders frames, cuts the network, stops members between any two steps
 //! with the loss of what was not synced, takes a whole disk away, changes who takes part, and lets clocks drift. After

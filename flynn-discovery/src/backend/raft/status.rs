@@ -1,4 +1,4 @@
-//! What a member knows of itself and its cluster.
+//! The status of a member.
 
 use serde::Serialize;
 
@@ -20,11 +20,11 @@ pub struct RaftStatus {
     pub committed: u64,
     /// The last entry in this member's state.
     pub applied: u64,
-    /// Everybody, this member included.
+    /// All members, this one included.
     pub members: Vec<Member>,
     /// This member was removed from the cluster.
     pub is_removed: bool,
-    /// What keeps this member from taking part, if anything does, in one sentence.
+    /// Why this member cannot take part, in one sentence; `None` if it can.
     pub problem: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! What one member can do when most voters are lost for good.
+//! Disaster recovery: a new cluster from one member's store, after most voters are lost for good.
 
 use std::{fmt, mem};
 
@@ -45,7 +45,7 @@ impl Survivor {
         })
     }
 
-    /// The last entry of the log that it has. What the others acknowledged behind it is lost.
+    /// The index of its last log entry. Later entries that the others acknowledged are lost.
     #[must_use]
     pub fn last_index(&self) -> u64 {
         let last = self.stored.entries.last();
@@ -59,8 +59,8 @@ impl Survivor {
         voters.into_iter().map(|(_, addr)| addr).collect()
     }
 
-    /// Makes this member the only voter of a new cluster with all that it has. The others' stores are of the old one: who comes back
-    /// with one is told that it was removed, and can join without it.
+    /// Makes this member the only voter of a new cluster with all its data. A member that returns with a store of the
+    /// old cluster is told that it was removed, and can join with an empty store.
     ///
     /// # Errors
     ///
@@ -69,14 +69,14 @@ impl Survivor {
         let addr = self.machine.membership.addrs.get(&self.member).cloned();
         let me = Peer::new(self.member, addr.unwrap_or_default());
         let before = mem::replace(&mut self.machine.membership, Membership::initial(&[me]));
-        // Two of three would be a majority, and go on as the old cluster.
+        // Mark the others as removed: two of three could otherwise go on as the old cluster.
         let others = before.removed.into_iter().chain(before.addrs.into_keys());
         self.machine.membership.removed = others.filter(|id| *id != self.member).collect();
         self.machine.cluster = rand::random();
         let last = self.last_index();
         let mut entries = self.stored.entries;
         entries.retain(|entry| entry.position > self.stored.applied);
-        // Whoever takes part is settled.
+        // Blank out unapplied membership changes: they would bring old members back.
         for entry in entries.iter_mut().filter(|entry| entry.kind != NORMAL) {
             *entry = LogEntry {
                 position: entry.position,

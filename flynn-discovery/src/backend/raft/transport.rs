@@ -33,8 +33,8 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     /// Begins to receive. Called once, on a tokio runtime.
     fn start(&self, local: Local, inbox: Inbox);
 
-    /// Who can be reached from now on, and whose connections are refused: members of another cluster than `cluster`
-    /// (zero is none yet), and those that were removed for good.
+    /// Sets the peers to send to. From now on, refuse `removed` members and those of another cluster than `cluster`
+    /// (zero: not known yet).
     fn set_peers(&self, cluster: u64, peers: &[Peer], removed: &[MemberId]);
 
     /// Sends, without ever blocking; what cannot be sent now is dropped, and [`Inbox::unreachable`] is told.
@@ -47,7 +47,7 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     fn stop(&self);
 }
 
-/// Who this member is, for greeting others.
+/// This member's identity in handshakes.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Local {
@@ -55,7 +55,7 @@ pub struct Local {
     pub id: MemberId,
     /// The cell's name; members of different cells do not talk.
     pub cell: String,
-    /// A random number of this run of the process: two of them at one time are two processes with one id.
+    /// A random number for this run of the process; it reveals two processes with one id.
     pub incarnation: u64,
 }
 
@@ -93,12 +93,11 @@ impl Inbox {
         }
     }
 
-    /// Delivers a frame. One that cannot be read is an error of the connection; one for which there is no room is
-    /// dropped. `Err` also says that the member has stopped.
+    /// Delivers a frame, or drops it if the queue is full. After an error, close the connection.
     ///
     /// # Errors
     ///
-    /// [`Error::Protocol`], [`Error::Closed`].
+    /// [`Error::Protocol`] when the frame cannot be read; [`Error::Closed`] when the member has stopped.
     pub fn deliver(&self, from: MemberId, frame: Bytes) -> crate::Result<()> {
         let frame = Frame::decode(frame)?;
         if frame == Frame::Ping {
@@ -142,7 +141,7 @@ impl Inbox {
         let _ = self.push(Event::SnapshotSent(peer, is_delivered));
     }
 
-    /// A peer refused this member, in its words; `None` when it has accepted it.
+    /// Reports a peer's reason for refusing this member; `None` once the peer has accepted it.
     pub fn refused(&self, peer: MemberId, why: Option<String>) {
         let mut refusals = self.refusals.lock();
         match why {

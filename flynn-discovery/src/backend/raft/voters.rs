@@ -1,6 +1,6 @@
 //! Who votes: one voter with fewer than three hosts, then three, five from seven hosts on, spread over zones.
 //!
-//! Whoever runs the members asks [`next_change`] again and again on the member that leads, and does what it says.
+//! Call [`next_change`] repeatedly on the leader, and carry out its result.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -33,7 +33,8 @@ pub enum VoterChange {
 /// A voter that is silent for so long is replaced, if a living host can take its place.
 pub const REPLACE_AFTER: Duration = Duration::from_secs(60);
 
-/// What is to be done next, if anything. After each change a majority of the voters lives, if one did before.
+/// The next change of the membership, if one is needed. A live majority of voters remains after each change, if there
+/// was one before.
 #[must_use]
 pub fn next_change(hosts: &[Candidate], members: &[Member]) -> Option<VoterChange> {
     let member_of = |host: &Candidate| members.iter().find(|member| member.addr == host.addr);
@@ -59,7 +60,7 @@ pub fn next_change(hosts: &[Candidate], members: &[Member]) -> Option<VoterChang
     }
     let is_wanted = |member: &Member| wanted.iter().any(|host| host.addr == member.addr);
     let mut unwanted: Vec<&Member> = members.iter().filter(|it| !is_wanted(it)).collect();
-    // First those who are missed by nobody.
+    // Learners first, then dead voters, then live ones.
     unwanted.sort_by_key(|member| (is_voter(member), lives(member)));
     let can_go = |member: &&&Member| {
         !is_voter(member)
@@ -69,7 +70,7 @@ pub fn next_change(hosts: &[Candidate], members: &[Member]) -> Option<VoterChang
     Some(VoterChange::Remove(goes.id))
 }
 
-/// The hosts that are to vote: in as many zones as there are, and those that vote already rather than others.
+/// The hosts that should vote: spread over the zones, with current voters preferred.
 fn choose(hosts: &[Candidate], votes: impl Fn(&Candidate) -> bool) -> Vec<&Candidate> {
     let count = match hosts.len() {
         ..3 => 1,
@@ -95,7 +96,7 @@ fn choose(hosts: &[Candidate], votes: impl Fn(&Candidate) -> bool) -> Vec<&Candi
         *zones.entry(host.zone.as_deref()).or_default() += 1;
         chosen.push(host);
     }
-    // Of two voters, the loss of either stops the store; so it is with four of the loss of two.
+    // An even number of voters tolerates no more failures than one voter fewer.
     if chosen.len().is_multiple_of(2) {
         chosen.pop();
     }

@@ -1,4 +1,4 @@
-//! What members say to each other: a mirror of the consensus core's messages, and our own frames around them.
+//! The wire format between members: a mirror of the messages of raft-rs, and our own frames around them.
 //!
 //! The core's own decoder never sees bytes from the network: this mirror limits recursion, takes `Bytes` without a copy
 //! and refuses unknown enum values instead of panicking. It is byte-compatible with the core's schema.
@@ -24,7 +24,7 @@ pub(crate) enum Frame {
     Kept(Kept),
     /// "You are no member any more."
     Removed,
-    /// Where the sender is reached, for who may not know it: one of the two is new, or has moved.
+    /// The sender's address, for a peer that may not know it because one of them is new or has moved.
     Address(String),
     /// Nothing; says that the sender lives.
     Ping,

@@ -1,4 +1,4 @@
-//! Reads the log, over as many sessions as it takes.
+//! Reads the log, and opens a new session when one expires.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub(super) async fn follow(shared: &Shared) {
                 tracing::debug!(%why, "the session with ZooKeeper is over");
                 let mut store = shared.store.lock();
                 store.last_error = why;
-                // Nobody else forgets those who gave up, until there is a session.
+                // Drop the readers that gave up: without a session, nothing else does.
                 store.readers.retain(|reader| !reader.is_closed());
             }
         }

@@ -1,4 +1,4 @@
-//! What one client does for all: it ends leases, writes snapshots, and deletes the logs that are not needed any more.
+//! The work of one elected client: it expires leases, writes snapshots and deletes old logs.
 //!
 //! Only the session that owns `/elected` does this work. When that has ended, ZooKeeper refuses its requests.
 
@@ -30,7 +30,7 @@ use crate::{
     },
 };
 
-/// Is elected again and again, and does the work while it is.
+/// Runs for election in each session, and does the maintenance while elected.
 pub(super) async fn run_for_election(shared: &Shared) {
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
     loop {
@@ -139,7 +139,7 @@ impl Shared {
     }
 
     async fn write_snapshots(&self, client: &Client) -> Result<Infallible, Refusal> {
-        // Or we could take our own last one for an old one, and delete it.
+        // Without this, a stale read could make this client delete its own newest snapshot.
         confirm(client).await?;
         let (bytes, node) = client.get_data(SNAPSHOTS).await?;
         let mut last: Option<Pointer> = decode(&bytes).ok();

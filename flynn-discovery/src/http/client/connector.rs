@@ -69,7 +69,7 @@ const PROBE_AFTER: Duration = Duration::from_secs(5);
 const PROBE_EVERY: Duration = Duration::from_secs(2);
 const PROBES: u32 = 3;
 
-/// The same between servers of one cell: whoever follows services must know of a dead host as soon as its lease ends.
+/// Faster probes within a cell: a watcher must notice a dead server by the time that its lease ends.
 #[cfg(feature = "tls")]
 const PROBE_IN_CELL: Duration = Duration::from_secs(1);
 #[cfg(feature = "tls")]

@@ -46,7 +46,7 @@ impl Client {
                 }
                 Err(Attempt::Next(error)) if payload.can_be_sent() => {
                     self.endpoints.failed(index);
-                    // What a server that is there said, or did not say, outweighs that another one is gone.
+                    // Report the error of a server that was reached rather than a refused connection.
                     let keep = matches!(
                         (&failed, &error),
                         (
@@ -68,7 +68,7 @@ impl Client {
         Err(failed.expect("there is always at least one endpoint"))
     }
 
-    /// Sends a request to one endpoint, and to where that sends it.
+    /// Sends a request to one endpoint, and follows its redirects.
     async fn follow(
         &self,
         method: &Method,
@@ -163,7 +163,7 @@ impl Client {
         }
     }
 
-    /// Waits for an answer as long as may be: a body that is still on its way is progress.
+    /// Waits for the answer. Each part of an upload restarts the timeout.
     async fn answer<T>(
         &self,
         answer: impl Future<Output = T>,
@@ -248,7 +248,7 @@ impl Client {
     }
 }
 
-/// What one attempt came to.
+/// Why one attempt failed.
 enum Attempt {
     /// Not carried out here, or safe to repeat: another endpoint may be asked.
     Next(ClientError),

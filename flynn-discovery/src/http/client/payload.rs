@@ -1,4 +1,4 @@
-//! A request's body, for one attempt after the other.
+//! A request body that can be offered to several endpoints.
 
 use std::sync::Arc;
 
@@ -18,7 +18,8 @@ pub(super) enum Payload {
 
 /// The state of a body that is sent as it comes.
 pub(super) struct Upload {
-    /// The body, until somebody begins to read it: a connection that never came about leaves it for the next.
+    /// The body, until a connection begins to read it. After a refused connection it is still here for the next
+    /// endpoint.
     body: Mutex<Option<Body>>,
     /// When a part of it came last.
     progress: Mutex<Instant>,

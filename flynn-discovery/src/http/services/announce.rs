@@ -1,4 +1,4 @@
-//! From what a registry's watch says to the events discoverd's clients know. No IO.
+//! Translates a registry's events into those of discoverd's API. No IO.
 
 use std::collections::BTreeMap;
 
@@ -155,7 +155,7 @@ impl Announcer {
 
     fn describe(&mut self, metadata: Option<Metadata>) -> Option<WireEvent> {
         self.metadata.clone_from(&metadata);
-        // That metadata is gone has no event: the service went with it.
+        // discoverd has no event for removed metadata.
         Some(WireEvent {
             service_meta: Some(metadata?),
             ..self.event(Kind::ServiceMeta)

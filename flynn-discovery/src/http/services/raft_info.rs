@@ -24,7 +24,7 @@ pub trait RaftInfo: fmt::Debug + Send + Sync + 'static {
     /// The index of the last change this member has applied.
     fn index(&self) -> u64;
 
-    /// The HTTP API of a member, if this server is none: what is asked of the store is asked there.
+    /// The HTTP API of a member that serves the store for this server, if this server is no member itself.
     fn elsewhere(&self) -> Option<String> {
         None
     }
@@ -66,7 +66,8 @@ pub trait RaftInfo: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// The members of a [`RaftBackend`]. On every host the API's port is as far from the member's as it is here.
+/// The members of a [`RaftBackend`]. It assumes the same offset between the API's port and the member's port on every
+/// host.
 #[cfg(feature = "raft")]
 #[derive(Debug, Clone)]
 pub struct RaftMembers {
@@ -80,7 +81,7 @@ pub struct RaftMembers {
 
 #[cfg(feature = "raft")]
 impl RaftMembers {
-    /// Where the API of the host is whose member listens at `addr`.
+    /// The API address of the host whose member listens at `addr`.
     fn api_of(&self, addr: &str) -> String {
         let (host, port) = addr.rsplit_once(':').unwrap_or((addr, ""));
         let port: u16 = port.parse().unwrap_or(self.raft_port);
@@ -119,7 +120,7 @@ impl RaftInfo for RaftMembers {
             .and_then(|(id, addr)| Some((id.parse().ok()?, addr.parse().ok()?)));
         let (id, addr): (MemberId, IpAddr) = parsed.ok_or_else(|| Error::Invalid {
             what: format!("member {peer:?}"),
-            why: "it is told as ID=ADDRESS".to_owned(),
+            why: "write it as ID=ADDRESS".to_owned(),
         })?;
         let addr = SocketAddr::new(addr, self.raft_port).to_string();
         self.raft.add_learner(Peer::new(id, addr)).await?;

@@ -1,4 +1,4 @@
-//! How callers and peers get what is theirs.
+//! Answers to callers, including timeouts, and frames to peers.
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -33,7 +33,7 @@ impl Core {
         }
     }
 
-    /// The leader says what became of this member's renewals.
+    /// Takes the leader's answer to this member's renewals.
     pub(super) fn take_kept(&mut self, kept: Kept) {
         let renewed = kept.renewed.into_iter().map(|lease| (lease, true));
         let lost = kept.lost.into_iter().map(|lease| (lease, false));
@@ -84,10 +84,10 @@ impl Core {
         let given_up = self.requests.expire(u64::MAX);
         self.give_up(given_up);
         for ticket in self.reads.expire(u64::MAX) {
-            self.answer(ticket, Err(unavailable("it stops")));
+            self.answer(ticket, Err(unavailable("this member is stopping")));
         }
         for ticket in self.renewals.expire(u64::MAX) {
-            self.answer(ticket, Err(unavailable("it stops")));
+            self.answer(ticket, Err(unavailable("this member is stopping")));
         }
     }
 
@@ -99,12 +99,12 @@ impl Core {
         }
     }
 
-    /// Why nothing can be asked of the store now, and what to do.
+    /// Why the store is unavailable, and the remedy.
     pub(crate) fn why_unavailable(&self) -> String {
         if self.leader.is_some() {
             return "the leader did not confirm in time that it leads".to_owned();
         }
-        // Who calls elections in vain is heard by those who are there, and answered.
+        // Members without a leader call elections and answer them, so the live ones are heard within this time.
         let patience = 4 * self.settings.election_ticks as u64;
         no_leader(&self.voters, |id| self.is_there(id, patience))
     }
@@ -115,7 +115,7 @@ impl Core {
         id == self.settings.me || self.heard.get(&id).is_some_and(is_recent)
     }
 
-    /// Those of these voters that could not take part in an election now.
+    /// The addresses of those `voters` that could not take part in an election now.
     pub(super) fn missing(&self, voters: &[(MemberId, String)]) -> Vec<String> {
         let ticks = self.settings.election_ticks as u64;
         let silent = voters.iter().filter(|(id, _)| !self.is_there(*id, ticks));
@@ -146,7 +146,7 @@ impl Core {
     }
 }
 
-/// Says what is missing when no leader is known, and what to do.
+/// Explains why no leader is known, and names the voters to start.
 fn no_leader(voters: &[(MemberId, String)], is_there: impl Fn(MemberId) -> bool) -> String {
     let (ready, silent): (Vec<_>, Vec<_>) = voters.iter().partition(|(id, _)| is_there(*id));
     let names = |voters: &[&(MemberId, String)]| {

@@ -1,4 +1,4 @@
-//! What committed entries do, the same on every member.
+//! Applies committed entries, with the same result on every member.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -20,7 +20,7 @@ use crate::{
 };
 
 impl Core {
-    /// Applies committed entries, in order, and answers the callers at this member. Did they change who takes part?
+    /// Applies committed entries in order and answers this member's callers. Returns whether the membership changed.
     ///
     /// # Errors
     ///

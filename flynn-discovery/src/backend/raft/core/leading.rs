@@ -1,4 +1,4 @@
-//! What a member does because it leads, or begins or ceases to.
+//! The leader's duties: expiring and renewing leases, and handing over. Also changes of the leader and of addresses.
 
 use std::mem;
 
@@ -20,7 +20,7 @@ impl Core {
     /// Reacts to a change of leader or role.
     pub(super) fn note_leader(&mut self, machine: &Machine) {
         let raft = &self.node.raft;
-        // A member without a vote calls no election, and would follow a leader that has gone for ever.
+        // A learner calls no election, so it would keep naming a dead leader for ever.
         let is_heard = raft.election_elapsed <= 2 * raft.election_timeout();
         let leader = MemberId::new(raft.leader_id).ok().filter(|_| is_heard);
         let leads = raft.state == StateRole::Leader;
@@ -35,7 +35,7 @@ impl Core {
             // A tick more, since the clock was read a little before the votes came.
             self.leases.restart(leases, self.now + self.settings.tick);
         } else if !leads && mem::replace(&mut self.leads, leads) {
-            // Those leases may have been renewed with the next leader: it is no longer ours to end them.
+            // Withdraw the pending expiry: the next leader may have renewed those leases.
             if let Some(seq) = self.leases.request() {
                 self.requests.finish(seq);
             }
@@ -44,7 +44,7 @@ impl Core {
             self.refuse_forwarded();
         }
         if is_new {
-            // Sent again, since the old leader may have lost them; the log passes over what was carried out.
+            // The old leader may have lost them. The sessions make sure that none is carried out twice.
             self.requests.resend_all();
             self.renewals.resend(u64::MAX);
             self.reads.retry(u64::MAX);
@@ -52,7 +52,7 @@ impl Core {
     }
 
     pub(super) fn end_leases(&mut self) {
-        // While one request that ends leases is under way, and could still be carried out, there is no other.
+        // At most one expiry is pending at a time.
         let is_under_way = self
             .leases
             .request()
@@ -89,7 +89,7 @@ impl Core {
             match self.leases.renew(lease, asked) {
                 Some(true) => kept.renewed.push(lease.0),
                 Some(false) => kept.lost.push(lease.0),
-                // Its end is being decided: whoever asked asks again.
+                // Its expiry is pending: the sender will retry.
                 None => {}
             }
         }
@@ -128,8 +128,8 @@ impl Core {
         let _ = self.node.campaign();
     }
 
-    /// Tells members that are not heard where this one is: they may not reach it. Who has moved is to be found in the log, too,
-    /// by members that have moved as well.
+    /// Sends this member's address to silent members, which may not know it. Also proposes changed addresses for the
+    /// log, where other moved members find them.
     pub(super) fn tell_address(&mut self, machine: &Machine) {
         let addrs = &machine.membership.addrs;
         for id in addrs.keys() {
@@ -152,5 +152,5 @@ impl Core {
     }
 }
 
-/// How often a change of an address is asked for, until the log has it.
+/// The ticks between two proposals of a changed address.
 const MOVE_TICKS: u64 = 20;

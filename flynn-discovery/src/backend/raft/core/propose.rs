@@ -21,7 +21,7 @@ use crate::{
 /// May this change be made now?
 enum Verdict {
     Do(ConfChangeV2),
-    /// It has the wished effect already.
+    /// The membership is already as requested.
     Done,
     /// Not yet; it is to be tried again.
     Later,
@@ -70,14 +70,14 @@ impl Core {
         self.forwarded.extend(requests);
     }
 
-    /// This member does not lead any more, and never logged these.
+    /// Refuses the forwarded requests that this member did not log before it lost the leadership.
     pub(super) fn refuse_forwarded(&mut self) {
         self.forwarded_bytes = 0;
         let requests = std::mem::take(&mut self.forwarded);
         self.refuse(requests, "");
     }
 
-    /// Tells the origins that these requests were not logged; with a reason, that they never will be.
+    /// Tells the origins that these requests were not logged. An empty `why` invites a retry; any other is final.
     fn refuse(&mut self, requests: Vec<Request>, why: &str) {
         let mut by_origin: Vec<(u64, Refused)> = Vec::new();
         for request in requests {
@@ -190,7 +190,7 @@ impl Core {
                     }
                     lost = Some((ConfChangeType::RemoveNode, *before));
                 }
-                // Who has moved keeps its vote.
+                // A voter that has moved stays a voter.
                 let kind = match membership.is_voter(peer.id) {
                     true => ConfChangeType::AddNode,
                     false => ConfChangeType::AddLearnerNode,
@@ -270,7 +270,7 @@ impl Core {
         )))
     }
 
-    /// Would this learner, as a voter, be of use at once?
+    /// Whether this learner is close enough to the end of the log to vote.
     fn is_caught_up(&self, id: MemberId) -> bool {
         let last = self.node.raft.raft_log.last_index();
         // It has acknowledged nothing before it has its first snapshot.

@@ -1,12 +1,12 @@
-//! Linearizable reads: confirm that the leader leads, then wait until the state is as new as the question.
+//! Linearizable reads: confirm that the leader still leads, then wait until its commit index is applied here.
 
 use super::Ticket;
 use crate::backend::{LeaseId, raft::member::MemberId};
 
-/// Who waits for a confirmed read.
+/// A call that waits for the leader's confirmation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Waiter {
-    /// A caller at this member; given up at the tick.
+    /// A caller at this member, and the tick of its deadline.
     Read(Ticket, u64),
     /// Renewals that this member, as the leader, may only grant if it still leads. They count from `asked`, the
     /// time at which they came in.
@@ -89,7 +89,7 @@ impl Reads {
         self.started.take_if(|started| *started <= before);
     }
 
-    /// Those whose answer is in the state, now that `applied` is.
+    /// Takes the waiters that can be answered now that `applied` is applied.
     pub(crate) fn ready(&mut self, applied: u64) -> Vec<Waiter> {
         self.confirmed
             .extract_if(.., |(index, _)| *index <= applied)

@@ -1,4 +1,4 @@
-//! Turns: what has gathered goes out together, what is committed is applied, what must be written is written.
+//! Turns, which raft-rs calls `Ready`: send messages, apply committed entries, write new ones.
 
 use std::mem;
 
@@ -11,7 +11,7 @@ use crate::backend::raft::{
     wire::{Frame, KeepAlive},
 };
 
-/// What the consensus core wants done before it goes on.
+/// The work that raft-rs needs done before it goes on.
 #[derive(Debug)]
 pub(crate) struct Turn {
     ready: raft::Ready,
@@ -26,7 +26,8 @@ pub(crate) struct Turn {
 }
 
 impl Core {
-    /// Sends what has gathered: to be called when the events at hand are taken in, so that they go out together.
+    /// Proposes or forwards the gathered requests, renewals and reads. Call it after a batch of events, so that they go
+    /// out together.
     pub(crate) fn flush(&mut self, machine: &Machine) {
         self.note_leader(machine);
         if mem::take(&mut self.has_ticked) {
@@ -69,8 +70,8 @@ impl Core {
         }
     }
 
-    /// What is to be done now, if anything. Its messages are among the [effects](Self::effects) already: a leader's
-    /// may leave before the turn is written.
+    /// The next turn, if there is one. Its messages are among the [effects](Self::effects) already: a leader may send
+    /// them before it has written the turn.
     pub(crate) fn begin(&mut self) -> Option<Turn> {
         if !self.node.has_ready() {
             return None;
@@ -96,7 +97,7 @@ impl Core {
         })
     }
 
-    /// The turn is written. Returns what else is committed by that.
+    /// Call this when the turn is written. Returns the entries that the write has committed.
     pub(crate) fn finish(&mut self, mut turn: Turn) -> Vec<Entry> {
         let view = self.node.mut_store();
         if let Some(snapshot) = &turn.snapshot {
@@ -126,7 +127,7 @@ impl Core {
         light.take_committed_entries()
     }
 
-    /// Everything committed so far is applied: answers those who waited for it.
+    /// Call this when all committed entries are applied. Answers the reads and renewals that waited for them.
     pub(crate) fn settle(&mut self, machine: &Machine) {
         self.node.advance_apply_to(machine.applied.index);
         self.note_leader(machine);
@@ -147,7 +148,7 @@ impl Core {
         }
     }
 
-    /// A snapshot took the place of the state: what it says of this member's requests counts.
+    /// Call this after installing a snapshot. Ends the requests whose outcome is lost in it.
     pub(crate) fn installed(&mut self, machine: &Machine) {
         let passed_by = self.requests.passed_by(&machine.sessions);
         self.give_up(passed_by);

@@ -1,4 +1,4 @@
-//! Renewals of leases: what this member's callers asked, and, while it leads, every lease's time.
+//! Lease renewals: those that this member's callers wait for, and the leader's deadlines.
 //!
 //! A lease's deadline is in the leader's memory only. Renewals therefore cost no log entry, and a new leader gives
 //! every lease its full time anew.
@@ -23,17 +23,17 @@ pub(crate) struct Renewals {
 
 #[derive(Debug, Default)]
 struct Calls {
-    /// Callers the renewal under way is for, and the tick at which they give up.
+    /// The callers that the pending question is for, each with its deadline.
     asked: Vec<(Ticket, u64)>,
-    /// Callers that came later: an answer to an earlier question is none to theirs.
+    /// Callers that came after the question was sent; they need the next one.
     waiting: Vec<(Ticket, u64)>,
-    /// The last question that was about this lease: an earlier one was asked before some of the callers came.
+    /// The last question about this lease. Answers to earlier ones do not count: some callers came later.
     question: u64,
     sent_at: Option<u64>,
 }
 
 impl Renewals {
-    /// Questions are numbered from `session` on, a random number: no two runs of a member give the same.
+    /// Questions are numbered from the random `session` on, so that two runs of a member use different numbers.
     pub(crate) fn new(session: u64) -> Self {
         Self {
             pending: BTreeMap::new(),
@@ -61,7 +61,7 @@ impl Renewals {
         (self.question, leases)
     }
 
-    /// The leader answered a question; these callers have their answer.
+    /// Takes the callers for whom the leader has answered this question.
     pub(crate) fn finish(&mut self, lease: LeaseId, question: u64) -> Vec<Ticket> {
         let calls = self.pending.get_mut(&lease);
         let Some(calls) = calls.filter(|calls| calls.question == question) else {
@@ -75,7 +75,7 @@ impl Renewals {
         answered
     }
 
-    /// What was sent at tick `before` or earlier is sent again.
+    /// Repeats the questions that were sent at tick `before` or earlier.
     pub(crate) fn resend(&mut self, before: u64) {
         for calls in self.pending.values_mut() {
             if calls.sent_at.is_some_and(|at| at <= before) {
@@ -103,7 +103,7 @@ impl Renewals {
     }
 }
 
-/// The time of every lease, while this member leads.
+/// The deadlines of all leases, while this member leads.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     deadlines: Deadlines,

@@ -16,7 +16,7 @@ pub(crate) struct Requests {
     session: u64,
     next: u64,
     pending: BTreeMap<u64, Pending>,
-    /// To be sent at the next occasion.
+    /// To be sent with the next flush.
     queue: VecDeque<u64>,
     /// To be sent from the next tick on: the last attempt was refused.
     later: Vec<u64>,
@@ -24,7 +24,7 @@ pub(crate) struct Requests {
 
 #[derive(Debug)]
 struct Pending {
-    /// `None` for what this member asks on its own account.
+    /// `None` for the member's own requests: expiries and changed addresses.
     ticket: Option<Ticket>,
     is_change: bool,
     body: Bytes,
@@ -116,8 +116,8 @@ impl Requests {
 
     /// A copy of the request was not logged; it is tried again from the next tick on.
     ///
-    /// Only what this member itself refused `is_certain`: a frame may come twice, and while one copy of it is refused,
-    /// the other may have been logged before.
+    /// `is_certain` holds only for this member's own refusals. A frame may arrive twice, so the leader may refuse one
+    /// copy after it has logged the other.
     pub(crate) fn refused(&mut self, seq: u64, is_certain: bool) {
         if let Some(pending) = self.pending.get_mut(&seq) {
             pending.copies -= u32::from(is_certain);
@@ -161,7 +161,7 @@ impl Requests {
             .collect()
     }
 
-    /// Removes the requests that a snapshot says were carried out: their outcome passed this member by.
+    /// Removes the requests that were carried out within a snapshot: this member never learns their outcome.
     pub(crate) fn passed_by(&mut self, sessions: &Sessions) -> Vec<GivenUp> {
         let (me, session) = (self.me, self.session);
         self.pending

@@ -1,4 +1,4 @@
-//! What other members say, and what became of what was sent to them.
+//! Frames from other members, and the transport's reports.
 
 use raft::{
     SnapshotStatus,
@@ -15,7 +15,7 @@ use crate::backend::{
 };
 
 impl Core {
-    /// Another member says something.
+    /// Takes a frame from another member.
     pub(crate) fn receive(&mut self, from: MemberId, frame: Frame) {
         self.heard.insert(from, self.ticks);
         match frame {
@@ -28,7 +28,7 @@ impl Core {
                 leases: asked.leases.into_iter().map(LeaseId).collect(),
                 asked: self.now,
             }),
-            // Whoever asked asks again when it hears of the leader.
+            // The sender retries when it learns the leader.
             Frame::KeepAlive(_) => {}
             Frame::Kept(kept) => self.take_kept(kept),
             Frame::Ping => {}
@@ -73,7 +73,7 @@ impl Core {
         if kind == MessageType::MsgPropose {
             return;
         }
-        // What the core refuses (an old term, an unknown sender) it would ignore anyway.
+        // raft-rs refuses only messages that are safe to ignore (an old term, an unknown sender).
         if let Err(error) = self.node.step(message) {
             tracing::debug!(%from, ?kind, %error, "message refused");
         }

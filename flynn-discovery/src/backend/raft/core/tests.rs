@@ -1,6 +1,6 @@
-//! Members whose clock stands still, handed what happens to them one thing at a time: a frozen process, a paused machine.
+//! Scripted scenarios with a manual clock and network, such as a frozen process or a paused machine.
 //!
-//! The simulation beside has what is random; here are the stories that must end one way.
+//! Random faults are in the simulation.
 
 use std::time::Duration;
 

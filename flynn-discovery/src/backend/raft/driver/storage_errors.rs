@@ -1,4 +1,4 @@
-//! What a member does about a store that is full, damaged, in use or another's, and what it tells the operator.
+//! Handles a store that is full, damaged, in use or of another cell, and words the errors for the operator.
 
 use std::{
     sync::{atomic::Ordering, mpsc::RecvTimeoutError},
@@ -20,8 +20,8 @@ use crate::{
 };
 
 impl Driver {
-    /// There is no room: nothing is acknowledged, the others go on without this member, and it starts anew from what
-    /// its store holds as soon as that can be written again.
+    /// Refuses all calls while the disk is full, and reopens the store when it can be written again. `None`: the member
+    /// was told to stop.
     pub(super) fn wait_for_room(
         &mut self,
         core: &mut Core,
@@ -98,7 +98,7 @@ impl Driver {
     }
 }
 
-/// What an operator has to do about a store.
+/// Adds the remedy to a store's error.
 fn explain(member: &str, error: LogError) -> Error {
     let why = match &error {
         LogError::Damaged { .. } => format!(

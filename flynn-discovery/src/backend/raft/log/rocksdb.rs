@@ -111,7 +111,7 @@ impl RocksLog {
                     what: error.into_string(),
                 }
             }
-            // A file of the database that cannot be found is not the disk's fault but somebody's.
+            // A missing file was deleted by somebody; the disk has not failed.
             rocksdb::ErrorKind::IOError if text.contains("No such file") => LogError::Damaged {
                 place,
                 what: error.into_string(),
@@ -377,7 +377,8 @@ const DATABASE: &str = "db";
 const LOG: &str = "log";
 const STATE: &str = "state";
 const META: &str = "meta";
-/// The first is not used, but there; named, so that it has the same small buffers, after which logs are made large.
+/// RocksDB always has "default". It is listed so that it gets the small buffers too, which determine the size of the
+/// write-ahead logs.
 const FAMILIES: [&str; 4] = ["default", LOG, STATE, META];
 
 const IDENTITY: &[u8] = b"identity";

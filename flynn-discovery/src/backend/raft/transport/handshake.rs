@@ -1,4 +1,4 @@
-//! How two members convince each other that they belong together.
+//! The handshake in which two members authenticate each other.
 //!
 //! ```text
 //!   connector                                        listener
@@ -12,8 +12,8 @@
 //!       │◀───────────────────────────────────────────────┤
 //! ```
 //!
-//! The token itself never travels. Frames behind the handshake are as private as the stream they are on. Members with
-//! certificates have no token: TLS, on which they do the same, has told each who the other is.
+//! The token itself is never sent. The handshake does not encrypt the frames that follow. Members with certificates run
+//! it over TLS with an empty token: TLS has authenticated them already.
 
 use std::{
     collections::HashMap,
@@ -42,12 +42,12 @@ pub(super) enum Purpose {
     Snapshot,
 }
 
-/// What both sides of a handshake know.
+/// This member's side of all handshakes.
 #[derive(Debug)]
 pub(super) struct Greeter {
     pub(super) local: Local,
     pub(super) credentials: Credentials,
-    /// The run of each member that is connected, or was last.
+    /// The connected process of each member.
     living: Mutex<HashMap<MemberId, Living>>,
     /// The id of the cluster whose data this member has; zero for none.
     cluster: AtomicU64,
@@ -63,7 +63,7 @@ struct Living {
     connections: usize,
 }
 
-/// How a listener that can be trusted received this member.
+/// The verdict of an authenticated listener.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Welcome {
     Accepted,
@@ -190,7 +190,7 @@ impl Greeter {
             incarnation: challenge.incarnation,
         };
         if !self.verify("listener", &transcript, &challenge.proof) {
-            // It learns that it was not believed, and nothing of the token.
+            // An empty proof tells the listener of the refusal and reveals nothing of the token.
             let _ = write(stream, &Proof::default()).await;
             return Err(denied(other_token(to)));
         }
@@ -206,7 +206,7 @@ impl Greeter {
         }
     }
 
-    /// Greets whoever opened this stream, and has shown this certificate.
+    /// Runs the listener's side of the handshake. `caller` is from the peer's certificate.
     ///
     /// # Errors
     ///
@@ -273,8 +273,8 @@ impl Greeter {
         })
     }
 
-    /// Something was heard of this run of the member. `false` when another run of it has been heard since, or it was
-    /// removed: the connection is to end, and what it is told when it connects again says why.
+    /// Notes a sign of life. `false` if another process of this member has connected since, or if the member was
+    /// removed: close the connection, and the next handshake tells the peer why.
     pub(super) fn hears(&self, greeted: &Greeted) -> bool {
         if self.removed.lock().contains(&greeted.peer) {
             return false;
@@ -385,7 +385,7 @@ impl Greeter {
     }
 }
 
-/// What both sides said, which both prove to have heard.
+/// The messages that both proofs cover.
 struct Transcript<'a> {
     hello: &'a Hello,
     nonce: &'a [u8],
@@ -400,7 +400,9 @@ fn other_token(peer: MemberId) -> String {
 }
 
 fn twins(peer: MemberId) -> String {
-    format!("two members have the id {peer}: give one of the two hosts another name")
+    format!(
+        "two members have the id {peer}: one runs on a copy of the other's directory; stop it and remove that copy"
+    )
 }
 
 fn denied(why: String) -> Error {
@@ -446,7 +448,7 @@ fn lost(error: impl std::fmt::Display) -> Error {
 /// Of this protocol; both sides must have the same.
 const VERSION: u32 = 2;
 
-/// How long each side waits for the other's next word.
+/// How long each side waits for the next message.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The most bytes of one part of a greeting.

@@ -35,8 +35,8 @@ use crate::{
     handshakes::Handshakes,
 };
 
-/// Members over TCP. With a certificate, what they say is encrypted, and each is the host that the certificate names. With a
-/// secret, each proves to the other that it has it too.
+/// A transport over TCP. With a certificate, connections are encrypted and each member must be on the host that its
+/// certificate names. With a secret, members prove to each other that they have it.
 #[derive(Debug)]
 pub struct TcpTransport {
     /// Taken when the transport starts.
@@ -215,7 +215,7 @@ async fn listen(listener: TcpListener, greeter: Arc<Greeter>, inbox: Inbox) {
     }
 }
 
-/// Learns who opened this connection.
+/// Authenticates the peer that opened this connection.
 async fn greet(stream: TcpStream, greeter: &Greeter) -> Result<(Box<dyn Stream>, Greeted)> {
     prepare(&stream).map_err(|e| protocol(&e))?;
     let accepted = greeter.credentials.accept(stream).await;
@@ -224,7 +224,7 @@ async fn greet(stream: TcpStream, greeter: &Greeter) -> Result<(Box<dyn Stream>,
     Ok((stream, greeted))
 }
 
-/// Takes in what one peer says, until it stops.
+/// Receives from one peer until the connection ends.
 async fn serve(
     stream: Box<dyn Stream>,
     greeted: &Greeted,
@@ -331,7 +331,7 @@ impl Link {
                     }
                 }
             }
-            // What waits is stale by the next connection; the consensus core sends it anew.
+            // Drop the queued frames: they will be stale, and raft-rs sends them again.
             loop {
                 match frames.try_recv() {
                     Ok(_) => {}
@@ -384,7 +384,7 @@ async fn connect(
 }
 
 fn prepare(stream: &TcpStream) -> std::io::Result<()> {
-    // The system would try ever more rarely to reach a machine that vanished, and be late when it is back.
+    // Without this, the kernel retransmits ever more rarely to a dead machine, and is late when it is back.
     #[cfg(target_os = "linux")]
     rustix::net::sockopt::set_tcp_user_timeout(stream, UNACKNOWLEDGED_MS)?;
     stream.set_nodelay(true)

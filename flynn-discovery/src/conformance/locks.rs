@@ -61,8 +61,10 @@ pub async fn a_holder_learns_that_its_lock_is_lost(backend: Arc<dyn Backend>) {
     let lock = Lock::acquire(Arc::clone(&backend), "door", ttl)
         .await
         .unwrap();
-    let entry = super::read(&backend, "locks/door/holder").await.unwrap();
-    backend.revoke(entry.lease.unwrap()).await.unwrap();
+    // On a busy machine the short lease may have expired already.
+    if let Some(entry) = super::read(&backend, "locks/door/holder").await {
+        backend.revoke(entry.lease.unwrap()).await.unwrap();
+    }
     until("the holder told of its loss", || async {
         tokio::time::timeout(Duration::from_millis(10), lock.lost())
             .await

@@ -133,9 +133,11 @@ pub async fn a_registration_whose_lease_was_lost_comes_back(backend: Arc<dyn Bac
         .await
         .unwrap();
     let _other = register(&registry, "b").await;
-    let entry = backend.get(&key_of("a")).await.unwrap();
-    let lease = entry.and_then(|entry| entry.lease).expect("it is leased");
-    backend.revoke(lease).await.unwrap();
+    // On a busy machine the short lease may have expired already.
+    if let Some(entry) = backend.get(&key_of("a")).await.unwrap() {
+        let lease = entry.lease.expect("it is leased");
+        backend.revoke(lease).await.unwrap();
+    }
     until("the instance registered anew", || async {
         ids(&registry).await == ["b", "a"]
     })

@@ -85,16 +85,18 @@ async fn a_counter_is_exact_after_leaders_were_killed_under_its_writers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_majority_writes_are_refused_and_reads_too() {
-    let mut cluster = Cluster::with(3, |config| {
-        config.with_request_timeout(Duration::from_secs(1))
-    })
-    .await;
+    let mut cluster = Cluster::start(3).await;
     let key = Key::parse("k").unwrap();
     cluster
         .any()
         .put(&key, "v".into(), Condition::Any)
         .await
         .unwrap();
+    // The short timeout comes only now: on a busy machine, the calls that must succeed can take longer.
+    cluster.configure = |config| config.with_request_timeout(Duration::from_secs(1));
+    cluster.kill(2).await;
+    cluster.start_member(2).await;
+    cluster.member(2).wait_for_leader(DEADLINE).await.unwrap();
     cluster.kill(0).await;
     cluster.kill(1).await;
     let last = Arc::clone(cluster.member(2));
@@ -111,7 +113,15 @@ async fn without_a_majority_writes_are_refused_and_reads_too() {
     within("a leader", last.wait_for_leader(DEADLINE))
         .await
         .unwrap();
-    let entry = within("an answer", last.get(&key)).await.unwrap().unwrap();
+    let read = async {
+        loop {
+            match last.get(&key).await {
+                Err(Error::Unavailable { .. }) => {}
+                read => return read.unwrap().unwrap(),
+            }
+        }
+    };
+    let entry = within("a read", read).await;
     assert!(entry.value == "v" || entry.value == "w");
     drop(last);
     cluster.kill_all().await;

@@ -128,7 +128,8 @@ async fn whoever_says_nothing_takes_no_members_place() {
     }
     two.transport
         .set_peers(0, std::slice::from_ref(&one.peer), &[]);
-    timeout(Duration::from_secs(2), two.reaches(&one))
+    // Less than the five seconds after which the silent connections are closed anyway.
+    timeout(Duration::from_secs(4), two.reaches(&one))
         .await
         .unwrap();
 }

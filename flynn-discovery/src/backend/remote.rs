@@ -35,9 +35,9 @@ use crate::{
 /// A [`Backend`] at the other end of HTTP: any of several servers that show the same store, such as the hosts of one
 /// cluster.
 ///
-/// Requests go to the server that answered last, and to the next when it refuses a connection. Commits of the same moment
-/// share a request; each is carried out or refused for itself. A watch reconnects for ever, and goes on where it was if the
-/// server remembers the changes since.
+/// Requests go to the server that answered last, and to the next one when it refuses a connection. Concurrent commits
+/// share a request; each is carried out or refused on its own. A watch reconnects for ever, and resumes without a reset
+/// if the server remembers the changes.
 #[derive(Debug)]
 pub struct RemoteBackend {
     store: Arc<Store>,
@@ -48,9 +48,9 @@ pub struct RemoteBackend {
 #[derive(Debug)]
 struct Store {
     client: Client,
-    /// Learned from the first server that told.
+    /// From the first server that answered.
     limits: OnceLock<Limits>,
-    /// Commits that wait for a request to take them along. Each caller waits for a request of its own, too.
+    /// Commits that are not sent yet. Each of their callers also waits for a permit to send.
     waiting: Mutex<Vec<Waiting>>,
 }
 
@@ -102,22 +102,22 @@ impl Store {
         Ok(())
     }
 
-    /// The commits that one request takes along, without those that nobody waits for any more.
-    fn together(&self) -> Vec<Waiting> {
+    /// Takes the commits for one request, and drops those whose callers have gone.
+    fn next_batch(&self) -> Option<Vec<Waiting>> {
         let mut waiting = self.waiting.lock();
         waiting.retain(|(_, answer)| !answer.is_closed());
         let mut bytes = 0;
         let fitting = waiting.iter().take_while(|(commit, _)| {
             bytes += weight(commit);
-            bytes <= MOST_BYTES_TOGETHER
+            bytes <= MAX_BATCH_BYTES
         });
         let count = fitting.count().max(1).min(waiting.len());
-        waiting.drain(..count).collect()
+        (count > 0).then(|| waiting.drain(..count).collect())
     }
 
-    async fn send(self: Arc<Self>, together: Vec<Waiting>) {
+    async fn send(&self, batch: Vec<Waiting>) {
         let started = Instant::now();
-        let (commits, answers): (Vec<Commit>, Vec<_>) = together.into_iter().unzip();
+        let (commits, answers): (Vec<Commit>, Vec<_>) = batch.into_iter().unzip();
         let sent = self.client.post("/kv/commit", &commits);
         let sent: Result<Vec<Result<Revision>>, ClientError> = sent.await;
         match sent {
@@ -174,20 +174,20 @@ impl Backend for RemoteBackend {
         self.store.waiting.lock().push((commit, answer));
         tokio::select! {
             biased;
-            result = &mut answered => return result.unwrap_or_else(|_| Err(strange())),
+            result = &mut answered => return result.unwrap_or_else(|_| Err(unexpected_answer())),
             permit = Arc::clone(&self.requests).acquire_owned() => {
-                let together = self.store.together();
-                if !together.is_empty() {
-                    let store = Arc::clone(&self.store);
-                    // In a task of its own: others wait for it, too, and this call may be dropped.
-                    tokio::spawn(async move {
-                        store.send(together).await;
-                        drop(permit);
-                    });
-                }
+                let store = Arc::clone(&self.store);
+                // In a task of its own: this call may be dropped, and the request carries other callers' commits, too.
+                tokio::spawn(async move {
+                    // Until the queue is empty: the first batch may be full before this caller's commit is in it.
+                    while let Some(batch) = store.next_batch() {
+                        store.send(batch).await;
+                    }
+                    drop(permit);
+                });
             }
         }
-        answered.await.unwrap_or_else(|_| Err(strange()))
+        answered.await.unwrap_or_else(|_| Err(unexpected_answer()))
     }
 
     /// A grant that was sent and not answered counts as not carried out: a lease that nobody knows ends by itself.
@@ -201,7 +201,7 @@ impl Backend for RemoteBackend {
             .await
         {
             Ok(Outcome::Granted(lease)) => Ok(lease),
-            Ok(Outcome::Committed(_)) => Err(strange()),
+            Ok(Outcome::Committed(_)) => Err(unexpected_answer()),
             Err(error) => Err(read_error(error)),
         }
     }
@@ -247,11 +247,11 @@ impl Backend for RemoteBackend {
     }
 }
 
-/// One watch, over as many connections as it takes.
+/// A watch that reconnects by itself.
 struct Watch {
     store: Arc<Store>,
     path: String,
-    /// The last revision that was told whole; the next connection goes on from there.
+    /// The last revision that was delivered completely; the next connection resumes after it.
     after: Option<Revision>,
     /// The revision of a reset of which pages are to come.
     begun: Option<Revision>,
@@ -304,7 +304,7 @@ impl Watch {
         let lines = match &mut self.lines {
             Some(lines) => lines,
             None => {
-                // Whoever watches a store commits to it soon, and sizes the commit by the limits.
+                // A caller that watches usually commits soon, and sizes its commits by the limits.
                 if let Err(error) = self.store.learn_limits().await {
                     tracing::debug!(%error, "the store's limits are not known yet");
                 }
@@ -340,13 +340,13 @@ fn weight(Commit { compares, ops }: &Commit) -> usize {
     keys.sum::<usize>() + ops.iter().map(value).sum::<usize>()
 }
 
-fn strange() -> Error {
+fn unexpected_answer() -> Error {
     Error::Protocol {
-        why: "the server answered another question".to_owned(),
+        why: "the server's answer does not fit the request".to_owned(),
     }
 }
 
-/// What an error means for an operation that changes nothing, or may be repeated without harm.
+/// The error of an operation that changes nothing, or that is safe to repeat.
 fn read_error(error: ClientError) -> Error {
     match error {
         ClientError::Refused { .. } | ClientError::Timeout { .. } | ClientError::Lost { .. } => {
@@ -375,14 +375,14 @@ fn read_error(error: ClientError) -> Error {
     }
 }
 
-/// What it means for one that may have been carried out.
+/// The error of an operation that may have been carried out.
 fn write_error(error: ClientError, operation: &'static str, started: Instant) -> Error {
     match error {
         ClientError::Timeout { .. } | ClientError::Lost { .. } => Error::Unknown {
             operation,
             after: started.elapsed(),
         },
-        // A server that broke while it worked on it (or whatever stands before it) does not know either.
+        // After an unexpected 5xx of the server or a proxy, the outcome is unknown.
         ClientError::Status {
             status,
             ref code,
@@ -403,10 +403,9 @@ const NAME: &str = "remote";
 
 /// How many requests with commits are under way at once. More would leave fewer commits for each.
 const MAX_REQUESTS: usize = 4;
-const MOST_BYTES_TOGETHER: usize = 4 * 1024 * 1024;
+const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// How long a server may take to answer. Longer than a replicated store waits for its majority, so that what it says of
-/// that is heard.
+/// How long a server may take to answer. Longer than Raft's request timeout, so that its more precise error arrives.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Between attempts to watch again. Short at first: the next server is usually there.
@@ -415,3 +414,38 @@ const LONGEST_WAIT: Duration = Duration::from_secs(2);
 
 /// A watch that says nothing for so long is lost.
 const SILENCE: Duration = Duration::from_secs(4 * WATCH_KEEP_ALIVE.as_secs());
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::{
+        backend::MemoryBackend,
+        http::{kv_router, serve},
+    };
+
+    #[tokio::test]
+    async fn a_commit_is_sent_though_its_caller_sent_another_and_that_caller_has_gone() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = listener.local_addr().unwrap().to_string();
+        let app = kv_router(Arc::new(MemoryBackend::new()));
+        tokio::spawn(serve(listener, app, std::future::pending()));
+        let remote = RemoteBackend::connect(vec![url], None).await.unwrap();
+        // Two of these do not fit into one request.
+        let large = || {
+            let put = |key| Op::put(Key::parse(key).unwrap(), vec![0; 700 << 10]);
+            remote.commit(Vec::new(), ["a", "b", "c"].map(put).into())
+        };
+        let all = u32::try_from(MAX_REQUESTS).unwrap();
+        let busy = remote.requests.acquire_many(all).await.unwrap();
+        let (mut first, mut second) = (large(), large());
+        assert!((&mut first).now_or_never().is_none());
+        assert!((&mut second).now_or_never().is_none());
+        drop(busy);
+        assert!((&mut second).now_or_never().is_none());
+        drop(first);
+        let answer = tokio::time::timeout(2 * REQUEST_TIMEOUT, second).await;
+        answer.expect("the second commit is sent").unwrap();
+    }
+}

@@ -36,14 +36,13 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use super::{Identity, KeyPair, Stream};
 use crate::{Error, Result, Secret, mutex::Mutex};
 
-/// A certificate with its key, and that of the authority which signed it. Copies are renewed together, and know of the same
-/// admissions.
+/// A certificate with its key and the authority's certificate. Clones share renewals and the list of admitted hosts.
 #[derive(Clone)]
 pub struct Certificate(Arc<Inner>);
 
 struct Inner {
     pem: Secret,
-    shown: Arc<Shown>,
+    shown: Arc<CurrentKey>,
     identity: Identity,
     authority: Fingerprint,
     client: Arc<ClientConfig>,
@@ -77,17 +76,17 @@ impl fmt::Debug for Certificate {
     }
 }
 
-/// What others are shown in new connections.
+/// The certificate for new connections; a renewal replaces it.
 #[derive(Debug)]
-struct Shown(Mutex<Arc<CertifiedKey>>);
+struct CurrentKey(Mutex<Arc<CertifiedKey>>);
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CurrentKey {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0.lock()))
     }
 }
 
-impl ResolvesClientCert for Shown {
+impl ResolvesClientCert for CurrentKey {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0.lock()))
     }
@@ -116,12 +115,12 @@ impl Certificate {
         let identity = identity(own).ok_or_else(|| invalid("it names nobody"))?;
         let fingerprint = Fingerprint::of(authority);
         let certified = CertifiedKey::from_der(chain.clone(), key, &provider()).map_err(invalid)?;
-        let shown = Arc::new(Shown(Mutex::new(Arc::new(certified))));
+        let shown = Arc::new(CurrentKey(Mutex::new(Arc::new(certified))));
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone()).map_err(invalid)?;
         let roots = Arc::new(roots);
         let admitted = Arc::default();
-        let servers = OfCell {
+        let servers = CellVerifier {
             authority: fingerprint,
             admitted: Arc::clone(&admitted),
             host: None,
@@ -132,9 +131,9 @@ impl Certificate {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(servers))
             .with_client_cert_resolver(Arc::clone(&shown) as _);
-        // A server that is known from before would not show its certificate again.
+        // A resumed session would skip the check of the server's certificate.
         client.resumption = Resumption::disabled();
-        // Whoever joins the cell has no certificate yet.
+        // A joining host has no certificate yet.
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider())
             .allow_unauthenticated()
             .build()
@@ -155,13 +154,14 @@ impl Certificate {
         })))
     }
 
-    /// What [`from_pem`](Self::from_pem) reads.
+    /// The key and both certificates, for [`from_pem`](Self::from_pem).
     #[must_use]
     pub fn to_pem(&self) -> Secret {
         self.0.pem.clone()
     }
 
-    /// What it was first [signed](super::Authority::sign) as: all of it but the key, for others to [read](super::Authority::read).
+    /// The certificates without the key, as they were first [signed](super::Authority::sign), for
+    /// [`Authority::read`](super::Authority::read).
     #[must_use]
     pub fn signed(&self) -> &str {
         let pem = self.0.pem.expose();
@@ -169,7 +169,8 @@ impl Certificate {
         &pem[begin.unwrap_or(pem.len())..]
     }
 
-    /// Shows others from now on what [`Authority::sign`](super::Authority::sign) has given for the same key.
+    /// Uses a new certificate for the same key, from [`Authority::sign`](super::Authority::sign), in all new
+    /// connections.
     ///
     /// # Errors
     ///
@@ -184,20 +185,20 @@ impl Certificate {
         Ok(())
     }
 
-    /// Whom it names.
+    /// The identity in the certificate.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.0.identity
     }
 
-    /// By what those without a certificate know the authority that signed this one.
+    /// The fingerprint of the authority that signed this certificate.
     #[must_use]
     pub fn authority(&self) -> Fingerprint {
         self.0.authority
     }
 
-    /// The hosts in the cell, each with the number of its admission. From now on others, and what runs on them, are refused, also
-    /// on connections that they have.
+    /// Sets the hosts of the cell, each with the number of its admission. From now on, certificates of other hosts are
+    /// refused, also on open connections.
     pub fn admit(&self, hosts: HashMap<String, u64>) {
         *self.0.admitted.0.lock() = Some(hosts);
     }
@@ -215,7 +216,7 @@ impl Certificate {
         };
         let admitted = Arc::clone(&self.0.admitted);
         admitted.check(&caller)?;
-        let stream = Checked {
+        let stream = AdmittedStream {
             stream,
             other: caller.clone(),
             admitted,
@@ -223,7 +224,7 @@ impl Certificate {
         Ok((Box::new(stream), Some(caller)))
     }
 
-    /// Begins a conversation with a program of this role, and tells on which host it is.
+    /// Connects to a server of this role, and returns its identity.
     #[cfg(feature = "raft")]
     pub(super) async fn connect(
         &self,
@@ -245,7 +246,7 @@ impl Certificate {
     pub(crate) fn client(&self, host: Option<&str>) -> ClientConfig {
         let mut client = ClientConfig::clone(&self.0.client);
         if let Some(host) = host {
-            let servers = OfCell {
+            let servers = CellVerifier {
                 authority: self.0.authority,
                 admitted: Arc::clone(&self.0.admitted),
                 host: Some(host.to_owned()),
@@ -258,13 +259,13 @@ impl Certificate {
 }
 
 /// A connection that breaks when the other side's host is removed from the cell.
-struct Checked {
+struct AdmittedStream {
     stream: TlsStream<TcpStream>,
     other: Identity,
     admitted: Arc<Admitted>,
 }
 
-impl AsyncRead for Checked {
+impl AsyncRead for AdmittedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -275,7 +276,7 @@ impl AsyncRead for Checked {
     }
 }
 
-impl AsyncWrite for Checked {
+impl AsyncWrite for AdmittedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -313,14 +314,14 @@ impl Fingerprint {
         Self(Sha256::digest(certificate).into())
     }
 
-    /// TLS with whoever shows a certificate of this authority, or only with those on `host`, and without one of one's own.
+    /// TLS without a client certificate, with any server of this authority or only with those on `host`.
     #[cfg(feature = "http")]
     pub(crate) fn client(self, host: Option<&str>) -> ClientConfig {
         let mut client = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
             .expect(HAS_TLS13)
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(OfCell {
+            .with_custom_certificate_verifier(Arc::new(CellVerifier {
                 authority: self,
                 admitted: Arc::default(),
                 host: host.map(str::to_owned),
@@ -361,14 +362,14 @@ impl FromStr for Fingerprint {
 
 /// Trusts servers that show a certificate of this authority and the authority's own, as long as their hosts are in the cell.
 #[derive(Debug)]
-struct OfCell {
+struct CellVerifier {
     authority: Fingerprint,
     admitted: Arc<Admitted>,
     /// Only those on this host.
     host: Option<String>,
 }
 
-impl ServerCertVerifier for OfCell {
+impl ServerCertVerifier for CellVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -436,7 +437,7 @@ impl ServerCertVerifier for OfCell {
     }
 }
 
-/// Whom a certificate names. The authority has checked it.
+/// The identity in a certificate. This does not verify the certificate.
 pub(super) fn identity(certificate: &CertificateDer<'_>) -> Option<Identity> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     let mut names = certificate.valid_dns_names();
@@ -471,5 +472,5 @@ fn invalid(error: impl fmt::Display) -> Error {
 #[cfg(feature = "http")]
 const HAS_TLS13: &str = "the provider has TLS 1.3";
 
-/// How long greeting may take.
+/// The timeout of a TLS handshake.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -39,11 +39,11 @@ use crate::{
 /// The largest transaction that is accepted, as JSON.
 pub const MAX_COMMIT_BYTES: usize = 32 * 1024 * 1024;
 
-/// A watch says that it lives this often; [`RemoteBackend`](crate::backend::RemoteBackend) gives up on one that does
-/// not.
+/// The interval of a watch's keep-alive lines. [`RemoteBackend`](crate::backend::RemoteBackend) reconnects when they
+/// stop.
 pub(crate) const WATCH_KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// The store's routes, `/kv/…`, over `backend`. Those who present a key get all there is.
+/// The store's routes, `/kv/…`, over `backend`. A caller with a key may use the whole store.
 pub fn kv_router(backend: Arc<dyn Backend>) -> Routes {
     let routes = Routes::default()
         .on(Right::Store, Method::GET, "/kv/get", get_entry)
@@ -95,19 +95,16 @@ struct ListQuery {
 
 async fn get_entry(
     Store(store): Store,
-    Asked(Query(KeyQuery { key })): Asked<KeyQuery>,
+    Params(Query(KeyQuery { key })): Params<KeyQuery>,
 ) -> Answer<Json<Option<Entry>>> {
     Ok(Json(store.get(&key).await?))
 }
 
-async fn list(Store(store): Store, query: Asked<ListQuery>) -> Answer<Json<Page>> {
-    let Asked(Query(query)) = query;
+async fn list(Store(store): Store, query: Params<ListQuery>) -> Answer<Json<Page>> {
+    let Params(Query(query)) = query;
     let options = ListOptions {
         after: query.after,
-        limit: query
-            .limit
-            .unwrap_or(ListOptions::MAX_LIMIT)
-            .clamp(1, ListOptions::MAX_LIMIT),
+        limit: query.limit.unwrap_or(ListOptions::MAX_LIMIT),
     };
     Ok(Json(store.list(&query.prefix, options).await?))
 }
@@ -156,7 +153,7 @@ struct WatchQuery {
 
 async fn watch(
     Store(store): Store,
-    Asked(Query(WatchQuery { prefix, after })): Asked<WatchQuery>,
+    Params(Query(WatchQuery { prefix, after })): Params<WatchQuery>,
 ) -> Response {
     let lines = store.watch_pages(&prefix, after);
     let lines = lines.map(|event| event.map_err(Failure::from));
@@ -170,9 +167,9 @@ async fn limits(Store(store): Store) -> Json<Limits> {
 type Answer<T> = Result<T, Failure>;
 
 /// A query whose errors have our envelope.
-struct Asked<T>(Query<T>);
+struct Params<T>(Query<T>);
 
-impl<T: serde::de::DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Asked<T> {
+impl<T: serde::de::DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {

@@ -12,7 +12,7 @@ use super::{Core, MAX_BATCH_BYTES, MAX_FORWARDED_BYTES};
 use crate::{
     Error,
     backend::raft::{
-        machine::Machine,
+        machine::{self, Machine},
         member::{MAX_VOTERS, MemberChange, MemberId},
         wire::{Batch, Frame, Refused, Request},
     },
@@ -21,7 +21,7 @@ use crate::{
 /// May this change be made now?
 enum Verdict {
     Do(ConfChangeV2),
-    /// It has the wished effect already.
+    /// The membership is already as requested.
     Done,
     /// Not yet; it is to be tried again.
     Later,
@@ -70,14 +70,14 @@ impl Core {
         self.forwarded.extend(requests);
     }
 
-    /// This member does not lead any more, and never logged these.
+    /// Refuses the forwarded requests that this member did not log before it lost the leadership.
     pub(super) fn refuse_forwarded(&mut self) {
         self.forwarded_bytes = 0;
         let requests = std::mem::take(&mut self.forwarded);
         self.refuse(requests, "");
     }
 
-    /// Tells the origins that these requests were not logged; with a reason, that they never will be.
+    /// Tells the origins that these requests were not logged. An empty `why` invites a retry; any other is final.
     fn refuse(&mut self, requests: Vec<Request>, why: &str) {
         let mut by_origin: Vec<(u64, Refused)> = Vec::new();
         for request in requests {
@@ -190,7 +190,7 @@ impl Core {
                     }
                     lost = Some((ConfChangeType::RemoveNode, *before));
                 }
-                // Who has moved keeps its vote.
+                // A voter that has moved stays a voter.
                 let kind = match membership.is_voter(peer.id) {
                     true => ConfChangeType::AddNode,
                     false => ConfChangeType::AddLearnerNode,
@@ -270,7 +270,7 @@ impl Core {
         )))
     }
 
-    /// Would this learner, as a voter, be of use at once?
+    /// Whether this learner is close enough to the end of the log to vote.
     fn is_caught_up(&self, id: MemberId) -> bool {
         let last = self.node.raft.raft_log.last_index();
         // It has acknowledged nothing before it has its first snapshot.
@@ -311,9 +311,7 @@ const MAX_LAG: u64 = 1000;
 
 impl MemberChange {
     pub(super) fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self)
-            .expect("plain values in memory can always be encoded")
-            .into()
+        machine::encode(self).into()
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Error> {

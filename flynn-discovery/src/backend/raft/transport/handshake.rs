@@ -1,4 +1,4 @@
-//! How two members convince each other that they belong together.
+//! The handshake in which two members authenticate each other.
 //!
 //! ```text
 //!   connector                                        listener
@@ -12,8 +12,8 @@
 //!       │◀───────────────────────────────────────────────┤
 //! ```
 //!
-//! The token itself never travels. Frames behind the handshake are as private as the stream they are on. Members with
-//! certificates have no token: TLS, on which they do the same, has told each who the other is.
+//! The token itself is never sent. The handshake does not encrypt the frames that follow. Members with certificates run
+//! it over TLS with an empty token: TLS has authenticated them already.
 
 use std::{
     collections::HashMap,
@@ -42,12 +42,12 @@ pub(super) enum Purpose {
     Snapshot,
 }
 
-/// What both sides of a handshake know.
+/// This member's side of all handshakes.
 #[derive(Debug)]
 pub(super) struct Greeter {
     pub(super) local: Local,
     pub(super) credentials: Credentials,
-    /// The run of each member that is connected, or was last.
+    /// The connected process of each member.
     living: Mutex<HashMap<MemberId, Living>>,
     /// The id of the cluster whose data this member has; zero for none.
     cluster: AtomicU64,
@@ -63,7 +63,7 @@ struct Living {
     connections: usize,
 }
 
-/// How a listener that can be trusted received this member.
+/// The verdict of an authenticated listener.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Welcome {
     Accepted,
@@ -184,17 +184,17 @@ impl Greeter {
         if !challenge.why.is_empty() {
             return Err(denied(challenge.why));
         }
-        let both = Both {
+        let transcript = Transcript {
             hello: &hello,
             nonce: &challenge.nonce,
             incarnation: challenge.incarnation,
         };
-        if !self.verify("listener", &both, &challenge.proof) {
-            // It learns that it was not believed, and nothing of the token.
+        if !self.verify("listener", &transcript, &challenge.proof) {
+            // An empty proof tells the listener of the refusal and reveals nothing of the token.
             let _ = write(stream, &Proof::default()).await;
             return Err(denied(other_token(to)));
         }
-        let proof = self.prove("connector", &both);
+        let proof = self.prove("connector", &transcript);
         write(stream, &Proof { proof }).await?;
         let verdict: Verdict = read(stream).await?;
         if verdict.why.is_empty() {
@@ -206,7 +206,7 @@ impl Greeter {
         }
     }
 
-    /// Greets whoever opened this stream, and has shown this certificate.
+    /// Runs the listener's side of the handshake. `caller` is from the peer's certificate.
     ///
     /// # Errors
     ///
@@ -227,7 +227,7 @@ impl Greeter {
             return Err(denied(why));
         }
         let incarnation = self.local.incarnation;
-        let both = Both {
+        let transcript = Transcript {
             hello: &hello,
             nonce: &nonce,
             incarnation,
@@ -235,13 +235,13 @@ impl Greeter {
         let challenge = Challenge {
             why: String::new(),
             incarnation,
-            proof: self.prove("listener", &both),
+            proof: self.prove("listener", &transcript),
             nonce: nonce.clone(),
         };
         write(stream, &challenge).await?;
         let proof: Proof = read(stream).await?;
         let peer = MemberId::new(hello.from)?;
-        let is_believed = self.verify("connector", &both, &proof.proof);
+        let is_believed = self.verify("connector", &transcript, &proof.proof);
         let is_removed = is_believed && self.removed.lock().contains(&peer);
         let why = if !is_believed {
             Some(other_token(peer))
@@ -273,8 +273,8 @@ impl Greeter {
         })
     }
 
-    /// Something was heard of this run of the member. `false` when another run of it has been heard since, or it was
-    /// removed: the connection is to end, and what it is told when it connects again says why.
+    /// Notes a sign of life. `false` if another process of this member has connected since, or if the member was
+    /// removed: close the connection, and the next handshake tells the peer why.
     pub(super) fn hears(&self, greeted: &Greeted) -> bool {
         if self.removed.lock().contains(&greeted.peer) {
             return false;
@@ -361,32 +361,32 @@ impl Greeter {
         None
     }
 
-    fn prove(&self, side: &str, both: &Both<'_>) -> Bytes {
-        Bytes::copy_from_slice(&self.mac(side, both).finalize().into_bytes())
+    fn prove(&self, side: &str, transcript: &Transcript<'_>) -> Bytes {
+        Bytes::copy_from_slice(&self.mac(side, transcript).finalize().into_bytes())
     }
 
-    fn verify(&self, side: &str, both: &Both<'_>, proof: &[u8]) -> bool {
+    fn verify(&self, side: &str, transcript: &Transcript<'_>, proof: &[u8]) -> bool {
         // Compares in constant time.
-        self.mac(side, both).verify_slice(proof).is_ok()
+        self.mac(side, transcript).verify_slice(proof).is_ok()
     }
 
-    fn mac(&self, side: &str, both: &Both<'_>) -> Hmac<Sha256> {
+    fn mac(&self, side: &str, transcript: &Transcript<'_>) -> Hmac<Sha256> {
         let mut mac =
             <Hmac<Sha256> as KeyInit>::new_from_slice(self.credentials.shared_secret().as_bytes())
                 .expect("a key of any length will do");
         // The hello is self-delimiting with its length before it, so no two handshakes give the same bytes.
-        let hello = both.hello.encode_to_vec();
-        for part in [side.as_bytes(), &hello, both.nonce] {
+        let hello = transcript.hello.encode_to_vec();
+        for part in [side.as_bytes(), &hello, transcript.nonce] {
             mac.update(&(part.len() as u64).to_be_bytes());
             mac.update(part);
         }
-        mac.update(&both.incarnation.to_be_bytes());
+        mac.update(&transcript.incarnation.to_be_bytes());
         mac
     }
 }
 
-/// What both sides said, which both prove to have heard.
-struct Both<'a> {
+/// The messages that both proofs cover.
+struct Transcript<'a> {
     hello: &'a Hello,
     nonce: &'a [u8],
     incarnation: u64,
@@ -400,7 +400,9 @@ fn other_token(peer: MemberId) -> String {
 }
 
 fn twins(peer: MemberId) -> String {
-    format!("two members have the id {peer}: give one of the two hosts another name")
+    format!(
+        "two members have the id {peer}: one runs on a copy of the other's directory; stop it and remove that copy"
+    )
 }
 
 fn denied(why: String) -> Error {
@@ -446,7 +448,7 @@ fn lost(error: impl std::fmt::Display) -> Error {
 /// Of this protocol; both sides must have the same.
 const VERSION: u32 = 2;
 
-/// How long each side waits for the other's next word.
+/// How long each side waits for the next message.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The most bytes of one part of a greeting.

@@ -32,11 +32,11 @@ use crate::{
         wire::Frame,
     },
     credentials::Stream,
-    strangers::Strangers,
+    handshakes::Handshakes,
 };
 
-/// Members over TCP. With a certificate, what they say is encrypted, and each is the host that the certificate names. With a
-/// secret, each proves to the other that it has it too.
+/// A transport over TCP. With a certificate, connections are encrypted and each member must be on the host that its
+/// certificate names. With a secret, members prove to each other that they have it.
 #[derive(Debug)]
 pub struct TcpTransport {
     /// Taken when the transport starts.
@@ -176,21 +176,21 @@ impl Drop for TcpTransport {
 
 /// Accepts connections until it is dropped, and its connections with it.
 async fn listen(listener: TcpListener, greeter: Arc<Greeter>, inbox: Inbox) {
-    let mut strangers = Strangers::new(MAX_STRANGERS);
+    let mut handshakes = Handshakes::new(MAX_STRANGERS);
     let mut members = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, addr)) => {
                     let greeter = Arc::clone(&greeter);
-                    strangers.greet(async move { (addr, greet(stream, &greeter).await) });
+                    handshakes.spawn(async move { (addr, greet(stream, &greeter).await) });
                 }
                 Err(error) => {
                     tracing::warn!(%error, "accept failed");
                     sleep(ACCEPT_PAUSE).await;
                 }
             },
-            Some(greeting) = strangers.next() => match greeting {
+            Some(greeting) = handshakes.next() => match greeting {
                 (addr, Ok((_, greeted))) if members.len() >= MAX_CONNECTIONS => {
                     tracing::warn!(%addr, "too many connections; refused");
                     greeter.lost(&greeted);
@@ -215,7 +215,7 @@ async fn listen(listener: TcpListener, greeter: Arc<Greeter>, inbox: Inbox) {
     }
 }
 
-/// Learns who opened this connection.
+/// Authenticates the peer that opened this connection.
 async fn greet(stream: TcpStream, greeter: &Greeter) -> Result<(Box<dyn Stream>, Greeted)> {
     prepare(&stream).map_err(|e| protocol(&e))?;
     let accepted = greeter.credentials.accept(stream).await;
@@ -224,7 +224,7 @@ async fn greet(stream: TcpStream, greeter: &Greeter) -> Result<(Box<dyn Stream>,
     Ok((stream, greeted))
 }
 
-/// Takes in what one peer says, until it stops.
+/// Receives from one peer until the connection ends.
 async fn serve(
     stream: Box<dyn Stream>,
     greeted: &Greeted,
@@ -290,7 +290,7 @@ struct Link {
 
 impl Link {
     async fn run(self, mut frames: mpsc::Receiver<Bytes>) {
-        let mut backoff = self.backoff();
+        let mut backoff = Backoff::new(RECONNECT_MIN, RECONNECT_MAX);
         let mut last_error = String::new();
         loop {
             let (peer, addr) = (self.peer, &self.addr);
@@ -307,7 +307,7 @@ impl Link {
                     tracing::debug!(%peer, %addr, "connected");
                     self.inbox.refused(peer, None);
                     last_error.clear();
-                    backoff = self.backoff();
+                    backoff.reset();
                     let (input, output) = tokio::io::split(stream);
                     tokio::select! {
                         is_over = send(output, &mut frames) => if is_over { return },
@@ -331,7 +331,7 @@ impl Link {
                     }
                 }
             }
-            // What waits is stale by the next connection; the consensus core sends it anew.
+            // Drop the queued frames: they will be stale, and raft-rs sends them again.
             loop {
                 match frames.try_recv() {
                     Ok(_) => {}
@@ -339,17 +339,12 @@ impl Link {
                     Err(mpsc::error::TryRecvError::Disconnected) => return,
                 }
             }
-            let pause = backoff.next().unwrap_or(RECONNECT_MAX);
             tokio::select! {
-                () = sleep(pause) => {}
+                () = backoff.wait() => {}
                 () = self.greeter.accepted() => {}
                 () = frames_closed(&mut frames) => return,
             }
         }
-    }
-
-    fn backoff(&self) -> Backoff {
-        Backoff::new(RECONNECT_MIN, RECONNECT_MAX)
     }
 }
 
@@ -389,7 +384,7 @@ async fn connect(
 }
 
 fn prepare(stream: &TcpStream) -> std::io::Result<()> {
-    // The system would try ever more rarely to reach a machine that vanished, and be late when it is back.
+    // Without this, the kernel retransmits ever more rarely to a dead machine, and is late when it is back.
     #[cfg(target_os = "linux")]
     rustix::net::sockopt::set_tcp_user_timeout(stream, UNACKNOWLEDGED_MS)?;
     stream.set_nodelay(true)
@@ -412,7 +407,12 @@ async fn send<W: AsyncWrite + Unpin + Send>(
             buffer.put_u32(u32::try_from(frame.len()).unwrap_or(u32::MAX));
             buffer.put_slice(&frame);
         }
-        match timeout(STALL, output.write_all_buf(&mut buffer)).await {
+        let write = async {
+            output.write_all_buf(&mut buffer).await?;
+            // TLS keeps the end of a large write until it is flushed.
+            output.flush().await
+        };
+        match timeout(STALL, write).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) | Err(_) => return false,
         }

@@ -15,7 +15,10 @@ use flynn_sched::{Job, JobId, JobStatus};
 
 pub(crate) use event::{Command, Event, Failure, FailureKind, Now, Options, Survivor};
 
-use self::job::{JobState, Stage};
+use self::{
+    event::Context,
+    job::{JobState, Stage},
+};
 use crate::{journal::Record, runtime::ContainerState};
 
 /// The jobs of a host.
@@ -51,86 +54,67 @@ impl Supervisor {
 
     /// Takes one fact; returns what must be done about it, in order.
     pub(crate) fn handle(&mut self, now: Now, event: Event) -> Vec<Command> {
-        let mut out = Vec::new();
+        let mut commands = Vec::new();
+        let out = &mut commands;
         match event {
-            Event::Recovered(survivors) => self.recover(survivors, now, &mut out),
-            Event::Assigned(jobs) => self.assign(jobs, now, &mut out),
-            Event::Attached(id) => self.update(&id, None, now, &mut out, |job, _, out| {
-                job.attached(out);
-            }),
-            Event::StopRequested(id) => self.stop(&id, now, &mut out),
+            Event::Recovered(survivors) => self.recover(survivors, now, out),
+            Event::Assigned(jobs) => self.assign(jobs, now, out),
+            Event::StopRequested(id) => self.stop(&id, now, out),
             Event::StopAll => {
                 self.is_closing = true;
                 for id in self.ids() {
-                    self.stop(&id, now, &mut out);
+                    self.stop(&id, now, out);
                 }
             }
             Event::Woken => {
                 for id in self.ids() {
                     let mut is_queued = false;
-                    self.update(&id, None, now, &mut out, |job, options, out| {
-                        is_queued = job.woken(now, options, out);
-                    });
+                    self.update(&id, None, now, out, |job, cx| is_queued = job.woken(cx));
                     if is_queued {
                         self.queue.push_back(id);
                     }
                 }
             }
+            Event::Attached(id) => self.update(&id, None, now, out, JobState::attached),
             Event::Prepared(id, run, endpoint) => {
-                self.update(&id, Some(run), now, &mut out, |job, _, out| {
-                    job.prepared(endpoint, out);
+                self.update(&id, Some(run), now, out, |job, cx| {
+                    job.prepared(endpoint, cx)
                 });
             }
-            Event::Created(id, run) => {
-                self.update(&id, Some(run), now, &mut out, |job, options, out| {
-                    job.created(now, options, out);
-                });
-            }
+            Event::Created(id, run) => self.update(&id, Some(run), now, out, JobState::created),
             Event::Started(id, run, started) => {
-                self.update(&id, Some(run), now, &mut out, |job, options, out| {
-                    job.started(started, now, options, out);
-                });
+                self.update(&id, Some(run), now, out, |job, cx| job.started(started, cx));
             }
             Event::Failed(id, run, failure) => {
-                self.update(&id, Some(run), now, &mut out, |job, options, out| {
-                    job.failed(&failure, now, options, out);
-                });
+                self.update(&id, Some(run), now, out, |job, cx| job.failed(&failure, cx));
             }
             Event::Healthy(id, run, port) => {
-                self.update(&id, Some(run), now, &mut out, |job, _, out| {
-                    job.healthy(port, now, out);
-                });
+                self.update(&id, Some(run), now, out, |job, cx| job.healthy(port, cx));
             }
             Event::Unhealthy(id, run, port, why) => {
-                self.update(&id, Some(run), now, &mut out, |job, options, out| {
-                    job.unhealthy(port, &why, now, options, out);
+                self.update(&id, Some(run), now, out, |job, cx| {
+                    job.unhealthy(port, &why, cx)
                 });
             }
             Event::Exited(id, run, exit) => {
-                self.update(&id, Some(run), now, &mut out, |job, options, out| {
-                    job.exited(&exit, now, options, out);
-                });
+                self.update(&id, Some(run), now, out, |job, cx| job.exited(&exit, cx));
             }
             Event::Exceeded(id, started_at_ms, exceeded) => {
-                self.update(&id, None, now, &mut out, |job, _, out| {
+                self.update(&id, None, now, out, |job, cx| {
                     if job.status.started_at_ms == started_at_ms {
-                        job.exceeded(exceeded, now, out);
+                        job.exceeded(exceeded, cx);
                     }
                 });
             }
             Event::Deregistered(id, run) => {
-                self.update(&id, Some(run), now, &mut out, |job, options, _| {
-                    job.deregistered(now, options);
-                });
+                self.update(&id, Some(run), now, out, |job, cx| job.deregistered(cx));
             }
             Event::Deleted(id, run) => {
-                self.update(&id, Some(run), now, &mut out, |job, _, _| {
-                    job.deleted();
-                });
+                self.update(&id, Some(run), now, out, |job, _| job.deleted())
             }
         }
-        self.start_queued(now, &mut out);
-        out
+        self.start_queued(now, out);
+        commands
     }
 
     /// When [`Event::Woken`] is due.
@@ -162,7 +146,7 @@ impl Supervisor {
         run: Option<u32>,
         now: Now,
         out: &mut Vec<Command>,
-        react: impl FnOnce(&mut JobState, &Options, &mut Vec<Command>),
+        react: impl FnOnce(&mut JobState, &mut Context<'_>),
     ) {
         let Some(job) = self.jobs.get_mut(id) else {
             return;
@@ -172,8 +156,9 @@ impl Supervisor {
         }
         let before = job.status.clone();
         let had_ended = job.stage == Stage::Ended;
-        let mut commands = Vec::new();
-        react(job, &self.options, &mut commands);
+        let mut cx = Context::new(now, &self.options);
+        react(job, &mut cx);
+        let mut commands = cx.commands;
         if job.job.spec.disables_log {
             commands.retain(|command| !matches!(command, Command::Note(..)));
         }
@@ -241,8 +226,8 @@ impl Supervisor {
         out: &mut Vec<Command>,
     ) {
         let before = record.status.clone();
-        let mut commands = Vec::new();
-        let mut state = JobState::recover(record, container, now, &self.options, &mut commands);
+        let mut cx = Context::new(now, &self.options);
+        let mut state = JobState::recover(record, container, &mut cx);
         if state.status.phase != before.phase {
             state.status.since_ms = now.wall_ms;
         }
@@ -252,7 +237,7 @@ impl Supervisor {
         if let (false, Some(endpoint)) = (state.status.phase.is_final(), state.endpoint()) {
             out.push(Command::KeepEndpoint(Arc::clone(&state.job), endpoint));
         }
-        out.append(&mut commands);
+        out.append(&mut cx.commands);
         // Also if nothing changed: the last report may have been lost with the daemon.
         let id = state.job.id.clone();
         out.push(Command::Report(id.clone(), state.status.clone()));
@@ -327,11 +312,10 @@ impl Supervisor {
 
     fn stop(&mut self, id: &JobId, now: Now, out: &mut Vec<Command>) {
         self.queue.retain(|queued| queued != id);
-        self.update(id, None, now, out, |job, options, out| {
-            if job.is_stopping {
-                return;
+        self.update(id, None, now, out, |job, cx| {
+            if !job.is_stopping {
+                job.stop(cx);
             }
-            job.stop(now, options, out);
         });
     }
 
@@ -344,7 +328,7 @@ impl Supervisor {
             let Some(id) = self.queue.pop_front() else {
                 return;
             };
-            self.update(&id, None, now, out, |job, _, out| job.begin(out));
+            self.update(&id, None, now, out, JobState::begin);
             starting += 1;
         }
     }

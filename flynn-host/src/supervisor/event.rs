@@ -73,7 +73,25 @@ pub(crate) struct Now {
     pub(crate) wall_ms: u64,
 }
 
-/// What a host is told. Numbers are runs, see `JobState::run`.
+/// The inputs and the output of one job's reaction to an event.
+#[derive(Debug)]
+pub(crate) struct Context<'a> {
+    pub(crate) now: Now,
+    pub(crate) options: &'a Options,
+    pub(crate) commands: Vec<Command>,
+}
+
+impl<'a> Context<'a> {
+    pub(crate) fn new(now: Now, options: &'a Options) -> Self {
+        Self {
+            now,
+            options,
+            commands: Vec::new(),
+        }
+    }
+}
+
+/// A fact for the supervisor. Each `u32` is the number of a run, see `JobState::run`.
 #[derive(Debug, Clone)]
 pub(crate) enum Event {
     /// What was found at the start of the daemon. The first event, once.

@@ -23,7 +23,7 @@ use crate::{
     journal::Record,
     network::Endpoint,
     runtime::Started,
-    supervisor::event::{Command, Now, Options},
+    supervisor::event::{Command, Context},
 };
 
 /// A job and where it stands.
@@ -173,71 +173,67 @@ impl JobState {
     }
 
     /// Its turn to start has come.
-    pub(crate) fn begin(&mut self, out: &mut Vec<Command>) {
+    pub(crate) fn begin(&mut self, cx: &mut Context<'_>) {
         // A command that cannot be run has a status and no start. It counts too: deployments give up by this number.
         if self.status.started_at_ms.is_some() || self.status.exit_status.is_some() {
             self.status.restarts += 1;
         }
         self.run += 1;
         self.stage = Stage::Preparing;
-        out.push(Command::Prepare(Arc::clone(&self.job), self.run));
+        cx.commands
+            .push(Command::Prepare(Arc::clone(&self.job), self.run));
     }
 
-    pub(crate) fn prepared(&mut self, endpoint: Endpoint, out: &mut Vec<Command>) {
+    pub(crate) fn prepared(&mut self, endpoint: Endpoint, cx: &mut Context<'_>) {
         if self.stage != Stage::Preparing {
             return;
         }
         self.status.addr = Some(endpoint.addr);
         self.status.ports.clone_from(&endpoint.ports);
         if self.is_stopping {
-            self.clear_away(Then::End, out);
+            self.delete(Then::End, cx);
         } else {
             self.stage = Stage::Creating;
-            out.push(Command::Create(Arc::clone(&self.job), endpoint, self.run));
+            cx.commands
+                .push(Command::Create(Arc::clone(&self.job), endpoint, self.run));
         }
     }
 
-    pub(crate) fn created(&mut self, now: Now, options: &Options, out: &mut Vec<Command>) {
+    pub(crate) fn created(&mut self, cx: &mut Context<'_>) {
         if self.stage != Stage::Creating {
             return;
         }
         if self.is_stopping {
-            self.clear_away(Then::End, out);
+            self.delete(Then::End, cx);
         } else if self.job.spec.waits_for_attach {
             self.stage = Stage::Waiting {
-                until: now.at + options.attach_timeout,
+                until: cx.now.at + cx.options.attach_timeout,
             };
         } else {
             self.stage = Stage::Starting;
-            out.push(Command::Start(self.id(), self.run));
+            cx.commands.push(Command::Start(self.id(), self.run));
         }
     }
 
     /// A client has attached.
-    pub(crate) fn attached(&mut self, out: &mut Vec<Command>) {
+    pub(crate) fn attached(&mut self, cx: &mut Context<'_>) {
         if matches!(self.stage, Stage::Waiting { .. }) {
             self.stage = Stage::Starting;
-            out.push(Command::Start(self.id(), self.run));
+            cx.commands.push(Command::Start(self.id(), self.run));
         }
     }
 
-    pub(crate) fn started(
-        &mut self,
-        started: Started,
-        now: Now,
-        options: &Options,
-        out: &mut Vec<Command>,
-    ) {
+    pub(crate) fn started(&mut self, started: Started, cx: &mut Context<'_>) {
         if self.stage != Stage::Starting {
             return;
         }
-        self.enter_running(started, now, out);
+        self.enter_running(started, cx);
         if self.is_stopping {
-            self.stop(now, options, out);
+            self.stop(cx);
         }
     }
 
-    fn enter_running(&mut self, started: Started, now: Now, out: &mut Vec<Command>) {
+    fn enter_running(&mut self, started: Started, cx: &mut Context<'_>) {
         self.status.started_at_ms = Some(started.at_ms);
         let spec = &self.job.spec;
         let healthy: Vec<bool> = (0..spec.ports.len())
@@ -249,15 +245,16 @@ impl JobState {
         let is_healthy = healthy.iter().all(|h| *h);
         self.stage = Stage::Running(Running {
             healthy,
-            deadline: patience.map(|patience| now.at + patience),
+            deadline: patience.map(|patience| cx.now.at + patience),
             is_registered: false,
         });
-        out.push(Command::Watch(self.id(), self.run));
+        cx.commands.push(Command::Watch(self.id(), self.run));
         if let (Some(_), Some(endpoint)) = (patience, self.endpoint()) {
-            out.push(Command::Check(Arc::clone(&self.job), endpoint, self.run));
+            cx.commands
+                .push(Command::Check(Arc::clone(&self.job), endpoint, self.run));
         }
         if is_healthy {
-            self.up(out);
+            self.up(cx);
         }
     }
 
@@ -276,7 +273,7 @@ impl JobState {
         })
     }
 
-    fn up(&mut self, out: &mut Vec<Command>) {
+    fn up(&mut self, cx: &mut Context<'_>) {
         let endpoint = self.endpoint();
         let Stage::Running(running) = &mut self.stage else {
             return;
@@ -288,18 +285,13 @@ impl JobState {
         let has_service = self.job.spec.ports.iter().any(|p| p.service.is_some());
         if let Some(endpoint) = endpoint.filter(|_| has_service && !running.is_registered) {
             running.is_registered = true;
-            out.push(Command::Register(Arc::clone(&self.job), endpoint));
-        }
-    }
-
-    fn all_healthy(&mut self, now: Now, out: &mut Vec<Command>) {
-        for port in 0..self.job.spec.ports.len() {
-            self.healthy(port, now, out);
+            cx.commands
+                .push(Command::Register(Arc::clone(&self.job), endpoint));
         }
     }
 
     /// A port has passed its check.
-    pub(crate) fn healthy(&mut self, port: usize, _now: Now, out: &mut Vec<Command>) {
+    pub(crate) fn healthy(&mut self, port: usize, cx: &mut Context<'_>) {
         let Stage::Running(running) = &mut self.stage else {
             return;
         };
@@ -307,19 +299,12 @@ impl JobState {
             *healthy = true;
         }
         if running.healthy.iter().all(|h| *h) {
-            self.up(out);
+            self.up(cx);
         }
     }
 
     /// A port has failed its check, often enough to count.
-    pub(crate) fn unhealthy(
-        &mut self,
-        port: usize,
-        why: &str,
-        now: Now,
-        options: &Options,
-        out: &mut Vec<Command>,
-    ) {
+    pub(crate) fn unhealthy(&mut self, port: usize, why: &str, cx: &mut Context<'_>) {
         let kills = self.check(port).is_some_and(|check| check.kill_down);
         let number = self.status.ports.get(port).copied().unwrap_or(0);
         let Stage::Running(running) = &mut self.stage else {
@@ -335,17 +320,17 @@ impl JobState {
         let error = format!("port {number} stopped answering: {why}");
         self.status.error = Some(error.clone());
         if kills {
-            self.end(Some(error), now, options, out);
+            self.end(Some(error), cx);
         } else {
             running.is_registered = false;
             self.status.phase = Phase::Starting;
-            out.push(Command::Deregister(self.id(), self.run));
+            cx.commands.push(Command::Deregister(self.id(), self.run));
         }
     }
 
     /// Time has passed. Returns whether it waits for its turn to start now.
-    pub(crate) fn woken(&mut self, now: Now, options: &Options, out: &mut Vec<Command>) -> bool {
-        if self.deadline().is_none_or(|deadline| deadline > now.at) {
+    pub(crate) fn woken(&mut self, cx: &mut Context<'_>) -> bool {
+        if self.deadline().is_none_or(|deadline| deadline > cx.now.at) {
             return false;
         }
         match &self.stage {
@@ -354,10 +339,8 @@ impl JobState {
                 return true;
             }
             Stage::Waiting { .. } => {
-                let patience = seconds(options.attach_timeout);
-                self.status.error = Some(format!("no client attached within {patience}"));
-                self.set_final(Phase::Failed);
-                self.clear_away(Then::End, out);
+                let patience = seconds(cx.options.attach_timeout);
+                self.fail(format!("no client attached within {patience}"), cx);
             }
             Stage::Running(running) => {
                 let late = running.healthy.iter().position(|h| !h).unwrap_or(0);
@@ -375,7 +358,7 @@ impl JobState {
                 self.status.is_never_ready = true;
                 self.status.error = Some(error.clone());
                 if kills {
-                    self.end(Some(error), now, options, out);
+                    self.end(Some(error), cx);
                 } else if let Stage::Running(running) = &mut self.stage {
                     running.deadline = None;
                 }
@@ -383,19 +366,23 @@ impl JobState {
             Stage::Stopping(stopping) => match stopping.step {
                 Step::Draining { .. } => {
                     let why = stopping.why.clone();
-                    self.terminate(why, now, options, out);
+                    self.terminate(why, cx);
                 }
                 Step::Terminating { .. } => {
-                    let grace = self.job.spec.stop_grace.unwrap_or(options.stop_grace);
+                    let grace = self.job.spec.stop_grace.unwrap_or(cx.options.stop_grace);
                     let text = format!("did not stop within {}: killed", seconds(grace));
-                    out.push(Command::Note(self.id(), text));
-                    self.kill(now, out);
+                    self.note(text, cx);
+                    self.kill(cx);
                 }
-                Step::Killing { .. } => self.kill(now, out),
+                Step::Killing { .. } => self.kill(cx),
             },
             _ => {}
         }
         false
+    }
+
+    fn note(&self, text: String, cx: &mut Context<'_>) {
+        cx.commands.push(Command::Note(self.id(), text));
     }
 
     fn id(&self) -> JobId {

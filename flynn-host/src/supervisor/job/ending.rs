@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use flynn_sched::{Exceeded, Phase, spec::RestartPolicy};
 
-use super::{JobState, Stage, Step, Stopping, Then, seconds};
+use super::{JobState, Running, Stage, Step, Stopping, Then, seconds};
 use crate::{
     runtime::{ExitStatus, Signal},
-    supervisor::event::{Command, Failure, FailureKind, Now, Options},
+    supervisor::event::{Command, Context, Failure, FailureKind},
 };
 
 impl JobState {
     /// Told to stop, by whomever.
-    pub(crate) fn stop(&mut self, now: Now, options: &Options, out: &mut Vec<Command>) {
+    pub(crate) fn stop(&mut self, cx: &mut Context<'_>) {
         self.is_stopping = true;
         if !self.status.phase.is_final() {
             self.status.phase = Phase::Stopping;
@@ -26,9 +26,9 @@ impl JobState {
             }
             Stage::Waiting { .. } => {
                 self.set_final(Phase::Done);
-                self.clear_away(Then::End, out);
+                self.delete(Then::End, cx);
             }
-            Stage::Running(_) => self.end(None, now, options, out),
+            Stage::Running(_) => self.end(None, cx),
             Stage::Stopping(stopping) => {
                 stopping.why = None;
                 self.status.error = None;
@@ -41,48 +41,46 @@ impl JobState {
         }
     }
 
-    /// Ends a running job: out of discovery first, then a polite signal, then a deadly one.
-    pub(super) fn end(
-        &mut self,
-        why: Option<String>,
-        now: Now,
-        options: &Options,
-        out: &mut Vec<Command>,
-    ) {
+    /// Ends a running job: deregistration first, then SIGTERM, then SIGKILL.
+    pub(super) fn end(&mut self, why: Option<String>, cx: &mut Context<'_>) {
         let Stage::Running(running) = &self.stage else {
             return;
         };
-        if running.healthy.iter().len() > 0 {
-            out.push(Command::StopChecks(self.id(), self.run));
-        }
+        self.withdraw(running, cx);
         if let Some(why) = &why {
-            out.push(Command::Note(self.id(), format!("{why}; stopping it")));
+            self.note(format!("{why}; stopping it"), cx);
         }
         if running.is_registered {
-            out.push(Command::Deregister(self.id(), self.run));
             self.stage = Stage::Stopping(Stopping {
                 step: Step::Draining {
-                    until: now.at + options.leave_timeout,
+                    until: cx.now.at + cx.options.leave_timeout,
                 },
                 why,
             });
         } else {
-            self.terminate(why, now, options, out);
+            self.terminate(why, cx);
+        }
+    }
+
+    /// Stops the job's health checks and takes it out of discovery.
+    fn withdraw(&self, running: &Running, cx: &mut Context<'_>) {
+        if !running.healthy.is_empty() {
+            cx.commands.push(Command::StopChecks(self.id(), self.run));
+        }
+        if running.is_registered {
+            cx.commands.push(Command::Deregister(self.id(), self.run));
         }
     }
 
     /// Kills it at once for going over a limit: the time to end politely would be time to take more.
-    pub(crate) fn exceeded(&mut self, exceeded: Exceeded, now: Now, out: &mut Vec<Command>) {
+    pub(crate) fn exceeded(&mut self, exceeded: Exceeded, cx: &mut Context<'_>) {
         match &self.stage {
             Stage::Running(running) => {
-                if !running.healthy.is_empty() {
-                    out.push(Command::StopChecks(self.id(), self.run));
-                }
-                if running.is_registered {
-                    out.push(Command::Deregister(self.id(), self.run));
-                }
+                self.withdraw(running, cx);
                 self.stage = Stage::Stopping(Stopping {
-                    step: Step::Killing { again_at: now.at },
+                    step: Step::Killing {
+                        again_at: cx.now.at,
+                    },
                     why: Some(exceeded.to_string()),
                 });
                 self.status.exceeded = Some(Box::new(exceeded));
@@ -90,62 +88,47 @@ impl JobState {
             Stage::Stopping(_) => {}
             _ => return,
         }
-        self.kill(now, out);
+        self.kill(cx);
     }
 
-    pub(super) fn terminate(
-        &mut self,
-        why: Option<String>,
-        now: Now,
-        options: &Options,
-        out: &mut Vec<Command>,
-    ) {
-        let grace = self.job.spec.stop_grace.unwrap_or(options.stop_grace);
-        out.push(Command::Kill(self.id(), self.run, Signal::TERM));
+    pub(super) fn terminate(&mut self, why: Option<String>, cx: &mut Context<'_>) {
+        let grace = self.job.spec.stop_grace.unwrap_or(cx.options.stop_grace);
+        cx.commands
+            .push(Command::Kill(self.id(), self.run, Signal::TERM));
         self.stage = Stage::Stopping(Stopping {
             step: Step::Terminating {
-                kill_at: now.at + grace,
+                kill_at: cx.now.at + grace,
             },
             why,
         });
     }
 
     /// It is out of discovery: clients have this long to notice.
-    pub(crate) fn deregistered(&mut self, now: Now, options: &Options) {
+    pub(crate) fn deregistered(&mut self, cx: &Context<'_>) {
         if let Stage::Stopping(Stopping {
             step: Step::Draining { until },
             ..
         }) = &mut self.stage
         {
-            *until = (*until).min(now.at + options.drain_delay);
+            *until = (*until).min(cx.now.at + cx.options.drain_delay);
         }
     }
 
-    pub(super) fn kill(&mut self, now: Now, out: &mut Vec<Command>) {
-        out.push(Command::Kill(self.id(), self.run, Signal::KILL));
+    pub(super) fn kill(&mut self, cx: &mut Context<'_>) {
+        cx.commands
+            .push(Command::Kill(self.id(), self.run, Signal::KILL));
         if let Stage::Stopping(stopping) = &mut self.stage {
             stopping.step = Step::Killing {
-                again_at: now.at + KILL_AGAIN,
+                again_at: cx.now.at + KILL_AGAIN,
             };
         }
     }
 
     /// It has ended.
-    pub(crate) fn exited(
-        &mut self,
-        exit: &ExitStatus,
-        now: Now,
-        options: &Options,
-        out: &mut Vec<Command>,
-    ) {
+    pub(crate) fn exited(&mut self, exit: &ExitStatus, cx: &mut Context<'_>) {
         let why = match &self.stage {
             Stage::Running(running) => {
-                if !running.healthy.is_empty() {
-                    out.push(Command::StopChecks(self.id(), self.run));
-                }
-                if running.is_registered {
-                    out.push(Command::Deregister(self.id(), self.run));
-                }
+                self.withdraw(running, cx);
                 None
             }
             Stage::Stopping(stopping) => stopping.why.clone(),
@@ -157,7 +140,7 @@ impl JobState {
             .map_or(0, |started| exit.at_ms.saturating_sub(started));
         let ran = Duration::from_millis(ran_ms);
         self.status.exit_status = Some(exit.code);
-        if ran >= options.settled_after {
+        if ran >= cx.options.settled_after {
             self.failures = 0;
         }
         self.status.exceeded = match (&why, self.status.exceeded.take()) {
@@ -173,73 +156,54 @@ impl JobState {
             None => format!("{exit} after {}", seconds(ran)),
         };
         if self.is_stopping {
-            out.push(Command::Note(self.id(), "stopped".to_owned()));
+            self.note("stopped".to_owned(), cx);
             self.set_final(Phase::Done);
-            self.clear_away(Then::End, out);
+            self.delete(Then::End, cx);
             return;
         }
         if exit.is_lost && self.job.spec.restart == RestartPolicy::Never {
-            out.push(Command::Note(self.id(), how));
-            self.status.error = Some(exit.to_string());
-            self.set_final(Phase::Failed);
-            self.clear_away(Then::End, out);
+            self.note(how, cx);
+            self.fail(exit.to_string(), cx);
             return;
         }
         let error = why.unwrap_or_else(|| how.clone());
-        self.over(&error, &how, now, options, out);
+        self.end_run(&error, &how, cx);
     }
 
     /// Something failed on the way to running.
-    pub(crate) fn failed(
-        &mut self,
-        failure: &Failure,
-        now: Now,
-        options: &Options,
-        out: &mut Vec<Command>,
-    ) {
+    pub(crate) fn failed(&mut self, failure: &Failure, cx: &mut Context<'_>) {
         if !self.is_starting() {
             return;
         }
         if self.is_stopping {
             self.set_final(Phase::Done);
-            self.clear_away(Then::End, out);
+            self.delete(Then::End, cx);
             return;
         }
         let attempts = match (failure.kind, self.job.spec.restart) {
             (FailureKind::Command, _) => {
                 self.status.exit_status = Some(127);
-                u32::MAX
+                return self.end_run(&failure.error, &failure.error, cx);
             }
             (FailureKind::Transient, RestartPolicy::Always) => u32::MAX,
-            (FailureKind::Transient, _) => options.transient_attempts,
-            (FailureKind::Permanent, _) => options.permanent_attempts,
+            (FailureKind::Transient, _) => cx.options.transient_attempts,
+            (FailureKind::Permanent, _) => cx.options.permanent_attempts,
         };
-        if failure.kind == FailureKind::Command {
-            self.over(&failure.error, &failure.error, now, options, out);
-        } else if self.failures + 1 < attempts {
-            self.again(&failure.error, &failure.error, now, options, out);
+        if self.failures + 1 < attempts {
+            self.restart(&failure.error, &failure.error, cx);
         } else {
-            out.push(Command::Note(self.id(), failure.error.clone()));
-            self.status.error = Some(failure.error.clone());
-            self.set_final(Phase::Failed);
-            self.clear_away(Then::End, out);
+            self.note(failure.error.clone(), cx);
+            self.fail(failure.error.clone(), cx);
         }
     }
 
     /// The run is over by itself: again, or for good.
-    pub(super) fn over(
-        &mut self,
-        error: &str,
-        note: &str,
-        now: Now,
-        options: &Options,
-        out: &mut Vec<Command>,
-    ) {
+    fn end_run(&mut self, error: &str, note: &str, cx: &mut Context<'_>) {
         if self.job.spec.restart == RestartPolicy::Always {
-            self.again(error, note, now, options, out);
+            self.restart(error, note, cx);
             return;
         }
-        out.push(Command::Note(self.id(), note.to_owned()));
+        self.note(note.to_owned(), cx);
         if self.status.exit_status == Some(0) && error == note {
             self.status.error = None;
             self.set_final(Phase::Done);
@@ -247,30 +211,30 @@ impl JobState {
             self.status.error = Some(error.to_owned());
             self.set_final(Phase::Crashed);
         }
-        self.clear_away(Then::End, out);
+        self.delete(Then::End, cx);
     }
 
-    pub(super) fn again(
-        &mut self,
-        error: &str,
-        note: &str,
-        now: Now,
-        options: &Options,
-        out: &mut Vec<Command>,
-    ) {
+    fn restart(&mut self, error: &str, note: &str, cx: &mut Context<'_>) {
         self.failures = self.failures.saturating_add(1);
-        let delay = options.back_off(self.failures);
+        let delay = cx.options.back_off(self.failures);
         let text = format!("{note}; started again in {}", seconds(delay));
-        out.push(Command::Note(self.id(), text));
+        self.note(text, cx);
         self.status.error = Some(error.to_owned());
         self.status.phase = Phase::Restarting;
-        let until = now.at + delay;
-        self.clear_away(Then::BackOff { until }, out);
+        let until = cx.now.at + delay;
+        self.delete(Then::BackOff { until }, cx);
     }
 
-    pub(super) fn clear_away(&mut self, then: Then, out: &mut Vec<Command>) {
+    /// Gives the job up: the host could not run it.
+    pub(super) fn fail(&mut self, error: String, cx: &mut Context<'_>) {
+        self.status.error = Some(error);
+        self.set_final(Phase::Failed);
+        self.delete(Then::End, cx);
+    }
+
+    pub(super) fn delete(&mut self, then: Then, cx: &mut Context<'_>) {
         self.stage = Stage::Deleting(then);
-        out.push(Command::Delete(self.id(), self.run));
+        cx.commands.push(Command::Delete(self.id(), self.run));
     }
 
     /// Its container and files are gone.

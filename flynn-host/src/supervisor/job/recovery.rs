@@ -5,35 +5,30 @@ use std::sync::Arc;
 use flynn_sched::{Phase, spec::RestartPolicy};
 
 use super::{JobState, Running, Stage, Then};
-use crate::{
-    journal::Record,
-    runtime::ContainerState,
-    supervisor::event::{Command, Now, Options},
-};
+use crate::{journal::Record, runtime::ContainerState, supervisor::event::Context};
 
 impl JobState {
     /// Takes up a job of an earlier life of the daemon.
     pub(crate) fn recover(
         record: Record,
         container: Option<ContainerState>,
-        now: Now,
-        options: &Options,
-        out: &mut Vec<Command>,
+        cx: &mut Context<'_>,
     ) -> Self {
         let mut state = Self::new(Arc::new(record.job));
         let was_up = record.status.phase == Phase::Up;
         state.is_stopping = state.job.is_stopping || record.status.phase == Phase::Stopping;
         state.status = record.status;
         state.run = 1;
-        let id = state.job.id.clone();
         match container {
             Some(ContainerState::Running(started)) => {
-                state.enter_running(started, now, out);
+                state.enter_running(started, cx);
                 if was_up {
-                    state.all_healthy(now, out);
+                    for port in 0..state.job.spec.ports.len() {
+                        state.healthy(port, cx);
+                    }
                 }
                 if state.is_stopping || state.status.phase.is_final() {
-                    state.stop(now, options, out);
+                    state.stop(cx);
                 }
             }
             Some(ContainerState::Exited(exit)) if !state.status.phase.is_final() => {
@@ -42,7 +37,7 @@ impl JobState {
                     deadline: None,
                     is_registered: false,
                 });
-                state.exited(&exit, now, options, out);
+                state.exited(&exit, cx);
             }
             _ => {
                 let was_lost = state.status.started_at_ms.is_some()
@@ -62,10 +57,9 @@ impl JobState {
                         state.status.phase = Phase::Restarting;
                         state.status.error = Some(LOST.to_owned());
                     }
-                    Then::BackOff { until: now.at }
+                    Then::BackOff { until: cx.now.at }
                 };
-                state.stage = Stage::Deleting(then);
-                out.push(Command::Delete(id, state.run));
+                state.delete(then, cx);
             }
         }
         state

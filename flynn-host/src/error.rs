@@ -217,6 +217,15 @@ impl Error {
     }
 }
 
+/// Runs `work` on a thread that may block; [`Error::Closed`] if it does not finish.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .unwrap_or(Err(Error::Closed))
+}
+
 pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -32,7 +32,6 @@ pub use handle::{AttachRequest, AttachSession, HostHandle, JobView, Jobs};
 pub use meter::Meter;
 pub use world::{SecretEnv, SystemEnv};
 
-use self::shell::Order;
 use crate::{Error, Result, runtime::ContainerRuntime};
 
 /// A host at work: runs the jobs that the cell places on it.
@@ -40,7 +39,7 @@ use crate::{Error, Result, runtime::ContainerRuntime};
 /// Dropping it ends all of its tasks at once, as a crash would; its jobs go on.
 pub struct Host {
     handle: HostHandle,
-    orders: mpsc::Sender<Order>,
+    shutdown: mpsc::Sender<Shutdown>,
     shell: JoinHandle<()>,
     /// Why the host cannot go on, once it cannot.
     failure: watch::Receiver<Option<Arc<Error>>>,
@@ -118,7 +117,7 @@ impl Host {
 
     /// Ends the host.
     pub async fn shutdown(mut self, jobs: Shutdown) {
-        if self.orders.send(Order::Shutdown(jobs)).await.is_ok() {
+        if self.shutdown.send(jobs).await.is_ok() {
             let _ = (&mut self.shell).await;
         }
     }

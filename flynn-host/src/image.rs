@@ -32,6 +32,7 @@ pub use fetch::FileSource;
 #[cfg(feature = "http")]
 pub use http::HttpSource;
 pub use layers::JobImage;
+pub(crate) use layers::is_sha256;
 pub use store::ArtifactStore;
 pub use unpack::UnpackLimits;
 

@@ -30,6 +30,7 @@ use crate::{
     Error, Result,
     attach::Attached,
     log::{Cursor, LogTarget},
+    wall::wall_ms,
 };
 
 /// What runs jobs.
@@ -304,6 +305,28 @@ pub struct ExitStatus {
     pub at_ms: u64,
 }
 
+impl ExitStatus {
+    /// The status of a job that Flynn itself killed just now.
+    pub(crate) fn killed(why: &str) -> Self {
+        Self {
+            code: 128 + Signal::KILL.0,
+            signal: Some(Signal::KILL.0),
+            error: Some(why.to_owned()),
+            is_lost: false,
+            is_out_of_memory: false,
+            at_ms: wall_ms(),
+        }
+    }
+
+    /// The status of a job whose own status is unknown.
+    pub(crate) fn lost(why: &str) -> Self {
+        Self {
+            is_lost: true,
+            ..Self::killed(why)
+        }
+    }
+}
+
 impl fmt::Display for ExitStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.error, self.signal) {
@@ -424,4 +447,10 @@ impl Signal {
     pub fn number(self) -> i32 {
         self.0
     }
+}
+
+/// A process id as `rustix` takes it; `None` if no process can have it.
+#[cfg(feature = "process")]
+fn to_pid(id: u32) -> Option<rustix::process::Pid> {
+    rustix::process::Pid::from_raw(i32::try_from(id).ok()?)
 }

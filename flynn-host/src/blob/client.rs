@@ -76,8 +76,11 @@ impl HttpBlobStore {
         self
     }
 
-    fn headers(&self) -> HeaderMap {
+    fn headers(&self, version: Option<Version>) -> HeaderMap {
         let mut headers = HeaderMap::new();
+        if let Some(version) = version {
+            headers.insert(VERSION, HeaderValue::from(version.0));
+        }
         if self.is_local {
             headers.insert(SCOPE, HeaderValue::from_static("local"));
         }
@@ -110,14 +113,13 @@ impl BlobStore for HttpBlobStore {
         body: BlobStream,
         options: PutOptions,
     ) -> Result<BlobInfo> {
-        let mut headers = self.headers();
+        let mut headers = self.headers(options.version);
         let mut set = |name: HeaderName, value: Option<String>| {
             if let Some(value) = value.and_then(|v| HeaderValue::try_from(v).ok()) {
                 headers.insert(name, value);
             }
         };
         set(SHA256, options.sha256.map(|d| d.to_string()));
-        set(VERSION, options.version.map(|v| v.to_string()));
         set(LIMIT, options.limit.map(|l| l.to_string()));
         set(header::CONTENT_LENGTH, options.size.map(|s| s.to_string()));
         let body = Body::from_stream(body);
@@ -127,7 +129,7 @@ impl BlobStore for HttpBlobStore {
 
     async fn get(&self, name: &BlobName) -> Result<Blob> {
         let response = self
-            .send(Method::GET, name, self.headers(), Body::empty())
+            .send(Method::GET, name, self.headers(None), Body::empty())
             .await?;
         let info = info_of(name, response.headers())?;
         let lost = format!("read blob {name} from {}", self.client.endpoints());
@@ -144,25 +146,19 @@ impl BlobStore for HttpBlobStore {
 
     async fn head(&self, name: &BlobName) -> Result<BlobInfo> {
         let response = self
-            .send(Method::HEAD, name, self.headers(), Body::empty())
+            .send(Method::HEAD, name, self.headers(None), Body::empty())
             .await?;
         info_of(name, response.headers())
     }
 
     async fn renew(&self, name: &BlobName, version: Option<Version>) -> Result<BlobInfo> {
-        let mut headers = self.headers();
-        if let Some(version) = version {
-            headers.insert(VERSION, HeaderValue::from(version.0));
-        }
+        let headers = self.headers(version);
         let response = self.send(Method::POST, name, headers, Body::empty());
         info_of(name, response.await?.headers())
     }
 
     async fn delete(&self, name: &BlobName, options: DeleteOptions) -> Result<()> {
-        let mut headers = self.headers();
-        if let Some(version) = options.version {
-            headers.insert(VERSION, HeaderValue::from(version.0));
-        }
+        let headers = self.headers(options.version);
         self.send(Method::DELETE, name, headers, Body::empty())
             .await?;
         Ok(())
@@ -219,8 +215,7 @@ fn explain(error: ClientError, name: &BlobName) -> Error {
             StatusCode::FORBIDDEN => Error::Denied {
                 why: message.clone(),
             },
-            StatusCode::BAD_REQUEST => Error::invalid(format!("blob {name}"), message.clone()),
-            StatusCode::PAYLOAD_TOO_LARGE => {
+            StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE => {
                 Error::invalid(format!("blob {name}"), message.clone())
             }
             _ => Error::upstream(format!("blob {name}"), error),
@@ -235,26 +230,20 @@ fn explain(error: ClientError, name: &BlobName) -> Error {
 
 /// Passes `body` on and ends in an error unless it is what `info` says.
 pub(super) fn checked(body: BlobStream, info: &BlobInfo) -> BlobStream {
-    let state = (body, Sha256::new(), 0, info.clone(), false);
-    futures::stream::try_unfold(
-        state,
-        |(mut body, mut hasher, mut size, info, over)| async move {
-            if over {
-                return Ok(None);
-            }
-            if let Some(chunk) = body.next().await.transpose()? {
-                hasher.update(&chunk);
-                size += chunk.len() as u64;
-                return Ok(Some((chunk, (body, hasher, size, info, false))));
-            }
-            if size == info.size && Digest::finish(hasher.clone()) == info.sha256 {
-                return Ok(None);
-            }
-            Err(Error::Corrupt {
-                name: info.name,
-                why: format!("{size} bytes arrived that are not those sent"),
-            })
-        },
-    )
+    let state = (body, Sha256::new(), 0, info.clone());
+    futures::stream::try_unfold(state, |(mut body, mut hasher, mut size, info)| async move {
+        if let Some(chunk) = body.next().await.transpose()? {
+            hasher.update(&chunk);
+            size += chunk.len() as u64;
+            return Ok(Some((chunk, (body, hasher, size, info))));
+        }
+        if size == info.size && Digest::finish(hasher) == info.sha256 {
+            return Ok(None);
+        }
+        Err(Error::Corrupt {
+            name: info.name,
+            why: format!("{size} bytes arrived that are not those sent"),
+        })
+    })
     .boxed()
 }

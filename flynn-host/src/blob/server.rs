@@ -34,7 +34,7 @@ pub struct BlobServer {
     api: Arc<Api>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Api {
     /// What clients see.
     store: Arc<dyn BlobStore>,
@@ -65,14 +65,16 @@ impl BlobServer {
 
     /// What other replicas read and write: this one's own store, without passing anything on.
     #[must_use]
-    pub fn with_local(self, local: Arc<dyn BlobStore>) -> Self {
-        self.with(|api| api.local = local)
+    pub fn with_local(mut self, local: Arc<dyn BlobStore>) -> Self {
+        Arc::make_mut(&mut self.api).local = local;
+        self
     }
 
     /// Accepts capabilities signed with `key`.
     #[must_use]
-    pub fn with_capabilities(self, key: CapabilityKey) -> Self {
-        self.with(|api| api.capabilities = Some(key))
+    pub fn with_capabilities(mut self, key: CapabilityKey) -> Self {
+        Arc::make_mut(&mut self.api).capabilities = Some(key);
+        self
     }
 
     /// The routes, for [`flynn_discovery::http::serve`].
@@ -104,20 +106,6 @@ impl BlobServer {
             (method, format!("{}/{name}", HttpBlobStore::PATH), right)
         })
     }
-
-    fn with(mut self, change: impl FnOnce(&mut Api)) -> Self {
-        let old = &self.api;
-        let mut api = Api {
-            store: Arc::clone(&old.store),
-            local: Arc::clone(&old.local),
-            keys: old.keys.clone(),
-            capabilities: old.capabilities.clone(),
-            uploads: Arc::clone(&old.uploads),
-        };
-        change(&mut api);
-        self.api = Arc::new(api);
-        self
-    }
 }
 
 async fn handle(State(api): State<Arc<Api>>, request: Request) -> Response {
@@ -129,7 +117,7 @@ impl Api {
         let (head, body) = request.into_parts();
         let query = head.uri.query().unwrap_or_default();
         let path = head.uri.path().strip_prefix('/').unwrap_or_default();
-        let limit = self.permit(&head, path, query).await?;
+        let permit = self.permit(&head, path, query).await?;
         let store = if head.headers.contains_key(SCOPE) {
             &self.local
         } else {
@@ -145,49 +133,30 @@ impl Api {
         match head.method {
             Method::GET => {
                 let blob = store.get(&name).await?;
-                let mut response = Body::from_stream(blob.body).into_response();
-                describe(response.headers_mut(), &blob.info);
-                response
-                    .headers_mut()
-                    .insert(header::CONTENT_LENGTH, HeaderValue::from(blob.info.size));
-                Ok(response)
+                let length = [(header::CONTENT_LENGTH, blob.info.size)];
+                Ok((describe(&blob.info), length, Body::from_stream(blob.body)).into_response())
             }
             Method::HEAD => {
                 let info = store.head(&name).await?;
-                let mut response = ().into_response();
-                describe(response.headers_mut(), &info);
-                response
-                    .headers_mut()
-                    .insert(header::CONTENT_LENGTH, HeaderValue::from(info.size));
-                Ok(response)
+                Ok((describe(&info), [(header::CONTENT_LENGTH, info.size)]).into_response())
             }
             Method::PUT => {
-                let mut options = put_options(&head.headers, limit)?;
-                if let Some(digest) = limit.digest {
-                    options.sha256 = Some(digest);
-                }
+                let options = put_options(&head.headers, permit)?;
                 let body = body
                     .into_data_stream()
                     .map_err(|e| Error::upstream("the upload broke off", e))
                     .boxed();
                 let info = store.put(&name, body, options).await?;
-                let mut response = ().into_response();
-                describe(response.headers_mut(), &info);
-                Ok(response)
+                Ok(describe(&info).into_response())
             }
             Method::POST => {
                 let version = number(&head.headers, VERSION)?.map(Version);
                 let info = store.renew(&name, version).await?;
-                let mut response = ().into_response();
-                describe(response.headers_mut(), &info);
-                Ok(response)
+                Ok(describe(&info).into_response())
             }
             Method::DELETE => {
-                let mut options = DeleteOptions::default();
-                if let Some(version) = number(&head.headers, VERSION)? {
-                    options = options.with_version(Version(version));
-                }
-                store.delete(&name, options).await?;
+                let version = number(&head.headers, VERSION)?.map(Version);
+                store.delete(&name, DeleteOptions { version }).await?;
                 Ok(StatusCode::OK.into_response())
             }
             _ => Ok(StatusCode::METHOD_NOT_ALLOWED.into_response()),
@@ -263,9 +232,7 @@ impl Api {
             Err(denied("the URL was signed for something else"))
         }
     }
-}
 
-impl Api {
     /// Refuses the uploads of a capability that names no single blob once they have twice its limit in all. So one can be repeated.
     fn count_upload(
         &self,
@@ -313,17 +280,13 @@ struct Permit {
 
 fn put_options(headers: &HeaderMap, permit: Permit) -> Result<PutOptions> {
     let asked = number(headers, LIMIT)?.unwrap_or(MAX_BLOB_BYTES);
-    let mut options = PutOptions::new().with_limit(asked.min(permit.limit));
-    if let Some(sha256) = text(headers, SHA256) {
-        options = options.with_sha256(Digest::parse(sha256)?);
-    }
-    if let Some(version) = number(headers, VERSION)? {
-        options = options.with_version(Version(version));
-    }
-    if let Some(size) = number(headers, header::CONTENT_LENGTH)? {
-        options = options.with_size(size);
-    }
-    Ok(options)
+    let announced = text(headers, SHA256).map(Digest::parse).transpose()?;
+    Ok(PutOptions {
+        sha256: permit.digest.or(announced),
+        size: number(headers, header::CONTENT_LENGTH)?,
+        limit: Some(asked.min(permit.limit)),
+        version: number(headers, VERSION)?.map(Version),
+    })
 }
 
 /// `?dir=` answers a sorted list of names, as the original does; with `info=true` a [`Page`](super::Page).
@@ -361,7 +324,8 @@ async fn list(store: &dyn BlobStore, query: &str) -> Result<Response> {
     }
 }
 
-fn describe(headers: &mut HeaderMap, info: &BlobInfo) {
+fn describe(info: &BlobInfo) -> HeaderMap {
+    let mut headers = HeaderMap::new();
     let etag = format!("\"{}\"", info.sha256);
     if let Ok(etag) = HeaderValue::try_from(etag) {
         headers.insert(header::ETAG, etag);
@@ -372,6 +336,7 @@ fn describe(headers: &mut HeaderMap, info: &BlobInfo) {
         header::CONTENT_TYPE,
         HeaderValue::from_static("application/octet-stream"),
     );
+    headers
 }
 
 fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {

@@ -65,7 +65,6 @@ pub struct HostBuilder {
     path: String,
     system_env: Option<Arc<dyn SystemEnv>>,
     secret_env: Option<Arc<dyn SecretEnv>>,
-    prepare_timeout: Duration,
     options: Options,
 }
 
@@ -73,8 +72,6 @@ impl HostBuilder {
     /// The `PATH` of jobs, if nothing else is said.
     pub const DEFAULT_PATH: &'static str =
         "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-    /// How long fetching and unpacking a job's artifacts may take, if nothing else is said.
-    pub const DEFAULT_PREPARE_TIMEOUT: Duration = Duration::from_secs(300);
 
     pub(super) fn new(runtime: Arc<dyn ContainerRuntime>) -> Self {
         Self {
@@ -100,7 +97,6 @@ impl HostBuilder {
             path: Self::DEFAULT_PATH.to_owned(),
             system_env: None,
             secret_env: None,
-            prepare_timeout: Self::DEFAULT_PREPARE_TIMEOUT,
             options: Options::default(),
         }
     }
@@ -248,29 +244,9 @@ impl HostBuilder {
         self
     }
 
-    /// The delays between restarts of a job that keeps ending; default 0.1 s to 30 s.
-    pub fn with_back_off(mut self, first: Duration, max: Duration) -> Self {
-        self.options.first_back_off = first;
-        self.options.max_back_off = max;
-        self
-    }
-
-    /// How many jobs are started at once; default 4.
-    pub fn with_max_starts(mut self, starts: usize) -> Self {
-        self.options.max_starts = starts.max(1);
-        self
-    }
-
     /// How many jobs that are over are remembered, with their logs; default 100.
     pub fn with_past_jobs(mut self, jobs: usize) -> Self {
         self.options.past_jobs = jobs;
-        self
-    }
-
-    /// How long fetching and unpacking a job's artifacts may take; default
-    /// [`DEFAULT_PREPARE_TIMEOUT`](Self::DEFAULT_PREPARE_TIMEOUT).
-    pub fn with_prepare_timeout(mut self, timeout: Duration) -> Self {
-        self.prepare_timeout = timeout;
         self
     }
 
@@ -327,7 +303,6 @@ impl HostBuilder {
             path: self.path,
             system_env: self.system_env,
             secret_env: self.secret_env,
-            prepare_timeout: self.prepare_timeout,
             draining: Draining::open(&dir)?,
             shortage: watch::Sender::new(disk::shortage(&dir, None)),
             jobs_dir,
@@ -347,7 +322,7 @@ impl HostBuilder {
             ..flynn_sched::Host::new(id.clone(), self.capacity.unwrap_or_else(detect_capacity))
         };
         let (event_sender, events) = mpsc::channel(EVENTS);
-        let (orders, received_orders) = mpsc::channel(1);
+        let (shutdown, shutdown_requests) = mpsc::channel(1);
         let (jobs, watched_jobs) = watch::channel(Arc::default());
         let (failed, failure) = watch::channel(None);
         let (joined, is_joined) = watch::channel(false);
@@ -398,7 +373,7 @@ impl HostBuilder {
             reports,
             events,
             event_sender: event_sender.clone(),
-            orders: received_orders,
+            shutdown: shutdown_requests,
             jobs,
             notes,
             registrars: HashMap::new(),
@@ -409,7 +384,7 @@ impl HostBuilder {
         };
         Ok(Host {
             handle: HostHandle::new(world, event_sender, watched_jobs),
-            orders,
+            shutdown,
             shell: tokio::spawn(shell.run(survivors)),
             failure,
             is_joined,

@@ -20,7 +20,8 @@ use super::{Drain, world::World};
 use crate::{
     Error, Result,
     attach::{Attached, Channel, Frame, flags},
-    image::ArtifactReader,
+    error::blocking,
+    image::{ArtifactReader, is_sha256},
     log::{Cursor, LogLine, LogSink, LogStream, Tail, TailOptions},
     runtime::{AttachOptions, Attachment, Process, Signal, TerminalSize},
     supervisor::Event,
@@ -115,9 +116,7 @@ impl HostHandle {
     /// A dropped call may or may not have had its effect.
     pub async fn set_drain(&self, drain: Option<Drain>) -> Result<()> {
         let world = Arc::clone(&self.world);
-        tokio::task::spawn_blocking(move || world.draining.set(drain))
-            .await
-            .unwrap_or(Err(Error::Closed))
+        blocking(move || world.draining.set(drain)).await
     }
 
     /// Its jobs as they are now.
@@ -352,7 +351,7 @@ impl HostHandle {
             sha256: Some(sha256.to_owned()),
             size: None,
         };
-        if sha256.len() != 64 || !sha256.bytes().all(|b| b.is_ascii_hexdigit()) {
+        if !is_sha256(sha256) {
             return Err(Error::Invalid {
                 what: format!("image {sha256:?}"),
                 why: "its SHA-256 has 64 hexadecimal digits".to_owned(),

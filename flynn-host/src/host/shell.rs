@@ -30,12 +30,6 @@ use crate::{
     wall::wall_ms,
 };
 
-/// What the owner of a host tells it.
-#[derive(Debug)]
-pub(super) enum Order {
-    Shutdown(Shutdown),
-}
-
 pub(super) struct Shell {
     pub(super) world: Arc<World>,
     pub(super) journal: Arc<dyn Journal>,
@@ -43,7 +37,7 @@ pub(super) struct Shell {
     pub(super) reports: Arc<Reports>,
     pub(super) events: mpsc::Receiver<Event>,
     pub(super) event_sender: mpsc::Sender<Event>,
-    pub(super) orders: mpsc::Receiver<Order>,
+    pub(super) shutdown: mpsc::Receiver<Shutdown>,
     pub(super) jobs: watch::Sender<Arc<Jobs>>,
     pub(super) link: JoinHandle<Result<(), Error>>,
     pub(super) leave: Option<oneshot::Sender<bool>>,
@@ -75,12 +69,12 @@ impl Shell {
             let event = tokio::select! {
                 Some(event) = self.events.recv() => event,
                 () = sleep_until(wake.unwrap_or(self.began)), if wake.is_some() => Event::Woken,
-                order = self.orders.recv() => match order {
-                    Some(Order::Shutdown(Shutdown::StopJobs)) => {
+                shutdown = self.shutdown.recv() => match shutdown {
+                    Some(Shutdown::StopJobs) => {
                         stopping = Some(Instant::now() + self.stop_patience);
                         Event::StopAll
                     }
-                    Some(Order::Shutdown(Shutdown::LeaveJobs)) | None => {
+                    Some(Shutdown::LeaveJobs) | None => {
                         self.leave_jobs().await;
                         return;
                     }
@@ -332,14 +326,7 @@ async fn wait(world: &World, id: &JobId) -> ExitStatus {
         match world.runtime.wait(id).await {
             Ok(status) => return status,
             Err(Error::UnknownJob { .. }) => {
-                return ExitStatus {
-                    code: 137,
-                    signal: None,
-                    error: Some("was lost: its container is gone".to_owned()),
-                    is_lost: true,
-                    is_out_of_memory: false,
-                    at_ms: wall_ms(),
-                };
+                return ExitStatus::lost("was lost: its container is gone");
             }
             Err(error) => {
                 tracing::error!(job = %id, %error, "could not wait for a job, trying again");

@@ -16,7 +16,7 @@ use flynn_sched::{
     Bytes, HostId, Job, JobId,
     spec::{Partition, Volume},
 };
-use tokio::{sync::watch, task::spawn_blocking};
+use tokio::sync::watch;
 
 use super::{
     Callers, JobView,
@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     Error, Result,
+    error::blocking,
     image::{CELL_IMAGE, Files, ImageStore, is_image},
     log::LogSink,
     network::{Endpoint, Network},
@@ -51,7 +52,6 @@ pub(super) struct World {
     pub(super) path: String,
     pub(super) system_env: Option<Arc<dyn SystemEnv>>,
     pub(super) secret_env: Option<Arc<dyn SecretEnv>>,
-    pub(super) prepare_timeout: Duration,
     pub(super) draining: Draining,
     /// Why the disk of the data directory has no room for more jobs, if it has none.
     pub(super) shortage: watch::Sender<Option<String>>,
@@ -95,25 +95,21 @@ impl World {
         }
         let root = (!self.runtime.shares_files()).then_some(&*root);
         let prepared = self.images.prepare(artifacts, root);
-        match tokio::time::timeout(self.prepare_timeout, prepared).await {
-            Ok(prepared) => {
-                let path = self.files(&job.id);
-                let json = serde_json::to_vec(&prepared?).map_err(io::Error::from);
-                let written = json.and_then(|json| fs::write(&path, json));
-                written.map_err(|e| Error::file("write", path, e))?;
-            }
-            Err(_) => {
-                let uri = job.spec.artifacts.first().map(|a| a.uri.clone());
-                return Err(Error::Artifact {
-                    uri: uri.unwrap_or_default(),
-                    why: format!(
-                        "fetching and unpacking took more than {} s",
-                        self.prepare_timeout.as_secs()
-                    ),
-                    is_transient: true,
-                });
-            }
-        }
+        let Ok(files) = tokio::time::timeout(PREPARE_TIMEOUT, prepared).await else {
+            let seconds = PREPARE_TIMEOUT.as_secs();
+            return Err(Error::Artifact {
+                uri: artifacts
+                    .first()
+                    .map(|it| it.uri.clone())
+                    .unwrap_or_default(),
+                why: format!("fetching and unpacking took more than {seconds} s"),
+                is_transient: true,
+            });
+        };
+        let path = self.files(&job.id);
+        let json = serde_json::to_vec(&files?).map_err(io::Error::from);
+        let written = json.and_then(|json| fs::write(&path, json));
+        written.map_err(|e| Error::file("write", path, e))?;
         Ok(endpoint)
     }
 
@@ -217,11 +213,7 @@ impl World {
 
     async fn remove_files(&self, id: &JobId) -> Result<()> {
         let dir = self.jobs_dir.join(id.as_str());
-        let removed = spawn_blocking(move || tree::remove(&dir).map_err(|e| (dir, e)));
-        removed
-            .await
-            .map_err(|_| Error::Closed)?
-            .map_err(|(dir, e)| Error::file("remove", dir, e))
+        blocking(move || tree::remove(&dir).map_err(|e| Error::file("remove", dir, e))).await
     }
 
     fn check_image(&self, job: &Job, uri: &str) -> Result<()> {
@@ -278,8 +270,7 @@ impl World {
         }
         let place = volume_place(job, volume, size, dir.to_owned());
         let jobs_dir = self.jobs_dir.clone();
-        let used = spawn_blocking(move || measure(&[place], &jobs_dir, &[], FULL_LOOK)[0]);
-        let used = used.await.map_err(|_| Error::Closed)?;
+        let used = blocking(move || Ok(measure(&[place], &jobs_dir, &[], FULL_LOOK)[0])).await?;
         if used <= size {
             return Ok(());
         }
@@ -341,3 +332,5 @@ const MAX_FILES: u64 = 10_000;
 const DISK_BYTES: u64 = 1 << 30;
 /// How many processes and threads a job may have, if it does not say.
 const MAX_PROCESSES: u64 = 1024;
+/// How long fetching and unpacking a job's artifacts may take.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(300);

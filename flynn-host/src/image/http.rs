@@ -23,20 +23,17 @@ impl ArtifactSource for HttpSource {
         let rest = uri.strip_prefix("http://").unwrap_or_default();
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let client = Client::new(vec![format!("http://{host}")]).map_err(|e| failed(uri, &e))?;
-        read(uri, &client, if path.is_empty() { "/" } else { path }).await
+        let path = if path.is_empty() { "/" } else { path };
+        let response = client
+            .bytes(Method::GET, path, HeaderMap::new(), Body::empty())
+            .await
+            .map_err(|e| failed(uri, &e))?;
+        let bytes = response
+            .into_body()
+            .into_data_stream()
+            .map_err(io::Error::other);
+        Ok(Box::new(StreamReader::new(Box::pin(bytes))))
     }
-}
-
-async fn read(uri: &str, client: &Client, path: &str) -> Result<ArtifactReader> {
-    let response = client
-        .bytes(Method::GET, path, HeaderMap::new(), Body::empty())
-        .await
-        .map_err(|e| failed(uri, &e))?;
-    let bytes = response
-        .into_body()
-        .into_data_stream()
-        .map_err(io::Error::other);
-    Ok(Box::new(StreamReader::new(Box::pin(bytes))))
 }
 
 fn failed(uri: &str, error: &ClientError) -> Error {

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Change, Journal, Record};
-use crate::{Error, Result};
+use crate::{Error, Result, error::blocking};
 
 /// A journal in one file: a line of JSON per change, synced before it counts, and written anew when most of it is old.
 ///
@@ -80,12 +80,11 @@ impl FileJournal {
         action: impl FnOnce(&mut Inner) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let inner = Arc::clone(&self.inner);
-        tokio::task::spawn_blocking(move || {
+        blocking(move || {
             let mut inner = inner.lock();
             action(&mut inner).map_err(|e| Error::file(what, &inner.path, e))
         })
         .await
-        .unwrap_or(Err(Error::Closed))
     }
 }
 

@@ -18,7 +18,7 @@ use super::{
     record::{decode, encode_line},
     writer::{LogWriter, file_numbers, file_path},
 };
-use crate::{Error, Result, wall::wall_ms};
+use crate::{Error, Result, error::blocking, wall::wall_ms};
 
 /// Logs in files: a directory per job, in it a few numbered files, the oldest of which goes when a new one begins.
 #[derive(Debug, Clone)]
@@ -166,14 +166,6 @@ impl LogSink for FileLogs {
         })
         .await
     }
-}
-
-async fn blocking<T: Send + 'static>(
-    action: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    tokio::task::spawn_blocking(action)
-        .await
-        .unwrap_or(Err(Error::Closed))
 }
 
 /// Reads the newest lines, from the end backwards, block by block, until there are enough.

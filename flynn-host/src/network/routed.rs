@@ -394,18 +394,11 @@ impl Drop for RoutedNetwork {
 
 /// A job alone at its address has the numbers it wants.
 fn ports(wanted: &[Port]) -> Vec<u16> {
-    let named: BTreeSet<u16> = wanted.iter().filter_map(named).collect();
-    let mut others = (FIRST_PORT..).filter(|port| !named.contains(port));
-    let ports = wanted.iter().map(|port| named_or(port, &mut others));
-    ports.collect()
-}
-
-fn named(port: &Port) -> Option<u16> {
-    port.port.or(port.preferred)
-}
-
-fn named_or(port: &Port, others: &mut impl Iterator<Item = u16>) -> u16 {
-    named(port).or_else(|| others.next()).unwrap_or(FIRST_PORT)
+    let named = |port: &Port| port.port.or(port.preferred);
+    let taken: BTreeSet<u16> = wanted.iter().filter_map(named).collect();
+    let mut free = (FIRST_PORT..).filter(|port| !taken.contains(port));
+    let number = |port| named(port).or_else(|| free.next()).unwrap_or(FIRST_PORT);
+    wanted.iter().map(number).collect()
 }
 
 /// The first port of a job that names none.

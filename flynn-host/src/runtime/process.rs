@@ -57,8 +57,9 @@ use super::{
     AttachOptions, Attachment, Container, ContainerRuntime, ContainerSpec, ContainerState,
     ExitStatus, FIRST_USER, Mount, Oci, Process, Signal, Started, Usage,
     oci::{self, Bundle},
+    to_pid,
 };
-use crate::{Error, Result, attach::Attached, wall::wall_ms};
+use crate::{Error, Result, attach::Attached, error::blocking};
 
 /// Runs jobs as groups of processes, each under a shim.
 #[derive(Debug)]
@@ -156,8 +157,7 @@ impl ProcessRuntime {
             protocol::write(&dir, SPEC, spec)
                 .map_err(|e| Error::file("write", dir.join(SPEC), e))?;
             let (spec, own) = (spec.clone(), dir.clone());
-            let checking = tokio::task::spawn_blocking(move || check_volumes(&spec, &own));
-            checking.await.unwrap_or(Err(Error::Closed))?;
+            blocking(move || check_volumes(&spec, &own)).await?;
             prepare.await?;
             self.start_shim(id, &dir).await
         };
@@ -278,14 +278,13 @@ impl ProcessRuntime {
     async fn settled(&self, id: &JobId) -> Result<Option<ExitStatus>> {
         let dir = self.job_dir(id);
         let job = id.clone();
-        tokio::task::spawn_blocking(move || {
+        blocking(move || {
             settled(&dir).map_err(|e| match e.kind() {
                 io::ErrorKind::NotFound => Error::UnknownJob { job },
                 _ => Error::file("read the state in", dir.join(EXIT), e),
             })
         })
         .await
-        .unwrap_or(Err(Error::Closed))
     }
 }
 
@@ -308,7 +307,7 @@ impl ContainerRuntime for ProcessRuntime {
             tokio::task::spawn_blocking(limits::expect_a_move);
             let (oci, dir) = (self.oci.clone(), self.job_dir(id));
             let (id, spec) = (id.clone(), spec.clone());
-            let preparing = tokio::task::spawn_blocking(move || match oci {
+            blocking(move || match oci {
                 Some(oci) => match oci.prepare(&id, &spec, &dir) {
                     Ok(_) => Ok(()),
                     Err(e) if e.kind() == io::ErrorKind::InvalidInput => Err(Error::Invalid {
@@ -327,8 +326,8 @@ impl ContainerRuntime for ProcessRuntime {
                     why: "only containers can have one of their own".to_owned(),
                 }),
                 None => confine::prepare(&id, &spec),
-            });
-            preparing.await.unwrap_or(Err(Error::Closed))
+            })
+            .await
         };
         self.create_with(id, spec, prepare).await
     }
@@ -427,13 +426,13 @@ impl ContainerRuntime for ProcessRuntime {
     async fn usage(&self, id: &JobId) -> Result<Usage> {
         let (dir, job) = (self.job_dir(id), id.clone());
         let processes = Arc::clone(&self.processes);
-        let usage = tokio::task::spawn_blocking(move || match usage::usage(&dir, &processes) {
+        blocking(move || match usage::usage(&dir, &processes) {
             Ok(Some(usage)) => Ok(usage),
             Ok(None) => Err(Error::NotRunning { job }),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Err(Error::UnknownJob { job }),
             Err(e) => Err(Error::file("read the state in", dir, e)),
-        });
-        usage.await.unwrap_or(Err(Error::Closed))
+        })
+        .await
     }
 
     async fn list(&self) -> Result<Vec<Container>> {
@@ -531,14 +530,7 @@ fn settled(dir: &Path) -> io::Result<Option<ExitStatus>> {
         return Ok(Some(status));
     }
     kill_by_force(dir);
-    let status = ExitStatus {
-        code: 137,
-        signal: Some(9),
-        error: Some("was lost: the process that watched over it died".to_owned()),
-        is_lost: true,
-        is_out_of_memory: false,
-        at_ms: wall_ms(),
-    };
+    let status = ExitStatus::lost("was lost: the process that watched over it died");
     protocol::write(dir, EXIT, &status)?;
     Ok(Some(status))
 }
@@ -548,10 +540,7 @@ fn kill_by_force(dir: &Path) {
     clear_container(dir);
     let shim: Option<Identity> = protocol::read(dir, SHIM).ok().flatten();
     let kill = |pid: u32| {
-        if let Some(pid) = i32::try_from(pid)
-            .ok()
-            .and_then(rustix::process::Pid::from_raw)
-        {
+        if let Some(pid) = to_pid(pid) {
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
         }
     };

@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use flynn_sched::spec::Volume;
 
 use super::VolumeProvider;
-use crate::{Error, Result, tree};
+use crate::{Error, Result, error::blocking, tree};
 
 /// Volumes as directories `<owner>/<name>`.
 #[derive(Debug, Clone)]
@@ -63,17 +63,13 @@ impl VolumeProvider for DirVolumes {
 
     async fn remove(&self, volume: &Volume) -> Result<()> {
         let path = self.path(volume)?;
-        let removed = tokio::task::spawn_blocking({
-            let path = path.clone();
-            move || {
-                let removed = tree::remove(&path);
-                // The owner's last one takes the owner's directory with it.
-                let _ = path.parent().map(fs::remove_dir);
-                removed
-            }
-        });
-        let removed = removed.await.map_err(|_| Error::Closed)?;
-        removed.map_err(|e| Error::file("remove", path, e))
+        blocking(move || {
+            let removed = tree::remove(&path);
+            // The owner's directory goes with its last volume.
+            let _ = path.parent().map(fs::remove_dir);
+            removed.map_err(|e| Error::file("remove", path, e))
+        })
+        .await
     }
 
     async fn list(&self) -> Result<Vec<Volume>> {

@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use tokio::{io::AsyncWriteExt, process::Command, time::timeout};
 
 use super::rules;
-use crate::{Error, Result};
+use crate::{Error, Result, error::blocking};
 
 /// What a host makes on its machine. All of it bears the host's name.
 #[derive(Debug, Clone)]
@@ -104,8 +104,7 @@ impl Devices {
             fs::write(&path, "1").map_err(|e| Error::file("write", path, e))?;
         }
         let path = self.namespace(addr);
-        let opened = tokio::task::spawn_blocking(move || open_low_ports(&path));
-        opened.await.map_err(|_| Error::Closed)?
+        blocking(move || open_low_ports(&path)).await
     }
 
     /// Removes what there is of a job. That nothing is there is no error.

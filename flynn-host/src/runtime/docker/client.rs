@@ -55,6 +55,7 @@ use crate::{
         ExitStatus, TerminalSize,
         oci::{CONFIG, CONSOLE, ENDED, LOG, OTHER_PID, PID, PROCESS},
         process::{limit_contained, shim::open_terminal},
+        to_pid,
     },
     wall::wall_ms,
 };
@@ -189,8 +190,7 @@ fn start(verb: &str, file: &str) -> io::Result<ExitCode> {
         // For people who look at processes, and wonder whose this is.
         .arg(env::current_dir()?)
         .spawn()?;
-    let pid = i32::try_from(follower.id()).ok().and_then(Pid::from_raw);
-    let pid = pid.ok_or(io::ErrorKind::InvalidData)?;
+    let pid = to_pid(follower.id()).ok_or(io::ErrorKind::InvalidData)?;
     loop {
         // It is the shim that reaps it.
         let look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
@@ -241,8 +241,10 @@ async fn follow() -> io::Result<ExitCode> {
                 }
             }
             Ok(_) => {}
-            Err(error) if status(&error) == Some(404) => break lost(REMOVED),
-            Err(_) if failures >= PATIENCE && !Path::new(&process).exists() => break lost(AWAY),
+            Err(error) if status(&error) == Some(404) => break ExitStatus::lost(REMOVED),
+            Err(_) if failures >= PATIENCE && !Path::new(&process).exists() => {
+                break ExitStatus::lost(AWAY);
+            }
             Err(_) => failures += 1,
         }
         sleep(PAUSE).await;
@@ -476,7 +478,7 @@ async fn pass_signals(engine: &Docker, followed: Followed, has_terminal: bool) -
 fn ended(state: &ContainerState, contained: &Contained) -> ExitStatus {
     if let Some(ContainerStateStatusEnum::REMOVING | ContainerStateStatusEnum::DEAD) = state.status
     {
-        return lost(REMOVED);
+        return ExitStatus::lost(REMOVED);
     }
     let code = state.exit_code.and_then(|code| i32::try_from(code).ok());
     let code = code.unwrap_or(255);
@@ -489,17 +491,6 @@ fn ended(state: &ContainerState, contained: &Contained) -> ExitStatus {
         error: is_out_of_memory.then(|| Exceeded::Memory { limit_bytes }.to_string()),
         is_lost: false,
         is_out_of_memory,
-        at_ms: wall_ms(),
-    }
-}
-
-fn lost(why: &str) -> ExitStatus {
-    ExitStatus {
-        code: 137,
-        signal: Some(9),
-        error: Some(why.to_owned()),
-        is_lost: true,
-        is_out_of_memory: false,
         at_ms: wall_ms(),
     }
 }

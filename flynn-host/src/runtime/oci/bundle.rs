@@ -10,14 +10,14 @@ use std::{
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount},
-    process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open},
+    process::{PidfdFlags, Signal, kill_process_group, pidfd_open},
     thread::{UnshareFlags, unshare_unsafe},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{Overlay, View, config::variables, hash};
-use crate::runtime::{ExitStatus, Process, TerminalSize};
+use crate::runtime::{ExitStatus, Process, TerminalSize, to_pid};
 
 /// What the shim of a job has to know of its container, besides `config.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -226,8 +226,7 @@ fn on_wire(size: TerminalSize) -> Value {
 
 /// Waits for a command that ends soon, or kills it with its group; says whether it succeeded.
 fn finish(mut child: Child) -> io::Result<bool> {
-    let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    let pid = pid.ok_or(io::ErrorKind::InvalidData)?;
+    let pid = to_pid(child.id()).ok_or(io::ErrorKind::InvalidData)?;
     let process = pidfd_open(pid, PidfdFlags::empty())?;
     let mut ended = [PollFd::new(&process, PollFlags::IN)];
     if poll(&mut ended, Some(&PATIENCE))? == 0 {

@@ -43,6 +43,7 @@ use crate::{
     runtime::{
         ContainerSpec, ExitStatus, Started,
         oci::{Bundle, unique_name},
+        to_pid,
     },
     wall::wall_ms,
 };
@@ -198,7 +199,9 @@ impl Shim {
                         if let State::Running { pid, .. } = &*state {
                             let _ = rustix::process::kill_process_group(*pid, signal);
                         } else {
-                            *state = State::Ending(killed("was killed before it was started"));
+                            *state = State::Ending(ExitStatus::killed(
+                                "was killed before it was started",
+                            ));
                             self.wake();
                             continue;
                         }
@@ -283,7 +286,7 @@ impl Shim {
             drop(nobody_starts);
             for (pid, stat) in processes() {
                 if stat.parent == me
-                    && let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw)
+                    && let Some(pid) = to_pid(pid)
                 {
                     let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
                 }
@@ -324,17 +327,6 @@ impl Shim {
             }
             thread::sleep(Duration::from_millis(20));
         }
-    }
-}
-
-fn killed(why: &str) -> ExitStatus {
-    ExitStatus {
-        code: 128 + KILL,
-        signal: Some(KILL),
-        error: Some(why.to_owned()),
-        is_lost: false,
-        is_out_of_memory: false,
-        at_ms: wall_ms(),
     }
 }
 

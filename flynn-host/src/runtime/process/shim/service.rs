@@ -18,8 +18,7 @@ use rustix::process::Pid;
 use tokio::time::Instant;
 
 use super::{
-    HANG_UP, KILL, KILL_PAUSE, MAX_SESSIONS, REQUEST_PATIENCE, Shim, State, killed, sentence,
-    spawn,
+    HANG_UP, KILL, KILL_PAUSE, MAX_SESSIONS, REQUEST_PATIENCE, Shim, State, sentence, spawn,
     streams::{Streams, pipes},
 };
 use crate::{
@@ -34,6 +33,7 @@ use crate::{
             output::{Output, Queue},
             protocol::{JOB, Keyed, MAX_REQUEST, Reply, Request, Running, write},
         },
+        to_pid,
     },
     wall::wall_ms,
 };
@@ -221,8 +221,7 @@ impl Shim {
             let file = if is_first { PID } else { OTHER_PID };
             pid = bundle.process(here, file, child)?;
         }
-        let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-        let pid = pid.ok_or_else(|| "its process id is out of range".to_owned())?;
+        let pid = to_pid(pid).ok_or_else(|| "its process id is out of range".to_owned())?;
         streams.connect(pipes, terminal).map_err(|e| {
             send(pid, rustix::process::Signal::KILL);
             failed(e)
@@ -268,7 +267,7 @@ impl Shim {
                 }
             }
             State::Created if signal == KILL => {
-                *state = State::Ending(killed("was killed before it was started"));
+                *state = State::Ending(ExitStatus::killed("was killed before it was started"));
                 self.wake();
                 Reply::Signalled
             }
@@ -351,9 +350,9 @@ impl Shim {
         spawn({
             let streams = Arc::clone(&streams);
             move || {
-                let status = end
-                    .recv()
-                    .unwrap_or_else(|_| killed("was killed: the job that it ran in has ended"));
+                let status = end.recv().unwrap_or_else(|_| {
+                    ExitStatus::killed("was killed: the job that it ran in has ended")
+                });
                 streams.output.wait_until_read();
                 streams.output.finish(&status);
             }

@@ -25,7 +25,7 @@ use futures::{StreamExt, stream::BoxStream};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::wall::wall_ms;
+use crate::clock::wall_ms;
 
 pub use capability::{Capability, CapabilityKey, Grant};
 pub use client::HttpBlobStore;

@@ -83,7 +83,7 @@ impl Dialer {
         // Lines in this buffer are lost with the connection: it must be much smaller than what is sent again.
         sockopt::set_socket_send_buffer_size(&stream, SEND_BUFFER_BYTES)?;
         // Without this, the kernel would take a quarter of an hour to notice a receiver that has vanished.
-        sockopt::set_tcp_user_timeout(&stream, u32::try_from(PATIENCE.as_millis())?)?;
+        sockopt::set_tcp_user_timeout(&stream, u32::try_from(TIMEOUT.as_millis())?)?;
         if !self.server.is_tls {
             return Ok(Box::new(stream));
         }
@@ -197,7 +197,7 @@ fn connector(authority: &str) -> Result<TlsConnector, BoxError> {
 }
 
 /// How long a receiver may take for a batch of lines, with the connection.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The ports of routers, and those of a syslog server that an operator runs on a host.
 const OPEN_PORTS: [u16; 4] = [80, 443, 514, 6514];
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

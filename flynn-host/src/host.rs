@@ -8,13 +8,13 @@ mod draining;
 mod environment;
 mod handle;
 mod instance;
-mod link;
+mod machine;
+mod membership;
 #[cfg(feature = "http")]
 mod meter;
 mod registrar;
 mod reporter;
 mod shell;
-mod world;
 
 use std::{fmt, future::Future, sync::Arc};
 
@@ -28,9 +28,9 @@ pub use builder::{HostBuilder, detect_capacity};
 pub use callers::Callers;
 pub use draining::Drain;
 pub use handle::{AttachRequest, AttachSession, HostHandle, JobView, Jobs};
+pub use machine::{SecretEnv, SystemEnv};
 #[cfg(feature = "http")]
 pub use meter::Meter;
-pub use world::{SecretEnv, SystemEnv};
 
 use crate::{Error, Result, runtime::ContainerRuntime};
 

@@ -3,10 +3,10 @@
 #[cfg(feature = "blob")]
 mod blob;
 mod early;
-mod fetch;
+mod file;
 #[cfg(feature = "http")]
 mod http;
-mod layers;
+mod manifest;
 pub mod skopeo;
 mod store;
 pub(crate) mod trees;
@@ -28,11 +28,11 @@ use tokio::io::AsyncRead;
 
 #[cfg(feature = "blob")]
 pub use blob::BlobSource;
-pub use fetch::FileSource;
+pub use file::FileSource;
 #[cfg(feature = "http")]
 pub use http::HttpSource;
-pub use layers::JobImage;
-pub(crate) use layers::is_sha256;
+pub use manifest::JobImage;
+pub(crate) use manifest::is_sha256;
 pub use store::ArtifactStore;
 pub use unpack::UnpackLimits;
 

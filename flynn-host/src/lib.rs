@@ -6,6 +6,7 @@ pub mod runtime;
 pub mod attach;
 #[cfg(feature = "blob")]
 pub mod blob;
+mod clock;
 #[cfg(feature = "dial")]
 pub mod dial;
 mod error;
@@ -20,7 +21,6 @@ pub mod operator;
 mod supervisor;
 mod tree;
 pub mod volume;
-mod wall;
 
 #[cfg(feature = "conformance")]
 pub mod conformance;

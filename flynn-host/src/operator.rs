@@ -131,7 +131,7 @@ impl Operator {
             why: error.to_string(),
         })?);
         Ok(Self {
-            discovery: discovery.with_timeout(PATIENCE),
+            discovery: discovery.with_timeout(TIMEOUT),
             credentials,
             cluster: Arc::new(DiscoveryCluster::new(Arc::clone(&backend))),
             backend,
@@ -179,7 +179,7 @@ impl Operator {
             self.cluster.snapshot().await
         };
         let silent = "it does not answer: are a majority of the hosts running?";
-        let state = timeout(PATIENCE, read).await;
+        let state = timeout(TIMEOUT, read).await;
         Ok(state.unwrap_or_else(|_| Err(failed(silent.into())))?)
     }
 
@@ -249,7 +249,7 @@ impl Operator {
         let hosts = state.hosts().filter(|host| host.lost_since_ms.is_none());
         let usages = hosts.map(|known| async {
             let host = self.host(&state, &known.host.id).ok()?;
-            timeout(USAGE_PATIENCE, host.usage()).await.ok()?.ok()
+            timeout(USAGE_TIMEOUT, host.usage()).await.ok()?.ok()
         });
         let usages = futures::future::join_all(usages).await;
         Ok(usages.into_iter().flatten().flatten().collect())
@@ -378,7 +378,7 @@ impl Operator {
             }
             Ok(())
         };
-        timeout(PATIENCE, known).await.unwrap_or_else(|_| {
+        timeout(TIMEOUT, known).await.unwrap_or_else(|_| {
             ended(format!(
                 "host {host} knows, but cannot tell the cell's store: it goes on trying"
             ))
@@ -507,7 +507,7 @@ const APP: &str = "flynn-controller.app_name";
 const TYPE: &str = "flynn-controller.type";
 
 /// How long a host may take to measure its jobs.
-const USAGE_PATIENCE: Duration = Duration::from_secs(2);
+const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long an operator waits for the store.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);

@@ -29,8 +29,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Error, Result,
     attach::Attached,
+    clock::wall_ms,
     log::{Cursor, LogTarget},
-    wall::wall_ms,
 };
 
 /// What runs jobs.

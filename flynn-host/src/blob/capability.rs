@@ -10,7 +10,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
 use super::{BlobName, Error, Result};
-use crate::wall::wall_ms;
+use crate::clock::wall_ms;
 
 /// What a capability permits.
 #[derive(Debug, Clone, PartialEq, Eq)]

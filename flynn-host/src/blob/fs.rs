@@ -28,7 +28,7 @@ use super::{
     ListOptions, MAX_BLOB_BYTES, Page, PutOptions, Result, Version,
     copy::{self, copy_newer},
 };
-use crate::wall::wall_ms;
+use crate::clock::wall_ms;
 
 /// Blobs as files in one directory, checksummed, written whole or not at all.
 ///
@@ -122,7 +122,7 @@ impl FsBlobStore {
     async fn forget(&self, is_over: impl Fn(&BlobInfo) -> bool + Send + Sync) -> Result<usize> {
         let mut forgotten = 0;
         for name in self.names("").await? {
-            let _turn = self.turn().await?;
+            let _lock = self.lock().await?;
             match self.header(&name).await {
                 Ok(info) if is_over(&info) => {
                     fs::remove_file(self.path(&name))
@@ -196,7 +196,7 @@ impl FsBlobStore {
     }
 
     /// Waits until nobody else compares versions; the turn ends when this is dropped.
-    async fn turn(&self) -> Result<(MutexGuard<'_, PathBuf>, std::fs::File)> {
+    async fn lock(&self) -> Result<(MutexGuard<'_, PathBuf>, std::fs::File)> {
         let path = self.inner.commit.lock().await;
         let file = path.clone();
         let locked = blocking(move || {
@@ -208,7 +208,7 @@ impl FsBlobStore {
 
     /// Puts `staged` in the place of what is stored, unless that is as new; `info.version` 0 takes the next version.
     async fn commit(&self, staged: Staged, mut info: BlobInfo) -> Result<BlobInfo> {
-        let _turn = self.turn().await?;
+        let _lock = self.lock().await?;
         let name = info.name.clone();
         let failed = || Error::storage(format!("store blob {name}"));
         let present = self.header(&name).await;
@@ -339,7 +339,7 @@ impl BlobStore for FsBlobStore {
     }
 
     async fn renew(&self, name: &BlobName, version: Option<Version>) -> Result<BlobInfo> {
-        let _turn = self.turn().await?;
+        let _lock = self.lock().await?;
         let mut info = self.head(name).await?;
         let version = version.unwrap_or_else(|| Version::next(Some(info.version)));
         if version > info.version {

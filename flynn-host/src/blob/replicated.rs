@@ -111,7 +111,7 @@ impl ReplicatedBlobStore {
     }
 
     /// Copies what is stored here to the peers, until a majority has it. The rest goes on behind our back.
-    async fn spread(&self, info: &BlobInfo) -> Result<()> {
+    async fn replicate(&self, info: &BlobInfo) -> Result<()> {
         let deadline = Instant::now() + self.put_deadline;
         let mut have = BTreeSet::new();
         loop {
@@ -191,7 +191,7 @@ impl ReplicatedBlobStore {
     }
 
     /// The blob here, fetched from a peer if it is absent or damaged.
-    async fn at_hand(&self, name: &BlobName) -> Result<Option<Blob>> {
+    async fn get_or_fetch(&self, name: &BlobName) -> Result<Option<Blob>> {
         let damage = match self.local.verify(name).await {
             Ok(_) => return self.local.get(name).await.map(Some),
             Err(error @ Error::Corrupt { .. }) => Some(error),
@@ -242,13 +242,13 @@ impl BlobStore for ReplicatedBlobStore {
         let info = self.local.put(name, body, options).await?;
         // An older version than a delete that is known here has nothing to tell anyone.
         if !info.deleted {
-            self.spread(&info).await?;
+            self.replicate(&info).await?;
         }
         Ok(info)
     }
 
     async fn get(&self, name: &BlobName) -> Result<Blob> {
-        self.at_hand(name)
+        self.get_or_fetch(name)
             .await?
             .ok_or_else(|| Error::NotFound { name: name.clone() })
     }

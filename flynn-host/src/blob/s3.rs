@@ -21,7 +21,7 @@ use super::{
     ListOptions, MEMORY_OF_DELETED, Page, PutOptions, Result, SYNC_INTERVAL, Version,
     client::checked,
 };
-use crate::wall::wall_ms;
+use crate::clock::wall_ms;
 
 /// Where a bucket is, and who may use it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

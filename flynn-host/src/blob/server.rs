@@ -26,7 +26,7 @@ use super::{
     FOR_JOBS, Grant, HttpBlobStore, ListOptions, MAX_BLOB_BYTES, PutOptions, Result, Version,
     wire::{LIMIT, SCOPE, SHA256, SIZE, VERSION},
 };
-use crate::wall::wall_ms;
+use crate::clock::wall_ms;
 
 /// The HTTP API over a blob store.
 #[derive(Debug, Clone)]

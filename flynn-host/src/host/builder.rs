@@ -22,13 +22,15 @@ use uuid::Uuid;
 use super::{
     Callers, Host, HostHandle, callers, disk,
     draining::Draining,
-    instance, link,
+    instance,
+    machine::{Machine, SecretEnv, SystemEnv, make_dir, open_to_jobs},
+    membership,
     reporter::Reports,
     shell::{Shell, write_notes},
-    world::{SecretEnv, SystemEnv, World, let_through, make_dir},
 };
 use crate::{
     Error, Result,
+    clock::wall_ms,
     image::{ArtifactStore, FileSource, ImageStore},
     journal::{FileJournal, Journal},
     log::{FileLogs, LogSink},
@@ -36,7 +38,6 @@ use crate::{
     runtime::ContainerRuntime,
     supervisor::{Options, Supervisor, Survivor},
     volume::{DirVolumes, VolumeProvider},
-    wall::wall_ms,
 };
 
 /// Describes a host. [`id`](Self::id), [`link`](Self::link) and [`data_dir`](Self::data_dir) are mandatory.
@@ -234,7 +235,7 @@ impl HostBuilder {
     /// Lets jobs that are to stop wait for those who call them, at most 10 s. Default: nobody is asked.
     pub fn with_callers(mut self, callers: impl Callers) -> Self {
         self.callers = Some(Arc::new(callers));
-        self.options.leave_timeout += callers::PATIENCE;
+        self.options.leave_timeout += callers::TIMEOUT;
         self
     }
 
@@ -276,12 +277,12 @@ impl HostBuilder {
         make_dir(&jobs_dir, 0o711)?;
         // Jobs are other users then, and reach their files where the host has them.
         if !self.runtime.has_own_files() && rustix::process::geteuid().is_root() {
-            let_through(&dir).map_err(|e| Error::file("set modes in", &dir, e))?;
+            open_to_jobs(&dir).map_err(|e| Error::file("set modes in", &dir, e))?;
         }
         let journal = self
             .journal
             .unwrap_or_else(|| Arc::new(FileJournal::new(dir.join("journal"))));
-        let world = Arc::new(World {
+        let machine = Arc::new(Machine {
             runtime: self.runtime,
             images: self.images.unwrap_or_else(|| {
                 Arc::new(ArtifactStore::new(dir.join("artifacts")).with_source("file", FileSource))
@@ -307,17 +308,17 @@ impl HostBuilder {
             shortage: watch::Sender::new(disk::shortage(&dir, None)),
             jobs_dir,
         });
-        let survivors = survivors(&world, self.addr, &*journal).await?;
-        clear_up(&world, &survivors, self.options.past_jobs).await;
+        let survivors = survivors(&machine, self.addr, &*journal).await?;
+        remove_leftovers(&machine, &survivors, self.options.past_jobs).await;
 
         let host = flynn_sched::Host {
-            addr: world.addr.clone(),
+            addr: machine.addr.clone(),
             api_url: self.api_url,
             release: self.release,
             began_ms: Some(wall_ms()),
             tags: self.tags,
             zone: self.zone,
-            max_jobs: world.network.max_jobs(),
+            max_jobs: machine.network.max_jobs(),
             incarnation: Uuid::new_v4().as_u64_pair().0,
             ..flynn_sched::Host::new(id.clone(), self.capacity.unwrap_or_else(detect_capacity))
         };
@@ -331,9 +332,13 @@ impl HostBuilder {
         let reports = Arc::new(Reports::default());
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&reports).run(id, Arc::clone(&link)));
-        tasks.spawn(write_notes(Arc::clone(&world), received_notes));
+        tasks.spawn(write_notes(Arc::clone(&machine), received_notes));
         // A host without an API is nothing that others could ask.
-        if let Some(registry) = world.registry.clone().filter(|_| !host.api_url.is_empty()) {
+        if let Some(registry) = machine
+            .registry
+            .clone()
+            .filter(|_| !host.api_url.is_empty())
+        {
             let jobs = watched_jobs.clone();
             tasks.spawn(instance::run(
                 registry,
@@ -343,32 +348,32 @@ impl HostBuilder {
                 is_joined.clone(),
             ));
         }
-        let stay = link::run(
+        let stay = membership::run(
             host,
             link,
             event_sender.clone(),
-            world.draining.watch(),
-            world.shortage.subscribe(),
+            machine.draining.watch(),
+            machine.shortage.subscribe(),
             joined,
             told_to_leave,
         );
         tasks.spawn(disk::watch(
             dir,
-            Arc::clone(&world),
+            Arc::clone(&machine),
             watched_jobs.clone(),
             event_sender.clone(),
         ));
         let shell = Shell {
             supervisor: Supervisor::new(self.options.clone()),
             // Long enough for the last of them to be killed after its grace.
-            stop_patience: self.options.stop_grace
+            stop_timeout: self.options.stop_grace
                 + self.options.drain_delay
                 + self.options.leave_timeout
                 + STOP_SLACK,
             link: tokio::spawn(stay),
             leave: Some(leave),
             failure: failed,
-            world: Arc::clone(&world),
+            machine: Arc::clone(&machine),
             journal,
             reports,
             events,
@@ -383,7 +388,7 @@ impl HostBuilder {
             _lock: lock,
         };
         Ok(Host {
-            handle: HostHandle::new(world, event_sender, watched_jobs),
+            handle: HostHandle::new(machine, event_sender, watched_jobs),
             shutdown,
             shell: tokio::spawn(shell.run(survivors)),
             failure,
@@ -435,7 +440,11 @@ async fn lock(dir: &Path) -> Result<File> {
 }
 
 /// What the journal and the runtime know of an earlier life.
-async fn survivors(world: &World, addr: IpAddr, journal: &dyn Journal) -> Result<Vec<Survivor>> {
+async fn survivors(
+    machine: &Machine,
+    addr: IpAddr,
+    journal: &dyn Journal,
+) -> Result<Vec<Survivor>> {
     let mut survivors: BTreeMap<JobId, Survivor> = BTreeMap::new();
     for mut record in journal.load().await? {
         // Earlier releases did not write it down: all jobs had the host's.
@@ -450,7 +459,7 @@ async fn survivors(world: &World, addr: IpAddr, journal: &dyn Journal) -> Result
             },
         );
     }
-    for container in world.runtime.list().await? {
+    for container in machine.runtime.list().await? {
         let survivor = survivors
             .entry(container.id.clone())
             .or_insert_with(|| Survivor {
@@ -464,17 +473,17 @@ async fn survivors(world: &World, addr: IpAddr, journal: &dyn Journal) -> Result
 }
 
 /// Removes what no job of ours can still need. What cannot be removed now is tried again at the next start.
-async fn clear_up(world: &World, survivors: &[Survivor], past_jobs: usize) {
-    world.images.clear_up().await;
+async fn remove_leftovers(machine: &Machine, survivors: &[Survivor], past_jobs: usize) {
+    machine.images.clear_up().await;
     let is_known = |id: &JobId| survivors.iter().any(|s| s.id == *id);
-    if let Ok(mut logs) = world.logs.jobs().await {
+    if let Ok(mut logs) = machine.logs.jobs().await {
         logs.retain(|id| !is_known(id));
         let surplus = logs.len().saturating_sub(past_jobs);
         for id in &logs[..surplus] {
-            let _ = world.logs.remove(id).await;
+            let _ = machine.logs.remove(id).await;
         }
     }
-    for entry in fs::read_dir(&world.jobs_dir)
+    for entry in fs::read_dir(&machine.jobs_dir)
         .into_iter()
         .flatten()
         .flatten()
@@ -483,7 +492,7 @@ async fn clear_up(world: &World, survivors: &[Survivor], past_jobs: usize) {
         if let Ok(id) = JobId::parse(name)
             && !is_known(&id)
         {
-            let _ = world.delete(&id).await;
+            let _ = machine.delete(&id).await;
         }
     }
 }

@@ -13,4 +13,4 @@ pub trait Callers: fmt::Debug + Send + Sync + 'static {
 }
 
 /// How long a job waits for its callers before it is asked to stop.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);

@@ -19,14 +19,14 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-pub(super) use self::measure::{FULL_LOOK, Place, measure};
-use super::{JobView, Jobs, world::World};
+pub(super) use self::measure::{FULL_SCAN, Quota, measure};
+use super::{JobView, Jobs, machine::Machine};
 use crate::supervisor::Event;
 
-/// Looks for ever: keeps [`World::shortage`] up to date, and has jobs killed while there is one.
+/// Looks for ever: keeps [`Machine::shortage`] up to date, and has jobs killed while there is one.
 pub(super) async fn watch(
     dir: PathBuf,
-    world: Arc<World>,
+    machine: Arc<Machine>,
     jobs: watch::Receiver<Arc<Jobs>>,
     events: mpsc::Sender<Event>,
 ) {
@@ -34,7 +34,7 @@ pub(super) async fn watch(
     let mut fruitless: Option<(Instant, Room)> = None;
     loop {
         sleep(pause).await;
-        let (path, before) = (dir.clone(), world.shortage.borrow().clone());
+        let (path, before) = (dir.clone(), machine.shortage.borrow().clone());
         // This look also keeps one of tokio's threads for blocking work alive. Without any, tokio panics when the system
         // refuses it a new thread; with one, the work waits for its turn.
         let looked = spawn_blocking(move || (shortage(&path, before), room(&path)));
@@ -42,7 +42,7 @@ pub(super) async fn watch(
             return; // the runtime ends
         };
         let is_short = now.is_some();
-        world.shortage.send_if_modified(|known| {
+        machine.shortage.send_if_modified(|known| {
             let is_new = *known != now;
             *known = now;
             is_new
@@ -54,7 +54,7 @@ pub(super) async fn watch(
             began < until && room.lacking_bytes <= then.lacking_bytes / 4 * 5
         });
         if is_short && !rests {
-            let has_found = make_room(&world, &jobs, &events, room.lacking_bytes).await;
+            let has_found = make_room(&machine, &jobs, &events, room.lacking_bytes).await;
             fruitless = (!has_found).then(|| (Instant::now() + began.elapsed() * 20, room));
         }
         pause = pause.max(MIN_PAUSE);
@@ -63,27 +63,27 @@ pub(super) async fn watch(
 
 /// Has the job killed that is furthest over its limit, and waits until its files are gone. `false`: no job is over its limit.
 async fn make_room(
-    world: &World,
+    machine: &Machine,
     jobs: &watch::Receiver<Arc<Jobs>>,
     events: &mpsc::Sender<Event>,
     lacking_bytes: u64,
 ) -> bool {
     let views = Arc::clone(&jobs.borrow());
-    let mut places = Vec::new();
-    for view in views.values().filter(|view| is_stranger(view)) {
-        places.extend(world.places(view).await);
+    let mut quotas = Vec::new();
+    for view in views.values().filter(|view| is_killable(view)) {
+        quotas.extend(machine.quotas(view).await);
     }
-    let containers = world.runtime.list().await.unwrap_or_default();
-    let jobs_dir = world.jobs_dir.clone();
+    let containers = machine.runtime.list().await.unwrap_or_default();
+    let jobs_dir = machine.jobs_dir.clone();
     let looked = spawn_blocking(move || {
         // A short look finds the job that writes large files fast. To kill that one must be enough.
-        let used = measure(&places, &jobs_dir, &containers, QUICK_LOOK);
-        let worst = furthest_over(&places, &used, lacking_bytes);
+        let used = measure(&quotas, &jobs_dir, &containers, QUICK_SCAN);
+        let worst = furthest_over(&quotas, &used, lacking_bytes);
         let worst = worst.or_else(|| {
-            let used = measure(&places, &jobs_dir, &containers, FULL_LOOK);
-            furthest_over(&places, &used, 1)
+            let used = measure(&quotas, &jobs_dir, &containers, FULL_SCAN);
+            furthest_over(&quotas, &used, 1)
         });
-        worst.map(|(place, used_bytes)| (place.job.clone(), place.exceeded(used_bytes)))
+        worst.map(|(quota, used_bytes)| (quota.job.clone(), quota.exceeded(used_bytes)))
     });
     let Ok(Some((id, exceeded))) = looked.await else {
         return false;
@@ -95,7 +95,7 @@ async fn make_room(
     if events.send(event).await.is_err() {
         return false;
     }
-    let root = world.root(&id);
+    let root = machine.root(&id);
     let is_started_again = || {
         let now = jobs.borrow().get(&id).and_then(run);
         now.is_some() && now != killed
@@ -110,18 +110,18 @@ async fn make_room(
 }
 
 /// Does it run, and is it no part of the platform? Without those, nothing could make room any more.
-fn is_stranger(view: &JobView) -> bool {
+fn is_killable(view: &JobView) -> bool {
     view.has_container && view.job.spec.partition != Partition::System
 }
 
 /// The place that holds most beyond its limit, with what it holds, if that is at least `excess_bytes` too much.
 fn furthest_over<'p>(
-    places: &'p [Place],
+    quotas: &'p [Quota],
     used_bytes: &[u64],
     excess_bytes: u64,
-) -> Option<(&'p Place, u64)> {
-    let excess = |(place, used): &(&Place, u64)| used.saturating_sub(place.limit_bytes);
-    let held = places.iter().zip(used_bytes.iter().copied());
+) -> Option<(&'p Quota, u64)> {
+    let excess = |(quota, used): &(&Quota, u64)| used.saturating_sub(quota.limit_bytes);
+    let held = quotas.iter().zip(used_bytes.iter().copied());
     held.filter(|it| excess(it) >= excess_bytes.max(1))
         .max_by_key(excess)
 }
@@ -150,7 +150,7 @@ fn room(dir: &Path) -> Room {
 impl super::HostHandle {
     /// How full the disk of the data directory is, as `df` counts: by bytes or by inodes, whichever is more.
     pub async fn disk_used_percent(&self) -> Option<u64> {
-        let dir = self.world.jobs_dir.clone();
+        let dir = self.machine.jobs_dir.clone();
         // The directory of jobs may not exist before the first job.
         let look = move || dir.ancestors().find_map(|dir| statvfs(dir).ok());
         let disk = spawn_blocking(look).await.ok()??;
@@ -201,7 +201,7 @@ const FASTEST_WRITER: u64 = 4 << 20;
 /// How long the files of a killed job may take to vanish, before the next job is looked for.
 const CLEARING: Duration = Duration::from_secs(10);
 /// How many files of each job a short look sees.
-const QUICK_LOOK: usize = 1000;
+const QUICK_SCAN: usize = 1000;
 /// What running jobs, logs and the store are left with.
 const RESERVED_BYTES: u64 = 1 << 30;
 /// The same of inodes.
@@ -228,8 +228,8 @@ mod tests {
 
     #[test]
     fn the_job_furthest_over_its_limit_is_chosen_and_none_within_it() {
-        let places =
-            [("within", 100), ("over", 10), ("further", 50)].map(|(id, limit_bytes)| Place {
+        let quotas =
+            [("within", 100), ("over", 10), ("further", 50)].map(|(id, limit_bytes)| Quota {
                 job: JobId::parse(id).unwrap(),
                 dirs: Vec::new(),
                 since_ms: 0,
@@ -237,8 +237,8 @@ mod tests {
                 volume: None,
             });
         let chosen = |used: [u64; 3], excess| {
-            let worst = furthest_over(&places, &used, excess);
-            worst.map(|(place, used)| (place.job.as_str(), used))
+            let worst = furthest_over(&quotas, &used, excess);
+            worst.map(|(quota, used)| (quota.job.as_str(), used))
         };
         assert_eq!(chosen([99, 30, 90], 1), Some(("further", 90)));
         assert_eq!(chosen([99, 51, 90], 1), Some(("over", 51)));

@@ -10,7 +10,7 @@ use flynn_sched::{HostId, Job};
 use crate::network::Endpoint;
 
 /// What the environment is made of.
-pub(super) struct Facts<'a> {
+pub(super) struct Sources<'a> {
     pub(super) job: &'a Job,
     pub(super) host: &'a HostId,
     pub(super) endpoint: &'a Endpoint,
@@ -28,52 +28,52 @@ pub(super) struct Facts<'a> {
 }
 
 /// The whole environment of a job: defaults, over them what its spec says, over that what only the host can know.
-pub(super) fn environment(facts: &Facts<'_>) -> BTreeMap<String, String> {
-    let job = facts.job;
+pub(super) fn environment(sources: &Sources<'_>) -> BTreeMap<String, String> {
+    let job = sources.job;
     let mut env = BTreeMap::new();
     let mut set = |name: &str, value: &str| {
         env.insert(name.to_owned(), value.to_owned());
     };
     set("LANG", "C.UTF-8");
-    match facts.image {
+    match sources.image {
         // Its home is that of its user, which the runtime finds in the image.
         Some(image) => {
             set("PATH", IMAGE_PATH);
             image.iter().for_each(|(name, value)| set(name, value));
         }
         None => {
-            set("PATH", facts.path);
-            set("HOME", &facts.root.to_string_lossy());
+            set("PATH", sources.path);
+            set("HOME", &sources.root.to_string_lossy());
         }
     }
-    for (name, value) in attributes(facts.host, job) {
+    for (name, value) in attributes(sources.host, job) {
         set(&name, &value);
     }
-    for (name, value) in facts.system {
+    for (name, value) in sources.system {
         set(name, value);
     }
-    for (name, value) in job.spec.env.iter().chain(facts.secrets) {
+    for (name, value) in job.spec.env.iter().chain(sources.secrets) {
         set(name, value);
     }
-    set("TMPDIR", &facts.tmp.to_string_lossy());
+    set("TMPDIR", &sources.tmp.to_string_lossy());
     set("HOSTNAME", job.id.as_str());
-    let addr = facts.endpoint.addr.to_string();
+    let addr = sources.endpoint.addr.to_string();
     set("EXTERNAL_IP", &addr);
     set("LISTEN_IP", &addr);
-    set("FLYNN_HOST_ID", facts.host.as_str());
-    set("FLYNN_JOB_ID", &wire_id(facts.host, job));
+    set("FLYNN_HOST_ID", sources.host.as_str());
+    set("FLYNN_JOB_ID", &wire_id(sources.host, job));
     if job.spec.limit.memory_bytes > 0 {
         let bytes = job.spec.limit.memory_bytes;
         set("FLYNN_MEMORY_BYTES", &bytes.to_string());
     }
-    for (index, port) in facts.endpoint.ports.iter().enumerate() {
+    for (index, port) in sources.endpoint.ports.iter().enumerate() {
         let port = port.to_string();
         if index == 0 {
             set("PORT", &port);
         }
         set(&format!("PORT_{index}"), &port);
     }
-    for (variable, path) in facts.volumes {
+    for (variable, path) in sources.volumes {
         set(variable, &path.to_string_lossy());
     }
     // The system cannot pass these on, and starting would fail with an error that names nobody.
@@ -119,7 +119,7 @@ mod tests {
             HostId::parse("h1").unwrap(),
             spec,
         );
-        environment(&Facts {
+        environment(&Sources {
             job: &job,
             host: &job.host,
             endpoint: &Endpoint {

@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Drain, world::World};
+use super::{Drain, machine::Machine};
 use crate::{
     Error, Result,
     attach::{Attached, Channel, Frame, flags},
@@ -31,7 +31,7 @@ use crate::{
 /// A handle on a running host. Cheap to clone; it does not keep the host alive.
 #[derive(Clone)]
 pub struct HostHandle {
-    pub(super) world: Arc<World>,
+    pub(super) machine: Arc<Machine>,
     events: mpsc::Sender<Event>,
     jobs: watch::Receiver<Arc<Jobs>>,
 }
@@ -74,12 +74,12 @@ pub struct AttachSession {
 
 impl HostHandle {
     pub(super) fn new(
-        world: Arc<World>,
+        machine: Arc<Machine>,
         events: mpsc::Sender<Event>,
         jobs: watch::Receiver<Arc<Jobs>>,
     ) -> Self {
         Self {
-            world,
+            machine,
             events,
             jobs,
         }
@@ -88,19 +88,19 @@ impl HostHandle {
     /// The host's identity.
     #[must_use]
     pub fn id(&self) -> &HostId {
-        &self.world.id
+        &self.machine.id
     }
 
     /// The address of its jobs.
     #[must_use]
     pub fn addr(&self) -> &str {
-        &self.world.addr
+        &self.machine.addr
     }
 
     /// Was it told to give its jobs away?
     #[must_use]
     pub fn drain(&self) -> Option<Drain> {
-        self.world.draining.get()
+        self.machine.draining.get()
     }
 
     /// Makes the host give its jobs away and take no others until it is told otherwise, or ends that: schedulers move
@@ -115,8 +115,8 @@ impl HostHandle {
     ///
     /// A dropped call may or may not have had its effect.
     pub async fn set_drain(&self, drain: Option<Drain>) -> Result<()> {
-        let world = Arc::clone(&self.world);
-        blocking(move || world.draining.set(drain)).await
+        let machine = Arc::clone(&self.machine);
+        blocking(move || machine.draining.set(drain)).await
     }
 
     /// Its jobs as they are now.
@@ -151,12 +151,12 @@ impl HostHandle {
         let running = jobs.iter().filter(|(_, view)| view.has_container);
         let running: Vec<JobId> = running.map(|(id, _)| id.clone()).collect();
         let usages = running.into_iter().map(|id| {
-            let world = Arc::clone(&self.world);
+            let machine = Arc::clone(&self.machine);
             async move {
-                let before = world.runtime.usage(&id).await.ok()?;
+                let before = machine.runtime.usage(&id).await.ok()?;
                 let began = Instant::now();
                 sleep(SAMPLE).await;
-                let now = world.runtime.usage(&id).await.ok()?;
+                let now = machine.runtime.usage(&id).await.ok()?;
                 let used = now.cpu.saturating_sub(before.cpu).as_micros() * 1000;
                 let cpu_millis = used / began.elapsed().as_micros().max(1);
                 let usage = JobUsage {
@@ -206,7 +206,7 @@ impl HostHandle {
     /// [`Error::UnknownJob`]; [`Error::NotRunning`].
     pub async fn signal(&self, id: &JobId, signal: Signal) -> Result<()> {
         self.job(id)?;
-        match self.world.runtime.kill(id, signal).await {
+        match self.machine.runtime.kill(id, signal).await {
             Err(Error::UnknownJob { job }) => Err(Error::NotRunning { job }),
             result => result,
         }
@@ -220,16 +220,16 @@ impl HostHandle {
     /// [`Error::NotRunning`] when it has ended and only what comes was asked for, or is not here after a minute.
     pub async fn attach(&self, id: &JobId, request: AttachRequest) -> Result<AttachSession> {
         let has = |flag: u8| request.flags & flag != 0;
-        let patience = if self.job(id).is_ok() {
-            START_PATIENCE
+        let max_wait = if self.job(id).is_ok() {
+            START_TIMEOUT
         } else {
-            ARRIVAL_PATIENCE
+            ARRIVAL_TIMEOUT
         };
         loop {
             let arrived = self.wait_for(id, |view| {
                 view.has_container || view.status.phase.is_final()
             });
-            let Ok(arrived) = timeout(patience, arrived).await else {
+            let Ok(arrived) = timeout(max_wait, arrived).await else {
                 return Err(Error::NotRunning { job: id.clone() });
             };
             let view = arrived?;
@@ -237,7 +237,7 @@ impl HostHandle {
                 let options = AttachOptions::default()
                     .with_stdin(has(flags::STDIN))
                     .with_size(request.size);
-                match self.world.runtime.attach(id, options).await {
+                match self.machine.runtime.attach(id, options).await {
                     Ok(Attachment { streams, log_end }) => {
                         let replay = match log_end {
                             Some(end) if has(flags::LOGS) => self.replay(id, request, end).await?,
@@ -305,7 +305,7 @@ impl HostHandle {
                 why: format!("job {job} has it: stop that first"),
             });
         }
-        self.world.volumes.remove(volume).await
+        self.machine.volumes.remove(volume).await
     }
 
     /// What a volume holds, as a tar archive. Files that a job writes meanwhile are copied as they stand. An `Err` item is the last.
@@ -317,7 +317,7 @@ impl HostHandle {
         &self,
         volume: &Volume,
     ) -> Result<impl Stream<Item = io::Result<Bytes>> + use<>> {
-        let dir = self.world.volumes.open(volume).await?;
+        let dir = self.machine.volumes.open(volume).await?;
         archive::pack(&dir).map_err(|e| Error::file("read", dir, e))
     }
 
@@ -332,10 +332,10 @@ impl HostHandle {
         archive: impl Stream<Item = io::Result<Bytes>> + Send,
     ) -> Result<()> {
         self.remove_volume(volume).await?;
-        let dir = self.world.volumes.open(volume).await?;
+        let dir = self.machine.volumes.open(volume).await?;
         let written = archive::unpack(archive, &dir).await;
         if written.is_err() {
-            self.world.volumes.remove(volume).await?;
+            self.machine.volumes.remove(volume).await?;
         }
         written.map_err(|e| Error::file("write", dir, e))
     }
@@ -357,7 +357,7 @@ impl HostHandle {
                 why: "its SHA-256 has 64 hexadecimal digits".to_owned(),
             });
         }
-        self.world.images.keep(&image, archive).await
+        self.machine.images.keep(&image, archive).await
     }
 
     /// Runs another command in a running job: see [`ContainerRuntime::exec`](crate::runtime::ContainerRuntime::exec).
@@ -373,7 +373,7 @@ impl HostHandle {
     ) -> Result<Attached> {
         self.job(id)?;
         let options = AttachOptions::default().with_stdin(true).with_size(size);
-        match self.world.runtime.exec(id, process, options).await {
+        match self.machine.runtime.exec(id, process, options).await {
             Err(Error::UnknownJob { job }) => Err(Error::NotRunning { job }),
             result => result,
         }
@@ -385,18 +385,18 @@ impl HostHandle {
     ///
     /// [`Error::File`] when it cannot be read.
     pub async fn log(&self, id: &JobId, options: TailOptions) -> Result<Tail> {
-        self.world.logs.tail(id, options).await
+        self.machine.logs.tail(id, options).await
     }
 
     /// Follows a job's log until the job is over and all of it was read.
     #[must_use]
     pub fn follow_log(&self, id: &JobId, from: Cursor) -> BoxStream<'static, Result<LogLine>> {
-        let lines = self.world.logs.follow(id, from);
+        let lines = self.machine.logs.follow(id, from);
         let over = {
             let (handle, id) = (self.clone(), id.clone());
             async move {
                 let arrived = handle.wait_for(&id, |_| true);
-                if timeout(ARRIVAL_PATIENCE, arrived).await.is_ok() {
+                if timeout(ARRIVAL_TIMEOUT, arrived).await.is_ok() {
                     let is_over =
                         |view: &JobView| view.status.phase.is_final() && !view.has_container;
                     let _ = handle.wait_for(&id, is_over).await;
@@ -411,7 +411,7 @@ impl HostHandle {
     /// Where the logs are.
     #[must_use]
     pub fn logs(&self) -> &Arc<dyn LogSink> {
-        &self.world.logs
+        &self.machine.logs
     }
 
     async fn replay(&self, id: &JobId, request: AttachRequest, end: Cursor) -> Result<Vec<Frame>> {
@@ -432,7 +432,7 @@ impl HostHandle {
         if end != LOG_END {
             options = options.with_until(end);
         }
-        let tail = self.world.logs.tail(id, options).await?;
+        let tail = self.machine.logs.tail(id, options).await?;
         Ok(tail.lines.iter().map(frame).collect())
     }
 
@@ -498,8 +498,8 @@ const SAMPLE: Duration = Duration::from_millis(100);
 const USAGES: usize = 256;
 
 /// How long a job that is here may take to have a container: artifacts may be large.
-const START_PATIENCE: Duration = Duration::from_secs(600);
+const START_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a job may take to arrive: a client may be faster than the cell.
-const ARRIVAL_PATIENCE: Duration = Duration::from_secs(60);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longer than a follower takes to look again.
 const LAST_LINES: Duration = Duration::from_millis(300);

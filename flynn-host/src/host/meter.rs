@@ -14,7 +14,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{HostHandle, JobView, disk::measure};
-use crate::{runtime::ContainerState, wall::wall_ms};
+use crate::{clock::wall_ms, runtime::ContainerState};
 
 /// Measures a host and its jobs. The number of series follows the number of process types that run, not that of jobs.
 #[derive(Debug)]
@@ -65,23 +65,23 @@ impl Meter {
     /// The metrics now.
     pub async fn read(&self) -> Metrics {
         let mut totals = self.totals.lock().await;
-        let (world, jobs) = (&self.host.world, self.host.jobs());
-        let containers = world.runtime.list().await.unwrap_or_default();
+        let (machine, jobs) = (&self.host.machine, self.host.jobs());
+        let containers = machine.runtime.list().await.unwrap_or_default();
         let pids = containers.into_iter().filter_map(|it| match it.state {
             ContainerState::Running(started) => Some((it.id, started.pid?)),
             _ => None,
         });
-        let (pids, dir): (Vec<_>, _) = (pids.collect(), world.jobs_dir.clone());
+        let (pids, dir): (Vec<_>, _) = (pids.collect(), machine.jobs_dir.clone());
         let read = spawn_blocking(move || {
             let of_job = |(id, pid)| Some((id, network(pid)?));
             let networks: BTreeMap<_, _> = pids.into_iter().filter_map(of_job).collect();
-            (machine(&dir), networks)
+            (machine_metrics(&dir), networks)
         });
         let (mut metrics, networks) = read.await.unwrap_or_default();
 
         let live = jobs.values().filter(|it| !it.status.phase.is_final());
         let live: Vec<&JobView> = live.collect();
-        let usages = live.iter().map(|view| world.runtime.usage(&view.job.id));
+        let usages = live.iter().map(|view| machine.runtime.usage(&view.job.id));
         let usages = stream::iter(usages.collect::<Vec<_>>()).buffered(READS);
         let usages: Vec<_> = usages.collect().await;
         let (mut readings, mut held) = (Vec::new(), BTreeMap::<Process, [Option<u64>; 2]>::new());
@@ -171,19 +171,19 @@ fn process(job: &Job) -> Process {
 async fn measure_disks(host: HostHandle, measured: watch::Sender<BTreeMap<JobId, u64>>) {
     loop {
         let began = Instant::now();
-        let mut places = Vec::new();
+        let mut quotas = Vec::new();
         let jobs = host.jobs();
         for view in jobs.values() {
             if view.has_container {
-                places.extend(host.world.places(view).await);
+                quotas.extend(host.machine.quotas(view).await);
             }
         }
-        let world = Arc::clone(&host.world);
+        let machine = Arc::clone(&host.machine);
         let looked = spawn_blocking(move || {
             let mut jobs = BTreeMap::new();
-            let used = measure(&places, &world.jobs_dir, &[], MAX_FILES);
-            for (place, bytes) in places.into_iter().zip(used) {
-                *jobs.entry(place.job).or_default() += bytes;
+            let used = measure(&quotas, &machine.jobs_dir, &[], MAX_FILES);
+            for (quota, bytes) in quotas.into_iter().zip(used) {
+                *jobs.entry(quota.job).or_default() += bytes;
             }
             jobs
         });
@@ -209,7 +209,7 @@ fn network(pid: u32) -> Option<(f64, f64)> {
 }
 
 /// The processors and the memory of this machine, and the disk that has `dir`.
-fn machine(dir: &std::path::Path) -> Metrics {
+fn machine_metrics(dir: &std::path::Path) -> Metrics {
     let mut metrics = Metrics::default();
     let [stat, memory] = ["/proc/stat", "/proc/meminfo"].map(fs::read_to_string);
     let (stat, memory) = (stat.unwrap_or_default(), memory.unwrap_or_default());

@@ -12,12 +12,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{callers, environment::attributes, world::World};
+use super::{callers, environment::attributes, machine::Machine};
 use crate::{network::Endpoint, supervisor::Event};
 
 /// What a registrar is told.
 #[derive(Debug)]
-pub(super) enum Wish {
+pub(super) enum Request {
     /// Be registered as these.
     Register(Vec<(ServiceName, Instance)>),
     /// Be registered as nothing, and say so: this is that run.
@@ -28,12 +28,12 @@ pub(super) enum Wish {
 
 /// The instances that a job's ports are.
 pub(super) fn instances(
-    world: &World,
+    machine: &Machine,
     job: &Job,
     endpoint: &Endpoint,
 ) -> Vec<(ServiceName, Instance)> {
-    let mut attributes = attributes(&world.id, job);
-    let zone = world.zone.iter();
+    let mut attributes = attributes(&machine.id, job);
+    let zone = machine.zone.iter();
     attributes.extend(zone.map(|zone| ("zone".to_owned(), zone.clone())));
     let trial = job.spec.metadata.get("flynn-controller.trial_percent");
     attributes.extend(trial.map(|percent| ("trial_percent".to_owned(), percent.clone())));
@@ -69,21 +69,21 @@ pub(super) fn instances(
 /// Carries out wishes, the newest first: one that waits for the store gives way to the next.
 pub(super) async fn run(
     id: JobId,
-    world: Arc<World>,
-    mut wishes: mpsc::Receiver<Wish>,
+    machine: Arc<Machine>,
+    mut requests: mpsc::Receiver<Request>,
     events: mpsc::Sender<Event>,
 ) {
     let mut wanted: Vec<(ServiceName, Instance)> = Vec::new();
     let mut held: Vec<Registration> = Vec::new();
     let mut backoff = Backoff::default();
-    let registry = &world.registry;
+    let registry = &machine.registry;
     loop {
-        let wish = match (registry, wanted.get(held.len())) {
+        let request = match (registry, wanted.get(held.len())) {
             (Some(registry), Some((service, instance))) => {
                 let options = RegisterOptions::default().with_ttl(LEASE);
                 let registering = registry.register(service, instance.clone(), options);
                 tokio::select! {
-                    wish = wishes.recv() => wish,
+                    request = requests.recv() => request,
                     registered = registering => {
                         match registered {
                             Ok(registration) => {
@@ -95,7 +95,7 @@ pub(super) async fn run(
                             Err(error) => {
                                 tracing::warn!(job = %id, %service, %error, "could not register, trying again");
                                 tokio::select! {
-                                    wish = wishes.recv() => wish,
+                                    request = requests.recv() => request,
                                     () = sleep(backoff.next().unwrap_or_default()) => continue,
                                 }
                             }
@@ -103,32 +103,32 @@ pub(super) async fn run(
                     }
                 }
             }
-            _ => wishes.recv().await,
+            _ => requests.recv().await,
         };
-        match wish {
-            Some(Wish::Register(instances)) => {
+        match request {
+            Some(Request::Register(instances)) => {
                 if instances != wanted {
                     end(registry.as_ref(), &wanted, std::mem::take(&mut held)).await;
                     wanted = instances;
                 }
             }
-            Some(Wish::Deregister(run)) => {
+            Some(Request::Deregister(run)) => {
                 let ended = end(registry.as_ref(), &wanted, std::mem::take(&mut held));
-                if timeout(PATIENCE, ended).await.is_err() {
+                if timeout(TIMEOUT, ended).await.is_err() {
                     tracing::warn!(job = %id, "the store was not told in time: the lease will end the registration");
                 }
-                let (left, callers) = (std::mem::take(&mut wanted), world.callers.clone());
+                let (left, callers) = (std::mem::take(&mut wanted), machine.callers.clone());
                 let (events, event) = (events.clone(), Event::Deregistered(id.clone(), run));
                 // Beside the wishes: the next one does not wait for requests to end.
                 tokio::spawn(async move {
                     if let Some(callers) = callers {
                         let gone = left.iter().map(|(name, it)| callers.gone(name, &it.id));
-                        let _ = timeout(callers::PATIENCE, join_all(gone)).await;
+                        let _ = timeout(callers::TIMEOUT, join_all(gone)).await;
                     }
                     let _ = events.send(event).await;
                 });
             }
-            Some(Wish::Abandon(done)) => {
+            Some(Request::Abandon(done)) => {
                 let leaving = held.into_iter().map(async |registration| {
                     if let Err(error) = registration.abandon(RESTART).await {
                         tracing::warn!(job = %id, %error, "the registration will end before a daemon that starts later");
@@ -164,24 +164,24 @@ async fn end(
 /// A job's registrar, and how to talk to it.
 #[derive(Debug)]
 pub(super) struct Registrar {
-    wishes: mpsc::Sender<Wish>,
+    requests: mpsc::Sender<Request>,
 }
 
 impl Registrar {
     pub(super) fn start(
         id: JobId,
-        world: Arc<World>,
+        machine: Arc<Machine>,
         events: mpsc::Sender<Event>,
         tasks: &mut tokio::task::JoinSet<()>,
     ) -> Self {
-        let (wishes, received) = mpsc::channel(WISHES);
-        tasks.spawn(run(id, world, received, events));
-        Self { wishes }
+        let (requests, received) = mpsc::channel(MAX_REQUESTS);
+        tasks.spawn(run(id, machine, received, events));
+        Self { requests }
     }
 
-    /// Never waits: see [`WISHES`].
-    pub(super) fn wish(&self, wish: Wish) {
-        if self.wishes.try_send(wish).is_err() {
+    /// Never waits: see [`MAX_REQUESTS`].
+    pub(super) fn request(&self, request: Request) {
+        if self.requests.try_send(request).is_err() {
             tracing::error!("a registrar does not keep up");
         }
     }
@@ -193,7 +193,7 @@ pub(super) const LEASE: Duration = Duration::from_millis(2500);
 /// How long they stay while its daemon restarts.
 const RESTART: Duration = Duration::from_secs(15);
 
-/// A registrar takes a wish within [`PATIENCE`], and a job has a handful in that time.
-const WISHES: usize = 64;
+/// A registrar takes a wish within [`TIMEOUT`], and a job has a handful in that time.
+const MAX_REQUESTS: usize = 64;
 
-const PATIENCE: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(4);

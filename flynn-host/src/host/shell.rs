@@ -17,21 +17,21 @@ use tokio::{
 
 use super::{
     JobView, Jobs, Shutdown, checks,
-    registrar::{Registrar, Wish, instances},
+    machine::Machine,
+    registrar::{Registrar, Request, instances},
     reporter::Reports,
-    world::World,
 };
 use crate::{
     Error,
+    clock::wall_ms,
     journal::{Change, Journal},
     log::LogLine,
     runtime::ExitStatus,
     supervisor::{Command, Event, Failure, FailureKind, Now, Supervisor, Survivor},
-    wall::wall_ms,
 };
 
 pub(super) struct Shell {
-    pub(super) world: Arc<World>,
+    pub(super) machine: Arc<Machine>,
     pub(super) journal: Arc<dyn Journal>,
     pub(super) supervisor: Supervisor,
     pub(super) reports: Arc<Reports>,
@@ -42,7 +42,7 @@ pub(super) struct Shell {
     pub(super) link: JoinHandle<Result<(), Error>>,
     pub(super) leave: Option<oneshot::Sender<bool>>,
     pub(super) failure: watch::Sender<Option<Arc<Error>>>,
-    pub(super) stop_patience: Duration,
+    pub(super) stop_timeout: Duration,
     /// Lines for jobs' logs, in order.
     pub(super) notes: mpsc::Sender<Note>,
     pub(super) registrars: HashMap<JobId, Registrar>,
@@ -71,7 +71,7 @@ impl Shell {
                 () = sleep_until(wake.unwrap_or(self.began)), if wake.is_some() => Event::Woken,
                 shutdown = self.shutdown.recv() => match shutdown {
                     Some(Shutdown::StopJobs) => {
-                        stopping = Some(Instant::now() + self.stop_patience);
+                        stopping = Some(Instant::now() + self.stop_timeout);
                         Event::StopAll
                     }
                     Some(Shutdown::LeaveJobs) | None => {
@@ -111,7 +111,7 @@ impl Shell {
             .values()
             .map(|registrar| {
                 let (done, is_done) = oneshot::channel();
-                registrar.wish(Wish::Abandon(done));
+                registrar.request(Request::Abandon(done));
                 is_done
             })
             .collect();
@@ -144,7 +144,7 @@ impl Shell {
             self.perform(command);
         }
         if is_told {
-            self.world.network.settle();
+            self.machine.network.settle();
         }
         let jobs: BTreeMap<JobId, JobView> = self
             .supervisor
@@ -181,13 +181,13 @@ impl Shell {
     }
 
     fn perform(&mut self, command: Command) {
-        let world = Arc::clone(&self.world);
+        let machine = Arc::clone(&self.machine);
         match command {
             Command::Remember(_) => {}
-            Command::KeepEndpoint(job, endpoint) => world.network.restore(&job, &endpoint),
-            Command::FreeEndpoint(id) => world.network.detach(&id),
+            Command::KeepEndpoint(job, endpoint) => machine.network.restore(&job, &endpoint),
+            Command::FreeEndpoint(id) => machine.network.detach(&id),
             Command::Forget(id) => {
-                world.network.detach(&id);
+                machine.network.detach(&id);
                 self.registrars.remove(&id);
             }
             Command::Prepare(job, run) => {
@@ -199,7 +199,7 @@ impl Shell {
                         view.is_some_and(|view| view.status.phase == Phase::Stopping)
                     };
                     let prepared = tokio::select! {
-                        prepared = world.prepare(&job) => prepared,
+                        prepared = machine.prepare(&job) => prepared,
                         // Nobody needs its files any more, and fetching them may take long.
                         _ = jobs.wait_for(is_stopping) => Err(Error::NotRunning { job: id.clone() }),
                     };
@@ -211,7 +211,7 @@ impl Shell {
             }
             Command::Create(job, endpoint, run) => {
                 self.spawn(async move {
-                    match world.create(&job, &endpoint).await {
+                    match machine.create(&job, &endpoint).await {
                         Ok(()) => Event::Created(job.id.clone(), run),
                         Err(error) => failed(job.id.clone(), run, &error),
                     }
@@ -219,7 +219,7 @@ impl Shell {
             }
             Command::Start(id, run) => {
                 self.spawn(async move {
-                    match world.runtime.start(&id).await {
+                    match machine.runtime.start(&id).await {
                         Ok(started) => Event::Started(id, run, started),
                         Err(error) => failed(id, run, &error),
                     }
@@ -227,7 +227,7 @@ impl Shell {
             }
             Command::Watch(id, run) => {
                 self.spawn(async move {
-                    let status = wait(&world, &id).await;
+                    let status = wait(&machine, &id).await;
                     Event::Exited(id, run, status)
                 });
             }
@@ -245,13 +245,14 @@ impl Shell {
                 }
             }
             Command::Register(job, endpoint) => {
-                let instances = instances(&world, &job, &endpoint);
-                self.registrar(&job.id).wish(Wish::Register(instances));
+                let instances = instances(&machine, &job, &endpoint);
+                self.registrar(&job.id)
+                    .request(Request::Register(instances));
             }
-            Command::Deregister(id, run) => self.registrar(&id).wish(Wish::Deregister(run)),
+            Command::Deregister(id, run) => self.registrar(&id).request(Request::Deregister(run)),
             Command::Kill(id, _, signal) => {
                 self.tasks.spawn(async move {
-                    match world.runtime.kill(&id, signal).await {
+                    match machine.runtime.kill(&id, signal).await {
                         Ok(()) | Err(Error::NotRunning { .. } | Error::UnknownJob { .. }) => {}
                         Err(error) => tracing::error!(job = %id, %error, "could not signal"),
                     }
@@ -260,7 +261,7 @@ impl Shell {
             Command::Delete(id, run) => {
                 self.spawn(async move {
                     let mut backoff = Backoff::default();
-                    while let Err(error) = world.delete(&id).await {
+                    while let Err(error) = machine.delete(&id).await {
                         tracing::error!(job = %id, %error, "could not clear a job away, trying again");
                         backoff.wait().await;
                     }
@@ -294,9 +295,9 @@ impl Shell {
     }
 
     fn registrar(&mut self, id: &JobId) -> &Registrar {
-        let (world, events, tasks) = (&self.world, &self.event_sender, &mut self.tasks);
+        let (machine, events, tasks) = (&self.machine, &self.event_sender, &mut self.tasks);
         self.registrars.entry(id.clone()).or_insert_with(|| {
-            Registrar::start(id.clone(), Arc::clone(world), events.clone(), tasks)
+            Registrar::start(id.clone(), Arc::clone(machine), events.clone(), tasks)
         })
     }
 
@@ -308,11 +309,11 @@ impl Shell {
 }
 
 /// Writes notes into logs, in order, for ever.
-pub(super) async fn write_notes(world: Arc<World>, mut notes: mpsc::Receiver<Note>) {
+pub(super) async fn write_notes(machine: Arc<Machine>, mut notes: mpsc::Receiver<Note>) {
     while let Some(note) = notes.recv().await {
         let written = match note {
-            Note::Write(id, line) => world.logs.append(&id, vec![line]).await,
-            Note::Drop(id) => world.logs.remove(&id).await,
+            Note::Write(id, line) => machine.logs.append(&id, vec![line]).await,
+            Note::Drop(id) => machine.logs.remove(&id).await,
         };
         if let Err(error) = written {
             tracing::warn!(%error, "could not write to a job's log");
@@ -320,10 +321,10 @@ pub(super) async fn write_notes(world: Arc<World>, mut notes: mpsc::Receiver<Not
     }
 }
 
-async fn wait(world: &World, id: &JobId) -> ExitStatus {
+async fn wait(machine: &Machine, id: &JobId) -> ExitStatus {
     let mut backoff = Backoff::default();
     loop {
-        match world.runtime.wait(id).await {
+        match machine.runtime.wait(id).await {
             Ok(status) => return status,
             Err(Error::UnknownJob { .. }) => {
                 return ExitStatus::lost("was lost: its container is gone");

@@ -43,10 +43,10 @@ pub async fn resolve(uri: &str) -> Result<Artifact> {
         if status.success() {
             Ok(String::from_utf8_lossy(&stdout).trim().to_owned())
         } else {
-            Err(io::Error::other(sentence(&stderr)))
+            Err(io::Error::other(cause_in(&stderr)))
         }
     };
-    let inspected = timeout(PATIENCE, inspecting).await;
+    let inspected = timeout(TIMEOUT, inspecting).await;
     let digest = inspected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let digest = digest.map_err(|error| failed(uri, &error))?;
     Ok(Artifact {
@@ -95,13 +95,16 @@ async fn read(child: &mut Child) -> io::Result<Option<Bytes>> {
     if stdout.read_buf(&mut bytes).await? > 0 {
         return Ok(Some(bytes.freeze()));
     }
-    let mut said = Vec::new();
+    let mut stderr_bytes = Vec::new();
     if let Some(stderr) = child.stderr.take() {
-        stderr.take(MAX_SAID).read_to_end(&mut said).await?;
+        stderr
+            .take(MAX_STDERR)
+            .read_to_end(&mut stderr_bytes)
+            .await?;
     }
     match child.wait().await?.success() {
         true => Ok(None),
-        false => Err(io::Error::other(sentence(&said))),
+        false => Err(io::Error::other(cause_in(&stderr_bytes))),
     }
 }
 
@@ -137,9 +140,9 @@ fn untagged(name: &str) -> &str {
 }
 
 /// The cause in what skopeo said: `time=… level=fatal msg="…"`, the innermost error last.
-fn sentence(said: &[u8]) -> String {
-    let said = String::from_utf8_lossy(said);
-    let last = said.lines().next_back().unwrap_or_default();
+fn cause_in(stderr_bytes: &[u8]) -> String {
+    let stderr_bytes = String::from_utf8_lossy(stderr_bytes);
+    let last = stderr_bytes.lines().next_back().unwrap_or_default();
     let message = last.split_once("msg=").map_or(last, |(_, message)| message);
     let message: String = serde_json::from_str(message).unwrap_or_else(|_| message.to_owned());
     // Whoever reads it knows the name.
@@ -160,7 +163,7 @@ fn failed(uri: &str, error: &io::Error) -> Error {
             (why.to_owned(), false)
         }
         io::ErrorKind::TimedOut => {
-            let why = format!("its registry did not answer for {} s", PATIENCE.as_secs());
+            let why = format!("its registry did not answer for {} s", TIMEOUT.as_secs());
             (why, true)
         }
         _ => (error.to_string(), false),
@@ -182,10 +185,10 @@ const TRANSPORTS: [&str; 6] = [
     "oci-archive",
 ];
 /// How long a registry may take to say which image has a name.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const BLOCK: usize = 256 * 1024;
 /// How much is read of what skopeo says when it fails.
-const MAX_SAID: u64 = 16 * 1024;
+const MAX_STDERR: u64 = 16 * 1024;
 
 #[cfg(test)]
 mod tests {

@@ -26,11 +26,11 @@ use super::{
     ArtifactReader, ArtifactSource, CELL_IMAGE, Files, ImageStore, JobImage,
     early::EarlyUnpack,
     is_image,
-    layers::{Manifest, Part, is_sha256},
+    manifest::{Manifest, Part, is_sha256},
     skopeo, trees,
     unpack::{Owner, UnpackLimits, unpack},
 };
-use crate::{Error, Result, error::is_disk_full, wall::wall};
+use crate::{Error, Result, clock::wall, error::is_disk_full};
 
 /// Fetches artifacts from sources by the scheme of their URI, keeps them by their checksum, and unpacks them.
 ///

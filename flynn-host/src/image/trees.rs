@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
 use super::unpack::{Owner, UnpackLimits, unpack_over};
-use crate::{tree, wall::wall};
+use crate::{clock::wall, tree};
 
 /// The file trees of archives that lie in one directory, the lowest first. Each is unpacked unless that was done before.
 ///

@@ -129,7 +129,7 @@ fn unpack_as(
     // count as well, which bounds archives of nothing but headers.
     let overhead = limits.entries.saturating_mul(2048);
     let reader = reader.take(limits.bytes.saturating_add(overhead));
-    let budget = Rc::new(Cell::new(MAX_FACTS));
+    let budget = Rc::new(Cell::new(MAX_HEADER_BYTES));
     let mut archive = Archive::new(Metered(reader, Rc::clone(&budget)));
     let mut unpacker = Unpacker {
         root,
@@ -145,7 +145,7 @@ fn unpack_as(
         budget.set(u64::MAX);
         unpacker.entry(&mut entry)?;
         io::copy(&mut entry, &mut io::sink())?;
-        budget.set(MAX_FACTS);
+        budget.set(MAX_HEADER_BYTES);
     }
     unpacker.finish()
 }
@@ -195,7 +195,7 @@ impl Unpacker<'_> {
         let mode = entry.header().mode().unwrap_or(0o644) & kept;
         if is_layer {
             let name = path.file_name().unwrap_or_default().as_encoded_bytes();
-            if let Some(hidden) = name.strip_prefix(HIDES) {
+            if let Some(hidden) = name.strip_prefix(WHITEOUT) {
                 return hide(&path, hidden);
             }
             if kind != EntryType::Directory && is_real_dir(&path) {
@@ -208,7 +208,7 @@ impl Unpacker<'_> {
                     let found = fs::symlink_metadata(&path);
                     clear(&path)?;
                     DirBuilder::new().mode(0o700).create(&path)?;
-                    if found.is_ok_and(|it| is_mark(&it)) {
+                    if found.is_ok_and(|it| is_whiteout(&it)) {
                         hide_below(&path)?;
                     }
                 }
@@ -399,7 +399,7 @@ impl Unpacker<'_> {
 /// Hides what the trees below have under this name, or all that they have in the directory, as the kernel's overlay understands it.
 fn hide(mark: &Path, hidden: &[u8]) -> io::Result<()> {
     let dir = mark.parent().unwrap_or(mark);
-    if hidden == HIDES_ALL {
+    if hidden == OPAQUE {
         return hide_below(dir);
     }
     if matches!(hidden, b"" | b"." | b"..") {
@@ -430,7 +430,7 @@ fn hide_below(dir: &Path) -> io::Result<()> {
 }
 
 /// Is it what [`hide`] leaves?
-fn is_mark(file: &Metadata) -> bool {
+fn is_whiteout(file: &Metadata) -> bool {
     file.file_type().is_char_device() && file.rdev() == 0
 }
 
@@ -479,11 +479,11 @@ fn clear(path: &Path) -> io::Result<()> {
 }
 
 /// The most bytes that are read before an entry.
-const MAX_FACTS: u64 = 1 << 20;
+const MAX_HEADER_BYTES: u64 = 1 << 20;
 /// How the names of files begin that say what a layer hides.
-const HIDES: &[u8] = b".wh.";
+const WHITEOUT: &[u8] = b".wh.";
 /// What follows if it hides the whole directory.
-const HIDES_ALL: &[u8] = b".wh..opq";
+const OPAQUE: &[u8] = b".wh..opq";
 
 fn refuse<T>(why: String) -> io::Result<T> {
     Err(io::Error::new(io::ErrorKind::InvalidData, why))

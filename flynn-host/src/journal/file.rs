@@ -36,7 +36,7 @@ struct Inner {
     is_loaded: bool,
     jobs: BTreeMap<JobId, Kept>,
     /// Lines of a later release that are about no job that could be found in them.
-    strange: Vec<Vec<u8>>,
+    unknown_lines: Vec<Vec<u8>>,
     /// Lines in the file.
     lines: usize,
 }
@@ -68,7 +68,7 @@ impl FileJournal {
                 file: None,
                 is_loaded: false,
                 jobs: BTreeMap::new(),
-                strange: Vec::new(),
+                unknown_lines: Vec::new(),
                 lines: 0,
             })),
         }
@@ -154,7 +154,7 @@ impl Inner {
                 return Err(error);
             }
             (Err(error), Err(_)) => {
-                self.strange.push(line);
+                self.unknown_lines.push(line);
                 return Err(error);
             }
         }
@@ -211,7 +211,7 @@ impl Inner {
         let all: Vec<&Vec<u8>> = [&header]
             .into_iter()
             .chain(jobs)
-            .chain(&self.strange)
+            .chain(&self.unknown_lines)
             .collect();
         let mut text = Vec::new();
         for line in &all {

@@ -49,8 +49,8 @@ use super::{
     position::{self, Extent},
 };
 use crate::{
+    clock::wall_ms,
     host::{HostHandle, JobView, Jobs},
-    wall::wall_ms,
 };
 
 /// Ships the logs of a host's jobs to the drains in the cell's store.

@@ -18,7 +18,7 @@ use super::{
     record::{decode, encode_line},
     writer::{LogWriter, file_numbers, file_path},
 };
-use crate::{Error, Result, error::blocking, wall::wall_ms};
+use crate::{Error, Result, clock::wall_ms, error::blocking};
 
 /// Logs in files: a directory per job, in it a few numbered files, the oldest of which goes when a new one begins.
 #[derive(Debug, Clone)]

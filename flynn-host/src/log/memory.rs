@@ -15,7 +15,7 @@ use super::{
     Cursor, LogLine, LogSink, LogTarget, Tail, TailOptions,
     record::{decode, encode_line},
 };
-use crate::{Result, wall::wall_ms};
+use crate::{Result, clock::wall_ms};
 
 /// The newest lines of each job, in memory.
 #[derive(Debug, Clone)]

@@ -17,7 +17,7 @@
 //! | [`FloatingAddress`] | an address of users that one host at a time has |
 //! | `devices` | namespaces and devices, by the program `ip` |
 //! | `rules` (core) | the table of nftables: one for each host, always replaced as a whole |
-//! | `keeper` | the tasks that tell the store of this host's jobs, and follow what it says of others |
+//! | `reconcile` | the tasks that tell the store of this host's jobs, and follow what it says of others |
 //! | `wireguard` | the device `flynn-wg`, which leads to the subnets of all other hosts |
 //!
 //! Hosts on loopback addresses share a machine and need no `flynn-wg`. On all other hosts, jobs on the host's network have the first
@@ -30,8 +30,8 @@
 
 mod devices;
 mod floating;
-mod keeper;
 mod range;
+mod reconcile;
 mod rules;
 mod subnet;
 mod wireguard;
@@ -55,7 +55,7 @@ use tokio::{sync::watch, task::JoinSet, time::timeout};
 
 pub use self::{floating::FloatingAddress, range::AddressRange};
 
-use self::{devices::Devices, rules::Place, subnet::Subnet, wireguard::WireGuard};
+use self::{devices::Devices, rules::Layout, subnet::Subnet, wireguard::WireGuard};
 use super::{Endpoint, HostNetwork, Network};
 use crate::{Error, Result};
 
@@ -71,17 +71,17 @@ pub struct RoutedNetwork {
     devices: Devices,
     plan: Arc<watch::Sender<Plan>>,
     /// The addresses whose jobs the present rules let through; `None` until all jobs of an earlier life are known.
-    guarded: watch::Receiver<Guarded>,
+    admitted: watch::Receiver<Admitted>,
     tasks: JoinSet<()>,
 }
 
-type Guarded = Option<BTreeSet<Ipv4Addr>>;
+type Admitted = Option<BTreeSet<Ipv4Addr>>;
 
 /// What the network is to be like.
 #[derive(Debug, Clone, Default)]
 struct Plan {
     /// The addresses that are given away.
-    seats: BTreeMap<Ipv4Addr, Seat>,
+    slots: BTreeMap<Ipv4Addr, Slot>,
     /// The number of the address that was given away last.
     last: u8,
     /// Ports of this host that jobs reach: those that jobs of the platform ask for by their numbers.
@@ -96,13 +96,13 @@ struct Plan {
 
 /// An address and whose it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Seat {
+struct Slot {
     job: JobId,
     namespace: Namespace,
     /// Its namespace was made in this life of the daemon, and is whole.
     is_ready: bool,
     /// The job is gone. Nobody else gets the address before other hosts were told and its devices are removed.
-    is_left: bool,
+    is_released: bool,
 }
 
 impl RoutedNetwork {
@@ -131,31 +131,35 @@ impl RoutedNetwork {
         let peer = wireguard.as_ref().map(WireGuard::me);
         let subnet = Subnet::lease(backend, id, range, &devices, peer).await?;
         let (first, range) = (subnet.first(), subnet.range());
-        let place = Place {
+        let layout = Layout {
             name: devices.name().to_owned(),
             range,
             subnet: first,
             host: host.addr,
             has_name_server: host.name_server.is_some(),
         };
-        rules::begin(&place).await?;
-        devices.begin(place.gateway()).await?;
+        rules::begin(&layout).await?;
+        devices.begin(layout.gateway()).await?;
         let plan = Arc::new(watch::Sender::new(Plan::default()));
-        let (told, guarded) = watch::channel(None);
+        let (told, admitted) = watch::channel(None);
         let mut tasks = JoinSet::new();
         if let Some(wireguard) = wireguard {
-            host.move_to(place.gateway().into());
+            host.move_to(layout.gateway().into());
             if !wireguard.is_there() {
                 let nobody = BTreeMap::new();
                 wireguard
-                    .link(place.range, place.gateway(), &nobody)
+                    .link(layout.range, layout.gateway(), &nobody)
                     .await?;
             }
-            tasks.spawn(keeper::link(subnet.backend(), place.clone(), wireguard));
+            tasks.spawn(reconcile::link(subnet.backend(), layout.clone(), wireguard));
         }
         let (backend, plans) = (subnet.backend(), plan.subscribe());
-        tasks.spawn(keeper::enforce(backend, place, plans, told));
-        tasks.spawn(keeper::publish(subnet, devices.clone(), Arc::clone(&plan)));
+        tasks.spawn(reconcile::enforce(backend, layout, plans, told));
+        tasks.spawn(reconcile::publish(
+            subnet,
+            devices.clone(),
+            Arc::clone(&plan),
+        ));
         Ok(Self {
             host,
             shares_host: false,
@@ -163,7 +167,7 @@ impl RoutedNetwork {
             subnet: first,
             devices,
             plan,
-            guarded,
+            admitted,
             tasks,
         })
     }
@@ -209,9 +213,9 @@ impl RoutedNetwork {
     }
 
     /// Waits until the rules are as `hold` wants them.
-    async fn until_guarded(&self, hold: impl FnMut(&Guarded) -> bool) -> Result<()> {
-        let mut guarded = self.guarded.clone();
-        let waited = timeout(PATIENCE, guarded.wait_for(hold)).await;
+    async fn until_admitted(&self, hold: impl FnMut(&Admitted) -> bool) -> Result<()> {
+        let mut admitted = self.admitted.clone();
+        let waited = timeout(TIMEOUT, admitted.wait_for(hold)).await;
         match waited {
             Ok(Ok(_)) => Ok(()),
             _ => Err(Error::Network {
@@ -224,26 +228,26 @@ impl RoutedNetwork {
 
 impl Plan {
     /// The address that the job has.
-    fn seat_of(&self, job: &JobId) -> Option<Ipv4Addr> {
-        let mut seats = self.seats.iter();
+    fn addr_of(&self, job: &JobId) -> Option<Ipv4Addr> {
+        let mut slots = self.slots.iter();
         // An id may come again while the devices of the job that had it are being removed.
-        let own = seats.find(|(_, seat)| seat.job == *job && !seat.is_left);
+        let own = slots.find(|(_, slot)| slot.job == *job && !slot.is_released);
         own.map(|(addr, _)| *addr)
     }
 
     /// Gives the job a free address of the subnet.
-    fn give_seat(&mut self, job: &Job, subnet: Ipv4Addr) -> Result<Ipv4Addr> {
+    fn assign_addr(&mut self, job: &Job, subnet: Ipv4Addr) -> Result<Ipv4Addr> {
         // Late clients of a job that is gone shall not meet its successor.
         let last = self.last;
         let numbers = (last.saturating_add(1).max(FIRST_JOB)..=LAST_JOB).chain(FIRST_JOB..=last);
         let mut addrs = numbers.map(|number| range::host(subnet, number));
-        let addr = addrs.find(|addr| !self.seats.contains_key(addr));
+        let addr = addrs.find(|addr| !self.slots.contains_key(addr));
         let addr = addr.ok_or_else(|| Error::Network {
             operation: "give the job an address",
             why: "all 253 of this host are taken".to_owned(),
         })?;
         self.last = addr.octets()[3];
-        self.seats.insert(addr, Seat::new(job));
+        self.slots.insert(addr, Slot::new(job));
         Ok(addr)
     }
 }
@@ -256,30 +260,30 @@ impl Network for RoutedNetwork {
             self.note_ports(job, &endpoint);
             return Ok(endpoint);
         }
-        let own = self.plan.borrow().seat_of(&job.id);
+        let own = self.plan.borrow().addr_of(&job.id);
         let addr = match own {
             Some(addr) => addr,
             None => {
                 // The rules of an earlier life may take a new job for an old one.
-                self.until_guarded(Option::is_some).await?;
+                self.until_admitted(Option::is_some).await?;
                 let mut given = None;
                 self.plan
-                    .send_modify(|plan| given = Some(plan.give_seat(job, self.subnet)));
+                    .send_modify(|plan| given = Some(plan.assign_addr(job, self.subnet)));
                 given.expect("it was just set")?
             }
         };
-        let is_ready = |plan: &Plan| plan.seats.get(&addr).is_some_and(|seat| seat.is_ready);
+        let is_ready = |plan: &Plan| plan.slots.get(&addr).is_some_and(|slot| slot.is_ready);
         if !is_ready(&self.plan.borrow()) {
             self.devices.make(addr).await?;
             self.plan.send_if_modified(|plan| {
-                if let Some(seat) = plan.seats.get_mut(&addr) {
-                    seat.is_ready = true;
+                if let Some(slot) = plan.slots.get_mut(&addr) {
+                    slot.is_ready = true;
                 }
                 false
             });
             // Else the job's first requests to its siblings might be refused.
-            let lets_through = |guarded: &Guarded| guarded.iter().any(|all| all.contains(&addr));
-            self.until_guarded(lets_through).await?;
+            let lets_through = |admitted: &Admitted| admitted.iter().any(|all| all.contains(&addr));
+            self.until_admitted(lets_through).await?;
         }
         Ok(Endpoint {
             addr: addr.into(),
@@ -295,7 +299,7 @@ impl Network for RoutedNetwork {
         match endpoint.addr {
             IpAddr::V4(addr) if addr != self.host.addr && range::host(addr, 0) == self.subnet => {
                 self.plan.send_modify(|plan| {
-                    plan.seats.insert(addr, Seat::new(job));
+                    plan.slots.insert(addr, Slot::new(job));
                 });
             }
             _ => {
@@ -313,7 +317,7 @@ impl Network for RoutedNetwork {
         self.plan.send_modify(|plan| {
             plan.is_settled = true;
             for addr in left {
-                plan.seats.entry(addr).or_insert_with(Seat::nobodys);
+                plan.slots.entry(addr).or_insert_with(Slot::orphan);
             }
         });
     }
@@ -325,12 +329,12 @@ impl Network for RoutedNetwork {
     fn detach(&self, job: &JobId) {
         self.host.detach(job);
         self.plan.send_if_modified(|plan| {
-            let seat = plan.seat_of(job);
-            let seat = seat.and_then(|addr| plan.seats.get_mut(&addr));
-            let has_seat = seat.map(|seat| seat.is_left = true).is_some();
+            let slot = plan.addr_of(job);
+            let slot = slot.and_then(|addr| plan.slots.get_mut(&addr));
+            let has_slot = slot.map(|slot| slot.is_released = true).is_some();
             let had_ports =
                 [&mut plan.fixed, &mut plan.inner].map(|ports| ports.remove(job).is_some());
-            has_seat || had_ports.contains(&true)
+            has_slot || had_ports.contains(&true)
         });
     }
 }
@@ -348,23 +352,23 @@ impl RoutedNetwork {
     }
 }
 
-impl Seat {
+impl Slot {
     fn new(job: &Job) -> Self {
         Self {
             job: job.id.clone(),
             namespace: job.spec.namespace.clone(),
             is_ready: false,
-            is_left: false,
+            is_released: false,
         }
     }
 
     /// What is left of a job that nobody knows.
-    fn nobodys() -> Self {
+    fn orphan() -> Self {
         Self {
             job: JobId::parse("unknown").expect("it is an id"),
             namespace: Namespace::default(),
             is_ready: false,
-            is_left: true,
+            is_released: true,
         }
     }
 }
@@ -375,10 +379,10 @@ impl Drop for RoutedNetwork {
         let plan = self.plan.borrow();
         // Jobs on the host's network have the address that others reach.
         let is_linked = !self.host.addr.is_loopback();
-        if is_linked || !plan.is_settled || plan.seats.values().any(|seat| !seat.is_left) {
+        if is_linked || !plan.is_settled || plan.slots.values().any(|slot| !slot.is_released) {
             return;
         }
-        let jobs = plan.seats.keys().copied().collect();
+        let jobs = plan.slots.keys().copied().collect();
         let clear = || {
             let runtime = tokio::runtime::Builder::new_current_thread();
             let runtime = { runtime }.enable_all().build();
@@ -407,7 +411,7 @@ const FIRST_PORT: u16 = 5000;
 const FIRST_JOB: u8 = 2;
 const LAST_JOB: u8 = 254;
 /// How long a job waits for the host's rules.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
@@ -426,12 +430,12 @@ mod tests {
             JobSpec::default(),
         );
         let subnet = Ipv4Addr::new(10, 213, 5, 0);
-        let first = plan.give_seat(&job, subnet).unwrap();
-        assert_eq!(plan.seat_of(&id), Some(first));
-        plan.seats.get_mut(&first).unwrap().is_left = true;
-        assert_eq!(plan.seat_of(&id), None);
-        let second = plan.give_seat(&job, subnet).unwrap();
+        let first = plan.assign_addr(&job, subnet).unwrap();
+        assert_eq!(plan.addr_of(&id), Some(first));
+        plan.slots.get_mut(&first).unwrap().is_released = true;
+        assert_eq!(plan.addr_of(&id), None);
+        let second = plan.assign_addr(&job, subnet).unwrap();
         assert_ne!(second, first);
-        assert_eq!(plan.seat_of(&id), Some(second));
+        assert_eq!(plan.addr_of(&id), Some(second));
     }
 }

@@ -189,8 +189,8 @@ impl Command {
                 timeout,
             } => {
                 let deadline = deadline.map(Duration::from_secs);
-                let patience = (!no_wait).then(|| Duration::from_secs(timeout));
-                drain(&operator()?, schedulers, &host, deadline, patience).await?;
+                let max_wait = (!no_wait).then(|| Duration::from_secs(timeout));
+                drain(&operator()?, schedulers, &host, deadline, max_wait).await?;
             }
             Self::Undrain { host } => {
                 operator()?.set_drain(&host, None).await?;
@@ -437,14 +437,14 @@ async fn converse(attached: Attached, has_tty: bool) -> Result<ExitCode> {
     }
 }
 
-/// Has a host's jobs run elsewhere; with `patience`, waits until it has none. Jobs that end by themselves may run for
+/// Has a host's jobs run elsewhere; with `max_wait`, waits until it has none. Jobs that end by themselves may run for
 /// `deadline`.
 async fn drain(
     operator: &Operator,
     schedulers: &mut [Box<dyn Scheduler>],
     host: &HostId,
     deadline: Option<Duration>,
-    patience: Option<Duration>,
+    max_wait: Option<Duration>,
 ) -> Result<()> {
     let state = operator.state().await?;
     let mut staying = BTreeMap::new();
@@ -463,13 +463,13 @@ async fn drain(
     });
     operator.set_drain(host, Some(Drain { by_ms })).await?;
     note(&format!("Host {host} drains."));
-    let Some(patience) = patience else {
+    let Some(max_wait) = max_wait else {
         note("`flynn-host list` shows how many jobs it has left.");
         return Ok(());
     };
     let mut left = operator.left(host);
     let mut last = Vec::new();
-    let emptied = tokio::time::timeout(patience, async {
+    let emptied = tokio::time::timeout(max_wait, async {
         while let Some(left) = left.next().await {
             last = left?;
             let stays = |left: &Left| {
@@ -499,7 +499,7 @@ async fn drain(
     }
     bail!(
         "host {host} still has jobs after {} s: {}; it goes on draining, and `flynn-host undrain {host}` ends that",
-        patience.as_secs(),
+        max_wait.as_secs(),
         sentence(&last)
     )
 }

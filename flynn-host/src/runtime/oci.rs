@@ -11,7 +11,7 @@
 mod bundle;
 mod config;
 mod overlay;
-mod resolvers;
+mod resolv_conf;
 mod stack;
 mod user;
 mod view;
@@ -37,7 +37,7 @@ pub(super) use self::{
     config::{
         CPU_PERIOD_MICROS, FAMILIES, FORBIDDEN, PROTOCOLS, TRUSTED, cpu_quota_micros, trusted,
     },
-    resolvers::{RESOLV_CONF, resolvers},
+    resolv_conf::{RESOLV_CONF, resolvers},
     stack::{INIT, Stack, remove_stack},
     user::{give_files, own_mounts},
 };

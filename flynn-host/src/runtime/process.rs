@@ -192,7 +192,7 @@ impl ProcessRuntime {
         let stdout = child.stdout.take().expect("it was asked for");
         let mut said = String::new();
         let mut reader = BufReader::new(stdout);
-        match timeout(PATIENCE, reader.read_line(&mut said)).await {
+        match timeout(TIMEOUT, reader.read_line(&mut said)).await {
             Ok(Ok(_)) if said.trim() == READY => Ok(()),
             Ok(_) => {
                 let _ = child.wait().await;
@@ -236,10 +236,10 @@ impl ProcessRuntime {
         let Some(Listening { key, .. }) = listening else {
             return Ok(None);
         };
-        let patience = match request {
+        let max_wait = match request {
             // For the end of a job.
             Request::Wait => Duration::MAX,
-            _ => PATIENCE,
+            _ => TIMEOUT,
         };
         let mut line =
             serde_json::to_vec(&Keyed { key, request }).map_err(|e| Self::failed(id, "ask", e))?;
@@ -252,12 +252,12 @@ impl ProcessRuntime {
                 .read_line(&mut reply)
                 .await
         };
-        match timeout(patience, exchanged).await {
+        match timeout(max_wait, exchanged).await {
             Ok(Ok(count)) if count > 0 => {}
             // A shim that is on its way out hangs up without an answer.
             Ok(_) => return Ok(None),
             Err(_) => {
-                let why = format!("its shim did not answer within {} s", patience.as_secs());
+                let why = format!("its shim did not answer within {} s", max_wait.as_secs());
                 return Err(Self::failed(id, "ask", why));
             }
         }
@@ -275,11 +275,11 @@ impl ProcessRuntime {
     }
 
     /// How the job ended, if nothing of it runs any more. Clears up after a shim that died.
-    async fn settled(&self, id: &JobId) -> Result<Option<ExitStatus>> {
+    async fn final_status(&self, id: &JobId) -> Result<Option<ExitStatus>> {
         let dir = self.job_dir(id);
         let job = id.clone();
         blocking(move || {
-            settled(&dir).map_err(|e| match e.kind() {
+            final_status(&dir).map_err(|e| match e.kind() {
                 io::ErrorKind::NotFound => Error::UnknownJob { job },
                 _ => Error::file("read the state in", dir.join(EXIT), e),
             })
@@ -304,7 +304,7 @@ impl ContainerRuntime for ProcessRuntime {
 
     async fn create(&self, id: &JobId, spec: &ContainerSpec) -> Result<()> {
         let prepare = async {
-            tokio::task::spawn_blocking(limits::expect_a_move);
+            tokio::task::spawn_blocking(limits::warm_up_cgroups);
             let (oci, dir) = (self.oci.clone(), self.job_dir(id));
             let (id, spec) = (id.clone(), spec.clone());
             blocking(move || match oci {
@@ -384,7 +384,7 @@ impl ContainerRuntime for ProcessRuntime {
 
     async fn wait(&self, id: &JobId) -> Result<ExitStatus> {
         loop {
-            if let Some(status) = self.settled(id).await? {
+            if let Some(status) = self.final_status(id).await? {
                 return Ok(status);
             }
             if let Some((Reply::Exited { status }, _)) = self.ask(id, Request::Wait).await? {
@@ -401,13 +401,13 @@ impl ContainerRuntime for ProcessRuntime {
             asked => asked,
         };
         let gone = async {
-            while self.settled(id).await?.is_none() {
+            while self.final_status(id).await?.is_none() {
                 sleep(POLL).await;
             }
             Ok(())
         };
-        let patience = if asked.is_ok() { PATIENCE } else { POLL * 20 };
-        match timeout(patience, gone).await {
+        let max_wait = if asked.is_ok() { TIMEOUT } else { POLL * 20 };
+        match timeout(max_wait, gone).await {
             Ok(Ok(()) | Err(Error::UnknownJob { .. })) => {}
             Ok(Err(_)) | Err(_) => {
                 let dir = self.job_dir(id);
@@ -448,7 +448,7 @@ impl ContainerRuntime for ProcessRuntime {
             if self.creating.lock().contains(&id) {
                 continue;
             }
-            let state = match self.settled(&id).await {
+            let state = match self.final_status(&id).await {
                 Ok(Some(status)) => ContainerState::Exited(status),
                 Ok(None) => match protocol::read::<Running>(&entry.path(), JOB) {
                     Ok(Some(running)) => ContainerState::Running(running.started),
@@ -516,7 +516,7 @@ fn attached(connection: Connection) -> Attached {
     Attached::new(reader, writer)
 }
 
-fn settled(dir: &Path) -> io::Result<Option<ExitStatus>> {
+fn final_status(dir: &Path) -> io::Result<Option<ExitStatus>> {
     if let Some(status) = protocol::read(dir, EXIT)? {
         return Ok(Some(status));
     }
@@ -595,7 +595,7 @@ fn clear_shared_memory(dir: &Path) {
 const NAME: &str = "process";
 
 /// How long a shim may take to start and to answer, and a killed job to vanish.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 const MAX_REPLY: u64 = 64 * 1024;
 /// Together five seconds.

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     Error, Result,
     attach::{Attached, Frame},
-    wall::wall_ms,
+    clock::wall_ms,
 };
 
 /// Remembers what it was asked to do. Containers end when told to: by [`RecordingRuntime::exit`], or by a signal.

@@ -239,17 +239,17 @@ impl JobState {
         let healthy: Vec<bool> = (0..spec.ports.len())
             .map(|port| self.check(port).is_none())
             .collect();
-        let patience = (0..spec.ports.len())
+        let timeout = (0..spec.ports.len())
             .filter_map(|port| Some(self.check(port)?.start_timeout))
             .min();
         let is_healthy = healthy.iter().all(|h| *h);
         self.stage = Stage::Running(Running {
             healthy,
-            deadline: patience.map(|patience| cx.now.at + patience),
+            deadline: timeout.map(|timeout| cx.now.at + timeout),
             is_registered: false,
         });
         cx.commands.push(Command::Watch(self.id(), self.run));
-        if let (Some(_), Some(endpoint)) = (patience, self.endpoint()) {
+        if let (Some(_), Some(endpoint)) = (timeout, self.endpoint()) {
             cx.commands
                 .push(Command::Check(Arc::clone(&self.job), endpoint, self.run));
         }
@@ -339,14 +339,14 @@ impl JobState {
                 return true;
             }
             Stage::Waiting { .. } => {
-                let patience = seconds(cx.options.attach_timeout);
-                self.fail(format!("no client attached within {patience}"), cx);
+                let timeout = seconds(cx.options.attach_timeout);
+                self.fail(format!("no client attached within {timeout}"), cx);
             }
             Stage::Running(running) => {
                 let late = running.healthy.iter().position(|h| !h).unwrap_or(0);
                 let number = self.status.ports.get(late).copied().unwrap_or(0);
                 let check = self.check(late);
-                let patience = check.map_or(Duration::ZERO, |c| c.start_timeout);
+                let timeout = check.map_or(Duration::ZERO, |c| c.start_timeout);
                 let kills = check.is_some_and(|c| c.kill_down);
                 let did = match check.map(|check| &check.kind) {
                     Some(CheckKind::Http { path, status }) => {
@@ -354,7 +354,7 @@ impl JobState {
                     }
                     _ => "never opened".to_owned(),
                 };
-                let error = format!("{did} port {number} within {}", seconds(patience));
+                let error = format!("{did} port {number} within {}", seconds(timeout));
                 self.status.is_never_ready = true;
                 self.status.error = Some(error.clone());
                 if kills {

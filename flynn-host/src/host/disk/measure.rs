@@ -14,7 +14,7 @@ use crate::runtime::{Container, ContainerState};
 
 /// Where a job writes, and how much it may hold there.
 #[derive(Debug, Clone)]
-pub(in crate::host) struct Place {
+pub(in crate::host) struct Quota {
     pub(in crate::host) job: JobId,
     pub(in crate::host) dirs: Vec<PathBuf>,
     /// Only what was written since counts, in milliseconds since the Unix epoch: not what the job was made of.
@@ -24,7 +24,7 @@ pub(in crate::host) struct Place {
     pub(in crate::host) volume: Option<String>,
 }
 
-impl Place {
+impl Quota {
     pub(in crate::host) fn exceeded(&self, used_bytes: u64) -> Exceeded {
         let limit_bytes = self.limit_bytes;
         match self.volume.clone() {
@@ -43,19 +43,19 @@ impl Place {
 
 /// What each place holds, as far as `max_files` of each tell. Jobs go on meanwhile, and may do their worst to mislead us.
 pub(in crate::host) fn measure(
-    places: &[Place],
+    quotas: &[Quota],
     jobs_dir: &Path,
     containers: &[Container],
     max_files: usize,
 ) -> Vec<u64> {
-    let mut nameless = nameless(jobs_dir, containers);
-    let held = places.iter().map(|place| {
-        let below = |dir: &PathBuf| below(dir, place.since_ms, max_files);
-        let named: u64 = place.dirs.iter().map(below).sum();
-        let own = place.volume.is_none();
+    let mut unlinked = unlinked(jobs_dir, containers);
+    let held = quotas.iter().map(|quota| {
+        let below = |dir: &PathBuf| below(dir, quota.since_ms, max_files);
+        let named: u64 = quota.dirs.iter().map(below).sum();
+        let own = quota.volume.is_none();
         named
             + own
-                .then(|| nameless.remove(&place.job))
+                .then(|| unlinked.remove(&quota.job))
                 .flatten()
                 .unwrap_or(0)
     });
@@ -86,7 +86,7 @@ fn below(dir: &Path, since_ms: u64, max_files: usize) -> u64 {
             files += 1;
             if files > max_files {
                 // Whatever is behind the last of so many files could be large.
-                let hidden = if max_files == FULL_LOOK {
+                let hidden = if max_files == FULL_SCAN {
                     HIDDEN_BYTES
                 } else {
                     0
@@ -110,7 +110,7 @@ fn below(dir: &Path, since_ms: u64, max_files: usize) -> u64 {
 }
 
 /// What files take that have no name any more, by the job whose processes still have them open or mapped.
-fn nameless(jobs_dir: &Path, containers: &[Container]) -> HashMap<JobId, u64> {
+fn unlinked(jobs_dir: &Path, containers: &[Container]) -> HashMap<JobId, u64> {
     let mut held = HashMap::new();
     let Ok(disk) = fs::metadata(jobs_dir) else {
         return held;
@@ -222,7 +222,7 @@ fn size(file: &Metadata) -> u64 {
 }
 
 /// How many files of a job are looked at.
-pub(in crate::host) const FULL_LOOK: usize = 1_000_000;
+pub(in crate::host) const FULL_SCAN: usize = 1_000_000;
 /// The charge for a directory whose path is too long to be opened, and for each file on its way through a socket: their sizes cannot be
 /// read. No honest program leaves either behind.
 const HIDDEN_BYTES: u64 = 1 << 30;
@@ -302,7 +302,7 @@ os.read(0, 1)";
                 at_ms: 0,
             }),
         };
-        let held = nameless(dir.path(), std::slice::from_ref(&container));
+        let held = unlinked(dir.path(), std::slice::from_ref(&container));
         drop(job.stdin.take());
         job.wait().unwrap();
         assert_eq!(ready, 1);

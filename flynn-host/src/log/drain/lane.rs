@@ -19,12 +19,12 @@ use super::{
     source::{Selection, Source},
 };
 use crate::{
+    clock::wall_ms,
     log::{
         FileLogs, LogStream,
         position::{self, Position},
         record::Record,
     },
-    wall::wall_ms,
 };
 
 /// What the task of a drain shares with the task that measures the logs.

@@ -18,7 +18,7 @@ use self::{
 };
 use super::format::{Batch, Format};
 use crate::{
-    dial::{Dialer, PATIENCE},
+    dial::{Dialer, TIMEOUT},
     host::HostHandle,
 };
 
@@ -98,7 +98,7 @@ pub(super) fn open(
     Ok(Box::new(HttpSink::new(dialer, resource.clone(), api)))
 }
 
-async fn patiently<T>(send: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let late = |_| format!("the receiver took no batch for {} s", PATIENCE.as_secs());
-    tokio::time::timeout(PATIENCE, send).await.map_err(late)?
+async fn within_timeout<T>(send: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let late = |_| format!("the receiver took no batch for {} s", TIMEOUT.as_secs());
+    tokio::time::timeout(TIMEOUT, send).await.map_err(late)?
 }

@@ -225,7 +225,7 @@ pub(super) async fn run(program: &'static str, args: &[&str], script: &str) -> R
         let _ = stdin.write_all(script.as_bytes()).await;
     };
     let finished = async { tokio::join!(writing, child.wait_with_output()).1 };
-    let output = match timeout(PATIENCE, finished).await {
+    let output = match timeout(TIMEOUT, finished).await {
         Ok(output) => output.map_err(|e| failed(format!("{program}: {e}")))?,
         Err(_) => return Err(failed(format!("{program} does not end"))),
     };
@@ -242,4 +242,4 @@ const IPTABLES: &str = "/usr/sbin/iptables";
 const NAMESPACES: &str = "/run/netns";
 const FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);

@@ -13,7 +13,7 @@ use crate::{Error, Result, runtime::FIRST_USER};
 
 /// Where a host's jobs are.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
+pub(super) struct Layout {
     /// What the host's devices are called after.
     pub(super) name: String,
     pub(super) range: AddressRange,
@@ -29,10 +29,10 @@ pub(super) struct Place {
 pub(super) struct Group {
     pub(super) jobs: BTreeSet<Ipv4Addr>,
     /// Who may talk to them.
-    pub(super) friends: BTreeSet<Ipv4Addr>,
+    pub(super) allowed: BTreeSet<Ipv4Addr>,
 }
 
-impl Place {
+impl Layout {
     /// The host's own address in the subnet.
     pub(super) fn gateway(&self) -> Ipv4Addr {
         range::host(self.subnet, 1)
@@ -50,12 +50,12 @@ impl Place {
         let mut text =
             format!("table inet {table} {{}}\ndelete table inet {table}\ntable inet {table} {{\n");
         let mut jobs = Vec::new();
-        for (namespace, Group { jobs: own, friends }) in groups {
+        for (namespace, Group { jobs: own, allowed }) in groups {
             let name = format!("of_{}", namespace.as_str().replace('-', "_"));
-            let friends = list(friends);
+            let allowed = list(allowed);
             let _ = write!(
                 text,
-                "  set {name} {{ type ipv4_addr; elements = {{ {friends} }} }}\n\
+                "  set {name} {{ type ipv4_addr; elements = {{ {allowed} }} }}\n\
                  \x20 chain {name} {{ ip saddr @{name} accept; {REFUSE}; }}\n"
             );
             jobs.extend(own.iter().map(|addr| format!("{addr} : goto {name}")));
@@ -135,19 +135,19 @@ impl Place {
 /// Are the programs there, and would the kernel take our rules?
 pub(super) async fn try_out(name: &str, host: IpAddr) -> Result<()> {
     let range = AddressRange::DEFAULT;
-    let place = Place {
+    let layout = Layout {
         name: name.to_owned(),
         range,
         subnet: range.subnet(0),
         host,
         has_name_server: true,
     };
-    let job = BTreeSet::from([place.gateway()]);
+    let job = BTreeSet::from([layout.gateway()]);
     let group = Group {
         jobs: job.clone(),
-        friends: job,
+        allowed: job,
     };
-    let rules = place.rules(
+    let rules = layout.rules(
         &BTreeSet::from([1]),
         &BTreeSet::from([2]),
         &BTreeMap::from([(Namespace::default(), group)]),
@@ -173,15 +173,15 @@ pub(super) async fn try_out(name: &str, host: IpAddr) -> Result<()> {
 
 /// Without rules, as after a start of the machine, refuses all that jobs are asked until it is known which there are. Those of an
 /// earlier life of the daemon stay.
-pub(super) async fn begin(place: &Place) -> Result<()> {
-    let table = table(&place.name);
+pub(super) async fn begin(layout: &Layout) -> Result<()> {
+    let table = table(&layout.name);
     if run("nft", &["list", "table", "inet", &table], "")
         .await
         .is_ok()
     {
         return Ok(());
     }
-    apply(&place.rules(&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new())).await
+    apply(&layout.rules(&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new())).await
 }
 
 pub(super) async fn apply(rules: &str) -> Result<()> {

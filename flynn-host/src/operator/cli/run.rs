@@ -190,10 +190,10 @@ async fn complete(
             next = states.next().await;
         }
     };
-    timeout(PATIENCE, complete).await.unwrap_or_else(|_| {
+    timeout(TIMEOUT, complete).await.unwrap_or_else(|_| {
         bail!(
             "service {name} is not complete after {} s; the cell goes on trying: `flynn-host ps {name}` shows its jobs, and `flynn-host stop {name}` ends it",
-            PATIENCE.as_secs()
+            TIMEOUT.as_secs()
         )
     })
 }
@@ -220,4 +220,4 @@ const NOT_FOUND: i32 = 127;
 /// How long a job without a port must run before it counts as up, as in deployments of apps.
 const SETTLE: Duration = Duration::from_secs(3);
 /// How long to wait for the jobs of a service.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);

@@ -51,13 +51,13 @@ use tokio::{
 
 use super::{connect, only, remove, status};
 use crate::{
+    clock::wall_ms,
     runtime::{
         ExitStatus, TerminalSize,
         oci::{CONFIG, CONSOLE, ENDED, LOG, OTHER_PID, PID, PROCESS},
         process::{limit_contained, shim::open_terminal},
         to_pid,
     },
-    wall::wall_ms,
 };
 
 /// Which container it is. The shim finds this where it has the configuration of others.
@@ -242,7 +242,7 @@ async fn follow() -> io::Result<ExitCode> {
             }
             Ok(_) => {}
             Err(error) if status(&error) == Some(404) => break ExitStatus::lost(REMOVED),
-            Err(_) if failures >= PATIENCE && !Path::new(&process).exists() => {
+            Err(_) if failures >= MAX_FAILURES && !Path::new(&process).exists() => {
                 break ExitStatus::lost(AWAY);
             }
             Err(_) => failures += 1,
@@ -520,7 +520,7 @@ const AWAY: &str = "was lost: it ended with the Docker Engine, which does not an
 /// How often an engine that went away is asked whether it is back.
 const PAUSE: Duration = Duration::from_millis(500);
 /// How often it is asked before a container whose first process is gone is given up.
-const PATIENCE: u32 = 4;
+const MAX_FAILURES: u32 = 4;
 
 #[cfg(test)]
 mod tests {

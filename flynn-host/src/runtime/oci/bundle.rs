@@ -148,7 +148,7 @@ impl Bundle {
     pub(in crate::runtime) fn failed(&self, error: &io::Error) -> String {
         let how = match error.kind() {
             io::ErrorKind::NotFound => "is missing".to_owned(),
-            io::ErrorKind::TimedOut => format!("did not end within {} s", PATIENCE.tv_sec),
+            io::ErrorKind::TimedOut => format!("did not end within {} s", TIMEOUT.tv_sec),
             _ => format!("failed: {error}"),
         };
         format!("the container runtime {} {how}", self.program.display())
@@ -229,7 +229,7 @@ fn finish(mut child: Child) -> io::Result<bool> {
     let pid = to_pid(child.id()).ok_or(io::ErrorKind::InvalidData)?;
     let process = pidfd_open(pid, PidfdFlags::empty())?;
     let mut ended = [PollFd::new(&process, PollFlags::IN)];
-    if poll(&mut ended, Some(&PATIENCE))? == 0 {
+    if poll(&mut ended, Some(&TIMEOUT))? == 0 {
         kill_process_group(pid, Signal::KILL)?;
         child.wait()?;
         return Err(io::ErrorKind::TimedOut.into());
@@ -268,7 +268,7 @@ pub(in crate::runtime) const LOG: &str = "runtime.log";
 /// How a container ended, as the client of its engine knows it.
 pub(in crate::runtime) const ENDED: &str = "ended.json";
 /// How long a container runtime may take. The daemon waits longer for the shim.
-const PATIENCE: Timespec = Timespec {
+const TIMEOUT: Timespec = Timespec {
     tv_sec: 15,
     tv_nsec: 0,
 };

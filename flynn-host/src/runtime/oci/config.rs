@@ -146,7 +146,7 @@ fn seccomp(makes_containers: bool) -> Value {
         true => &["chroot", "mount", "umount2"][..],
         false => &[],
     };
-    let names: Vec<_> = HARMLESS
+    let names: Vec<_> = ALLOWED
         .split_whitespace()
         .chain(own.iter().copied())
         .collect();
@@ -199,7 +199,7 @@ const MAKES_CONTAINERS: CapabilitySet = CapabilitySet::FSETID
     .union(CapabilitySet::SYS_ADMIN)
     .union(CapabilitySet::SYS_CHROOT);
 /// System calls by what they deal with: files, events, connections, memory, processes, users, time.
-const HARMLESS: &str = include_str!("harmless.txt");
+const ALLOWED: &str = include_str!("allowed_syscalls.txt");
 /// In these parts of the kernel most ways out of a container were found.
 pub(in crate::runtime) const FORBIDDEN: &[&str] = &[
     "acct",

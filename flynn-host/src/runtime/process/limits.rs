@@ -246,7 +246,7 @@ fn make_cgroups(limits: &Limits, name: &str) -> Vec<PathBuf> {
 
 /// Lets the kernel get ready to move a process into a cgroup. It first waits up to 20 ms for all processors, unless it has just
 /// done so: a container that is made meanwhile need not wait.
-pub(super) fn expect_a_move() {
+pub(super) fn warm_up_cgroups() {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     // `4:memory:/path` in the first version of cgroups, `0::/path` in the second.
     let own = groups.lines().find_map(|line| {

@@ -13,9 +13,9 @@ use rustix::event::{PollFd, PollFlags, poll};
 
 use crate::{
     attach::{Channel, Frame},
+    clock::{wall_micros, wall_ms},
     log::{Cursor, LogLine, LogStream, LogTarget, writer::LogWriter},
     runtime::ExitStatus,
-    wall::{wall_micros, wall_ms},
 };
 
 /// A job's two output streams.
@@ -170,7 +170,7 @@ impl Output {
         for _ in 0..READERS_ROUNDS {
             let waited = self
                 .ended
-                .wait_timeout_while(self.lock(), PIPES_PATIENCE, |i| i.open_streams > 0);
+                .wait_timeout_while(self.lock(), PIPES_TIMEOUT, |i| i.open_streams > 0);
             let (inner, waited) = waited.expect("no panic while the lock is held");
             let is_slow = |reader: &Reader| !reader.queue.lock().bytes.is_empty();
             let is_read_slowly = self.waits_for_readers && inner.readers.iter().any(is_slow);
@@ -311,7 +311,7 @@ const CHUNK: usize = 16 * 1024;
 const QUEUE_BYTES: usize = 4 << 20;
 
 /// How long streams may stay open after the last process of the job has gone.
-const PIPES_PATIENCE: Duration = Duration::from_secs(2);
+const PIPES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often as long a slow reader may take to read what the job left: together a minute.
 const READERS_ROUNDS: usize = 30;

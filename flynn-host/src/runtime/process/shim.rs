@@ -3,7 +3,7 @@
 //! It is the job's parent and the reaper of all its descendants. It writes the job's output to the log, its exit status
 //! to a file, and answers the daemon on a socket in the job's directory. It has no async runtime, and little memory.
 
-mod service;
+mod requests;
 mod streams;
 
 use std::{
@@ -40,12 +40,12 @@ use super::{
     protocol::{EXIT, Listening, READY, SHIM, SOCKET, SPEC, read, reserve, write},
 };
 use crate::{
+    clock::wall_ms,
     runtime::{
         ContainerSpec, ExitStatus, Started,
         oci::{Bundle, unique_name},
         to_pid,
     },
-    wall::wall_ms,
 };
 
 /// Runs the shim of one job; `args` are the job's directory and what it may read besides. Returns when the job has ended.
@@ -361,7 +361,7 @@ const KILL: i32 = 9;
 const STACK: usize = 256 * 1024;
 const MAX_SESSIONS: usize = 64;
 /// How long a connection may take to say what it wants.
-const REQUEST_PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Together ten seconds: a process that survives SIGKILL for longer is stuck in the kernel.
 const KILL_ROUNDS: usize = 5000;
 const KILL_PAUSE: Duration = Duration::from_millis(2);

@@ -22,8 +22,8 @@ use sha2::{Digest as _, Sha256};
 use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Batch, Format, Outcome, Sink, Terms, patiently};
-use crate::{BoxError, dial::Dialer, wall::wall};
+use super::{Batch, Format, Outcome, Sink, Terms, within_timeout};
+use crate::{BoxError, clock::wall, dial::Dialer};
 
 pub(super) struct HttpSink {
     dialer: Dialer,
@@ -182,7 +182,7 @@ impl Sink for HttpSink {
     async fn send(&mut self, batch: Batch) -> Result<Outcome, String> {
         let request = Self::request(&self.resource, &self.api, batch).await;
         let request = request.map_err(|error| format!("no request can be made: {error}"))?;
-        let (status, answer) = patiently(self.exchange(request)).await?;
+        let (status, answer) = within_timeout(self.exchange(request)).await?;
         match (status.as_u16(), &self.api) {
             (200..300, Api::Bulk) => {
                 refused_items(&answer).map(|refused| Outcome::Taken { refused })

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use futures::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{Batch, Closed, Format, Outcome, Sink, Terms, patiently};
+use super::{Batch, Closed, Format, Outcome, Sink, Terms, within_timeout};
 use crate::dial::{Connection, Dialer};
 
 pub(super) struct SyslogSink {
@@ -39,7 +39,7 @@ impl Sink for SyslogSink {
             return Err(closed.to_string());
         }
         let broken = |error| Closed::Broken(error).to_string();
-        patiently(async {
+        within_timeout(async {
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
                 None => self.dialer.connect().await?,

@@ -206,7 +206,7 @@ fn wait_for_room(file: &File, client: &UnixStream) -> io::Result<()> {
     ];
     poll(&mut room, None)?;
     let has_room = !room[0].revents().is_empty();
-    if has_room || poll(&mut room[..1], Some(&READ_PATIENCE))? > 0 {
+    if has_room || poll(&mut room[..1], Some(&READ_TIMEOUT))? > 0 {
         return Ok(());
     }
     Err(io::ErrorKind::BrokenPipe.into())
@@ -259,7 +259,7 @@ fn window(size: TerminalSize) -> Winsize {
 }
 
 /// How long a process may pause before it reads on what a client that has left had sent.
-const READ_PATIENCE: Timespec = Timespec {
+const READ_TIMEOUT: Timespec = Timespec {
     tv_sec: 1,
     tv_nsec: 0,
 };

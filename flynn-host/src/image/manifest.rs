@@ -43,24 +43,24 @@ impl JobImage {
     /// The image with this manifest, whose parts are all in the directory.
     pub(super) fn read(dir: &Path, manifest: &Manifest) -> io::Result<Self> {
         let parsed: Configuration = read_json(&cached(dir, manifest.config.sha256()?))?;
-        let said = parsed.config.unwrap_or_default();
-        let env = said.env.unwrap_or_default().into_iter();
+        let config = parsed.config.unwrap_or_default();
+        let env = config.env.unwrap_or_default().into_iter();
         let layers = manifest.layers.iter();
         let layers = layers.map(|layer| Ok(cached(dir, layer.sha256()?)));
         Ok(Self {
             image: Image {
                 layers: layers.collect::<io::Result<_>>()?,
             },
-            entrypoint: said.entrypoint.unwrap_or_default(),
-            command: said.cmd.unwrap_or_default(),
+            entrypoint: config.entrypoint.unwrap_or_default(),
+            command: config.cmd.unwrap_or_default(),
             env: env
                 .filter_map(|it| {
                     it.split_once('=')
                         .map(|(k, v)| (k.to_owned(), v.to_owned()))
                 })
                 .collect(),
-            dir: said.working_dir.filter(|dir| !dir.is_empty()),
-            user: said.user.filter(|user| !user.is_empty()),
+            dir: config.working_dir.filter(|dir| !dir.is_empty()),
+            user: config.user.filter(|user| !user.is_empty()),
         })
     }
 }
@@ -195,12 +195,12 @@ struct Saved {
 
 #[derive(Deserialize)]
 struct Configuration {
-    config: Option<Said>,
+    config: Option<RunConfig>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Said {
+struct RunConfig {
     env: Option<Vec<String>>,
     entrypoint: Option<Vec<String>>,
     cmd: Option<Vec<String>>,

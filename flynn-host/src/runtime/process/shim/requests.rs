@@ -18,11 +18,12 @@ use rustix::process::Pid;
 use tokio::time::Instant;
 
 use super::{
-    HANG_UP, KILL, KILL_PAUSE, MAX_SESSIONS, REQUEST_PATIENCE, Shim, State, sentence, spawn,
+    HANG_UP, KILL, KILL_PAUSE, MAX_SESSIONS, REQUEST_TIMEOUT, Shim, State, sentence, spawn,
     streams::{Streams, pipes},
 };
 use crate::{
     attach::{Channel, Frame},
+    clock::wall_ms,
     runtime::{
         ExitStatus, Limits, Process, Started, TerminalSize,
         oci::{OTHER_PID, PID},
@@ -35,7 +36,6 @@ use crate::{
         },
         to_pid,
     },
-    wall::wall_ms,
 };
 
 impl Shim {
@@ -476,7 +476,7 @@ impl Shim {
 
 /// Reads the line that says what a client wants. Jobs may reach the socket too: whoever takes long would keep others out.
 fn read_request(reader: &mut BufReader<UnixStream>) -> io::Result<Vec<u8>> {
-    let deadline = Instant::now() + REQUEST_PATIENCE;
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
     let mut line = Vec::new();
     while !line.ends_with(b"\n") && line.len() < MAX_REQUEST {
         let left = deadline.saturating_duration_since(Instant::now());

@@ -20,9 +20,9 @@ use tokio::sync::watch;
 
 use super::{
     Callers, JobView,
-    disk::{FULL_LOOK, Place, measure},
+    disk::{FULL_SCAN, Quota, measure},
     draining::Draining,
-    environment::{Facts, environment},
+    environment::{Sources, environment},
 };
 use crate::{
     Error, Result,
@@ -37,7 +37,7 @@ use crate::{
 
 /// Everything outside of the supervisor.
 #[derive(Debug)]
-pub(super) struct World {
+pub(super) struct Machine {
     pub(super) id: HostId,
     pub(super) zone: Option<String>,
     pub(super) addr: String,
@@ -79,7 +79,7 @@ pub trait SecretEnv: std::fmt::Debug + Send + Sync + 'static {
     async fn unseal(&self, job: &Job) -> Result<BTreeMap<String, String>>;
 }
 
-impl World {
+impl Machine {
     /// Makes the address, ports and files of a job ready, anew for each run: a job begins with what its artifacts hold.
     pub(super) async fn prepare(&self, job: &Job) -> Result<Endpoint> {
         let endpoint = self.network.attach(job).await?;
@@ -149,7 +149,7 @@ impl World {
             Some(env) => env.unseal(job).await?,
             None => BTreeMap::new(),
         };
-        let env = environment(&Facts {
+        let env = environment(&Sources {
             job,
             host: &self.id,
             endpoint,
@@ -238,9 +238,9 @@ impl World {
     }
 
     /// Where a job that runs may write, and how much.
-    pub(super) async fn places(&self, view: &JobView) -> Vec<Place> {
+    pub(super) async fn quotas(&self, view: &JobView) -> Vec<Quota> {
         let job = &view.job;
-        let own = Place {
+        let own = Quota {
             job: job.id.clone(),
             dirs: vec![self.root(&job.id), self.tmp(&job.id)],
             since_ms: view.status.started_at_ms.unwrap_or(u64::MAX),
@@ -250,13 +250,13 @@ impl World {
             },
             volume: None,
         };
-        let mut places = vec![own];
+        let mut quotas = vec![own];
         for volume in &job.spec.volumes {
             if let (Some(size), Ok(dir)) = (volume.size_bytes, self.volumes.open(volume).await) {
-                places.push(volume_place(job, volume, size, dir));
+                quotas.push(volume_quota(job, volume, size, dir));
             }
         }
-        places
+        quotas
     }
 
     /// Keeps a job from starting with a volume that holds too much, while the disk is almost full. What a volume holds is never
@@ -268,9 +268,9 @@ impl World {
         if self.shortage.borrow().is_none() {
             return Ok(());
         }
-        let place = volume_place(job, volume, size, dir.to_owned());
+        let quota = volume_quota(job, volume, size, dir.to_owned());
         let jobs_dir = self.jobs_dir.clone();
-        let used = blocking(move || Ok(measure(&[place], &jobs_dir, &[], FULL_LOOK)[0])).await?;
+        let used = blocking(move || Ok(measure(&[quota], &jobs_dir, &[], FULL_SCAN)[0])).await?;
         if used <= size {
             return Ok(());
         }
@@ -290,8 +290,8 @@ impl World {
     }
 }
 
-fn volume_place(job: &Job, volume: &Volume, size_bytes: u64, dir: PathBuf) -> Place {
-    Place {
+fn volume_quota(job: &Job, volume: &Volume, size_bytes: u64, dir: PathBuf) -> Quota {
+    Quota {
         job: job.id.clone(),
         dirs: vec![dir],
         since_ms: 0,
@@ -310,7 +310,7 @@ pub(super) fn make_dir(dir: &Path, mode: u32) -> Result<()> {
 
 /// Lets every user through to the files of jobs, which may be such users; and nowhere else, since what lies beside them need not
 /// be private by itself.
-pub(super) fn let_through(data_dir: &Path) -> io::Result<()> {
+pub(super) fn open_to_jobs(data_dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(data_dir)? {
         let path = entry?.path();
         if path.ends_with("jobs") || path.ends_with("volumes") {

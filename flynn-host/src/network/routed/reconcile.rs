@@ -20,10 +20,10 @@ use tokio::{
 use tokio_stream::StreamMap;
 
 use super::{
-    Guarded, Plan, Seat,
+    Admitted, Plan, Slot,
     devices::Devices,
     range,
-    rules::{self, Group, Place},
+    rules::{self, Group, Layout},
     subnet::{self, Subnet},
     wireguard::{Peer, WireGuard},
 };
@@ -31,14 +31,14 @@ use super::{
 /// Runs for ever: publishes this host's jobs and removes the devices of ended ones.
 pub(super) async fn publish(mut subnet: Subnet, devices: Devices, plan: Arc<watch::Sender<Plan>>) {
     let mut changes = plan.subscribe();
-    let mut told = Told::default();
+    let mut published = Published::default();
     let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
     loop {
         let now = changes.borrow_and_update().clone();
-        let telling = timeout(PATIENCE, tell(&mut subnet, &now, &mut told)).await;
+        let telling = timeout(TIMEOUT, tell(&mut subnet, &now, &mut published)).await;
         let telling = telling.unwrap_or(Err(StoreError::Unknown {
             operation: "commit",
-            after: PATIENCE,
+            after: TIMEOUT,
         }));
         if let Err(error) = telling {
             tracing::warn!(%error, "could not tell other hosts of this host's jobs, trying again");
@@ -46,11 +46,11 @@ pub(super) async fn publish(mut subnet: Subnet, devices: Devices, plan: Arc<watc
             continue;
         }
         backoff.reset();
-        let left = now.seats.iter().filter(|(_, seat)| seat.is_left);
+        let left = now.slots.iter().filter(|(_, slot)| slot.is_released);
         for (addr, _) in left {
             match devices.remove(*addr).await {
                 Ok(()) => {
-                    plan.send_if_modified(|plan| plan.seats.remove(addr).is_some());
+                    plan.send_if_modified(|plan| plan.slots.remove(addr).is_some());
                 }
                 Err(error) => {
                     tracing::warn!(%error, %addr, "something is left of a job's network, trying again");
@@ -66,30 +66,34 @@ pub(super) async fn publish(mut subnet: Subnet, devices: Devices, plan: Arc<watc
 
 /// What the store may say of this host's jobs.
 #[derive(Debug, Default)]
-struct Told {
+struct Published {
     jobs: BTreeSet<(Ipv4Addr, Namespace)>,
     /// It certainly says all of it.
     is_certain: bool,
 }
 
 /// Renews the subnet, and makes what the store says of this host's jobs true.
-async fn tell(subnet: &mut Subnet, plan: &Plan, told: &mut Told) -> Result<(), StoreError> {
+async fn tell(
+    subnet: &mut Subnet,
+    plan: &Plan,
+    published: &mut Published,
+) -> Result<(), StoreError> {
     let is_kept = subnet.renew().await?;
-    let present = present(plan).map(|(addr, seat)| (addr, seat.namespace.clone()));
+    let present = present(plan).map(|(addr, slot)| (addr, slot.namespace.clone()));
     let present: BTreeSet<_> = present.collect();
-    let gone: Vec<_> = told.jobs.difference(&present).cloned().collect();
+    let gone: Vec<_> = published.jobs.difference(&present).cloned().collect();
     let mut come = present.clone();
-    if told.is_certain && is_kept {
-        come.retain(|job| !told.jobs.contains(job));
+    if published.is_certain && is_kept {
+        come.retain(|job| !published.jobs.contains(job));
     }
     // The answer may get lost.
-    told.jobs.extend(come.iter().cloned());
-    told.is_certain = false;
+    published.jobs.extend(come.iter().cloned());
+    published.is_certain = false;
     let key = |(addr, namespace)| NetworkKey::Job(namespace, addr);
     subnet
         .tell(come.into_iter().map(key), gone.into_iter().map(key))
         .await?;
-    *told = Told {
+    *published = Published {
         jobs: present,
         is_certain: true,
     };
@@ -99,17 +103,17 @@ async fn tell(subnet: &mut Subnet, plan: &Plan, told: &mut Told) -> Result<(), S
     Ok(())
 }
 
-fn present(plan: &Plan) -> impl Iterator<Item = (Ipv4Addr, &Seat)> {
-    let seats = plan.seats.iter().map(|(addr, seat)| (*addr, seat));
-    seats.filter(|(_, seat)| !seat.is_left)
+fn present(plan: &Plan) -> impl Iterator<Item = (Ipv4Addr, &Slot)> {
+    let slots = plan.slots.iter().map(|(addr, slot)| (*addr, slot));
+    slots.filter(|(_, slot)| !slot.is_released)
 }
 
 /// Runs for ever: keeps the rules of this host as they should be, and tells whose jobs they let through.
 pub(super) async fn enforce(
     backend: Arc<dyn Backend>,
-    place: Place,
+    layout: Layout,
     mut plans: watch::Receiver<Plan>,
-    guarded: watch::Sender<Guarded>,
+    admitted: watch::Sender<Admitted>,
 ) {
     // The rules of an earlier life stand until all of its jobs are known.
     if plans.wait_for(|plan| plan.is_settled).await.is_err() {
@@ -126,10 +130,10 @@ pub(super) async fn enforce(
         others.follow(&plan);
         let ports = plan.fixed.values().flatten().chain(&plan.opened);
         let inner = plan.inner.values().flatten();
-        let rules = place.rules(
+        let rules = layout.rules(
             &ports.copied().collect(),
             &inner.copied().collect(),
-            &others.groups(&plan, place.subnet),
+            &others.groups(&plan, layout.subnet),
         );
         if rules != applied {
             match rules::apply(&rules).await {
@@ -141,7 +145,7 @@ pub(super) async fn enforce(
                 }
             }
         }
-        guarded.send_replace(Some(present(&plan).map(|(addr, _)| addr).collect()));
+        admitted.send_replace(Some(present(&plan).map(|(addr, _)| addr).collect()));
         // What comes together is done together.
         sleep(PAUSE).await;
         tokio::select! {
@@ -153,13 +157,13 @@ pub(super) async fn enforce(
                 }
             }
             // Some programs remove all rules when they start, and a watch may have ended.
-            () = sleep(AGAIN) => applied.clear(),
+            () = sleep(REWRITE) => applied.clear(),
         }
     }
 }
 
 /// Runs for ever: keeps the device that leads to other hosts, and its peers as the store says.
-pub(super) async fn link(backend: Arc<dyn Backend>, place: Place, wireguard: WireGuard) {
+pub(super) async fn link(backend: Arc<dyn Backend>, layout: Layout, wireguard: WireGuard) {
     let subnets = NetworkKey::subnets();
     let mut watch = backend.watch(&subnets);
     // Those of an earlier life stay until it is known which there are.
@@ -169,7 +173,7 @@ pub(super) async fn link(backend: Arc<dyn Backend>, place: Place, wireguard: Wir
         if let Some(peers) = &peers
             && (applied.as_ref() != Some(peers) || !wireguard.is_there())
         {
-            let linked = wireguard.link(place.range, place.gateway(), peers).await;
+            let linked = wireguard.link(layout.range, layout.gateway(), peers).await;
             match linked {
                 Ok(()) => applied = Some(peers.clone()),
                 Err(error) => {
@@ -185,7 +189,7 @@ pub(super) async fn link(backend: Arc<dyn Backend>, place: Place, wireguard: Wir
                     watch = backend.watch(&subnets);
                 }
             },
-            () = sleep(LOOK) => {}
+            () = sleep(DEVICE_CHECK) => {}
         }
     }
 }
@@ -228,7 +232,7 @@ struct Known {
 impl Others {
     /// Follows the namespaces of this host's jobs and those that are linked to them.
     fn follow(&mut self, plan: &Plan) {
-        let own: BTreeSet<&Namespace> = present(plan).map(|(_, seat)| &seat.namespace).collect();
+        let own: BTreeSet<&Namespace> = present(plan).map(|(_, slot)| &slot.namespace).collect();
         let links = own.iter().filter_map(|of| self.known.get(*of));
         let links = links.flat_map(|known| &known.links);
         let wanted: BTreeSet<Namespace> = links.chain(own.iter().copied()).cloned().collect();
@@ -276,8 +280,8 @@ impl Others {
     /// This host's jobs by namespace. Of its own addresses only the plan knows whose they are.
     fn groups(&self, plan: &Plan, subnet: Ipv4Addr) -> BTreeMap<Namespace, Group> {
         let mut groups: BTreeMap<Namespace, Group> = BTreeMap::new();
-        for (addr, seat) in present(plan) {
-            let group = groups.entry(seat.namespace.clone()).or_default();
+        for (addr, slot) in present(plan) {
+            let group = groups.entry(slot.namespace.clone()).or_default();
             group.jobs.insert(addr);
         }
         let own: BTreeMap<Namespace, BTreeSet<Ipv4Addr>> = groups
@@ -288,11 +292,11 @@ impl Others {
             let links = self.known.get(namespace).map(|known| &known.links);
             let links = links.into_iter().flatten();
             for friend in links.chain([namespace]) {
-                group.friends.extend(own.get(friend).into_iter().flatten());
+                group.allowed.extend(own.get(friend).into_iter().flatten());
                 let known = self.known.get(friend).into_iter();
                 let elsewhere = known.flat_map(|known| &known.jobs);
                 let elsewhere = elsewhere.filter(|addr| range::host(**addr, 0) != subnet);
-                group.friends.extend(elsewhere);
+                group.allowed.extend(elsewhere);
             }
         }
         groups
@@ -328,13 +332,13 @@ impl Known {
 const FIRST_RETRY: Duration = Duration::from_millis(200);
 const LAST_RETRY: Duration = Duration::from_secs(10);
 /// How long the store may take.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// The shortest time between two changes of the rules.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How often the device is looked for: that of `wireguard-go` goes with its process.
-const LOOK: Duration = Duration::from_secs(1);
+const DEVICE_CHECK: Duration = Duration::from_secs(1);
 /// How often the rules are written though nothing has changed.
-const AGAIN: Duration = Duration::from_secs(30);
+const REWRITE: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {

@@ -28,7 +28,7 @@ pub const PROTOCOL: &str = "flynn-attach/0";
 /// The most bytes in one data frame that are accepted.
 pub const MAX_DATA: usize = 1 << 20;
 
-/// What an attach request wants, as the bits of its `flags`.
+/// The bits of an attach request's `flags`.
 pub mod flags {
     /// The job's standard output.
     pub const STDOUT: u8 = 1;
@@ -38,9 +38,9 @@ pub mod flags {
     pub const STDIN: u8 = 4;
     /// Replay what was logged.
     pub const LOGS: u8 = 8;
-    /// Follow what comes.
+    /// Follow the live output.
     pub const STREAM: u8 = 16;
-    /// What the host says about the job.
+    /// The host's messages about the job.
     pub const INITLOG: u8 = 32;
 }
 
@@ -54,7 +54,7 @@ pub enum Channel {
     Stdout,
     /// From the job.
     Stderr,
-    /// What the host says about the job.
+    /// The host's messages about the job.
     Host,
 }
 
@@ -146,7 +146,7 @@ impl Frame {
     ///
     /// # Errors
     ///
-    /// [`Error::Protocol`] names what no frame can be; the connection is of no more use then.
+    /// [`Error::Protocol`] when the bytes are no frame; the connection is then unusable.
     pub fn decode(from: &mut BytesMut) -> Result<Option<Self>> {
         let Some(&kind) = from.first() else {
             return Ok(None);
@@ -257,10 +257,10 @@ pub struct Attached {
     receiver: AttachedReceiver,
 }
 
-/// The half of an [`Attached`] that speaks to the job.
+/// The sending half of an [`Attached`].
 pub struct AttachedSender(FramedWrite<Writer, FrameCodec>);
 
-/// The half of an [`Attached`] that hears the job.
+/// The receiving half of an [`Attached`].
 pub struct AttachedReceiver(FramedRead<Reader, FrameCodec>);
 
 impl Attached {

@@ -1,4 +1,4 @@
-//! Blobs: slugs, sources and caches, stored whole, checked whole.
+//! Blobs: large data such as slugs, sources and caches, written atomically and verified by checksum.
 //!
 //! Implement [`BlobStore`] to keep blobs elsewhere. A blob has a name, a version and a SHA-256; writers replace it as
 //! one step, and of two versions of a name the higher one stays.
@@ -70,15 +70,15 @@ pub trait BlobStore: fmt::Debug + Send + Sync + 'static {
     /// [`Error::NotFound`]; [`Error::Corrupt`] when damage is seen at once.
     async fn get(&self, name: &BlobName) -> Result<Blob>;
 
-    /// What is known of `name` without reading it.
+    /// The metadata of `name`.
     ///
     /// # Errors
     ///
     /// As [`get`](Self::get).
     async fn head(&self, name: &BlobName) -> Result<BlobInfo>;
 
-    /// Makes `name` as young as if it were put now, or gives it this version if that is higher; its bytes stay. Who has seen the
-    /// version before does not delete it then.
+    /// Gives `name` a new version without changing its bytes: the current time, or `version` if that is higher than the stored one. A
+    /// delete that names an earlier version then has no effect.
     ///
     /// # Errors
     ///
@@ -101,7 +101,7 @@ pub trait BlobStore: fmt::Debug + Send + Sync + 'static {
     async fn list(&self, options: ListOptions) -> Result<Page>;
 }
 
-/// What a put promises about its body.
+/// The options of a put.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct PutOptions {
@@ -116,7 +116,7 @@ pub struct PutOptions {
 }
 
 impl PutOptions {
-    /// Nothing is promised.
+    /// No checks, and the next version.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -143,7 +143,7 @@ impl PutOptions {
         self
     }
 
-    /// It is a copy of this version.
+    /// Stores the blob with this version, as replication does.
     #[must_use]
     pub const fn with_version(mut self, version: Version) -> Self {
         self.version = Some(version);
@@ -151,7 +151,7 @@ impl PutOptions {
     }
 }
 
-/// Which version a delete is.
+/// The options of a delete.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct DeleteOptions {
@@ -160,7 +160,7 @@ pub struct DeleteOptions {
 }
 
 impl DeleteOptions {
-    /// The delete is a copy of this version.
+    /// Deletes with this version, as replication does.
     #[must_use]
     pub const fn with_version(mut self, version: Version) -> Self {
         self.version = Some(version);
@@ -178,7 +178,7 @@ pub struct ListOptions {
     pub after: Option<BlobName>,
     /// At most so many.
     pub limit: usize,
-    /// Also those deleted, which are remembered for a while so that a replica that was away learns of it.
+    /// Include tombstones. They are kept for a while, so that a replica that was down learns of deletes.
     pub deleted: bool,
 }
 
@@ -216,7 +216,7 @@ pub struct Page {
     pub more: bool,
 }
 
-/// What is known of a blob.
+/// The metadata of a blob.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobInfo {
     /// Its name.
@@ -227,13 +227,13 @@ pub struct BlobInfo {
     pub size: u64,
     /// The SHA-256 of its bytes.
     pub sha256: Digest,
-    /// Is this the memory of a deleted blob?
+    /// Is this the tombstone of a deleted blob?
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleted: bool,
 }
 
 impl BlobInfo {
-    /// The memory of a blob that this version deletes.
+    /// The tombstone of a blob that this version deletes.
     fn deleted(name: &BlobName, version: Version) -> Self {
         Self {
             name: name.clone(),
@@ -247,7 +247,7 @@ impl BlobInfo {
 
 /// A blob opened for reading.
 pub struct Blob {
-    /// What is known of it.
+    /// Its metadata.
     pub info: BlobInfo,
     /// Its bytes.
     pub body: BlobStream,
@@ -281,7 +281,7 @@ impl fmt::Debug for Blob {
     }
 }
 
-/// The position of a version of a name in time: milliseconds since 1970, moved on where two would be equal.
+/// The version of a blob: its time in milliseconds since 1970, raised where needed to exceed the previous version.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -389,7 +389,8 @@ pub const MAX_BLOB_BYTES: u64 = 4 << 30;
 
 /// The directories of what jobs are made of: slugs, the sources of builds, and the parts of images.
 ///
-/// The names there are hashes and random ids. Only who runs a job with one knows it, so whoever may read blobs reads it by its name.
+/// The names there are hashes and random ids, which only hosts that run such a job know. So the right to read blobs suffices to read one
+/// by name.
 pub const FOR_JOBS: [&str; 3] = ["slugs", "sources", "images"];
 
 /// How much of a blob is in memory at a time.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-/// The present, also for the times of files.
+/// The current time, also for the timestamps of files.
 #[expect(
     clippy::disallowed_methods,
     reason = "the one place that reads the wall clock; timers use tokio's"

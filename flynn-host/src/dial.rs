@@ -1,5 +1,5 @@
-//! Connections to receivers that users name, such as those of log drains and alerts. The platform is inside the cell's network, and a
-//! user must not make use of that.
+//! Connections to receivers that users name, such as those of log drains and alerts. The platform connects from inside the cell's
+//! network, so the target is checked to prevent server-side request forgery.
 //!
 //! Each address is checked after the name was resolved, and the connection goes to that very address. No client certificate is
 //! shown, no proxy is used, and no redirect is followed.

@@ -1,4 +1,4 @@
-//! What can go wrong, named by what the caller can do about it.
+//! The errors of a host, named by what the caller can do about them.
 
 use std::{io, path::PathBuf};
 
@@ -49,9 +49,9 @@ pub enum Error {
     /// The caller's input is not acceptable; trying again cannot help.
     #[error("{what}: {why}")]
     Invalid {
-        /// What was given.
+        /// The input.
         what: String,
-        /// What is wrong with it, and what would be right.
+        /// Why it is refused, and how to correct it.
         why: String,
     },
     /// The disk is full; free some space and start the job again.
@@ -79,7 +79,7 @@ pub enum Error {
     VolumeInUse {
         /// The volume's name.
         volume: String,
-        /// The job that has it.
+        /// The job that uses the volume.
         other: String,
     },
     /// An artifact could not be fetched or unpacked.
@@ -89,10 +89,10 @@ pub enum Error {
         uri: String,
         /// What went wrong.
         why: String,
-        /// May it work later as it is?
+        /// May a retry succeed?
         is_transient: bool,
     },
-    /// A port could not be had; it may be free later.
+    /// A port is taken; it may be free later.
     #[error("port {port} is in use on {addr}")]
     PortInUse {
         /// The port.
@@ -108,7 +108,7 @@ pub enum Error {
         /// The last port of the range.
         last: u16,
     },
-    /// The network of jobs is not as it should be; it may work later.
+    /// The network of jobs could not be set up; a retry may succeed.
     #[error("could not {operation}: {why}")]
     Network {
         /// What was being done, for example `give the job an address`.
@@ -161,7 +161,7 @@ pub enum Error {
     /// The cell refused the host or cannot be reached.
     #[error(transparent)]
     Cluster(#[from] flynn_sched::Error),
-    /// The peer said something the protocol does not allow, or was refused.
+    /// The peer broke the attach protocol, or the connection failed.
     #[error("protocol: {why}")]
     Protocol {
         /// What was received.
@@ -170,7 +170,7 @@ pub enum Error {
     /// The other side refused to attach, for this reason.
     #[error("{why}")]
     Refused {
-        /// In its own words.
+        /// The other side's message.
         why: String,
     },
     /// A call of the host API failed.
@@ -180,7 +180,7 @@ pub enum Error {
     /// The host cannot go on.
     #[error("{why}")]
     Ended {
-        /// Why, and what to do about it.
+        /// The cause and the remedy.
         why: String,
     },
     /// The host is shut down.
@@ -205,7 +205,7 @@ impl Error {
         }
     }
 
-    /// An error of a file operation; a full disk is told apart.
+    /// The error of a file operation; [`Error::DiskFull`] if the disk is full.
     pub(crate) fn file(what: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         let path = path.into();
         if is_disk_full(&source) {

@@ -1,4 +1,4 @@
-//! A host: the shell around the supervisor, in the cell.
+//! [`Host`]: the tasks that carry out the supervisor's commands and keep the host in its cell.
 
 mod builder;
 mod callers;
@@ -69,7 +69,7 @@ impl Host {
         self.handle.id()
     }
 
-    /// What may be asked of it from elsewhere.
+    /// The handle for queries and commands.
     #[must_use]
     pub fn handle(&self) -> &HostHandle {
         &self.handle
@@ -85,7 +85,7 @@ impl Host {
         if is_joined.wait_for(|joined| *joined).await.is_ok() {
             return Ok(());
         }
-        // It was given up, for a reason that is told.
+        // The attempt to join has failed.
         Err(self.failed().await)
     }
 

@@ -1,4 +1,4 @@
-//! Where a job's files come from.
+//! Artifacts and images: fetched, verified, cached and unpacked.
 
 #[cfg(feature = "blob")]
 mod blob;
@@ -38,12 +38,12 @@ pub use unpack::UnpackLimits;
 
 use crate::{Error, Result};
 
-/// Makes what a job runs in.
+/// Provides the files of jobs.
 #[async_trait]
 pub trait ImageStore: fmt::Debug + Send + Sync + 'static {
-    /// Fetches `artifacts` and unpacks them, in order, into the existing directory `root`; later ones replace files of earlier ones.
-    /// Without a `root` they are returned, for a runtime that [unpacks them once for all
-    /// jobs](crate::runtime::ContainerRuntime::shares_files). So is an image, which has to be the only one.
+    /// Fetches `artifacts` and unpacks them in order into the existing directory `root`; later ones replace files of earlier ones.
+    /// Without a `root`, returns their archives for a runtime that [unpacks them once for all
+    /// jobs](crate::runtime::ContainerRuntime::shares_files). An image is always returned, and must be the only artifact.
     ///
     /// Nothing is written outside of `root`, whatever the artifacts hold.
     ///
@@ -53,7 +53,7 @@ pub trait ImageStore: fmt::Debug + Send + Sync + 'static {
     /// be unpacked; [`Error::DiskFull`].
     async fn prepare(&self, artifacts: &[Artifact], root: Option<&Path>) -> Result<Files>;
 
-    /// Keeps an image's archive, as if it had been fetched by its digest. The caller vouches for what is in it.
+    /// Caches an image's archive as if it had been fetched by its digest. The content is not verified.
     ///
     /// # Errors
     ///
@@ -67,27 +67,27 @@ pub trait ImageStore: fmt::Debug + Send + Sync + 'static {
         })
     }
 
-    /// Removes what is left of an earlier life that was cut off. Called once, before anything is prepared.
+    /// Removes the leftovers of an interrupted daemon. Called once, before anything is prepared.
     async fn clear_up(&self) {}
 }
 
-/// What was fetched for a job and not unpacked into its directory.
+/// A job's artifacts that were fetched, but not unpacked into its directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Files {
-    /// What it sees as its file system.
+    /// The job's image.
     pub image: Option<JobImage>,
     /// The archives with its files, the lowest first.
     pub shared: Vec<PathBuf>,
 }
 
-/// Is it an image, by the URI's scheme, and no archive of files?
+/// Does the URI's scheme name an image, rather than an archive of files?
 #[must_use]
 pub fn is_image(uri: &str) -> bool {
     uri.starts_with(CELL_IMAGE) || skopeo::is_image(uri)
 }
 
-/// How the URI of an image in the cell's blob store begins. The rest is for people; its checksum is that of its manifest.
+/// The URI prefix of images in the cell's blob store. The rest of the URI is only a label: the artifact's checksum names the manifest.
 pub const CELL_IMAGE: &str = "image:";
 
 /// Fetches artifacts of one URI scheme.

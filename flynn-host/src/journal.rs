@@ -1,4 +1,4 @@
-//! What a host remembers across restarts: which jobs it has, and how they are.
+//! The journal: a host's jobs and their statuses, kept across restarts.
 
 mod file;
 mod memory;
@@ -17,13 +17,12 @@ use crate::Result;
 /// Remembers a host's jobs.
 #[async_trait]
 pub trait Journal: fmt::Debug + Send + Sync + 'static {
-    /// Everything that is remembered, by id.
+    /// All records, ordered by job id.
     ///
     /// # Errors
     ///
-    /// [`Error::File`](crate::Error::File) when it cannot be read at all. A torn end is cut off: what it held was never
-    /// acted upon. Another record that cannot be read is left out: its job runs on until the cell has said whether it
-    /// is still wanted.
+    /// [`Error::File`](crate::Error::File) when the journal cannot be read at all. A torn end is no error: it was never acknowledged.
+    /// Any other unreadable record is skipped, and its job keeps running until the cell says whether it is wanted.
     async fn load(&self) -> Result<Vec<Record>>;
 
     /// Makes changes, in order, and returns once they would survive a power cut.
@@ -35,29 +34,29 @@ pub trait Journal: fmt::Debug + Send + Sync + 'static {
     async fn apply(&self, changes: Vec<Change>) -> Result<()>;
 }
 
-/// What is remembered of one job.
+/// The journal's record of one job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The job as it was assigned.
     pub job: Job,
-    /// How it is, with its ports and the count of its restarts.
+    /// The job's status, with its ports and its number of restarts.
     pub status: JobStatus,
 }
 
 impl Record {
-    /// Does it say where a job that has a container is reached? Without that it cannot be gone on with.
+    /// Does the record have the job's address and ports? A container cannot be adopted without them.
     pub(crate) fn has_endpoint(&self) -> bool {
         self.status.addr.is_some() && self.status.ports.len() == self.job.spec.ports.len()
     }
 }
 
-/// A change of what is remembered.
+/// A change to the journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Change {
-    /// The job is like this.
+    /// Add or replace a record.
     Put(Box<Record>),
-    /// There is no such job any more.
+    /// Remove a job's record.
     Remove(JobId),
 }

@@ -1,4 +1,4 @@
-//! What jobs write: kept per job, bounded, searched, followed, and shipped.
+//! Jobs' logs: stored per job within a size limit, searched, followed and shipped.
 
 #[cfg(feature = "drains")]
 mod drain;
@@ -32,8 +32,8 @@ use crate::Result;
 /// Each sentence below is a case of the conformance suite.
 #[async_trait]
 pub trait LogSink: fmt::Debug + Send + Sync + 'static {
-    /// Where a runtime writes a job's output by itself, so that it flows while the daemon is away. `None`: the sink has
-    /// no files, and such a runtime keeps no log.
+    /// The files that a runtime writes a job's output to directly, also while the daemon is down. `None`: the sink has no files, and
+    /// such a runtime keeps no log.
     fn target(&self, job: &JobId) -> Option<LogTarget>;
 
     /// Adds lines to the end of a job's log. Lines longer than 10,000 bytes are split.
@@ -131,11 +131,11 @@ pub enum LogStream {
     Stdout,
     /// The job's standard error.
     Stderr,
-    /// What the host says about the job.
+    /// The host's messages about the job.
     Host,
 }
 
-/// What to read.
+/// Which lines of a log to read.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct TailOptions {

@@ -28,11 +28,11 @@ pub trait Network: fmt::Debug + Send + Sync + 'static {
     /// [`Error::PortInUse`](crate::Error::PortInUse), [`Error::NoPortFree`](crate::Error::NoPortFree).
     async fn attach(&self, job: &Job) -> Result<Endpoint>;
 
-    /// Notes what a job has from an earlier life of the daemon, so that no other job gets it. Does not wait.
+    /// Reserves the endpoint that a job had before the daemon restarted. Does not wait.
     fn restore(&self, job: &Job, endpoint: &Endpoint);
 
-    /// All jobs that have something from an earlier life were restored: what is left of others can go. Said again each time the
-    /// cell has told which jobs it wants here. Does not wait.
+    /// Signals that all endpoints are restored, so that leftovers of other jobs can be removed. Called after each assignment from the
+    /// cell. Does not wait.
     fn settle(&self);
 
     /// How many jobs of users can have an address, if there is a bound: the cell places no more on the host.
@@ -77,7 +77,7 @@ impl HostNetwork {
         }
     }
 
-    /// Lets jobs in containers ask the name server on port 53 of the address. Strangers reach it too: it must know whom it tells what.
+    /// Makes port 53 of the address the name server of jobs in containers. Users' jobs reach that server too, so it must check who asks.
     #[must_use]
     pub fn with_name_server(self) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! What operators ask of a cell, and what they tell it: the commands of `flynn-host`, as functions that return values.
+//! The commands of `flynn-host` for operators, as functions that return values.
 
 mod api;
 #[cfg(feature = "cli")]
@@ -54,8 +54,7 @@ pub struct HostSummary {
     pub unhealthy: Option<String>,
     /// The release that its daemon runs; empty if it is from before hosts said so.
     pub release: String,
-    /// What it is in the store: `leader`, `follower` or `client`; `worker` if it must have no part in it; `-` if the store does not
-    /// say.
+    /// Its role in the store: `leader`, `follower` or `client`; `worker` for a worker; `-` if the store has no members.
     pub raft: &'static str,
     /// How many of its jobs are up.
     pub jobs: usize,
@@ -65,11 +64,11 @@ pub struct HostSummary {
     pub tags: BTreeMap<String, String>,
     /// Its processors.
     pub cpu_millis: u64,
-    /// What of them is promised to jobs.
+    /// The processor time that its jobs request.
     pub promised_cpu_millis: u64,
     /// Its memory.
     pub memory_bytes: u64,
-    /// What of it is promised to jobs.
+    /// The memory that its jobs request.
     pub promised_memory_bytes: u64,
 }
 
@@ -107,7 +106,7 @@ pub struct JobSummary {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Left {
-    /// What people call the group.
+    /// The group's display name.
     pub group: String,
     /// How many.
     pub jobs: usize,
@@ -150,7 +149,7 @@ impl Operator {
         &self.cluster
     }
 
-    /// What it shows to the hosts.
+    /// The credentials that it presents to hosts.
     #[must_use]
     pub fn credentials(&self) -> &Credentials {
         &self.credentials
@@ -173,7 +172,7 @@ impl Operator {
                 limit: 1,
                 ..ListOptions::default()
             };
-            // The cell waits for a store that does not answer; a plain read says why it does not.
+            // A snapshot waits silently for an unreachable store; a plain read returns the cause.
             let answer = self.backend.list(&hosts, one).await;
             answer.map_err(|error| failed(error.into()))?;
             self.cluster.snapshot().await
@@ -298,8 +297,8 @@ impl Operator {
         Ok(full_id(job))
     }
 
-    /// Takes a lost host out of the cell for good, with its jobs and its member of the store. One that drains is waited for, and so
-    /// is one that the cell refuses already, if `is_refused`.
+    /// Removes a lost host for good, with its jobs and its member of the store. If the host is draining, or `is_refused` by the cell
+    /// already, waits until it is lost.
     ///
     /// # Errors
     ///
@@ -352,8 +351,7 @@ impl Operator {
         Ok(())
     }
 
-    /// Has a host's jobs run elsewhere, or lets it have jobs again. Returns when the cell knows; see
-    /// [`left`](Self::left) for what happens then.
+    /// Starts or ends a host's drain, and returns once the cell knows. Follow the progress with [`left`](Self::left).
     ///
     /// # Errors
     ///
@@ -385,7 +383,7 @@ impl Operator {
         })
     }
 
-    /// What a host still has to run, whenever that changes.
+    /// The jobs that remain on a host, after each change.
     pub fn left(&self, host: &HostId) -> BoxStream<'static, Result<Vec<Left>>> {
         let host = host.clone();
         let states = self.cluster.watch();
@@ -494,7 +492,7 @@ fn left_on(state: &ClusterState, host: &HostId) -> Vec<Left> {
     left.into_iter().map(of_group).collect()
 }
 
-/// What people call a group: `app.type`; its id if it is not of an app.
+/// A group's display name: `app.type`, or its id if it belongs to no app.
 fn name(group: &Group) -> String {
     let meta = |key: &str| group.spec.metadata.get(key);
     match (meta(APP), meta(TYPE)) {

@@ -1,9 +1,9 @@
-//! What runs jobs: [`ContainerRuntime`], with the verbs of OCI.
+//! [`ContainerRuntime`]: the trait that runs jobs, with the verbs of OCI.
 //!
-//! Restarts, graces, ports and health are policy and live in the host's supervisor, so that they are the same on every
-//! runtime. A runtime creates, starts, signals and forgets, and it remembers across restarts of the daemon.
+//! Restarts, grace periods, ports and health checks belong to the host's supervisor, so they are the same on every runtime. A runtime
+//! creates, starts, signals and deletes containers, and still knows them after a restart of the daemon.
 //!
-//! How to write one is told in [the crate's introduction](crate#a-runtime-of-your-own).
+//! To write one, see [the crate's introduction](crate#a-runtime-of-your-own).
 
 #[cfg(feature = "docker")]
 pub mod docker;
@@ -33,7 +33,7 @@ use crate::{
     log::{Cursor, LogTarget},
 };
 
-/// What runs jobs.
+/// Runs jobs in containers, or as plain processes.
 ///
 /// # Contract
 ///
@@ -47,7 +47,8 @@ pub trait ContainerRuntime: fmt::Debug + Send + Sync + 'static {
     /// host's, and `root` is their working directory.
     fn has_own_files(&self) -> bool;
 
-    /// Does it show files that are unpacked once for all jobs, [`ContainerSpec::shared`]? Otherwise they are unpacked into `root`.
+    /// Does the runtime mount artifacts that are unpacked once for all jobs ([`ContainerSpec::shared`])? Otherwise the host unpacks them
+    /// into `root`.
     fn shares_files(&self) -> bool {
         false
     }
@@ -76,9 +77,9 @@ pub trait ContainerRuntime: fmt::Debug + Send + Sync + 'static {
     /// [`Error::UnknownJob`].
     async fn attach(&self, id: &JobId, options: AttachOptions) -> Result<Attachment>;
 
-    /// Runs another command in a running container, with its files, user, network and limits, and with its variables, over
-    /// which those of `process` come. The connection begins with the command's first byte and ends with its exit frame; if the
-    /// client leaves before, the command is sent SIGHUP.
+    /// Runs another command in a running container, with the container's files, user, network, limits and variables. The variables of
+    /// `process` take precedence. The connection begins with the command's first byte and ends with its exit frame; if the client leaves
+    /// earlier, the command is sent SIGHUP.
     ///
     /// # Errors
     ///
@@ -106,14 +107,14 @@ pub trait ContainerRuntime: fmt::Debug + Send + Sync + 'static {
     /// A dropped call loses nothing; any number may wait.
     async fn wait(&self, id: &JobId) -> Result<ExitStatus>;
 
-    /// Removes a container, killing what still runs of it. Removing an absent one succeeds.
+    /// Removes a container, and kills its remaining processes. Removing an absent one succeeds.
     ///
     /// # Errors
     ///
     /// [`Error::Runtime`] when something of it cannot be removed.
     async fn delete(&self, id: &JobId) -> Result<()>;
 
-    /// What a container uses now.
+    /// The container's current use of resources.
     ///
     /// # Errors
     ///
@@ -128,46 +129,46 @@ pub trait ContainerRuntime: fmt::Debug + Send + Sync + 'static {
     async fn list(&self) -> Result<Vec<Container>>;
 }
 
-/// What a container is made of.
+/// The description of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ContainerSpec {
-    /// What it runs.
+    /// The container's first process.
     #[serde(flatten)]
     pub process: Process,
-    /// The directory with its files; what it changes in its image or in `shared` files, if it has those.
+    /// The job's directory. With an image or `shared` files, it holds only the job's changes to them.
     pub root: PathBuf,
-    /// Archives whose files it sees in `root`, the lowest first.
+    /// Archives whose files the container sees in `root`, the lowest layer first.
     #[serde(default)]
     pub shared: Vec<PathBuf>,
-    /// What it sees as its file system. `None`: the default *stack*, which is the host's `/usr`, read-only, an `/etc` of our own,
-    /// and the job's files in [`APP`](Self::APP).
+    /// The root file system. `None`: the default *stack*, which is the host's `/usr` (read-only), a minimal `/etc`, and the job's files
+    /// in [`APP`](Self::APP).
     #[serde(default)]
     pub image: Option<Image>,
-    /// Other directories of the host that it may write to, and where it sees them if it has a file system of its own.
+    /// Further directories of the host that the container may write to.
     #[serde(default)]
     pub mounts: Vec<Mount>,
-    /// It is a part of the platform, and may do what ordinary users may not.
+    /// The job is a part of the platform, and keeps some of root's capabilities.
     #[serde(default)]
     pub is_trusted: bool,
-    /// It makes containers of its own: it is root among users of its own, and may mount. A runtime that has no such jobs refuses it.
+    /// The job builds images: it is root in a user namespace, and may mount. A runtime that cannot allow that refuses the job.
     #[serde(default)]
     pub makes_containers: bool,
-    /// Containers of the same owner run as the same user: they share volumes, and a fixed port while one replaces another. `None`:
-    /// it shares its user with no other.
+    /// Containers of one owner run as one user, so they can share volumes, and a fixed port while one replaces another. `None`: the
+    /// container has a user of its own.
     #[serde(default)]
     pub owner: Option<String>,
-    /// The network namespace that it joins; `None`: its host's.
+    /// The network namespace to join; `None`: the host's.
     #[serde(default)]
     pub network: Option<PathBuf>,
-    /// The name server that it asks if it has a file system of its own; `None`: those of its host.
+    /// The name server of a container with its own file system; `None`: those of the host.
     #[serde(default)]
     pub name_server: Option<IpAddr>,
     /// Where its output is kept. `None`: nowhere, it is only delivered to attached clients.
     pub log: Option<LogTarget>,
-    /// The ports that it was given. Where it shares the host's, it may listen on no others.
+    /// The job's ports. On the host's network, the job may listen on no others.
     #[serde(default)]
     pub ports: Vec<u16>,
-    /// What it may use.
+    /// Limits on memory, processor time, processes and open files.
     pub limits: Limits,
     /// The job waits while an attached client is slow, instead of the client being cut off.
     pub waits_for_readers: bool,
@@ -194,17 +195,17 @@ pub struct Process {
     /// Give it a terminal as its standard streams. A client that feeds it and leaves hangs up: it is sent SIGHUP.
     #[serde(default)]
     pub has_terminal: bool,
-    /// Where it runs, if its image says so.
+    /// The working directory, if the image sets one.
     #[serde(default)]
     pub dir: Option<String>,
-    /// As whom, if its image says so: `name`, `uid` or either with `:group`.
+    /// The user, if the image sets one: `name` or `uid`, with an optional `:group`.
     #[serde(default)]
     pub user: Option<String>,
 }
 
 #[cfg(feature = "process")]
 impl Process {
-    /// What runs; empty if that is nothing.
+    /// The program's name; empty if there are no arguments.
     fn command(&self) -> &str {
         self.args.first().map_or("", String::as_str)
     }
@@ -223,7 +224,7 @@ impl fmt::Debug for Process {
     }
 }
 
-/// An image, as this machine has it.
+/// An image whose layers are on this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     /// The archives of its layers, the lowest first.
@@ -232,13 +233,12 @@ pub struct Image {
 }
 
 impl Image {
-    /// The users of this machine that own the files of all images: user `n` of an image is this one and `n`. They are above
-    /// those of other jobs.
+    /// The host's uid for root in images: user `n` of an image is `FIRST_USER + n`. The uids of all other jobs are lower.
     pub const FIRST_USER: u32 = 0x2000_0000;
     /// How many users an image has.
     pub const USERS: u32 = 0x1_0000;
 
-    /// Is it a user of images?
+    /// Does this uid of the host stand for a user of images?
     pub(crate) fn has_user(user: u32) -> bool {
         (Self::FIRST_USER..Self::FIRST_USER + Self::USERS).contains(&user)
     }
@@ -253,7 +253,7 @@ pub struct Mount {
     pub target: PathBuf,
 }
 
-/// What a container may use; `None` is no limit.
+/// The limits of a container; `None` is no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Limits {
     /// Memory, in bytes, of all its processes together.
@@ -266,12 +266,12 @@ pub struct Limits {
     pub max_files: Option<u64>,
 }
 
-/// What a container uses.
+/// A container's use of resources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Usage {
     /// Processor time since its start.
     pub cpu: Duration,
-    /// Memory, without what the kernel only keeps because there is room.
+    /// Memory, without the inactive page cache.
     pub memory_bytes: u64,
     /// Processes and threads.
     pub processes: u64,
@@ -293,9 +293,9 @@ pub struct ExitStatus {
     pub code: i32,
     /// The signal that ended it, if one did.
     pub signal: Option<i32>,
-    /// Why the code is not the job's own: it could not be started, or was lost.
+    /// Set if the code is not the job's own: the job could not be started, was killed, or was lost.
     pub error: Option<String>,
-    /// Was it lost, so that nobody knows how it ended?
+    /// Was the job lost, so that its real status is unknown?
     #[serde(default)]
     pub is_lost: bool,
     /// Was it killed because it went over [`Limits::memory_bytes`]?
@@ -340,13 +340,13 @@ impl fmt::Display for ExitStatus {
 /// A container that a runtime knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Container {
-    /// Whose it is.
+    /// The container's job.
     pub id: JobId,
-    /// How it is.
+    /// The container's state.
     pub state: ContainerState,
 }
 
-/// How a container is.
+/// The state of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ContainerState {
@@ -407,8 +407,8 @@ impl AttachOptions {
 pub struct Attachment {
     /// The frames of the job's streams.
     pub streams: Attached,
-    /// The end of the job's log when the connection began: the log up to here, followed by the frames, is all output
-    /// without a gap and without repetition. `None` where no log is kept.
+    /// The end of the job's log when the connection began. The log up to here, followed by the frames, is all output without gap or
+    /// repetition. `None` if no log is kept.
     pub log_end: Option<Cursor>,
 }
 

@@ -1,4 +1,4 @@
-//! All jobs of a host: what happened goes in, what must be done comes out.
+//! The state machine for all jobs of a host: events go in, commands come out.
 //!
 //! Everything that a host decides is decided here and in [`job`], without IO, clocks or tasks.
 
@@ -30,8 +30,8 @@ pub(crate) struct Supervisor {
     queue: VecDeque<JobId>,
     /// Jobs that are over and no longer assigned, oldest first. Their logs are kept for a while.
     past: VecDeque<(Arc<Job>, JobStatus)>,
-    /// Containers of an earlier life whose records are missing or cannot be used. They run on until the cell has said
-    /// whether it wants their jobs.
+    /// Containers from before a restart whose records are missing or unusable. They keep running until the cell says whether it wants
+    /// their jobs.
     unrecorded: BTreeMap<JobId, ContainerState>,
     /// Nothing is started before the cell has said what it wants: it may have placed our jobs elsewhere meanwhile.
     may_start: bool,
@@ -52,7 +52,7 @@ impl Supervisor {
         }
     }
 
-    /// Takes one fact; returns what must be done about it, in order.
+    /// Takes one event; returns the commands to carry out, in order.
     pub(crate) fn handle(&mut self, now: Now, event: Event) -> Vec<Command> {
         let mut commands = Vec::new();
         let out = &mut commands;
@@ -122,15 +122,14 @@ impl Supervisor {
         self.jobs.values().filter_map(JobState::deadline).min()
     }
 
-    /// The jobs this host is concerned with, those that are over for good first; and whether one has a container that
-    /// can be attached to.
+    /// Past jobs, then current ones: each with its status, and whether clients can attach to it.
     pub(crate) fn jobs(&self) -> impl Iterator<Item = (&Arc<Job>, &JobStatus, bool)> {
         let past = self.past.iter().map(|(job, status)| (job, status, false));
         let present = self.jobs.values();
         past.chain(present.map(|state| (&state.job, &state.status, state.has_container())))
     }
 
-    /// Does no job run, and will none without being told?
+    /// Are all jobs without a process, and is none being started or deleted?
     pub(crate) fn is_idle(&self) -> bool {
         !self.jobs.values().any(JobState::may_run)
     }
@@ -139,7 +138,7 @@ impl Supervisor {
         self.jobs.keys().cloned().collect()
     }
 
-    /// Lets one job react, if it is still in that run, and records and reports what became of it.
+    /// Lets one job `react`, unless the event is of an earlier `run`. Journals and reports a changed status.
     fn update(
         &mut self,
         id: &JobId,
@@ -217,7 +216,7 @@ impl Supervisor {
         }
     }
 
-    /// Goes on with a job of an earlier life of the daemon.
+    /// Adopts a job from before a restart of the daemon.
     fn take_up(
         &mut self,
         record: Record,
@@ -292,7 +291,7 @@ impl Supervisor {
             }
         }
         for (id, job) in wanted {
-            // What is final in the cell is over, also if we have forgotten it.
+            // A job that the cell lists as ended is not run again, even if this host has forgotten it.
             if self.is_closing || self.jobs.contains_key(&id) || job.status.phase.is_final() {
                 continue;
             }

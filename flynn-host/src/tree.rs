@@ -1,4 +1,4 @@
-//! Directory trees that jobs write to, and may have made to harm whoever goes through them.
+//! Removing and `chown`ing directory trees that jobs write to. A job may have built its tree to attack the daemon.
 
 use std::{
     ffi::OsStr,
@@ -22,7 +22,7 @@ use crate::runtime::Image;
 
 /// Removes a directory with all that is in it, also where its owner made parts of it read-only. Removing an absent one succeeds.
 ///
-/// A few open files are enough, however deep it is: what lies deep is first moved to the top.
+/// Needs only a few open files at any depth: deep directories are first moved to the top.
 pub(crate) fn remove(dir: &Path) -> std::io::Result<()> {
     let top = match open(CWD, dir) {
         Err(Errno::NOENT) => return Ok(()),
@@ -32,7 +32,7 @@ pub(crate) fn remove(dir: &Path) -> std::io::Result<()> {
     Ok(unlinkat(CWD, dir, AtFlags::REMOVEDIR)?)
 }
 
-/// Removes what is in a directory. `true`: some of it was moved to the top instead.
+/// Empties a directory. Returns whether a subdirectory was moved to the top instead.
 fn clear(top: &impl AsFd, dir: &impl AsFd, depth: usize) -> io::Result<bool> {
     let mut has_moved = false;
     for entry in Dir::read_from(dir)? {
@@ -58,20 +58,20 @@ fn clear(top: &impl AsFd, dir: &impl AsFd, depth: usize) -> io::Result<bool> {
     Ok(has_moved)
 }
 
-/// Opens a directory to remove what is in it. No link is followed.
+/// Opens a directory in order to empty it. Follows no link.
 fn open(dir: impl AsFd, name: impl Arg) -> io::Result<OwnedFd> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let found = openat(dir, name, flags | OFlags::PATH, Mode::empty())?;
     if !Mode::from_raw_mode(fstat(&found)?.st_mode).contains(Mode::RWXU) {
-        // The mode of what was opened as a mere path can only be changed this way.
+        // `fchmod` does not work on a descriptor opened with `O_PATH`.
         chmod(format!("/proc/self/fd/{}", found.as_raw_fd()), Mode::RWXU)?;
     }
     openat(&found, c".", flags, Mode::empty())
 }
 
-/// Gives a directory with all that is in it to a user; itself last, so that what was interrupted is done again.
+/// Makes `user` the owner of a directory tree. The top comes last, so that an interrupted call is repeated.
 ///
-/// It may change meanwhile. No link is followed, and a file of somebody else that also has a name elsewhere stays as it is.
+/// The tree may change meanwhile. Links are not followed, and hard links to other users' files are skipped.
 pub(crate) fn give(dir: &Path, user: u32) -> std::io::Result<()> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let top = openat(CWD, dir, flags, Mode::empty())?;

@@ -1,8 +1,8 @@
-//! A [`ContainerRuntime`] of your own: jobs of strangers run under another runtime than ours, for example under gVisor, which keeps
-//! them from the host's kernel, while ours get its full speed.
+//! A [`ContainerRuntime`] of your own that combines two others. For example, users' jobs run under gVisor, which keeps them from the
+//! host's kernel, and the platform's own jobs run under runc at full speed.
 //!
-//! Few runtimes begin from nothing. `ProcessRuntime` gives each job a shim that outlives the daemon, keeps the log, and knows
-//! terminals and exit statuses; what is left here is the choice. `tests/conformance.rs` runs the whole contract on it.
+//! Few runtimes need to start from nothing. `ProcessRuntime` gives each job a shim that outlives the daemon, keeps the log, and handles
+//! terminals and exit statuses; this crate only chooses the runtime. `tests/conformance.rs` runs the whole contract on it.
 
 use async_trait::async_trait;
 use flynn_host::{
@@ -15,7 +15,7 @@ use flynn_host::{
 };
 use flynn_sched::JobId;
 
-/// Two runtimes as one. It remembers nothing: whoever has a job's container knows the job, also after a restart of the daemon.
+/// Two runtimes as one. It keeps no state: each call goes to the runtime that has the job's container, also after a restart.
 #[derive(Debug)]
 pub struct SplitRuntime<Ours, Strangers> {
     ours: Ours,
@@ -27,7 +27,7 @@ impl<Ours: ContainerRuntime, Strangers: ContainerRuntime> SplitRuntime<Ours, Str
     ///
     /// # Panics
     ///
-    /// When only one of them gives containers files of their own: the host tells all jobs their paths in the same way.
+    /// When only one of them gives containers a file system of their own: the host computes the paths of all jobs in one way.
     #[must_use]
     pub fn new(ours: Ours, strangers: Strangers) -> Self {
         assert_eq!(ours.has_own_files(), strangers.has_own_files());

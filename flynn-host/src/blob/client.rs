@@ -69,7 +69,7 @@ impl HttpBlobStore {
         self
     }
 
-    /// Speaks to this replica alone: nothing is passed on to others or fetched from them.
+    /// Addresses this replica alone: the server neither replicates nor fetches from peers.
     #[must_use]
     pub const fn one_replica(mut self) -> Self {
         self.is_local = true;

@@ -1,4 +1,4 @@
-//! From one store into another.
+//! Copying blobs between stores.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::{
     BlobInfo, BlobName, BlobStore, DeleteOptions, Error, ListOptions, PutOptions, Result, Version,
 };
 
-/// Copies to `to` what is newer in `from`, deletions too. Returns how many blobs that were. A damaged one is left out.
+/// Copies the blobs and tombstones that are newer in `from`, and returns their number. Damaged blobs are skipped.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! What can go wrong with blobs. Who keeps blobs elsewhere meets none of the errors of hosts and jobs.
+//! The errors of blob stores. They are separate from those of hosts, which a blob store never returns.
 
 use std::io;
 

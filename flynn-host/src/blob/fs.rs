@@ -96,13 +96,13 @@ impl FsBlobStore {
             return Ok(0);
         }
         let moved = copy_newer(self, other).await?;
-        // What came meanwhile stays until the next time.
+        // Blobs that changed meanwhile stay until the next call.
         self.forget(|info| held.get(&info.name) == Some(&info.version))
             .await?;
         Ok(moved)
     }
 
-    /// What is known of `name`, also if it was deleted; `None` if it never was or its header is damaged.
+    /// The metadata of `name`, also of a tombstone; `None` if there is no readable header.
     pub(crate) async fn remembered(&self, name: &BlobName) -> Option<BlobInfo> {
         self.header(name).await.ok()
     }
@@ -195,7 +195,7 @@ impl FsBlobStore {
         Ok((file, info))
     }
 
-    /// Waits until nobody else compares versions; the turn ends when this is dropped.
+    /// Takes the commit lock, against other tasks and other processes.
     async fn lock(&self) -> Result<(MutexGuard<'_, PathBuf>, std::fs::File)> {
         let path = self.inner.commit.lock().await;
         let file = path.clone();
@@ -491,7 +491,7 @@ async fn sync_dir(dir: &Path) -> Result<()> {
     file.sync_all().await.map_err(failed())
 }
 
-/// Removes what an interrupted process left in `dir`: nobody has touched it for a day, so it is not another process's.
+/// Removes the entries of `dir` that are older than a day, and therefore belong to no running process.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! Who the other replicas are.
+//! [`Peers`]: the other replicas of a blob store.
 
 use std::{fmt, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! Who serves the blobs of a cell, from discovery.
+//! Finds the blob servers of a cell in discovery.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -26,7 +26,7 @@ impl Servers {
     /// The attribute of a host's instance in discovery that says that it serves blobs.
     pub const ATTRIBUTE: &'static str = "blobs";
 
-    /// What those who serve do in their cell.
+    /// The servers' role in their certificates.
     #[must_use]
     pub const fn role(self) -> &'static str {
         match self {
@@ -55,7 +55,7 @@ impl Servers {
     }
 }
 
-/// Those who serve blobs, but for the one at our own address.
+/// The blob servers in discovery, except the one at our own address.
 pub struct RegistryPeers {
     registry: Registry,
     servers: Servers,
@@ -83,7 +83,7 @@ impl RegistryPeers {
         }
     }
 
-    /// The whole store behind them; `None` if there are none.
+    /// A client of the replicated store; `None` if there is no server.
     ///
     /// # Errors
     ///

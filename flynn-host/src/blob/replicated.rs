@@ -110,7 +110,7 @@ impl ReplicatedBlobStore {
         }
     }
 
-    /// Copies what is stored here to the peers, until a majority has it. The rest goes on behind our back.
+    /// Copies a blob to the peers, and returns once a majority has it. The other copies go on in the background.
     async fn replicate(&self, info: &BlobInfo) -> Result<()> {
         let deadline = Instant::now() + self.put_deadline;
         let mut have = BTreeSet::new();
@@ -178,7 +178,7 @@ impl ReplicatedBlobStore {
         }
     }
 
-    /// Tells the peers of a change. Those who do not hear it learn of it when they compare.
+    /// Sends a change to all peers. A peer that misses it catches up at its next sync.
     async fn tell<F: Future<Output = Result<()>> + Send>(&self, tell: impl Fn(Peer) -> F + Send) {
         let peers = self.peers.peers().await.unwrap_or_default();
         let told = peers.into_iter().map(|peer| {
@@ -263,7 +263,7 @@ impl BlobStore for ReplicatedBlobStore {
     }
 
     async fn renew(&self, name: &BlobName, version: Option<Version>) -> Result<BlobInfo> {
-        // A copy that lacks here is fetched.
+        // Fetches the blob if this replica lacks it.
         self.head(name).await?;
         let info = self.local.renew(name, version).await?;
         let version = Some(info.version);

@@ -1,8 +1,8 @@
 //! Blobs in a bucket of S3.
 //!
-//! A blob is the object `<name>/version=<version>,sha256=<sha256>`: a list tells all that is known of it. A new version is another
-//! object, the highest counts, and who writes it removes the others. So nothing is asked of the server that only some can do.
-//! A deleted blob is remembered as the empty object `<name>/version=<version>,deleted`.
+//! A blob is the object `<name>/version=<version>,sha256=<sha256>`, so a listing holds all its metadata. Each version is an object of
+//! its own; the highest counts, and its writer removes the others. This needs no conditional writes, which some servers lack. A
+//! tombstone is the empty object `<name>/version=<version>,deleted`.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
@@ -50,12 +50,12 @@ impl fmt::Debug for Bucket {
 #[derive(Clone)]
 pub struct S3BlobStore {
     bucket: Arc<dyn ObjectStore>,
-    /// What comes is kept there until it is whole, and then sent under the name that says what it is.
+    /// Holds an upload until it is complete, because the object's name contains the checksum.
     staging: FsBlobStore,
 }
 
 impl S3BlobStore {
-    /// The store in `bucket`. What comes lies on the disk of `staging` until it is whole.
+    /// The store in `bucket`. Uploads are buffered on the disk of `staging`.
     ///
     /// # Errors
     ///
@@ -94,8 +94,7 @@ impl S3BlobStore {
         })
     }
 
-    /// Moves here what the disk for staging holds from the time before the bucket, and removes what is no longer needed of the
-    /// bucket, until `shutdown`.
+    /// Runs until `shutdown`: moves the blobs of the staging store into the bucket, and removes outdated objects.
     pub async fn run(&self, shutdown: impl Future<Output = ()>) {
         let rounds = async {
             for round in 0_u64.. {
@@ -263,7 +262,7 @@ impl BlobStore for S3BlobStore {
             ..old.clone()
         };
         match self.bucket.copy(&path_of(&old), &path_of(&new)).await {
-            // Somebody was faster: it is young, or gone.
+            // Another writer has just renewed, replaced or deleted the blob.
             Err(object_store::Error::NotFound { .. }) => return self.head(name).await,
             copied => copied.map_err(failed(name))?,
         }

@@ -1,8 +1,8 @@
 //! The blob store's HTTP API.
 //!
-//! `PUT`, `GET`, `HEAD` and `DELETE` on `/<name>`, and `POST` to renew it; `GET /?dir=<prefix>` lists. Who calls shows a key of the cluster, a
-//! certificate, or a [`Capability`] in the query, which is good for one path and a short time. With the right to read blobs, a
-//! certificate opens slugs, sources and images by their names, and nothing else.
+//! `PUT`, `GET`, `HEAD` and `DELETE` on `/<name>`, and `POST` to renew it; `GET /?dir=<prefix>` lists. A caller presents a key of the
+//! cluster, a certificate, or a [`Capability`] in the query, which is valid for one path and a short time. A certificate with only the
+//! right to read blobs can fetch slugs, sources and images by name.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -63,7 +63,7 @@ impl BlobServer {
         }
     }
 
-    /// What other replicas read and write: this one's own store, without passing anything on.
+    /// Sets the store that other replicas access: this replica's own, without replication.
     #[must_use]
     pub fn with_local(mut self, local: Arc<dyn BlobStore>) -> Self {
         Arc::make_mut(&mut self.api).local = local;
@@ -94,7 +94,7 @@ impl BlobServer {
         answer.unwrap_or_else(refuse)
     }
 
-    /// What callers with a certificate need for what hosts answer below [`HttpBlobStore::PATH`].
+    /// The right that a certificate needs for each route below [`HttpBlobStore::PATH`].
     pub fn rights() -> impl Iterator<Item = (Method, String, Right)> {
         let for_jobs = FOR_JOBS.map(|dir| (Method::GET, format!("{dir}/{{name}}")));
         let others = [Method::GET, Method::PUT, Method::POST, Method::DELETE];
@@ -233,7 +233,7 @@ impl Api {
         }
     }
 
-    /// Refuses the uploads of a capability that names no single blob once they have twice its limit in all. So one can be repeated.
+    /// Limits all uploads of a capability that names no single blob to twice its limit, which allows one retry.
     fn count_upload(
         &self,
         capability: &Capability,

@@ -70,7 +70,7 @@ pub struct HostBuilder {
 }
 
 impl HostBuilder {
-    /// The `PATH` of jobs, if nothing else is said.
+    /// The default `PATH` of jobs.
     pub const DEFAULT_PATH: &'static str =
         "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -120,9 +120,8 @@ impl HostBuilder {
         self
     }
 
-    /// Registers the services of jobs here, and the host itself as an instance of the service `flynn-host`, if it has an API:
-    /// with its `zone`, and with `free_cpu_millis` and `free_memory_bytes` as jobs come and go. Without one they are not
-    /// registered.
+    /// Registers the jobs' services in this registry; without one they are not registered. A host with an API also registers itself as
+    /// an instance of `flynn-host`, with the attributes `zone`, `free_cpu_millis` and `free_memory_bytes`.
     pub fn registry(mut self, registry: Registry) -> Self {
         self.registry = Some(registry);
         self
@@ -134,19 +133,19 @@ impl HostBuilder {
         self
     }
 
-    /// Where the host API is, for the cell to tell others.
+    /// The URL of the host API, which the cell publishes.
     pub fn with_api_url(mut self, url: impl Into<String>) -> Self {
         self.api_url = url.into();
         self
     }
 
-    /// The release that this daemon is of, for the cell to tell others.
+    /// The daemon's release, which the cell publishes.
     pub fn with_release(mut self, release: impl Into<String>) -> Self {
         self.release = release.into();
         self
     }
 
-    /// What it can give to jobs; default: [what the machine has](detect_capacity).
+    /// The resources that jobs may request; default: [those of the machine](detect_capacity).
     pub fn with_capacity(mut self, capacity: Resources) -> Self {
         self.capacity = Some(capacity);
         self
@@ -164,14 +163,14 @@ impl HostBuilder {
         self
     }
 
-    /// Tells others this of the host in discovery.
+    /// Adds an attribute to the host's instance in discovery.
     pub fn with_attribute(mut self, name: &str, value: &str) -> Self {
         self.attributes.insert(name.to_owned(), value.to_owned());
         self
     }
 
-    /// Where jobs' files come from; default: an [`ArtifactStore`] below the data directory that reads `file:`, so that whoever
-    /// describes jobs can have files of this machine in them.
+    /// The store of jobs' artifacts. Default: an [`ArtifactStore`] below the data directory that accepts `file:` URIs, so anyone who can
+    /// place a job can read this machine's files.
     pub fn with_images(mut self, images: impl ImageStore) -> Self {
         self.images = Some(Arc::new(images));
         self
@@ -232,7 +231,7 @@ impl HostBuilder {
         self
     }
 
-    /// Lets jobs that are to stop wait for those who call them, at most 10 s. Default: nobody is asked.
+    /// Makes a stopping job wait for its callers, at most 10 s. Default: no wait.
     pub fn with_callers(mut self, callers: impl Callers) -> Self {
         self.callers = Some(Arc::new(callers));
         self.options.leave_timeout += callers::TIMEOUT;
@@ -251,8 +250,7 @@ impl HostBuilder {
         self
     }
 
-    /// Finds the jobs of an earlier life and goes to work. Entering the cell goes on in the background: see
-    /// [`Host::joined`].
+    /// Adopts the jobs of the previous daemon and starts the host. The host joins the cell in the background: see [`Host::joined`].
     ///
     /// # Errors
     ///
@@ -275,7 +273,7 @@ impl HostBuilder {
         let lock = lock(&dir).await?;
         let jobs_dir = dir.join("jobs");
         make_dir(&jobs_dir, 0o711)?;
-        // Jobs are other users then, and reach their files where the host has them.
+        // Jobs without containers then run as other users, and need a path to their files.
         if !self.runtime.has_own_files() && rustix::process::geteuid().is_root() {
             open_to_jobs(&dir).map_err(|e| Error::file("set modes in", &dir, e))?;
         }
@@ -333,7 +331,7 @@ impl HostBuilder {
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&reports).run(id, Arc::clone(&link)));
         tasks.spawn(write_notes(Arc::clone(&machine), received_notes));
-        // A host without an API is nothing that others could ask.
+        // A host without an API has no address to register.
         if let Some(registry) = machine
             .registry
             .clone()
@@ -397,7 +395,7 @@ impl HostBuilder {
     }
 }
 
-/// What this machine has: its processors, its memory, and no promise about its disk.
+/// The machine's processors and memory. The disk counts as unlimited.
 #[must_use]
 pub fn detect_capacity() -> Resources {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
@@ -439,7 +437,7 @@ async fn lock(dir: &Path) -> Result<File> {
     })
 }
 
-/// What the journal and the runtime know of an earlier life.
+/// The jobs that the journal and the runtime know from before the restart.
 async fn survivors(
     machine: &Machine,
     addr: IpAddr,
@@ -472,7 +470,7 @@ async fn survivors(
     Ok(survivors.into_values().collect())
 }
 
-/// Removes what no job of ours can still need. What cannot be removed now is tried again at the next start.
+/// Removes logs and files that no known job needs. Failures are retried at the next start.
 async fn remove_leftovers(machine: &Machine, survivors: &[Survivor], past_jobs: usize) {
     machine.images.clear_up().await;
     let is_known = |id: &JobId| survivors.iter().any(|s| s.id == *id);

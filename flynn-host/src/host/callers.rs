@@ -1,14 +1,14 @@
-//! Those who send requests to jobs because discovery names them.
+//! [`Callers`]: lets a stopping job wait for its clients.
 
 use std::{fmt, time::Duration};
 
 use async_trait::async_trait;
 use flynn_discovery::{InstanceId, ServiceName};
 
-/// Those who send requests to jobs because discovery names them, such as routers.
+/// The clients that find jobs in discovery, such as routers.
 #[async_trait]
 pub trait Callers: fmt::Debug + Send + Sync + 'static {
-    /// Waits until they send nothing more to this instance, which has left its service, and have the answers to what they sent.
+    /// Waits until the clients have stopped using this deregistered instance, and all their requests to it are answered.
     async fn gone(&self, service: &ServiceName, instance: &InstanceId);
 }
 

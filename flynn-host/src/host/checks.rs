@@ -1,4 +1,4 @@
-//! Tries the ports of one job.
+//! The health checks of one job.
 
 use std::{net::SocketAddr, sync::Arc};
 

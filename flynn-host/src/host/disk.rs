@@ -1,7 +1,7 @@
-//! The disk that jobs share with the store of the platform.
+//! Keeps jobs from filling the disk, which they share with the platform's store.
 //!
-//! Few machines have quotas, so the host keeps a reserve. When less is free, the host takes no new jobs, and has the job killed
-//! that is furthest over its limit, until there is enough room again or no job is over its limit.
+//! Few machines have file system quotas, so the host keeps a reserve. Below the reserve, the host takes no new jobs and kills the job
+//! that is furthest over its limit, until there is room again or no job is over its limit.
 
 mod measure;
 
@@ -23,7 +23,7 @@ pub(super) use self::measure::{FULL_SCAN, Quota, measure};
 use super::{JobView, Jobs, machine::Machine};
 use crate::supervisor::Event;
 
-/// Looks for ever: keeps [`Machine::shortage`] up to date, and has jobs killed while there is one.
+/// Runs for ever: updates [`Machine::shortage`], and kills jobs during a shortage.
 pub(super) async fn watch(
     dir: PathBuf,
     machine: Arc<Machine>,
@@ -35,8 +35,8 @@ pub(super) async fn watch(
     loop {
         sleep(pause).await;
         let (path, before) = (dir.clone(), machine.shortage.borrow().clone());
-        // This look also keeps one of tokio's threads for blocking work alive. Without any, tokio panics when the system
-        // refuses it a new thread; with one, the work waits for its turn.
+        // This also keeps one of tokio's blocking threads alive. With none left, tokio panics if the system refuses a new thread; with
+        // one, the work is queued.
         let looked = spawn_blocking(move || (shortage(&path, before), room(&path)));
         let Ok((now, room)) = looked.await else {
             return; // the runtime ends
@@ -49,7 +49,7 @@ pub(super) async fn watch(
         });
         pause = Duration::from_millis(room.spare_bytes / FASTEST_WRITER).min(MAX_PAUSE);
         let began = Instant::now();
-        // To look at all files again and again would be a load of its own, unless the disk fills up further.
+        // After a scan that found nothing, pause: scans are costly. Scan at once if the disk fills up further.
         let rests = fruitless.is_some_and(|(until, then)| {
             began < until && room.lacking_bytes <= then.lacking_bytes / 4 * 5
         });
@@ -76,7 +76,7 @@ async fn make_room(
     let containers = machine.runtime.list().await.unwrap_or_default();
     let jobs_dir = machine.jobs_dir.clone();
     let looked = spawn_blocking(move || {
-        // A short look finds the job that writes large files fast. To kill that one must be enough.
+        // A quick scan finds a job that writes large files. Accept its result only if killing that job ends the shortage.
         let used = measure(&quotas, &jobs_dir, &containers, QUICK_SCAN);
         let worst = furthest_over(&quotas, &used, lacking_bytes);
         let worst = worst.or_else(|| {
@@ -109,12 +109,12 @@ async fn make_room(
     true
 }
 
-/// Does it run, and is it no part of the platform? Without those, nothing could make room any more.
+/// Does the job run, and is it a user's? The platform's own jobs are needed to make room.
 fn is_killable(view: &JobView) -> bool {
     view.has_container && view.job.spec.partition != Partition::System
 }
 
-/// The place that holds most beyond its limit, with what it holds, if that is at least `excess_bytes` too much.
+/// The quota that is exceeded most, with its usage, if it is exceeded by at least `excess_bytes`.
 fn furthest_over<'p>(
     quotas: &'p [Quota],
     used_bytes: &[u64],
@@ -163,8 +163,8 @@ impl super::HostHandle {
     }
 }
 
-/// Why the host should have no new jobs, if its disk is almost full. `before` is the last answer: a shortage ends when
-/// twice the reserve is free, so that a host does not come and go.
+/// The reason to refuse new jobs, if the disk is almost full. `before` is the previous answer: a shortage ends only when twice the
+/// reserve is free, so that the state does not flap.
 pub(super) fn shortage(dir: &Path, before: Option<String>) -> Option<String> {
     let Ok(disk) = statvfs(dir) else {
         return before;
@@ -196,13 +196,13 @@ fn reserve(all: u64, wanted: u64) -> u64 {
 
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 const MIN_PAUSE: Duration = Duration::from_millis(50);
-/// In bytes per millisecond. The fuller the disk, the sooner the next look: no job should reach the end of the reserve unseen.
+/// In bytes per millisecond. The fuller the disk, the shorter the pause, so that no job uses up the reserve between two checks.
 const FASTEST_WRITER: u64 = 4 << 20;
 /// How long the files of a killed job may take to vanish, before the next job is looked for.
 const CLEARING: Duration = Duration::from_secs(10);
-/// How many files of each job a short look sees.
+/// How many files of each job a quick scan reads.
 const QUICK_SCAN: usize = 1000;
-/// What running jobs, logs and the store are left with.
+/// The reserve for running jobs, logs and the store.
 const RESERVED_BYTES: u64 = 1 << 30;
 /// The same of inodes.
 const RESERVED_FILES: u64 = 10_000;

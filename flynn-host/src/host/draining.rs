@@ -1,4 +1,4 @@
-//! Whether a host takes jobs: what an operator said last, and a restart does not forget.
+//! Whether the host is draining. The state survives restarts.
 
 use std::{
     fs::{self, File},
@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::{Error, Result};
 
-/// That a host gives its jobs away and takes no others.
+/// A request to move all jobs off a host, and to place no new ones there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Drain {
     /// How long jobs that end by themselves may stay, in milliseconds since the Unix epoch; `None`: until they end. See
@@ -26,17 +26,17 @@ pub struct Drain {
 pub(super) struct Draining {
     dir: PathBuf,
     file: PathBuf,
-    /// One change at a time: the file and what is told must not disagree.
+    /// Serializes changes, so that the file and the channel agree.
     changing: Mutex<()>,
     drain: watch::Sender<Option<Drain>>,
 }
 
 impl Draining {
-    /// As it was left.
+    /// Reads the saved state.
     pub(super) fn open(dir: &Path) -> Result<Self> {
         let file = dir.join(FILE);
         let drain = match fs::read(&file) {
-            // The file is what counts: one that cannot be understood was cut off while it was written.
+            // Any file means draining, even an unreadable one.
             Ok(json) => Some(serde_json::from_slice(&json).unwrap_or_default()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(Error::file("read", &file, error)),
@@ -57,11 +57,11 @@ impl Draining {
         self.drain.subscribe()
     }
 
-    /// Returns once it would survive a power cut.
+    /// Changes the state, and returns once it is on the disk.
     ///
     /// # Errors
     ///
-    /// [`Error::File`], [`Error::DiskFull`]; what is told has not changed then.
+    /// [`Error::File`], [`Error::DiskFull`]; watchers then see no change.
     pub(super) fn set(&self, drain: Option<Drain>) -> Result<()> {
         let _changing = self.changing.lock();
         let written = match drain {

@@ -1,4 +1,4 @@
-//! What a job is told through its environment.
+//! The environment variables of a job.
 
 use std::{
     collections::BTreeMap,
@@ -21,13 +21,13 @@ pub(super) struct Sources<'a> {
     pub(super) image: Option<&'a BTreeMap<String, String>>,
     /// Where volumes are, by [variable](flynn_sched::spec::Volume::variable).
     pub(super) volumes: &'a BTreeMap<String, PathBuf>,
-    /// What only jobs of the system are told.
+    /// Variables for the platform's own jobs.
     pub(super) system: &'a BTreeMap<String, String>,
     /// The values of its sealed variables.
     pub(super) secrets: &'a BTreeMap<String, String>,
 }
 
-/// The whole environment of a job: defaults, over them what its spec says, over that what only the host can know.
+/// A job's environment. The spec overrides the defaults, and the host's own values override both.
 pub(super) fn environment(sources: &Sources<'_>) -> BTreeMap<String, String> {
     let job = sources.job;
     let mut env = BTreeMap::new();
@@ -76,7 +76,7 @@ pub(super) fn environment(sources: &Sources<'_>) -> BTreeMap<String, String> {
     for (variable, path) in sources.volumes {
         set(variable, &path.to_string_lossy());
     }
-    // The system cannot pass these on, and starting would fail with an error that names nobody.
+    // `execve` cannot pass these, and its error would not name the variable.
     env.retain(|name, value| {
         !name.is_empty() && !name.contains(['=', '\0']) && !value.contains('\0')
     });
@@ -86,7 +86,7 @@ pub(super) fn environment(sources: &Sources<'_>) -> BTreeMap<String, String> {
 /// Where images have their programs, if they do not say.
 const IMAGE_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What a job's instances say about themselves in discovery.
+/// The attributes of a job's instances in discovery.
 pub(super) fn attributes(host: &HostId, job: &Job) -> BTreeMap<String, String> {
     let mut attributes: BTreeMap<String, String> = [
         ("FLYNN_APP_ID", "flynn-controller.app"),
@@ -101,7 +101,7 @@ pub(super) fn attributes(host: &HostId, job: &Job) -> BTreeMap<String, String> {
     attributes
 }
 
-/// A job's name beyond its cell.
+/// The job's id in APIs: `<host>-<job>`.
 fn wire_id(host: &HostId, job: &Job) -> String {
     format!("{host}-{}", job.id)
 }

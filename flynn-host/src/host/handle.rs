@@ -1,4 +1,4 @@
-//! What may be asked of a host from elsewhere: the host API stands on it, and tests do.
+//! [`HostHandle`]: queries and commands for a running host. The host API is built on it.
 
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
@@ -36,22 +36,22 @@ pub struct HostHandle {
     jobs: watch::Receiver<Arc<Jobs>>,
 }
 
-/// The jobs of a host: those it has, and the newest of those it had.
+/// A host's current jobs, and its most recent past ones.
 pub type Jobs = BTreeMap<JobId, JobView>;
 
 /// A job as its host sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobView {
-    /// The job as it was assigned; its own status is what the cell knew then.
+    /// The job as it was assigned. Its own `status` is from that time.
     pub job: Arc<Job>,
-    /// How it is.
+    /// The current status.
     pub status: JobStatus,
     /// Can clients attach to it?
     pub has_container: bool,
 }
 
-/// What a client that attaches wants.
+/// A client's request to attach to a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AttachRequest {
     /// The bits of [`flags`].
@@ -60,13 +60,13 @@ pub struct AttachRequest {
     pub size: Option<TerminalSize>,
 }
 
-/// What a client that attached gets: first the replay, then what comes.
+/// The answer to an [`AttachRequest`]: first the replay, then the live streams.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct AttachSession {
-    /// What was logged, if that was asked for.
+    /// The logged output, if it was requested.
     pub replay: Vec<Frame>,
-    /// What comes, if that was asked for and the job has not ended.
+    /// The live streams, if they were requested and the job has not ended.
     pub live: Option<Attached>,
     /// The exit status, if the job has ended.
     pub exit: Option<u32>,
@@ -97,19 +97,18 @@ impl HostHandle {
         &self.machine.addr
     }
 
-    /// Was it told to give its jobs away?
+    /// The drain in force, if any.
     #[must_use]
     pub fn drain(&self) -> Option<Drain> {
         self.machine.draining.get()
     }
 
-    /// Makes the host give its jobs away and take no others until it is told otherwise, or ends that: schedulers move
-    /// services elsewhere, within their budgets, and let jobs that end by themselves run, as long as they may. A restart
-    /// of the daemon does not forget it. Returns once it is remembered; the cell hears of it soon after.
+    /// Starts or ends a drain. Schedulers move services elsewhere within their budgets, and let batch jobs run until the deadline. The
+    /// drain survives restarts of the daemon. Returns once it is saved; the cell learns of it soon after.
     ///
     /// # Errors
     ///
-    /// [`Error::File`], [`Error::DiskFull`]: it could not be remembered, and the cell is told nothing.
+    /// [`Error::File`], [`Error::DiskFull`]: the drain could not be saved, and nothing has changed.
     ///
     /// # Cancel safety
     ///
@@ -144,8 +143,7 @@ impl HostHandle {
             .ok_or_else(|| Error::UnknownJob { job: id.clone() })
     }
 
-    /// What the jobs that run use. Processor time is measured for a tenth of a second. A job of which the runtime cannot tell
-    /// is left out.
+    /// The running jobs' use of resources, with processor time measured over 0.1 s. Jobs that the runtime cannot measure are left out.
     pub async fn usage(&self) -> BTreeMap<JobId, JobUsage> {
         let jobs = self.jobs();
         let running = jobs.iter().filter(|(_, view)| view.has_container);
@@ -171,7 +169,7 @@ impl HostHandle {
         usages.filter_map(std::future::ready).collect().await
     }
 
-    /// Waits until a job is as wanted, and returns it. A job that is unknown may still come.
+    /// Waits until `is_wanted` accepts the job, and returns the job. Also waits for a job that has not arrived yet.
     ///
     /// # Errors
     ///
@@ -217,7 +215,7 @@ impl HostHandle {
     ///
     /// # Errors
     ///
-    /// [`Error::NotRunning`] when it has ended and only what comes was asked for, or is not here after a minute.
+    /// [`Error::NotRunning`] when the job has ended and no replay was requested, or when it does not arrive within a minute.
     pub async fn attach(&self, id: &JobId, request: AttachRequest) -> Result<AttachSession> {
         let has = |flag: u8| request.flags & flag != 0;
         let max_wait = if self.job(id).is_ok() {
@@ -308,7 +306,7 @@ impl HostHandle {
         self.machine.volumes.remove(volume).await
     }
 
-    /// What a volume holds, as a tar archive. Files that a job writes meanwhile are copied as they stand. An `Err` item is the last.
+    /// A volume's content as a tar archive. A running job may change files meanwhile. An `Err` item is the last.
     ///
     /// # Errors
     ///
@@ -321,7 +319,7 @@ impl HostHandle {
         archive::pack(&dir).map_err(|e| Error::file("read", dir, e))
     }
 
-    /// Replaces what a volume holds by what is in a tar archive. If that breaks off, the volume holds nothing.
+    /// Replaces a volume's content with a tar archive. If the archive breaks off, the volume is left empty.
     ///
     /// # Errors
     ///
@@ -340,7 +338,7 @@ impl HostHandle {
         written.map_err(|e| Error::file("write", dir, e))
     }
 
-    /// Keeps the archive of the image with this SHA-256, so that jobs need not fetch it. The caller vouches for what is in it.
+    /// Caches the archive of the image with this SHA-256, so that jobs need not fetch it. The content is not verified.
     ///
     /// # Errors
     ///
@@ -442,7 +440,7 @@ impl HostHandle {
 }
 
 impl AttachRequest {
-    /// Everything: the log, what comes, and the job's input.
+    /// The log, the live output, and the job's input.
     pub const ALL: Self = Self {
         flags: flags::STDOUT | flags::STDERR | flags::STDIN | flags::LOGS | flags::STREAM,
         size: None,
@@ -501,5 +499,5 @@ const USAGES: usize = 256;
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a job may take to arrive: a client may be faster than the cell.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longer than a follower takes to look again.
+/// Longer than the interval at which a log is polled.
 const LAST_LINES: Duration = Duration::from_millis(300);

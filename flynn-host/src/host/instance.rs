@@ -71,7 +71,7 @@ async fn register(
     }
 }
 
-/// What others may ask for. `id` and `tag:…` are the names that Flynn's clients know.
+/// The attributes of the host's instance. `id` and `tag:…` are the names that Flynn's clients know.
 fn attributes(host: &Host, jobs: &Jobs) -> BTreeMap<String, String> {
     let running = jobs.values().filter(|view| !view.status.phase.is_final());
     let promised = running.fold(Resources::default(), |sum, view| {
@@ -94,5 +94,5 @@ fn attributes(host: &Host, jobs: &Jobs) -> BTreeMap<String, String> {
     attributes
 }
 
-/// One write in so much time, however many jobs come and go.
+/// The shortest time between two updates.
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! What a host's tasks act on.
+//! Prepares, creates and deletes jobs on this machine: their addresses, files, volumes and containers.
 
 use std::{
     collections::BTreeMap,
@@ -35,7 +35,7 @@ use crate::{
     volume::VolumeProvider,
 };
 
-/// Everything outside of the supervisor.
+/// The runtime, stores and network that a host's tasks share.
 #[derive(Debug)]
 pub(super) struct Machine {
     pub(super) id: HostId,
@@ -60,7 +60,7 @@ pub(super) struct Machine {
 /// Variables that only jobs of [`Partition::System`] are given, such as credentials.
 #[async_trait]
 pub trait SystemEnv: std::fmt::Debug + Send + Sync + 'static {
-    /// Those of this job, for one run.
+    /// The variables for one run of this job.
     ///
     /// # Errors
     ///
@@ -232,7 +232,7 @@ impl Machine {
         })
     }
 
-    /// Where it is written down what a job has been prepared with.
+    /// The file in which `prepare` records the job's artifacts for `create`.
     fn files(&self, id: &JobId) -> PathBuf {
         self.jobs_dir.join(id.as_str()).join("files.json")
     }
@@ -259,8 +259,8 @@ impl Machine {
         quotas
     }
 
-    /// Keeps a job from starting with a volume that holds too much, while the disk is almost full. What a volume holds is never
-    /// deleted for room, so the job would only be killed again.
+    /// Refuses to start a job whose volume is over its size while the disk is almost full. Volumes are never emptied, so the job would
+    /// only be killed again.
     async fn check_size(&self, job: &Job, volume: &Volume, dir: &Path) -> Result<()> {
         let Some(size) = volume.size_bytes else {
             return Ok(());
@@ -308,8 +308,7 @@ pub(super) fn make_dir(dir: &Path, mode: u32) -> Result<()> {
         .map_err(|e| Error::file("create", dir, e))
 }
 
-/// Lets every user through to the files of jobs, which may be such users; and nowhere else, since what lies beside them need not
-/// be private by itself.
+/// Lets all users traverse to the directories of jobs and volumes, and makes everything else in the data directory private.
 pub(super) fn open_to_jobs(data_dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(data_dir)? {
         let path = entry?.path();

@@ -1,4 +1,4 @@
-//! A host's stay in the cell, and whether it takes jobs there.
+//! A host's membership in the cell: joining, following assignments, and announcing drains and a full disk.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use tokio::{
 use super::Drain;
 use crate::{Error, supervisor::Event};
 
-/// Ends when told to leave, or with an error that trying again cannot mend.
+/// Runs until `leave`, or until an error that no retry can fix.
 pub(super) async fn run(
     mut host: flynn_sched::Host,
     link: Arc<dyn HostLink>,
@@ -34,7 +34,7 @@ pub(super) async fn run(
                 Err(error) if error.is_transient() => {
                     tracing::warn!(%error, "could not enter the cell, trying again");
                 }
-                // It may be this host at the address that it had a moment ago.
+                // The other host may be this one, at its previous address.
                 Err(error @ flynn_sched::Error::HostTaken { .. }) if began.elapsed() < LEASE_ENDS => {
                     tracing::warn!(%error, "waiting in case that one has ended");
                 }
@@ -86,7 +86,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// A host that has ended is in the cell no longer than this.
+/// A dead host's lease ends within this time.
 const LEASE_ENDS: Duration = Duration::from_secs(10);
 
 fn describe(
@@ -126,6 +126,6 @@ async fn tell_changes(
         }
         tracing::info!(host = %host.id, is_draining = host.is_draining, unhealthy = host.unhealthy, "the cell was told");
     }
-    // The host ends, and what the cell was told stands.
+    // The host is shutting down.
     std::future::pending::<()>().await;
 }

@@ -15,18 +15,18 @@ use tokio::{
 use super::{callers, environment::attributes, machine::Machine};
 use crate::{network::Endpoint, supervisor::Event};
 
-/// What a registrar is told.
+/// A request to a registrar.
 #[derive(Debug)]
 pub(super) enum Request {
-    /// Be registered as these.
+    /// Register these instances, instead of any earlier ones.
     Register(Vec<(ServiceName, Instance)>),
-    /// Be registered as nothing, and say so: this is that run.
+    /// Deregister all instances, then send [`Event::Deregistered`] for this run.
     Deregister(u32),
-    /// End, and leave the instances registered for [`RESTART`]: the job goes on. Says when that is done.
+    /// Exit, and leave the instances registered for [`RESTART`], because the job keeps running. Answers when done.
     Abandon(oneshot::Sender<()>),
 }
 
-/// The instances that a job's ports are.
+/// One instance for each of the job's ports that has a service.
 pub(super) fn instances(
     machine: &Machine,
     job: &Job,
@@ -66,7 +66,7 @@ pub(super) fn instances(
     instances
 }
 
-/// Carries out wishes, the newest first: one that waits for the store gives way to the next.
+/// Serves requests. A new request cancels a registration that still waits for the store.
 pub(super) async fn run(
     id: JobId,
     machine: Arc<Machine>,
@@ -119,7 +119,7 @@ pub(super) async fn run(
                 }
                 let (left, callers) = (std::mem::take(&mut wanted), machine.callers.clone());
                 let (events, event) = (events.clone(), Event::Deregistered(id.clone(), run));
-                // Beside the wishes: the next one does not wait for requests to end.
+                // In a task of its own, so that the next request does not wait for the callers.
                 tokio::spawn(async move {
                     if let Some(callers) = callers {
                         let gone = left.iter().map(|(name, it)| callers.gone(name, &it.id));
@@ -193,7 +193,7 @@ pub(super) const LEASE: Duration = Duration::from_millis(2500);
 /// How long they stay while its daemon restarts.
 const RESTART: Duration = Duration::from_secs(15);
 
-/// A registrar takes a wish within [`TIMEOUT`], and a job has a handful in that time.
+/// A registrar takes a request within [`TIMEOUT`], and a job sends only a few in that time.
 const MAX_REQUESTS: usize = 64;
 
 const TIMEOUT: Duration = Duration::from_secs(4);

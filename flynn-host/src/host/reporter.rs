@@ -1,4 +1,4 @@
-//! Tells the cell how the jobs are.
+//! Reports the jobs' statuses to the cell.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,7 +23,7 @@ struct Pending {
 
 impl Reports {
     pub(super) fn add(&self, id: JobId, mut status: JobStatus) {
-        // It may be what a program has said, and the cell takes no long record.
+        // The error may quote a program's output, and the cell refuses long records.
         if let Some(error) = &mut status.error {
             error.truncate(error.floor_char_boundary(MAX_ERROR_BYTES));
         }
@@ -31,7 +31,7 @@ impl Reports {
         self.changed.notify_one();
     }
 
-    /// Waits until the cell knows all.
+    /// Waits until all statuses are reported.
     pub(super) async fn flushed(&self) {
         loop {
             let sent = self.sent.notified();
@@ -45,7 +45,7 @@ impl Reports {
         }
     }
 
-    /// Sends what there is, batch by batch, for ever.
+    /// Runs for ever: sends the pending statuses in batches.
     pub(super) async fn run(self: Arc<Self>, host: HostId, link: Arc<dyn HostLink>) {
         let mut backoff = Backoff::default();
         loop {

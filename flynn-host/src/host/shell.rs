@@ -1,4 +1,4 @@
-//! The loop around the supervisor: facts in, commands carried out.
+//! The loop around the supervisor: feeds it events, and carries out its commands.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -83,7 +83,7 @@ impl Shell {
                     self.leave = None;
                     if let Ok(Err(error)) = ended {
                         tracing::error!(%error, "the host cannot go on");
-                        // Whoever took our id speaks for its own jobs only: ours are no longer found.
+                        // Another host has our id, so our jobs leave discovery.
                         self.registrars.clear();
                         self.failure.send_replace(Some(Arc::new(error)));
                     }
@@ -115,7 +115,7 @@ impl Shell {
                 is_done
             })
             .collect();
-        // Ended before it has heard that, a registrar would take its job out of discovery.
+        // A registrar that is dropped before it has this request deregisters its job.
         let _ = timeout(FLUSH, futures::future::join_all(abandoned)).await;
         let _ = timeout(FLUSH, self.reports.flushed()).await;
         self.leave_cell(false).await;
@@ -161,7 +161,7 @@ impl Shell {
         self.jobs.send_replace(Arc::new(jobs));
     }
 
-    /// All that is to be remembered, in one write, before anything is done.
+    /// Writes all changes to the journal at once, before any command is carried out.
     async fn remember(&self, commands: &[Command]) {
         let changes: Vec<Change> = commands
             .iter()
@@ -174,7 +174,7 @@ impl Shell {
         if changes.is_empty() {
             return;
         }
-        // Jobs matter more than remembering them: the next change writes everything.
+        // Jobs go on without the journal. The next write saves the whole state.
         if let Err(error) = self.journal.apply(changes).await {
             tracing::error!(%error, "could not write the journal");
         }

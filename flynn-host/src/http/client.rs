@@ -39,7 +39,7 @@ pub struct Client {
 pub struct LogQuery {
     /// At most so many of the newest lines; `None`: all that are kept.
     pub lines: Option<usize>,
-    /// And what comes after them, until the job is over.
+    /// Also follow new lines until the job has ended.
     pub follow: bool,
     /// Of these streams; empty: of all.
     pub streams: Vec<LogStream>,
@@ -55,7 +55,7 @@ impl LogQuery {
         self
     }
 
-    /// And what comes after them.
+    /// Also follow new lines.
     #[must_use]
     pub fn with_follow(mut self, follow: bool) -> Self {
         self.follow = follow;
@@ -112,8 +112,8 @@ impl Client {
         Ok(Self { http })
     }
 
-    /// A client of the API of a host in the cell, which may be a worker. No other host is asked: a worker that somebody broke into
-    /// may say that another's address is its own.
+    /// A client of the API of a host or worker in the cell. It accepts only that host's certificate, because a compromised worker may
+    /// claim another host's address.
     ///
     /// # Errors
     ///
@@ -169,7 +169,7 @@ impl Client {
         Ok(())
     }
 
-    /// What the host's jobs use now, by their ids with their host's.
+    /// The jobs' current use of resources, by `<host>-<job>`.
     ///
     /// # Errors
     ///
@@ -197,7 +197,7 @@ impl Client {
         Ok(())
     }
 
-    /// What a volume holds, as a tar archive. An `Err` item is the last.
+    /// A volume's content as a tar archive. An `Err` item is the last.
     ///
     /// # Errors
     ///
@@ -213,7 +213,7 @@ impl Client {
         Ok(archive.map_err(io::Error::other).boxed())
     }
 
-    /// Replaces what a volume holds by what is in a tar archive. If that breaks off, the volume holds nothing.
+    /// Replaces a volume's content with a tar archive. If the archive breaks off, the volume is left empty.
     ///
     /// # Errors
     ///
@@ -248,7 +248,7 @@ impl Client {
         Ok(())
     }
 
-    /// How the host is.
+    /// The host's status.
     ///
     /// # Errors
     ///
@@ -257,7 +257,7 @@ impl Client {
         Ok(self.http.get("/host/status").await?)
     }
 
-    /// Makes the host give its jobs away and take no others, or ends that.
+    /// Starts or ends a drain.
     ///
     /// # Errors
     ///
@@ -271,7 +271,7 @@ impl Client {
         Ok(())
     }
 
-    /// What happens to the host's jobs from now on.
+    /// The events of the host's jobs from now on.
     ///
     /// # Errors
     ///
@@ -348,7 +348,7 @@ fn volume(owner: &str, name: &str) -> String {
     format!("/host/volumes/{}/{}", segment(owner), segment(name))
 }
 
-/// How long a disk may take to keep what the host was sent.
+/// How long the host may take to store an upload.
 const DISK_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn path(id: &str, rest: &str) -> String {

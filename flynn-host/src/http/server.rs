@@ -76,7 +76,7 @@ pub fn router(host: HostHandle) -> Routes {
 
 struct Api {
     host: HostHandle,
-    /// Cancelled with the last router: attach connections are no longer HTTP's, and end with it all the same.
+    /// Cancelled when the last router is dropped. Ends the attach connections, which the HTTP server no longer owns.
     attached: CancellationToken,
     _guard: DropGuard,
 }
@@ -139,7 +139,7 @@ async fn signal(
     Ok(Json(Empty {}))
 }
 
-/// What Flynn's clients expect where there is nothing to say.
+/// The empty answer that Flynn's clients expect.
 #[derive(Serialize)]
 struct Empty {}
 
@@ -398,7 +398,7 @@ async fn pass(
     let to_job = async {
         while let Some(frame) = from_client.recv().await? {
             if to_job.send(frame).await.is_err() {
-                // It has ended just now, and its last words are on their way.
+                // The job has just ended; wait for its remaining output.
                 std::future::pending::<()>().await;
             }
         }
@@ -423,14 +423,14 @@ async fn pass(
         }
         Ok(())
     };
-    // The job's last words count; a client that hangs up ends it at once.
+    // Ends with the job's output, or at once when the client hangs up.
     tokio::select! {
         gone = to_job => gone,
         ended = from_job => ended,
     }
 }
 
-/// The changes of all jobs, or of one, from now on; of one, beginning with how it is.
+/// The events of all jobs from now on; or those of `only` one job, starting with its current state.
 fn job_events(
     host: &HostHandle,
     only: Option<JobId>,
@@ -488,7 +488,7 @@ impl Api {
         });
     }
 
-    /// The job's own id, from that or from its name beyond the host.
+    /// Parses `<job>` or `<host>-<job>`.
     fn job_id(&self, id: &str) -> Answer<JobId> {
         let own = id
             .strip_prefix(self.host.id().as_str())
@@ -520,5 +520,5 @@ pub(crate) fn refuse(error: Error) -> Failure {
     }
 }
 
-/// Whoever has to wait longer is told so.
+/// A client that waits longer is sent [`Greeting::Waiting`].
 const SOON: Duration = Duration::from_millis(100);

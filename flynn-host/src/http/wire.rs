@@ -15,12 +15,12 @@ use crate::{
     runtime::TerminalSize,
 };
 
-/// A job and how it is.
+/// A job with its status.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ActiveJob {
-    /// What it is.
+    /// The job's description.
     pub job: WireJob,
-    /// Where it is.
+    /// The job's host.
     pub host_id: String,
     /// The address it is reached at.
     #[serde(default)]
@@ -28,7 +28,7 @@ pub struct ActiveJob {
     /// 0 starting, 1 running, 2 done, 3 crashed, 4 failed.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub status: u8,
-    /// The same, as the cell has it.
+    /// The phase, which is more precise than `status`.
     pub phase: Phase,
     /// When it was placed.
     pub created_at: String,
@@ -47,7 +47,7 @@ pub struct ActiveJob {
     pub restarts: u32,
 }
 
-/// What a job is.
+/// The description of a job.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WireJob {
     /// `<host>-<job>`.
@@ -55,14 +55,14 @@ pub struct WireJob {
     /// Facts for people and tools.
     #[serde(default)]
     pub metadata: BTreeMap<String, String>,
-    /// Whose work it is.
+    /// Whether the job belongs to a user, to the platform, or to background work.
     #[serde(default)]
     pub partition: Partition,
-    /// What runs.
+    /// The command and its settings.
     pub config: WireConfig,
 }
 
-/// What runs in a job.
+/// A job's command and its settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WireConfig {
     /// The command and its arguments.
@@ -87,7 +87,7 @@ pub struct WireConfig {
 pub struct WirePort {
     /// Its number.
     pub port: u16,
-    /// What is spoken there.
+    /// The protocol.
     pub proto: String,
     /// The service it is registered as.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -133,9 +133,9 @@ pub struct WireCheck {
 pub struct JobEvent {
     /// `create`, `start`, `stop`, `error` or `cleanup`.
     pub event: String,
-    /// Whose.
+    /// The job's id.
     pub job_id: String,
-    /// How it is now.
+    /// The job after the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<ActiveJob>,
 }
@@ -151,7 +151,7 @@ pub struct LogEntry {
     pub msg: String,
 }
 
-/// How a host is.
+/// The status of a host.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct HostStatus {
     /// Its identity.
@@ -162,9 +162,9 @@ pub struct HostStatus {
     pub addr: String,
     /// How many of its jobs run or are about to.
     pub jobs: usize,
-    /// Of the daemon.
+    /// The daemon's version.
     pub version: String,
-    /// Does it give its jobs away?
+    /// The drain in force, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain: Option<Drain>,
     /// How full the disk of its data directory is: by bytes or by inodes, whichever is more.

@@ -14,21 +14,21 @@ use tar::Archive;
 use super::store::{BLOCK, Temporary, cached};
 use crate::runtime::Image;
 
-/// An image, and what it says of the jobs that run in it.
+/// An image, with its settings for the jobs that run in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JobImage {
     /// Its files.
     pub image: Image,
-    /// What begins every command.
+    /// The first arguments of every command.
     pub entrypoint: Vec<String>,
-    /// What follows if the job names no command.
+    /// The further arguments if the job gives none.
     pub command: Vec<String>,
     /// Variables.
     pub env: BTreeMap<String, String>,
-    /// Where commands run.
+    /// The working directory.
     pub dir: Option<String>,
-    /// As whom: `name`, `uid` or either with `:group`.
+    /// The user: `name` or `uid`, with an optional `:group`.
     pub user: Option<String>,
 }
 
@@ -100,7 +100,7 @@ impl Manifest {
         std::iter::once(&self.config).chain(&self.layers)
     }
 
-    /// Takes an archive apart, as `docker save` writes it: each file that counts is kept in the directory by its checksum.
+    /// Splits an archive of `docker save` into its configuration and layers, and caches each by its checksum.
     pub(super) fn take_apart(archive: File, dir: &Path) -> io::Result<Self> {
         let contents = Contents::read(archive)?;
         let saved: Vec<Saved> = serde_json::from_slice(&contents.bytes("manifest.json")?)?;

@@ -19,14 +19,14 @@ use tokio_util::io::StreamReader;
 use super::ArtifactReader;
 use crate::{Error, Result};
 
-/// Is it an image, by the URI's scheme, and no archive of files?
+/// Does the URI's scheme name an image that `skopeo` can fetch?
 #[must_use]
 pub fn is_image(uri: &str) -> bool {
     let scheme = uri.split_once(':').map(|(scheme, _)| scheme);
     scheme.is_some_and(|scheme| TRANSPORTS.contains(&scheme))
 }
 
-/// An image as it is now: the artifact has its digest, so that all who fetch it get the same.
+/// Resolves an image's name to its current digest, so that all hosts fetch the same image.
 ///
 /// # Errors
 ///
@@ -145,7 +145,7 @@ fn cause_in(stderr_bytes: &[u8]) -> String {
     let last = stderr_bytes.lines().next_back().unwrap_or_default();
     let message = last.split_once("msg=").map_or(last, |(_, message)| message);
     let message: String = serde_json::from_str(message).unwrap_or_else(|_| message.to_owned());
-    // Whoever reads it knows the name.
+    // The caller's error names the image already.
     let prefix = "Error parsing image name \"";
     let named = message
         .strip_prefix(prefix)

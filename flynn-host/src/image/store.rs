@@ -34,22 +34,21 @@ use crate::{Error, Result, clock::wall, error::is_disk_full};
 
 /// Fetches artifacts from sources by the scheme of their URI, keeps them by their checksum, and unpacks them.
 ///
-/// It knows no source by itself: an artifact's URI may come from somebody who must not read this machine's files, or reach
-/// addresses that this machine reaches.
+/// It has no source by default: an artifact's URI may come from a user who must not read this machine's files or reach its network.
 #[derive(Debug)]
 pub struct ArtifactStore {
     dir: PathBuf,
     sources: BTreeMap<String, Arc<dyn ArtifactSource>>,
     max_cache_bytes: u64,
     limits: UnpackLimits,
-    /// Held while an artifact is fetched, so that those who want it at the same time wait for the one fetch.
+    /// One lock per artifact, so that concurrent requests share one fetch.
     fetching: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// When each began that is being prepared.
+    /// The start times of the `prepare` calls under way.
     preparing: Mutex<Vec<SystemTime>>,
 }
 
 impl ArtifactStore {
-    /// How much is kept, if nothing else is said.
+    /// The default size of the cache.
     pub const DEFAULT_CACHE_BYTES: u64 = 4 << 30;
 
     /// A store that keeps artifacts below `dir`.
@@ -144,7 +143,7 @@ impl ArtifactStore {
         let disk = |e: io::Error| Error::file("write", &temporary.0, e);
         let (file, path) = (File::open(&temporary.0), cached(&self.dir, &sha256));
         fs::rename(&temporary.0, &path).map_err(disk)?;
-        // The kernel's times of files are some milliseconds late: it would seem to have been there before it was wanted.
+        // Sets the file's time from our clock. The kernel's is some milliseconds late, so `shrink` could take the file for an old one.
         self.find(&sha256);
         self.shrink();
         Ok((path, file.map_err(disk)?))
@@ -204,7 +203,7 @@ impl ArtifactStore {
             let why = format!("it has {size} bytes where {expected} were announced");
             return Err(failed(artifact, why, true));
         }
-        // What is under its checksum is never checked again: it must be on the disk before it is there.
+        // Cached files are never verified again, so sync before the rename.
         file.sync_all().await.map_err(disk)?;
         Ok(hex::encode(hash.finalize()))
     }
@@ -273,7 +272,7 @@ impl ArtifactStore {
         Ok(path)
     }
 
-    /// A file that is here. The time of last use decides what is dropped first; it is only a hint.
+    /// Opens a cached file and marks it as used.
     fn find(&self, sha256: &str) -> Option<(PathBuf, File)> {
         let path = cached(&self.dir, &sha256.to_lowercase());
         let file = File::open(&path).ok()?;
@@ -297,7 +296,7 @@ impl ArtifactStore {
             .collect();
         all.sort();
         let mut total: u64 = all.iter().map(|(_, size, _)| size).sum();
-        // Fetched since, it is about to be used.
+        // Files used since the oldest running `prepare` began are still needed.
         let since = self.preparing.lock().iter().copied().min();
         for (used, size, path) in all {
             if total <= self.max_cache_bytes || since.is_some_and(|since| used >= since) {
@@ -355,7 +354,7 @@ impl ImageStore for ArtifactStore {
         let (dir, sha256) = (self.dir.clone(), image.sha256.clone().unwrap_or_default());
         let taken_apart = tokio::task::spawn_blocking(move || {
             let manifest = Manifest::take_apart(File::open(&temporary.0)?, &dir)?;
-            // Last: whoever finds it finds the rest.
+            // The manifest comes last: if it exists, so do all parts.
             fs::write(&temporary.0, serde_json::to_vec(&manifest)?)?;
             File::open(&temporary.0)?.sync_all()?;
             fs::rename(&temporary.0, cached(&dir, &sha256.to_lowercase()))?;
@@ -390,7 +389,7 @@ impl ImageStore for ArtifactStore {
     }
 }
 
-/// What is used since this began is not dropped, whatever the bound.
+/// While this exists, files used since its creation stay in the cache, whatever the limit.
 struct Preparing<'a> {
     store: &'a ArtifactStore,
     since: SystemTime,
@@ -413,7 +412,7 @@ impl Drop for Preparing<'_> {
     }
 }
 
-/// A file that goes with this value, unless it has another name by then. A fetch may be given up at any time.
+/// A file that is deleted on drop, unless it was renamed. A fetch may be cancelled at any time.
 pub(super) struct Temporary(pub(super) PathBuf);
 
 impl Temporary {
@@ -428,7 +427,7 @@ impl Drop for Temporary {
     }
 }
 
-/// Where what has this checksum is kept.
+/// The path of the cached file with this checksum.
 pub(super) fn cached(dir: &Path, sha256: &str) -> PathBuf {
     dir.join(format!("{KEPT}{sha256}"))
 }
@@ -450,9 +449,9 @@ fn failed(artifact: &Artifact, why: String, is_transient: bool) -> Error {
     }
 }
 
-/// How the names of files begin that are being fetched.
+/// The name prefix of files that are being fetched.
 const FETCH: &str = "fetch-";
-/// How those begin that were fetched.
+/// The name prefix of cached files.
 const KEPT: &str = "sha256-";
 pub(super) const BLOCK: usize = 256 * 1024;
 /// How many parts of an image are fetched at a time.

@@ -1,7 +1,7 @@
-//! File trees that jobs share: archives, unpacked once over each other.
+//! Unpacked archives that jobs share as layers of an overlay.
 //!
-//! They are in a directory of this start of the machine: what a power cut left half-written is never used, and nothing has to be
-//! waited for before it is.
+//! The trees are in a directory named after the boot id. A tree that a power cut left incomplete is therefore never used, and no sync is
+//! needed.
 
 use std::{
     fs::{self, File, Permissions},
@@ -18,7 +18,7 @@ use crate::{clock::wall, tree};
 
 /// The file trees of archives that lie in one directory, the lowest first. Each is unpacked unless that was done before.
 ///
-/// Nobody may write to them, and whoever uses one holds a shared lock on its directory.
+/// The trees are read-only. A user of a tree holds a shared lock on its directory.
 ///
 /// # Errors
 ///
@@ -85,7 +85,7 @@ fn unfinished(tree: &Path) -> PathBuf {
     tree.with_extension(Uuid::new_v4().to_string())
 }
 
-/// Is it whole? Then it is used now.
+/// Does the complete tree exist? Marks it as used.
 fn is_there(tree: &Path) -> bool {
     let opened = File::open(tree);
     opened.is_ok_and(|dir| dir.set_modified(wall()).is_ok())
@@ -119,7 +119,7 @@ fn unpack(
     })
 }
 
-/// All that are whole and that no job uses, with their sizes.
+/// The complete trees that no job uses, with their sizes.
 pub(super) fn unused(dir: &Path) -> Vec<(PathBuf, u64)> {
     let trees = entries(&dir.join(TREES).join(boot_id()));
     let is_unused = |tree: &PathBuf| {
@@ -146,16 +146,16 @@ fn held(tree: &Path) -> [u64; 2] {
     [(); 2].map(|()| numbers.next().unwrap_or(0))
 }
 
-/// Removes one unless a job uses it. Says whether it did.
+/// Removes a tree unless a job uses it. Returns whether it was removed.
 pub(super) fn forget(tree: &Path) -> bool {
     let unfinished = unfinished(tree);
     let files = File::open(tree.join(FILES));
     let is_free = files.as_ref().is_ok_and(|files| files.try_lock().is_ok());
-    // Under its name it is whole or absent.
+    // Renamed first, so that no partial tree has the final name.
     is_free && fs::rename(tree, &unfinished).is_ok() && tree::remove(&unfinished).is_ok()
 }
 
-/// Removes what is not whole, and all of an earlier start of the machine.
+/// Removes incomplete trees, and all trees of earlier boots.
 pub(super) fn clear_up(dir: &Path) {
     for boot in entries(&dir.join(TREES)) {
         if !boot.ends_with(boot_id()) {
@@ -173,7 +173,7 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     entries.map(|entry| entry.path())
 }
 
-/// Another one for each start of the machine.
+/// The kernel's id of this boot.
 pub(crate) fn boot_id() -> String {
     let id = fs::read_to_string("/proc/sys/kernel/random/boot_id");
     id.map_or_else(|_| "unknown".to_owned(), |id| id.trim().to_owned())

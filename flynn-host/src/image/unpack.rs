@@ -1,4 +1,4 @@
-//! Unpacking an archive that nobody vouches for.
+//! Unpacking untrusted archives.
 
 use std::{
     cell::Cell,
@@ -25,7 +25,7 @@ use tar::{Archive, Entry, EntryType};
 
 use crate::runtime::Image;
 
-/// What an archive may hold.
+/// Limits on the content of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnpackLimits {
@@ -76,8 +76,8 @@ pub(super) fn unpack(file: impl Read, root: &Path, limits: UnpackLimits) -> io::
 /// Unpacks an archive into a file tree that is mounted over others, those `below`, the lowest first. Returns what is left of
 /// `limits` for those above.
 ///
-/// In the layer of an image, in contrast to [`unpack`], marks say what it hides of those below, and links lead where they will: only
-/// jobs follow them, which have this root. Devices are left out; jobs have a `/dev` of their own.
+/// Unlike in [`unpack`], an image's layer may have whiteouts, and links to anywhere: only jobs inside this root follow them. Devices are
+/// skipped; jobs have their own `/dev`.
 pub(super) fn unpack_over(
     file: impl Read,
     root: &Path,
@@ -88,7 +88,7 @@ pub(super) fn unpack_over(
     unpack_as(file, root, limits, Some(owner), below)
 }
 
-/// Whose the files are that are unpacked for several jobs.
+/// The owner of a shared tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Owner {
     /// The users of images.
@@ -100,7 +100,7 @@ pub(crate) enum Owner {
 }
 
 impl Owner {
-    /// Gives it a file that belongs to these in its archive.
+    /// Changes the owner of a file that has this `user` and `group` in its archive.
     pub(super) fn give(self, path: &Path, user: u64, group: u64) -> io::Result<()> {
         let (user, group) = match self {
             Self::Image => (in_image(user)?, in_image(group)?),
@@ -150,7 +150,7 @@ fn unpack_as(
     unpacker.finish()
 }
 
-/// Ends with an error when the budget is used up. Names and other facts are read into memory whole, before their entry.
+/// A reader that fails when its budget is used up. `tar` reads long names and other headers into memory whole.
 struct Metered<R>(R, Rc<Cell<u64>>);
 
 impl<R: Read> Read for Metered<R> {
@@ -347,7 +347,7 @@ impl Unpacker<'_> {
                     DirBuilder::new().mode(0o755).create(&path)?;
                     let Some(owner) = self.owner else { continue };
                     owner.give(&path, 0, 0)?;
-                    // It will stand before the one below.
+                    // This directory hides the one in the lower layer, so it takes that one's owner and mode.
                     let inside = path.strip_prefix(self.root).unwrap_or(&path);
                     if let Some((_, meta)) = self.below(inside) {
                         lchown(&path, Some(meta.uid()), Some(meta.gid()))?;
@@ -371,7 +371,7 @@ impl Unpacker<'_> {
         })
     }
 
-    /// A second name of a file below is one of a copy.
+    /// A hard link to a file of a lower layer becomes a copy.
     fn copy_from_below(&mut self, source: &Path, path: &Path) -> io::Result<()> {
         let Some((mut file, meta)) = self.below(source).filter(|(_, meta)| meta.is_file()) else {
             return refuse(format!("{} is not within it", source.display()));
@@ -396,7 +396,7 @@ impl Unpacker<'_> {
     }
 }
 
-/// Hides what the trees below have under this name, or all that they have in the directory, as the kernel's overlay understands it.
+/// Turns a whiteout of the image into one of overlayfs: hides one name of the lower layers, or a whole directory.
 fn hide(mark: &Path, hidden: &[u8]) -> io::Result<()> {
     let dir = mark.parent().unwrap_or(mark);
     if hidden == OPAQUE {
@@ -429,7 +429,7 @@ fn hide_below(dir: &Path) -> io::Result<()> {
     )?)
 }
 
-/// Is it what [`hide`] leaves?
+/// Is the file a whiteout of overlayfs?
 fn is_whiteout(file: &Metadata) -> bool {
     file.file_type().is_char_device() && file.rdev() == 0
 }
@@ -480,9 +480,9 @@ fn clear(path: &Path) -> io::Result<()> {
 
 /// The most bytes that are read before an entry.
 const MAX_HEADER_BYTES: u64 = 1 << 20;
-/// How the names of files begin that say what a layer hides.
+/// The name prefix of whiteouts in a layer.
 const WHITEOUT: &[u8] = b".wh.";
-/// What follows if it hides the whole directory.
+/// The rest of the name of a whiteout that hides a whole directory.
 const OPAQUE: &[u8] = b".wh..opq";
 
 fn refuse<T>(why: String) -> io::Result<T> {

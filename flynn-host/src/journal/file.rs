@@ -19,10 +19,11 @@ use serde_json::Value;
 use super::{Change, Journal, Record};
 use crate::{Error, Result, error::blocking};
 
-/// A journal in one file: a line of JSON per change, synced before it counts, and written anew when most of it is old.
+/// A journal in one file: a line of JSON per change, synced before it is acknowledged. The file is compacted when most lines are
+/// outdated.
 ///
-/// The first line tells the version of the format, which releases before it do not write and pass over. What another release
-/// wrote is kept as it is, as far as this one does not understand it.
+/// The first line holds the format's version; older releases do not write that line, and skip it. Lines and fields that this release
+/// does not understand are preserved.
 #[derive(Debug, Clone)]
 pub struct FileJournal {
     inner: Arc<Mutex<Inner>>,
@@ -35,7 +36,7 @@ struct Inner {
     file: Option<File>,
     is_loaded: bool,
     jobs: BTreeMap<JobId, Kept>,
-    /// Lines of a later release that are about no job that could be found in them.
+    /// Lines of a later release in which no job id was found.
     unknown_lines: Vec<Vec<u8>>,
     /// Lines in the file.
     lines: usize,

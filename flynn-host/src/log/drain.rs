@@ -214,7 +214,7 @@ struct Shipper {
     is_worker: bool,
     host: HostHandle,
     store: Arc<dyn Backend>,
-    /// Has the store told the drains since the start?
+    /// Have the drains been read from the store since the start?
     knows_drains: bool,
     sources: BTreeMap<JobId, Source>,
     /// Of the logs that a drain wants.
@@ -295,7 +295,7 @@ impl Shipper {
         }
     }
 
-    /// These are all drains below `scope`.
+    /// Makes `entries` the only drains below `scope`.
     fn reset(&mut self, scope: &Prefix, entries: &[Entry]) {
         self.knows_drains = true;
         // A drain may have been removed while the daemon was away.

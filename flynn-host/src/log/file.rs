@@ -31,9 +31,9 @@ pub struct FileLogs {
 }
 
 impl FileLogs {
-    /// How large one file grows, if nothing else is said.
+    /// The default size of one file.
     pub const DEFAULT_FILE_BYTES: u64 = 1 << 20;
-    /// How many files of a job are kept, if nothing else is said.
+    /// The default number of files per job.
     pub const DEFAULT_FILES: u64 = 4;
 
     /// Logs in directories below `dir`.
@@ -338,5 +338,5 @@ impl<'a> BackwardLines<'a> {
 /// How much is read at once.
 pub(super) const BLOCK: usize = 64 * 1024;
 
-/// How soon a follower sees a new line; nobody looks while nobody follows.
+/// How often a follower polls for new lines.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);

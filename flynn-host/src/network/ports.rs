@@ -50,7 +50,7 @@ pub fn default_range(addr: IpAddr) -> RangeInclusive<u16> {
 #[derive(Debug)]
 struct Owners {
     jobs: usize,
-    /// As what all of them announce it. `None`: it is not announced, and not to be shared.
+    /// The service that all of them register the port as. `None`: the port cannot be shared.
     service: Option<String>,
 }
 
@@ -74,7 +74,7 @@ impl PortAllocator {
         self.addr = addr;
     }
 
-    /// Notes ports that a job has from an earlier life of the daemon, in the order in which it `wanted` them.
+    /// Reserves the ports that a job had before the daemon restarted, in the order of `wanted`.
     pub(super) fn restore(&mut self, job: &JobId, wanted: &[Port], ports: &[u16]) {
         self.release(job);
         for (index, port) in ports.iter().enumerate() {
@@ -185,8 +185,8 @@ fn can_bind(addr: IpAddr, port: u16) -> bool {
     TcpListener::bind((addr, port)).is_ok()
 }
 
-/// Do those who listen on the port, if anybody does yet, let others listen too? The socket of this question is bound and
-/// never listens: it would be given a share of the connections.
+/// Do the port's listeners, if any, allow `SO_REUSEPORT`? The test socket never listens, because it would get a share of the
+/// connections.
 fn can_share(addr: IpAddr, port: u16) -> io::Result<()> {
     let socket = match addr {
         IpAddr::V4(_) => TcpSocket::new_v4()?,
@@ -264,7 +264,7 @@ mod tests {
             let error = ports.allocate(&job("c"), &wanted).unwrap_err();
             assert!(matches!(error, Error::PortInUse { .. }), "{error}");
         }
-        // It is free when the last of them is gone, also when they are remembered from an earlier life.
+        // The port is free when its last job is gone, also if the jobs were restored after a restart.
         ports.release(&job("a"));
         ports.restore(&job("b"), &edge, &[number]);
         let other = [insisting_on(number, Some("other"))];

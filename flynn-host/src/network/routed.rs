@@ -1,8 +1,8 @@
 //! Jobs with addresses of their own.
 //!
 //! Each job has a network namespace, joined to its host by a pair of virtual devices, and the host routes to its one address.
-//! There is no bridge: all that jobs send, also to a neighbour on the same host, is routed and so passes the one place
-//! where nftables decide. (A bridge would pass on between its ports what only a second set of rules could stop.)
+//! There is no bridge: all traffic of jobs, also to a neighbour on the same host, is routed and so passes one chain of nftables.
+//! (Traffic within a bridge would need a second set of rules.)
 //!
 //! ```text
 //!  job ── eth0 10.213.5.2 ══ fly… ── host, 10.213.5.1 ──▶ outside, as the host's address
@@ -24,9 +24,9 @@
 //! address of its subnet. So all traffic between jobs of two hosts passes the device, which encrypts it. The address is on `lo`: jobs
 //! of one host reach each other also while the device is missing. A network namespace has room for one host with a `flynn-wg`.
 //!
-//! Namespaces, devices and the table bear a name made of the host's directory. So several hosts may share a machine, a daemon
-//! finds what it made in an earlier life, and what belongs to no job any more is removed. The host must forward packets
-//! (`net.ipv4.ip_forward`), and is told to. Where there is no table yet, one that lets nobody in comes before the first job.
+//! The names of namespaces, devices and the table contain a hash of the host's directory. So several hosts can share a machine, and a
+//! restarted daemon finds its own objects and removes those without a job. The host turns on `net.ipv4.ip_forward`. If there is no table
+//! yet, one that admits nobody is installed before the first job starts.
 
 mod devices;
 mod floating;
@@ -70,14 +70,14 @@ pub struct RoutedNetwork {
     subnet: Ipv4Addr,
     devices: Devices,
     plan: Arc<watch::Sender<Plan>>,
-    /// The addresses whose jobs the present rules let through; `None` until all jobs of an earlier life are known.
+    /// The addresses that the installed rules cover; `None` until all jobs from before a restart are known.
     admitted: watch::Receiver<Admitted>,
     tasks: JoinSet<()>,
 }
 
 type Admitted = Option<BTreeSet<Ipv4Addr>>;
 
-/// What the network is to be like.
+/// The desired state of the network.
 #[derive(Debug, Clone, Default)]
 struct Plan {
     /// The addresses that are given away.
@@ -90,18 +90,18 @@ struct Plan {
     inner: BTreeMap<JobId, Vec<u16>>,
     /// More of them, see [`RoutedNetwork::with_open_ports`].
     opened: BTreeSet<u16>,
-    /// Are all jobs of an earlier life known? Until then their rules stay as they are.
+    /// Are all jobs from before a restart known? Until then the old rules stay.
     is_settled: bool,
 }
 
-/// An address and whose it is.
+/// An address and its job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Slot {
     job: JobId,
     namespace: Namespace,
-    /// Its namespace was made in this life of the daemon, and is whole.
+    /// This daemon has created the job's namespace completely.
     is_ready: bool,
-    /// The job is gone. Nobody else gets the address before other hosts were told and its devices are removed.
+    /// The job is gone. The address is reused only after other hosts know that and the devices are removed.
     is_released: bool,
 }
 
@@ -178,7 +178,7 @@ impl RoutedNetwork {
         self.range
     }
 
-    /// Leaves all jobs on their host's network: what remains is the link with other hosts.
+    /// Keeps all jobs on the host's network, so that only WireGuard between hosts is set up.
     #[must_use]
     pub fn with_jobs_on_host(mut self) -> Self {
         self.shares_host = true;
@@ -237,7 +237,7 @@ impl Plan {
 
     /// Gives the job a free address of the subnet.
     fn assign_addr(&mut self, job: &Job, subnet: Ipv4Addr) -> Result<Ipv4Addr> {
-        // Late clients of a job that is gone shall not meet its successor.
+        // Addresses are used in rotation, so that late clients of an ended job do not reach a new one.
         let last = self.last;
         let numbers = (last.saturating_add(1).max(FIRST_JOB)..=LAST_JOB).chain(FIRST_JOB..=last);
         let mut addrs = numbers.map(|number| range::host(subnet, number));
@@ -264,7 +264,7 @@ impl Network for RoutedNetwork {
         let addr = match own {
             Some(addr) => addr,
             None => {
-                // The rules of an earlier life may take a new job for an old one.
+                // The rules from before a restart could mistake a new job for an old one.
                 self.until_admitted(Option::is_some).await?;
                 let mut given = None;
                 self.plan
@@ -362,7 +362,7 @@ impl Slot {
         }
     }
 
-    /// What is left of a job that nobody knows.
+    /// The slot of a leftover namespace that has no job.
     fn orphan() -> Self {
         Self {
             job: JobId::parse("unknown").expect("it is an id"),
@@ -396,7 +396,7 @@ impl Drop for RoutedNetwork {
     }
 }
 
-/// A job alone at its address has the numbers it wants.
+/// The ports of a job with its own address: those it asks for, otherwise free ones from [`FIRST_PORT`] on.
 fn ports(wanted: &[Port]) -> Vec<u16> {
     let named = |port: &Port| port.port.or(port.preferred);
     let taken: BTreeSet<u16> = wanted.iter().filter_map(named).collect();

@@ -40,13 +40,13 @@ use crate::{
 
 pub use self::run::Options as RunOptions;
 
-/// What an operator asks of a cell, or tells it.
+/// An operator's command.
 #[derive(Debug, clap::Subcommand)]
 #[non_exhaustive]
 pub enum Command {
     /// List the hosts.
     List,
-    /// Run a command on the hosts: once, with its output here, or kept up under a name.
+    /// Run a command once with its output here, or keep it running under a name.
     Run(RunOptions),
     /// List the jobs of all hosts.
     Ps {
@@ -55,7 +55,7 @@ pub enum Command {
         /// Include finished jobs.
         #[arg(short = 'A', long)]
         all: bool,
-        /// Show what they use now instead of what went wrong.
+        /// Show their use of resources instead of errors.
         #[arg(short, long)]
         usage: bool,
     },
@@ -63,10 +63,10 @@ pub enum Command {
     Cell,
     /// Show what would become of jobs if you `lose zone b`, `drain host h1`, `add 10 hosts like h1` or `scale shop.web to 200`.
     WhatIf {
-        /// What comes true, in this order: one argument for each, or words with `;` between them.
+        /// The changes to assume, in order: one argument each, or separated by `;`.
         #[arg(required = true)]
         hypotheses: Vec<String>,
-        /// Look at what `flynn-host cell` printed to this file, not at the cell that runs.
+        /// Read the cell from this output of `flynn-host cell`, instead of the live cell.
         #[arg(long)]
         cell: Option<PathBuf>,
     },
@@ -74,14 +74,14 @@ pub enum Command {
     Log {
         /// The job's id, or the service's name.
         job: String,
-        /// Follow.
+        /// Follow new lines.
         #[arg(short, long)]
         follow: bool,
         /// Show the last N lines.
         #[arg(short = 'n', long, value_name = "N")]
         lines: Option<usize>,
     },
-    /// Run a command in a job that runs, attached to this terminal.
+    /// Run a command in a running job, attached to this terminal.
     Exec {
         /// The job's id, or the service's name for one of its jobs.
         job: String,
@@ -89,46 +89,46 @@ pub enum Command {
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<String>,
     },
-    /// Stop jobs, or services that `run` began; an app that still wants a job gets another.
+    /// Stop jobs, or services that `run` started; an app replaces its stopped jobs.
     Stop {
         /// The jobs' ids, or the services' names.
         #[arg(required = true)]
         jobs: Vec<String>,
     },
-    /// Have a host's jobs run elsewhere and place no more on it, until `undrain`; wait until it has none.
+    /// Move a host's jobs elsewhere and wait until it has none; it gets no new ones until `undrain`.
     ///
-    /// Services move within what their groups can spare. The host stays in the cell, and its store's member goes on.
+    /// Services move within their budgets. The host stays in the cell and in the store.
     Drain {
-        /// Its id.
+        /// The host's id.
         host: HostId,
-        /// For how many seconds jobs that end by themselves may go on, before they are run anew elsewhere; to their end
-        /// if it is left out.
+        /// Restart batch jobs elsewhere after this many seconds; by default they run to their end.
         #[arg(long, value_name = "SECONDS")]
         deadline: Option<u64>,
         /// Do not wait for its jobs to go.
         #[arg(long)]
         no_wait: bool,
-        /// For how many seconds to wait.
+        /// Wait at most this many seconds.
         #[arg(long, default_value_t = 600, value_name = "SECONDS")]
         timeout: u64,
     },
     /// Let a drained host have jobs again.
     Undrain {
-        /// Its id.
+        /// The host's id.
         host: HostId,
     },
-    /// Take a dead host out of the cell for good; one that drains as soon as its daemon is stopped.
+    /// Remove a dead host for good, or a draining one as soon as its daemon stops.
     Remove {
-        /// Its id.
+        /// The host's id.
         host: HostId,
-        /// Take it out while it lives, because somebody broke into it.
+        /// Remove the host although it is alive, because it was compromised.
         #[arg(long)]
         force: bool,
     },
 }
 
 impl Command {
-    /// Carries it out, and prints what it found; the exit status is that of the command for `exec`. The cell runs these `schedulers`: they tell what would become of its jobs.
+    /// Runs the command and prints its result. `exec` and `run` return the exit status of their command. `schedulers` are those of the
+    /// cell, for predictions.
     ///
     /// # Errors
     ///
@@ -437,8 +437,7 @@ async fn converse(attached: Attached, has_tty: bool) -> Result<ExitCode> {
     }
 }
 
-/// Has a host's jobs run elsewhere; with `max_wait`, waits until it has none. Jobs that end by themselves may run for
-/// `deadline`.
+/// Drains a host, and waits at most `max_wait` until it has no jobs. Batch jobs may run for `deadline`.
 async fn drain(
     operator: &Operator,
     schedulers: &mut [Box<dyn Scheduler>],

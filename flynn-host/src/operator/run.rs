@@ -37,7 +37,7 @@ fn one() -> u32 {
     1
 }
 
-/// How a [`Service`] is.
+/// The status of a [`Service`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct ServiceStatus {
@@ -45,7 +45,7 @@ pub struct ServiceStatus {
     pub name: String,
     /// How many jobs it should have.
     pub count: u32,
-    /// Has it that many, up and all of its newest description?
+    /// Are that many jobs up, all with the newest spec?
     pub is_complete: bool,
     /// How many jobs of an earlier description are still up.
     pub outdated: usize,
@@ -56,8 +56,7 @@ pub struct ServiceStatus {
 }
 
 impl Service {
-    /// Has the cell keep it up under this name from now on, instead of what had the name before: jobs of another description
-    /// are replaced one after the other.
+    /// Creates or updates the service of this name. Jobs with an older spec are replaced one by one.
     ///
     /// # Errors
     ///
@@ -97,7 +96,7 @@ impl Service {
 }
 
 impl ServiceStatus {
-    /// How the service of this name is.
+    /// The status of the service of this name.
     ///
     /// # Errors
     ///
@@ -126,7 +125,7 @@ impl ServiceStatus {
         })
     }
 
-    /// How it is, now and whenever the cell has changed.
+    /// The status now, and after each change of the cell.
     ///
     /// # Errors
     ///
@@ -160,7 +159,7 @@ impl Operator {
     pub async fn run_once(&self, id: &GroupId, mut job: JobSpec) -> Result<Attached> {
         find_image(&mut job).await?;
         job.restart = RestartPolicy::Never;
-        // Who is attached has the output.
+        // The attached client gets the output.
         job.waits_for_attach = true;
         job.disables_log = true;
         let stdin = if job.has_stdin { flags::STDIN } else { 0 };
@@ -223,7 +222,7 @@ pub(super) fn find<'s>(state: &'s ClusterState, name: &str) -> Option<&'s Arc<Gr
     is_ours.then_some(group)
 }
 
-/// Is the job one that counts: not at its end or on the way there, nor lost?
+/// Is the job neither stopping, nor ended, nor lost?
 fn is_wanted(state: &ClusterState) -> impl Fn(&&Arc<Job>) -> bool {
     |job| {
         let host = state.host(&job.host);

@@ -1,4 +1,4 @@
-//! What would become of a cell's jobs if: the real schedulers, on a copy.
+//! Predicts the effect of a change by running the real schedulers on a copy of the cell.
 //!
 //! | sentence | what is imagined |
 //! |---|---|
@@ -38,7 +38,7 @@ pub struct Outcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Moved {
-    /// What people call the group.
+    /// The group's display name.
     pub group: String,
     /// Where they are; `None`: they would be new.
     pub from: Option<HostId>,
@@ -52,7 +52,7 @@ pub struct Moved {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Unplaced {
-    /// What people call the group.
+    /// The group's display name.
     pub group: String,
     /// How many jobs would be missing.
     pub missing: u32,

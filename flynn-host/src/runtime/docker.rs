@@ -6,12 +6,13 @@
 //!             └──▶ log files, attached clients
 //! ```
 //!
-//! Each job has the shim of [`ProcessRuntime`], and a client of the engine as the shim's child. The client's standard streams are
-//! the container's, so the log has every byte while our daemon is away, and nothing is written twice into a log of Docker's. Docker's
-//! own logs were not taken: what they say after a restart overlaps with what was read before, and clients could not go on exactly.
+//! Each job has the shim of [`ProcessRuntime`], whose child is a client of the engine. The client passes the container's streams to the
+//! shim, so the job's log is complete while the daemon is down. Docker's own logs are off: after a restart they overlap with lines that
+//! were already read, so a client could not resume exactly.
 //!
-//! Containers share the host's network, and the limits of a shim do not hold for what the engine starts. So the same program begins
-//! each command in a container, too: it gives up all ports but the job's, and becomes the command. See [`client`].
+//! Containers share the host's network, and the shim's Landlock rules do not apply to processes that the engine starts. So the client
+//! program also starts each command inside the container: it restricts itself to the job's ports and then executes the command. See
+//! [`client`].
 
 pub mod client;
 
@@ -52,8 +53,8 @@ use crate::{Error, Result, attach::Attached};
 
 /// Runs jobs in containers of a Docker Engine on this machine.
 ///
-/// They see what those of [`Oci`](super::Oci) see, so that no image is downloaded. The engine may stop and come back: calls fail
-/// with [`Error::NoEngine`] meanwhile, and jobs that ended with it are told.
+/// The containers see the same files as those of [`Oci`](super::Oci), so no image is downloaded. The engine may restart: calls fail with
+/// [`Error::NoEngine`] meanwhile, and jobs that ended with the engine are reported as lost.
 #[derive(Debug)]
 pub struct DockerRuntime {
     shims: ProcessRuntime,
@@ -73,7 +74,7 @@ struct Image {
 }
 
 impl DockerRuntime {
-    /// Where an engine listens, if nothing else is said.
+    /// The engine's default socket.
     pub const DEFAULT_SOCKET: &'static str = "/var/run/docker.sock";
 
     /// Runs jobs under these shims. `client` is the full path of the program that calls [`client::run`], by custom this crate's
@@ -158,9 +159,9 @@ impl DockerRuntime {
             let created = engine.create_container(Some(options.clone()), body.clone());
             match created.await {
                 Ok(_) => return Ok(()),
-                // Nobody but us has this name: it was left over when its directory was removed.
+                // The name is ours: the container was left behind when its job's directory was removed.
                 Err(error) if status(&error) == Some(409) => remove(engine, &name).await,
-                // Never made, or removed by someone who tidied up.
+                // The image was never imported, or was pruned.
                 Err(error) if status(&error) == Some(404) => self.image.make(engine).await,
                 Err(error) => Err(error),
             }
@@ -259,7 +260,7 @@ impl DockerRuntime {
         }
     }
 
-    /// What tells our containers from those of other hosts that use the engine.
+    /// The label that tells our containers from those of other hosts on the same engine.
     fn host(&self) -> String {
         self.shims.dir().to_string_lossy().into_owned()
     }
@@ -440,13 +441,13 @@ impl Image {
     }
 }
 
-/// The variables, and those without a value that an engine would add: so it leaves them out.
+/// The variables, preceded by the bare names of those that the engine would add: a name without a value is unset.
 fn only(variables: Vec<String>) -> Vec<String> {
     let added = ["HOSTNAME", "PATH", "TERM"].map(str::to_owned);
     added.into_iter().chain(variables).collect()
 }
 
-/// An engine that answers.
+/// Connects to the engine, and checks that it answers.
 async fn connect(socket: &Path) -> Result<Docker, DockerError> {
     let socket = socket.to_string_lossy();
     let docker = Docker::connect_with_unix(&socket, TIMEOUT_SECONDS, API_DEFAULT_VERSION)?;
@@ -490,5 +491,5 @@ const USERS: [&str; 2] = ["passwd", "group"];
 /// Engines refuse less.
 const LEAST_MEMORY: u64 = 6 << 20;
 const TIMEOUT_SECONDS: u64 = 60;
-/// The first may find a container that was left over, the second no image.
+/// The first try may find a leftover container, the second a missing image.
 const CREATE_TRIES: usize = 3;

@@ -1,8 +1,8 @@
-//! Containers of a program with runc's command line.
+//! Containers run by runc, crun or runsc.
 //!
-//! A job sees the host's `/usr`, read-only, and an `/etc` of our own: programs find the languages that are installed there, and
-//! nothing needs to be downloaded. Its own files are in `/app`. It has its own processes, users, host name and shared memory,
-//! and the host's network or that of [`ContainerSpec::network`].
+//! A job sees the host's `/usr` (read-only) and a minimal `/etc`, so it can use the languages that are installed on the host and nothing
+//! is downloaded. Its own files are in `/app`. It has its own processes, users, host name and shared memory, and the host's network or
+//! that of [`ContainerSpec::network`].
 //!
 //! ```text
 //! shim ──▶ runc run --detach ──▶ init (passes on signals, reaps) ──▶ job
@@ -50,7 +50,7 @@ pub(super) use self::{
 use super::{ContainerSpec, Image, Process};
 use crate::{Error, Result};
 
-/// A program with runc's command line, and what its containers see of the host.
+/// An OCI runtime (runc, crun or runsc), and the host's files that its containers see.
 #[derive(Debug, Clone)]
 pub struct Oci {
     kind: &'static Program,
@@ -81,7 +81,7 @@ impl Oci {
         Ok(oci)
     }
 
-    /// Machines differ in what they let a container runtime do.
+    /// Starts a trial container: some machines do not allow containers.
     fn try_out(&self) -> Result<(), String> {
         let dir = self
             .stack
@@ -117,7 +117,7 @@ impl Oci {
         self.kind.name
     }
 
-    /// Can jobs with files in this directory share some?
+    /// Does overlayfs work for jobs whose files are in this directory?
     pub(super) fn can_share_in(dir: &Path) -> bool {
         Overlay::works_in(dir)
     }
@@ -129,7 +129,7 @@ impl Oci {
         spec: &ContainerSpec,
         dir: &Path,
     ) -> io::Result<Bundle> {
-        // Its processes outside of the container must be root, and those of an image's container are a user of images.
+        // runsc needs the container's root to be the host's root, but images map root to another user.
         if (spec.image.is_some() || spec.makes_containers) && self.kind.is_root {
             let why = format!(
                 "{} runs none; set a host up with runc or crun",
@@ -150,7 +150,7 @@ impl Oci {
                 (user, overlay.transpose()?)
             }
         };
-        // What it sees of them is where they are mounted.
+        // The job sees its files at the overlay's mount point.
         let mut seen = spec.clone();
         if let Some(overlay) = &overlay {
             seen.root.clone_from(&overlay.place);
@@ -213,12 +213,12 @@ fn installed(runtime: &str, program: &str, package: &str) -> Result<PathBuf> {
 struct Program {
     /// Its name, also that of its package.
     name: &'static str,
-    /// What it is told before each command.
+    /// Flags before each subcommand.
     flags: &'static [&'static str],
     /// It does not work while cgroups are mounted in both versions.
     refuses_hybrid: bool,
-    /// It stands between the container and the kernel with processes of its own, and they must be the host's root. They have no
-    /// capabilities outside of the container, and the job is another user. Their group is the job's own.
+    /// The runtime has processes of its own between container and kernel, and these must be the host's root. They have no capabilities
+    /// outside the container, and the job's own group. The job itself is another user.
     is_root: bool,
 }
 
@@ -242,7 +242,7 @@ const PROGRAMS: [Program; 3] = [
     },
     Program {
         name: "runsc",
-        // The network of the container's namespace, not one that it would make itself.
+        // Use the network stack of the container's namespace, not gVisor's own.
         flags: &["--network=host"],
         refuses_hybrid: false,
         is_root: true,

@@ -1,4 +1,4 @@
-//! Jobs as supervised groups of processes: no root, no images, no engine.
+//! Jobs under shims: as plain process groups, or in OCI containers.
 //!
 //! Each job has a small shim process of its own between the daemon and itself. The daemon may stop, be killed or be
 //! replaced: the job keeps running, its output keeps flowing into its log, and its exit status is known afterwards.
@@ -69,7 +69,7 @@ pub struct ProcessRuntime {
     shared: Vec<PathBuf>,
     oci: Option<Oci>,
     shares_files: bool,
-    /// Jobs whose shim is just starting: their directories are not to be judged yet.
+    /// Jobs whose shim is starting. `list` skips them, because they would look lost.
     creating: Mutex<BTreeSet<JobId>>,
     processes: Arc<Mutex<Processes>>,
 }
@@ -99,7 +99,7 @@ impl ProcessRuntime {
         self
     }
 
-    /// Runs jobs in containers. Those that run already go on as they are.
+    /// Runs new jobs in containers. Running jobs stay as they are.
     #[must_use]
     pub fn in_containers(mut self, oci: Oci) -> Self {
         self.oci = Some(oci);
@@ -129,7 +129,7 @@ impl ProcessRuntime {
         }
     }
 
-    /// Makes the job's directory, lets `prepare` write into it what the shim needs besides the spec, and starts the shim.
+    /// Makes the job's directory, writes the spec, awaits `prepare`, and starts the shim.
     pub(super) async fn create_with(
         &self,
         id: &JobId,
@@ -153,7 +153,7 @@ impl ProcessRuntime {
                 _ => Error::file("create", &dir, e),
             })?;
         let started = async {
-            // Before it is given files, so that other jobs that are being created see which volumes it has.
+            // Written first, so that `check_volumes` of concurrent jobs sees this job's volumes.
             protocol::write(&dir, SPEC, spec)
                 .map_err(|e| Error::file("write", dir.join(SPEC), e))?;
             let (spec, own) = (spec.clone(), dir.clone());
@@ -237,7 +237,7 @@ impl ProcessRuntime {
             return Ok(None);
         };
         let max_wait = match request {
-            // For the end of a job.
+            // A job may run for any time.
             Request::Wait => Duration::MAX,
             _ => TIMEOUT,
         };
@@ -390,7 +390,7 @@ impl ContainerRuntime for ProcessRuntime {
             if let Some((Reply::Exited { status }, _)) = self.ask(id, Request::Wait).await? {
                 return Ok(status);
             }
-            // It is just ending, or died: its files will tell.
+            // The shim is exiting or has died; its files will show which.
             sleep(POLL).await;
         }
     }
@@ -456,7 +456,7 @@ impl ContainerRuntime for ProcessRuntime {
                 },
                 Err(Error::UnknownJob { .. }) => continue,
                 Err(error) => {
-                    // One that has not started is deleted, and the job begins anew; the others must not wait for that.
+                    // The supervisor deletes a created container and starts its job again. One bad record must not stop the list.
                     tracing::error!(job = %id, %error, "could not read a job's state, taking it for lost");
                     ContainerState::Created
                 }
@@ -479,8 +479,8 @@ impl Drop for Created<'_> {
     }
 }
 
-/// Refuses a job whose volume another job has as another user: it would lose its files. Jobs in images have other users than those
-/// without.
+/// Refuses a job whose volume is in use by a job with another uid, which would lose access to its files. Jobs with an image and jobs
+/// without one have different uids.
 fn check_volumes(spec: &ContainerSpec, dir: &Path) -> Result<()> {
     // Its temporary files lie beside its root, and are its own.
     let is_volume = |mount: &&Mount| mount.source.parent() != spec.root.parent();
@@ -525,7 +525,7 @@ fn final_status(dir: &Path) -> io::Result<Option<ExitStatus>> {
         return Ok(None);
     }
     fs::metadata(dir)?;
-    // It may have written its last word between our two looks.
+    // The shim may have written its status and exited between the two checks.
     if let Some(status) = protocol::read(dir, EXIT)? {
         return Ok(Some(status));
     }
@@ -580,7 +580,7 @@ fn clear_container(dir: &Path) {
     }
 }
 
-/// Removes what a job without a container has left to nobody.
+/// Removes the shared memory that a job without a container left behind.
 fn clear_shared_memory(dir: &Path) {
     let spec: Option<ContainerSpec> = protocol::read(dir, SPEC).ok().flatten();
     // The job's files belong to its user.

@@ -1,4 +1,4 @@
-//! A runtime without containers, for tests of what drives one.
+//! A fake runtime that records its calls, for tests.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -54,7 +54,7 @@ impl RecordingRuntime {
         Self::default()
     }
 
-    /// Containers do not end of this signal.
+    /// Makes containers ignore this signal.
     pub fn ignore(&self, signal: Signal) {
         self.shared.lock().ignored.push(signal);
     }

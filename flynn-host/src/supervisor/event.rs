@@ -1,4 +1,4 @@
-//! What a host is told, and what it asks of the world.
+//! The supervisor's events, commands and options.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,25 +10,25 @@ use crate::{
     runtime::{ContainerState, ExitStatus, Signal, Started},
 };
 
-/// When things happen.
+/// The supervisor's timeouts and limits.
 #[derive(Debug, Clone)]
 pub(crate) struct Options {
     pub(crate) stop_grace: Duration,
     /// How long clients have to notice that a job is out of discovery.
     pub(crate) drain_delay: Duration,
-    /// How long it may take until discovery is told so, and nobody calls the job any more.
+    /// How long deregistration may take, including the wait for the job's callers.
     pub(crate) leave_timeout: Duration,
     pub(crate) first_back_off: Duration,
     pub(crate) max_back_off: Duration,
-    /// A run this long is no failed start.
+    /// A run of this length resets the back-off.
     pub(crate) settled_after: Duration,
     /// How long a job that waits for a client waits.
     pub(crate) attach_timeout: Duration,
     /// How many jobs are started at once.
     pub(crate) max_starts: usize,
-    /// Attempts at starting that the host fails in a way that may pass, for jobs that are not restarted.
+    /// How often a job that is never restarted is tried after transient failures of the host.
     pub(crate) transient_attempts: u32,
-    /// Attempts at starting that the host fails in a way that will hardly pass.
+    /// How often a job is tried after permanent failures of the host.
     pub(crate) permanent_attempts: u32,
     /// How many jobs of the past are remembered.
     pub(crate) past_jobs: usize,
@@ -108,7 +108,7 @@ pub(crate) enum Event {
     Healthy(JobId, u32, usize),
     Unhealthy(JobId, u32, usize, String),
     Exited(JobId, u32, ExitStatus),
-    /// The run that began then went over a limit that the host keeps itself.
+    /// The run with this start time went over a limit that the host enforces itself.
     Exceeded(JobId, Option<u64>, Exceeded),
     Deregistered(JobId, u32),
     Deleted(JobId, u32),
@@ -136,20 +136,20 @@ pub(crate) struct Failure {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FailureKind {
-    /// The host's fault, and it may pass.
+    /// The host's fault; a retry may succeed.
     Transient,
-    /// The host's fault, and it will hardly pass.
+    /// The host's fault; a retry is unlikely to succeed.
     Permanent,
     /// The job's fault: its command cannot be run.
     Command,
 }
 
-/// What is asked of the world. This enum is everything a host can do.
+/// A command for the shell. This enum is everything a host can do.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Command {
-    /// Remember the job, before anything else that follows is done.
+    /// Write the record to the journal, before any other command is carried out.
     Remember(Box<Record>),
-    /// The job is reached here from an earlier life of the daemon.
+    /// Reserve the address and ports that the job had before the daemon restarted.
     KeepEndpoint(Arc<Job>, Endpoint),
     /// The job has ended, and the cell still has it; its address and ports are free.
     FreeEndpoint(JobId),
@@ -159,9 +159,9 @@ pub(crate) enum Command {
     Prepare(Arc<Job>, u32),
     Create(Arc<Job>, Endpoint, u32),
     Start(JobId, u32),
-    /// Say when it has ended.
+    /// Send [`Event::Exited`] when the container ends.
     Watch(JobId, u32),
-    /// Try its ports, and say when their health changes.
+    /// Run the job's health checks, and send an event for each change.
     Check(Arc<Job>, Endpoint, u32),
     StopChecks(JobId, u32),
     /// Put its ports into discovery.

@@ -36,9 +36,9 @@ pub(crate) struct JobState {
     pub(crate) is_assigned: bool,
     /// Was it told to stop, for whatever reason? It is not started again then.
     pub(crate) is_stopping: bool,
-    /// Counts runs, so that late news of an earlier run is not taken for news of this one.
+    /// The number of the current run. Late events of earlier runs are ignored.
     pub(crate) run: u32,
-    /// Runs in a row that ended soon.
+    /// Consecutive short runs and failed starts; decides the back-off.
     failures: u32,
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct Running {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Stopping {
     step: Step,
-    /// Why the host ends it, if it should be running.
+    /// Why the host ends a job that is still wanted.
     why: Option<String>,
 }
 
@@ -91,7 +91,7 @@ enum Step {
     Draining { until: Duration },
     /// It was asked to end.
     Terminating { kill_at: Duration },
-    /// It was killed; killing is repeated, should that ever be needed.
+    /// SIGKILL was sent, and is repeated until the job has ended.
     Killing { again_at: Duration },
 }
 
@@ -328,7 +328,7 @@ impl JobState {
         }
     }
 
-    /// Time has passed. Returns whether it waits for its turn to start now.
+    /// Acts on a deadline that has passed. Returns whether the job must now be queued for a start.
     pub(crate) fn woken(&mut self, cx: &mut Context<'_>) -> bool {
         if self.deadline().is_none_or(|deadline| deadline > cx.now.at) {
             return false;
@@ -390,7 +390,7 @@ impl JobState {
     }
 }
 
-/// A duration as people say it.
+/// A duration for messages, such as `0.2 s`.
 pub(crate) fn seconds(duration: Duration) -> String {
     let tenths = duration.as_millis() / 100;
     if tenths.is_multiple_of(10) && tenths > 0 {

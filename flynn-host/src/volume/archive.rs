@@ -1,5 +1,5 @@
-//! What a volume holds as a tar archive. The program `tar` makes and unpacks it: it knows sparse files, hard links, owners and
-//! attributes, and copes with files that change meanwhile.
+//! Volumes as tar archives. The program `tar` packs and unpacks them: it handles sparse files, hard links, owners, attributes, and files
+//! that change meanwhile.
 
 use std::{io, path::Path, process::Stdio};
 
@@ -8,7 +8,7 @@ use futures::{Stream, StreamExt as _, stream};
 use tokio::process::{Child, Command};
 use tokio_util::io::{ReaderStream, StreamReader};
 
-/// The archive of a directory. An `Err` item is the last: what came before it is not all.
+/// The archive of a directory. An `Err` item is the last, and means that the archive is incomplete.
 pub(crate) fn pack(dir: &Path) -> io::Result<impl Stream<Item = io::Result<Bytes>> + use<>> {
     let mut tar = tar("--create", dir);
     tar.args(["--sparse", "--one-file-system", "--warning=no-file-changed"]);
@@ -37,7 +37,7 @@ pub(crate) async fn unpack(
     }
     drop(stdin);
     ended("tar", tar, &[0]).await?;
-    // No job makes devices. Whoever put them into the archive wants one to open this host's disk.
+    // Jobs cannot create devices, so a device in the archive is an attempt to reach the host's disk.
     let mut find = Command::new("find");
     find.arg(dir)
         .args(["(", "-type", "b", "-o", "-type", "c", ")", "-delete"]);

@@ -1,4 +1,4 @@
-//! What jobs have written, found by looking at their files.
+//! Measures the disk usage of jobs by scanning their files.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -12,15 +12,15 @@ use rustix::{fs::statfs, io::Errno};
 
 use crate::runtime::{Container, ContainerState};
 
-/// Where a job writes, and how much it may hold there.
+/// Directories that a job writes to, and their limit.
 #[derive(Debug, Clone)]
 pub(in crate::host) struct Quota {
     pub(in crate::host) job: JobId,
     pub(in crate::host) dirs: Vec<PathBuf>,
-    /// Only what was written since counts, in milliseconds since the Unix epoch: not what the job was made of.
+    /// Only files changed since this time count, not the job's artifacts. In milliseconds since the Unix epoch.
     pub(in crate::host) since_ms: u64,
     pub(in crate::host) limit_bytes: u64,
-    /// The name of the volume that it is; `None` for the files that vanish with the job.
+    /// The volume's name; `None` for the files that are deleted with the job.
     pub(in crate::host) volume: Option<String>,
 }
 
@@ -41,7 +41,7 @@ impl Quota {
     }
 }
 
-/// What each place holds, as far as `max_files` of each tell. Jobs go on meanwhile, and may do their worst to mislead us.
+/// The usage of each quota, from at most `max_files` per directory. Jobs keep running meanwhile, and may try to mislead the scan.
 pub(in crate::host) fn measure(
     quotas: &[Quota],
     jobs_dir: &Path,
@@ -62,7 +62,7 @@ pub(in crate::host) fn measure(
     held.collect()
 }
 
-/// What the files below a directory take that were written since. Their times of change cannot be forged.
+/// The size of the files below `dir` that changed since `since_ms`. A job cannot forge their ctime.
 ///
 /// No link is followed. A job that puts one in the place of a directory while we look is charged for what it leads to.
 fn below(dir: &Path, since_ms: u64, max_files: usize) -> u64 {
@@ -71,7 +71,7 @@ fn below(dir: &Path, since_ms: u64, max_files: usize) -> u64 {
     };
     let (mut bytes, mut files) = (0, 0);
     let mut linked = HashSet::new();
-    // The nearest first: a short look should see the large files.
+    // Breadth first, so that a quick scan sees the large files near the top.
     let mut dirs = VecDeque::from([dir.to_owned()]);
     while let Some(dir) = dirs.pop_front() {
         let entries = match fs::read_dir(&dir) {
@@ -109,7 +109,7 @@ fn below(dir: &Path, since_ms: u64, max_files: usize) -> u64 {
     bytes
 }
 
-/// What files take that have no name any more, by the job whose processes still have them open or mapped.
+/// The size of deleted files that are still open or mapped, by job.
 fn unlinked(jobs_dir: &Path, containers: &[Container]) -> HashMap<JobId, u64> {
     let mut held = HashMap::new();
     let Ok(disk) = fs::metadata(jobs_dir) else {

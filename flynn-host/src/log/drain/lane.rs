@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// What the task of a drain shares with the task that measures the logs.
+/// The state that a drain's task shares with the task that measures the logs.
 #[derive(Debug)]
 pub(super) struct Lane {
     pub(super) drain: LogDrain,

@@ -1,4 +1,4 @@
-//! Whose a log is, and which drains want it.
+//! The job behind a log, and which drains want its lines.
 
 use flynn_sched::{HostId, Job, JobId, Namespace, remote::log_drain::LogDrain, spec::Partition};
 use serde::{Deserialize, Serialize};

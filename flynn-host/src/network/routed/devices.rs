@@ -17,7 +17,7 @@ use tokio::{io::AsyncWriteExt, process::Command, time::timeout};
 use super::rules;
 use crate::{Error, Result, error::blocking};
 
-/// What a host makes on its machine. All of it bears the host's name.
+/// The namespaces and devices of one host. Their names contain the host's `name`.
 #[derive(Debug, Clone)]
 pub(super) struct Devices {
     /// Six hexadecimal digits, made of the host's directory.
@@ -47,7 +47,7 @@ impl Devices {
         self.number
     }
 
-    /// Does this machine know ways to addresses of this subnet, so that it belongs to somebody else?
+    /// Does this machine have routes into the subnet? Then somebody else uses it.
     pub(super) async fn is_in_use(&self, subnet: Ipv4Addr) -> Result<bool> {
         let subnet = format!("{subnet}/24");
         let ways = run(
@@ -161,7 +161,7 @@ impl Devices {
     }
 }
 
-/// Docker and others drop all that they do not know, with rules of iptables. What jobs send is for our own rules to judge.
+/// Accepts the jobs' traffic in iptables, where Docker and others drop unknown traffic. Our nftables rules filter it.
 async fn admit() -> Result<()> {
     if !Path::new(IPTABLES).exists() {
         return Ok(());
@@ -175,11 +175,11 @@ async fn admit() -> Result<()> {
     Ok(())
 }
 
-/// Lets jobs listen on ports below 1024 in their own namespace: they are nobody's but theirs.
+/// Lets jobs listen on ports below 1024 in their own namespace.
 fn open_low_ports(namespace: &Path) -> Result<()> {
     let failed = |e| Error::file("enter", namespace, e);
     let opened = File::open(namespace).map_err(failed)?;
-    // A thread of its own: it never comes back.
+    // In a thread of its own, which never leaves the namespace.
     let entered = std::thread::Builder::new().spawn(move || {
         move_into_link_name_space(opened.as_fd(), Some(LinkNameSpaceType::Network))?;
         fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")

@@ -1,4 +1,4 @@
-//! An address that one host at a time has besides its own.
+//! A floating IP address, which moves between hosts.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -16,7 +16,7 @@ use nix::{
 use super::devices::run;
 use crate::{Error, Result};
 
-/// An address that leads to whichever host has it: what is sent there arrives at the host's own address.
+/// An address that one host holds at a time. Traffic to it is redirected to that host's own address.
 ///
 /// The kernel takes it away [`LIFETIME`](Self::LIFETIME) after the last [`put`](Self::put), also if the daemon is dead or stopped.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl FloatingAddress {
         })
     }
 
-    /// Leads connections to the host's address, wherever the floating one is on this machine.
+    /// Installs the rules that redirect connections from the floating address to the host's own.
     ///
     /// # Errors
     ///
@@ -100,7 +100,7 @@ impl FloatingAddress {
         }
     }
 
-    /// With nothing but itself in it, so that there is no other way to its neighbours.
+    /// A prefix of one address, so that no route to the neighbours is added.
     fn subnet(&self) -> String {
         let prefix_len = if self.addr.is_ipv4() { 32 } else { 128 };
         format!("{}/{prefix_len}", self.addr)
@@ -198,7 +198,7 @@ fn unsolicited_advertisement(addr: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> {
     .concat()
 }
 
-/// That of the Internet protocols.
+/// The Internet checksum (RFC 1071).
 fn checksum(bytes: &[u8]) -> u16 {
     let words = bytes.chunks(2).map(|pair| match *pair {
         [high, low] => u32::from(u16::from_be_bytes([high, low])),

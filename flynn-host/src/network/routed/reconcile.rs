@@ -1,4 +1,4 @@
-//! Keeps the rules of this host, and what others know of its jobs, as they should be.
+//! The tasks that keep nftables, WireGuard and the store in line with this host's jobs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -64,15 +64,15 @@ pub(super) async fn publish(mut subnet: Subnet, devices: Devices, plan: Arc<watc
     }
 }
 
-/// What the store may say of this host's jobs.
+/// The jobs of this host that the store may list.
 #[derive(Debug, Default)]
 struct Published {
     jobs: BTreeSet<(Ipv4Addr, Namespace)>,
-    /// It certainly says all of it.
+    /// The last write succeeded, so the store lists exactly these.
     is_certain: bool,
 }
 
-/// Renews the subnet, and makes what the store says of this host's jobs true.
+/// Renews the subnet's lease, and writes the changes of this host's jobs to the store.
 async fn tell(
     subnet: &mut Subnet,
     plan: &Plan,
@@ -108,14 +108,14 @@ fn present(plan: &Plan) -> impl Iterator<Item = (Ipv4Addr, &Slot)> {
     slots.filter(|(_, slot)| !slot.is_released)
 }
 
-/// Runs for ever: keeps the rules of this host as they should be, and tells whose jobs they let through.
+/// Runs for ever: keeps this host's nftables rules up to date, and publishes the addresses that they cover.
 pub(super) async fn enforce(
     backend: Arc<dyn Backend>,
     layout: Layout,
     mut plans: watch::Receiver<Plan>,
     admitted: watch::Sender<Admitted>,
 ) {
-    // The rules of an earlier life stand until all of its jobs are known.
+    // The rules from before a restart stay until all jobs from then are known.
     if plans.wait_for(|plan| plan.is_settled).await.is_err() {
         return;
     }
@@ -146,7 +146,7 @@ pub(super) async fn enforce(
             }
         }
         admitted.send_replace(Some(present(&plan).map(|(addr, _)| addr).collect()));
-        // What comes together is done together.
+        // Batches changes that arrive close together.
         sleep(PAUSE).await;
         tokio::select! {
             changed = plans.changed() => if changed.is_err() { return },
@@ -166,7 +166,7 @@ pub(super) async fn enforce(
 pub(super) async fn link(backend: Arc<dyn Backend>, layout: Layout, wireguard: WireGuard) {
     let subnets = NetworkKey::subnets();
     let mut watch = backend.watch(&subnets);
-    // Those of an earlier life stay until it is known which there are.
+    // The peers from before a restart stay until the store has answered.
     let mut peers = None;
     let mut applied = None;
     loop {
@@ -194,7 +194,7 @@ pub(super) async fn link(backend: Arc<dyn Backend>, layout: Layout, wireguard: W
     }
 }
 
-/// Those who have subnets, by the first addresses of these.
+/// Applies a watch event to the peers, which are keyed by subnet.
 fn note(peers: &mut BTreeMap<Ipv4Addr, Peer>, event: WatchEvent) {
     let changes = match event {
         WatchEvent::Reset { entries, .. } => {

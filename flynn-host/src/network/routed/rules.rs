@@ -1,4 +1,4 @@
-//! What nftables are told: one table for each host, written anew whenever something changes.
+//! The nftables rules: one table per host, replaced as a whole on every change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,7 @@ use flynn_sched::Namespace;
 use super::{AddressRange, devices::run, range, wireguard::DEVICE};
 use crate::{Error, Result, runtime::FIRST_USER};
 
-/// Where a host's jobs are.
+/// The addresses and names of a host's network.
 #[derive(Debug, Clone)]
 pub(super) struct Layout {
     /// What the host's devices are called after.
@@ -28,7 +28,7 @@ pub(super) struct Layout {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Group {
     pub(super) jobs: BTreeSet<Ipv4Addr>,
-    /// Who may talk to them.
+    /// The addresses that may connect to these jobs.
     pub(super) allowed: BTreeSet<Ipv4Addr>,
 }
 
@@ -66,12 +66,12 @@ impl Layout {
             IpAddr::V4(host) if !ports.is_empty() => Some((host, list(&ports))),
             _ => None,
         };
-        // By the address, and not by what became of it: who asks for the host itself is led nowhere else.
+        // Matches the destination address, not the NAT status: a connection to the host's own address is not translated.
         let open = open_ports.as_ref().map_or_else(String::new, |(host, ports)| {
             format!("ip daddr {host} meta l4proto {{ tcp, udp }} th dport {{ {ports} }} accept\n    ")
         });
-        // To a job: answers from outside, other hosts, and its friends. Those are asked for with each packet, so that a link that ends
-        // ends connections too.
+        // Traffic to a job: answers from outside, other hosts, and allowed jobs. Each packet is checked, so that removing a link also
+        // ends open connections.
         let _ = writeln!(
             text,
             "  chain to_job {{\n    ip saddr != {range} ct state established,related accept\n\
@@ -80,9 +80,9 @@ impl Layout {
         if !jobs.is_empty() {
             let _ = writeln!(text, "    ip daddr vmap {{ {} }}", jobs.join(", "));
         }
-        // What is sent to a job that is gone must not leave the machine: somebody else may answer there. Builds and others that
-        // share the host's network have groups of their own, and must not pass for the host. Who claims an address of the range
-        // is one of our jobs, or comes by WireGuard, which knows whose subnet it is.
+        // Packets to a job that is gone must not leave the machine, where a stranger could answer. Builds and other jobs on the host's
+        // network are recognized by their groups, and must not pass for the host. A source address of the range is accepted only from
+        // our jobs, or from WireGuard, which checks the subnet.
         let _ = write!(
             text,
             "    {REFUSE}\n  }}\n\
@@ -171,8 +171,7 @@ pub(super) async fn try_out(name: &str, host: IpAddr) -> Result<()> {
     })
 }
 
-/// Without rules, as after a start of the machine, refuses all that jobs are asked until it is known which there are. Those of an
-/// earlier life of the daemon stay.
+/// Installs a table that refuses all traffic to jobs, unless the host has one from before a restart.
 pub(super) async fn begin(layout: &Layout) -> Result<()> {
     let table = table(&layout.name);
     if run("nft", &["list", "table", "inet", &table], "")
@@ -205,7 +204,7 @@ fn list<T: ToString>(items: &BTreeSet<T>) -> String {
     items.join(", ")
 }
 
-/// Of each job, at a time: the host remembers them all, and refuses everybody's when it has no room for more.
+/// The most connections of one job. The host's conntrack table is shared, and refuses everybody when it is full.
 const CONNECTIONS: u32 = 16_384;
 const DNS_PORT: u16 = 53;
 /// The platform's databases listen here. Jobs of all hosts may connect.

@@ -26,7 +26,7 @@ pub(super) struct Subnet {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Holder {
     host: HostId,
-    /// Leases of earlier lives of the daemon. They still hold addresses of jobs that may be gone.
+    /// The leases of earlier daemons. They still hold addresses of jobs that may be gone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     earlier: Vec<LeaseId>,
     /// How others reach its addresses, unless all are on one machine.
@@ -134,7 +134,7 @@ impl Subnet {
         self.lease = self.backend.grant(Self::TTL).await?.id;
         let written = self.put(condition).await;
         if written.is_err() {
-            // Only tidiness: nothing hangs on it.
+            // Best effort: the lease has no keys.
             let _ = self.backend.revoke(self.lease).await;
         }
         written
@@ -190,7 +190,7 @@ impl Subnet {
         self.backend.commit(vec![still_ours], ops).await.map(drop)
     }
 
-    /// Ends what earlier lives of the daemon have told. All that is still true must have been told anew.
+    /// Revokes the leases of earlier daemons. Call it only after the current jobs were published again.
     pub(super) async fn end_earlier(&mut self) -> Result<(), StoreError> {
         while let Some(lease) = self.holder.earlier.last() {
             self.backend.revoke(*lease).await?;
@@ -202,7 +202,7 @@ impl Subnet {
         Ok(())
     }
 
-    /// Keeps the subnet. `false`: it was lost and taken anew, and everything is to be told again.
+    /// Renews the lease. `false`: the lease was lost and the subnet taken again, so all jobs must be published again.
     pub(super) async fn renew(&mut self) -> Result<bool, StoreError> {
         match self.backend.keep_alive(self.lease).await {
             Err(StoreError::LeaseLost { .. }) => {

@@ -38,13 +38,13 @@ pub struct Options {
     /// Kill a job that uses more memory, such as 512M.
     #[arg(short, long, value_name = "SIZE")]
     memory: Option<Bytes>,
-    /// Let each job use so many thousandths of a processor.
+    /// Limit each job to this many thousandths of a processor.
     #[arg(long, value_name = "MILLIS")]
     cpu: Option<u64>,
-    /// Pass on what is typed here.
+    /// Forward standard input.
     #[arg(short, long, conflicts_with = "name")]
     interactive: bool,
-    /// Give it this terminal, and pass on what is typed here.
+    /// Allocate a terminal and forward standard input.
     #[arg(short, long, conflicts_with = "name")]
     tty: bool,
     /// A command with its arguments; or an image, and what to run in it if not its own command.

@@ -1,7 +1,7 @@
-//! The process that stands for a container among the children of a job's shim, and for each other command that runs in it.
+//! `flynn-docker-run`: the child of a job's shim that stands in for a Docker container, or for a command that runs in one.
 //!
-//! It speaks as much of runc's command line as shims use: `run --detach`, `exec --detach` and `delete`, in the job's directory.
-//! Inside of a container, `limit` begins each command.
+//! It implements the part of runc's command line that shims use: `run --detach`, `exec --detach` and `delete`, in the job's directory.
+//! Inside a container, `limit` starts each command.
 
 use std::{
     env,
@@ -60,12 +60,12 @@ use crate::{
     },
 };
 
-/// Which container it is. The shim finds this where it has the configuration of others.
+/// The container to run. Stored as `config.json`, where other runtimes have the OCI configuration.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Contained {
     pub(super) socket: PathBuf,
     pub(super) name: String,
-    /// Those that it may listen on; `None`: all.
+    /// The ports that the job may listen on; `None`: all.
     pub(super) ports: Option<Vec<u16>>,
     pub(super) has_stdin: bool,
     pub(super) memory_bytes: Option<u64>,
@@ -73,7 +73,7 @@ pub(super) struct Contained {
 }
 
 impl Contained {
-    /// What the engine is to start for a command with these variables, so that it listens only on the container's ports.
+    /// The arguments and variables that run a command restricted to the container's ports.
     pub(super) fn limited(
         &self,
         args: Vec<String>,
@@ -149,7 +149,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     })
 }
 
-/// Limits this process to the ports that `args` begin with, and becomes the command that follows them; returns why it could not.
+/// Restricts this process to the ports at the start of `args`, and executes the command after them. Returns only on failure.
 fn limit(mut args: impl Iterator<Item = OsString>) -> io::Error {
     let ports = args.by_ref().map_while(|arg| arg.to_str()?.parse().ok());
     if let Err(error) = limit_contained(&ports.collect::<Vec<_>>()) {
@@ -181,18 +181,18 @@ fn in_runtime(work: impl Future<Output = io::Result<ExitCode>>) -> io::Result<Ex
     outcome
 }
 
-/// Leaves a process behind that has our standard streams and follows what it starts. It writes its number into the file.
+/// Spawns a follower with our standard streams, and waits until the follower has written its pid into `file`.
 fn start(verb: &str, file: &str) -> io::Result<ExitCode> {
-    // That of the last command.
+    // The file may hold the pid of the previous command.
     let _ = fs::remove_file(file);
     let follower = Command::new(env::current_exe()?)
         .arg(verb)
-        // For people who look at processes, and wonder whose this is.
+        // Shows the job in `ps`.
         .arg(env::current_dir()?)
         .spawn()?;
     let pid = to_pid(follower.id()).ok_or(io::ErrorKind::InvalidData)?;
     loop {
-        // It is the shim that reaps it.
+        // The shim reaps the follower.
         let look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         let has_ended = waitid(WaitId::Pid(pid), look)?.is_some();
         if fs::read(file).is_ok_and(|pid| !pid.is_empty()) {
@@ -323,7 +323,7 @@ fn take_terminal(size: ConsoleSize) -> io::Result<()> {
     stdio::dup2_stdin(&ours)?;
     stdio::dup2_stdout(&ours)?;
     stdio::dup2_stderr(&ours)?;
-    // Or we would not be told of its size.
+    // Only a controlling terminal sends SIGWINCH.
     ioctl_tiocsctty(&ours)?;
     let shim = unix::net::UnixStream::connect(CONSOLE)?;
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -350,7 +350,7 @@ async fn attach(contained: &Contained) -> io::Result<(BufReader<OwnedReadHalf>, 
     converse(&contained.socket, &path, &Value::Null).await
 }
 
-/// Asks the engine for streams, which follow its answer. (Bollard looks for headers in the output of terminals, and finds some.)
+/// Sends a request that upgrades the connection to raw streams. Bollard is not used: it mistakes a terminal's output for frame headers.
 async fn converse(
     socket: &Path,
     path: &str,
@@ -379,7 +379,8 @@ async fn converse(
     Ok((output, input))
 }
 
-/// Passes on our standard input, if there is any. Whoever calls keeps the rest: dropped, it would end the input.
+/// Forwards our standard input, if the job has one. Otherwise returns the writer, which the caller must keep: dropping it ends the
+/// input.
 fn pass_input(mut to: OwnedWriteHalf, has_stdin: bool) -> Option<OwnedWriteHalf> {
     if !has_stdin {
         return Some(to);
@@ -391,14 +392,14 @@ fn pass_input(mut to: OwnedWriteHalf, has_stdin: bool) -> Option<OwnedWriteHalf>
     None
 }
 
-/// Passes on what is written, until its end or the engine's.
+/// Forwards the container's output until it ends, or the engine does.
 async fn pass_output(mut from: BufReader<OwnedReadHalf>, has_terminal: bool) -> io::Result<()> {
     let (mut stdout, mut stderr) = (stdout(), stderr());
     if has_terminal {
         copy(&mut from, &mut stdout).await?;
         return Ok(());
     }
-    // Which stream, nothing, and the length of what follows.
+    // One byte for the stream, three unused ones, and four for the length.
     let mut header = [0; 8];
     while from.read_exact(&mut header).await.is_ok() {
         let [stream, _, _, _, length @ ..] = header;
@@ -411,11 +412,11 @@ async fn pass_output(mut from: BufReader<OwnedReadHalf>, has_terminal: bool) -> 
     Ok(())
 }
 
-/// Whom we stand for.
+/// The process that this client stands in for.
 enum Followed {
     /// The first process of a container with this name.
     Container(String),
-    /// Another command, by its name and the number of its first process.
+    /// Another command, by its exec id and its pid.
     Other(String, Pid),
 }
 
@@ -426,7 +427,7 @@ impl Followed {
                 let options = KillContainerOptionsBuilder::new().signal(&kind.to_string());
                 let _ = engine.kill_container(name, Some(options.build())).await;
             }
-            // The engine passes on none.
+            // The engine cannot signal an exec.
             Self::Other(_, pid) => {
                 if let Some(signal) = rustix::process::Signal::from_named_raw(kind) {
                     let _ = kill_process_group(*pid, signal);
@@ -454,7 +455,7 @@ impl Followed {
     }
 }
 
-/// Passes on what we are sent: signals, and the size of the terminal.
+/// Forwards signals and changes of the terminal's size.
 async fn pass_signals(engine: &Docker, followed: Followed, has_terminal: bool) -> io::Result<()> {
     let followed = Arc::new(followed);
     for kind in PASSED {
@@ -503,13 +504,13 @@ const FOLLOW_OTHER: &str = "follow-other";
 const LIMIT: &str = "limit";
 /// Where containers see this program.
 pub(super) const LIMITER: &str = "/.limit";
-/// What the names of a command's variables begin with until it is limited: the loader of this program must not follow them, or it
-/// would run the job's code before.
+/// The prefix of a command's variables until the ports are restricted. Without it, `LD_PRELOAD` would run the job's code in this
+/// program.
 const SET: &str = ".";
 /// HUP, INT, QUIT, USR1, USR2, ALRM, TERM, CONT, TSTP, WINCH.
 const PASSED: [i32; 10] = [1, 2, 3, 10, 12, 14, 15, 18, 20, RESIZED];
 const RESIZED: i32 = 28;
-/// An engine always wants keys that leave a terminal: nobody types these.
+/// The engine always has detach keys; nobody types these.
 const NO_KEYS: &str = "ctrl-@,ctrl-@,ctrl-@,ctrl-@,ctrl-@,ctrl-@,ctrl-@,ctrl-@";
 const MAX_HEAD: u64 = 16 * 1024;
 /// How long an engine may take to start another command.
@@ -519,7 +520,7 @@ const REMOVED: &str = "was lost: its container was removed from the Docker Engin
 const AWAY: &str = "was lost: it ended with the Docker Engine, which does not answer";
 /// How often an engine that went away is asked whether it is back.
 const PAUSE: Duration = Duration::from_millis(500);
-/// How often it is asked before a container whose first process is gone is given up.
+/// After this many failed requests, a container whose first process is gone counts as lost.
 const MAX_FAILURES: u32 = 4;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! A container as the shim of its job knows it, and the calls of its runtime.
+//! A job's container as its shim knows it, and the calls of the OCI runtime.
 
 use std::{
     fs, io,
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use super::{Overlay, View, config::variables, hash};
 use crate::runtime::{ExitStatus, Process, TerminalSize, to_pid};
 
-/// What the shim of a job has to know of its container, besides `config.json`.
+/// What a job's shim needs to know of the container, besides `config.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::runtime) struct Bundle {
     #[serde(default)]
@@ -29,21 +29,21 @@ pub(in crate::runtime) struct Bundle {
     pub(super) flags: Vec<String>,
     #[serde(default)]
     pub(super) hides_unified: bool,
-    /// The group that the program must have, if it keeps its own for the container's root.
+    /// The group to run the runtime in. Only runsc needs one: its group becomes that of the container's root.
     #[serde(default)]
     pub(super) group: Option<u32>,
-    /// The name of the cgroup, and of the container: runsc wants it to be the only one on the machine.
+    /// The name of the cgroup and of the container. runsc needs it to be unique on the machine.
     pub(super) cgroup: String,
-    /// Its image or its own files, if others have them, too.
+    /// The image or the artifacts, if they are shared with other jobs.
     #[serde(default)]
     pub(super) overlay: Option<Overlay>,
-    /// The program is the client of an engine: the first process is one that stands for the container.
+    /// The program is `flynn-docker-run`, so the first process only stands in for the container.
     #[serde(default)]
     pub(super) is_client: bool,
 }
 
 impl Bundle {
-    /// Writes down that this client of an engine runs the container of the job with this directory, which `config` tells it.
+    /// Writes the bundle of a job whose container is run by this Docker `client`, with the client's `config`.
     #[cfg(feature = "docker")]
     pub(in crate::runtime) fn write_client(
         client: &Path,
@@ -65,14 +65,13 @@ impl Bundle {
         fs::write(dir.join(BUNDLE), serde_json::to_vec(&bundle)?)
     }
 
-    /// Makes its files ready, for this process and its children. Whoever calls keeps what is returned as long as the container is
-    /// there.
+    /// Mounts the container's files for this process and its children. Keep the returned locks as long as the container exists.
     pub(in crate::runtime) fn mount(&self) -> io::Result<Vec<fs::File>> {
         let mounted = self.overlay.as_ref().map(Overlay::mount);
         mounted.unwrap_or_else(|| Ok(Vec::new()))
     }
 
-    /// That of the job with this directory, if it has one.
+    /// The bundle in this job directory, if the job has a container.
     pub(in crate::runtime) fn read(dir: &Path) -> io::Result<Option<Self>> {
         match fs::read(dir.join(BUNDLE)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -81,8 +80,8 @@ impl Bundle {
         }
     }
 
-    /// The command that starts the container and ends. The container's first process has the standard streams of the command, or
-    /// a `terminal` that is sent to [`CONSOLE`], and becomes a child of whoever reaps.
+    /// The command that starts the container and exits. The container's first process inherits the command's standard streams, or gets a
+    /// `terminal` that is sent to [`CONSOLE`]. It then becomes a child of the shim, which is the subreaper.
     pub(in crate::runtime) fn run(
         &self,
         dir: &Path,
@@ -128,7 +127,7 @@ impl Bundle {
         command
     }
 
-    /// The process that the `runtime` has started for `run` or `exec`, by its `file`; or why there is none.
+    /// Waits for the `runtime` of `run` or `exec`, and returns the pid that it wrote into `file`, or its error.
     pub(in crate::runtime) fn process(
         &self,
         dir: &Path,
@@ -144,7 +143,7 @@ impl Bundle {
         Err(reason(&log))
     }
 
-    /// What is wrong with the container runtime that could not be run.
+    /// The message for a container runtime that could not be run.
     pub(in crate::runtime) fn failed(&self, error: &io::Error) -> String {
         let how = match error.kind() {
             io::ErrorKind::NotFound => "is missing".to_owned(),
@@ -163,7 +162,7 @@ impl Bundle {
         places.find(|dir| dir.is_dir())
     }
 
-    /// How the container ended, if a client stood for it. It is removed if the client died before it.
+    /// The exit status that a Docker client recorded. Removes the container if the client died first.
     pub(in crate::runtime) fn ended(&self, dir: &Path) -> Option<ExitStatus> {
         if !self.is_client {
             return None;
@@ -176,7 +175,7 @@ impl Bundle {
         status
     }
 
-    /// Kills what is left of it, and removes what the runtime remembers.
+    /// Kills the container's remaining processes, and deletes the runtime's state.
     pub(in crate::runtime) fn clear(&self, dir: &Path) {
         let mut command = self.command(dir);
         command
@@ -208,7 +207,7 @@ impl Bundle {
             unsafe {
                 command.pre_exec(|| {
                     unshare_unsafe(UnshareFlags::NEWNS)?;
-                    // Or the host would lose it as well.
+                    // Otherwise the unmount would propagate to the host.
                     let inwards = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
                     mount_change("/", inwards)?;
                     unmount(UNIFIED, UnmountFlags::DETACH)?;
@@ -237,7 +236,7 @@ fn finish(mut child: Child) -> io::Result<bool> {
     Ok(child.wait()?.success())
 }
 
-/// The cause in what a container runtime logged: its first error, which later ones follow from.
+/// The first error in a container runtime's log; later ones follow from it.
 fn reason(log: &str) -> String {
     // runsc does not end its lines.
     let entries = serde_json::Deserializer::from_str(log).into_iter::<Value>();
@@ -261,7 +260,7 @@ pub(in crate::runtime) const CONFIG: &str = "config.json";
 pub(in crate::runtime) const PROCESS: &str = "process.json";
 /// The socket in the job's directory over which a container runtime hands over a terminal.
 pub(in crate::runtime) const CONSOLE: &str = "console";
-/// Where the container runtime writes which process it has started: the first one, and the last other one.
+/// The files for the pid of the first process, and of the last `exec`.
 pub(in crate::runtime) const PID: &str = "pid";
 pub(in crate::runtime) const OTHER_PID: &str = "other.pid";
 pub(in crate::runtime) const LOG: &str = "runtime.log";

@@ -79,7 +79,7 @@ impl Oci {
             linux["gidMappings"] = users_of_images();
             namespaces.push("user");
         } else if let Some(user) = user {
-            // On the host, the job is a user without any other files, and the container's root is another such user.
+            // On the host, the job and the container's root are two users that own no other files.
             let map = |root: u32| json!([{"containerID": 0, "hostID": root, "size": 1}, {"containerID": USER, "hostID": user, "size": 1}]);
             linux["uidMappings"] = map(if self.kind.is_root { 0 } else { user + 1 });
             // The host's rules for its network know jobs by their groups.
@@ -137,10 +137,10 @@ pub(in crate::runtime) fn cpu_quota_micros(millis: u64) -> u64 {
     (millis.saturating_mul(CPU_PERIOD_MICROS) / 1000).max(1000)
 }
 
-/// A job may make the system calls that are known to be harmless. Those it has no business with are forbidden; all others, also
-/// those of later kernels, do not exist, so that programs look for another way.
+/// The seccomp filter. [`ALLOWED`] calls pass and [`FORBIDDEN`] ones fail with `EPERM`. All others, also those of later kernels, fail
+/// with `ENOSYS`, so that programs fall back on older calls.
 ///
-/// One that `makes_containers` may also make mount namespaces and mount there, among users of its own.
+/// A job that `makes_containers` may also create mount namespaces and mount there, inside its user namespace.
 fn seccomp(makes_containers: bool) -> Value {
     let own = match makes_containers {
         true => &["chroot", "mount", "umount2"][..],
@@ -184,7 +184,7 @@ fn names(capabilities: CapabilitySet) -> Vec<String> {
     names.map(|(name, _)| format!("CAP_{name}")).collect()
 }
 
-/// What the platform's own jobs may do that an ordinary user may not.
+/// The capabilities of the platform's own jobs.
 pub(in crate::runtime) const TRUSTED: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::FOWNER)
@@ -192,15 +192,15 @@ pub(in crate::runtime) const TRUSTED: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::NET_BIND_SERVICE)
     .union(CapabilitySet::SETGID)
     .union(CapabilitySet::SETUID);
-/// What else those may do that make containers, among users of their own.
+/// The further capabilities of jobs that build images, inside their user namespace.
 const MAKES_CONTAINERS: CapabilitySet = CapabilitySet::FSETID
     .union(CapabilitySet::SETFCAP)
     .union(CapabilitySet::SETPCAP)
     .union(CapabilitySet::SYS_ADMIN)
     .union(CapabilitySet::SYS_CHROOT);
-/// System calls by what they deal with: files, events, connections, memory, processes, users, time.
+/// The allowed system calls, grouped by subject: files, events, connections, memory, processes, users, time.
 const ALLOWED: &str = include_str!("allowed_syscalls.txt");
-/// In these parts of the kernel most ways out of a container were found.
+/// Most container escapes have used these system calls.
 pub(in crate::runtime) const FORBIDDEN: &[&str] = &[
     "acct",
     "add_key",
@@ -249,13 +249,13 @@ pub(in crate::runtime) const FORBIDDEN: &[&str] = &[
 ];
 /// The flags of `clone` that ask for new namespaces.
 const NEW_NAMESPACES: u64 = 0x7e02_0000;
-/// Those of mounts and of the host name.
+/// The flags for mount and UTS namespaces.
 const OWN_NAMESPACES: u64 = 0x0402_0000;
-/// Families of addresses from this one on lead to the kernel's ciphers, to the machine that this one is a guest of, and the like.
+/// Address families from this number on are refused: `AF_ALG`, `AF_VSOCK` and the like.
 pub(in crate::runtime) const FAMILIES: u64 = 32;
-/// Protocols from this one on, such as MPTCP, listen on the ports of TCP, though Landlock does not know them.
+/// Protocols from this number on are refused: MPTCP listens on TCP ports, and Landlock does not check it.
 pub(in crate::runtime) const PROTOCOLS: u64 = 256;
-/// Signals and timers that wait.
+/// Pending signals and timers.
 const MAX_SIGNALS: u64 = 4096;
 /// The kernel's default for all of a user's message queues is four times as much.
 const MAX_QUEUE_BYTES: u64 = 204_800;

@@ -1,7 +1,7 @@
-//! Files that a job shares with others: file trees of its image or its artifacts, and over them what the job changes.
+//! A job's overlayfs: the shared trees of its image or artifacts, with the job's changes on top.
 //!
-//! The shim mounts them as one, in a mount namespace of its own, so that the mount ends with the job. The files of images have the
-//! users of images on this machine; the container's user namespace shows them as the image has them.
+//! The shim mounts the overlay in a mount namespace of its own, so the mount ends with the job. On the host, the files of images belong
+//! to uids from [`Image::FIRST_USER`] on; the container's user namespace maps them back.
 
 use std::{
     fs::{self, File},
@@ -31,13 +31,13 @@ use crate::{
 /// The directories that are mounted as one.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Overlay {
-    /// What others have, too, the lowest first.
+    /// The shared trees (`lowerdir`), the lowest first.
     shared: Vec<PathBuf>,
-    /// What the job changes.
+    /// The job's changes (`upperdir`).
     own: PathBuf,
-    /// The kernel's, beside it.
+    /// The kernel's `workdir`.
     work: PathBuf,
-    /// Where the shim mounts them. Nobody else sees it there.
+    /// The mount point. Only the shim and the job see the mount.
     pub(super) place: PathBuf,
 }
 
@@ -47,7 +47,7 @@ impl Overlay {
         let shared = trees(&image.layers, Owner::Image)?;
         let overlay = Self::new(shared, spec, "image", Image::FIRST_USER, 0o755)?;
         for mount in &spec.mounts {
-            // What the image's users have divided among themselves stays so.
+            // A volume that belongs to users of the image keeps its owners.
             if !Image::has_user(fs::metadata(&mount.source)?.uid()) {
                 tree::give(&mount.source, Image::FIRST_USER)?;
             }
@@ -85,7 +85,7 @@ impl Overlay {
         Ok(overlay)
     }
 
-    /// Can files be shared by jobs that have their own in this directory? Not all file systems can be mounted so.
+    /// Can an overlay have its `upperdir` in this directory? Not all file systems allow that.
     pub(super) fn works_in(dir: &Path) -> bool {
         let spec = ContainerSpec {
             root: dir.join(format!("try-{}", uuid::Uuid::new_v4())),
@@ -116,7 +116,7 @@ impl Overlay {
         }
     }
 
-    /// Mounts them for this thread and its children. What is shared is not removed before the returned files are closed.
+    /// Mounts the overlay for this thread and its children. The returned files are locks that keep the shared trees from being removed.
     pub(super) fn mount(&self) -> io::Result<Vec<File>> {
         enter_own_namespace()?;
         let (own, work) = (File::open(&self.own)?, File::open(&self.work)?);
@@ -152,7 +152,7 @@ impl Overlay {
         }
     }
 
-    /// Makes the description of a container on the default stack that of one with the image; `hosts` is a file for `/etc/hosts`.
+    /// Changes the OCI `config` of a container from the default stack to this image; `hosts` is mounted as `/etc/hosts`.
     pub(super) fn describe(
         &self,
         spec: &ContainerSpec,
@@ -188,7 +188,7 @@ pub(super) fn users_of_images() -> Value {
     json!([{"containerID": 0, "hostID": Image::FIRST_USER, "size": Image::USERS}])
 }
 
-/// Does something in a thread of its own, whose mounts end with it.
+/// Runs `work` in a thread of its own, whose mounts end with the thread.
 fn apart<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let done = scope.spawn(work).join();
@@ -196,7 +196,7 @@ fn apart<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> 
     })
 }
 
-/// What this thread opens from now on can be mounted.
+/// Enters a new mount namespace. Only directories that are opened afterwards can be mounted.
 fn enter_own_namespace() -> io::Result<()> {
     let none = None::<&str>;
     unshare(CloneFlags::CLONE_NEWNS)?;
@@ -204,12 +204,12 @@ fn enter_own_namespace() -> io::Result<()> {
     Ok(mount(none, "/", none, inwards, none)?)
 }
 
-/// By descriptor, since a path may hold what separates options.
+/// A path for mount options. The real path may contain `,` or `:`.
 fn by_descriptor(dir: &File) -> String {
     format!("/proc/self/fd/{}", dir.as_raw_fd())
 }
 
-/// Opens what a job in this root sees at the path: its links do not lead out of it.
+/// Opens `path` as a job in this root would: links cannot lead out of the root.
 fn open(root: &Path, path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
     let flags = flags | OFlags::CLOEXEC;
     let opened = openat2(

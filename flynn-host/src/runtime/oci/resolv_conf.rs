@@ -11,7 +11,7 @@ use crate::runtime::ContainerSpec;
 /// The file that a container sees as [`RESOLV_CONF`]. The job's directory has one of its own if the job has a name server.
 pub(in crate::runtime) fn resolvers(spec: &ContainerSpec, dir: &Path) -> io::Result<PathBuf> {
     let Some(server) = spec.name_server else {
-        // What the host's file names may only answer on the host's own loopback.
+        // The host's file may name a server on the host's loopback, which the job cannot reach.
         let is_elsewhere = spec.network.is_some() && Path::new(BEHIND_SYSTEMD).exists();
         let file = if is_elsewhere {
             BEHIND_SYSTEMD
@@ -20,7 +20,7 @@ pub(in crate::runtime) fn resolvers(spec: &ContainerSpec, dir: &Path) -> io::Res
         };
         return Ok(file.into());
     };
-    // No other server beside it: some programs ask all at once, and believe the first that says that there is no such name.
+    // List no other server: some resolvers ask all at once, and believe the first NXDOMAIN.
     let mut text = format!("nameserver {server}\n");
     let host = fs::read_to_string(RESOLV_CONF).unwrap_or_default();
     let is_kept = |line: &&str| {

@@ -63,8 +63,8 @@ impl Stack {
         }
     }
 
-    /// The root of the container of this `name`. It has one of its own if it wants a volume at a place of its choice: apps choose the
-    /// places, and none may find one that leads another app to its own.
+    /// The root directory for the container `name`. A container with a volume at a custom path gets a root of its own, because a mount
+    /// point that one app chose must not affect another app.
     pub(super) fn root(&self, mounts: &[Mount], name: &str) -> io::Result<PathBuf> {
         let has_place = |path: &Path| PLACES.iter().any(|place| path.starts_with(place));
         let targets = mounts.iter().map(|mount| &*mount.target);
@@ -85,7 +85,7 @@ impl Stack {
     }
 }
 
-/// Makes the root that all containers share. It holds nothing but places to mount something, and the users.
+/// Makes a root directory that holds only mount points, links and a minimal `/etc`.
 pub(in crate::runtime) fn make_stack(
     stack: &Path,
     read_only: &[PathBuf],
@@ -106,7 +106,7 @@ pub(in crate::runtime) fn make_stack(
             fs::write(own, "")?;
         }
     }
-    // What they are on the host, and the other places for temporary files.
+    // The same links as on the host, and links to `/tmp`.
     let same = ["bin", "lib", "lib32", "lib64", "libx32", "sbin"];
     let same = same.map(|dir| (dir, fs::read_link(Path::new("/").join(dir)).ok()));
     fs::create_dir_all(stack.join("var"))?;
@@ -118,7 +118,7 @@ pub(in crate::runtime) fn make_stack(
         }
     }
     let [mut passwd, mut group] = users(USER);
-    // Parts of the platform run servers of databases as the users that their packages have made.
+    // The platform runs database servers as the users that their packages created.
     for (file, text) in [("/etc/passwd", &mut passwd), ("/etc/group", &mut group)] {
         let known = fs::read_to_string(file).unwrap_or_default();
         let is_server = |line: &&str| {
@@ -180,7 +180,7 @@ fn open_to_all(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Where the root of a container is, if no other can have the same.
+/// The root directory of a container that does not share its root.
 fn own_stack(name: &str) -> PathBuf {
     Path::new(STACKS).join(name)
 }

@@ -1,4 +1,4 @@
-//! Which user of the host a job is, and what belongs to it.
+//! The uid of a job on the host, and the directories that it owns.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use crate::{
     tree,
 };
 
-/// Gives a job its files. Returns the user of the host that it is; parts of the platform are root.
+/// Makes a job the owner of its directories. Returns its uid on the host; `None` for jobs of the platform, which are root.
 pub(in crate::runtime) fn give_files(id: &JobId, spec: &ContainerSpec) -> io::Result<Option<u32>> {
     if spec.is_trusted {
         return Ok(None);
@@ -34,12 +34,12 @@ pub(in crate::runtime) fn own_mounts(spec: &ContainerSpec) -> impl Iterator<Item
     std::iter::once(root).chain(spec.mounts.clone())
 }
 
-/// The user of the host that jobs of this owner are. Two owners have the same once in a hundred million pairs.
+/// The uid of this owner's jobs on the host. About one in a hundred million pairs of owners collides.
 fn user(owner: &str) -> u32 {
     FIRST_USER + (hash(owner) & 0x0fff_fffe)
 }
 
 /// The job's user, as the job sees it.
 pub(super) const USER: u32 = 1000;
-/// The first user of the host that jobs are, those of images included: far above the users that systems and people have.
+/// The lowest uid of any job on the host, far above those of people and system services.
 pub(crate) const FIRST_USER: u32 = 0x1000_0000;

@@ -26,7 +26,8 @@ pub(in crate::runtime) struct View {
 }
 
 impl View {
-    /// Is the command of a process there? What a container runtime starts is our init, which could only tell the job's log.
+    /// Checks that the command exists and is executable. The runtime only starts our init, which would report a missing command in the
+    /// job's log alone.
     pub(in crate::runtime) fn look_for(&self, process: &Process) -> Result<(), &'static str> {
         let command = process.command();
         let path = process.env.get("PATH").map_or("", String::as_str);
@@ -77,7 +78,7 @@ impl View {
         Err(io::ErrorKind::NotFound.into())
     }
 
-    /// Opens what is at a path without links, and fails if the job has just put one there.
+    /// Opens a path that contains no links. Fails if the job has just put one there.
     fn open(&self, path: &Path) -> io::Result<File> {
         let mounts = self.mounts.iter();
         let holding =
@@ -94,5 +95,5 @@ impl View {
     }
 }
 
-/// More than any path has that leads somewhere.
+/// More components than any real path has; ends loops of links.
 const MAX_PARTS: usize = 256;

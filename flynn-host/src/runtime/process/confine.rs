@@ -1,5 +1,5 @@
-//! What a job without a container may do: run the system's programs, write its own files, and listen on its own ports. The last
-//! holds in containers on the host's network, too.
+//! Confinement of jobs without containers: they may run the system's programs, write their own files, and listen on their own ports. The
+//! rule for ports also applies to containers on the host's network.
 //!
 //! | | as root | without root |
 //! |---|---|---|
@@ -44,7 +44,7 @@ use crate::{
 
 /// Lets the shim and all that it starts listen only on the job's ports, if the job shares the host's.
 ///
-/// The shim itself is limited, not each command: the kernel lets a container runtime enter only containers with its own limits.
+/// The rule applies to the shim, not to each command: a container runtime can only enter containers in its own Landlock domain.
 pub(super) fn limit_ports(spec: &ContainerSpec) -> Result<(), RulesetError> {
     match spec.is_trusted || spec.network.is_some() {
         true => Ok(()),
@@ -61,9 +61,8 @@ pub(in crate::runtime) fn limit_contained(ports: &[u16]) -> io::Result<()> {
 
 /// Lets this thread and all that it starts listen only on these TCP ports, and on those that the system chooses.
 ///
-/// Ports belong to the host's jobs one by one: whoever could listen on another's would be sent its requests, and the router's port
-/// would bring those of all apps. There are no rules for files, since with them nobody may mount. Other jobs and the host may have
-/// sockets with names that are no files: those are not for it either.
+/// A job that could listen on another job's port would receive that job's requests, and on the router's port those of all apps. Abstract
+/// Unix sockets of other processes are closed too. There are no rules for files, because Landlock then forbids mounting.
 fn listen_only_on(ports: &[u16]) -> Result<(), RulesetError> {
     let rules = Ruleset::default().handle_access(AccessNet::BindTcp)?;
     let mut rules = rules.scope(Scope::AbstractUnixSocket)?.create()?;
@@ -99,8 +98,8 @@ pub(super) fn prepare(id: &JobId, spec: &ContainerSpec) -> Result<()> {
     }
 }
 
-/// Confines what `command` starts to what the job may do. `shared` are files of the host that it may read and run besides the
-/// system's. Call it last: what was added to `command` before still runs with our own rights.
+/// Confines `command` to the job's rights. `shared` are further files of the host that the job may read and run. Call this last: earlier
+/// `pre_exec` hooks still run with the shim's rights.
 pub(super) fn confine(
     spec: &ContainerSpec,
     shared: &[PathBuf],
@@ -188,7 +187,7 @@ fn rules(
         .add_rules(path_beneath_rules(own, all))?
         .add_rules(path_beneath_rules(DEVICES, all))?
         .add_rules(path_beneath_rules(terminals, all))?
-        // Shared memory has random names: who cannot list them finds only its own.
+        // Shared memory has random names, so a job that cannot list them finds only its own.
         .add_rules(path_beneath_rules(["/dev/shm"], all & !AccessFs::ReadDir))
 }
 
@@ -204,7 +203,7 @@ fn filters() -> io::Result<[BpfProgram; 2]> {
     Ok([forbidden, refuse(UNKNOWN, unknown())?])
 }
 
-/// What programs do without when it does not exist.
+/// System calls that fail with `ENOSYS`, because programs have a fallback for them.
 fn unknown() -> Vec<Value> {
     vec![
         // Its flags cannot be seen; programs fall back on `clone`.
@@ -232,8 +231,8 @@ const NOT_PERMITTED: i32 = 1;
 const UNKNOWN: i32 = 38;
 /// The newest version of Landlock that this was tested with.
 const TESTED: ABI = ABI::V7;
-/// What jobs may read and run. All of `/etc`: every user may read what is open there, and programs take a file that they are
-/// refused for an error, where they go on without one that is missing.
+/// The paths that jobs may read and run. All of `/etc` is included: its modes protect its secrets, and many programs tolerate a missing
+/// file but not a refused one.
 const SYSTEM: [&str; 14] = [
     "/bin",
     "/etc",

@@ -1,4 +1,4 @@
-//! Which process is meant, safe against the reuse of process ids.
+//! The identity of a process, safe against the reuse of pids.
 
 use std::{fs, io};
 
@@ -51,7 +51,7 @@ impl Identity {
     pub(super) fn session_members(&self) -> Vec<u32> {
         let is_another = Stat::read(self.pid).is_some_and(|s| s.start_ticks != self.start_ticks);
         if is_another || self.boot != boot_id() {
-            // The kernel does not give an id away while a session bears it: the old session is gone.
+            // The kernel does not reuse a pid while a session has it, so the old session is gone.
             return Vec::new();
         }
         processes()

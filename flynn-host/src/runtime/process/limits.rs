@@ -1,4 +1,4 @@
-//! What a job may use: cgroups where the daemon may make them, and resource limits.
+//! A job's limits: cgroups where the daemon may create them, and rlimits.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -30,14 +30,14 @@ pub(super) struct Applied {
 }
 
 impl Applied {
-    /// Those of a job among the host's processes. `name` is its cgroups', unique on this machine.
+    /// Creates the cgroups of a job without a container. `name` is unique on this machine.
     pub(super) fn new(limits: &Limits, name: &str) -> Self {
         Self {
             cgroups: make_cgroups(limits, name),
         }
     }
 
-    /// Those of a container runtime, which has made the cgroup.
+    /// Adopts the cgroup that a container runtime has created.
     pub(super) fn in_cgroup(cgroup: Option<PathBuf>) -> Self {
         Self {
             cgroups: cgroup.into_iter().collect(),
@@ -67,7 +67,7 @@ impl Applied {
         kill_at_once(&self.cgroups);
     }
 
-    /// The cgroups, for whoever has to clear up after us.
+    /// The directories of the cgroups.
     pub(super) fn cgroups(&self) -> &[PathBuf] {
         &self.cgroups
     }
@@ -108,8 +108,8 @@ pub(super) fn clear(name: &str) {
     }
 }
 
-/// Kills all processes of a job where the kernel can do it at once. Elsewhere, keeps them from starting others: one that does so
-/// and ends, again and again, is gone whenever somebody wants to kill it.
+/// Kills all processes at once where the kernel has `cgroup.kill`. Elsewhere forbids forking: a process that keeps forking and exiting
+/// cannot be killed by pid.
 fn kill_at_once(cgroups: &[PathBuf]) {
     for cgroup in cgroups {
         // One file is missing in version 1, the other where the job has no limit of processes.
@@ -148,7 +148,7 @@ pub(super) fn apply(limits: &Limits, cgroups: &[PathBuf], command: &mut Command)
             let _ = unsafe { signal::signal(signal, SigHandler::SigDfl) };
         }
         no_signals.thread_set_mask()?;
-        // Whoever started the daemon may have left it files open that are not for jobs. Kernels before 5.11 cannot close them so.
+        // Jobs must not inherit descriptors that the daemon was started with. Needs Linux 5.11.
         #[expect(unsafe_code, reason = "rustix has no safe call for this")]
         // SAFETY: it closes nothing now, and what is closed by `exec` nobody uses any more.
         let _ = unsafe { libc::close_range(3, u32::MAX, CLOSE_ON_EXEC) };
@@ -244,8 +244,8 @@ fn make_cgroups(limits: &Limits, name: &str) -> Vec<PathBuf> {
     made
 }
 
-/// Lets the kernel get ready to move a process into a cgroup. It first waits up to 20 ms for all processors, unless it has just
-/// done so: a container that is made meanwhile need not wait.
+/// Makes the next move into a cgroup fast. The first move in a while waits for an RCU grace period, up to 20 ms; this spends that time
+/// while the container is prepared.
 pub(super) fn warm_up_cgroups() {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     // `4:memory:/path` in the first version of cgroups, `0::/path` in the second.
@@ -255,7 +255,7 @@ pub(super) fn warm_up_cgroups() {
         is_known.then(|| format!("/sys/fs/cgroup/{controller}{path}/cgroup.procs"))
     });
     if let Some(own) = own {
-        // We stay where we are.
+        // Moves this process into the cgroup that it is in already.
         let _ = fs::write(own, "0");
     }
 }

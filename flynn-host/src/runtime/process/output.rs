@@ -1,4 +1,4 @@
-//! Where a job's output goes: into its log, and to those who are attached.
+//! Copies a job's output into its log and to attached clients.
 
 use std::{
     io::{self, Read, Write},
@@ -31,7 +31,7 @@ pub(super) struct Output {
 struct Inner {
     log: Option<LogWriter>,
     splitters: [crate::log::LineSplitter; 2],
-    /// Bytes of records that could not be written since the last that could, and why.
+    /// How many lines could not be written since the last successful write, and why.
     lost: Option<(u64, String)>,
     readers: Vec<Reader>,
     next_reader: u64,
@@ -108,7 +108,7 @@ impl Output {
             }
             inner.readers.clone()
         };
-        // Outside of the lock: whoever is slow holds up this stream only.
+        // Sent outside the lock, so that a slow reader blocks only this stream.
         let frame = Frame::Data(channel, Bytes::copy_from_slice(bytes));
         for reader in readers {
             if !self.send(&reader, &frame) {
@@ -126,8 +126,8 @@ impl Output {
         is_there
     }
 
-    /// Adds a reader. All output up to the returned point is in the log or in the queue, and none is in both. Without a
-    /// log there is one reader at a time, or `None`: output that two share, neither has whole.
+    /// Adds a reader, and returns the end of the log and the reader's queue: all output is in exactly one of the two. A job without a
+    /// log has one reader at a time; a second one gets `None`.
     pub(super) fn attach(
         &self,
         stream: Arc<UnixStream>,
@@ -164,8 +164,7 @@ impl Output {
         Ok(Some((log_end, queue)))
     }
 
-    /// Waits until both streams have ended, also for slow readers. Someone who outlives the process may hold them open: not for
-    /// ever.
+    /// Waits until both streams have ended. The wait is bounded, because a process that outlives the job may keep them open.
     pub(super) fn wait_until_read(&self) {
         for _ in 0..READERS_ROUNDS {
             let waited = self
@@ -180,7 +179,7 @@ impl Output {
         }
     }
 
-    /// Tells everyone who is attached how the job ended, and lets go of them.
+    /// Sends the exit status to all readers, and closes their queues.
     pub(super) fn finish(&self, status: &ExitStatus) {
         let code = u32::try_from(status.code).unwrap_or(255);
         let readers = {
@@ -203,7 +202,7 @@ impl Output {
 }
 
 impl Inner {
-    /// Writes records; what cannot be written is counted, and said once writing works again.
+    /// Writes records. Lines that cannot be written are counted, and the count is logged with the next successful write.
     fn log(&mut self, records: &[u8]) {
         let Some(log) = &mut self.log else { return };
         if records.is_empty() {
@@ -227,7 +226,7 @@ impl Inner {
     }
 }
 
-/// Frames on their way to one reader, as bytes: it is their size that counts, not their number.
+/// The encoded frames that wait for one reader, bounded in bytes.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     state: Mutex<Queued>,
@@ -266,7 +265,7 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// All there is, once there is something; `None` at the end.
+    /// Waits for bytes and takes all of them; `None` when the queue is closed.
     fn take(&self) -> Option<BytesMut> {
         let state = self.lock();
         let mut state = self
@@ -313,5 +312,5 @@ const QUEUE_BYTES: usize = 4 << 20;
 /// How long streams may stay open after the last process of the job has gone.
 const PIPES_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often as long a slow reader may take to read what the job left: together a minute.
+/// How many times [`PIPES_TIMEOUT`] a slow reader gets for the job's last output: one minute in all.
 const READERS_ROUNDS: usize = 30;

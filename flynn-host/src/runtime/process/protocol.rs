@@ -1,4 +1,4 @@
-//! What the daemon and a job's shim say to each other, and the files they share.
+//! The protocol between the daemon and a job's shim, and the files that they share.
 //!
 //! Over the socket: one line of JSON each way; after [`Reply::Attached`] both sides speak attach frames.
 //!
@@ -38,7 +38,7 @@ pub(super) const STDERR: &str = "shim.err";
 /// What the shim prints once it listens.
 pub(super) const READY: &str = "ready";
 
-/// What the daemon sends. The key is in `shim.json`: jobs of our own user can reach the socket, but not read that.
+/// A request with the key from `shim.json`. Jobs that run as the daemon's user can reach the socket, but cannot read that file.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Keyed {
     #[serde(default)]
@@ -124,7 +124,7 @@ pub(super) fn read<T: DeserializeOwned>(dir: &Path, name: &str) -> io::Result<Op
 pub(super) fn write<T: Serialize>(dir: &Path, name: &str, value: &T) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.tmp"));
     let mut bytes = serde_json::to_vec(value)?;
-    // Over reserved space if there is some (see `reserve`): no new block is needed on a full disk then.
+    // Overwrites the space that `reserve` took, if any, so that this works on a full disk.
     bytes.resize(bytes.len().max(RESERVED), b' ');
     let mut file = OpenOptions::new()
         .write(true)

@@ -1,4 +1,4 @@
-//! What processes can leave in the kernel. Containers have it for themselves, and it goes with them.
+//! Removes the IPC objects that jobs without containers leave behind. A container's go with its namespace.
 
 use std::{
     fs, io,
@@ -12,7 +12,7 @@ use crate::tree;
 
 /// Removes the shared memory, semaphores and message queues of a user of whom no process is left.
 pub(super) fn clear(user: u32) -> io::Result<()> {
-    // Listed first: what a process that has just begun makes is not among it.
+    // Listed before the check for processes, so that the objects of a job that starts meanwhile are not removed.
     let files = ["/dev/shm", "/dev/mqueue"]
         .into_iter()
         .flat_map(fs::read_dir);

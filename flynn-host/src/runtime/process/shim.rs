@@ -48,7 +48,7 @@ use crate::{
     },
 };
 
-/// Runs the shim of one job; `args` are the job's directory and what it may read besides. Returns when the job has ended.
+/// Runs the shim of one job until the job has ended. `args` are the job's directory, then further paths that the job may read.
 ///
 /// Call it from a hidden subcommand of the binary that embeds the host, first thing: before any thread exists. See
 /// [`ProcessRuntime::new`](super::ProcessRuntime::new).
@@ -92,7 +92,7 @@ fn supervise(dir: &Path, shared: Vec<PathBuf>) -> Result<(), String> {
         .and_then(|spec| spec.ok_or_else(|| io::ErrorKind::NotFound.into()))
         .map_err(failed("read the job's spec"))?;
     if let Some(network) = &spec.network {
-        // Not each command: a container runtime may enter only networks that the container began with.
+        // The shim enters the network itself: a container runtime can only `exec` in the network that the container started in.
         File::open(network)
             .and_then(|network| {
                 let kind = Some(LinkNameSpaceType::Network);
@@ -138,17 +138,17 @@ fn supervise(dir: &Path, shared: Vec<PathBuf>) -> Result<(), String> {
 }
 
 struct Shim {
-    /// Whoever asks must know it.
+    /// Every request must carry this key.
     key: String,
     spec: ContainerSpec,
-    /// What the job runs in; `None`: among the host's processes.
+    /// The job's container, if it has one.
     bundle: Option<Bundle>,
     /// What a job among the host's processes may read besides the system's files.
     shared: Vec<PathBuf>,
     cgroup: String,
     streams: Arc<Streams>,
-    /// Held while a command is being started: nobody else reaps unknown processes then, and container runtimes are told by files of the
-    /// same names. That may take long, so it is taken before `state`, and `state` is not kept meanwhile.
+    /// Held while a command is started. Unknown children are not reaped meanwhile, and the runtime's pid files have one writer. A start
+    /// may take long, so lock this before `state`, and do not hold `state` during the start.
     starting: parking_lot::Mutex<()>,
     /// Held for moments only: a stop needs it.
     state: Mutex<State>,
@@ -166,12 +166,12 @@ enum State {
         pid: Pid,
         started: Started,
         limits: Applied,
-        /// Other commands that were started in the job, and who waits for their ends.
+        /// Commands started by `exec`, each with the channel for its exit status.
         others: Vec<(Pid, mpsc::Sender<ExitStatus>)>,
     },
     /// The first process has ended, and the rest is being cleared away.
     Ending(ExitStatus),
-    /// All of it is over.
+    /// No process of the job is left.
     Exited(ExitStatus),
 }
 
@@ -180,7 +180,7 @@ impl Shim {
         self.state.lock().expect("no panic while the lock is held")
     }
 
-    /// Waits for the end of the job's first process, passing on what we are told meanwhile.
+    /// Waits for the end of the job's first process, and forwards signals to it meanwhile.
     fn watch(&self, signals: &SigSet) -> ExitStatus {
         loop {
             let signal = signals.wait();
@@ -270,11 +270,11 @@ impl Shim {
         known.find_map(|pid| waitpid(Some(*pid), WaitOptions::NOHANG).ok().flatten())
     }
 
-    /// Kills and reaps until nothing is left; what the dead leave behind becomes our child in turn.
+    /// Kills and reaps children until none is left. Their orphans become our children in turn.
     fn kill_descendants(&self) {
         let me = std::process::id();
         for _ in 0..KILL_ROUNDS {
-            // Whoever starts a command waits for it, and gives up soon since it is killed.
+            // A thread that starts a command reaps its own child, and returns soon because that child is killed.
             let nobody_starts = self.starting.try_lock();
             while nobody_starts.is_some() {
                 match wait(WaitOptions::NOHANG) {
@@ -295,7 +295,7 @@ impl Shim {
         }
     }
 
-    /// Writes down how the job ended, then says it to everyone who waits.
+    /// Writes the exit status to its file, then sends it to all waiting clients.
     fn settle(&self, status: ExitStatus) {
         self.streams.end_input();
         self.streams.output.wait_until_read();
@@ -309,7 +309,7 @@ impl Shim {
             thread::sleep(Duration::from_secs(1));
         }
         self.publish(&status);
-        // Nobody has to wait for the disk. Other files may be torn when the machine crashes, since nothing of the job runs then.
+        // Synced after clients have their answer. The other files need no sync: no job survives a crash of the machine.
         let _ = File::open(EXIT).and_then(|file| file.sync_all());
     }
 

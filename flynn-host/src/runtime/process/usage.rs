@@ -1,4 +1,4 @@
-//! What a job uses, as the kernel counts it: for its cgroup, or for each of its processes where it has none of its own.
+//! A job's use of resources: that of its cgroup, or else the sum over its processes.
 
 use std::{
     collections::BTreeMap,
@@ -66,7 +66,7 @@ fn of_cgroup(dir: &Path) -> Option<Usage> {
     })
 }
 
-/// All processes by their parents, read at once for those who ask for many jobs.
+/// All processes by parent. Cached for a moment, because callers ask for many jobs in a row.
 #[derive(Debug, Default)]
 pub(super) struct Processes {
     children: BTreeMap<u32, Vec<(u32, Stat)>>,

@@ -11,14 +11,14 @@ use crate::{
 };
 
 impl JobState {
-    /// Told to stop, by whomever.
+    /// Stops the job for good.
     pub(crate) fn stop(&mut self, cx: &mut Context<'_>) {
         self.is_stopping = true;
         if !self.status.phase.is_final() {
             self.status.phase = Phase::Stopping;
         }
         match &mut self.stage {
-            // Their news is awaited, and acted upon then.
+            // The step under way finishes first; its event then sees `is_stopping`.
             Stage::Preparing | Stage::Creating | Stage::Starting => {}
             Stage::Queued | Stage::BackOff { .. } => {
                 self.stage = Stage::Ended;
@@ -72,7 +72,7 @@ impl JobState {
         }
     }
 
-    /// Kills it at once for going over a limit: the time to end politely would be time to take more.
+    /// Kills a job that is over a limit. It gets no grace period, in which it would only take more.
     pub(crate) fn exceeded(&mut self, exceeded: Exceeded, cx: &mut Context<'_>) {
         match &self.stage {
             Stage::Running(running) => {
@@ -197,7 +197,7 @@ impl JobState {
         }
     }
 
-    /// The run is over by itself: again, or for good.
+    /// The run has ended without a stop request: restarts the job, or ends it for good.
     fn end_run(&mut self, error: &str, note: &str, cx: &mut Context<'_>) {
         if self.job.spec.restart == RestartPolicy::Always {
             self.restart(error, note, cx);
@@ -250,7 +250,7 @@ impl JobState {
         }
     }
 
-    /// Final is final: the first such phase stays.
+    /// Sets a final phase, unless the job has one already.
     pub(super) fn set_final(&mut self, phase: Phase) {
         if !self.status.phase.is_final() {
             self.status.phase = phase;

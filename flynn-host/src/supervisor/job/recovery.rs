@@ -1,4 +1,4 @@
-//! How a job is taken up again when the daemon is back.
+//! Adopting a job after a restart of the daemon.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::{JobState, Running, Stage, Then};
 use crate::{journal::Record, runtime::ContainerState, supervisor::event::Context};
 
 impl JobState {
-    /// Takes up a job of an earlier life of the daemon.
+    /// The state of a job from before the restart, given its record and its container.
     pub(crate) fn recover(
         record: Record,
         container: Option<ContainerState>,

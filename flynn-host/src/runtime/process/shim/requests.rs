@@ -1,4 +1,4 @@
-//! What a shim does when it is asked: start, signal, wait, attach, exec.
+//! The requests that a shim serves: start, signal, wait, attach, exec.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
@@ -282,7 +282,7 @@ impl Shim {
         let _ = rustix::process::kill_process(me, rustix::process::Signal::CHILD);
     }
 
-    /// `None` when whoever asked has gone.
+    /// Waits for the job's end; `None` if the client has left.
     pub(super) fn wait(&self, connection: &UnixStream) -> io::Result<Option<ExitStatus>> {
         let mut state = self.state();
         loop {
@@ -375,7 +375,7 @@ impl Shim {
         conversed
     }
 
-    /// Starts another command than the job's first. Who waits for its end is told through `ended`.
+    /// Starts a command for `exec`. Its exit status is sent to `ended`.
     fn start_other(
         &self,
         process: &Process,
@@ -422,7 +422,7 @@ impl Shim {
         })
         .inspect_err(|_| queue.leave())?;
         let _ = self.read_frames(reader, streams, stdin, signal);
-        // Input ends with a frame; whoever closes the connection has gone.
+        // The end of input is a frame, so a closed connection means that the client has left.
         queue.leave();
         if stdin {
             self.wait_for_start();
@@ -474,7 +474,7 @@ impl Shim {
     }
 }
 
-/// Reads the line that says what a client wants. Jobs may reach the socket too: whoever takes long would keep others out.
+/// Reads the request line within a deadline. Jobs may reach the socket too, and must not tie up its threads.
 fn read_request(reader: &mut BufReader<UnixStream>) -> io::Result<Vec<u8>> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let mut line = Vec::new();
@@ -499,7 +499,7 @@ fn read_request(reader: &mut BufReader<UnixStream>) -> io::Result<Vec<u8>> {
 fn send(pid: Pid, signal: rustix::process::Signal) -> bool {
     let is_there = rustix::process::kill_process_group(pid, signal).is_ok();
     if [rustix::process::Signal::TERM, rustix::process::Signal::HUP].contains(&signal) {
-        // Who is suspended must wake up to hear it.
+        // A stopped process handles the signal only after SIGCONT.
         let _ = rustix::process::kill_process_group(pid, rustix::process::Signal::CONT);
     }
     is_there

@@ -29,7 +29,7 @@ use crate::{
     runtime::{Process, TerminalSize, oci::CONSOLE},
 };
 
-/// What passes between a process and its clients.
+/// The standard streams of one process.
 pub(super) struct Streams {
     pub(super) output: Output,
     pub(super) has_terminal: bool,
@@ -149,7 +149,7 @@ impl Streams {
         Ok(())
     }
 
-    /// Writes to the standard input; nothing ends it.
+    /// Writes to the standard input. Empty `bytes` close it.
     ///
     /// # Errors
     ///
@@ -220,7 +220,7 @@ pub(super) fn pipes(child: &mut Child) -> [Option<File>; 3] {
     [stdin, stdout, stderr].map(|end| end.map(File::from))
 }
 
-/// Both ends of a new terminal: that of who shows it, and that of who uses it.
+/// Opens a pseudo-terminal; returns its master and its slave.
 pub(in crate::runtime) fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let ours = openpt(flags)?;
@@ -258,7 +258,7 @@ fn window(size: TerminalSize) -> Winsize {
     }
 }
 
-/// How long a process may pause before it reads on what a client that has left had sent.
+/// How long a process may take to read on, once the client that sent the input has left.
 const READ_TIMEOUT: Timespec = Timespec {
     tv_sec: 1,
     tv_nsec: 0,

@@ -73,8 +73,8 @@ pub(crate) enum Stage {
 pub(crate) struct Running {
     /// Which ports, by their index, have passed their check; those without one are in it from the start.
     healthy: Vec<bool>,
-    /// When it must be healthy; `None` once it was.
-    deadline: Option<Duration>,
+    /// When the start timeouts of its ports began; `None` once it was up, or a timeout has passed.
+    starting_since: Option<Duration>,
     is_registered: bool,
 }
 
@@ -162,7 +162,10 @@ impl JobState {
     pub(crate) fn deadline(&self) -> Option<Duration> {
         match &self.stage {
             Stage::BackOff { until } | Stage::Waiting { until } => Some(*until),
-            Stage::Running(running) => running.deadline,
+            Stage::Running(running) => {
+                let (_, check) = self.next_to_time_out(running)?;
+                Some(running.starting_since? + check.start_timeout)
+            }
             Stage::Stopping(stopping) => Some(match stopping.step {
                 Step::Draining { until } => until,
                 Step::Terminating { kill_at } => kill_at,
@@ -239,23 +242,27 @@ impl JobState {
         let healthy: Vec<bool> = (0..spec.ports.len())
             .map(|port| self.check(port).is_none())
             .collect();
-        let timeout = (0..spec.ports.len())
-            .filter_map(|port| Some(self.check(port)?.start_timeout))
-            .min();
+
         let is_healthy = healthy.iter().all(|h| *h);
         self.stage = Stage::Running(Running {
             healthy,
-            deadline: timeout.map(|timeout| cx.now.at + timeout),
+            starting_since: Some(cx.now.at),
             is_registered: false,
         });
         cx.commands.push(Command::Watch(self.id(), self.run));
-        if let (Some(_), Some(endpoint)) = (timeout, self.endpoint()) {
+        if is_healthy {
+            self.up(cx);
+        } else if let Some(endpoint) = self.endpoint() {
             cx.commands
                 .push(Command::Check(Arc::clone(&self.job), endpoint, self.run));
         }
-        if is_healthy {
-            self.up(cx);
-        }
+    }
+
+    /// Of the ports that are not healthy, the one with the shortest start timeout.
+    fn next_to_time_out(&self, running: &Running) -> Option<(usize, &Check)> {
+        let waiting = (0..running.healthy.len()).filter(|port| !running.healthy[*port]);
+        let checks = waiting.filter_map(|port| Some((port, self.check(port)?)));
+        checks.min_by_key(|(_, check)| check.start_timeout)
     }
 
     fn check(&self, port: usize) -> Option<&Check> {
@@ -278,7 +285,7 @@ impl JobState {
         let Stage::Running(running) = &mut self.stage else {
             return;
         };
-        running.deadline = None;
+        running.starting_since = None;
         self.status.phase = Phase::Up;
         self.status.is_never_ready = false;
         self.status.error = None;
@@ -343,13 +350,13 @@ impl JobState {
                 self.fail(format!("no client attached within {timeout}"), cx);
             }
             Stage::Running(running) => {
-                let late = running.healthy.iter().position(|h| !h).unwrap_or(0);
+                let Some((late, check)) = self.next_to_time_out(running) else {
+                    return false;
+                };
                 let number = self.status.ports.get(late).copied().unwrap_or(0);
-                let check = self.check(late);
-                let timeout = check.map_or(Duration::ZERO, |c| c.start_timeout);
-                let kills = check.is_some_and(|c| c.kill_down);
-                let did = match check.map(|check| &check.kind) {
-                    Some(CheckKind::Http { path, status }) => {
+                let (timeout, kills) = (check.start_timeout, check.kill_down);
+                let did = match &check.kind {
+                    CheckKind::Http { path, status } => {
                         format!("never answered GET {path} with status {status} on")
                     }
                     _ => "never opened".to_owned(),
@@ -360,7 +367,7 @@ impl JobState {
                 if kills {
                     self.end(Some(error), cx);
                 } else if let Stage::Running(running) = &mut self.stage {
-                    running.deadline = None;
+                    running.starting_since = None;
                 }
             }
             Stage::Stopping(stopping) => match stopping.step {

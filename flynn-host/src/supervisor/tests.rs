@@ -209,6 +209,34 @@ fn a_port_that_never_opens_ends_the_start_and_is_named() {
 }
 
 #[test]
+fn each_port_has_its_own_time_to_open() {
+    let port = |seconds| {
+        let check = Check {
+            start_timeout: Duration::from_secs(seconds),
+            ..Check::default()
+        };
+        web(Some(check)).ports.remove(0)
+    };
+    let spec = JobSpec {
+        ports: vec![port(300), port(5)],
+        ..JobSpec::default()
+    };
+    let job = job("a", spec);
+
+    let mut f = Fixture::new();
+    f.run(0, &job);
+    f.at(1_000, Event::Healthy(id("a"), 1, 1));
+    assert_eq!(f.at(5_000, Event::Woken), [], "the other port has time");
+    assert_eq!(f.supervisor.next_wake(), Some(Duration::from_secs(300)));
+
+    let mut f = Fixture::new();
+    f.run(0, &job);
+    f.at(5_000, Event::Woken);
+    let error = "never opened port 8000 within 5 s";
+    assert_eq!(f.status("a").error.as_deref(), Some(error));
+}
+
+#[test]
 fn a_path_that_is_never_answered_well_is_named_too() {
     let mut f = Fixture::new();
     let path = "/ready".to_owned();

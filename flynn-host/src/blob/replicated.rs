@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 
@@ -49,7 +49,7 @@ impl ReplicatedBlobStore {
         }
     }
 
-    /// How long a put tries to reach a majority; default [`PUT_DEADLINE`].
+    /// How long a put tries to reach a majority, and a delete or renewal waits for peers; default [`PUT_DEADLINE`].
     #[must_use]
     pub const fn with_put_deadline(mut self, deadline: Duration) -> Self {
         self.put_deadline = deadline;
@@ -187,7 +187,7 @@ impl ReplicatedBlobStore {
                 told.inspect_err(|error| debug!(peer = id, %error, "not told of a change"))
             })
         });
-        futures::future::join_all(told).await;
+        let _ = timeout(self.put_deadline, futures::future::join_all(told)).await;
     }
 
     /// The blob here, fetched from a peer if it is absent or damaged.

@@ -644,3 +644,25 @@ async fn a_lonely_replica_is_a_majority_of_itself() {
     put(&store, "a", "x").await;
     assert_eq!(read(&store, "a").await.unwrap(), "x");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_frozen_replica_holds_up_no_renewal_and_no_delete() {
+    let (local, _dir) = disk().await;
+    put(&local, "a", "x").await;
+    // The kernel accepts its connections, and nobody answers.
+    let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", frozen.local_addr().unwrap());
+    let peer = Peer {
+        id: "frozen".to_owned(),
+        store: Arc::new(HttpBlobStore::new(vec![url]).unwrap()),
+    };
+    let store = ReplicatedBlobStore::new(local, Arc::new(StaticPeers(vec![peer])))
+        .with_put_deadline(Duration::from_millis(100));
+    let changes = async {
+        store.renew(&name("a"), None).await.unwrap();
+        let options = DeleteOptions::default();
+        store.delete(&name("a"), options).await.unwrap();
+    };
+    let changed = tokio::time::timeout(crate::fixture::DEADLINE, changes).await;
+    changed.expect("the frozen replica is not waited for");
+}

@@ -8,7 +8,7 @@ use flynn_sched::{
     spec::{Artifact, Volume},
 };
 use futures::{
-    Stream,
+    FutureExt, Stream,
     stream::{self, BoxStream, StreamExt},
 };
 use tokio::{
@@ -389,21 +389,26 @@ impl HostHandle {
     /// Follows a job's log until the job is over and all of it was read.
     #[must_use]
     pub fn follow_log(&self, id: &JobId, from: Cursor) -> BoxStream<'static, Result<LogLine>> {
-        let lines = self.machine.logs.follow(id, from);
-        let over = {
-            let (handle, id) = (self.clone(), id.clone());
-            async move {
-                let arrived = handle.wait_for(&id, |_| true);
-                if timeout(ARRIVAL_TIMEOUT, arrived).await.is_ok() {
-                    let is_over =
-                        |view: &JobView| view.status.phase.is_final() && !view.has_container;
-                    let _ = handle.wait_for(&id, is_over).await;
-                }
-                // The last line may be on its way from the shim to the file, and from there to us.
-                sleep(LAST_LINES).await;
+        let (handle, job) = (self.clone(), id.clone());
+        let over = async move {
+            let arrived = handle.wait_for(&job, |_| true);
+            if timeout(ARRIVAL_TIMEOUT, arrived).await.is_ok() {
+                let is_over = |view: &JobView| view.status.phase.is_final() && !view.has_container;
+                let _ = handle.wait_for(&job, is_over).await;
             }
         };
-        lines.take_until(over).boxed()
+        let state = (self.machine.logs.follow(id, from), over.boxed().shared());
+        let lines = stream::unfold(state, |(mut lines, over)| async move {
+            // The log ends when the job is over and no line comes for a moment, however slow the reader is.
+            let silent = over.clone().then(|()| sleep(LAST_LINES));
+            let line = tokio::select! {
+            biased;
+            line = lines.next() => line?,
+            () = silent => return None,
+            };
+            Some((line, (lines, over)))
+        });
+        lines.fuse().boxed()
     }
 
     /// Where the logs are.

@@ -135,12 +135,11 @@ impl Shell {
             at: Instant::now() - self.began,
             wall_ms: wall_ms(),
         };
-        tracing::trace!(?event, "event");
+        // Events and commands are not logged: they hold the jobs' variables.
         let is_told = matches!(event, Event::Assigned(_));
         let commands = self.supervisor.handle(now, event);
         self.remember(&commands).await;
         for command in commands {
-            tracing::debug!(?command, "command");
             self.perform(command);
         }
         if is_told {

@@ -88,7 +88,7 @@ impl Cell {
         self.builder_for(runtime(dir), dir)
     }
 
-    fn builder_for(&self, runtime: impl ContainerRuntime, dir: &Path) -> HostBuilder {
+    pub(crate) fn builder_for(&self, runtime: impl ContainerRuntime, dir: &Path) -> HostBuilder {
         Host::builder(runtime)
             .id("h1")
             .link(self.cluster.clone())
@@ -108,7 +108,7 @@ impl Cell {
         self.go(configure(self.builder())).await;
     }
 
-    async fn go(&mut self, builder: HostBuilder) {
+    pub(crate) async fn go(&mut self, builder: HostBuilder) {
         let host = builder.start().await.unwrap();
         timeout(DEADLINE, host.joined()).await.unwrap().unwrap();
         self.host = Some(host);

@@ -1,13 +1,23 @@
 //! From placed to done, and all that can be in between.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use async_trait::async_trait;
-use flynn_host::{host::SystemEnv, log::FileLogs, runtime::process::ProcessRuntime};
+use flynn_host::{
+    host::SystemEnv,
+    log::{Cursor, FileLogs, LogLine, MemoryLogs},
+    runtime::{process::ProcessRuntime, recording::RecordingRuntime},
+};
 use flynn_sched::{
     Job, JobSpec, Phase, Resources,
     spec::{Artifact, Check, CheckKind, Partition, Port, RestartPolicy, Volume},
 };
+use futures::StreamExt;
+use tracing::{Event, Metadata, Subscriber, span};
 
 use crate::fixture::{Cell, eventually, sh, web};
 
@@ -535,4 +545,58 @@ async fn only_jobs_of_the_system_are_given_what_is_for_them() {
     assert_eq!(cell.until_logged(&users, "said").await, "said nothing");
     assert_eq!(cell.until_logged(&systems, "said").await, "said 3");
     cell.end().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_follower_gets_the_last_lines_of_a_job_that_has_ended() {
+    let mut cell = Cell::without_host();
+    let builder = cell.builder_for(RecordingRuntime::new(), cell.dir.path());
+    cell.go(builder.with_logs(MemoryLogs::new(100))).await;
+    let id = cell.place(sh("true")).await;
+    cell.until_phase(&id, Phase::Up).await;
+    let handle = cell.host().handle();
+    let lines = (0..10).map(|n| LogLine::host(1, n.to_string())).collect();
+    handle.logs().append(&id, lines).await.unwrap();
+    cell.stop(&id).await;
+    cell.until_phase(&id, Phase::Done).await;
+
+    let mut follower = handle.follow_log(&id, Cursor::default());
+    let mut read = Vec::new();
+    while let Some(line) = follower.next().await {
+        read.push(line.unwrap().text());
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(read.join(" "), "0 1 2 3 4 5 6 7 8 9 stopped");
+}
+
+/// Keeps all that is logged, at every level.
+#[derive(Clone, Default)]
+struct DaemonLog(Arc<Mutex<String>>);
+
+impl Subscriber for DaemonLog {
+    fn enabled(&self, _: &Metadata<'_>) -> bool {
+        true
+    }
+    fn event(&self, event: &Event<'_>) {
+        self.0.lock().unwrap().push_str(&format!("{event:?}\n"));
+    }
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+}
+
+#[tokio::test]
+async fn the_daemon_logs_no_variable_of_a_job_at_any_level() {
+    let log = DaemonLog::default();
+    let _logging = tracing::subscriber::set_default(log.clone());
+    let cell = Cell::start_on(|_| RecordingRuntime::new()).await;
+    let mut spec = sh("true");
+    spec.env.insert("PASSWORD".to_owned(), "hunter2".to_owned());
+    let id = cell.place(spec).await;
+    cell.until_phase(&id, Phase::Up).await;
+    assert!(!log.0.lock().unwrap().contains("hunter2"));
 }

@@ -1,4 +1,4 @@
-//! A host: the shell around the supervisor, in the cell.
+//! [`Host`]: the tasks that carry out the supervisor's commands and keep the host in its cell.
 
 mod builder;
 mod callers;
@@ -8,13 +8,13 @@ mod draining;
 mod environment;
 mod handle;
 mod instance;
-mod link;
+mod machine;
+mod membership;
 #[cfg(feature = "http")]
 mod meter;
 mod registrar;
 mod reporter;
 mod shell;
-mod world;
 
 use std::{fmt, future::Future, sync::Arc};
 
@@ -28,11 +28,10 @@ pub use builder::{HostBuilder, detect_capacity};
 pub use callers::Callers;
 pub use draining::Drain;
 pub use handle::{AttachRequest, AttachSession, HostHandle, JobView, Jobs};
+pub use machine::{SecretEnv, SystemEnv};
 #[cfg(feature = "http")]
 pub use meter::Meter;
-pub use world::{SecretEnv, SystemEnv};
 
-use self::shell::Order;
 use crate::{Error, Result, runtime::ContainerRuntime};
 
 /// A host at work: runs the jobs that the cell places on it.
@@ -40,7 +39,7 @@ use crate::{Error, Result, runtime::ContainerRuntime};
 /// Dropping it ends all of its tasks at once, as a crash would; its jobs go on.
 pub struct Host {
     handle: HostHandle,
-    orders: mpsc::Sender<Order>,
+    shutdown: mpsc::Sender<Shutdown>,
     shell: JoinHandle<()>,
     /// Why the host cannot go on, once it cannot.
     failure: watch::Receiver<Option<Arc<Error>>>,
@@ -70,7 +69,7 @@ impl Host {
         self.handle.id()
     }
 
-    /// What may be asked of it from elsewhere.
+    /// The handle for queries and commands.
     #[must_use]
     pub fn handle(&self) -> &HostHandle {
         &self.handle
@@ -86,7 +85,7 @@ impl Host {
         if is_joined.wait_for(|joined| *joined).await.is_ok() {
             return Ok(());
         }
-        // It was given up, for a reason that is told.
+        // The attempt to join has failed.
         Err(self.failed().await)
     }
 
@@ -118,7 +117,7 @@ impl Host {
 
     /// Ends the host.
     pub async fn shutdown(mut self, jobs: Shutdown) {
-        if self.orders.send(Order::Shutdown(jobs)).await.is_ok() {
+        if self.shutdown.send(jobs).await.is_ok() {
             let _ = (&mut self.shell).await;
         }
     }

@@ -28,7 +28,7 @@ use super::{
     ListOptions, MAX_BLOB_BYTES, Page, PutOptions, Result, Version,
     copy::{self, copy_newer},
 };
-use crate::wall::wall_ms;
+use crate::clock::wall_ms;
 
 /// Blobs as files in one directory, checksummed, written whole or not at all.
 ///
@@ -96,13 +96,13 @@ impl FsBlobStore {
             return Ok(0);
         }
         let moved = copy_newer(self, other).await?;
-        // What came meanwhile stays until the next time.
+        // Blobs that changed meanwhile stay until the next call.
         self.forget(|info| held.get(&info.name) == Some(&info.version))
             .await?;
         Ok(moved)
     }
 
-    /// What is known of `name`, also if it was deleted; `None` if it never was or its header is damaged.
+    /// The metadata of `name`, also of a tombstone; `None` if there is no readable header.
     pub(crate) async fn remembered(&self, name: &BlobName) -> Option<BlobInfo> {
         self.header(name).await.ok()
     }
@@ -122,7 +122,7 @@ impl FsBlobStore {
     async fn forget(&self, is_over: impl Fn(&BlobInfo) -> bool + Send + Sync) -> Result<usize> {
         let mut forgotten = 0;
         for name in self.names("").await? {
-            let _turn = self.turn().await?;
+            let _lock = self.lock().await?;
             match self.header(&name).await {
                 Ok(info) if is_over(&info) => {
                     fs::remove_file(self.path(&name))
@@ -195,8 +195,8 @@ impl FsBlobStore {
         Ok((file, info))
     }
 
-    /// Waits until nobody else compares versions; the turn ends when this is dropped.
-    async fn turn(&self) -> Result<(MutexGuard<'_, PathBuf>, std::fs::File)> {
+    /// Takes the commit lock, against other tasks and other processes.
+    async fn lock(&self) -> Result<(MutexGuard<'_, PathBuf>, std::fs::File)> {
         let path = self.inner.commit.lock().await;
         let file = path.clone();
         let locked = blocking(move || {
@@ -208,7 +208,7 @@ impl FsBlobStore {
 
     /// Puts `staged` in the place of what is stored, unless that is as new; `info.version` 0 takes the next version.
     async fn commit(&self, staged: Staged, mut info: BlobInfo) -> Result<BlobInfo> {
-        let _turn = self.turn().await?;
+        let _lock = self.lock().await?;
         let name = info.name.clone();
         let failed = || Error::storage(format!("store blob {name}"));
         let present = self.header(&name).await;
@@ -339,7 +339,7 @@ impl BlobStore for FsBlobStore {
     }
 
     async fn renew(&self, name: &BlobName, version: Option<Version>) -> Result<BlobInfo> {
-        let _turn = self.turn().await?;
+        let _lock = self.lock().await?;
         let mut info = self.head(name).await?;
         let version = version.unwrap_or_else(|| Version::next(Some(info.version)));
         if version > info.version {
@@ -491,7 +491,7 @@ async fn sync_dir(dir: &Path) -> Result<()> {
     file.sync_all().await.map_err(failed())
 }
 
-/// Removes what an interrupted process left in `dir`: nobody has touched it for a day, so it is not another process's.
+/// Removes the entries of `dir` that are older than a day, and therefore belong to no running process.
 ///
 /// # Errors
 ///

@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 
@@ -49,7 +49,7 @@ impl ReplicatedBlobStore {
         }
     }
 
-    /// How long a put tries to reach a majority; default [`PUT_DEADLINE`].
+    /// How long a put tries to reach a majority, and a delete or renewal waits for peers; default [`PUT_DEADLINE`].
     #[must_use]
     pub const fn with_put_deadline(mut self, deadline: Duration) -> Self {
         self.put_deadline = deadline;
@@ -110,8 +110,8 @@ impl ReplicatedBlobStore {
         }
     }
 
-    /// Copies what is stored here to the peers, until a majority has it. The rest goes on behind our back.
-    async fn spread(&self, info: &BlobInfo) -> Result<()> {
+    /// Copies a blob to the peers, and returns once a majority has it. The other copies go on in the background.
+    async fn replicate(&self, info: &BlobInfo) -> Result<()> {
         let deadline = Instant::now() + self.put_deadline;
         let mut have = BTreeSet::new();
         loop {
@@ -178,7 +178,7 @@ impl ReplicatedBlobStore {
         }
     }
 
-    /// Tells the peers of a change. Those who do not hear it learn of it when they compare.
+    /// Sends a change to all peers. A peer that misses it catches up at its next sync.
     async fn tell<F: Future<Output = Result<()>> + Send>(&self, tell: impl Fn(Peer) -> F + Send) {
         let peers = self.peers.peers().await.unwrap_or_default();
         let told = peers.into_iter().map(|peer| {
@@ -187,11 +187,11 @@ impl ReplicatedBlobStore {
                 told.inspect_err(|error| debug!(peer = id, %error, "not told of a change"))
             })
         });
-        futures::future::join_all(told).await;
+        let _ = timeout(self.put_deadline, futures::future::join_all(told)).await;
     }
 
     /// The blob here, fetched from a peer if it is absent or damaged.
-    async fn at_hand(&self, name: &BlobName) -> Result<Option<Blob>> {
+    async fn get_or_fetch(&self, name: &BlobName) -> Result<Option<Blob>> {
         let damage = match self.local.verify(name).await {
             Ok(_) => return self.local.get(name).await.map(Some),
             Err(error @ Error::Corrupt { .. }) => Some(error),
@@ -242,13 +242,13 @@ impl BlobStore for ReplicatedBlobStore {
         let info = self.local.put(name, body, options).await?;
         // An older version than a delete that is known here has nothing to tell anyone.
         if !info.deleted {
-            self.spread(&info).await?;
+            self.replicate(&info).await?;
         }
         Ok(info)
     }
 
     async fn get(&self, name: &BlobName) -> Result<Blob> {
-        self.at_hand(name)
+        self.get_or_fetch(name)
             .await?
             .ok_or_else(|| Error::NotFound { name: name.clone() })
     }
@@ -263,7 +263,7 @@ impl BlobStore for ReplicatedBlobStore {
     }
 
     async fn renew(&self, name: &BlobName, version: Option<Version>) -> Result<BlobInfo> {
-        // A copy that lacks here is fetched.
+        // Fetches the blob if this replica lacks it.
         self.head(name).await?;
         let info = self.local.renew(name, version).await?;
         let version = Some(info.version);

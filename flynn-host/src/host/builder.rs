@@ -22,13 +22,15 @@ use uuid::Uuid;
 use super::{
     Callers, Host, HostHandle, callers, disk,
     draining::Draining,
-    instance, link,
+    instance,
+    machine::{Machine, SecretEnv, SystemEnv, make_dir, open_to_jobs},
+    membership,
     reporter::Reports,
     shell::{Shell, write_notes},
-    world::{SecretEnv, SystemEnv, World, let_through, make_dir},
 };
 use crate::{
     Error, Result,
+    clock::wall_ms,
     image::{ArtifactStore, FileSource, ImageStore},
     journal::{FileJournal, Journal},
     log::{FileLogs, LogSink},
@@ -36,7 +38,6 @@ use crate::{
     runtime::ContainerRuntime,
     supervisor::{Options, Supervisor, Survivor},
     volume::{DirVolumes, VolumeProvider},
-    wall::wall_ms,
 };
 
 /// Describes a host. [`id`](Self::id), [`link`](Self::link) and [`data_dir`](Self::data_dir) are mandatory.
@@ -65,16 +66,13 @@ pub struct HostBuilder {
     path: String,
     system_env: Option<Arc<dyn SystemEnv>>,
     secret_env: Option<Arc<dyn SecretEnv>>,
-    prepare_timeout: Duration,
     options: Options,
 }
 
 impl HostBuilder {
-    /// The `PATH` of jobs, if nothing else is said.
+    /// The default `PATH` of jobs.
     pub const DEFAULT_PATH: &'static str =
         "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-    /// How long fetching and unpacking a job's artifacts may take, if nothing else is said.
-    pub const DEFAULT_PREPARE_TIMEOUT: Duration = Duration::from_secs(300);
 
     pub(super) fn new(runtime: Arc<dyn ContainerRuntime>) -> Self {
         Self {
@@ -100,7 +98,6 @@ impl HostBuilder {
             path: Self::DEFAULT_PATH.to_owned(),
             system_env: None,
             secret_env: None,
-            prepare_timeout: Self::DEFAULT_PREPARE_TIMEOUT,
             options: Options::default(),
         }
     }
@@ -123,9 +120,8 @@ impl HostBuilder {
         self
     }
 
-    /// Registers the services of jobs here, and the host itself as an instance of the service `flynn-host`, if it has an API:
-    /// with its `zone`, and with `free_cpu_millis` and `free_memory_bytes` as jobs come and go. Without one they are not
-    /// registered.
+    /// Registers the jobs' services in this registry; without one they are not registered. A host with an API also registers itself as
+    /// an instance of `flynn-host`, with the attributes `zone`, `free_cpu_millis` and `free_memory_bytes`.
     pub fn registry(mut self, registry: Registry) -> Self {
         self.registry = Some(registry);
         self
@@ -137,19 +133,19 @@ impl HostBuilder {
         self
     }
 
-    /// Where the host API is, for the cell to tell others.
+    /// The URL of the host API, which the cell publishes.
     pub fn with_api_url(mut self, url: impl Into<String>) -> Self {
         self.api_url = url.into();
         self
     }
 
-    /// The release that this daemon is of, for the cell to tell others.
+    /// The daemon's release, which the cell publishes.
     pub fn with_release(mut self, release: impl Into<String>) -> Self {
         self.release = release.into();
         self
     }
 
-    /// What it can give to jobs; default: [what the machine has](detect_capacity).
+    /// The resources that jobs may request; default: [those of the machine](detect_capacity).
     pub fn with_capacity(mut self, capacity: Resources) -> Self {
         self.capacity = Some(capacity);
         self
@@ -167,14 +163,14 @@ impl HostBuilder {
         self
     }
 
-    /// Tells others this of the host in discovery.
+    /// Adds an attribute to the host's instance in discovery.
     pub fn with_attribute(mut self, name: &str, value: &str) -> Self {
         self.attributes.insert(name.to_owned(), value.to_owned());
         self
     }
 
-    /// Where jobs' files come from; default: an [`ArtifactStore`] below the data directory that reads `file:`, so that whoever
-    /// describes jobs can have files of this machine in them.
+    /// The store of jobs' artifacts. Default: an [`ArtifactStore`] below the data directory that accepts `file:` URIs, so anyone who can
+    /// place a job can read this machine's files.
     pub fn with_images(mut self, images: impl ImageStore) -> Self {
         self.images = Some(Arc::new(images));
         self
@@ -235,10 +231,10 @@ impl HostBuilder {
         self
     }
 
-    /// Lets jobs that are to stop wait for those who call them, at most 10 s. Default: nobody is asked.
+    /// Makes a stopping job wait for its callers, at most 10 s. Default: no wait.
     pub fn with_callers(mut self, callers: impl Callers) -> Self {
         self.callers = Some(Arc::new(callers));
-        self.options.leave_timeout += callers::PATIENCE;
+        self.options.leave_timeout += callers::TIMEOUT;
         self
     }
 
@@ -248,34 +244,13 @@ impl HostBuilder {
         self
     }
 
-    /// The delays between restarts of a job that keeps ending; default 0.1 s to 30 s.
-    pub fn with_back_off(mut self, first: Duration, max: Duration) -> Self {
-        self.options.first_back_off = first;
-        self.options.max_back_off = max;
-        self
-    }
-
-    /// How many jobs are started at once; default 4.
-    pub fn with_max_starts(mut self, starts: usize) -> Self {
-        self.options.max_starts = starts.max(1);
-        self
-    }
-
     /// How many jobs that are over are remembered, with their logs; default 100.
     pub fn with_past_jobs(mut self, jobs: usize) -> Self {
         self.options.past_jobs = jobs;
         self
     }
 
-    /// How long fetching and unpacking a job's artifacts may take; default
-    /// [`DEFAULT_PREPARE_TIMEOUT`](Self::DEFAULT_PREPARE_TIMEOUT).
-    pub fn with_prepare_timeout(mut self, timeout: Duration) -> Self {
-        self.prepare_timeout = timeout;
-        self
-    }
-
-    /// Finds the jobs of an earlier life and goes to work. Entering the cell goes on in the background: see
-    /// [`Host::joined`].
+    /// Adopts the jobs of the previous daemon and starts the host. The host joins the cell in the background: see [`Host::joined`].
     ///
     /// # Errors
     ///
@@ -298,14 +273,14 @@ impl HostBuilder {
         let lock = lock(&dir).await?;
         let jobs_dir = dir.join("jobs");
         make_dir(&jobs_dir, 0o711)?;
-        // Jobs are other users then, and reach their files where the host has them.
+        // Jobs without containers then run as other users, and need a path to their files.
         if !self.runtime.has_own_files() && rustix::process::geteuid().is_root() {
-            let_through(&dir).map_err(|e| Error::file("set modes in", &dir, e))?;
+            open_to_jobs(&dir).map_err(|e| Error::file("set modes in", &dir, e))?;
         }
         let journal = self
             .journal
             .unwrap_or_else(|| Arc::new(FileJournal::new(dir.join("journal"))));
-        let world = Arc::new(World {
+        let machine = Arc::new(Machine {
             runtime: self.runtime,
             images: self.images.unwrap_or_else(|| {
                 Arc::new(ArtifactStore::new(dir.join("artifacts")).with_source("file", FileSource))
@@ -327,27 +302,26 @@ impl HostBuilder {
             path: self.path,
             system_env: self.system_env,
             secret_env: self.secret_env,
-            prepare_timeout: self.prepare_timeout,
             draining: Draining::open(&dir)?,
             shortage: watch::Sender::new(disk::shortage(&dir, None)),
             jobs_dir,
         });
-        let survivors = survivors(&world, self.addr, &*journal).await?;
-        clear_up(&world, &survivors, self.options.past_jobs).await;
+        let survivors = survivors(&machine, self.addr, &*journal).await?;
+        remove_leftovers(&machine, &survivors, self.options.past_jobs).await;
 
         let host = flynn_sched::Host {
-            addr: world.addr.clone(),
+            addr: machine.addr.clone(),
             api_url: self.api_url,
             release: self.release,
             began_ms: Some(wall_ms()),
             tags: self.tags,
             zone: self.zone,
-            max_jobs: world.network.max_jobs(),
+            max_jobs: machine.network.max_jobs(),
             incarnation: Uuid::new_v4().as_u64_pair().0,
             ..flynn_sched::Host::new(id.clone(), self.capacity.unwrap_or_else(detect_capacity))
         };
         let (event_sender, events) = mpsc::channel(EVENTS);
-        let (orders, received_orders) = mpsc::channel(1);
+        let (shutdown, shutdown_requests) = mpsc::channel(1);
         let (jobs, watched_jobs) = watch::channel(Arc::default());
         let (failed, failure) = watch::channel(None);
         let (joined, is_joined) = watch::channel(false);
@@ -356,9 +330,13 @@ impl HostBuilder {
         let reports = Arc::new(Reports::default());
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&reports).run(id, Arc::clone(&link)));
-        tasks.spawn(write_notes(Arc::clone(&world), received_notes));
-        // A host without an API is nothing that others could ask.
-        if let Some(registry) = world.registry.clone().filter(|_| !host.api_url.is_empty()) {
+        tasks.spawn(write_notes(Arc::clone(&machine), received_notes));
+        // A host without an API has no address to register.
+        if let Some(registry) = machine
+            .registry
+            .clone()
+            .filter(|_| !host.api_url.is_empty())
+        {
             let jobs = watched_jobs.clone();
             tasks.spawn(instance::run(
                 registry,
@@ -368,37 +346,37 @@ impl HostBuilder {
                 is_joined.clone(),
             ));
         }
-        let stay = link::run(
+        let stay = membership::run(
             host,
             link,
             event_sender.clone(),
-            world.draining.watch(),
-            world.shortage.subscribe(),
+            machine.draining.watch(),
+            machine.shortage.subscribe(),
             joined,
             told_to_leave,
         );
         tasks.spawn(disk::watch(
             dir,
-            Arc::clone(&world),
+            Arc::clone(&machine),
             watched_jobs.clone(),
             event_sender.clone(),
         ));
         let shell = Shell {
             supervisor: Supervisor::new(self.options.clone()),
             // Long enough for the last of them to be killed after its grace.
-            stop_patience: self.options.stop_grace
+            stop_timeout: self.options.stop_grace
                 + self.options.drain_delay
                 + self.options.leave_timeout
                 + STOP_SLACK,
             link: tokio::spawn(stay),
             leave: Some(leave),
             failure: failed,
-            world: Arc::clone(&world),
+            machine: Arc::clone(&machine),
             journal,
             reports,
             events,
             event_sender: event_sender.clone(),
-            orders: received_orders,
+            shutdown: shutdown_requests,
             jobs,
             notes,
             registrars: HashMap::new(),
@@ -408,8 +386,8 @@ impl HostBuilder {
             _lock: lock,
         };
         Ok(Host {
-            handle: HostHandle::new(world, event_sender, watched_jobs),
-            orders,
+            handle: HostHandle::new(machine, event_sender, watched_jobs),
+            shutdown,
             shell: tokio::spawn(shell.run(survivors)),
             failure,
             is_joined,
@@ -417,7 +395,7 @@ impl HostBuilder {
     }
 }
 
-/// What this machine has: its processors, its memory, and no promise about its disk.
+/// The machine's processors and memory. The disk counts as unlimited.
 #[must_use]
 pub fn detect_capacity() -> Resources {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
@@ -459,8 +437,12 @@ async fn lock(dir: &Path) -> Result<File> {
     })
 }
 
-/// What the journal and the runtime know of an earlier life.
-async fn survivors(world: &World, addr: IpAddr, journal: &dyn Journal) -> Result<Vec<Survivor>> {
+/// The jobs that the journal and the runtime know from before the restart.
+async fn survivors(
+    machine: &Machine,
+    addr: IpAddr,
+    journal: &dyn Journal,
+) -> Result<Vec<Survivor>> {
     let mut survivors: BTreeMap<JobId, Survivor> = BTreeMap::new();
     for mut record in journal.load().await? {
         // Earlier releases did not write it down: all jobs had the host's.
@@ -475,7 +457,7 @@ async fn survivors(world: &World, addr: IpAddr, journal: &dyn Journal) -> Result
             },
         );
     }
-    for container in world.runtime.list().await? {
+    for container in machine.runtime.list().await? {
         let survivor = survivors
             .entry(container.id.clone())
             .or_insert_with(|| Survivor {
@@ -488,18 +470,18 @@ async fn survivors(world: &World, addr: IpAddr, journal: &dyn Journal) -> Result
     Ok(survivors.into_values().collect())
 }
 
-/// Removes what no job of ours can still need. What cannot be removed now is tried again at the next start.
-async fn clear_up(world: &World, survivors: &[Survivor], past_jobs: usize) {
-    world.images.clear_up().await;
+/// Removes logs and files that no known job needs. Failures are retried at the next start.
+async fn remove_leftovers(machine: &Machine, survivors: &[Survivor], past_jobs: usize) {
+    machine.images.clear_up().await;
     let is_known = |id: &JobId| survivors.iter().any(|s| s.id == *id);
-    if let Ok(mut logs) = world.logs.jobs().await {
+    if let Ok(mut logs) = machine.logs.jobs().await {
         logs.retain(|id| !is_known(id));
         let surplus = logs.len().saturating_sub(past_jobs);
         for id in &logs[..surplus] {
-            let _ = world.logs.remove(id).await;
+            let _ = machine.logs.remove(id).await;
         }
     }
-    for entry in fs::read_dir(&world.jobs_dir)
+    for entry in fs::read_dir(&machine.jobs_dir)
         .into_iter()
         .flatten()
         .flatten()
@@ -508,7 +490,7 @@ async fn clear_up(world: &World, survivors: &[Survivor], past_jobs: usize) {
         if let Ok(id) = JobId::parse(name)
             && !is_known(&id)
         {
-            let _ = world.delete(&id).await;
+            let _ = machine.delete(&id).await;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What may be asked of a host from elsewhere: the host API stands on it, and tests do.
+//! [`HostHandle`]: queries and commands for a running host. The host API is built on it.
 
 use std::{collections::BTreeMap, fmt, io, sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use flynn_sched::{
     spec::{Artifact, Volume},
 };
 use futures::{
-    Stream,
+    FutureExt, Stream,
     stream::{self, BoxStream, StreamExt},
 };
 use tokio::{
@@ -16,11 +16,12 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Drain, world::World};
+use super::{Drain, machine::Machine};
 use crate::{
     Error, Result,
     attach::{Attached, Channel, Frame, flags},
-    image::ArtifactReader,
+    error::blocking,
+    image::{ArtifactReader, is_sha256},
     log::{Cursor, LogLine, LogSink, LogStream, Tail, TailOptions},
     runtime::{AttachOptions, Attachment, Process, Signal, TerminalSize},
     supervisor::Event,
@@ -30,27 +31,27 @@ use crate::{
 /// A handle on a running host. Cheap to clone; it does not keep the host alive.
 #[derive(Clone)]
 pub struct HostHandle {
-    pub(super) world: Arc<World>,
+    pub(super) machine: Arc<Machine>,
     events: mpsc::Sender<Event>,
     jobs: watch::Receiver<Arc<Jobs>>,
 }
 
-/// The jobs of a host: those it has, and the newest of those it had.
+/// A host's current jobs, and its most recent past ones.
 pub type Jobs = BTreeMap<JobId, JobView>;
 
 /// A job as its host sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobView {
-    /// The job as it was assigned; its own status is what the cell knew then.
+    /// The job as it was assigned. Its own `status` is from that time.
     pub job: Arc<Job>,
-    /// How it is.
+    /// The current status.
     pub status: JobStatus,
     /// Can clients attach to it?
     pub has_container: bool,
 }
 
-/// What a client that attaches wants.
+/// A client's request to attach to a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AttachRequest {
     /// The bits of [`flags`].
@@ -59,13 +60,13 @@ pub struct AttachRequest {
     pub size: Option<TerminalSize>,
 }
 
-/// What a client that attached gets: first the replay, then what comes.
+/// The answer to an [`AttachRequest`]: first the replay, then the live streams.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct AttachSession {
-    /// What was logged, if that was asked for.
+    /// The logged output, if it was requested.
     pub replay: Vec<Frame>,
-    /// What comes, if that was asked for and the job has not ended.
+    /// The live streams, if they were requested and the job has not ended.
     pub live: Option<Attached>,
     /// The exit status, if the job has ended.
     pub exit: Option<u32>,
@@ -73,12 +74,12 @@ pub struct AttachSession {
 
 impl HostHandle {
     pub(super) fn new(
-        world: Arc<World>,
+        machine: Arc<Machine>,
         events: mpsc::Sender<Event>,
         jobs: watch::Receiver<Arc<Jobs>>,
     ) -> Self {
         Self {
-            world,
+            machine,
             events,
             jobs,
         }
@@ -87,37 +88,34 @@ impl HostHandle {
     /// The host's identity.
     #[must_use]
     pub fn id(&self) -> &HostId {
-        &self.world.id
+        &self.machine.id
     }
 
     /// The address of its jobs.
     #[must_use]
     pub fn addr(&self) -> &str {
-        &self.world.addr
+        &self.machine.addr
     }
 
-    /// Was it told to give its jobs away?
+    /// The drain in force, if any.
     #[must_use]
     pub fn drain(&self) -> Option<Drain> {
-        self.world.draining.get()
+        self.machine.draining.get()
     }
 
-    /// Makes the host give its jobs away and take no others until it is told otherwise, or ends that: schedulers move
-    /// services elsewhere, within their budgets, and let jobs that end by themselves run, as long as they may. A restart
-    /// of the daemon does not forget it. Returns once it is remembered; the cell hears of it soon after.
+    /// Starts or ends a drain. Schedulers move services elsewhere within their budgets, and let batch jobs run until the deadline. The
+    /// drain survives restarts of the daemon. Returns once it is saved; the cell learns of it soon after.
     ///
     /// # Errors
     ///
-    /// [`Error::File`], [`Error::DiskFull`]: it could not be remembered, and the cell is told nothing.
+    /// [`Error::File`], [`Error::DiskFull`]: the drain could not be saved, and nothing has changed.
     ///
     /// # Cancel safety
     ///
     /// A dropped call may or may not have had its effect.
     pub async fn set_drain(&self, drain: Option<Drain>) -> Result<()> {
-        let world = Arc::clone(&self.world);
-        tokio::task::spawn_blocking(move || world.draining.set(drain))
-            .await
-            .unwrap_or(Err(Error::Closed))
+        let machine = Arc::clone(&self.machine);
+        blocking(move || machine.draining.set(drain)).await
     }
 
     /// Its jobs as they are now.
@@ -145,19 +143,18 @@ impl HostHandle {
             .ok_or_else(|| Error::UnknownJob { job: id.clone() })
     }
 
-    /// What the jobs that run use. Processor time is measured for a tenth of a second. A job of which the runtime cannot tell
-    /// is left out.
+    /// The running jobs' use of resources, with processor time measured over 0.1 s. Jobs that the runtime cannot measure are left out.
     pub async fn usage(&self) -> BTreeMap<JobId, JobUsage> {
         let jobs = self.jobs();
         let running = jobs.iter().filter(|(_, view)| view.has_container);
         let running: Vec<JobId> = running.map(|(id, _)| id.clone()).collect();
         let usages = running.into_iter().map(|id| {
-            let world = Arc::clone(&self.world);
+            let machine = Arc::clone(&self.machine);
             async move {
-                let before = world.runtime.usage(&id).await.ok()?;
+                let before = machine.runtime.usage(&id).await.ok()?;
                 let began = Instant::now();
                 sleep(SAMPLE).await;
-                let now = world.runtime.usage(&id).await.ok()?;
+                let now = machine.runtime.usage(&id).await.ok()?;
                 let used = now.cpu.saturating_sub(before.cpu).as_micros() * 1000;
                 let cpu_millis = used / began.elapsed().as_micros().max(1);
                 let usage = JobUsage {
@@ -172,7 +169,7 @@ impl HostHandle {
         usages.filter_map(std::future::ready).collect().await
     }
 
-    /// Waits until a job is as wanted, and returns it. A job that is unknown may still come.
+    /// Waits until `is_wanted` accepts the job, and returns the job. Also waits for a job that has not arrived yet.
     ///
     /// # Errors
     ///
@@ -207,7 +204,7 @@ impl HostHandle {
     /// [`Error::UnknownJob`]; [`Error::NotRunning`].
     pub async fn signal(&self, id: &JobId, signal: Signal) -> Result<()> {
         self.job(id)?;
-        match self.world.runtime.kill(id, signal).await {
+        match self.machine.runtime.kill(id, signal).await {
             Err(Error::UnknownJob { job }) => Err(Error::NotRunning { job }),
             result => result,
         }
@@ -218,19 +215,19 @@ impl HostHandle {
     ///
     /// # Errors
     ///
-    /// [`Error::NotRunning`] when it has ended and only what comes was asked for, or is not here after a minute.
+    /// [`Error::NotRunning`] when the job has ended and no replay was requested, or when it does not arrive within a minute.
     pub async fn attach(&self, id: &JobId, request: AttachRequest) -> Result<AttachSession> {
         let has = |flag: u8| request.flags & flag != 0;
-        let patience = if self.job(id).is_ok() {
-            START_PATIENCE
+        let max_wait = if self.job(id).is_ok() {
+            START_TIMEOUT
         } else {
-            ARRIVAL_PATIENCE
+            ARRIVAL_TIMEOUT
         };
         loop {
             let arrived = self.wait_for(id, |view| {
                 view.has_container || view.status.phase.is_final()
             });
-            let Ok(arrived) = timeout(patience, arrived).await else {
+            let Ok(arrived) = timeout(max_wait, arrived).await else {
                 return Err(Error::NotRunning { job: id.clone() });
             };
             let view = arrived?;
@@ -238,7 +235,7 @@ impl HostHandle {
                 let options = AttachOptions::default()
                     .with_stdin(has(flags::STDIN))
                     .with_size(request.size);
-                match self.world.runtime.attach(id, options).await {
+                match self.machine.runtime.attach(id, options).await {
                     Ok(Attachment { streams, log_end }) => {
                         let replay = match log_end {
                             Some(end) if has(flags::LOGS) => self.replay(id, request, end).await?,
@@ -306,10 +303,10 @@ impl HostHandle {
                 why: format!("job {job} has it: stop that first"),
             });
         }
-        self.world.volumes.remove(volume).await
+        self.machine.volumes.remove(volume).await
     }
 
-    /// What a volume holds, as a tar archive. Files that a job writes meanwhile are copied as they stand. An `Err` item is the last.
+    /// A volume's content as a tar archive. A running job may change files meanwhile. An `Err` item is the last.
     ///
     /// # Errors
     ///
@@ -318,11 +315,11 @@ impl HostHandle {
         &self,
         volume: &Volume,
     ) -> Result<impl Stream<Item = io::Result<Bytes>> + use<>> {
-        let dir = self.world.volumes.open(volume).await?;
+        let dir = self.machine.volumes.open(volume).await?;
         archive::pack(&dir).map_err(|e| Error::file("read", dir, e))
     }
 
-    /// Replaces what a volume holds by what is in a tar archive. If that breaks off, the volume holds nothing.
+    /// Replaces a volume's content with a tar archive. If the archive breaks off, the volume is left empty.
     ///
     /// # Errors
     ///
@@ -333,15 +330,15 @@ impl HostHandle {
         archive: impl Stream<Item = io::Result<Bytes>> + Send,
     ) -> Result<()> {
         self.remove_volume(volume).await?;
-        let dir = self.world.volumes.open(volume).await?;
+        let dir = self.machine.volumes.open(volume).await?;
         let written = archive::unpack(archive, &dir).await;
         if written.is_err() {
-            self.world.volumes.remove(volume).await?;
+            self.machine.volumes.remove(volume).await?;
         }
         written.map_err(|e| Error::file("write", dir, e))
     }
 
-    /// Keeps the archive of the image with this SHA-256, so that jobs need not fetch it. The caller vouches for what is in it.
+    /// Caches the archive of the image with this SHA-256, so that jobs need not fetch it. The content is not verified.
     ///
     /// # Errors
     ///
@@ -352,13 +349,13 @@ impl HostHandle {
             sha256: Some(sha256.to_owned()),
             size: None,
         };
-        if sha256.len() != 64 || !sha256.bytes().all(|b| b.is_ascii_hexdigit()) {
+        if !is_sha256(sha256) {
             return Err(Error::Invalid {
                 what: format!("image {sha256:?}"),
                 why: "its SHA-256 has 64 hexadecimal digits".to_owned(),
             });
         }
-        self.world.images.keep(&image, archive).await
+        self.machine.images.keep(&image, archive).await
     }
 
     /// Runs another command in a running job: see [`ContainerRuntime::exec`](crate::runtime::ContainerRuntime::exec).
@@ -374,7 +371,7 @@ impl HostHandle {
     ) -> Result<Attached> {
         self.job(id)?;
         let options = AttachOptions::default().with_stdin(true).with_size(size);
-        match self.world.runtime.exec(id, process, options).await {
+        match self.machine.runtime.exec(id, process, options).await {
             Err(Error::UnknownJob { job }) => Err(Error::NotRunning { job }),
             result => result,
         }
@@ -386,33 +383,38 @@ impl HostHandle {
     ///
     /// [`Error::File`] when it cannot be read.
     pub async fn log(&self, id: &JobId, options: TailOptions) -> Result<Tail> {
-        self.world.logs.tail(id, options).await
+        self.machine.logs.tail(id, options).await
     }
 
     /// Follows a job's log until the job is over and all of it was read.
     #[must_use]
     pub fn follow_log(&self, id: &JobId, from: Cursor) -> BoxStream<'static, Result<LogLine>> {
-        let lines = self.world.logs.follow(id, from);
-        let over = {
-            let (handle, id) = (self.clone(), id.clone());
-            async move {
-                let arrived = handle.wait_for(&id, |_| true);
-                if timeout(ARRIVAL_PATIENCE, arrived).await.is_ok() {
-                    let is_over =
-                        |view: &JobView| view.status.phase.is_final() && !view.has_container;
-                    let _ = handle.wait_for(&id, is_over).await;
-                }
-                // The last line may be on its way from the shim to the file, and from there to us.
-                sleep(LAST_LINES).await;
+        let (handle, job) = (self.clone(), id.clone());
+        let over = async move {
+            let arrived = handle.wait_for(&job, |_| true);
+            if timeout(ARRIVAL_TIMEOUT, arrived).await.is_ok() {
+                let is_over = |view: &JobView| view.status.phase.is_final() && !view.has_container;
+                let _ = handle.wait_for(&job, is_over).await;
             }
         };
-        lines.take_until(over).boxed()
+        let state = (self.machine.logs.follow(id, from), over.boxed().shared());
+        let lines = stream::unfold(state, |(mut lines, over)| async move {
+            // The log ends when the job is over and no line comes for a moment, however slow the reader is.
+            let silent = over.clone().then(|()| sleep(LAST_LINES));
+            let line = tokio::select! {
+            biased;
+            line = lines.next() => line?,
+            () = silent => return None,
+            };
+            Some((line, (lines, over)))
+        });
+        lines.fuse().boxed()
     }
 
     /// Where the logs are.
     #[must_use]
     pub fn logs(&self) -> &Arc<dyn LogSink> {
-        &self.world.logs
+        &self.machine.logs
     }
 
     async fn replay(&self, id: &JobId, request: AttachRequest, end: Cursor) -> Result<Vec<Frame>> {
@@ -433,7 +435,7 @@ impl HostHandle {
         if end != LOG_END {
             options = options.with_until(end);
         }
-        let tail = self.world.logs.tail(id, options).await?;
+        let tail = self.machine.logs.tail(id, options).await?;
         Ok(tail.lines.iter().map(frame).collect())
     }
 
@@ -443,7 +445,7 @@ impl HostHandle {
 }
 
 impl AttachRequest {
-    /// Everything: the log, what comes, and the job's input.
+    /// The log, the live output, and the job's input.
     pub const ALL: Self = Self {
         flags: flags::STDOUT | flags::STDERR | flags::STDIN | flags::LOGS | flags::STREAM,
         size: None,
@@ -499,8 +501,8 @@ const SAMPLE: Duration = Duration::from_millis(100);
 const USAGES: usize = 256;
 
 /// How long a job that is here may take to have a container: artifacts may be large.
-const START_PATIENCE: Duration = Duration::from_secs(600);
+const START_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a job may take to arrive: a client may be faster than the cell.
-const ARRIVAL_PATIENCE: Duration = Duration::from_secs(60);
-/// Longer than a follower takes to look again.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longer than the interval at which a log is polled.
 const LAST_LINES: Duration = Duration::from_millis(300);

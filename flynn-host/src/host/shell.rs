@@ -1,4 +1,4 @@
-//! The loop around the supervisor: facts in, commands carried out.
+//! The loop around the supervisor: feeds it events, and carries out its commands.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -17,38 +17,32 @@ use tokio::{
 
 use super::{
     JobView, Jobs, Shutdown, checks,
-    registrar::{Registrar, Wish, instances},
+    machine::Machine,
+    registrar::{Registrar, Request, instances},
     reporter::Reports,
-    world::World,
 };
 use crate::{
     Error,
+    clock::wall_ms,
     journal::{Change, Journal},
     log::LogLine,
     runtime::ExitStatus,
     supervisor::{Command, Event, Failure, FailureKind, Now, Supervisor, Survivor},
-    wall::wall_ms,
 };
 
-/// What the owner of a host tells it.
-#[derive(Debug)]
-pub(super) enum Order {
-    Shutdown(Shutdown),
-}
-
 pub(super) struct Shell {
-    pub(super) world: Arc<World>,
+    pub(super) machine: Arc<Machine>,
     pub(super) journal: Arc<dyn Journal>,
     pub(super) supervisor: Supervisor,
     pub(super) reports: Arc<Reports>,
     pub(super) events: mpsc::Receiver<Event>,
     pub(super) event_sender: mpsc::Sender<Event>,
-    pub(super) orders: mpsc::Receiver<Order>,
+    pub(super) shutdown: mpsc::Receiver<Shutdown>,
     pub(super) jobs: watch::Sender<Arc<Jobs>>,
     pub(super) link: JoinHandle<Result<(), Error>>,
     pub(super) leave: Option<oneshot::Sender<bool>>,
     pub(super) failure: watch::Sender<Option<Arc<Error>>>,
-    pub(super) stop_patience: Duration,
+    pub(super) stop_timeout: Duration,
     /// Lines for jobs' logs, in order.
     pub(super) notes: mpsc::Sender<Note>,
     pub(super) registrars: HashMap<JobId, Registrar>,
@@ -75,12 +69,12 @@ impl Shell {
             let event = tokio::select! {
                 Some(event) = self.events.recv() => event,
                 () = sleep_until(wake.unwrap_or(self.began)), if wake.is_some() => Event::Woken,
-                order = self.orders.recv() => match order {
-                    Some(Order::Shutdown(Shutdown::StopJobs)) => {
-                        stopping = Some(Instant::now() + self.stop_patience);
+                shutdown = self.shutdown.recv() => match shutdown {
+                    Some(Shutdown::StopJobs) => {
+                        stopping = Some(Instant::now() + self.stop_timeout);
                         Event::StopAll
                     }
-                    Some(Order::Shutdown(Shutdown::LeaveJobs)) | None => {
+                    Some(Shutdown::LeaveJobs) | None => {
                         self.leave_jobs().await;
                         return;
                     }
@@ -89,7 +83,7 @@ impl Shell {
                     self.leave = None;
                     if let Ok(Err(error)) = ended {
                         tracing::error!(%error, "the host cannot go on");
-                        // Whoever took our id speaks for its own jobs only: ours are no longer found.
+                        // Another host has our id, so our jobs leave discovery.
                         self.registrars.clear();
                         self.failure.send_replace(Some(Arc::new(error)));
                     }
@@ -117,11 +111,11 @@ impl Shell {
             .values()
             .map(|registrar| {
                 let (done, is_done) = oneshot::channel();
-                registrar.wish(Wish::Abandon(done));
+                registrar.request(Request::Abandon(done));
                 is_done
             })
             .collect();
-        // Ended before it has heard that, a registrar would take its job out of discovery.
+        // A registrar that is dropped before it has this request deregisters its job.
         let _ = timeout(FLUSH, futures::future::join_all(abandoned)).await;
         let _ = timeout(FLUSH, self.reports.flushed()).await;
         self.leave_cell(false).await;
@@ -141,16 +135,15 @@ impl Shell {
             at: Instant::now() - self.began,
             wall_ms: wall_ms(),
         };
-        tracing::trace!(?event, "event");
+        // Events and commands are not logged: they hold the jobs' variables.
         let is_told = matches!(event, Event::Assigned(_));
         let commands = self.supervisor.handle(now, event);
         self.remember(&commands).await;
         for command in commands {
-            tracing::debug!(?command, "command");
             self.perform(command);
         }
         if is_told {
-            self.world.network.settle();
+            self.machine.network.settle();
         }
         let jobs: BTreeMap<JobId, JobView> = self
             .supervisor
@@ -167,7 +160,7 @@ impl Shell {
         self.jobs.send_replace(Arc::new(jobs));
     }
 
-    /// All that is to be remembered, in one write, before anything is done.
+    /// Writes all changes to the journal at once, before any command is carried out.
     async fn remember(&self, commands: &[Command]) {
         let changes: Vec<Change> = commands
             .iter()
@@ -180,20 +173,20 @@ impl Shell {
         if changes.is_empty() {
             return;
         }
-        // Jobs matter more than remembering them: the next change writes everything.
+        // Jobs go on without the journal. The next write saves the whole state.
         if let Err(error) = self.journal.apply(changes).await {
             tracing::error!(%error, "could not write the journal");
         }
     }
 
     fn perform(&mut self, command: Command) {
-        let world = Arc::clone(&self.world);
+        let machine = Arc::clone(&self.machine);
         match command {
             Command::Remember(_) => {}
-            Command::KeepEndpoint(job, endpoint) => world.network.restore(&job, &endpoint),
-            Command::FreeEndpoint(id) => world.network.detach(&id),
+            Command::KeepEndpoint(job, endpoint) => machine.network.restore(&job, &endpoint),
+            Command::FreeEndpoint(id) => machine.network.detach(&id),
             Command::Forget(id) => {
-                world.network.detach(&id);
+                machine.network.detach(&id);
                 self.registrars.remove(&id);
             }
             Command::Prepare(job, run) => {
@@ -205,7 +198,7 @@ impl Shell {
                         view.is_some_and(|view| view.status.phase == Phase::Stopping)
                     };
                     let prepared = tokio::select! {
-                        prepared = world.prepare(&job) => prepared,
+                        prepared = machine.prepare(&job) => prepared,
                         // Nobody needs its files any more, and fetching them may take long.
                         _ = jobs.wait_for(is_stopping) => Err(Error::NotRunning { job: id.clone() }),
                     };
@@ -217,7 +210,7 @@ impl Shell {
             }
             Command::Create(job, endpoint, run) => {
                 self.spawn(async move {
-                    match world.create(&job, &endpoint).await {
+                    match machine.create(&job, &endpoint).await {
                         Ok(()) => Event::Created(job.id.clone(), run),
                         Err(error) => failed(job.id.clone(), run, &error),
                     }
@@ -225,7 +218,7 @@ impl Shell {
             }
             Command::Start(id, run) => {
                 self.spawn(async move {
-                    match world.runtime.start(&id).await {
+                    match machine.runtime.start(&id).await {
                         Ok(started) => Event::Started(id, run, started),
                         Err(error) => failed(id, run, &error),
                     }
@@ -233,7 +226,7 @@ impl Shell {
             }
             Command::Watch(id, run) => {
                 self.spawn(async move {
-                    let status = wait(&world, &id).await;
+                    let status = wait(&machine, &id).await;
                     Event::Exited(id, run, status)
                 });
             }
@@ -251,13 +244,14 @@ impl Shell {
                 }
             }
             Command::Register(job, endpoint) => {
-                let instances = instances(&world, &job, &endpoint);
-                self.registrar(&job.id).wish(Wish::Register(instances));
+                let instances = instances(&machine, &job, &endpoint);
+                self.registrar(&job.id)
+                    .request(Request::Register(instances));
             }
-            Command::Deregister(id, run) => self.registrar(&id).wish(Wish::Deregister(run)),
+            Command::Deregister(id, run) => self.registrar(&id).request(Request::Deregister(run)),
             Command::Kill(id, _, signal) => {
                 self.tasks.spawn(async move {
-                    match world.runtime.kill(&id, signal).await {
+                    match machine.runtime.kill(&id, signal).await {
                         Ok(()) | Err(Error::NotRunning { .. } | Error::UnknownJob { .. }) => {}
                         Err(error) => tracing::error!(job = %id, %error, "could not signal"),
                     }
@@ -266,7 +260,7 @@ impl Shell {
             Command::Delete(id, run) => {
                 self.spawn(async move {
                     let mut backoff = Backoff::default();
-                    while let Err(error) = world.delete(&id).await {
+                    while let Err(error) = machine.delete(&id).await {
                         tracing::error!(job = %id, %error, "could not clear a job away, trying again");
                         backoff.wait().await;
                     }
@@ -300,9 +294,9 @@ impl Shell {
     }
 
     fn registrar(&mut self, id: &JobId) -> &Registrar {
-        let (world, events, tasks) = (&self.world, &self.event_sender, &mut self.tasks);
+        let (machine, events, tasks) = (&self.machine, &self.event_sender, &mut self.tasks);
         self.registrars.entry(id.clone()).or_insert_with(|| {
-            Registrar::start(id.clone(), Arc::clone(world), events.clone(), tasks)
+            Registrar::start(id.clone(), Arc::clone(machine), events.clone(), tasks)
         })
     }
 
@@ -314,11 +308,11 @@ impl Shell {
 }
 
 /// Writes notes into logs, in order, for ever.
-pub(super) async fn write_notes(world: Arc<World>, mut notes: mpsc::Receiver<Note>) {
+pub(super) async fn write_notes(machine: Arc<Machine>, mut notes: mpsc::Receiver<Note>) {
     while let Some(note) = notes.recv().await {
         let written = match note {
-            Note::Write(id, line) => world.logs.append(&id, vec![line]).await,
-            Note::Drop(id) => world.logs.remove(&id).await,
+            Note::Write(id, line) => machine.logs.append(&id, vec![line]).await,
+            Note::Drop(id) => machine.logs.remove(&id).await,
         };
         if let Err(error) = written {
             tracing::warn!(%error, "could not write to a job's log");
@@ -326,20 +320,13 @@ pub(super) async fn write_notes(world: Arc<World>, mut notes: mpsc::Receiver<Not
     }
 }
 
-async fn wait(world: &World, id: &JobId) -> ExitStatus {
+async fn wait(machine: &Machine, id: &JobId) -> ExitStatus {
     let mut backoff = Backoff::default();
     loop {
-        match world.runtime.wait(id).await {
+        match machine.runtime.wait(id).await {
             Ok(status) => return status,
             Err(Error::UnknownJob { .. }) => {
-                return ExitStatus {
-                    code: 137,
-                    signal: None,
-                    error: Some("was lost: its container is gone".to_owned()),
-                    is_lost: true,
-                    is_out_of_memory: false,
-                    at_ms: wall_ms(),
-                };
+                return ExitStatus::lost("was lost: its container is gone");
             }
             Err(error) => {
                 tracing::error!(job = %id, %error, "could not wait for a job, trying again");

@@ -1,4 +1,4 @@
-//! Unpacking an archive that nobody vouches for.
+//! Unpacking untrusted archives.
 
 use std::{
     cell::Cell,
@@ -25,7 +25,7 @@ use tar::{Archive, Entry, EntryType};
 
 use crate::runtime::Image;
 
-/// What an archive may hold.
+/// Limits on the content of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnpackLimits {
@@ -76,8 +76,8 @@ pub(super) fn unpack(file: impl Read, root: &Path, limits: UnpackLimits) -> io::
 /// Unpacks an archive into a file tree that is mounted over others, those `below`, the lowest first. Returns what is left of
 /// `limits` for those above.
 ///
-/// In the layer of an image, in contrast to [`unpack`], marks say what it hides of those below, and links lead where they will: only
-/// jobs follow them, which have this root. Devices are left out; jobs have a `/dev` of their own.
+/// Unlike in [`unpack`], an image's layer may have whiteouts, and links to anywhere: only jobs inside this root follow them. Devices are
+/// skipped; jobs have their own `/dev`.
 pub(super) fn unpack_over(
     file: impl Read,
     root: &Path,
@@ -88,7 +88,7 @@ pub(super) fn unpack_over(
     unpack_as(file, root, limits, Some(owner), below)
 }
 
-/// Whose the files are that are unpacked for several jobs.
+/// The owner of a shared tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Owner {
     /// The users of images.
@@ -100,7 +100,7 @@ pub(crate) enum Owner {
 }
 
 impl Owner {
-    /// Gives it a file that belongs to these in its archive.
+    /// Changes the owner of a file that has this `user` and `group` in its archive.
     pub(super) fn give(self, path: &Path, user: u64, group: u64) -> io::Result<()> {
         let (user, group) = match self {
             Self::Image => (in_image(user)?, in_image(group)?),
@@ -129,7 +129,7 @@ fn unpack_as(
     // count as well, which bounds archives of nothing but headers.
     let overhead = limits.entries.saturating_mul(2048);
     let reader = reader.take(limits.bytes.saturating_add(overhead));
-    let budget = Rc::new(Cell::new(MAX_FACTS));
+    let budget = Rc::new(Cell::new(MAX_HEADER_BYTES));
     let mut archive = Archive::new(Metered(reader, Rc::clone(&budget)));
     let mut unpacker = Unpacker {
         root,
@@ -145,12 +145,12 @@ fn unpack_as(
         budget.set(u64::MAX);
         unpacker.entry(&mut entry)?;
         io::copy(&mut entry, &mut io::sink())?;
-        budget.set(MAX_FACTS);
+        budget.set(MAX_HEADER_BYTES);
     }
     unpacker.finish()
 }
 
-/// Ends with an error when the budget is used up. Names and other facts are read into memory whole, before their entry.
+/// A reader that fails when its budget is used up. `tar` reads long names and other headers into memory whole.
 struct Metered<R>(R, Rc<Cell<u64>>);
 
 impl<R: Read> Read for Metered<R> {
@@ -195,7 +195,7 @@ impl Unpacker<'_> {
         let mode = entry.header().mode().unwrap_or(0o644) & kept;
         if is_layer {
             let name = path.file_name().unwrap_or_default().as_encoded_bytes();
-            if let Some(hidden) = name.strip_prefix(HIDES) {
+            if let Some(hidden) = name.strip_prefix(WHITEOUT) {
                 return hide(&path, hidden);
             }
             if kind != EntryType::Directory && is_real_dir(&path) {
@@ -208,7 +208,7 @@ impl Unpacker<'_> {
                     let found = fs::symlink_metadata(&path);
                     clear(&path)?;
                     DirBuilder::new().mode(0o700).create(&path)?;
-                    if found.is_ok_and(|it| is_mark(&it)) {
+                    if found.is_ok_and(|it| is_whiteout(&it)) {
                         hide_below(&path)?;
                     }
                 }
@@ -347,7 +347,7 @@ impl Unpacker<'_> {
                     DirBuilder::new().mode(0o755).create(&path)?;
                     let Some(owner) = self.owner else { continue };
                     owner.give(&path, 0, 0)?;
-                    // It will stand before the one below.
+                    // This directory hides the one in the lower layer, so it takes that one's owner and mode.
                     let inside = path.strip_prefix(self.root).unwrap_or(&path);
                     if let Some((_, meta)) = self.below(inside) {
                         lchown(&path, Some(meta.uid()), Some(meta.gid()))?;
@@ -371,7 +371,7 @@ impl Unpacker<'_> {
         })
     }
 
-    /// A second name of a file below is one of a copy.
+    /// A hard link to a file of a lower layer becomes a copy.
     fn copy_from_below(&mut self, source: &Path, path: &Path) -> io::Result<()> {
         let Some((mut file, meta)) = self.below(source).filter(|(_, meta)| meta.is_file()) else {
             return refuse(format!("{} is not within it", source.display()));
@@ -396,10 +396,10 @@ impl Unpacker<'_> {
     }
 }
 
-/// Hides what the trees below have under this name, or all that they have in the directory, as the kernel's overlay understands it.
+/// Turns a whiteout of the image into one of overlayfs: hides one name of the lower layers, or a whole directory.
 fn hide(mark: &Path, hidden: &[u8]) -> io::Result<()> {
     let dir = mark.parent().unwrap_or(mark);
-    if hidden == HIDES_ALL {
+    if hidden == OPAQUE {
         return hide_below(dir);
     }
     if matches!(hidden, b"" | b"." | b"..") {
@@ -429,8 +429,8 @@ fn hide_below(dir: &Path) -> io::Result<()> {
     )?)
 }
 
-/// Is it what [`hide`] leaves?
-fn is_mark(file: &Metadata) -> bool {
+/// Is the file a whiteout of overlayfs?
+fn is_whiteout(file: &Metadata) -> bool {
     file.file_type().is_char_device() && file.rdev() == 0
 }
 
@@ -479,11 +479,11 @@ fn clear(path: &Path) -> io::Result<()> {
 }
 
 /// The most bytes that are read before an entry.
-const MAX_FACTS: u64 = 1 << 20;
-/// How the names of files begin that say what a layer hides.
-const HIDES: &[u8] = b".wh.";
-/// What follows if it hides the whole directory.
-const HIDES_ALL: &[u8] = b".wh..opq";
+const MAX_HEADER_BYTES: u64 = 1 << 20;
+/// The name prefix of whiteouts in a layer.
+const WHITEOUT: &[u8] = b".wh.";
+/// The rest of the name of a whiteout that hides a whole directory.
+const OPAQUE: &[u8] = b".wh..opq";
 
 fn refuse<T>(why: String) -> io::Result<T> {
     Err(io::Error::new(io::ErrorKind::InvalidData, why))

@@ -17,12 +17,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Change, Journal, Record};
-use crate::{Error, Result};
+use crate::{Error, Result, error::blocking};
 
-/// A journal in one file: a line of JSON per change, synced before it counts, and written anew when most of it is old.
+/// A journal in one file: a line of JSON per change, synced before it is acknowledged. The file is compacted when most lines are
+/// outdated.
 ///
-/// The first line tells the version of the format, which releases before it do not write and pass over. What another release
-/// wrote is kept as it is, as far as this one does not understand it.
+/// The first line holds the format's version; older releases do not write that line, and skip it. Lines and fields that this release
+/// does not understand are preserved.
 #[derive(Debug, Clone)]
 pub struct FileJournal {
     inner: Arc<Mutex<Inner>>,
@@ -35,8 +36,8 @@ struct Inner {
     file: Option<File>,
     is_loaded: bool,
     jobs: BTreeMap<JobId, Kept>,
-    /// Lines of a later release that are about no job that could be found in them.
-    strange: Vec<Vec<u8>>,
+    /// Lines of a later release in which no job id was found.
+    unknown_lines: Vec<Vec<u8>>,
     /// Lines in the file.
     lines: usize,
 }
@@ -68,7 +69,7 @@ impl FileJournal {
                 file: None,
                 is_loaded: false,
                 jobs: BTreeMap::new(),
-                strange: Vec::new(),
+                unknown_lines: Vec::new(),
                 lines: 0,
             })),
         }
@@ -80,12 +81,11 @@ impl FileJournal {
         action: impl FnOnce(&mut Inner) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let inner = Arc::clone(&self.inner);
-        tokio::task::spawn_blocking(move || {
+        blocking(move || {
             let mut inner = inner.lock();
             action(&mut inner).map_err(|e| Error::file(what, &inner.path, e))
         })
         .await
-        .unwrap_or(Err(Error::Closed))
     }
 }
 
@@ -155,7 +155,7 @@ impl Inner {
                 return Err(error);
             }
             (Err(error), Err(_)) => {
-                self.strange.push(line);
+                self.unknown_lines.push(line);
                 return Err(error);
             }
         }
@@ -212,7 +212,7 @@ impl Inner {
         let all: Vec<&Vec<u8>> = [&header]
             .into_iter()
             .chain(jobs)
-            .chain(&self.strange)
+            .chain(&self.unknown_lines)
             .collect();
         let mut text = Vec::new();
         for line in &all {

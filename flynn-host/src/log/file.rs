@@ -18,7 +18,7 @@ use super::{
     record::{decode, encode_line},
     writer::{LogWriter, file_numbers, file_path},
 };
-use crate::{Error, Result, wall::wall_ms};
+use crate::{Error, Result, clock::wall_ms, error::blocking};
 
 /// Logs in files: a directory per job, in it a few numbered files, the oldest of which goes when a new one begins.
 #[derive(Debug, Clone)]
@@ -31,9 +31,9 @@ pub struct FileLogs {
 }
 
 impl FileLogs {
-    /// How large one file grows, if nothing else is said.
+    /// The default size of one file.
     pub const DEFAULT_FILE_BYTES: u64 = 1 << 20;
-    /// How many files of a job are kept, if nothing else is said.
+    /// The default number of files per job.
     pub const DEFAULT_FILES: u64 = 4;
 
     /// Logs in directories below `dir`.
@@ -166,14 +166,6 @@ impl LogSink for FileLogs {
         })
         .await
     }
-}
-
-async fn blocking<T: Send + 'static>(
-    action: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    tokio::task::spawn_blocking(action)
-        .await
-        .unwrap_or(Err(Error::Closed))
 }
 
 /// Reads the newest lines, from the end backwards, block by block, until there are enough.
@@ -346,5 +338,5 @@ impl<'a> BackwardLines<'a> {
 /// How much is read at once.
 pub(super) const BLOCK: usize = 64 * 1024;
 
-/// How soon a follower sees a new line; nobody looks while nobody follows.
+/// How often a follower polls for new lines.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);

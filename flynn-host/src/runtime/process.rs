@@ -1,4 +1,4 @@
-//! Jobs as supervised groups of processes: no root, no images, no engine.
+//! Jobs under shims: as plain process groups, or in OCI containers.
 //!
 //! Each job has a small shim process of its own between the daemon and itself. The daemon may stop, be killed or be
 //! replaced: the job keeps running, its output keeps flowing into its log, and its exit status is known afterwards.
@@ -57,8 +57,9 @@ use super::{
     AttachOptions, Attachment, Container, ContainerRuntime, ContainerSpec, ContainerState,
     ExitStatus, FIRST_USER, Mount, Oci, Process, Signal, Started, Usage,
     oci::{self, Bundle},
+    to_pid,
 };
-use crate::{Error, Result, attach::Attached, wall::wall_ms};
+use crate::{Error, Result, attach::Attached, error::blocking};
 
 /// Runs jobs as groups of processes, each under a shim.
 #[derive(Debug)]
@@ -68,7 +69,7 @@ pub struct ProcessRuntime {
     shared: Vec<PathBuf>,
     oci: Option<Oci>,
     shares_files: bool,
-    /// Jobs whose shim is just starting: their directories are not to be judged yet.
+    /// Jobs whose shim is starting. `list` skips them, because they would look lost.
     creating: Mutex<BTreeSet<JobId>>,
     processes: Arc<Mutex<Processes>>,
 }
@@ -98,7 +99,7 @@ impl ProcessRuntime {
         self
     }
 
-    /// Runs jobs in containers. Those that run already go on as they are.
+    /// Runs new jobs in containers. Running jobs stay as they are.
     #[must_use]
     pub fn in_containers(mut self, oci: Oci) -> Self {
         self.oci = Some(oci);
@@ -128,7 +129,7 @@ impl ProcessRuntime {
         }
     }
 
-    /// Makes the job's directory, lets `prepare` write into it what the shim needs besides the spec, and starts the shim.
+    /// Makes the job's directory, writes the spec, awaits `prepare`, and starts the shim.
     pub(super) async fn create_with(
         &self,
         id: &JobId,
@@ -152,12 +153,11 @@ impl ProcessRuntime {
                 _ => Error::file("create", &dir, e),
             })?;
         let started = async {
-            // Before it is given files, so that other jobs that are being created see which volumes it has.
+            // Written first, so that `check_volumes` of concurrent jobs sees this job's volumes.
             protocol::write(&dir, SPEC, spec)
                 .map_err(|e| Error::file("write", dir.join(SPEC), e))?;
             let (spec, own) = (spec.clone(), dir.clone());
-            let checking = tokio::task::spawn_blocking(move || check_volumes(&spec, &own));
-            checking.await.unwrap_or(Err(Error::Closed))?;
+            blocking(move || check_volumes(&spec, &own)).await?;
             prepare.await?;
             self.start_shim(id, &dir).await
         };
@@ -192,7 +192,7 @@ impl ProcessRuntime {
         let stdout = child.stdout.take().expect("it was asked for");
         let mut said = String::new();
         let mut reader = BufReader::new(stdout);
-        match timeout(PATIENCE, reader.read_line(&mut said)).await {
+        match timeout(TIMEOUT, reader.read_line(&mut said)).await {
             Ok(Ok(_)) if said.trim() == READY => Ok(()),
             Ok(_) => {
                 let _ = child.wait().await;
@@ -236,10 +236,10 @@ impl ProcessRuntime {
         let Some(Listening { key, .. }) = listening else {
             return Ok(None);
         };
-        let patience = match request {
-            // For the end of a job.
+        let max_wait = match request {
+            // A job may run for any time.
             Request::Wait => Duration::MAX,
-            _ => PATIENCE,
+            _ => TIMEOUT,
         };
         let mut line =
             serde_json::to_vec(&Keyed { key, request }).map_err(|e| Self::failed(id, "ask", e))?;
@@ -252,12 +252,12 @@ impl ProcessRuntime {
                 .read_line(&mut reply)
                 .await
         };
-        match timeout(patience, exchanged).await {
+        match timeout(max_wait, exchanged).await {
             Ok(Ok(count)) if count > 0 => {}
             // A shim that is on its way out hangs up without an answer.
             Ok(_) => return Ok(None),
             Err(_) => {
-                let why = format!("its shim did not answer within {} s", patience.as_secs());
+                let why = format!("its shim did not answer within {} s", max_wait.as_secs());
                 return Err(Self::failed(id, "ask", why));
             }
         }
@@ -275,17 +275,16 @@ impl ProcessRuntime {
     }
 
     /// How the job ended, if nothing of it runs any more. Clears up after a shim that died.
-    async fn settled(&self, id: &JobId) -> Result<Option<ExitStatus>> {
+    async fn final_status(&self, id: &JobId) -> Result<Option<ExitStatus>> {
         let dir = self.job_dir(id);
         let job = id.clone();
-        tokio::task::spawn_blocking(move || {
-            settled(&dir).map_err(|e| match e.kind() {
+        blocking(move || {
+            final_status(&dir).map_err(|e| match e.kind() {
                 io::ErrorKind::NotFound => Error::UnknownJob { job },
                 _ => Error::file("read the state in", dir.join(EXIT), e),
             })
         })
         .await
-        .unwrap_or(Err(Error::Closed))
     }
 }
 
@@ -305,10 +304,10 @@ impl ContainerRuntime for ProcessRuntime {
 
     async fn create(&self, id: &JobId, spec: &ContainerSpec) -> Result<()> {
         let prepare = async {
-            tokio::task::spawn_blocking(limits::expect_a_move);
+            tokio::task::spawn_blocking(limits::warm_up_cgroups);
             let (oci, dir) = (self.oci.clone(), self.job_dir(id));
             let (id, spec) = (id.clone(), spec.clone());
-            let preparing = tokio::task::spawn_blocking(move || match oci {
+            blocking(move || match oci {
                 Some(oci) => match oci.prepare(&id, &spec, &dir) {
                     Ok(_) => Ok(()),
                     Err(e) if e.kind() == io::ErrorKind::InvalidInput => Err(Error::Invalid {
@@ -327,8 +326,8 @@ impl ContainerRuntime for ProcessRuntime {
                     why: "only containers can have one of their own".to_owned(),
                 }),
                 None => confine::prepare(&id, &spec),
-            });
-            preparing.await.unwrap_or(Err(Error::Closed))
+            })
+            .await
         };
         self.create_with(id, spec, prepare).await
     }
@@ -385,13 +384,13 @@ impl ContainerRuntime for ProcessRuntime {
 
     async fn wait(&self, id: &JobId) -> Result<ExitStatus> {
         loop {
-            if let Some(status) = self.settled(id).await? {
+            if let Some(status) = self.final_status(id).await? {
                 return Ok(status);
             }
             if let Some((Reply::Exited { status }, _)) = self.ask(id, Request::Wait).await? {
                 return Ok(status);
             }
-            // It is just ending, or died: its files will tell.
+            // The shim is exiting or has died; its files will show which.
             sleep(POLL).await;
         }
     }
@@ -402,13 +401,13 @@ impl ContainerRuntime for ProcessRuntime {
             asked => asked,
         };
         let gone = async {
-            while self.settled(id).await?.is_none() {
+            while self.final_status(id).await?.is_none() {
                 sleep(POLL).await;
             }
             Ok(())
         };
-        let patience = if asked.is_ok() { PATIENCE } else { POLL * 20 };
-        match timeout(patience, gone).await {
+        let max_wait = if asked.is_ok() { TIMEOUT } else { POLL * 20 };
+        match timeout(max_wait, gone).await {
             Ok(Ok(()) | Err(Error::UnknownJob { .. })) => {}
             Ok(Err(_)) | Err(_) => {
                 let dir = self.job_dir(id);
@@ -427,13 +426,13 @@ impl ContainerRuntime for ProcessRuntime {
     async fn usage(&self, id: &JobId) -> Result<Usage> {
         let (dir, job) = (self.job_dir(id), id.clone());
         let processes = Arc::clone(&self.processes);
-        let usage = tokio::task::spawn_blocking(move || match usage::usage(&dir, &processes) {
+        blocking(move || match usage::usage(&dir, &processes) {
             Ok(Some(usage)) => Ok(usage),
             Ok(None) => Err(Error::NotRunning { job }),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Err(Error::UnknownJob { job }),
             Err(e) => Err(Error::file("read the state in", dir, e)),
-        });
-        usage.await.unwrap_or(Err(Error::Closed))
+        })
+        .await
     }
 
     async fn list(&self) -> Result<Vec<Container>> {
@@ -449,7 +448,7 @@ impl ContainerRuntime for ProcessRuntime {
             if self.creating.lock().contains(&id) {
                 continue;
             }
-            let state = match self.settled(&id).await {
+            let state = match self.final_status(&id).await {
                 Ok(Some(status)) => ContainerState::Exited(status),
                 Ok(None) => match protocol::read::<Running>(&entry.path(), JOB) {
                     Ok(Some(running)) => ContainerState::Running(running.started),
@@ -457,7 +456,7 @@ impl ContainerRuntime for ProcessRuntime {
                 },
                 Err(Error::UnknownJob { .. }) => continue,
                 Err(error) => {
-                    // One that has not started is deleted, and the job begins anew; the others must not wait for that.
+                    // The supervisor deletes a created container and starts its job again. One bad record must not stop the list.
                     tracing::error!(job = %id, %error, "could not read a job's state, taking it for lost");
                     ContainerState::Created
                 }
@@ -480,8 +479,8 @@ impl Drop for Created<'_> {
     }
 }
 
-/// Refuses a job whose volume another job has as another user: it would lose its files. Jobs in images have other users than those
-/// without.
+/// Refuses a job whose volume is in use by a job with another uid, which would lose access to its files. Jobs with an image and jobs
+/// without one have different uids.
 fn check_volumes(spec: &ContainerSpec, dir: &Path) -> Result<()> {
     // Its temporary files lie beside its root, and are its own.
     let is_volume = |mount: &&Mount| mount.source.parent() != spec.root.parent();
@@ -517,7 +516,7 @@ fn attached(connection: Connection) -> Attached {
     Attached::new(reader, writer)
 }
 
-fn settled(dir: &Path) -> io::Result<Option<ExitStatus>> {
+fn final_status(dir: &Path) -> io::Result<Option<ExitStatus>> {
     if let Some(status) = protocol::read(dir, EXIT)? {
         return Ok(Some(status));
     }
@@ -526,19 +525,12 @@ fn settled(dir: &Path) -> io::Result<Option<ExitStatus>> {
         return Ok(None);
     }
     fs::metadata(dir)?;
-    // It may have written its last word between our two looks.
+    // The shim may have written its status and exited between the two checks.
     if let Some(status) = protocol::read(dir, EXIT)? {
         return Ok(Some(status));
     }
     kill_by_force(dir);
-    let status = ExitStatus {
-        code: 137,
-        signal: Some(9),
-        error: Some("was lost: the process that watched over it died".to_owned()),
-        is_lost: true,
-        is_out_of_memory: false,
-        at_ms: wall_ms(),
-    };
+    let status = ExitStatus::lost("was lost: the process that watched over it died");
     protocol::write(dir, EXIT, &status)?;
     Ok(Some(status))
 }
@@ -548,10 +540,7 @@ fn kill_by_force(dir: &Path) {
     clear_container(dir);
     let shim: Option<Identity> = protocol::read(dir, SHIM).ok().flatten();
     let kill = |pid: u32| {
-        if let Some(pid) = i32::try_from(pid)
-            .ok()
-            .and_then(rustix::process::Pid::from_raw)
-        {
+        if let Some(pid) = to_pid(pid) {
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
         }
     };
@@ -591,7 +580,7 @@ fn clear_container(dir: &Path) {
     }
 }
 
-/// Removes what a job without a container has left to nobody.
+/// Removes the shared memory that a job without a container left behind.
 fn clear_shared_memory(dir: &Path) {
     let spec: Option<ContainerSpec> = protocol::read(dir, SPEC).ok().flatten();
     // The job's files belong to its user.
@@ -606,7 +595,7 @@ fn clear_shared_memory(dir: &Path) {
 const NAME: &str = "process";
 
 /// How long a shim may take to start and to answer, and a killed job to vanish.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 const MAX_REPLY: u64 = 64 * 1024;
 /// Together five seconds.

@@ -1,4 +1,4 @@
-//! A runtime without containers, for tests of what drives one.
+//! A fake runtime that records its calls, for tests.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -15,7 +15,7 @@ use super::{
 use crate::{
     Error, Result,
     attach::{Attached, Frame},
-    wall::wall_ms,
+    clock::wall_ms,
 };
 
 /// Remembers what it was asked to do. Containers end when told to: by [`RecordingRuntime::exit`], or by a signal.
@@ -54,7 +54,7 @@ impl RecordingRuntime {
         Self::default()
     }
 
-    /// Containers do not end of this signal.
+    /// Makes containers ignore this signal.
     pub fn ignore(&self, signal: Signal) {
         self.shared.lock().ignored.push(signal);
     }

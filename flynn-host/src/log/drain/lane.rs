@@ -19,15 +19,15 @@ use super::{
     source::{Selection, Source},
 };
 use crate::{
+    clock::wall_ms,
     log::{
         FileLogs, LogStream,
         position::{self, Position},
         record::Record,
     },
-    wall::wall_ms,
 };
 
-/// What the task of a drain shares with the task that measures the logs.
+/// The state that a drain's task shares with the task that measures the logs.
 #[derive(Debug)]
 pub(super) struct Lane {
     pub(super) drain: LogDrain,

@@ -1,4 +1,4 @@
-//! What nftables are told: one table for each host, written anew whenever something changes.
+//! The nftables rules: one table per host, replaced as a whole on every change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,9 +11,9 @@ use flynn_sched::Namespace;
 use super::{AddressRange, devices::run, range, wireguard::DEVICE};
 use crate::{Error, Result, runtime::FIRST_USER};
 
-/// Where a host's jobs are.
+/// The addresses and names of a host's network.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
+pub(super) struct Layout {
     /// What the host's devices are called after.
     pub(super) name: String,
     pub(super) range: AddressRange,
@@ -28,11 +28,11 @@ pub(super) struct Place {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Group {
     pub(super) jobs: BTreeSet<Ipv4Addr>,
-    /// Who may talk to them.
-    pub(super) friends: BTreeSet<Ipv4Addr>,
+    /// The addresses that may connect to these jobs.
+    pub(super) allowed: BTreeSet<Ipv4Addr>,
 }
 
-impl Place {
+impl Layout {
     /// The host's own address in the subnet.
     pub(super) fn gateway(&self) -> Ipv4Addr {
         range::host(self.subnet, 1)
@@ -50,12 +50,12 @@ impl Place {
         let mut text =
             format!("table inet {table} {{}}\ndelete table inet {table}\ntable inet {table} {{\n");
         let mut jobs = Vec::new();
-        for (namespace, Group { jobs: own, friends }) in groups {
+        for (namespace, Group { jobs: own, allowed }) in groups {
             let name = format!("of_{}", namespace.as_str().replace('-', "_"));
-            let friends = list(friends);
+            let allowed = list(allowed);
             let _ = write!(
                 text,
-                "  set {name} {{ type ipv4_addr; elements = {{ {friends} }} }}\n\
+                "  set {name} {{ type ipv4_addr; elements = {{ {allowed} }} }}\n\
                  \x20 chain {name} {{ ip saddr @{name} accept; {REFUSE}; }}\n"
             );
             jobs.extend(own.iter().map(|addr| format!("{addr} : goto {name}")));
@@ -66,12 +66,12 @@ impl Place {
             IpAddr::V4(host) if !ports.is_empty() => Some((host, list(&ports))),
             _ => None,
         };
-        // By the address, and not by what became of it: who asks for the host itself is led nowhere else.
+        // Matches the destination address, not the NAT status: a connection to the host's own address is not translated.
         let open = open_ports.as_ref().map_or_else(String::new, |(host, ports)| {
             format!("ip daddr {host} meta l4proto {{ tcp, udp }} th dport {{ {ports} }} accept\n    ")
         });
-        // To a job: answers from outside, other hosts, and its friends. Those are asked for with each packet, so that a link that ends
-        // ends connections too.
+        // Traffic to a job: answers from outside, other hosts, and allowed jobs. Each packet is checked, so that removing a link also
+        // ends open connections.
         let _ = writeln!(
             text,
             "  chain to_job {{\n    ip saddr != {range} ct state established,related accept\n\
@@ -80,9 +80,9 @@ impl Place {
         if !jobs.is_empty() {
             let _ = writeln!(text, "    ip daddr vmap {{ {} }}", jobs.join(", "));
         }
-        // What is sent to a job that is gone must not leave the machine: somebody else may answer there. Builds and others that
-        // share the host's network have groups of their own, and must not pass for the host. Who claims an address of the range
-        // is one of our jobs, or comes by WireGuard, which knows whose subnet it is.
+        // Packets to a job that is gone must not leave the machine, where a stranger could answer. Builds and other jobs on the host's
+        // network are recognized by their groups, and must not pass for the host. A source address of the range is accepted only from
+        // our jobs, or from WireGuard, which checks the subnet.
         let _ = write!(
             text,
             "    {REFUSE}\n  }}\n\
@@ -135,19 +135,19 @@ impl Place {
 /// Are the programs there, and would the kernel take our rules?
 pub(super) async fn try_out(name: &str, host: IpAddr) -> Result<()> {
     let range = AddressRange::DEFAULT;
-    let place = Place {
+    let layout = Layout {
         name: name.to_owned(),
         range,
         subnet: range.subnet(0),
         host,
         has_name_server: true,
     };
-    let job = BTreeSet::from([place.gateway()]);
+    let job = BTreeSet::from([layout.gateway()]);
     let group = Group {
         jobs: job.clone(),
-        friends: job,
+        allowed: job,
     };
-    let rules = place.rules(
+    let rules = layout.rules(
         &BTreeSet::from([1]),
         &BTreeSet::from([2]),
         &BTreeMap::from([(Namespace::default(), group)]),
@@ -171,17 +171,16 @@ pub(super) async fn try_out(name: &str, host: IpAddr) -> Result<()> {
     })
 }
 
-/// Without rules, as after a start of the machine, refuses all that jobs are asked until it is known which there are. Those of an
-/// earlier life of the daemon stay.
-pub(super) async fn begin(place: &Place) -> Result<()> {
-    let table = table(&place.name);
+/// Installs a table that refuses all traffic to jobs, unless the host has one from before a restart.
+pub(super) async fn begin(layout: &Layout) -> Result<()> {
+    let table = table(&layout.name);
     if run("nft", &["list", "table", "inet", &table], "")
         .await
         .is_ok()
     {
         return Ok(());
     }
-    apply(&place.rules(&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new())).await
+    apply(&layout.rules(&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new())).await
 }
 
 pub(super) async fn apply(rules: &str) -> Result<()> {
@@ -205,7 +204,7 @@ fn list<T: ToString>(items: &BTreeSet<T>) -> String {
     items.join(", ")
 }
 
-/// Of each job, at a time: the host remembers them all, and refuses everybody's when it has no room for more.
+/// The most connections of one job. The host's conntrack table is shared, and refuses everybody when it is full.
 const CONNECTIONS: u32 = 16_384;
 const DNS_PORT: u16 = 53;
 /// The platform's databases listen here. Jobs of all hosts may connect.

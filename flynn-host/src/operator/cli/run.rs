@@ -38,13 +38,13 @@ pub struct Options {
     /// Kill a job that uses more memory, such as 512M.
     #[arg(short, long, value_name = "SIZE")]
     memory: Option<Bytes>,
-    /// Let each job use so many thousandths of a processor.
+    /// Limit each job to this many thousandths of a processor.
     #[arg(long, value_name = "MILLIS")]
     cpu: Option<u64>,
-    /// Pass on what is typed here.
+    /// Forward standard input.
     #[arg(short, long, conflicts_with = "name")]
     interactive: bool,
-    /// Give it this terminal, and pass on what is typed here.
+    /// Allocate a terminal and forward standard input.
     #[arg(short, long, conflicts_with = "name")]
     tty: bool,
     /// A command with its arguments; or an image, and what to run in it if not its own command.
@@ -190,10 +190,10 @@ async fn complete(
             next = states.next().await;
         }
     };
-    timeout(PATIENCE, complete).await.unwrap_or_else(|_| {
+    timeout(TIMEOUT, complete).await.unwrap_or_else(|_| {
         bail!(
             "service {name} is not complete after {} s; the cell goes on trying: `flynn-host ps {name}` shows its jobs, and `flynn-host stop {name}` ends it",
-            PATIENCE.as_secs()
+            TIMEOUT.as_secs()
         )
     })
 }
@@ -220,4 +220,4 @@ const NOT_FOUND: i32 = 127;
 /// How long a job without a port must run before it counts as up, as in deployments of apps.
 const SETTLE: Duration = Duration::from_secs(3);
 /// How long to wait for the jobs of a service.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);

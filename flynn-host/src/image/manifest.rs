@@ -14,21 +14,21 @@ use tar::Archive;
 use super::store::{BLOCK, Temporary, cached};
 use crate::runtime::Image;
 
-/// An image, and what it says of the jobs that run in it.
+/// An image, with its settings for the jobs that run in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JobImage {
     /// Its files.
     pub image: Image,
-    /// What begins every command.
+    /// The first arguments of every command.
     pub entrypoint: Vec<String>,
-    /// What follows if the job names no command.
+    /// The further arguments if the job gives none.
     pub command: Vec<String>,
     /// Variables.
     pub env: BTreeMap<String, String>,
-    /// Where commands run.
+    /// The working directory.
     pub dir: Option<String>,
-    /// As whom: `name`, `uid` or either with `:group`.
+    /// The user: `name` or `uid`, with an optional `:group`.
     pub user: Option<String>,
 }
 
@@ -43,24 +43,24 @@ impl JobImage {
     /// The image with this manifest, whose parts are all in the directory.
     pub(super) fn read(dir: &Path, manifest: &Manifest) -> io::Result<Self> {
         let parsed: Configuration = read_json(&cached(dir, manifest.config.sha256()?))?;
-        let said = parsed.config.unwrap_or_default();
-        let env = said.env.unwrap_or_default().into_iter();
+        let config = parsed.config.unwrap_or_default();
+        let env = config.env.unwrap_or_default().into_iter();
         let layers = manifest.layers.iter();
         let layers = layers.map(|layer| Ok(cached(dir, layer.sha256()?)));
         Ok(Self {
             image: Image {
                 layers: layers.collect::<io::Result<_>>()?,
             },
-            entrypoint: said.entrypoint.unwrap_or_default(),
-            command: said.cmd.unwrap_or_default(),
+            entrypoint: config.entrypoint.unwrap_or_default(),
+            command: config.cmd.unwrap_or_default(),
             env: env
                 .filter_map(|it| {
                     it.split_once('=')
                         .map(|(k, v)| (k.to_owned(), v.to_owned()))
                 })
                 .collect(),
-            dir: said.working_dir.filter(|dir| !dir.is_empty()),
-            user: said.user.filter(|user| !user.is_empty()),
+            dir: config.working_dir.filter(|dir| !dir.is_empty()),
+            user: config.user.filter(|user| !user.is_empty()),
         })
     }
 }
@@ -100,7 +100,7 @@ impl Manifest {
         std::iter::once(&self.config).chain(&self.layers)
     }
 
-    /// Takes an archive apart, as `docker save` writes it: each file that counts is kept in the directory by its checksum.
+    /// Splits an archive of `docker save` into its configuration and layers, and caches each by its checksum.
     pub(super) fn take_apart(archive: File, dir: &Path) -> io::Result<Self> {
         let contents = Contents::read(archive)?;
         let saved: Vec<Saved> = serde_json::from_slice(&contents.bytes("manifest.json")?)?;
@@ -121,7 +121,7 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     Ok(serde_json::from_slice(&bytes)?)
 }
 
-pub(super) fn is_sha256(text: &str) -> bool {
+pub(crate) fn is_sha256(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
@@ -195,12 +195,12 @@ struct Saved {
 
 #[derive(Deserialize)]
 struct Configuration {
-    config: Option<Said>,
+    config: Option<RunConfig>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Said {
+struct RunConfig {
     env: Option<Vec<String>>,
     entrypoint: Option<Vec<String>>,
     cmd: Option<Vec<String>>,

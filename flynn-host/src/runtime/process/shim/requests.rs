@@ -1,4 +1,4 @@
-//! What a shim does when it is asked: start, signal, wait, attach, exec.
+//! The requests that a shim serves: start, signal, wait, attach, exec.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
@@ -18,12 +18,12 @@ use rustix::process::Pid;
 use tokio::time::Instant;
 
 use super::{
-    HANG_UP, KILL, KILL_PAUSE, MAX_SESSIONS, REQUEST_PATIENCE, Shim, State, killed, sentence,
-    spawn,
+    HANG_UP, KILL, KILL_PAUSE, MAX_SESSIONS, REQUEST_TIMEOUT, Shim, State, sentence, spawn,
     streams::{Streams, pipes},
 };
 use crate::{
     attach::{Channel, Frame},
+    clock::wall_ms,
     runtime::{
         ExitStatus, Limits, Process, Started, TerminalSize,
         oci::{OTHER_PID, PID},
@@ -34,8 +34,8 @@ use crate::{
             output::{Output, Queue},
             protocol::{JOB, Keyed, MAX_REQUEST, Reply, Request, Running, write},
         },
+        to_pid,
     },
-    wall::wall_ms,
 };
 
 impl Shim {
@@ -221,8 +221,7 @@ impl Shim {
             let file = if is_first { PID } else { OTHER_PID };
             pid = bundle.process(here, file, child)?;
         }
-        let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-        let pid = pid.ok_or_else(|| "its process id is out of range".to_owned())?;
+        let pid = to_pid(pid).ok_or_else(|| "its process id is out of range".to_owned())?;
         streams.connect(pipes, terminal).map_err(|e| {
             send(pid, rustix::process::Signal::KILL);
             failed(e)
@@ -268,7 +267,7 @@ impl Shim {
                 }
             }
             State::Created if signal == KILL => {
-                *state = State::Ending(killed("was killed before it was started"));
+                *state = State::Ending(ExitStatus::killed("was killed before it was started"));
                 self.wake();
                 Reply::Signalled
             }
@@ -283,7 +282,7 @@ impl Shim {
         let _ = rustix::process::kill_process(me, rustix::process::Signal::CHILD);
     }
 
-    /// `None` when whoever asked has gone.
+    /// Waits for the job's end; `None` if the client has left.
     pub(super) fn wait(&self, connection: &UnixStream) -> io::Result<Option<ExitStatus>> {
         let mut state = self.state();
         loop {
@@ -351,9 +350,9 @@ impl Shim {
         spawn({
             let streams = Arc::clone(&streams);
             move || {
-                let status = end
-                    .recv()
-                    .unwrap_or_else(|_| killed("was killed: the job that it ran in has ended"));
+                let status = end.recv().unwrap_or_else(|_| {
+                    ExitStatus::killed("was killed: the job that it ran in has ended")
+                });
                 streams.output.wait_until_read();
                 streams.output.finish(&status);
             }
@@ -376,7 +375,7 @@ impl Shim {
         conversed
     }
 
-    /// Starts another command than the job's first. Who waits for its end is told through `ended`.
+    /// Starts a command for `exec`. Its exit status is sent to `ended`.
     fn start_other(
         &self,
         process: &Process,
@@ -423,7 +422,7 @@ impl Shim {
         })
         .inspect_err(|_| queue.leave())?;
         let _ = self.read_frames(reader, streams, stdin, signal);
-        // Input ends with a frame; whoever closes the connection has gone.
+        // The end of input is a frame, so a closed connection means that the client has left.
         queue.leave();
         if stdin {
             self.wait_for_start();
@@ -475,9 +474,9 @@ impl Shim {
     }
 }
 
-/// Reads the line that says what a client wants. Jobs may reach the socket too: whoever takes long would keep others out.
+/// Reads the request line within a deadline. Jobs may reach the socket too, and must not tie up its threads.
 fn read_request(reader: &mut BufReader<UnixStream>) -> io::Result<Vec<u8>> {
-    let deadline = Instant::now() + REQUEST_PATIENCE;
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
     let mut line = Vec::new();
     while !line.ends_with(b"\n") && line.len() < MAX_REQUEST {
         let left = deadline.saturating_duration_since(Instant::now());
@@ -500,7 +499,7 @@ fn read_request(reader: &mut BufReader<UnixStream>) -> io::Result<Vec<u8>> {
 fn send(pid: Pid, signal: rustix::process::Signal) -> bool {
     let is_there = rustix::process::kill_process_group(pid, signal).is_ok();
     if [rustix::process::Signal::TERM, rustix::process::Signal::HUP].contains(&signal) {
-        // Who is suspended must wake up to hear it.
+        // A stopped process handles the signal only after SIGCONT.
         let _ = rustix::process::kill_process_group(pid, rustix::process::Signal::CONT);
     }
     is_there

@@ -1,4 +1,4 @@
-//! What a host's tasks act on.
+//! Prepares, creates and deletes jobs on this machine: their addresses, files, volumes and containers.
 
 use std::{
     collections::BTreeMap,
@@ -16,16 +16,17 @@ use flynn_sched::{
     Bytes, HostId, Job, JobId,
     spec::{Partition, Volume},
 };
-use tokio::{sync::watch, task::spawn_blocking};
+use tokio::sync::watch;
 
 use super::{
     Callers, JobView,
-    disk::{FULL_LOOK, Place, measure},
+    disk::{FULL_SCAN, Quota, measure},
     draining::Draining,
-    environment::{Facts, environment},
+    environment::{Sources, environment},
 };
 use crate::{
     Error, Result,
+    error::blocking,
     image::{CELL_IMAGE, Files, ImageStore, is_image},
     log::LogSink,
     network::{Endpoint, Network},
@@ -34,9 +35,9 @@ use crate::{
     volume::VolumeProvider,
 };
 
-/// Everything outside of the supervisor.
+/// The runtime, stores and network that a host's tasks share.
 #[derive(Debug)]
-pub(super) struct World {
+pub(super) struct Machine {
     pub(super) id: HostId,
     pub(super) zone: Option<String>,
     pub(super) addr: String,
@@ -51,7 +52,6 @@ pub(super) struct World {
     pub(super) path: String,
     pub(super) system_env: Option<Arc<dyn SystemEnv>>,
     pub(super) secret_env: Option<Arc<dyn SecretEnv>>,
-    pub(super) prepare_timeout: Duration,
     pub(super) draining: Draining,
     /// Why the disk of the data directory has no room for more jobs, if it has none.
     pub(super) shortage: watch::Sender<Option<String>>,
@@ -60,7 +60,7 @@ pub(super) struct World {
 /// Variables that only jobs of [`Partition::System`] are given, such as credentials.
 #[async_trait]
 pub trait SystemEnv: std::fmt::Debug + Send + Sync + 'static {
-    /// Those of this job, for one run.
+    /// The variables for one run of this job.
     ///
     /// # Errors
     ///
@@ -79,7 +79,7 @@ pub trait SecretEnv: std::fmt::Debug + Send + Sync + 'static {
     async fn unseal(&self, job: &Job) -> Result<BTreeMap<String, String>>;
 }
 
-impl World {
+impl Machine {
     /// Makes the address, ports and files of a job ready, anew for each run: a job begins with what its artifacts hold.
     pub(super) async fn prepare(&self, job: &Job) -> Result<Endpoint> {
         let endpoint = self.network.attach(job).await?;
@@ -95,25 +95,21 @@ impl World {
         }
         let root = (!self.runtime.shares_files()).then_some(&*root);
         let prepared = self.images.prepare(artifacts, root);
-        match tokio::time::timeout(self.prepare_timeout, prepared).await {
-            Ok(prepared) => {
-                let path = self.files(&job.id);
-                let json = serde_json::to_vec(&prepared?).map_err(io::Error::from);
-                let written = json.and_then(|json| fs::write(&path, json));
-                written.map_err(|e| Error::file("write", path, e))?;
-            }
-            Err(_) => {
-                let uri = job.spec.artifacts.first().map(|a| a.uri.clone());
-                return Err(Error::Artifact {
-                    uri: uri.unwrap_or_default(),
-                    why: format!(
-                        "fetching and unpacking took more than {} s",
-                        self.prepare_timeout.as_secs()
-                    ),
-                    is_transient: true,
-                });
-            }
-        }
+        let Ok(files) = tokio::time::timeout(PREPARE_TIMEOUT, prepared).await else {
+            let seconds = PREPARE_TIMEOUT.as_secs();
+            return Err(Error::Artifact {
+                uri: artifacts
+                    .first()
+                    .map(|it| it.uri.clone())
+                    .unwrap_or_default(),
+                why: format!("fetching and unpacking took more than {seconds} s"),
+                is_transient: true,
+            });
+        };
+        let path = self.files(&job.id);
+        let json = serde_json::to_vec(&files?).map_err(io::Error::from);
+        let written = json.and_then(|json| fs::write(&path, json));
+        written.map_err(|e| Error::file("write", path, e))?;
         Ok(endpoint)
     }
 
@@ -153,7 +149,7 @@ impl World {
             Some(env) => env.unseal(job).await?,
             None => BTreeMap::new(),
         };
-        let env = environment(&Facts {
+        let env = environment(&Sources {
             job,
             host: &self.id,
             endpoint,
@@ -217,11 +213,7 @@ impl World {
 
     async fn remove_files(&self, id: &JobId) -> Result<()> {
         let dir = self.jobs_dir.join(id.as_str());
-        let removed = spawn_blocking(move || tree::remove(&dir).map_err(|e| (dir, e)));
-        removed
-            .await
-            .map_err(|_| Error::Closed)?
-            .map_err(|(dir, e)| Error::file("remove", dir, e))
+        blocking(move || tree::remove(&dir).map_err(|e| Error::file("remove", dir, e))).await
     }
 
     fn check_image(&self, job: &Job, uri: &str) -> Result<()> {
@@ -240,15 +232,15 @@ impl World {
         })
     }
 
-    /// Where it is written down what a job has been prepared with.
+    /// The file in which `prepare` records the job's artifacts for `create`.
     fn files(&self, id: &JobId) -> PathBuf {
         self.jobs_dir.join(id.as_str()).join("files.json")
     }
 
     /// Where a job that runs may write, and how much.
-    pub(super) async fn places(&self, view: &JobView) -> Vec<Place> {
+    pub(super) async fn quotas(&self, view: &JobView) -> Vec<Quota> {
         let job = &view.job;
-        let own = Place {
+        let own = Quota {
             job: job.id.clone(),
             dirs: vec![self.root(&job.id), self.tmp(&job.id)],
             since_ms: view.status.started_at_ms.unwrap_or(u64::MAX),
@@ -258,17 +250,17 @@ impl World {
             },
             volume: None,
         };
-        let mut places = vec![own];
+        let mut quotas = vec![own];
         for volume in &job.spec.volumes {
             if let (Some(size), Ok(dir)) = (volume.size_bytes, self.volumes.open(volume).await) {
-                places.push(volume_place(job, volume, size, dir));
+                quotas.push(volume_quota(job, volume, size, dir));
             }
         }
-        places
+        quotas
     }
 
-    /// Keeps a job from starting with a volume that holds too much, while the disk is almost full. What a volume holds is never
-    /// deleted for room, so the job would only be killed again.
+    /// Refuses to start a job whose volume is over its size while the disk is almost full. Volumes are never emptied, so the job would
+    /// only be killed again.
     async fn check_size(&self, job: &Job, volume: &Volume, dir: &Path) -> Result<()> {
         let Some(size) = volume.size_bytes else {
             return Ok(());
@@ -276,10 +268,9 @@ impl World {
         if self.shortage.borrow().is_none() {
             return Ok(());
         }
-        let place = volume_place(job, volume, size, dir.to_owned());
+        let quota = volume_quota(job, volume, size, dir.to_owned());
         let jobs_dir = self.jobs_dir.clone();
-        let used = spawn_blocking(move || measure(&[place], &jobs_dir, &[], FULL_LOOK)[0]);
-        let used = used.await.map_err(|_| Error::Closed)?;
+        let used = blocking(move || Ok(measure(&[quota], &jobs_dir, &[], FULL_SCAN)[0])).await?;
         if used <= size {
             return Ok(());
         }
@@ -299,8 +290,8 @@ impl World {
     }
 }
 
-fn volume_place(job: &Job, volume: &Volume, size_bytes: u64, dir: PathBuf) -> Place {
-    Place {
+fn volume_quota(job: &Job, volume: &Volume, size_bytes: u64, dir: PathBuf) -> Quota {
+    Quota {
         job: job.id.clone(),
         dirs: vec![dir],
         since_ms: 0,
@@ -317,9 +308,8 @@ pub(super) fn make_dir(dir: &Path, mode: u32) -> Result<()> {
         .map_err(|e| Error::file("create", dir, e))
 }
 
-/// Lets every user through to the files of jobs, which may be such users; and nowhere else, since what lies beside them need not
-/// be private by itself.
-pub(super) fn let_through(data_dir: &Path) -> io::Result<()> {
+/// Lets all users traverse to the directories of jobs and volumes, and makes everything else in the data directory private.
+pub(super) fn open_to_jobs(data_dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(data_dir)? {
         let path = entry?.path();
         if path.ends_with("jobs") || path.ends_with("volumes") {
@@ -341,3 +331,5 @@ const MAX_FILES: u64 = 10_000;
 const DISK_BYTES: u64 = 1 << 30;
 /// How many processes and threads a job may have, if it does not say.
 const MAX_PROCESSES: u64 = 1024;
+/// How long fetching and unpacking a job's artifacts may take.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(300);

@@ -470,8 +470,14 @@ impl Datastore for Postgres {
         let refused_at = running.refused_at;
         let connection = self.connect(running).await?;
         if connection.ask(IS_COPY).await? == "t" {
-            let receiver = "SELECT pid FROM pg_stat_wal_receiver WHERE status = 'streaming'";
-            let receiver = connection.ask(receiver).await?;
+            // A copy that has replayed past the fork of its upstream's timeline streams the end of the old one again and again.
+            // The upstream then reports an end before our position. Ask for that position first: both grow.
+            let replayed = connection.ask("SELECT pg_last_wal_replay_lsn()").await?;
+            let receiver = format!(
+                "SELECT pid FROM pg_stat_wal_receiver \
+                 WHERE status = 'streaming' AND coalesce(latest_end_lsn, receive_start_lsn) >= '{replayed}'"
+            );
+            let receiver = connection.ask(&receiver).await?;
             // If the upstream lacks the log that we need, one receiver after the other streams for a moment.
             let is_attached = !receiver.is_empty() && receiver == running.receiver;
             running.receiver = receiver;

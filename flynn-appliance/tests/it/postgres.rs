@@ -10,14 +10,14 @@ use std::{
 };
 
 use flynn_appliance::{
-    Database, Databases, Datastore as _, Member, Postgres, PostgresDatabases, Settings, Status,
-    Stop, Tls,
+    Database, Databases, Datastore as _, Link, Member, Postgres, PostgresDatabases, Settings,
+    Status, Stop, Tls,
     cluster::{Peer, Role, Writes},
 };
 use flynn_discovery::{Backend, Registry, ServiceName, backend::MemoryBackend, http::Secret};
 use serde_json::json;
 use tempfile::TempDir;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::{Client, NoTls, error::SqlState};
 
 pub(crate) const SECRET: &str = "s3c:r\\et'";
@@ -58,7 +58,7 @@ pub(crate) async fn primary(backend: &Arc<dyn Backend>, service: &ServiceName) -
             if let Some(leader) = registry.leader(service).await.unwrap() {
                 return leader.addr;
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            sleep(Duration::from_millis(20)).await;
         }
     };
     timeout(DEADLINE, found).await.expect("there is a primary")
@@ -176,13 +176,7 @@ async fn a_client_that_takes_all_locks_or_too_much_memory_ends_no_other_connecti
     let member =
         Member::start(Arc::clone(&backend), settings.with_lease(DEADLINE), server).unwrap();
     let addr = primary(&backend, &service).await;
-    let shop = Database {
-        name: "shop".to_owned(),
-        user: "shop".to_owned(),
-        password: Secret::new("x"),
-    };
-    let databases = PostgresDatabases::new(Secret::new(SECRET));
-    databases.create(&addr, &shop).await.unwrap();
+    create_shop(&addr).await;
     let good = client(&addr, "shop", "x").await.unwrap();
     let greedy = client(&addr, "shop", "x").await.unwrap();
 
@@ -219,13 +213,7 @@ async fn a_copy_whose_upstream_lacks_the_log_that_it_needs_is_copied_anew() {
     };
     let first = start(1);
     let addr = primary(&backend, &ServiceName::parse("db").unwrap()).await;
-    let shop = Database {
-        name: "shop".to_owned(),
-        user: "shop".to_owned(),
-        password: Secret::new("x"),
-    };
-    let databases = PostgresDatabases::new(Secret::new(SECRET));
-    databases.create(&addr, &shop).await.unwrap();
+    create_shop(&addr).await;
     let copy = start(2);
     let has_copy = |status: &Status| status.state.as_ref().is_some_and(|it| it.asyncs.len() == 1);
     reaches(&first, "a copy", has_copy).await;
@@ -254,24 +242,9 @@ async fn a_former_primary_is_repaired_only_when_its_successor_is_promoted() {
         let dir = dir.path().join(number.to_string());
         Postgres::new(dir, address(52, number), Secret::new(SECRET)).unwrap()
     });
-    let peer = |server: &Postgres| {
-        let peer = json!({"id": server.id(), "addr": server.addr(), "is_online": true});
-        serde_json::from_value::<Peer>(peer).unwrap()
-    };
-    let connect = async |server: &Postgres| {
-        server.link().await.unwrap();
-        let addr = server.addr().to_string();
-        client(&addr, "flynn", SECRET).await.unwrap()
-    };
     old.create().await.unwrap();
     old.lead(&Writes::Alone).await.unwrap();
-    let shop = Database {
-        name: "shop".to_owned(),
-        user: "shop".to_owned(),
-        password: Secret::new("x"),
-    };
-    let databases = PostgresDatabases::new(Secret::new(SECRET));
-    databases.create(&peer(&old).addr, &shop).await.unwrap();
+    create_shop(&peer(&old).addr).await;
     new.copy(&peer(&old), true).await.unwrap();
     let lost = "CREATE TABLE lost (); SELECT pg_switch_wal(); INSERT INTO lost DEFAULT VALUES";
     connect(&old).await.batch_execute(lost).await.unwrap();
@@ -300,4 +273,92 @@ async fn a_former_primary_is_repaired_only_when_its_successor_is_promoted() {
     for server in [old, new] {
         server.stop(Stop::AtOnce).await.unwrap();
     }
+}
+
+/// Its receiver keeps running, and fetches the end of the old timeline again and again.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_is_past_the_fork_of_its_upstreams_timeline_is_not_attached() {
+    let dir = directory();
+    let [old, new, ahead, behind] = [1, 2, 3, 4].map(|number| {
+        let dir = dir.path().join(number.to_string());
+        Postgres::new(dir, address(53, number), Secret::new(SECRET)).unwrap()
+    });
+    old.create().await.unwrap();
+    old.lead(&Writes::Alone).await.unwrap();
+    create_shop(&peer(&old).addr).await;
+    for copy in [&new, &ahead, &behind] {
+        copy.copy(&peer(&old), true).await.unwrap();
+    }
+    for copy in [&new, &ahead] {
+        copy.follow(&peer(&old), false).await.unwrap();
+    }
+    let write = async |table: &str, bytes: u32, copy: &Postgres| {
+        let write = format!(
+            "SELECT pg_logical_emit_message(false, '', repeat('x', {bytes})); CREATE TABLE {table} ()"
+        );
+        connect(&old).await.batch_execute(&write).await.unwrap();
+        let (copy, read) = (connect(copy).await, format!("TABLE {table}"));
+        let replayed = async {
+            while copy.batch_execute(&read).await.is_err() {
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        timeout(DEADLINE, replayed).await.expect("the copy has it");
+    };
+    // The more log there is before the fork, the longer each round of streaming takes.
+    write("kept", 12 << 20, &new).await;
+    new.lead(&Writes::Alone).await.unwrap();
+    write("lost", 1, &ahead).await;
+    old.stop(Stop::AtOnce).await.unwrap();
+
+    let attached = Link::Follows { is_attached: true };
+    for copy in [&ahead, &behind] {
+        copy.follow(&peer(&new), false).await.unwrap();
+    }
+    let attaches = async {
+        while behind.link().await.unwrap() != attached {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let attaches = timeout(DEADLINE, attaches).await;
+    attaches.expect("a copy from before the fork follows");
+    let server = connect(&ahead).await;
+    let knows_fork = "SELECT FROM pg_ls_waldir() WHERE name LIKE '%.history'";
+    let was_told = async {
+        while server.query(knows_fork, &[]).await.unwrap().is_empty() {
+            sleep(Duration::from_millis(20)).await;
+        }
+        // The first message of the new upstream comes a moment later.
+        while ahead.link().await.unwrap() == attached {}
+    };
+    timeout(DEADLINE, was_told).await.expect("it is detached");
+    for _ in 0..200 {
+        assert_ne!(ahead.link().await.unwrap(), attached);
+        sleep(Duration::from_millis(5)).await;
+    }
+    for server in [new, ahead, behind] {
+        server.stop(Stop::AtOnce).await.unwrap();
+    }
+}
+
+fn peer(server: &Postgres) -> Peer {
+    let peer = json!({"id": server.id(), "addr": server.addr(), "is_online": true});
+    serde_json::from_value(peer).unwrap()
+}
+
+/// Connects as the superuser, when the server has started.
+async fn connect(server: &Postgres) -> Client {
+    server.link().await.unwrap();
+    let addr = server.addr().to_string();
+    client(&addr, "flynn", SECRET).await.unwrap()
+}
+
+async fn create_shop(addr: &str) {
+    let shop = Database {
+        name: "shop".to_owned(),
+        user: "shop".to_owned(),
+        password: Secret::new("x"),
+    };
+    let databases = PostgresDatabases::new(Secret::new(SECRET));
+    databases.create(addr, &shop).await.unwrap();
 }

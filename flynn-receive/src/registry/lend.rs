@@ -75,7 +75,23 @@ async fn let_in(State(key): State<Secret>, request: Request, next: Next) -> Resp
     }
 }
 
-/// Is it a registry of this machine's own? Those need no certificate.
+/// Is the registry `host[:port]` on the loopback? Such a registry needs no certificate.
 pub(crate) fn is_local(registry: &str) -> bool {
-    registry.starts_with("127.") || registry.starts_with("localhost")
+    let host = registry.split_once(':').map_or(registry, |(host, _)| host);
+    host == "localhost" || host.parse().is_ok_and(|ip: Ipv4Addr| ip.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_loopback_registries_are_trusted_without_a_certificate() {
+        for registry in ["localhost", "localhost:5000", "127.0.0.1", "127.0.0.2:5"] {
+            assert!(is_local(registry), "{registry}");
+        }
+        for registry in ["localhost.example.com", "127.example.com:5000", "10.0.0.1"] {
+            assert!(!is_local(registry), "{registry}");
+        }
+    }
 }

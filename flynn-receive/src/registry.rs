@@ -499,22 +499,20 @@ pub(crate) async fn parts_of(
             Err(blob::Error::NotFound { .. }) => continue,
             blob => blob?.bytes(MAX_BYTES).await,
         };
-        // An index may name what is no image. One app's oddity must not keep what others do not need.
+        // An index may name any blob. One app's malformed image must not stop the collection for all apps.
         let manifest = match text {
             Err(blob::Error::TooLarge { .. }) => continue,
             text => Manifest::parse(text?),
         };
-        let Ok(manifest) = manifest else {
-            continue;
-        };
-        match manifest.config()? {
-            // An index names images.
-            None => left.extend(manifest.parts()?),
-            Some(_) => {
-                for named in manifest.parts()? {
+        let named = manifest.and_then(|it| Ok((it.config()?, it.parts()?)));
+        match named {
+            Ok((None, images)) => left.extend(images),
+            Ok((Some(_), named)) => {
+                for named in named {
                     parts.insert(part(named)?.to_string());
                 }
             }
+            Err(error) => tracing::debug!(%image, %error, "an index names a blob that is no image"),
         }
     }
     Ok(parts)

@@ -267,3 +267,20 @@ async fn a_layer_that_a_push_has_asked_for_is_not_collected() {
         .unwrap();
     assert!(!registry.has(&old).await);
 }
+
+/// Manifests are checked when they are pushed as such, but an index may name any blob.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_malformed_image_of_one_app_does_not_stop_the_collector() {
+    let registry = Registry::new().await;
+    let malformed = json!({"config": {"digest": "md5:0"}}).to_string();
+    let malformed = registry.push(&malformed).await.unwrap();
+    let index = json!({"manifests": [{"digest": malformed}]}).to_string();
+    let tagged = registry.ask(Method::PUT, "/v2/tiny/manifests/odd", index);
+    tagged.await.unwrap();
+    let unused = registry.push("unused").await.unwrap();
+    let town = &registry.tiny.town;
+    collect(&town.client, &*town.blobs, Duration::ZERO)
+        .await
+        .unwrap();
+    assert!(!registry.has(&unused).await);
+}

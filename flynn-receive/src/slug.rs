@@ -6,6 +6,7 @@
 mod ignore;
 
 use std::{
+    cell::Cell,
     fs,
     io::{self, BufWriter, Read, Write},
     os::unix::fs::PermissionsExt,
@@ -152,12 +153,19 @@ pub fn unpack(from: impl Read, dir: &Path, limits: Limits) -> Result<()> {
 fn unpack_tar(from: impl Read, dir: &Path, limits: Limits) -> Result<()> {
     let bad = |e: io::Error| Error::invalid("archive", e.to_string());
     fs::create_dir_all(dir).map_err(Error::storage(format!("create {}", dir.display())))?;
-    let mut archive = tar::Archive::new(from);
+    // The tar crate reads long names and extended headers into memory, whatever size they claim.
+    let budget = Cell::new(MAX_HEADER_BYTES);
+    let mut archive = tar::Archive::new(Budgeted {
+        inner: from,
+        budget: &budget,
+    });
     archive.set_preserve_mtime(false);
     archive.set_overwrite(true);
     let (mut bytes, mut count) = (0_u64, 0_u64);
     for entry in archive.entries().map_err(bad)? {
         let mut entry = entry.map_err(bad)?;
+        let stored = entry.header().entry_size().map_err(bad)?.min(entry.size());
+        budget.set(stored.saturating_add(MAX_HEADER_BYTES));
         let kind = entry.header().entry_type();
         if kind.is_pax_global_extensions() {
             continue;
@@ -198,6 +206,22 @@ fn unpack_tar(from: impl Read, dir: &Path, limits: Limits) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// A reader that fails when its budget of bytes is used up.
+struct Budgeted<'a, R> {
+    inner: R,
+    budget: &'a Cell<u64>,
+}
+
+impl<R: Read> Read for Budgeted<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.inner.read(buffer)?;
+        let left = self.budget.get().checked_sub(read as u64);
+        let left = left.ok_or_else(|| io::Error::other("the header of an entry is too large"))?;
+        self.budget.set(left);
+        Ok(read)
+    }
 }
 
 fn stays_inside(path: &Path) -> bool {
@@ -255,6 +279,9 @@ impl<W: Write> Write for Counted<W> {
 #[derive(Debug, thiserror::Error)]
 #[error("the archive is over its limit")]
 struct OverLimit;
+
+/// The most bytes between the contents of two entries.
+const MAX_HEADER_BYTES: u64 = 1 << 20;
 
 /// The first moment of 1980 in UTC: earlier times cannot be stored in ZIP files, which some package tools make.
 const MTIME: u64 = 315_532_800;

@@ -2,12 +2,12 @@
 
 use std::{
     fs,
-    io::Write,
+    io::{self, Read as _, Write},
     os::unix::fs::symlink,
     process::{Command, Stdio},
 };
 
-use flynn_receive::slug::Limits;
+use flynn_receive::slug::{Ignore, Limits, pack, unpack};
 
 use crate::{builds::Workshop, over_http::request, tiny::Tiny, town::Town};
 
@@ -125,4 +125,29 @@ async fn a_push_over_ssh_that_is_cut_off_leaves_nothing() {
     let scratch = tiny.town.dir.path().join("receiver/scratch");
     assert_eq!(fs::read_dir(scratch).unwrap().count(), 0);
     tiny.push().await.ok();
+}
+
+/// A long name is read into memory as a whole, and gzip makes a terabyte of it fit into an upload.
+#[test]
+fn an_archive_with_an_endless_name_is_refused_before_the_name_is_read() {
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(tar::EntryType::GNULongName);
+    header.set_size(64 << 20);
+    header.set_cksum();
+    let mut name = io::repeat(b'a').take(64 << 20);
+    let dir = tempfile::tempdir().unwrap();
+    let archive = header.as_bytes().chain(&mut name);
+    unpack(archive, dir.path(), Limits::default()).unwrap_err();
+    assert!(name.limit() > 60 << 20, "{} bytes are left", name.limit());
+}
+
+/// The receiver packs the pushed source on a thread with the usual stack.
+#[test]
+fn two_thousand_nested_directories_are_packed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (source, archive) = (dir.path().join("s"), dir.path().join("s.tgz"));
+    let mut mkdir = Command::new("mkdir");
+    mkdir.arg("-p").arg(source.join("a/".repeat(2000)));
+    assert!(mkdir.status().unwrap().success());
+    pack(&source, &archive, &Ignore::default(), u64::MAX).unwrap();
 }

@@ -300,8 +300,8 @@ async fn build(api: &Api, app: &App) -> Result<()> {
     let asker = api.waiting.lock().remove(&app.id).flatten();
     let Some(mut turn) = turn else { return Ok(()) };
     turn.pusher = asker.unwrap_or(pusher);
-    let log = api.pushes.repositories.log_of(&app.id);
-    let mut log = fs::File::create(log).await.map_err(failed())?;
+    let path = api.pushes.repositories.log_of(&app.id);
+    let mut log = fs::File::create(&path).await.map_err(failed())?;
     let (console, mut written) = Console::new();
     let working = async {
         let work = async {
@@ -334,7 +334,17 @@ async fn build(api: &Api, app: &App) -> Result<()> {
         drop(console);
     };
     let keeping = async move {
+        let mut size = 0;
         while let Some(bytes) = written.recv().await {
+            size += bytes.len();
+            if size > 2 * KEPT_OUTPUT_BYTES {
+                log.flush().await.map_err(failed())?;
+                let all = fs::read(&path).await.map_err(failed())?;
+                let end = &all[all.len().saturating_sub(KEPT_OUTPUT_BYTES)..];
+                log = fs::File::create(&path).await.map_err(failed())?;
+                log.write_all(end).await.map_err(failed())?;
+                size = end.len() + bytes.len();
+            }
             log.write_all(&bytes).await.map_err(failed())?;
         }
         log.flush().await.map_err(failed())
@@ -345,6 +355,8 @@ async fn build(api: &Api, app: &App) -> Result<()> {
 const SIGNATURE: &str = "x-hub-signature-256";
 /// The most bytes of a call: GitHub's own limit.
 const MAX_BYTES: usize = 25 << 20;
+/// At least so much of the end of a build's output is kept, and at most twice as much.
+const KEPT_OUTPUT_BYTES: usize = 512 << 10;
 /// How long a call may take to arrive.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long it takes until a controller that does not answer is asked again.

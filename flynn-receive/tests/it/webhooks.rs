@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     interruptions::Slow,
     tiny::Tiny,
-    town::{ALICE, eventually, serve_on_loopback},
+    town::{ALICE, Town, eventually, own_buildpack, serve_on_loopback},
 };
 
 /// What git's own server answers: a program with the interface of CGI.
@@ -219,4 +219,29 @@ async fn a_build_that_waits_takes_the_webhook_as_it_is_at_its_turn() {
         shown.to_string().contains("fetching third")
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_end_of_a_builds_endless_output_is_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let compile = "head -c 5000000 /dev/zero | tr '\\0' x; echo the cause; exit 1";
+    let town = Town::with_buildpacks(own_buildpack(dir.path(), compile)).await;
+    let tiny = Tiny::in_town(town).await;
+    let stop = CancellationToken::new();
+    let _stop = stop.clone().drop_guard();
+    let repository = serve_repository(&tiny.checkout.dir, &stop).await;
+    let url = format!("http://{}", tiny.checkout.http);
+    let http = Http::new(vec![url]).unwrap().with_key(Secret::new(ALICE));
+    let new = json!({ "repository": repository, "branch": "main" });
+    let _: Value = http.put("/apps/tiny/webhook", &new).await.unwrap();
+    let deployed = http.post("/apps/tiny/webhook/deploy", &new).await;
+    let () = deployed.unwrap();
+
+    let log = format!("receiver/repositories/{}.log", tiny.app.id);
+    let log = tiny.town.dir.path().join(log);
+    let read = || std::fs::read_to_string(&log).unwrap_or_default();
+    eventually("the build fails", async || read().contains("build failed")).await;
+    let output = read();
+    assert!(output.len() < 2 << 20, "{} bytes", output.len());
+    assert!(output.contains("the cause"));
 }

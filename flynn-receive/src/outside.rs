@@ -1,14 +1,18 @@
 //! Keeps repositories and registries that people name off the receiver's own machine, and off the metadata service of its cloud.
 
-use std::{env, net::IpAddr};
+use std::{
+    env,
+    net::{IpAddr, Ipv4Addr},
+};
 
 use http::Uri;
 use tokio::net::lookup_host;
 
 use crate::{Error, Result};
 
-/// Refuses a URL that leads to a loopback or link-local address. Returns `host:port:addresses`, with which curl connects to no others;
-/// nothing if only a proxy can resolve the name.
+/// Refuses a URL that leads to a loopback or link-local address.
+///
+/// Returns `host:port:addresses` for curl's `--resolve`, so that curl connects only to the addresses that were checked.
 pub(crate) async fn check(url: &str) -> Result<String> {
     let uri = url.parse::<Uri>().unwrap_or_default();
     // Programs differ in what they take for the host behind a login.
@@ -33,7 +37,8 @@ pub(crate) async fn check(url: &str) -> Result<String> {
                 .iter()
                 .any(|it| env::var_os(it).is_some()) =>
         {
-            return Ok(String::new());
+            // The proxy resolves the name. If curl bypasses the proxy, it must not resolve the name again.
+            return Ok(format!("{name}:{}", Ipv4Addr::BROADCAST));
         }
         Err(error) => return Err(Error::refused(format!("{server} cannot be found: {error}"))),
     };

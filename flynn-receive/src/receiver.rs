@@ -160,7 +160,7 @@ impl ReceiverBuilder {
         self
     }
 
-    /// Is a registry of images, too, and keeps them in `blobs`. `skopeo`, which copies them from elsewhere, has the environment
+    /// Is a registry of images, too, and keeps them in `blobs`. `skopeo` and `curl`, which copy them from elsewhere, have the environment
     /// `env` (see [`build_env`](crate::builder::build_env)).
     #[must_use]
     pub fn with_images(mut self, blobs: Arc<dyn BlobStore>, env: BTreeMap<String, String>) -> Self {

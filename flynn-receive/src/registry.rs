@@ -3,6 +3,7 @@
 //! `docker push images.example.com/shop:1.4` brings an image to the app `shop`. What images are made of lies in the blob store by
 //! its checksum, once for all apps; a tag is a blob that names a manifest.
 
+mod download;
 mod export;
 mod lend;
 mod manifest;

@@ -81,22 +81,23 @@ pub(super) async fn deploy_image(
     let host = headers
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
-    // Both names lead here.
+    // `git.DOMAIN` and `images.DOMAIN` both lead to this receiver.
     let domain = host.and_then(|host| host.strip_prefix("git."));
     let own = domain.and_then(|domain| {
         let own = wanted.image.strip_prefix(&format!("images.{domain}/"));
         own.map(str::to_owned)
     });
+    let is_operator = rights.role_in(&Place::CLUSTER) >= Some(Role::Operator);
     let pipeline = Arc::clone(&api.pushes.pipeline);
     answer(&api, |console, gone| async move {
         let turn = pipeline.turn(&app, &pusher).await?;
         let image = match own {
             Some(own) => registry.own_image(&pusher, &own, &wanted.image).await?,
+            None if is_operator => registry.pull(&turn.app, &wanted, &console, &gone).await?,
             None => {
-                if rights.role_in(&Place::CLUSTER) < Some(Role::Operator) {
-                    wanted.check_outside().await?;
-                }
-                registry.pull(&turn.app, &wanted, &console, &gone).await?
+                registry
+                    .pull_fenced(&turn.app, &wanted, &console, &gone)
+                    .await?
             }
         };
         pipeline.deploy_image(&turn, &image, &console, &gone).await

@@ -64,8 +64,11 @@ impl Registry {
 }
 
 pub(super) fn login_as(user: &str, key: &Secret) -> Value {
-    let pair = BASE64_STANDARD.encode(format!("{user}:{}", key.expose()));
-    json!({ "auth": pair })
+    json!({ "auth": basic_auth(user, key) })
+}
+
+pub(super) fn basic_auth(user: &str, key: &Secret) -> String {
+    BASE64_STANDARD.encode(format!("{user}:{}", key.expose()))
 }
 
 async fn let_in(State(key): State<Secret>, request: Request, next: Next) -> Response {

@@ -1,19 +1,24 @@
-//! Images from other registries: `skopeo` copies into this one what is not here yet, and knows logins and machines' kinds.
+//! Copies images from other registries. Layers that are here already are not fetched again.
 
 use std::{io, process::Command};
 
 use flynn_controller::model::App;
 use flynn_discovery::http::Secret;
 use serde::{Deserialize, Deserializer};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     Image, Registry,
     lend::{is_local, login_as},
+    tag,
 };
 use crate::{
-    BoxError, Console, Error, ProcessGroup, Result, builder::BUILD_TIMEOUT, script,
+    BoxError, Console, Error, ProcessGroup, Result,
+    blob::{PutOptions, body_of},
+    build::never_silent,
+    builder::BUILD_TIMEOUT,
+    script,
     slug::temporary_dir,
 };
 
@@ -33,22 +38,39 @@ fn secret<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Secret>, D::Error
 }
 
 /// The registry of images that name none.
-const DOCKER_HUB: &str = "docker.io";
+pub(super) const DOCKER_HUB: &str = "docker.io";
 
 impl Wanted {
-    /// Refuses an image of a registry [inside](crate::outside).
-    pub(crate) async fn check_outside(&self) -> Result<()> {
-        match registry_of(self.image.trim_start_matches("docker://")) {
-            DOCKER_HUB => Ok(()),
-            registry => crate::outside::check(&format!("https://{registry}/"))
-                .await
-                .map(drop),
-        }
+    pub(super) fn name(&self) -> &str {
+        self.image.trim_start_matches("docker://")
+    }
+
+    pub(super) fn login(&self) -> Option<(&str, &Secret)> {
+        self.username.as_deref().zip(self.password.as_ref())
     }
 }
 
 impl Registry {
-    /// Copies an image here, as one of the app.
+    /// Copies an image here, and connects to no address that [`outside`](crate::outside) refuses. The errors are those of
+    /// [`pull`](Self::pull).
+    pub(crate) async fn pull_fenced(
+        &self,
+        app: &App,
+        wanted: &Wanted,
+        console: &Console,
+        cancel: &CancellationToken,
+    ) -> Result<Image> {
+        let download = async |console: Console| self.download(wanted, &console).await;
+        let download = timeout(BUILD_TIMEOUT, never_silent(console, download));
+        let digest = cancel.run_until_cancelled(download).await;
+        let digest = digest.ok_or(Error::Stopped { what: "the copy" })?;
+        let digest = digest.map_err(|_| Error::refused("the image was not copied in time"))??;
+        let (tag, text) = (tag(app, PULLED)?, body_of(digest.to_string()));
+        self.blobs.put(&tag, text, PutOptions::new()).await?;
+        self.image(app, PULLED, wanted.name()).await
+    }
+
+    /// Copies an image here from any address, with `skopeo`.
     ///
     /// # Errors
     ///
@@ -60,10 +82,10 @@ impl Registry {
         console: &Console,
         cancel: &CancellationToken,
     ) -> Result<Image> {
-        let name = wanted.image.trim_start_matches("docker://");
+        let name = wanted.name();
         let registry = registry_of(name);
         let scratch = temporary_dir("image", None)?;
-        let login = wanted.username.as_ref().zip(wanted.password.as_ref());
+        let login = wanted.login();
         let login = login.map(|(user, password)| (registry.to_owned(), login_as(user, password)));
         // The image's name may lead to the lent registry itself.
         let mut of_app = self.clone();
@@ -111,7 +133,7 @@ fn is_missing(error: &BoxError) -> bool {
 }
 
 /// The registry in an image's name; without one it is Docker's.
-fn registry_of(name: &str) -> &str {
+pub(super) fn registry_of(name: &str) -> &str {
     let first = name.split_once('/').map_or("", |(first, _)| first);
     match first.contains(['.', ':']) || first == "localhost" {
         true => first,

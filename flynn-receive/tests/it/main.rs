@@ -20,6 +20,7 @@ mod interruptions;
 mod languages;
 mod over_http;
 mod process;
+mod pulls;
 mod pushes;
 mod refusals;
 mod roles;

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// A person with a role for one app, and the SSH key of the checkout. Returns their token.
-async fn person(tiny: &mut Tiny, name: &str, role: Role, app: &str) -> String {
+pub(crate) async fn person(tiny: &mut Tiny, name: &str, role: Role, app: &str) -> String {
     let town = &tiny.town;
     let new = NewAccount {
         name: name.to_owned(),

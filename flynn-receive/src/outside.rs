@@ -55,11 +55,12 @@ pub(crate) async fn check(url: &str) -> Result<String> {
 }
 
 fn is_inside(addr: &IpAddr) -> bool {
-    let is_link_local = match addr {
-        IpAddr::V4(addr) => addr.is_link_local(),
-        IpAddr::V6(addr) => addr.is_unicast_link_local(),
+    // Clouds serve a machine's credentials at link-local addresses, and at the two that are named.
+    let is_metadata = match addr {
+        IpAddr::V4(addr) => addr.is_link_local() || addr.octets() == [100, 100, 100, 200],
+        IpAddr::V6(addr) => addr.is_unicast_link_local() || addr.segments()[..2] == [0xfd00, 0xec2],
     };
-    is_link_local || addr.is_loopback() || addr.is_unspecified()
+    is_metadata || addr.is_loopback() || addr.is_unspecified()
 }
 
 #[cfg(test)]
@@ -75,6 +76,8 @@ mod tests {
             "0.0.0.0",
             "[::ffff:127.0.0.1]",
             "169.254.169.254",
+            "100.100.100.200",
+            "[fd00:ec2::254]",
             "a@127.0.0.1",
         ] {
             assert!(

@@ -24,17 +24,18 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Console, Error, ProcessGroup, Result,
+    blob::{BlobName, BlobStore, Digest},
     buildpack::Buildpack,
     procfile::{ProcessTypes, Suggestion, parse_procfile},
     script,
-    slug::{Ignore, MAX_SLUG_BYTES, Packed, pack},
+    slug::{Ignore, MAX_SLUG_BYTES, Packed, blocking, pack, upload},
     submodules,
 };
 
 use choice::Chosen;
 pub(crate) use image::{BuiltImage, ImageOrder};
-pub use job::{JOB_ORDER_VARIABLE, main_in_job};
-pub(crate) use job::{JobOrder, JobReport, REPORT_PREFIX, SECRET_PREFIX, SLUGS, slug_name};
+pub use job::main_in_job;
+pub(crate) use job::{JOB_ORDER_VARIABLE, JobOrder, JobReport, REPORT_PREFIX, SECRET_PREFIX};
 
 /// One build: what is built with what.
 #[derive(Debug, Clone)]
@@ -57,7 +58,7 @@ pub struct Built {
     /// The size of the slug in bytes.
     pub size: u64,
     /// The SHA-256 of the slug.
-    pub sha256: crate::blob::Digest,
+    pub sha256: Digest,
     /// What the buildpack calls this kind of app.
     pub kind: String,
     /// The commands, by process type.
@@ -65,6 +66,19 @@ pub struct Built {
     /// Variables that the app gets if it lacks them. They may be secrets, so they are not in the slug.
     #[serde(default)]
     pub config_vars: Env,
+}
+
+impl Built {
+    /// Stores the slug in `file` under the name of its content.
+    pub(crate) async fn upload(&self, blobs: &dyn BlobStore, file: &Path) -> Result<()> {
+        let Self { size, sha256, .. } = *self;
+        upload(blobs, &self.name()?, file, Packed { size, sha256 }).await
+    }
+
+    /// The slug's name in the blob store.
+    pub(crate) fn name(&self) -> Result<BlobName> {
+        Ok(BlobName::parse(format!("{SLUGS}/{}.tgz", self.sha256))?)
+    }
 }
 
 impl Build {
@@ -106,7 +120,7 @@ impl Build {
 
     /// In which process group programs run; default their own.
     #[must_use]
-    pub const fn with_group(mut self, group: ProcessGroup) -> Self {
+    pub(crate) const fn with_group(mut self, group: ProcessGroup) -> Self {
         self.group = group;
         self
     }
@@ -253,11 +267,7 @@ impl Build {
         let (dir, limit) = (self.dir.clone(), self.slug_limit);
         let ignore =
             Ignore::parse(&own_file(&self.dir, Path::new(".slugignore"))?.unwrap_or_default());
-        let packing = move || pack(&dir, &slug, &ignore, limit);
-        let packed = tokio::task::spawn_blocking(packing)
-            .await
-            .map_err(|e| Error::upstream("packing the slug broke off", e))?;
-        match packed {
+        match blocking(move || pack(&dir, &slug, &ignore, limit)).await {
             Err(Error::TooLarge { limit, .. }) => Err(Error::refused(format!(
                 "the built app is larger than the {} MiB allowed: leave out what it does not need with a .slugignore",
                 limit >> 20
@@ -354,8 +364,11 @@ pub(crate) fn is_variable(name: &str) -> bool {
     name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') && !name.is_empty()
 }
 
+/// The directory of slugs in the blob store.
+pub(crate) const SLUGS: &str = "slugs";
+
 /// The script in a slug that becomes one of its processes.
-pub const RUNNER: &str = ".flynn/run";
+const RUNNER: &str = ".flynn/run";
 
 /// The directory in a slug with what is ours.
 const OURS: &str = ".flynn";

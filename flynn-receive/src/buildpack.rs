@@ -24,18 +24,14 @@ use crate::{
 
 /// One buildpack.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Buildpack {
+pub(crate) struct Buildpack {
     name: String,
     dir: PathBuf,
 }
 
 impl Buildpack {
     /// The buildpacks in `dir`, in the order in which they are asked: as the file `order` there says, the rest by name.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Storage`] when `dir` cannot be read; [`Error::Invalid`] when `order` names one that is not there.
-    pub fn all(dir: &Path) -> Result<Vec<Self>> {
+    pub(crate) fn all(dir: &Path) -> Result<Vec<Self>> {
         let failed = || Error::storage(format!("read buildpacks in {}", dir.display()));
         let mut found = BTreeMap::new();
         for entry in fs::read_dir(dir).map_err(failed())? {
@@ -82,11 +78,7 @@ impl Buildpack {
     }
 
     /// Writes the buildpacks of this crate into `dir`.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Storage`].
-    pub fn write_builtin(dir: &Path) -> Result<()> {
+    pub(crate) fn write_builtin(dir: &Path) -> Result<()> {
         let failed = || Error::storage(format!("write buildpacks to {}", dir.display()));
         for (name, text) in SHARED.iter().chain(BUILTIN.iter().flatten()) {
             let path = dir.join(name);
@@ -101,17 +93,12 @@ impl Buildpack {
     }
 
     /// Its name: that of its directory.
-    #[must_use]
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
     /// Does it know the source in `build`? Then what it calls that kind of source.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Upstream`] when its program cannot be run.
-    pub async fn detect(
+    pub(crate) async fn detect(
         &self,
         build: &Path,
         env: &BTreeMap<String, String>,
@@ -136,11 +123,7 @@ impl Buildpack {
     }
 
     /// The process types it suggests for the source in `build`, once that is compiled.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Refused`] when it fails or says something that is not a release.
-    pub async fn release(
+    pub(crate) async fn release(
         &self,
         build: &Path,
         env: &BTreeMap<String, String>,

@@ -6,8 +6,8 @@ use tracing::debug;
 
 use crate::{
     Error, Result,
-    blob::{self, Blob, BlobName, BlobStore, Digest, PutOptions, body_of_file},
-    slug::{Ignore, Limits, MAX_CACHE_BYTES, pack, unpack},
+    blob::{self, BlobName, BlobStore, Digest},
+    slug::{Ignore, Limits, MAX_CACHE_BYTES, blocking, download, pack, unpack, upload},
 };
 
 /// The name of an app's cache.
@@ -84,31 +84,5 @@ async fn try_keep(
     if was == Some(packed.sha256) {
         return Ok(());
     }
-    let options = PutOptions::new()
-        .with_sha256(packed.sha256)
-        .with_size(packed.size);
-    blobs.put(name, body_of_file(&file).await?, options).await?;
-    Ok(())
-}
-
-/// Writes a blob into the file `to`.
-pub(crate) async fn download(mut blob: Blob, to: &Path) -> Result<()> {
-    use futures::StreamExt;
-    use tokio::io::AsyncWriteExt;
-
-    let failed = || Error::storage(format!("write {}", to.display()));
-    let mut file = tokio::fs::File::create(to).await.map_err(failed())?;
-    while let Some(chunk) = blob.body.next().await {
-        file.write_all(&chunk?).await.map_err(failed())?;
-    }
-    file.flush().await.map_err(failed())
-}
-
-/// Runs what blocks on its own thread.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|e| Error::upstream("work on files broke off", e))?
+    upload(blobs, name, &file, packed).await
 }

@@ -23,9 +23,8 @@ use crate::{
     Error, Result,
     blob::remove_leftovers,
     builder::build_env,
-    cache::blocking,
     push::Talk,
-    slug::{Limits, temporary_dir, unpack},
+    slug::{Limits, blocking, temporary_dir, unpack},
     submodules,
 };
 

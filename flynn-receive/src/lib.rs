@@ -2,7 +2,7 @@
 
 pub mod build;
 pub mod builder;
-pub mod buildpack;
+mod buildpack;
 mod cache;
 mod console;
 mod deploy;
@@ -28,5 +28,5 @@ pub use error::{BoxError, Error, Result};
 pub use flynn_host::blob;
 pub use git::MAX_PUSH_BYTES;
 pub use receiver::{ControllerKeys, DEFAULT_PATH, Receiver, ReceiverBuilder, TURN_TIMEOUT};
-pub use script::ProcessGroup;
+use script::ProcessGroup;
 pub use static_server::StaticServer;

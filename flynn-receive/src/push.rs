@@ -10,7 +10,6 @@
 
 use std::{process::ExitStatus, sync::Arc};
 
-use async_trait::async_trait;
 use flynn_controller::model::App;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
@@ -23,7 +22,7 @@ use crate::{
     git::{Hook, Pushed, Repositories, Repository, Update, deployable},
     script::Group,
     slug::Limits,
-    ssh::{GitCommand, GitService, Pusher, Streams},
+    ssh::{GitCommand, Pusher, Streams},
 };
 
 /// Takes pushes.
@@ -43,9 +42,9 @@ pub(crate) enum Talk {
     Http,
 }
 
-#[async_trait]
-impl GitService for Pushes {
-    async fn run(
+impl Pushes {
+    /// Runs the command of an SSH client, and returns its exit status. `gone` is cancelled when the client leaves.
+    pub(crate) async fn run_ssh(
         &self,
         pusher: &Pusher,
         command: GitCommand,
@@ -58,9 +57,7 @@ impl GitService for Pushes {
         };
         self.push(&app, pusher, Talk::Ssh, streams, gone).await
     }
-}
 
-impl Pushes {
     /// Takes one push, and returns its exit status.
     pub(crate) async fn push(
         &self,
@@ -70,37 +67,14 @@ impl Pushes {
         mut streams: Streams,
         gone: CancellationToken,
     ) -> u32 {
-        match self.pipeline.turn(app, pusher).await {
-            Ok(turn) => self.receive(turn, talk, streams, gone).await,
+        let turn = match self.pipeline.turn(app, pusher).await {
+            Ok(turn) => turn,
             Err(error) => {
                 info!(app, pusher = pusher.name, %error, "push refused");
                 tell(&mut streams.stderr, &one_line(&error)).await;
-                1
+                return 1;
             }
-        }
-    }
-
-    /// What a client is told over HTTP before it pushes.
-    pub(crate) async fn offer(&self, app: &str, pusher: &Pusher) -> Result<Vec<u8>> {
-        let turn = self.pipeline.turn(app, pusher).await?;
-        self.repository(&turn.app).await?.refs().await
-    }
-
-    /// The app's repository, which offers what is deployed.
-    async fn repository(&self, app: &App) -> Result<Repository> {
-        let repository = self.repositories.of_app(&app.id).await?;
-        let deployed = self.pipeline.deployed(app).await?;
-        repository.offer(deployed.as_deref()).await?;
-        Ok(repository)
-    }
-
-    async fn receive(
-        &self,
-        turn: Turn,
-        talk: Talk,
-        mut streams: Streams,
-        gone: CancellationToken,
-    ) -> u32 {
+        };
         let (app, pusher) = (&turn.app.name, &turn.pusher.name);
         match self.run_git(&turn, talk, &mut streams, &gone).await {
             Ok(status) => {
@@ -119,6 +93,20 @@ impl Pushes {
                 1
             }
         }
+    }
+
+    /// What a client is told over HTTP before it pushes.
+    pub(crate) async fn offer(&self, app: &str, pusher: &Pusher) -> Result<Vec<u8>> {
+        let turn = self.pipeline.turn(app, pusher).await?;
+        self.repository(&turn.app).await?.refs().await
+    }
+
+    /// The app's repository, which offers what is deployed.
+    async fn repository(&self, app: &App) -> Result<Repository> {
+        let repository = self.repositories.of_app(&app.id).await?;
+        let deployed = self.pipeline.deployed(app).await?;
+        repository.offer(deployed.as_deref()).await?;
+        Ok(repository)
     }
 
     /// Runs `git receive-pack` between the client and the hook.
@@ -158,11 +146,10 @@ impl Pushes {
                 std::future::pending::<()>().await;
             };
             let outgoing = async {
-                let said = tokio::join!(
+                let _ = tokio::join!(
                     tokio::io::copy(&mut stdout, to_client),
                     tokio::io::copy(&mut stderr, to_person)
                 );
-                let _ = said;
                 git.wait().await
             };
             tokio::select! {

@@ -15,12 +15,9 @@ use tokio_util::sync::CancellationToken;
 use crate::{Console, Error, Result};
 
 /// Whose signals a program gets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum ProcessGroup {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ProcessGroup {
     /// It is the head of its own process group, all of which is killed when it is stopped.
-    #[default]
     Own,
     /// It stays in ours: who runs us stops it with us.
     Ours,

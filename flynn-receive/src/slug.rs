@@ -14,10 +14,15 @@ use std::{
 };
 
 use flate2::{Compression, write::GzEncoder};
+use futures::StreamExt as _;
 use sha2::{Digest as _, Sha256};
 use tar::{EntryType, Header};
+use tokio::io::AsyncWriteExt as _;
 
-use crate::{Error, Result, blob::Digest};
+use crate::{
+    Error, Result,
+    blob::{Blob, BlobName, BlobStore, Digest, PutOptions, body_of_file},
+};
 
 pub use ignore::Ignore;
 
@@ -229,7 +234,40 @@ fn stays_inside(path: &Path) -> bool {
         .all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
 }
 
-/// A temporary file beside which archives are made.
+/// Stores the archive `file` as the blob `name`.
+pub(crate) async fn upload(
+    blobs: &dyn BlobStore,
+    name: &BlobName,
+    file: &Path,
+    packed: Packed,
+) -> Result<()> {
+    let options = PutOptions::new()
+        .with_sha256(packed.sha256)
+        .with_size(packed.size);
+    blobs.put(name, body_of_file(file).await?, options).await?;
+    Ok(())
+}
+
+/// Writes a blob into the file `to`.
+pub(crate) async fn download(mut blob: Blob, to: &Path) -> Result<()> {
+    let failed = || Error::storage(format!("write {}", to.display()));
+    let mut file = tokio::fs::File::create(to).await.map_err(failed())?;
+    while let Some(chunk) = blob.body.next().await {
+        file.write_all(&chunk?).await.map_err(failed())?;
+    }
+    file.flush().await.map_err(failed())
+}
+
+/// Runs blocking work, such as [`pack`] or [`unpack`], on a thread of its own.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|e| Error::upstream("work on files broke off", e))?
+}
+
+/// Makes a temporary directory, below `within` or else the system's.
 pub(crate) fn temporary_dir(purpose: &str, within: Option<&PathBuf>) -> Result<tempfile::TempDir> {
     let mut builder = tempfile::Builder::new();
     let prefix = format!("flynn-{purpose}-");

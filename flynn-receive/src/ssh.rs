@@ -1,7 +1,6 @@
 //! An SSH server that takes `git push` and nothing else.
 //!
-//! Public keys only, no shell, no forwarding. What a push means is decided by a [`GitService`]; who may push, by an
-//! [`Authenticator`].
+//! Public keys only, no shell, no forwarding. An [`Authenticator`] decides who may push.
 
 mod command;
 mod connection;
@@ -28,10 +27,10 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 
-use crate::{Error, Result};
+use crate::{Error, Result, push::Pushes};
 use connection::{Connection, Progress};
 
-pub use command::GitCommand;
+pub(crate) use command::GitCommand;
 pub use host_key::HostKey;
 
 /// Knows who may push.
@@ -124,33 +123,14 @@ impl Pusher {
     }
 }
 
-/// Carries out git commands of clients that have shown a key.
-#[async_trait]
-pub trait GitService: fmt::Debug + Send + Sync + 'static {
-    /// Carries out `command` and returns its exit status. When the client goes away, `gone` is cancelled.
-    async fn run(
-        &self,
-        pusher: &Pusher,
-        command: GitCommand,
-        streams: Streams,
-        gone: CancellationToken,
-    ) -> u32;
-}
-
 /// The three streams of a command.
-pub struct Streams {
+pub(crate) struct Streams {
     /// What the client sends.
-    pub stdin: Box<dyn AsyncRead + Send + Unpin>,
+    pub(crate) stdin: Box<dyn AsyncRead + Send + Unpin>,
     /// What git says to the client's git.
-    pub stdout: Box<dyn AsyncWrite + Send + Unpin>,
+    pub(crate) stdout: Box<dyn AsyncWrite + Send + Unpin>,
     /// What is for the person.
-    pub stderr: Box<dyn AsyncWrite + Send + Unpin>,
-}
-
-impl fmt::Debug for Streams {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Streams")
-    }
+    pub(crate) stderr: Box<dyn AsyncWrite + Send + Unpin>,
 }
 
 /// The SSH server.
@@ -163,14 +143,14 @@ pub(crate) struct SshServer {
 #[derive(Debug)]
 pub(crate) struct Parts {
     pub(crate) authenticator: Arc<dyn Authenticator>,
-    pub(crate) service: Arc<dyn GitService>,
+    pub(crate) pushes: Arc<Pushes>,
 }
 
 impl SshServer {
     pub(crate) fn new(
         host_key: HostKey,
         authenticator: Arc<dyn Authenticator>,
-        service: Arc<dyn GitService>,
+        pushes: Arc<Pushes>,
     ) -> Self {
         let config = Config {
             keys: vec![host_key.into_private()],
@@ -190,7 +170,7 @@ impl SshServer {
             config: Arc::new(config),
             parts: Arc::new(Parts {
                 authenticator,
-                service,
+                pushes,
             }),
         }
     }
@@ -300,7 +280,7 @@ async fn session(
 }
 
 /// The most sessions at once; further ones are closed at once.
-pub const MAX_SESSIONS: usize = 256;
+const MAX_SESSIONS: usize = 256;
 
 /// The most keys a client may try.
 const MAX_AUTH_ATTEMPTS: usize = 30;

@@ -22,16 +22,16 @@ use tracing::{info, warn};
 use super::{BuildOrder, BuildRunner, Image, Product, Slug};
 use crate::{
     Console, Error, Result,
-    blob::{
-        self, BlobName, BlobStore, CapabilityKey, DeleteOptions, Grant, PutOptions, body_of_file,
-    },
+    blob::{self, BlobName, BlobStore, CapabilityKey, DeleteOptions, Grant},
     builder::{
         BUILD_TIMEOUT, Built, ImageOrder, JOB_ORDER_VARIABLE, JobOrder, JobReport, REPORT_PREFIX,
-        SECRET_PREFIX, SLUGS, slug_name,
+        SECRET_PREFIX, SLUGS,
     },
-    cache::{self, blocking},
-    registry,
-    slug::{Ignore, MAX_CACHE_BYTES, MAX_SLUG_BYTES, MAX_UNPACKED_BYTES, pack, temporary_dir},
+    cache, registry,
+    slug::{
+        Ignore, MAX_CACHE_BYTES, MAX_SLUG_BYTES, MAX_UNPACKED_BYTES, blocking, pack, temporary_dir,
+        upload,
+    },
 };
 
 /// Runs each build as a job of the app that is built.
@@ -115,12 +115,7 @@ impl JobBuildRunner {
             blocking(move || pack(&source, &file, &Ignore::default(), MAX_UNPACKED_BYTES)).await?
         };
         let name = BlobName::parse(format!("sources/{build_id}.tgz"))?;
-        let options = PutOptions::new()
-            .with_sha256(packed.sha256)
-            .with_size(packed.size);
-        self.blobs
-            .put(&name, body_of_file(&file).await?, options)
-            .await?;
+        upload(&*self.blobs, &name, &file, packed).await?;
         let uri = format!("blob:{name}");
         let artifact = Artifact::slug(uri, packed.sha256.to_string(), packed.size);
         let artifact = self
@@ -261,7 +256,7 @@ impl JobBuildRunner {
 
     /// What a report says is only believed if the slug is there.
     async fn slug_of(&self, built: Built) -> Result<Slug> {
-        let name = slug_name(&built)?;
+        let name = built.name()?;
         let stored = self.blobs.head(&name).await?;
         if stored.size != built.size || stored.sha256 != built.sha256 {
             let why = "it is not what the build job reported".to_owned();

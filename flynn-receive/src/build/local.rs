@@ -8,8 +8,8 @@ use tokio_util::sync::CancellationToken;
 use super::{BuildOrder, BuildRunner, Product, Slug};
 use crate::{
     Console, Error, Result,
-    blob::{BlobStore, PutOptions, body_of_file},
-    builder::{BUILD_TIMEOUT, Build, slug_name},
+    blob::BlobStore,
+    builder::{BUILD_TIMEOUT, Build},
     cache,
     slug::temporary_dir,
 };
@@ -81,14 +81,8 @@ impl BuildRunner for LocalBuildRunner {
             .with_timeout(self.timeout)
             .run(&slug, console, cancel)
             .await?;
-        let options = PutOptions::new()
-            .with_sha256(built.sha256)
-            .with_size(built.size);
-        let name = slug_name(&built)?;
-        self.blobs
-            .put(&name, body_of_file(&slug).await?, options)
-            .await?;
+        built.upload(&*self.blobs, &slug).await?;
         cache::keep(&*self.blobs, &cache_name, &cache_dir, scratch, kept).await;
-        Ok(Product::Slug(Slug::new(name, built)))
+        Ok(Product::Slug(Slug::new(built.name()?, built)))
     }
 }

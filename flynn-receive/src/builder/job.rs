@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Build, Built, BuiltImage, ImageOrder, build_env, image::ImageBuild};
 use crate::{
     Console, Error, ProcessGroup, Result,
-    blob::{BlobName, BlobStore, Capability, HttpBlobStore, PutOptions, Servers, body_of_file},
+    blob::{BlobName, Capability, HttpBlobStore, Servers},
     cache,
     error::one_line,
     slug::temporary_dir,
@@ -66,7 +66,7 @@ pub(crate) const REPORT_PREFIX: &str = "##flynn-build ";
 /// What the variables of a build job begin with that hold the app's secrets.
 pub(crate) const SECRET_PREFIX: &str = "FLYNN_BUILD_SECRET_";
 /// The environment variable that holds a build job's order.
-pub const JOB_ORDER_VARIABLE: &str = "FLYNN_BUILD";
+pub(crate) const JOB_ORDER_VARIABLE: &str = "FLYNN_BUILD";
 
 /// Carries out a build job in the directory `dir`, which holds the source; `vars` is the job's environment.
 ///
@@ -166,24 +166,13 @@ async fn build(
         .run(&slug, console, cancel)
         .await?;
 
-    let options = PutOptions::new()
-        .with_sha256(built.sha256)
-        .with_size(built.size);
-    blobs(&order, &order.put_slug)?
-        .put(&slug_name(&built)?, body_of_file(&slug).await?, options)
+    built
+        .upload(&blobs(&order, &order.put_slug)?, &slug)
         .await?;
     let target = blobs(&order, &order.put_cache)?;
     cache::keep(&target, &order.cache, &cache_dir, scratch.path(), kept).await;
     Ok(JobReport::Built(built))
 }
-
-/// The name a slug has in the blob store: that of its content.
-pub(crate) fn slug_name(built: &Built) -> Result<BlobName> {
-    Ok(BlobName::parse(format!("{SLUGS}/{}.tgz", built.sha256))?)
-}
-
-/// The directory of slugs in the blob store.
-pub(crate) const SLUGS: &str = "slugs";
 
 fn blobs(order: &JobOrder, query: &str) -> Result<HttpBlobStore> {
     let capability = Capability::from_query(query)

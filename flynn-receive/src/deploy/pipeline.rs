@@ -4,7 +4,7 @@ use std::{collections::HashSet, path::Path, sync::Arc};
 
 use flynn_controller::{
     http::Client,
-    model::{App, Artifact, HostSummary, NewResource, Release, Resource},
+    model::{App, Artifact, NewResource, Release, Resource},
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -322,7 +322,7 @@ impl Pipeline {
         let hosts = self.controller.hosts().await;
         let hosts = hosts.map_err(|e| Error::upstream("the hosts could not be looked up", e))?;
         let hosts = hosts.iter().filter(|host| host.is_schedulable());
-        let processors = hosts.map(|host: &HostSummary| host.cpu_millis.div_ceil(1000));
+        let processors = hosts.map(|host| host.cpu_millis.div_ceil(1000));
         Ok(usize::try_from(processors.sum::<u64>())
             .unwrap_or(usize::MAX)
             .max(1))

@@ -23,8 +23,13 @@ use tokio_util::{
 
 use super::Api;
 use crate::{
-    Console, Error, Result, cache::blocking, deploy::Settings, error::one_line,
-    git::MAX_PUSH_BYTES, registry::Wanted, slug::unpack, ssh::Pusher,
+    Console, Error, Result,
+    deploy::Settings,
+    error::one_line,
+    git::MAX_PUSH_BYTES,
+    registry::Wanted,
+    slug::{blocking, unpack},
+    ssh::Pusher,
 };
 
 /// Says before anything large is sent whether the app could be deployed now, and what is wrong in its `flynn.toml`: the

@@ -17,9 +17,8 @@ use crate::{
     Error, Result,
     blob::{self, BlobName, Digest, MAX_BLOB_BYTES, PutOptions, body_of, body_of_file},
     builder::{SLUGS, process_args},
-    cache::{blocking, download},
     release::first_type,
-    slug::{Ignore, Limits, pack, temporary_dir, unpack, unzipped_digest},
+    slug::{Ignore, Limits, blocking, download, pack, temporary_dir, unpack, unzipped_digest},
 };
 
 impl Registry {

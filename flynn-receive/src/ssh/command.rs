@@ -2,8 +2,7 @@
 
 /// A command of git's own, of those that go over SSH.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum GitCommand {
+pub(crate) enum GitCommand {
     /// `git-receive-pack '<app>.git'`: the client pushes.
     ReceivePack {
         /// The app.
@@ -18,19 +17,16 @@ pub enum GitCommand {
 
 impl GitCommand {
     /// Parses a command line; `None` for anything that is not git's.
-    #[must_use]
-    pub fn parse(line: &str) -> Option<Self> {
+    pub(crate) fn parse(line: &str) -> Option<Self> {
         let line = line.trim();
         let line = line
             .strip_prefix("git-")
             .or_else(|| line.strip_prefix("git "))?;
         let (program, argument) = line.split_once(' ')?;
         let path = unquote(argument.trim())?;
-        let path = path.trim_matches('/').strip_prefix("~/").map_or_else(
-            || path.trim_matches('/').to_owned(),
-            |below_home| below_home.to_owned(),
-        );
-        let app = path.strip_suffix(".git").unwrap_or(&path).to_owned();
+        let path = path.trim_matches('/');
+        let path = path.strip_prefix("~/").unwrap_or(path);
+        let app = path.strip_suffix(".git").unwrap_or(path).to_owned();
         match program {
             "receive-pack" => Some(Self::ReceivePack { app }),
             "upload-pack" | "upload-archive" => Some(Self::UploadPack { app }),

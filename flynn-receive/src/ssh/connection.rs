@@ -248,7 +248,7 @@ async fn run(
         stderr: Box::new(Box::pin(stderr)),
     };
     let status = {
-        let running = parts.service.run(&pusher, command, streams, gone);
+        let running = parts.pushes.run_ssh(&pusher, command, streams, gone);
         tokio::pin!(running);
         tokio::select! {
             status = &mut running => status,

@@ -144,15 +144,12 @@ impl Archive {
     pub(crate) async fn put_base(
         &self,
         base: &Base,
-        files: impl AsyncRead + Send + Unpin,
+        mut files: impl AsyncRead + Send + Unpin,
     ) -> Result<()> {
-        let mut files = files;
         for part in 0.. {
             let mut content = Vec::new();
             let read = (&mut files).take(PART).read_to_end(&mut content).await;
-            read.map_err(|error| Error::Backup {
-                why: format!("the full copy cannot be read: {error}"),
-            })?;
+            read.map_err(|error| Error::backup(format!("the full copy cannot be read: {error}")))?;
             let is_last = (content.len() as u64) < PART;
             self.put(&format!("{base}{part:06}"), content).await?;
             if is_last {
@@ -166,9 +163,8 @@ impl Archive {
     pub(crate) async fn get_base(
         &self,
         base: &Base,
-        files: impl AsyncWrite + Send + Unpin,
+        mut files: impl AsyncWrite + Send + Unpin,
     ) -> Result<()> {
-        let mut files = files;
         let parts = self.list(&base.to_string()).await?;
         for part in 0..parts.len() {
             let content = self.get(&format!("{base}{part:06}")).await?;
@@ -257,8 +253,10 @@ impl Archive {
     pub(crate) async fn get(&self, name: &str) -> Result<Vec<u8>> {
         let name = self.name(name)?;
         let sealed = self.blobs.get(&name).await?.bytes(2 * PART).await?;
-        let damaged = || Error::Backup {
-            why: format!("{name} is damaged, or was encrypted with another secret"),
+        let damaged = || {
+            Error::backup(format!(
+                "{name} is damaged, or was encrypted with another secret"
+            ))
         };
         let (content, nonce) = sealed.split_last_chunk::<12>().ok_or_else(damaged)?;
         let (mut content, nonce) = (content.to_vec(), Nonce::from(nonce));

@@ -28,7 +28,7 @@ use crate::{
     cluster::{Peer, Writes},
     datastore::identity,
     dumps::begin_from_backup,
-    server::{RETRY, Runner, Server, file, find, is_full, parts, remove},
+    server::{RETRY, Runner, Server, file, find, is_full, parts, remove, runs},
 };
 
 /// A server of MariaDB, and its data directory.
@@ -114,7 +114,7 @@ impl Mariadb {
 
     /// Connects to our server, and starts it before, if it does not run. A new one waits for acknowledgements that nobody may give.
     async fn server(&self, running: &mut Running) -> Result<Connection> {
-        if running.server.as_ref().is_none_or(Server::has_ended) {
+        if !runs(running.server.as_ref()) {
             self.start(running)?;
         }
         let mut server = self.connect(running).await?;
@@ -243,7 +243,7 @@ impl Mariadb {
     async fn connect(&self, running: &Running) -> Result<Connection> {
         loop {
             match Connection::open(&self.addr.to_string(), &self.secret).await {
-                Err(_) if running.server.as_ref().is_some_and(|it| !it.has_ended()) => {
+                Err(_) if runs(running.server.as_ref()) => {
                     sleep(RETRY).await;
                 }
                 connection => return connection,

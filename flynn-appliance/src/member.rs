@@ -87,9 +87,7 @@ impl Status {
     ///
     /// When the store does not answer.
     pub async fn read(backend: &dyn Backend, service: &ServiceName) -> Result<Self> {
-        let mut view = View::new(service.as_str())?;
-        let mut events = backend.watch(&view.prefix);
-        view.apply(next(&mut events).await?);
+        let (view, _) = View::watch(backend, service).await?;
         Ok(Self::of(&view, None))
     }
 
@@ -381,11 +379,7 @@ impl Keeper {
     }
 
     /// Gives the server a role, unless another one is due meanwhile.
-    async fn assume(
-        &mut self,
-        role: Role,
-        events: &mut BoxStream<'static, flynn_discovery::Result<WatchEvent>>,
-    ) -> Result<()> {
+    async fn assume(&mut self, role: Role, events: &mut Events) -> Result<()> {
         tracing::info!(?role, "the member has a new role");
         self.has_failed = false;
         let is_same = self.local.role.as_ref() == Some(&role);
@@ -578,9 +572,10 @@ const ANSWER: Duration = Duration::from_secs(2);
 /// How long a primary may give no answer before it is stopped.
 const SILENCE: Duration = Duration::from_secs(3);
 
-async fn next(
-    events: &mut BoxStream<'static, flynn_discovery::Result<WatchEvent>>,
-) -> Result<WatchEvent> {
+/// Changes of the cluster's keys in the store.
+type Events = BoxStream<'static, flynn_discovery::Result<WatchEvent>>;
+
+async fn next(events: &mut Events) -> Result<WatchEvent> {
     let closed = StoreError::Closed {
         backend: "the watch",
     };

@@ -29,7 +29,7 @@ use crate::{
     Archive, Datastore, Link, Position, Result, Stop,
     cluster::{Peer, Writes},
     datastore::identity,
-    server::{RETRY, Runner, Server, clear, file, is_full, remove},
+    server::{RETRY, Runner, Server, clear, file, is_full, remove, runs},
 };
 
 /// A PostgreSQL server and its data directory.
@@ -118,7 +118,7 @@ impl Postgres {
 
     /// Starts the server with its present configuration, if it does not run.
     fn start(&self, running: &mut Running) -> Result<()> {
-        if running.server.as_ref().is_some_and(|it| !it.has_ended()) {
+        if runs(running.server.as_ref()) {
             return Ok(());
         }
         // What it is about to acknowledge counts from now on.
@@ -158,7 +158,7 @@ impl Postgres {
     ) -> Result<()> {
         self.settings
             .write(&self.runner, &self.id, upstream, writes)?;
-        if running.server.as_ref().is_some_and(|it| !it.has_ended()) {
+        if runs(running.server.as_ref()) {
             let connection = self.connect(running).await?;
             connection.run("SELECT pg_reload_conf()").await?;
         }
@@ -182,7 +182,7 @@ impl Postgres {
         loop {
             let addr = self.settings.addr.to_string();
             match Connection::open(&addr, &self.settings.secret, "postgres").await {
-                Err(_) if running.server.as_ref().is_some_and(|it| !it.has_ended()) => {
+                Err(_) if runs(running.server.as_ref()) => {
                     sleep(RETRY).await;
                 }
                 connection => return connection,
@@ -406,7 +406,7 @@ impl Datastore for Postgres {
     async fn lead(&self, writes: &Writes) -> Result<()> {
         let mut running = self.running.lock().await;
         let running = &mut *running;
-        if running.server.as_ref().is_none_or(Server::has_ended) {
+        if !runs(running.server.as_ref()) {
             *running = Running::default();
             clear(&self.settings.dir.join(versions::UPGRADE)).await?;
         }

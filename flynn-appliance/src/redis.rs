@@ -22,7 +22,7 @@ use crate::{
     cluster::{Peer, Writes},
     datastore::identity,
     dumps::begin_from_backup,
-    server::{RETRY, Runner, Server, find, is_full, parts, remove},
+    server::{RETRY, Runner, Server, find, is_full, parts, remove, runs},
 };
 
 /// A server of Redis or Valkey, and its data directory.
@@ -102,7 +102,7 @@ impl Redis {
         change.arg(&["SETUSER", "default", "resetpass"]);
         change.arg(format!(">{}", password.expose()));
         self.clients.send_replace(Some(password));
-        if running.server.as_ref().is_some_and(|it| !it.has_ended()) {
+        if runs(running.server.as_ref()) {
             let _: () = self.ask(&mut running, &change).await?;
             let _: () = self
                 .ask(
@@ -135,7 +135,7 @@ impl Redis {
 
     /// Starts the server, if it does not run. It refuses writes until it is told otherwise.
     fn start(&self, running: &mut Running) -> Result<()> {
-        if running.server.as_ref().is_some_and(|it| !it.has_ended()) {
+        if runs(running.server.as_ref()) {
             return Ok(());
         }
         let mut config = String::new();
@@ -202,8 +202,7 @@ impl Redis {
             running.connection = None;
             let is_starting = error.is_io_error()
                 || error.kind() == ErrorKind::Server(ServerErrorKind::BusyLoading);
-            let runs = running.server.as_ref().is_some_and(|it| !it.has_ended());
-            if !is_starting || !runs {
+            if !is_starting || !runs(running.server.as_ref()) {
                 return Err(failed(&self.addr.to_string(), error));
             }
             sleep(RETRY).await;

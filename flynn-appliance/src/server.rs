@@ -235,6 +235,11 @@ impl Drop for Server {
     }
 }
 
+/// Was the server started, and has it not ended?
+pub(crate) fn runs(server: Option<&Server>) -> bool {
+    server.is_some_and(|it| !it.has_ended())
+}
+
 /// How long to wait before a server is asked again.
 pub(crate) const RETRY: Duration = Duration::from_millis(50);
 /// How long a server may take to end cleanly before it is made to.

@@ -156,7 +156,7 @@ impl Connection {
         statements: &(impl AsRef<[u8]> + Sync + ?Sized),
     ) -> Result<()> {
         let ran = self.client.query_drop(statements.as_ref()).await;
-        ran.map_err(|error| self.failed(error))
+        ran.map_err(|error| refused(&self.addr, error))
     }
 
     pub(super) async fn stream<'a>(&'a mut self, query: &'a str) -> Result<Rows<'a>> {
@@ -211,19 +211,19 @@ impl Connection {
     /// The only value of the only row.
     pub(super) async fn ask(&mut self, query: &str) -> Result<String> {
         let value = self.client.query_first(query).await;
-        let value: Option<Option<String>> = value.map_err(|error| self.failed(error))?;
+        let value: Option<Option<String>> = value.map_err(|error| refused(&self.addr, error))?;
         Ok(value.flatten().unwrap_or_default())
     }
 
     /// The only value of each row.
     pub(super) async fn list(&mut self, query: &str) -> Result<Vec<String>> {
         let values = self.client.query(query).await;
-        values.map_err(|error| self.failed(error))
+        values.map_err(|error| refused(&self.addr, error))
     }
 
     async fn rows(&mut self, query: &str) -> Result<Vec<Row>> {
         let rows = self.client.query(query).await;
-        rows.map_err(|error| self.failed(error))
+        rows.map_err(|error| refused(&self.addr, error))
     }
 
     /// How the server follows another one, if it does.
@@ -277,10 +277,6 @@ impl Connection {
             }
             None => Ok(()),
         }
-    }
-
-    fn failed(&self, error: mysql_async::Error) -> Error {
-        refused(&self.addr, error)
     }
 }
 

@@ -18,9 +18,7 @@ pub async fn fail_over(backend: &dyn Backend, service: &ServiceName) -> Result<P
         what: service.to_string(),
         why,
     };
-    let mut view = View::new(service.as_str())?;
-    let mut events = backend.watch(&view.prefix);
-    view.apply(next(&mut events).await?);
+    let (mut view, mut events) = View::watch(backend, service).await?;
     let before = view
         .state
         .clone()

@@ -7,13 +7,12 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use flynn_discovery::{
     Backend, InstanceId, ServiceName,
-    backend::{Compare, Condition, Op, WatchEvent},
+    backend::{Compare, Condition, Op},
 };
-use futures::stream::BoxStream;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::{Keeper, next, to_json, view::View};
+use super::{Events, Keeper, next, to_json, view::View};
 use crate::{Error, Result, error::chain};
 
 /// A request for an upgrade, as it is stored.
@@ -37,9 +36,7 @@ pub async fn upgrade(backend: &dyn Backend, service: &ServiceName) -> Result<u32
         what: service.to_string(),
         why,
     };
-    let mut view = View::new(service.as_str())?;
-    let mut events = backend.watch(&view.prefix);
-    view.apply(next(&mut events).await?);
+    let (mut view, mut events) = View::watch(backend, service).await?;
     let state = view.state.clone();
     let state = state.ok_or_else(|| refused("no server runs yet"))?;
     let version = state.upgrade_to(&view.peers).map_err(refused)?;
@@ -86,10 +83,7 @@ pub async fn upgrade(backend: &dyn Backend, service: &ServiceName) -> Result<u32
 
 impl Keeper {
     /// Follows a request for an upgrade, if there is a new one for this member.
-    pub(super) async fn upgrade(
-        &mut self,
-        events: &mut BoxStream<'static, flynn_discovery::Result<WatchEvent>>,
-    ) -> Result<()> {
+    pub(super) async fn upgrade(&mut self, events: &mut Events) -> Result<()> {
         let (Some((mut request, asked)), Some(state)) =
             (self.view.upgrade.clone(), self.view.state.clone())
         else {
@@ -127,11 +121,7 @@ impl Keeper {
     }
 
     /// The outer error is the store's. The inner one says why the data were not converted.
-    async fn convert(
-        &mut self,
-        version: u32,
-        events: &mut BoxStream<'static, flynn_discovery::Result<WatchEvent>>,
-    ) -> Result<Result<(), String>> {
+    async fn convert(&mut self, version: u32, events: &mut Events) -> Result<Result<(), String>> {
         tracing::info!(version, "upgrading, as requested");
         // Copies keep their places while they know that the primary's server is away.
         (self.is_online, self.registration) = (false, None);

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use flynn_discovery::{
-    InstanceId, Result,
+    Backend, InstanceId, Result, ServiceName,
     backend::{Change, Compare, Condition, Entry, Key, Prefix, Revision, WatchEvent},
 };
 use serde::de::DeserializeOwned;
 
-use super::upgrade::Request;
+use super::{Events, next, upgrade::Request};
 use crate::cluster::{Peer, State};
 
 /// The cluster's state and the members that are alive, as last seen.
@@ -47,6 +47,17 @@ impl View {
             peers: BTreeMap::new(),
             versions: BTreeMap::new(),
         })
+    }
+
+    /// The present view of the cluster `service`, and the changes that follow.
+    pub(super) async fn watch(
+        backend: &dyn Backend,
+        service: &ServiceName,
+    ) -> crate::Result<(Self, Events)> {
+        let mut view = Self::new(service.as_str())?;
+        let mut events = backend.watch(&view.prefix);
+        view.apply(next(&mut events).await?);
+        Ok((view, events))
     }
 
     pub(super) fn peer_key(&self, id: &InstanceId) -> Key {

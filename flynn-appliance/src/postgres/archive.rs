@@ -36,10 +36,9 @@ impl Archive {
             .map_err(|_| no_good_backup())??;
         self.mark(primary, "all").await?;
         if !self.is_whole_since(&good).await? {
-            return Err(Error::Backup {
-                why: "the log of writes lacks a part: try again in a few minutes, when there is a new backup"
-                    .to_owned(),
-            });
+            return Err(Error::backup(
+                "the log of writes lacks a part: try again in a few minutes, when there is a new backup",
+            ));
         }
         let Base { cluster, begun_ms } = &good.base;
         let mut names = self.blobs_of(&good).await?;
@@ -79,8 +78,10 @@ impl Archive {
             }
             Ok((moment, file))
         };
-        let late = |_| Error::Backup {
-            why: format!("the write-ahead log was not stored within {PATIENCE:?}"),
+        let late = |_| {
+            Error::backup(format!(
+                "the write-ahead log was not stored within {PATIENCE:?}"
+            ))
         };
         timeout(PATIENCE, stored).await.map_err(late)?
     }

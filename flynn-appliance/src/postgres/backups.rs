@@ -40,7 +40,11 @@ impl Postgres {
     async fn store_log(&self, archive: &Archive, status: &watch::Receiver<Status>) {
         let mut is_failing = false;
         loop {
-            let is_primary = is_primary(&status.borrow(), self);
+            let is_primary = status
+                .borrow()
+                .state
+                .as_ref()
+                .is_some_and(|it| it.primary == self.id);
             let stored = self.store_finished(archive, is_primary).await;
             match &stored {
                 Err(error) if !is_failing => {
@@ -91,8 +95,8 @@ impl Postgres {
             if !archive.has(&stored).await? {
                 let content = tokio::fs::read(&path).await.map_err(failed)?;
                 let put = timeout(UPLOAD, archive.put(&stored, content)).await;
-                put.map_err(|_| Error::Backup {
-                    why: format!("{stored} was not stored within {UPLOAD:?}"),
+                put.map_err(|_| {
+                    Error::backup(format!("{stored} was not stored within {UPLOAD:?}"))
                 })??;
             }
             remove(&path)?;
@@ -211,9 +215,9 @@ impl Postgres {
         past.stop(Stop::AtOnce).await?;
         let (found, databases) = found?;
         if found != "1" {
-            return Err(Error::Backup {
-                why: "the restored copy lacks a row that the primary had written".to_owned(),
-            });
+            return Err(Error::backup(
+                "the restored copy lacks a row that the primary had written",
+            ));
         }
         let at_ms = then.ms;
         let trial = Trial {
@@ -263,11 +267,6 @@ impl Backups for Postgres {
         let archive = self.archive.as_ref().ok_or_else(no_archive)?;
         archive.back_up_now(primary).await
     }
-}
-
-fn is_primary(status: &Status, server: &Postgres) -> bool {
-    let state = status.state.as_ref();
-    state.is_some_and(|state| state.primary == *server.id())
 }
 
 /// Where a backup is restored on trial.

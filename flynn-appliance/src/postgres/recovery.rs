@@ -52,9 +52,7 @@ impl Postgres {
         let good = good.iter().rfind(|good| good.at_ms <= time.ms);
         let good = good
             .filter(|_| time.ms < now.ms)
-            .ok_or_else(|| Error::Backup {
-                why: format!("no backup covers {}", time.text),
-            })?;
+            .ok_or_else(|| Error::backup(format!("no backup covers {}", time.text)))?;
         self.make_room(&server, PAST).await?;
         let past = self
             .recover(archive, PAST, &good.base, Some(&time.text))
@@ -93,9 +91,9 @@ impl Postgres {
             .ask(&owner)
             .await?;
         if owner.is_empty() {
-            return Err(Error::Backup {
-                why: format!("there was no database {database} at that time"),
-            });
+            return Err(Error::backup(format!(
+                "there was no database {database} at that time"
+            )));
         }
         server.drop_copies(database).await?;
         let replaced = async {

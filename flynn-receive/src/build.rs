@@ -2,8 +2,8 @@
 
 mod job;
 mod local;
-mod silence;
-pub(crate) use silence::never_silent;
+mod progress;
+pub(crate) use progress::with_progress;
 
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 

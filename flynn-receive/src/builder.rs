@@ -26,8 +26,8 @@ use crate::{
     Console, Error, ProcessGroup, Result,
     blob::{BlobName, BlobStore, Digest},
     buildpack::Buildpack,
+    process,
     procfile::{ProcessTypes, Suggestion, parse_procfile},
-    script,
     slug::{Ignore, MAX_SLUG_BYTES, Packed, blocking, pack, upload},
     submodules,
 };
@@ -240,7 +240,7 @@ impl Build {
             command.env("HOME", &self.dir);
         }
         let what = format!("the {} build", chosen.pack.name());
-        let status = script::run(&what, command, self.group, console, deadline, cancel).await?;
+        let status = process::run(&what, command, self.group, console, deadline, cancel).await?;
         if status.success() {
             return Ok(());
         }

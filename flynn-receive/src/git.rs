@@ -23,7 +23,7 @@ use crate::{
     Error, Result,
     blob::remove_leftovers,
     builder::build_env,
-    push::Talk,
+    push::Transport,
     slug::{Limits, blocking, temporary_dir, unpack},
     submodules,
 };
@@ -105,7 +105,7 @@ impl Repositories {
     }
 
     /// Writes the files of a branch elsewhere into the directory `to`; returns its commit. A fetch that `is_fenced` reaches
-    /// nothing [inside](crate::outside).
+    /// nothing that the [filter](crate::address_filter) refuses.
     pub(crate) async fn fetch(
         &self,
         (url, branch): (&str, &str),
@@ -121,7 +121,7 @@ impl Repositories {
             .arg(format!("--fsize={MAX_PUSH_BYTES}"))
             .args(["--", "git"]);
         if is_fenced {
-            let addresses = crate::outside::check(&url).await?;
+            let addresses = crate::address_filter::check(&url).await?;
             clone.args(["-c", "http.followRedirects=false", "-c"]);
             clone.arg(format!("http.curloptResolve={addresses}"));
         }
@@ -302,13 +302,13 @@ impl Repository {
 
     /// What a client is told over HTTP before it pushes.
     pub(crate) async fn refs(&self) -> Result<Vec<u8>> {
-        let mut command = self.receive_pack(Path::new(""), Talk::Http);
+        let mut command = self.receive_pack(Path::new(""), Transport::Http);
         command.arg("--http-backend-info-refs");
         self.owner.output(command).await.map(String::into_bytes)
     }
 
     /// The program that takes a push. Its hook finds `hook_dir`.
-    pub(crate) fn receive_pack(&self, hook_dir: &Path, talk: Talk) -> Command {
+    pub(crate) fn receive_pack(&self, hook_dir: &Path, transport: Transport) -> Command {
         let mut command = self.owner.git([]);
         for (name, value) in [
             ("core.hooksPath", self.owner.hooks.display().to_string()),
@@ -321,7 +321,7 @@ impl Repository {
         }
         command
             .arg("receive-pack")
-            .args((talk == Talk::Http).then_some("--stateless-rpc"))
+            .args((transport == Transport::Http).then_some("--stateless-rpc"))
             .arg(&self.path)
             .env(HOOK_DIR_VARIABLE, hook_dir)
             .stdin(Stdio::piped())

@@ -1,5 +1,6 @@
 #![doc = include_str!("../README.md")]
 
+mod address_filter;
 pub mod build;
 pub mod builder;
 mod buildpack;
@@ -10,13 +11,12 @@ mod error;
 pub mod garbage;
 mod git;
 mod http;
-mod outside;
+mod process;
 pub mod procfile;
 mod push;
 mod receiver;
 mod registry;
 mod release;
-mod script;
 pub mod slug;
 pub mod ssh;
 mod static_server;
@@ -27,6 +27,6 @@ pub use error::{BoxError, Error, Result};
 #[doc(no_inline)]
 pub use flynn_host::blob;
 pub use git::MAX_PUSH_BYTES;
+use process::ProcessGroup;
 pub use receiver::{ControllerKeys, DEFAULT_PATH, Receiver, ReceiverBuilder, TURN_TIMEOUT};
-use script::ProcessGroup;
 pub use static_server::StaticServer;

@@ -20,7 +20,7 @@ use crate::{
     deploy::{Pipeline, Turn},
     error::one_line,
     git::{Hook, Pushed, Repositories, Repository, Update, deployable},
-    script::Group,
+    process::Group,
     slug::Limits,
     ssh::{GitCommand, Pusher, Streams},
 };
@@ -35,7 +35,7 @@ pub(crate) struct Pushes {
 
 /// How a client speaks with `git receive-pack`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Talk {
+pub(crate) enum Transport {
     /// Over one connection.
     Ssh,
     /// In one request, after it has asked for the refs in another.
@@ -55,7 +55,7 @@ impl Pushes {
             tell(&mut streams.stderr, NOTHING_TO_FETCH).await;
             return 1;
         };
-        self.push(&app, pusher, Talk::Ssh, streams, gone).await
+        self.push(&app, pusher, Transport::Ssh, streams, gone).await
     }
 
     /// Takes one push, and returns its exit status.
@@ -63,7 +63,7 @@ impl Pushes {
         &self,
         app: &str,
         pusher: &Pusher,
-        talk: Talk,
+        transport: Transport,
         mut streams: Streams,
         gone: CancellationToken,
     ) -> u32 {
@@ -76,7 +76,7 @@ impl Pushes {
             }
         };
         let (app, pusher) = (&turn.app.name, &turn.pusher.name);
-        match self.run_git(&turn, talk, &mut streams, &gone).await {
+        match self.run_git(&turn, transport, &mut streams, &gone).await {
             Ok(status) => {
                 let code = status.code().and_then(|code| u32::try_from(code).ok());
                 info!(app, pusher, ?code, "push ended");
@@ -113,14 +113,14 @@ impl Pushes {
     async fn run_git(
         &self,
         turn: &Turn,
-        talk: Talk,
+        transport: Transport,
         streams: &mut Streams,
         gone: &CancellationToken,
     ) -> Result<ExitStatus> {
         let repository = self.repository(&turn.app).await?;
         let dir = self.repositories.scratch("push")?;
         let hook = Hook::new(dir.path())?;
-        let mut command = repository.receive_pack(dir.path(), talk);
+        let mut command = repository.receive_pack(dir.path(), transport);
         command.process_group(0);
         let mut git = command
             .spawn()

@@ -3,12 +3,12 @@
 //! `docker push images.example.com/shop:1.4` brings an image to the app `shop`. What images are made of lies in the blob store by
 //! its checksum, once for all apps; a tag is a blob that names a manifest.
 
+mod base_layer;
 mod download;
 mod export;
-mod lend;
+mod loopback;
 mod manifest;
 mod pull;
-mod system;
 mod tarreceive;
 mod uploads;
 
@@ -35,7 +35,7 @@ use http::{HeaderName, StatusCode, header};
 use serde::Deserialize;
 use serde_json::json;
 
-pub(crate) use self::{lend::is_local, pull::Wanted};
+pub(crate) use self::{loopback::is_local, pull::ImageSource};
 use self::{
     manifest::{MAX_BYTES, Manifest},
     uploads::Uploads,

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fs, io, io::Write as _, path::Path};
 use tokio::{process::Command, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::{Console, Error, ProcessGroup, Result, script};
+use crate::{Console, Error, ProcessGroup, Result, process};
 
 /// Leaves the commits of the submodules for the build, as `git ls-tree -r -z` lists them, in the source that was
 /// unpacked into `dir`.
@@ -31,7 +31,7 @@ pub(crate) fn note(listing: &[u8], dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// [`Error::Refused`] when one cannot be fetched; see [`script::run`].
+/// [`Error::Refused`] when one cannot be fetched; see [`process::run`].
 pub(crate) async fn fetch(
     dir: &Path,
     env: &BTreeMap<String, String>,
@@ -52,7 +52,7 @@ pub(crate) async fn fetch(
         .env("GIT_TERMINAL_PROMPT", "0")
         // Others run programs, or read what is on this host.
         .env("GIT_ALLOW_PROTOCOL", "http:https");
-    let status = script::run("git submodule", git, group, console, deadline, cancel).await?;
+    let status = process::run("git submodule", git, group, console, deadline, cancel).await?;
     match status.success() {
         true => Ok(()),
         false => Err(Error::refused(

@@ -6,7 +6,7 @@ use tokio::{process::Command, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{Build, own_file};
-use crate::{Console, Error, Result, buildpack::Buildpack, script};
+use crate::{Console, Error, Result, buildpack::Buildpack, process};
 
 /// A buildpack that is going to build an app.
 #[derive(Debug)]
@@ -108,7 +108,7 @@ impl Build {
             .envs(&self.env)
             .current_dir(&self.scratch);
         let what = format!("fetching the buildpack {name}");
-        let status = script::run(&what, command, self.group, console, deadline, cancel).await?;
+        let status = process::run(&what, command, self.group, console, deadline, cancel).await?;
         if !status.success() {
             return Err(Error::refused(format!(
                 "the buildpack {name} could not be fetched: the last lines above say why"

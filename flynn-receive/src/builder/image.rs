@@ -22,9 +22,10 @@ use super::own_file;
 use crate::{
     Console, Error, ProcessGroup, Result,
     blob::{BlobStore, Digest},
+    process,
     procfile::{ProcessTypes, parse_procfile},
     registry::{Apps, Registry, is_local},
-    script, submodules,
+    submodules,
 };
 
 /// What a build job is told that builds an image.
@@ -84,7 +85,9 @@ impl ImageBuild<'_> {
             uploads,
             BTreeMap::new(),
         );
-        let own = registry.lend(self.scratch, logins(self.app_env)?).await?;
+        let own = registry
+            .serve_on_loopback(self.scratch, logins(self.app_env)?)
+            .await?;
         let failed = || Error::storage("prepare to build the image");
         let policy = json!({"default": [{"type": "insecureAcceptAnything"}]}).to_string();
         fs::write(self.scratch.join(POLICY), policy).map_err(failed())?;
@@ -117,7 +120,7 @@ impl ImageBuild<'_> {
                 .arg(self.scratch.join(POLICY))
                 .args(args)
                 .current_dir(self.dir);
-            let ended = script::run("buildah", command, group, console, deadline, cancel).await?;
+            let ended = process::run("buildah", command, group, console, deadline, cancel).await?;
             match ended.success() {
                 true => Ok(()),
                 false => Err(Error::refused(

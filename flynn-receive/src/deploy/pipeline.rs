@@ -13,7 +13,7 @@ use tracing::info;
 use super::{Deployer, Outcome, Settings};
 use crate::{
     Console, Error, Result,
-    build::{BuildOrder, BuildRunner, Product, never_silent},
+    build::{BuildOrder, BuildRunner, Product, with_progress},
     error::one_line,
     registry::Image,
     release::{build_resources, next_image_release, next_release},
@@ -163,7 +163,7 @@ impl Pipeline {
         }
         let is_trusted = turn.pusher.may_set_limits;
         let built = {
-            let _place = self.place(console, over).await?;
+            let _slot = self.build_slot(console, over).await?;
             // The push may have begun long ago, and a build sees the app's variables.
             let what = format!("build {}", commit.unwrap_or("of an upload"));
             turn.pusher.note(&app.name, what).await?;
@@ -181,7 +181,7 @@ impl Pipeline {
                 dockerfile: settings.dockerfile.clone(),
             };
             let build = async |console: Console| self.runner.build(order, &console, over).await;
-            never_silent(console, build).await?
+            with_progress(console, build).await?
         };
         if over.is_cancelled() {
             return Err(Error::Stopped { what: "the push" });
@@ -293,7 +293,11 @@ impl Pipeline {
     }
 
     /// Waits until fewer builds run than the hosts have processors.
-    async fn place(&self, console: &Console, over: &CancellationToken) -> Result<Place<'_>> {
+    async fn build_slot(
+        &self,
+        console: &Console,
+        over: &CancellationToken,
+    ) -> Result<BuildSlot<'_>> {
         let waiting = async {
             let is_next = self.next.try_lock().ok();
             let processors = self.processors().await?;
@@ -310,7 +314,7 @@ impl Pipeline {
             let mut builds = self.builds.subscribe();
             let _ = builds.wait_for(|builds| *builds < processors).await;
             self.builds.send_modify(|builds| *builds += 1);
-            Ok(Place(&self.builds))
+            Ok(BuildSlot(&self.builds))
         };
         tokio::select! {
             place = waiting => place,
@@ -425,9 +429,9 @@ impl Pipeline {
 type Next<'a> = dyn Fn(&App, Option<&Release>, &str) -> Result<Release> + Send + Sync + 'a;
 
 /// The place of a build that runs.
-struct Place<'a>(&'a watch::Sender<usize>);
+struct BuildSlot<'a>(&'a watch::Sender<usize>);
 
-impl Drop for Place<'_> {
+impl Drop for BuildSlot<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|builds| *builds -= 1);
     }

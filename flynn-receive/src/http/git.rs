@@ -27,7 +27,7 @@ use tokio_util::io::{ReaderStream, SyncIoBridge};
 use super::Api;
 use crate::{
     error::one_line,
-    push::{NOTHING_TO_FETCH, Talk},
+    push::{NOTHING_TO_FETCH, Transport},
     ssh::{Pusher, Streams},
 };
 
@@ -97,7 +97,9 @@ pub(super) async fn receive(
         let app = app_of(&repository);
         let mut text = String::new();
         let _ = tokio::join!(
-            working.pushes.push(app, &pusher, Talk::Http, streams, gone),
+            working
+                .pushes
+                .push(app, &pusher, Transport::Http, streams, gone),
             complaints.read_to_string(&mut text),
         );
         if working.closing.is_cancelled() {

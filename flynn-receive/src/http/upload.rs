@@ -27,7 +27,7 @@ use crate::{
     deploy::Settings,
     error::one_line,
     git::MAX_PUSH_BYTES,
-    registry::Wanted,
+    registry::ImageSource,
     slug::{blocking, unpack},
     ssh::Pusher,
 };
@@ -78,7 +78,7 @@ pub(super) async fn deploy_image(
     Extension(rights): Extension<Rights>,
     Path(app): Path<String>,
     headers: HeaderMap,
-    Json(wanted): Json<Wanted>,
+    Json(wanted): Json<ImageSource>,
 ) -> Response {
     let Some(registry) = api.registry.clone() else {
         return Failure::validation("", "this receiver keeps no images").into_response();

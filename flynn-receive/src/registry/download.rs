@@ -1,7 +1,7 @@
 //! Downloads an image from a registry that is not trusted, checking the address of every request.
 //!
 //! `skopeo` cannot do this: it follows redirects, token URLs and layer URLs to any address, and bypasses a proxy for loopback addresses.
-//! So `curl` makes one request at a time, to the addresses that [`outside::check`] has allowed.
+//! So `curl` makes one request at a time, to the addresses that [`address_filter::check`] has allowed.
 
 use std::{collections::BTreeMap, io, path::PathBuf, process::Stdio};
 
@@ -13,21 +13,20 @@ use tokio::{fs, io::AsyncWriteExt as _, process::Command};
 
 use super::{
     LATEST, Registry, SHA256,
-    lend::basic_auth,
+    loopback::basic_auth,
     manifest::{MAX_BYTES, Manifest},
     part,
-    pull::{DOCKER_HUB, Wanted, registry_of},
+    pull::{DOCKER_HUB, ImageSource, registry_of},
 };
 use crate::{
-    Console, Error, Result,
+    Console, Error, Result, address_filter,
     blob::{Digest, MAX_BLOB_BYTES, PutOptions, body_of, body_of_file},
-    outside,
     slug::temporary_dir,
 };
 
 impl Registry {
     /// Stores the image for this machine's architecture, and returns the digest of its manifest.
-    pub(super) async fn download(&self, wanted: &Wanted, console: &Console) -> Result<Digest> {
+    pub(super) async fn download(&self, wanted: &ImageSource, console: &Console) -> Result<Digest> {
         let scratch = temporary_dir("image", None)?;
         let (server, repository, reference) = split(wanted.name());
         let mut remote = Remote {
@@ -156,7 +155,7 @@ impl Remote<'_> {
         authorization: Option<&str>,
         limit: u64,
     ) -> Result<Response> {
-        let addresses = outside::check(url).await?;
+        let addresses = address_filter::check(url).await?;
         let head = self.body.with_file_name("head");
         let mut curl = Command::new("prlimit");
         curl.arg(format!("--fsize={limit}"))

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flynn_controller::model::{App, Artifact, Release};
 use serde_json::{Value, json};
 
-use super::{Apps, Registry, SHA256, manifest::own_architecture, part, parts_of, system};
+use super::{Apps, Registry, SHA256, base_layer, manifest::own_architecture, part, parts_of};
 use crate::{
     Error, Result,
     blob::{self, BlobName, Digest, MAX_BLOB_BYTES, PutOptions, body_of, body_of_file},
@@ -87,7 +87,7 @@ impl Registry {
             let [below, own] = ["system", "own"].map(|name| dir.join(name));
             let slug = File::open(dir.join("slug.tgz")).map_err(Error::storage("read the slug"))?;
             unpack(slug, &own.join("app"), Limits::default())?;
-            system::copy_for(&own, &below).map_err(Error::storage("copy the system"))?;
+            base_layer::copy_for(&own, &below).map_err(Error::storage("copy the system"))?;
             Ok((scratch, [pack_layer(&below)?, pack_layer(&own)?]))
         })
         .await?;

@@ -14,12 +14,12 @@ use crate::{Error, Result, blob::Digest};
 pub(crate) struct Manifest {
     /// As it was pushed: its checksum is the image's name.
     pub(super) text: Bytes,
-    said: Said,
+    fields: Fields,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Said {
+struct Fields {
     media_type: Option<String>,
     config: Option<Part>,
     #[serde(default)]
@@ -48,42 +48,46 @@ impl Manifest {
     ///
     /// [`Error::Invalid`] when it is not one that hosts can read.
     pub(super) fn parse(text: Bytes) -> Result<Self> {
-        let said: Said = serde_json::from_slice(&text)
+        let fields: Fields = serde_json::from_slice(&text)
             .map_err(|e| Error::invalid("the manifest", e.to_string()))?;
-        if said.config.is_none() && said.manifests.is_empty() {
+        if fields.config.is_none() && fields.manifests.is_empty() {
             let why = "it is of the old kind without a configuration: push it with a newer client";
             return Err(Error::invalid("the manifest", why));
         }
-        if said.layers.iter().any(|it| it.media_type.ends_with("zstd")) {
+        if fields
+            .layers
+            .iter()
+            .any(|it| it.media_type.ends_with("zstd"))
+        {
             let why = "hosts do not read layers compressed by zstd: push it with gzip";
             return Err(Error::invalid("the manifest", why));
         }
-        Ok(Self { text, said })
+        Ok(Self { text, fields })
     }
 
     pub(super) fn media_type(&self) -> &str {
-        let of_index = match self.said.config {
+        let of_index = match self.fields.config {
             Some(_) => "application/vnd.oci.image.manifest.v1+json",
             None => "application/vnd.oci.image.index.v1+json",
         };
-        self.said.media_type.as_deref().unwrap_or(of_index)
+        self.fields.media_type.as_deref().unwrap_or(of_index)
     }
 
     /// All that it names.
     pub(crate) fn parts(&self) -> Result<Vec<Digest>> {
-        let Said {
+        let Fields {
             config,
             layers,
             manifests,
             ..
-        } = &self.said;
+        } = &self.fields;
         let parts = config.iter().chain(layers).chain(manifests);
         parts.map(|part| parse(&part.digest)).collect()
     }
 
     /// The configuration of the image; `None` if this is an index.
     pub(crate) fn config(&self) -> Result<Option<Digest>> {
-        let config = self.said.config.as_ref();
+        let config = self.fields.config.as_ref();
         config.map(|config| parse(&config.digest)).transpose()
     }
 
@@ -94,7 +98,7 @@ impl Manifest {
     /// [`Error::Refused`] names those that there are.
     pub(crate) fn for_this_machine(&self) -> Result<Digest> {
         let own = own_architecture();
-        let platforms = self.said.manifests.iter();
+        let platforms = self.fields.manifests.iter();
         let platforms = platforms.filter_map(|part| Some((part, part.platform.as_ref()?)));
         let mut found = Vec::new();
         for (part, Platform { os, architecture }) in platforms {

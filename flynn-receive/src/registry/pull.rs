@@ -10,21 +10,21 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Image, Registry,
-    lend::{is_local, login_as},
+    loopback::{is_local, login_as},
     tag,
 };
 use crate::{
     BoxError, Console, Error, ProcessGroup, Result,
     blob::{PutOptions, body_of},
-    build::never_silent,
+    build::with_progress,
     builder::BUILD_TIMEOUT,
-    script,
+    process,
     slug::temporary_dir,
 };
 
 /// An image of a registry, and who may have it.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Wanted {
+pub(crate) struct ImageSource {
     /// As `docker pull` takes it.
     pub(crate) image: String,
     pub(crate) username: Option<String>,
@@ -40,7 +40,7 @@ fn secret<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Secret>, D::Error
 /// The registry of images that name none.
 pub(super) const DOCKER_HUB: &str = "docker.io";
 
-impl Wanted {
+impl ImageSource {
     pub(super) fn name(&self) -> &str {
         self.image.trim_start_matches("docker://")
     }
@@ -51,17 +51,17 @@ impl Wanted {
 }
 
 impl Registry {
-    /// Copies an image here, and connects to no address that [`outside`](crate::outside) refuses. The errors are those of
+    /// Copies an image here, and connects to no address that the [filter](crate::address_filter) refuses. The errors are those of
     /// [`pull`](Self::pull).
     pub(crate) async fn pull_fenced(
         &self,
         app: &App,
-        wanted: &Wanted,
+        wanted: &ImageSource,
         console: &Console,
         cancel: &CancellationToken,
     ) -> Result<Image> {
         let download = async |console: Console| self.download(wanted, &console).await;
-        let download = timeout(BUILD_TIMEOUT, never_silent(console, download));
+        let download = timeout(BUILD_TIMEOUT, with_progress(console, download));
         let digest = cancel.run_until_cancelled(download).await;
         let digest = digest.ok_or(Error::Stopped { what: "the copy" })?;
         let digest = digest.map_err(|_| Error::refused("the image was not copied in time"))??;
@@ -78,7 +78,7 @@ impl Registry {
     pub(crate) async fn pull(
         &self,
         app: &App,
-        wanted: &Wanted,
+        wanted: &ImageSource,
         console: &Console,
         cancel: &CancellationToken,
     ) -> Result<Image> {
@@ -91,7 +91,7 @@ impl Registry {
         let mut of_app = self.clone();
         of_app.apps = super::Apps::One(Box::new(app.clone()));
         let own = of_app
-            .lend(scratch.path(), login.into_iter().collect())
+            .serve_on_loopback(scratch.path(), login.into_iter().collect())
             .await?;
         let mut command = Command::new("skopeo");
         command
@@ -109,7 +109,7 @@ impl Registry {
         let deadline = Instant::now() + BUILD_TIMEOUT;
         let what = format!("copying {name}");
         let group = ProcessGroup::Own;
-        let ended = script::run(&what, command.into(), group, console, deadline, cancel).await;
+        let ended = process::run(&what, command.into(), group, console, deadline, cancel).await;
         match ended {
             Ok(status) if status.success() => self.image(app, PULLED, name).await,
             Ok(_) => Err(Error::refused(format!(

@@ -71,8 +71,8 @@ impl Uploads {
     }
 
     /// The file of one that is whole. It goes with the returned value.
-    pub(super) fn take(&self, name: &str) -> Result<Whole> {
-        Ok(Whole(self.path(name)?))
+    pub(super) fn take(&self, name: &str) -> Result<Finished> {
+        Ok(Finished(self.path(name)?))
     }
 
     fn path(&self, name: &str) -> Result<PathBuf> {
@@ -81,15 +81,15 @@ impl Uploads {
     }
 }
 
-pub(super) struct Whole(PathBuf);
+pub(super) struct Finished(PathBuf);
 
-impl Whole {
+impl Finished {
     pub(super) fn path(&self) -> &std::path::Path {
         &self.0
     }
 }
 
-impl Drop for Whole {
+impl Drop for Finished {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.0);
     }

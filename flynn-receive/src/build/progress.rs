@@ -11,7 +11,7 @@ use tokio::{
 use crate::Console;
 
 /// Does `work` with a console of its own, and after each [`SILENCE`] there says on `console` what still goes on.
-pub(crate) async fn never_silent<T, F: Future<Output = T>>(
+pub(crate) async fn with_progress<T, F: Future<Output = T>>(
     console: &Console,
     work: impl FnOnce(Console) -> F,
 ) -> T {
@@ -96,7 +96,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(25)).await;
             console.line("").await;
         };
-        never_silent(&console, work).await;
+        with_progress(&console, work).await;
         drop(console);
         let mut all = Vec::new();
         while let Some(bytes) = written.recv().await {

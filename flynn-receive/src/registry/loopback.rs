@@ -24,7 +24,7 @@ use crate::{Error, Result, http::unauthorized};
 
 /// A registry that is there as long as this is.
 #[derive(Debug)]
-pub(crate) struct Lent {
+pub(crate) struct Loopback {
     pub(crate) addr: String,
     /// The file with the login to it, as such programs read it. Their arguments can be read by others.
     pub(crate) logins: PathBuf,
@@ -33,11 +33,11 @@ pub(crate) struct Lent {
 
 impl Registry {
     /// Serves it to whoever can read a file in `dir`, which holds the logins `auths` of other registries, too.
-    pub(crate) async fn lend(
+    pub(crate) async fn serve_on_loopback(
         &self,
         dir: &Path,
         mut auths: BTreeMap<String, Value>,
-    ) -> Result<Lent> {
+    ) -> Result<Loopback> {
         let failed = || Error::storage("lend the registry");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.map_err(failed())?;
@@ -55,7 +55,7 @@ impl Registry {
             .open(&logins)
             .map_err(failed())?;
         serde_json::to_writer(file, &json!({ "auths": auths })).map_err(|e| failed()(e.into()))?;
-        Ok(Lent {
+        Ok(Loopback {
             addr,
             logins,
             _serving: AbortOnDropHandle::new(serving),

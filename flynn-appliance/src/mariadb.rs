@@ -127,7 +127,7 @@ impl Mariadb {
                 });
             }
             self.upgrade_tables(&mut server, &version).await?;
-            self.carry_out(&mut server).await?;
+            self.apply_relay_log(&mut server).await?;
             running.is_ready = true;
         }
         Ok(server)
@@ -252,7 +252,7 @@ impl Mariadb {
     }
 
     /// Does what a copy had received before it ended. When it follows again, MariaDB drops that, and the primary may be gone.
-    async fn carry_out(&self, server: &mut Connection) -> Result<()> {
+    async fn apply_relay_log(&self, server: &mut Connection) -> Result<()> {
         if server.following().await?.is_none() {
             return Ok(());
         }

@@ -144,7 +144,7 @@ impl Member {
         let registry = Registry::new(Arc::clone(&backend));
         let (told, status) = watch::channel(Status::default());
         let (stop, stopped) = oneshot::channel();
-        let keeper = Keeper {
+        let worker = Worker {
             local: Local::new(datastore.id().clone(), settings.is_singleton),
             had_data: datastore.has_data(),
             backend,
@@ -165,7 +165,7 @@ impl Member {
         Ok(Self {
             status,
             stop,
-            task: tokio::spawn(keeper.run(stopped)),
+            task: tokio::spawn(worker.run(stopped)),
         })
     }
 
@@ -184,7 +184,7 @@ impl Member {
 }
 
 /// The task behind a member.
-struct Keeper {
+struct Worker {
     backend: Arc<dyn Backend>,
     registry: Registry,
     settings: Settings,
@@ -210,7 +210,7 @@ struct Keeper {
     status: watch::Sender<Status>,
 }
 
-impl Keeper {
+impl Worker {
     async fn run(mut self, mut stopped: oneshot::Receiver<()>) {
         loop {
             let begun = tokio::select! {
@@ -227,10 +227,10 @@ impl Keeper {
             };
             self.lease = Some(presence.lease);
             // Ends when this is dropped.
-            let mut keeper = JoinSet::new();
-            keeper.spawn(presence.clone().keep());
+            let mut renewing = JoinSet::new();
+            renewing.spawn(presence.clone().keep());
             let outcome = tokio::select! {
-                _ = keeper.join_next() => None,
+                _ = renewing.join_next() => None,
                 ended = self.work() => Some(ended),
                 _ = &mut stopped => {
                     self.stop(Stop::Cleanly).await;
@@ -298,7 +298,7 @@ impl Keeper {
             self.upgrade(&mut events).await?;
             let now = Instant::now();
             let step = self.next_step();
-            self.tell();
+            self.publish_status();
             match step {
                 Step::Be(role) if self.has_failed || self.local.role.as_ref() != Some(&role) => {
                     self.assume(role, &mut events).await?;
@@ -549,7 +549,7 @@ impl Keeper {
         if is_settled { SETTLED } else { UNSETTLED }
     }
 
-    fn tell(&self) {
+    fn publish_status(&self) {
         self.status
             .send_replace(Status::of(&self.view, self.local.role.clone()));
     }

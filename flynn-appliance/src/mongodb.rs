@@ -27,8 +27,8 @@ pub use self::client::MongodbDatabases;
 use self::{
     client::{Connection, key},
     replica_set::{
-        Duty, INITIAL_SYNC, Member, NAME, Optime, Order, PATIENCE, ROLLBACK, ReplicaSet, SECONDARY,
-        Steward, config,
+        Duty, INITIAL_SYNC, Member, NAME, Optime, Order, PATIENCE, ROLLBACK, Reconciler,
+        ReplicaSet, SECONDARY, config,
     },
 };
 use crate::{
@@ -64,7 +64,7 @@ struct Running {
     refused_at: Option<Optime>,
     orders: mpsc::Sender<Order>,
     /// Carries the orders out. Ends when it is dropped.
-    _steward: JoinSet<()>,
+    _reconciler: JoinSet<()>,
 }
 
 impl Mongodb {
@@ -176,7 +176,7 @@ impl Mongodb {
             Server::start_with_output(&self.runner, &self.mongod, args, kill, output.into())?;
         thread::spawn(move || forward(log));
         let connection = Connection::new(self.addr.to_string(), &self.secret);
-        let steward = Steward {
+        let reconciler = Reconciler {
             id: self.id.clone(),
             addr: self.addr,
             secret: self.secret.clone(),
@@ -191,7 +191,7 @@ impl Mongodb {
             duty: None,
             refused_at: None,
             orders,
-            _steward: [steward.run(ordered)].into_iter().collect(),
+            _reconciler: [reconciler.run(ordered)].into_iter().collect(),
         })
     }
 
@@ -216,7 +216,7 @@ impl Running {
     async fn order(&mut self, duty: Duty) -> oneshot::Receiver<Result<Optime>> {
         (self.duty, self.refused_at) = (Some(duty.clone()), None);
         let (tell, done) = oneshot::channel();
-        // Without a steward, `done` fails.
+        // Without a reconciler, `done` fails.
         let _ = self.orders.send((duty, tell)).await;
         done
     }

@@ -12,7 +12,7 @@ use flynn_discovery::{
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::{Events, Keeper, next, to_json, view::View};
+use super::{Events, Worker, next, to_json, view::View};
 use crate::{Error, Result, error::chain};
 
 /// A request for an upgrade, as it is stored.
@@ -81,7 +81,7 @@ pub async fn upgrade(backend: &dyn Backend, service: &ServiceName) -> Result<u32
     done
 }
 
-impl Keeper {
+impl Worker {
     /// Follows a request for an upgrade, if there is a new one for this member.
     pub(super) async fn upgrade(&mut self, events: &mut Events) -> Result<()> {
         let (Some((mut request, asked)), Some(state)) =

@@ -35,7 +35,7 @@ pub(super) type Optime = (i64, Position);
 
 /// Keeps our server at its duty: MongoDB's primary steps down when its sync is silent, and copies come at any time.
 #[derive(Debug)]
-pub(super) struct Steward {
+pub(super) struct Reconciler {
     pub(super) id: InstanceId,
     pub(super) addr: SocketAddr,
     pub(super) secret: Secret,
@@ -44,7 +44,7 @@ pub(super) struct Steward {
     pub(super) has_user: bool,
 }
 
-impl Steward {
+impl Reconciler {
     /// Follows orders, one after the other, so that no configuration overtakes a later one.
     pub(super) async fn run(mut self, mut orders: mpsc::Receiver<Order>) {
         let mut order = orders.recv().await;

@@ -260,7 +260,7 @@ impl Backups for Postgres {
     }
 
     async fn restore_at(&self, primary: &str, database: &str, time: &str) -> Result<Restored> {
-        self.bring_back(primary, database, time).await
+        self.restore_database(primary, database, time).await
     }
 
     async fn back_up_now(&self, primary: &str) -> Result<Vec<BlobName>> {

@@ -104,7 +104,7 @@ impl Connection {
         let mut config = Config::new();
         config.user(USER).password(secret.expose()).dbname(database);
         let connecting = async {
-            let stream = Wary::new(TcpStream::connect(addr).await?);
+            let stream = ScramOnly::new(TcpStream::connect(addr).await?);
             let connected = config.connect_raw(stream, NoTls).await;
             connected.map_err(io::Error::other)
         };
@@ -198,13 +198,13 @@ impl Connection {
 }
 
 /// A connection to a server that must prove with SCRAM that it knows the password. If it asks for the password, reading fails.
-struct Wary {
+struct ScramOnly {
     inner: TcpStream,
     /// The beginning of its first message.
     head: Vec<u8>,
 }
 
-impl Wary {
+impl ScramOnly {
     const fn new(inner: TcpStream) -> Self {
         let head = Vec::new();
         Self { inner, head }
@@ -231,7 +231,7 @@ impl Wary {
     }
 }
 
-impl AsyncRead for Wary {
+impl AsyncRead for ScramOnly {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -243,7 +243,7 @@ impl AsyncRead for Wary {
     }
 }
 
-impl AsyncWrite for Wary {
+impl AsyncWrite for ScramOnly {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -30,7 +30,7 @@ use crate::{
 
 impl Postgres {
     /// See [`Backups::restore_at`](crate::Backups::restore_at). After an error, the database is as it was.
-    pub(super) async fn bring_back(
+    pub(super) async fn restore_database(
         &self,
         primary: &str,
         database: &str,

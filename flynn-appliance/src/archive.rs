@@ -46,13 +46,13 @@ pub(crate) struct Good {
 /// A full copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Base {
-    /// What PostgreSQL calls the system identifier: that of the files' first ancestor. Dumps have `dump` here.
+    /// PostgreSQL's system identifier, which all copies of a server share. Dumps have `dump` here.
     pub(crate) cluster: String,
     /// When it was begun.
     pub(crate) begun_ms: u64,
 }
 
-/// What a trial has found.
+/// The findings of a trial restore.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Trial {
     /// The names of the databases; none if a server is one database.
@@ -79,7 +79,7 @@ impl Archive {
         }
     }
 
-    /// As of when this database was last restored on trial, in milliseconds since 1970.
+    /// The time of the newest verified backup, in milliseconds since 1970, if that backup has this database.
     ///
     /// # Errors
     ///
@@ -92,7 +92,7 @@ impl Archive {
         Ok(is_in.then_some(newest.at_ms))
     }
 
-    /// Those that were restored, the newest last.
+    /// The backups that passed their trial restore, the newest last.
     pub(crate) async fn good(&self) -> Result<Vec<Good>> {
         let listed = self.list("good/").await?;
         let names = listed
@@ -168,7 +168,7 @@ impl Archive {
         let parts = self.list(&base.to_string()).await?;
         for part in 0..parts.len() {
             let content = self.get(&format!("{base}{part:06}")).await?;
-            // Whoever reads says what is wrong.
+            // The reader has failed, and reports its own error.
             if files.write_all(&content).await.is_err() {
                 break;
             }
@@ -341,7 +341,7 @@ fn key_of(secret: &Secret) -> RandomizedNonceKey {
     RandomizedNonceKey::new(&AES_256_GCM, key.as_ref()).expect("it has 32 bytes")
 }
 
-/// So much of a base is in memory at a time.
+/// The size of one part of a base, which is held in memory.
 const PART: u64 = 16 << 20;
 /// Seven days.
 pub(crate) const KEPT_MS: u64 = 7 * 24 * 3600 * 1000;

@@ -12,7 +12,8 @@ use crate::{Datastore, Error, Result, Status};
 /// Only [`keep_backups`](Self::keep_backups) needs this server to run. The other methods start a spare one in its directory.
 #[async_trait]
 pub trait Backups: Datastore {
-    /// Makes backups, and finishes interrupted restores, while this member is the last of the chain. Ends with the member that tells `status`, or at once without an archive.
+    /// Makes backups and finishes interrupted restores while this member is the last of the chain. Returns when the member behind
+    /// `status` ends, or at once without an archive.
     async fn keep_backups(&self, status: watch::Receiver<Status>);
 
     /// Restores one database on the primary to `time`, such as `2026-12-24 10:00` in UTC, or to the last backup before it.
@@ -32,13 +33,13 @@ pub trait Backups: Datastore {
 pub struct Restored {
     /// The database is as it was at this time.
     pub to: String,
-    /// Restore to this time to undo that.
+    /// Restore to this time to undo the restore.
     pub undo: String,
     /// Why the replaced data could not be saved, if so. Then `undo` is only the time of their last backup.
     pub no_undo: Option<String>,
 }
 
-/// Where the primary is, if it takes writes and the member `own` is the last of the chain.
+/// The primary's address, if the primary takes writes and the member `own` is the last of the chain.
 pub(crate) fn primary_of_last(status: &Status, own: &InstanceId) -> Option<String> {
     let state = status.state.as_ref()?;
     let last = state.chain().filter_map(|id| status.peer(id)).last()?;

@@ -1,11 +1,11 @@
-//! Who is the primary, and who may become it: every decision of a member, without IO.
+//! Every decision of a member, without IO: which member is the primary, and which may take over.
 //!
-//! The members of a cluster are a chain: the primary, its synchronous standby, and others that each follow the one before.
-//! So nobody has more than the one it follows, and all go on with their upstream when that is promoted.
+//! The members form a chain: the primary, its synchronous standby (the *sync*), and asynchronous copies. Each follows the member
+//! before it. So no member is ahead of its upstream, and each keeps its upstream when that is promoted.
 //!
-//! Safety rests on one sentence: **the sync has all that was ever acknowledged.** It is named only when it has, at a moment in
-//! which the primary acknowledges nothing, and from then on nothing is acknowledged that it lacks. So it may take over at any
-//! time, and nobody else ever may. What the old primary does meanwhile is acknowledged by nobody: its sync follows it no more.
+//! Safety rests on one rule: **the sync has every acknowledged write.** The primary names a sync only while it refuses writes, and
+//! only when that member has caught up. From then on, every write waits for the sync. So the sync may take over at any time, and no
+//! other member ever may. After a take-over the old primary can acknowledge nothing, because its sync has left it.
 
 use std::{
     collections::BTreeMap,
@@ -17,16 +17,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::Link;
 
-/// What the members of a cluster agree on; one value in the store, changed only by compare and set.
+/// The roles of a cluster's members: one value in the store, changed only by compare and set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// Counts the changes of the primary and the sync.
     pub generation: u64,
-    /// The one that takes writes.
+    /// The member that takes writes.
     pub primary: InstanceId,
-    /// The one that has all acknowledged writes, and takes over.
+    /// The synchronous standby: it has all acknowledged writes, and may take over.
     pub sync: Option<InstanceId>,
-    /// The others, each following the one before.
+    /// The asynchronous copies, each following the member before it.
     #[serde(default)]
     pub asyncs: Vec<InstanceId>,
     /// Does the primary acknowledge alone? It has no sync then, and nobody takes over.
@@ -34,7 +34,7 @@ pub struct State {
     pub is_singleton: bool,
 }
 
-/// What a member tells of itself, for as long as it is alive.
+/// A member's record in the store, which exists as long as its lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// Its identity.
@@ -43,7 +43,7 @@ pub struct Peer {
     pub addr: String,
     /// Does its server run?
     pub is_online: bool,
-    /// Did it have data when it began?
+    /// Did it have data when it started?
     #[serde(default)]
     pub has_data: bool,
     /// Is its disk full?
@@ -57,16 +57,16 @@ pub struct Peer {
     pub created: u64,
 }
 
-/// What a member knows of itself only.
+/// The state that only the member itself knows.
 #[derive(Debug, Clone)]
 pub struct Local {
     /// Its identity.
     pub id: InstanceId,
     /// May it begin alone, and acknowledge alone?
     pub is_singleton: bool,
-    /// The role that its server has, as far as that is known.
+    /// The role of its server, if known.
     pub role: Option<Role>,
-    /// How its server is linked, since it has that role.
+    /// The last link that its server reported in that role.
     pub link: Option<Link>,
     /// Since when its server follows without being attached.
     pub detached_since: Option<Instant>,
@@ -85,7 +85,7 @@ impl Local {
         }
     }
 
-    /// Forgets what the server does: it is given another role.
+    /// Forgets the server's role and link, before the server gets another role.
     pub fn forget(&mut self) {
         *self = Self::new(self.id.clone(), self.is_singleton);
     }
@@ -95,24 +95,24 @@ impl Local {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Role {
-    /// Go on as it is: there is nobody to follow.
+    /// Change nothing: there is no member to follow.
     Wait,
     /// Be the primary.
     Lead(Writes),
-    /// Copy this member.
+    /// Replicate from another member.
     Follow {
-        /// The one before it in the chain that is alive.
+        /// The nearest living member before this one in the chain.
         upstream: InstanceId,
         /// Is this member the sync?
         is_sync: bool,
     },
-    /// Become a member: drop what the primary has not, and copy the last of the chain.
+    /// Join the chain: discard writes that the primary lacks, and follow the last member.
     Join {
         /// The primary.
         primary: InstanceId,
         /// The last one of the chain.
         upstream: InstanceId,
-        /// How often that was tried in vain; what the server has is relied upon only the first time.
+        /// The number of failed attempts. Only the first attempt reuses the server's data.
         failures: u32,
     },
 }
@@ -121,7 +121,7 @@ pub enum Role {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Writes {
-    /// Never: there is nobody who could take over.
+    /// Never: no member could take over.
     Refused,
     /// When this member has it on its disk, too.
     With(InstanceId),
@@ -129,15 +129,15 @@ pub enum Writes {
     Alone,
 }
 
-/// What is to be done next.
+/// A member's next step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Step {
     /// Have the server do this.
     Be(Role),
-    /// Write this state, if the one that was read is still there.
+    /// Write this state, unless the stored state has changed.
     Change(State),
-    /// The same, if this member is still gone.
+    /// Write this state, unless the stored state has changed or the former primary is back.
     TakeOver {
         /// The state to write.
         state: State,
@@ -160,7 +160,7 @@ pub fn next(
     let me = &local.id;
     let is_alive = |id: &InstanceId| peers.contains_key(id);
     let Some(state) = state else {
-        // Where there are data, the store has lost the state, and only a person can say who was the primary.
+        // If members have data, the store has lost the state. Only an operator knows which member was the primary.
         let is_new = local.is_singleton || !peers.values().any(|peer| peer.has_data);
         return match found(peers, local) {
             Some(state) if is_new => Step::Change(state),
@@ -170,7 +170,7 @@ pub fn next(
     if state.primary == *me {
         return lead(state, peers, local);
     }
-    // Its founder never had a sync, so nothing was ever acknowledged.
+    // The founder never had a sync, so no write was acknowledged: another member may found the cluster.
     if state.generation == 1 && !state.is_singleton && !is_alive(&state.primary) {
         let from = state.primary.clone();
         return match found(peers, local) {
@@ -179,7 +179,7 @@ pub fn next(
         };
     }
     if state.sync.as_ref() == Some(me) && !is_alive(&state.primary) {
-        // Alone it could not acknowledge anything either, and the primary may come back.
+        // Alone, the sync could acknowledge no write. So it waits: the primary may come back.
         return match peers.keys().any(|peer| peer != me) {
             true => Step::TakeOver {
                 state: state.led_by(me, is_alive),
@@ -225,7 +225,7 @@ pub fn next(
     }
 }
 
-/// There is no cluster yet: the oldest of several begins it.
+/// The first state of a new cluster, if this member is the oldest and so founds it.
 fn found(peers: &BTreeMap<InstanceId, Peer>, local: &Local) -> Option<State> {
     let oldest = peers.values().min_by_key(|peer| (peer.created, &peer.id))?;
     let is_mine = oldest.id == local.id && (peers.len() >= 2 || local.is_singleton);
@@ -238,14 +238,14 @@ fn found(peers: &BTreeMap<InstanceId, Peer>, local: &Local) -> Option<State> {
     })
 }
 
-/// The primary keeps its sync while that is alive, and else names the first of the others that can follow at once.
+/// The primary's step: keep a living sync, or else name the first copy that follows the primary directly.
 fn lead(state: &State, peers: &BTreeMap<InstanceId, Peer>, local: &Local) -> Step {
     if let Some(sync) = &state.sync
         && peers.contains_key(sync)
     {
         return Step::Be(Role::Lead(Writes::With(sync.clone())));
     }
-    // Whoever is named already may come back, and has everything.
+    // Keep a dead sync until there is a successor: it has every write, and may come back.
     let usual = match &state.sync {
         Some(sync) => Writes::With(sync.clone()),
         None if state.is_singleton => Writes::Alone,
@@ -256,7 +256,7 @@ fn lead(state: &State, peers: &BTreeMap<InstanceId, Peer>, local: &Local) -> Ste
         followers,
     }) = &local.link
     else {
-        // Not known yet: no reason to do anything else than before.
+        // The server has not reported its link yet: keep the role.
         return Step::Be(match &local.role {
             Some(role @ Role::Lead(_)) => role.clone(),
             _ => Role::Lead(usual),

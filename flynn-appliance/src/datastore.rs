@@ -14,11 +14,11 @@ use crate::{
 
 /// One kind of database, and one server of it with its data directory.
 ///
-/// A [`Member`](crate::Member) calls it, and decides everything that has to do with other members. A call that was dropped,
-/// or that failed, is followed by another one, maybe for another role: each begins with whatever is there.
+/// A [`Member`](crate::Member) calls it, and makes all decisions that concern other members. Any call may fail or be dropped, and
+/// the next one may be for another role. So each call must work from whatever state it finds.
 #[async_trait]
 pub trait Datastore: fmt::Debug + Send + Sync + 'static {
-    /// What clients speak with it, such as `postgres`: the scheme of its URLs.
+    /// The clients' protocol, such as `postgres`: the scheme of its URLs.
     fn protocol(&self) -> &'static str;
 
     /// The identity of the data directory: see [`identity`].
@@ -40,19 +40,19 @@ pub trait Datastore: fmt::Debug + Send + Sync + 'static {
 
     /// Runs the server as the primary: starts it, promotes it, or changes only how it acknowledges writes.
     ///
-    /// When this returns, no write is acknowledged any more in another way than `writes` says, whatever was asked for before.
+    /// After this returns, writes are acknowledged only as `writes` says, whatever earlier calls asked for.
     async fn lead(&self, writes: &Writes) -> Result<()>;
 
     /// Runs the server as a copy of `upstream`, with the data that are there. Returns before it is attached.
     ///
-    /// Only the cluster's sync has the primary acknowledge writes by what it receives.
+    /// `is_sync` says whether this copy's confirmations let the primary acknowledge writes.
     async fn follow(&self, upstream: &Peer, is_sync: bool) -> Result<()>;
 
-    /// Stops the server, and makes its data such that they can follow `primary`: what they have beyond is discarded. With
-    /// `anew`, nothing that is there is relied upon.
+    /// Prepares the data for following `primary`: writes that the primary lacks are discarded. It may stop the server. With `anew`,
+    /// none of the present data is reused.
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()>;
 
-    /// How the running server is linked with others.
+    /// The replication status of the running server.
     async fn link(&self) -> Result<Link>;
 
     /// Resolves when no server runs.
@@ -79,22 +79,21 @@ pub trait Datastore: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// The databases on a cluster's primary, and their users: for whoever gives them to programs, on any host.
+/// Manages the databases and users on a cluster's primary, from any host.
 #[async_trait]
 pub trait Databases: fmt::Debug + Send + Sync + 'static {
-    /// Creates a database with a user that owns it, on the primary at `addr`. Both may be there: the user has this password
-    /// afterwards.
+    /// Creates a database and its owner on the primary at `addr`. If they exist, only the password is set.
     async fn create(&self, addr: &str, database: &Database) -> Result<()>;
 
     /// Changes the password of a user, on the primary at `addr`, and closes the user's connections there.
     async fn set_password(&self, addr: &str, user: &str, password: &Secret) -> Result<()>;
 
-    /// Deletes a database and its user, on the primary at `addr`, also when they are in use. They may be gone.
+    /// Deletes a database and its user on the primary at `addr`, also while they are in use. Succeeds if they do not exist.
     async fn remove(&self, addr: &str, name: &str, user: &str) -> Result<()>;
 }
 
-/// The identity of the member whose data are in `dir`, made at the first call. Who loses the directory is another member
-/// afterwards, of which nobody expects data.
+/// The identity of the member whose data are in `dir`, created at the first call. A member that loses its directory gets a new
+/// identity, so no other member expects it to have data.
 ///
 /// # Errors
 ///
@@ -131,20 +130,20 @@ pub struct Database {
 /// How far a server has come in its primary's history of writes. Positions of one primary can be compared.
 pub type Position = u64;
 
-/// How a server is linked with others.
+/// A server's replication status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Link {
     /// It is a primary.
     Leads {
-        /// All that it has acknowledged, and maybe more, is before this position.
+        /// No acknowledged write is after this position.
         position: Position,
-        /// The servers that receive from it directly, and what they have on their disks.
+        /// Its direct followers, each with the position that it has on disk.
         followers: BTreeMap<InstanceId, Position>,
     },
     /// It is a copy.
     Follows {
-        /// Does it receive what its upstream writes?
+        /// Does it receive its upstream's writes?
         is_attached: bool,
     },
 }
@@ -153,7 +152,7 @@ pub enum Link {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stop {
-    /// What was written is sent to the followers first.
+    /// After sending its last writes to the followers.
     Cleanly,
     /// At once: it must acknowledge nothing more.
     AtOnce,

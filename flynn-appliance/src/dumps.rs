@@ -31,7 +31,7 @@ use crate::{
     server::{check_room, clear, file, spare_addr},
 };
 
-/// A kind whose servers write all their data to one stream. It gets [`Backups`] for that.
+/// A kind of database whose servers can write all their data to one stream. Such a kind gets [`Backups`].
 ///
 /// Each `addr` is that of a server with the cluster's secret: the primary, or a spare one.
 #[async_trait]
@@ -53,7 +53,7 @@ pub(crate) trait Dump: Datastore + Sized {
     /// The names of the databases; none if a server is one database.
     async fn databases(&self, addr: &str) -> Result<BTreeSet<String>>;
 
-    /// About how much the data take.
+    /// The approximate size of the data.
     async fn bytes(&self, addr: &str) -> Result<u64>;
 
     /// Writes all databases and users, as of one moment.
@@ -142,7 +142,7 @@ async fn finish_restores(server: &impl Dump, archive: &Archive, primary: &str) {
 }
 
 async fn back_up_regularly(server: &impl Dump, archive: &Archive, primary: &str) {
-    // A new cluster has just been asked for a database, and others are copying it.
+    // Wait before the first backup: a new cluster is busy with its first database and its copies.
     let mut pause = FIRST_LOOK;
     loop {
         sleep(pause).await;
@@ -150,7 +150,7 @@ async fn back_up_regularly(server: &impl Dump, archive: &Archive, primary: &str)
         if let Err(error) = back_up_if_due(server, archive, primary).await {
             tracing::warn!(primary, error = %chain(&error), "the backup failed; trying again later");
         }
-        // Large databases are busy with backups for at most a small part of the time.
+        // Pause longer after a slow backup, so that backups take only a small part of the time.
         pause = (begun.elapsed() * 5).clamp(BETWEEN_LOOKS, Duration::from_millis(HOUR_MS));
     }
 }
@@ -315,7 +315,7 @@ fn text(good: &Good) -> String {
 }
 
 const HOUR_MS: u64 = 3600 * 1000;
-/// For so long every backup is kept.
+/// Every backup is kept at least this long.
 const RECENT_MS: u64 = 6 * HOUR_MS;
 /// How long a dump and its trial may take together; less than [`RECENT_MS`].
 const DEADLINE: Duration = Duration::from_secs(4 * 3600);

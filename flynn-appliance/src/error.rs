@@ -19,7 +19,7 @@ pub enum Error {
     Server {
         /// Where the server is.
         addr: String,
-        /// What was asked of it.
+        /// The operation that failed.
         operation: &'static str,
         /// Its answer.
         source: BoxError,
@@ -29,7 +29,7 @@ pub enum Error {
     Program {
         /// The program.
         program: String,
-        /// The end of what it printed.
+        /// The last lines of its error output.
         output: String,
     },
     /// A program is not installed.

@@ -1,7 +1,8 @@
 //! MariaDB: semi-synchronous replication by transaction ids (GTIDs).
 //!
-//! A primary waits for an acknowledgement of any copy that promises them. So only its sync promises them, as the user `sync`, whose
-//! password is another one for each member: the primary chooses by it who may acknowledge, and without that user nobody does.
+//! MariaDB accepts the acknowledgement of any semi-synchronous copy. So only the sync is semi-synchronous. It logs in as the user
+//! `sync`, with a password that differs for each member. The primary chooses its sync by setting that password, and refuses writes
+//! by dropping the user.
 
 mod client;
 mod dump;
@@ -41,20 +42,20 @@ pub struct Mariadb {
     settings: Vec<String>,
     archive: Option<Archive>,
     runner: Runner,
-    /// One call at a time has the server.
+    /// Locked by each call that uses the server.
     running: Mutex<Running>,
 }
 
 #[derive(Debug, Default)]
 struct Running {
     server: Option<Server>,
-    /// Has the server done what it had received before it was started? Until then, it can neither lead nor follow.
+    /// Has the server applied its relay log from before its start? Until then, it can neither lead nor follow.
     is_ready: bool,
     /// How the server acknowledges writes, if it is a primary.
     acknowledges: Option<Writes>,
-    /// Nothing was acknowledged after this position, since writes are refused.
+    /// While writes are refused: no acknowledged write is after this position.
     refused_at: Option<Position>,
-    /// Writes once when the sync is there. Ends when it is dropped.
+    /// Makes one write when the sync has connected. Ends when it is dropped.
     first_write: JoinSet<Result<()>>,
     /// Deletes old logs. Ends when it is dropped.
     purging: JoinSet<()>,
@@ -107,12 +108,12 @@ impl Mariadb {
         self.dir.join("tmp")
     }
 
-    /// There while `data` is being filled: if we end meanwhile, it is good for nothing.
+    /// This file exists while `data` is being filled. If it is found after a crash, `data` is useless.
     fn unfinished(&self) -> PathBuf {
         self.dir.join("unfinished")
     }
 
-    /// Connects to our server, and starts it before, if it does not run. A new one waits for acknowledgements that nobody may give.
+    /// Connects to our server, and starts it if necessary. A new server acknowledges no write.
     async fn server(&self, running: &mut Running) -> Result<Connection> {
         if !runs(running.server.as_ref()) {
             self.start(running)?;
@@ -233,7 +234,7 @@ impl Mariadb {
         remove(&path)
     }
 
-    /// Members must have different numbers.
+    /// The `server-id`, which must differ between members.
     fn number(&self) -> u32 {
         let digits = hash(self.id.as_str());
         u32::from_str_radix(&digits[1..9], 16).map_or(1, |number| number.max(1))
@@ -251,7 +252,8 @@ impl Mariadb {
         }
     }
 
-    /// Does what a copy had received before it ended. When it follows again, MariaDB drops that, and the primary may be gone.
+    /// Applies the transactions that a copy received before it stopped. MariaDB would discard them when it follows again, and the
+    /// primary may be gone.
     async fn apply_relay_log(&self, server: &mut Connection) -> Result<()> {
         if server.following().await?.is_none() {
             return Ok(());
@@ -264,7 +266,8 @@ impl Mariadb {
         let received = relay::received(&logs, position(&done)).map_err(unread)?;
         if let Some((log, offset)) = received.next {
             let log = log.file_name().unwrap_or_default().to_string_lossy();
-            // Nobody acknowledges this. Whoever leads turns it on again. With GTIDs, the thread would delete the files.
+            // These transactions must not wait for a sync; `lead` turns waiting on again. With GTIDs, the thread would delete the
+            // relay log.
             let start = format!(
                 "SET GLOBAL rpl_semi_sync_master_enabled=OFF; \
                  CHANGE MASTER TO master_use_gtid=no, relay_log_file={}, relay_log_pos={offset}; START SLAVE SQL_THREAD",
@@ -295,7 +298,7 @@ impl Mariadb {
     fn is_behind(&self) -> Error {
         Error::Server {
             addr: self.addr.to_string(),
-            operation: "carry out all that it has received",
+            operation: "apply its relay log",
             source: "SHOW SLAVE STATUS says why".into(),
         }
     }
@@ -305,9 +308,9 @@ impl Mariadb {
         hash(&format!("{} {sync}", self.secret.expose()))
     }
 
-    /// Lets this member acknowledge writes, or nobody. Nobody else does any more when this returns.
+    /// Lets only `sync` acknowledge writes, or no member. When this returns, the previous sync is disconnected.
     async fn choose(&self, server: &mut Connection, sync: Option<&InstanceId>) -> Result<()> {
-        // Not in the log: that would have to be acknowledged, too.
+        // Do not log these statements: logged ones would wait for a sync.
         server.run("SET sql_log_bin=0").await?;
         server.run("DROP USER IF EXISTS sync").await?;
         server.run("KILL HARD CONNECTION USER sync").await?;
@@ -324,7 +327,7 @@ impl Mariadb {
         server.run("SET sql_log_bin=1").await
     }
 
-    /// What a copy that follows us has received.
+    /// Asks a follower for the position that it has received.
     async fn received(&self, follower: [String; 3]) -> Option<(InstanceId, Position)> {
         let [id, host, port] = follower;
         let asked = async {
@@ -395,7 +398,7 @@ impl Datastore for Mariadb {
                 .run("SET GLOBAL rpl_semi_sync_master_enabled=OFF")
                 .await?;
         } else if server.ask("SELECT @@rpl_semi_sync_master_enabled").await? == "0" {
-            // Whoever commits now may have seen that nobody has to acknowledge it.
+            // Wait for running commits: they may have seen that no acknowledgement is needed.
             server.run("FLUSH TABLES WITH READ LOCK").await?;
             server
                 .run("SET GLOBAL rpl_semi_sync_master_enabled=ON")
@@ -405,7 +408,7 @@ impl Datastore for Mariadb {
         server.run("SET GLOBAL read_only=OFF").await?;
         match writes {
             Writes::Refused => running.refused_at = Some(position(&server.ask(POSITION).await?)),
-            // What the sync had received before it was chosen is acknowledged only with a write after that.
+            // Writes that the sync received before it was chosen are acknowledged only after a later write.
             Writes::With(_) => {
                 running.first_write.spawn(async move {
                     while server.ask("SELECT variable_value FROM information_schema.global_status WHERE variable_name = 'Rpl_semi_sync_master_clients'").await? == "0" {
@@ -469,7 +472,7 @@ impl Datastore for Mariadb {
             tracing::info!(
                 own_last,
                 history,
-                "copying all data, because the server has what its primary has not"
+                "copying all data, because the server has writes that its primary lacks"
             );
         }
         self.stop(Stop::AtOnce).await?;
@@ -514,7 +517,7 @@ impl Datastore for Mariadb {
     async fn stop(&self, stop: Stop) -> Result<()> {
         let mut running = self.running.lock().await;
         if let Some(server) = running.server.take() {
-            // A primary that ends cleanly tells its clients that their writes are done which nobody has acknowledged.
+            // On a clean shutdown, a primary would report unacknowledged writes as committed.
             let stop = match running.acknowledges {
                 Some(_) => Stop::AtOnce,
                 None => stop,
@@ -526,7 +529,7 @@ impl Datastore for Mariadb {
     }
 }
 
-/// The last transaction that a copy has carried out.
+/// The last transaction that a copy has applied.
 async fn last_done(server: &mut Connection) -> Result<String> {
     let applied = server.ask("SELECT @@gtid_slave_pos").await?;
     // After a crash, the log may have more.
@@ -534,7 +537,7 @@ async fn last_done(server: &mut Connection) -> Result<String> {
     Ok(std::cmp::max_by_key(logged, applied, |it| position(it)))
 }
 
-/// Earlier releases are not supported.
+/// Is this version of MariaDB supported?
 fn is_recent(version: &str) -> bool {
     major(version) >= (Some(10), Some(8))
 }
@@ -571,7 +574,7 @@ const DROP_ROOT: &str = "\
 SELECT CONCAT('DROP USER ', GROUP_CONCAT(QUOTE(user), '@', QUOTE(host)))
 FROM mysql.global_priv WHERE user IN ('', 'root') INTO @drop;
 EXECUTE IMMEDIATE IFNULL(@drop, 'DO 0');";
-/// A primary takes less at once than a server that loads a dump, in which values are twice as long.
+/// A primary allows smaller packets than a server that loads a dump, where values can be twice as long.
 const LIMIT_PACKETS: &str = "SET GLOBAL max_allowed_packet=67108864";
 const POSITION: &str = "SELECT @@gtid_current_pos";
 /// How often old logs are deleted.
@@ -579,7 +582,7 @@ const PURGE: Duration = Duration::from_secs(10);
 /// How long a copy may take to say what it has received.
 const FOLLOWER: Duration = Duration::from_millis(500);
 
-/// What may be set otherwise.
+/// Defaults that `with_setting` can override.
 ///
 /// Apps may use each SQL mode but `ORACLE` (512). Its packages would give them stored functions, which a copy runs with all rights
 /// when it carries out `CREATE VIEW`.
@@ -591,11 +594,11 @@ log-warnings=1
 lock-wait-timeout=600
 default-time-zone=+00:00";
 
-/// What replication rests on. Apps do not get into copies, where their transactions would hold up what is received; and however many
-/// connections they have, members get some. Copies lack broken views and triggers, so that these may be unknown where they are deleted.
+/// Settings that replication depends on. Apps cannot log in to copies, where their transactions would block replication. The limit
+/// of connections leaves room for members. Copies lack broken views and triggers, so errors from dropping them are skipped.
 ///
-/// Whoever waits for an acknowledgement before the commit keeps the log locked. Then the write that a new sync needs would wait, too, and
-/// nobody could write any more.
+/// Writes wait for the sync after the commit. Waiting before it would keep the log locked, and block the write that a new sync
+/// needs.
 const FIXED: &str = "\
 init-connect=\"SIGNAL SQLSTATE '08004' SET MESSAGE_TEXT = 'this is a copy: ask the primary'\"
 max-connections=10000

@@ -1,4 +1,4 @@
-//! One instance of a replicated database: what runs beside its server.
+//! A member of a replicated database: the task that runs beside one server, and carries out the decisions of [`cluster`].
 
 mod failover;
 mod presence;
@@ -28,7 +28,7 @@ use crate::{
     error::chain,
 };
 
-/// How a member works.
+/// The settings of a member.
 #[derive(Debug, Clone)]
 pub struct Settings {
     service: ServiceName,
@@ -37,7 +37,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// How long a member that is gone is waited for, if nothing else is said.
+    /// The default lease: how long the others wait for a silent member.
     pub const LEASE: Duration = Duration::from_millis(2500);
 
     /// A member of the cluster `service`. Clients find its primary as the leader of the service of that name, and its state
@@ -51,16 +51,15 @@ impl Settings {
         }
     }
 
-    /// Begins and goes on alone; also with data of which the store knows nothing. Start the member without this, and the next
-    /// one that joins ends that.
+    /// Lets the member start and acknowledge writes alone, also with data that the store does not know. To get a sync, restart the
+    /// member without this setting and add another one.
     #[must_use]
     pub fn singleton(mut self) -> Self {
         self.is_singleton = true;
         self
     }
 
-    /// With another time to wait for a member that is gone, and for the store: a primary that cannot renew its lease for so
-    /// long stops.
+    /// Sets the lease: how long the others wait for a silent member. A primary stops if it cannot renew its lease in that time.
     #[must_use]
     pub fn with_lease(mut self, lease: Duration) -> Self {
         self.lease = lease;
@@ -68,20 +67,20 @@ impl Settings {
     }
 }
 
-/// How a cluster stands, as one of its members sees it.
+/// The status of a cluster.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Status {
-    /// What the members have agreed on, if they have.
+    /// The members' roles; `None` before the cluster is founded.
     pub state: Option<State>,
     /// The members that are alive.
     pub peers: Vec<Peer>,
-    /// What this member's server does.
+    /// The role of this member's server.
     pub role: Option<Role>,
 }
 
 impl Status {
-    /// How the cluster `service` stands, for whoever is no member.
+    /// Reads the status of the cluster `service` from the store. It needs no member.
     ///
     /// # Errors
     ///
@@ -91,7 +90,7 @@ impl Status {
         Ok(Self::of(&view, None))
     }
 
-    /// Deletes what the members of `service` agreed on. Their data and their servers must be gone.
+    /// Deletes the state of the cluster `service`. Its servers and their data must be gone.
     ///
     /// # Errors
     ///
@@ -169,7 +168,7 @@ impl Member {
         })
     }
 
-    /// How the cluster stands, and each change of that.
+    /// The cluster's status, and its changes.
     #[must_use]
     pub fn status(&self) -> watch::Receiver<Status> {
         self.status.clone()
@@ -195,13 +194,13 @@ struct Worker {
     registration: Option<Registration>,
     /// The leader of our service, where clients go.
     leader: Option<InstanceId>,
-    /// Were there data when we began?
+    /// Did the server have data when this member started?
     had_data: bool,
     /// Has the server answered, and was not stopped since?
     is_online: bool,
     /// Was the server made the primary, and not stopped since?
     may_lead: bool,
-    /// Could the server not do what its role asks for?
+    /// Did the server fail to take its role?
     has_failed: bool,
     /// The last request for a fail-over that we have followed.
     handed_over: Option<Revision>,
@@ -260,7 +259,7 @@ impl Worker {
         }
     }
 
-    /// Tells the others that we are here.
+    /// Writes this member's record under a new lease.
     async fn begin(&self) -> Result<Presence, StoreError> {
         let created = self
             .registry
@@ -284,7 +283,7 @@ impl Worker {
         self.registration = None;
     }
 
-    /// Does what the cluster needs of this member, for as long as its lease lives. Ends by an error, or to hand over to the sync.
+    /// Watches the cluster and the server, and carries out each step. Returns on an error, or to hand over to the sync.
     async fn work(&mut self) -> Result<()> {
         let mut events = self.backend.watch(&self.view.prefix);
         let mut leaders = self.registry.watch(&self.settings.service);
@@ -323,7 +322,7 @@ impl Worker {
                     _ => {}
                 },
                 () = sleep(self.pause()) => {}
-                () = self.datastore.ended(), if has_server => return Err(self.failed("run on")),
+                () = self.datastore.ended(), if has_server => return Err(self.failed("keep running")),
             }
             if !has_server {
                 continue;
@@ -337,7 +336,7 @@ impl Worker {
                     self.local.detached_since = is_detached.then_some(since);
                     self.local.link = Some(link);
                 }
-                // A copy that is starting may be busy for long. One that has answered before must go on doing so, or give up its place.
+                // A starting copy may be silent for long. A copy that has answered before counts as detached when it falls silent.
                 _ if !self.may_lead => {
                     if self.local.link.is_some() {
                         self.local
@@ -378,14 +377,14 @@ impl Worker {
         cluster::next(self.view.state.as_ref(), &self.view.peers, &self.local, now)
     }
 
-    /// Gives the server a role, unless another one is due meanwhile.
+    /// Gives the server a role. Gives up when the cluster changes so that another role is due.
     async fn assume(&mut self, role: Role, events: &mut Events) -> Result<()> {
         tracing::info!(?role, "the member has a new role");
         self.has_failed = false;
         let is_same = self.local.role.as_ref() == Some(&role);
         let failing_since = self.local.detached_since.filter(|_| is_same);
         self.local.forget();
-        // So that what is next is judged as if it had the role.
+        // Set the role first, so that `is_still_due` decides as if the server had it.
         self.local.role = Some(role.clone());
         self.may_lead |= matches!(role, Role::Lead(_));
         let datastore = Arc::clone(&self.datastore);
@@ -433,7 +432,7 @@ impl Worker {
                     Err(error) if self.may_lead => return Err(error),
                     Err(error) => {
                         tracing::info!(error = %chain(&error), "trying again");
-                        // As one that cannot follow, the member gives up its place or its data after a while.
+                        // Count as detached: after a while, the member gives up its place or its data.
                         let now = Instant::now().into_std();
                         self.local.detached_since = Some(failing_since.unwrap_or(now));
                         self.has_failed = true;
@@ -469,7 +468,7 @@ impl Worker {
         }
     }
 
-    /// Writes another state, if the present one is the one that we know and our lease lives. Whoever was faster wins.
+    /// Writes a new state, unless the stored one has changed, our lease has ended, or the member `gone` is back.
     async fn change(&mut self, state: State, gone: Option<&InstanceId>) -> Result<()> {
         let mut compares = vec![self.view.is_current(), self.view.is_alive(&self.local.id)];
         compares.extend(gone.map(|gone| Compare {
@@ -489,7 +488,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Tells the others that our server answers, and clients where the primary is.
+    /// Updates this member's record, registers its server, and makes a primary the leader of the service.
     async fn announce(&mut self) -> Result<(), StoreError> {
         let record = self.record();
         let changing = |it: &Peer| (it.is_online, it.is_full, it.newer_version);
@@ -522,7 +521,7 @@ impl Worker {
         Ok(())
     }
 
-    /// What we tell of ourselves.
+    /// This member's record for the store.
     fn record(&self) -> Peer {
         Peer {
             id: self.local.id.clone(),
@@ -535,7 +534,7 @@ impl Worker {
         }
     }
 
-    /// How long to wait before the server is asked again. Servers tell nothing by themselves.
+    /// The time until the server is polled again.
     fn pause(&self) -> Duration {
         let is_settled = match (&self.local.role, &self.local.link) {
             (Some(Role::Wait), _) => true,

@@ -50,7 +50,7 @@ pub struct Mongodb {
     settings: BTreeMap<String, String>,
     archive: Option<Archive>,
     runner: Runner,
-    /// One call at a time has the server.
+    /// Locked by each call that uses the server.
     running: Mutex<Option<Running>>,
 }
 
@@ -60,7 +60,7 @@ struct Running {
     connection: Connection,
     /// The last order, which may not be carried out yet.
     duty: Option<Duty>,
-    /// Nothing was acknowledged after this, since writes are refused.
+    /// While writes are refused: no acknowledged write is after this optime.
     refused_at: Option<Optime>,
     orders: mpsc::Sender<Order>,
     /// Carries the orders out. Ends when it is dropped.
@@ -125,7 +125,7 @@ impl Mongodb {
         self.dir.join("data")
     }
 
-    /// There while `data` is being filled: if we end meanwhile, it is good for nothing.
+    /// This file exists while `data` is being filled. If it is found after a crash, `data` is useless.
     fn unfinished(&self) -> PathBuf {
         self.dir.join("unfinished")
     }
@@ -137,7 +137,7 @@ impl Mongodb {
         clear(&self.data()).await
     }
 
-    /// Our server when it answers. Starts it, if it does not run.
+    /// Starts our server if necessary, and waits until it answers.
     async fn server<'r>(&self, running: &'r mut Option<Running>) -> Result<&'r mut Running> {
         let alive = running.take().filter(|it| !it.server.has_ended());
         let running = running.insert(alive.map_or_else(|| self.start(), Ok)?);
@@ -157,7 +157,7 @@ impl Mongodb {
         self.runner.own_dir(&self.dir)?;
         self.runner.write(&settings, &lines.join("\n"))?;
         self.runner.write(&key_file, key(&self.secret).expose())?;
-        // Arguments count more than the file.
+        // Arguments override the file.
         let args = [
             format!("--config={}", settings.display()),
             format!("--dbpath={}", self.data().display()),
@@ -195,7 +195,8 @@ impl Mongodb {
         })
     }
 
-    /// Our server as a copy, and the answer to come. A primary is ended first, so that it acknowledges nothing more.
+    /// Orders our server to follow `upstream`, and returns a receiver for the outcome. A primary is stopped first, so that it
+    /// acknowledges nothing more.
     async fn start_copy<'r>(
         &self,
         running: &'r mut Option<Running>,
@@ -225,7 +226,7 @@ impl Running {
     async fn outcome(&self, done: oneshot::Receiver<Result<Optime>>) -> Result<Optime> {
         tokio::select! {
             Ok(outcome) = done => outcome,
-            () = self.server.ended() => Err(self.connection.failed("run on", "its log says why")),
+            () = self.server.ended() => Err(self.connection.failed("keep running", "its log says why")),
         }
     }
 
@@ -377,7 +378,7 @@ fn forward(log: PipeReader) {
 const INSTALL: &str =
     "install MongoDB 7 or later and its database tools, from mongodb.com or conda-forge";
 
-/// What may be set otherwise. Apps share a server, so their scripts do not run in it.
+/// Defaults that `with_setting` can override. Apps share a server, so their scripts must not run in it.
 const DEFAULTS: [(&str, &str); 5] = [
     // Each one is a thread, and jobs may have 1024.
     ("net.maxIncomingConnections", "900"),

@@ -40,10 +40,10 @@ pub struct Postgres {
     id: InstanceId,
     settings: Settings,
     runner: Runner,
-    /// One call at a time has the server.
+    /// Locked by each call that uses the server.
     running: Mutex<Running>,
     archive: Option<Archive>,
-    /// One database at a time is brought back.
+    /// Locked while a database is restored.
     restoring: Mutex<()>,
 }
 
@@ -51,13 +51,13 @@ pub struct Postgres {
 struct Running {
     server: Option<Server>,
     connection: Option<Connection>,
-    /// What is in `synchronous_standby_names` of the running server.
+    /// The setting in `synchronous_standby_names` of the running server.
     acknowledges: Option<Writes>,
-    /// In which ways it may have acknowledged writes since it was started, or since it last refused them.
+    /// The settings under which the server may have acknowledged writes since it started or last refused them.
     acknowledged: Vec<Writes>,
-    /// Nothing was acknowledged after this position of the log, since writes are refused.
+    /// While writes are refused: no acknowledged write is after this position.
     refused_at: Option<Position>,
-    /// The process that was receiving from the upstream at the last look.
+    /// The id of the WAL receiver that was streaming at the last poll.
     receiver: String,
 }
 
@@ -107,7 +107,7 @@ impl Postgres {
         self.settings.dir.join("data")
     }
 
-    /// There while `data` is being changed into a copy: if we end meanwhile, it is good for nothing.
+    /// This file exists while `data` is being rewound or replaced. If it is found after a crash, `data` is useless.
     fn unfinished(&self) -> PathBuf {
         self.settings.dir.join("unfinished")
     }
@@ -121,7 +121,7 @@ impl Postgres {
         if runs(running.server.as_ref()) {
             return Ok(());
         }
-        // What it is about to acknowledge counts from now on.
+        // Keep the setting that `lead` has just recorded for the new server.
         let acknowledged = std::mem::take(&mut running.acknowledged);
         *running = Running {
             acknowledged,
@@ -190,9 +190,9 @@ impl Postgres {
         }
     }
 
-    /// Returns when nothing is acknowledged any more, with the position up to which something may have been.
+    /// Waits until the server acknowledges no more writes. Returns a position that no acknowledged write is after.
     async fn refuse(&self, running: &mut Running) -> Result<Position> {
-        // A new process has the configuration of the server's first one, so those that begin after this have it, too.
+        // A new connection inherits the postmaster's configuration. Once one has the new setting, all later ones have it.
         loop {
             let new = self.new_connection(running).await?;
             if new.ask("SHOW synchronous_standby_names").await? == settings::NOBODY {
@@ -202,7 +202,7 @@ impl Postgres {
         }
         for writes in running.acknowledged.clone() {
             match writes {
-                // The process that serves the former sync may still act upon what was configured before.
+                // The WAL sender of the former sync may still use the old setting: end it.
                 Writes::With(sync) => {
                     let connection = self.connect(running).await?;
                     let of_sync =
@@ -227,7 +227,7 @@ impl Postgres {
         Ok(position.parse().unwrap_or(Position::MAX))
     }
 
-    /// Writes until a write waits for a copy: the server tells not when it begins to have them wait.
+    /// Writes until a write waits for a sync: the server has no other way to show that the setting is in effect.
     async fn wait_for_waiting(&self, running: &mut Running) -> Result<()> {
         loop {
             let writer = self.new_connection(running).await?;
@@ -264,13 +264,13 @@ impl Postgres {
         self.replace_data(&new)
     }
 
-    /// Undoes what `primary` has not, and copies what has changed there.
+    /// Runs `pg_rewind`: discards writes that `primary` lacks, and copies its changes.
     async fn rewind(&self, primary: &Peer, connection: &Connection) -> Result<()> {
         // Until the primary is promoted, it has our history, and the tool would keep what only we have written.
         while connection.ask(IS_COPY).await? == "t" {
             sleep(RETRY).await;
         }
-        // The tool reads of which history the primary is from its last checkpoint.
+        // The tool reads the primary's timeline from its last checkpoint.
         connection.run("CHECKPOINT").await?;
         self.runner.write(&self.unfinished(), "")?;
         let args = [
@@ -328,7 +328,7 @@ impl Postgres {
         let mut input = tool.stdin.take().expect("it is piped");
         let copied = copy(from, &mut input).await;
         drop(input);
-        // If it ended early, it says why.
+        // Report the tool's error first: it explains a failed copy.
         self.runner.finish(program, tool).await?;
         copied.map_err(|source| file(program, source))?;
         self.replace_data(&new)
@@ -356,7 +356,7 @@ impl Postgres {
     fn replace_data(&self, new: &Path) -> Result<()> {
         self.runner.write(&self.unfinished(), "")?;
         remove(&self.data())?;
-        // They are of what was there before.
+        // The spooled log belongs to the old data.
         remove(&self.settings.dir.join(settings::SPOOL))?;
         fs::rename(new, self.data()).map_err(|source| file(new, source))?;
         remove(&self.unfinished())
@@ -446,7 +446,7 @@ impl Datastore for Postgres {
         let server = Connection::open(&primary.addr, &self.settings.secret, "postgres").await?;
         let version = server.version().await?;
         let is_whole = self.version() == Some(version) && !self.unfinished().exists();
-        // A copy that was never promoted has nothing of its own.
+        // A copy that was never promoted has no writes of its own. If it still cannot follow, the next attempt copies anew.
         if is_whole && !anew && self.is_standby() {
             return Ok(());
         }
@@ -533,7 +533,7 @@ impl Datastore for Postgres {
     }
 }
 
-/// Lets the writes go on that have waited for a sync. They do with its next answer, which would take a second without a new write.
+/// Releases the writes that waited for a sync. They wait for its next reply, which takes up to a second without a new write.
 async fn release_waiting(server: &Connection) -> Result<()> {
     let syncs = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'";
     for _ in 0..20 {

@@ -1,5 +1,5 @@
-//! Redis or Valkey: asynchronous replication. A primary takes writes only while its sync has told it within the last seconds that
-//! it has what was written before.
+//! Redis or Valkey: asynchronous replication. A primary takes writes only while its sync has confirmed the earlier ones within the
+//! last seconds.
 
 mod dump;
 
@@ -27,7 +27,7 @@ use crate::{
 
 /// A server of Redis or Valkey, and its data directory.
 ///
-/// What a primary acknowledged in its last two seconds may be lost with it.
+/// A primary that dies may lose the writes of its last 2.5 seconds.
 #[derive(Debug)]
 pub struct Redis {
     id: InstanceId,
@@ -40,7 +40,7 @@ pub struct Redis {
     settings: BTreeMap<String, String>,
     program: PathBuf,
     runner: Runner,
-    /// One call at a time has the server.
+    /// Locked by each call that uses the server.
     running: Mutex<Running>,
 }
 
@@ -48,9 +48,9 @@ pub struct Redis {
 struct Running {
     server: Option<Server>,
     connection: Option<MultiplexedConnection>,
-    /// Nothing was acknowledged after this position, since writes are refused.
+    /// While writes are refused: no acknowledged write is after this position.
     refused_at: Option<Position>,
-    /// The sync of a primary that takes writes, and what the sync must have next, since when.
+    /// On a primary that takes writes: its sync, the position that the sync must reach next, and when that was set.
     expected: Option<(InstanceId, Position, Instant)>,
     /// Has the server written to disk all that it copied? Until then, it would begin with older data after a crash.
     is_saved: bool,
@@ -182,7 +182,7 @@ impl Redis {
         Ok(())
     }
 
-    /// Asks our server; waits while that is starting. What is asked may be done twice.
+    /// Sends a command to our server, and waits while the server is starting. The command may run twice.
     async fn ask<T: FromRedisValue>(&self, running: &mut Running, command: &Cmd) -> Result<T> {
         loop {
             let asked = match &mut running.connection {
@@ -223,13 +223,13 @@ impl Redis {
         self.runner.own_dir(&self.data())
     }
 
-    /// What the server tells of itself.
+    /// The fields of the server's `INFO`.
     async fn info(&self, running: &mut Running) -> Result<BTreeMap<String, String>> {
         let info: String = self.ask(running, &cmd("INFO")).await?;
         Ok(fields(&info))
     }
 
-    /// Has the server take writes while it has so many copies.
+    /// Lets the server take writes only while it has this many copies.
     async fn require(&self, running: &mut Running, copies: u32) -> Result<()> {
         let mut require = cmd("CONFIG");
         require.arg("SET").arg("min-replicas-to-write").arg(copies);
@@ -297,7 +297,7 @@ impl Datastore for Redis {
         self.ask(&mut running, &follow).await
     }
 
-    /// Redis itself discards what its upstream has not.
+    /// Redis itself discards the writes that its upstream lacks.
     async fn copy(&self, _primary: &Peer, anew: bool) -> Result<()> {
         if anew {
             self.stop(Stop::AtOnce).await?;
@@ -310,7 +310,7 @@ impl Datastore for Redis {
         let mut running = self.running.lock().await;
         let running = &mut *running;
         if running.refused_at.is_some() || running.expected.is_some() {
-            // Copies tell only once a second how far they are, unless somebody waits for more of them than there are.
+            // Copies report their position only once a second, unless a `WAIT` asks for it.
             let wait = cmd("WAIT").arg(NEVER).arg(50).to_owned();
             let _: u32 = self.ask(running, &wait).await?;
         }
@@ -350,7 +350,7 @@ impl Datastore for Redis {
             if has_it {
                 (*expected, *since) = (position, Instant::now());
             } else {
-                // So that we are asked again soon.
+                // Without the sync among the followers, the member polls again soon.
                 followers.remove(sync);
             }
             if has_it || is_late {
@@ -384,7 +384,7 @@ impl Datastore for Redis {
 fn failed(addr: &str, error: impl Into<BoxError>) -> Error {
     Error::Server {
         addr: addr.to_owned(),
-        operation: "do what it was asked",
+        operation: "run a command",
         source: error.into(),
     }
 }
@@ -413,15 +413,15 @@ fn quoted(text: &str) -> String {
 
 const INSTALL: &str = "install the package redis-server or valkey-server";
 const PORT: u16 = 6379;
-/// Who may do everything.
+/// The superuser.
 const USER: &str = "flynn";
 /// A primary that needs so many copies takes no writes.
 const NEVER: u32 = 1_000_000;
 
-/// How long what was written may be unknown to the sync. As the member asks once a second, twice as much may be lost.
+/// How long the sync may lack a write. The member polls once a second, so twice as much may be lost.
 const MAX_LAG: Duration = Duration::from_secs(1);
 
-/// What replication rests on.
+/// Settings that replication depends on.
 const FIXED: &str = "\
 protected-mode no
 daemonize no

@@ -1,4 +1,4 @@
-//! Programs of a database's kind: its server, and the tools beside it, as a user without rights.
+//! Runs a database's server and tools as an unprivileged user, and manages their files.
 
 use std::{
     env, fs, io,
@@ -137,10 +137,10 @@ impl Runner {
     }
 }
 
-/// So much of a tool's output is in an error.
+/// The number of a tool's last lines that an error shows.
 const LINES: usize = 5;
 
-/// A server that runs. It is told to end at once when this is dropped, and also when our process ends without dropping it.
+/// A running server. It is told to end at once when this is dropped, or when our process dies.
 #[derive(Debug)]
 pub(crate) struct Server {
     process: OwnedFd,
@@ -149,7 +149,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts a program whose signal for ending at once is `at_once`, `name` without SIG.
+    /// Starts a server. `at_once` is the signal that ends it immediately, with its name without `SIG`.
     pub(crate) fn start(
         runner: &Runner,
         program: &Path,
@@ -171,7 +171,7 @@ impl Server {
         command.args(args).stdout(output);
         let (ended, has_ended) = watch::channel(false);
         let (started, start) = mpsc::channel();
-        // The kernel's signal comes when the thread that started the program ends. So this one waits for it.
+        // The kernel sends the parent-death signal when the spawning thread ends. So this thread lives as long as the server.
         thread::spawn(move || {
             let child = command.spawn().and_then(|child| {
                 let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
@@ -188,7 +188,7 @@ impl Server {
                 Err(error) => drop(started.send(Err(error))),
             }
         });
-        // Waited for in one go, so that no server runs that nobody knows of.
+        // Wait without `.await`: a dropped future must not leave a server without an owner.
         let process = start.recv().expect("the thread answers before it ends");
         Ok(Self {
             process: process.map_err(|source| file(program, source))?,
@@ -205,7 +205,7 @@ impl Server {
     pub(crate) fn ended(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut has_ended = self.has_ended.clone();
         async move {
-            // The thread ends only after it has told so.
+            // The thread sets the value before it drops the sender.
             let _ = has_ended.wait_for(|ended| *ended).await;
         }
     }
@@ -276,7 +276,7 @@ pub(crate) async fn clear(dir: &Path) -> Result<()> {
     removed.expect("it does not panic")
 }
 
-/// Has the disk of `dir` less room than one more file of a log takes?
+/// Has the disk of `dir` less room than one file of PostgreSQL's log takes?
 pub(crate) fn is_full(dir: &Path) -> bool {
     statvfs(dir).is_ok_and(|disk| disk.f_bavail * disk.f_frsize < 16 << 20)
 }

@@ -50,7 +50,7 @@ enum Command {
         #[arg(long)]
         found: bool,
     },
-    /// Show the members and who is the primary
+    /// Show the members and their roles
     Status {
         /// The configuration file
         file: PathBuf,
@@ -65,7 +65,7 @@ enum Command {
         /// The configuration file
         file: PathBuf,
     },
-    /// Bring one database back as it was at some time of the last seven days
+    /// Restore one database to a time within the last seven days
     Restore {
         /// The configuration file
         file: PathBuf,
@@ -99,7 +99,7 @@ struct Config {
     store_secret: Option<String>,
     /// Answer DNS here, where the primary is `leader.<service>.discoverd`; only with the embedded store.
     dns: Option<String>,
-    /// Encrypts what the members and their clients say; only with PostgreSQL.
+    /// Encrypts the connections of members and clients; only with PostgreSQL.
     tls: Option<TlsFiles>,
     /// Where backups go.
     backups: Option<BackupStore>,

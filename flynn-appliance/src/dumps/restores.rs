@@ -21,7 +21,7 @@ struct Record {
     /// The name of the backup.
     from: String,
     undo: Undo,
-    /// How often the database may have been changed so far.
+    /// The number of attempts that may have changed the database.
     attempts: u32,
 }
 
@@ -83,7 +83,7 @@ pub(super) async fn restore_at(
     })
 }
 
-/// Finishes the restores that nobody runs any more.
+/// Finishes the restores whose program has died.
 pub(super) async fn finish(server: &impl Dump, archive: &Archive, primary: &str) -> Result<()> {
     for name in names(archive).await? {
         match version(archive, &name).await? {
@@ -194,7 +194,7 @@ async fn run(
         Ok((sent, spare)) => (sent, Some(spare)),
         Err(error) => (Err(error), None),
     };
-    // At once: the app writes again, and a second restore would discard that.
+    // Delete the record at once: the app writes again, and a repeated restore would discard those writes.
     let deleted = match sent.is_ok() || !is_changed {
         true => archive.delete(&name_of(&record.database), |_| true).await,
         false => Ok(()),
@@ -217,7 +217,7 @@ async fn run(
     Ok(())
 }
 
-/// Does a record stay at the version `seen` for so long that its program must be gone?
+/// Is the record still at the version `seen` after [`SILENCE`]? Then its program has died.
 async fn is_abandoned(archive: &Archive, name: &str, seen: Version) -> Result<bool> {
     sleep(SILENCE).await;
     Ok(version(archive, name).await? == Some(seen))

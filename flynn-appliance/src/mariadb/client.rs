@@ -1,4 +1,4 @@
-//! What we ask a server of MariaDB ourselves.
+//! The client of MariaDB that members and providers use.
 
 use std::time::Duration;
 
@@ -108,18 +108,18 @@ impl Rows<'_> {
 /// How a copy follows its upstream.
 #[derive(Debug)]
 pub(super) struct Following {
-    /// Does it receive what that writes?
+    /// Does it receive its upstream's transactions?
     pub(super) receives: bool,
-    /// Does it carry that out?
+    /// Does it apply them?
     pub(super) applies: bool,
-    /// Has it carried out all that is in its relay log?
+    /// Has it applied its whole relay log?
     pub(super) is_idle: bool,
     /// The last transaction that it has received.
     pub(super) received: String,
 }
 
 impl Connection {
-    /// Connects as the user who may do everything.
+    /// Connects as the superuser.
     pub(super) async fn open(addr: &str, secret: &Secret) -> Result<Self> {
         Self::open_as(addr, USER, secret).await
     }
@@ -244,7 +244,7 @@ impl Connection {
         Ok(rows.iter().map(fields).collect())
     }
 
-    /// Ends following, when all that was received is carried out; `false` if that cannot be done, and all is left as it is.
+    /// Applies all received transactions, and stops following. Returns `false` if they cannot be applied.
     pub(super) async fn detach(&mut self) -> Result<bool> {
         if self.following().await?.is_some() {
             self.run("STOP SLAVE IO_THREAD").await?;
@@ -265,7 +265,7 @@ impl Connection {
         Ok(true)
     }
 
-    /// Deletes the oldest logs, but for those that a copy is reading. Whoever was away for longer is copied anew.
+    /// Deletes the oldest logs, except those that a copy is reading. A copy that needs a deleted log is copied anew.
     pub(super) async fn purge(&mut self) -> Result<()> {
         let logs = self.rows("SHOW BINARY LOGS").await?;
         let size = |log: &Row| field(log, "File_size").parse().unwrap_or(0);
@@ -283,12 +283,12 @@ impl Connection {
 fn refused(addr: &str, error: mysql_async::Error) -> Error {
     Error::Server {
         addr: addr.to_owned(),
-        operation: "do what it was asked",
+        operation: "run a command",
         source: Box::new(error),
     }
 }
 
-/// The place of the first log that is not too old, given the sizes of all. The last one is in use.
+/// The index of the oldest log to keep, given the sizes of all. The last log is in use.
 fn oldest_kept(sizes: &[u64]) -> usize {
     let mut kept = 0;
     let is_kept = |size: &&u64| {
@@ -312,7 +312,7 @@ pub(super) fn temporary_user(purpose: &str) -> String {
     format!("{TEMPORARY}{}", &hash(purpose)[1..])
 }
 
-/// What the server stores of a password, so that no password gets into its logs.
+/// A password's hash as the server stores it. Statements use it, so that no password is logged.
 pub(super) fn hash(password: &str) -> String {
     let digest = Sha1::digest(Sha1::digest(password.as_bytes()));
     let digits = digest.iter().map(|byte| format!("{byte:02X}"));
@@ -337,11 +337,11 @@ pub(super) const TEMPORARY: &str = "flynn.temporary.";
 /// The longest statement or row that MariaDB can take.
 pub(super) const MAX_PACKET: usize = 1 << 30;
 pub(super) const PORT: u16 = 3306;
-/// Who may do everything.
+/// The superuser.
 pub(super) const USER: &str = "flynn";
 /// The user who reads dumps, and may run no routine. Its password is the secret, too.
 pub(super) const READER: &str = "flynn.reader";
-/// So that one user leaves room for the others.
+/// The limit for each user, which leaves connections for the others.
 const MAX_CONNECTIONS: u32 = 30;
 /// How many bytes of logs are kept for copies that were away.
 const MAX_LOGS: u64 = 1 << 30;

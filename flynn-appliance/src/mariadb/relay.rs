@@ -1,4 +1,4 @@
-//! What a copy has received, as it is on its disk.
+//! Reads a copy's relay log: the transactions that it has received.
 
 use std::{
     fs, io,
@@ -63,9 +63,9 @@ pub(super) fn received(logs: &[PathBuf], done: Position) -> io::Result<Received<
     Ok(Received { next, complete })
 }
 
-/// The length of what a file begins with.
+/// The length of a file's magic number.
 const MAGIC: usize = 4;
-/// The length of what each event begins with: its time, its kind, its server, its own length and more.
+/// The length of an event's header: time, kind, server, length and more.
 const HEADER: usize = 19;
 /// Kinds of events. A transaction of one statement has no commit.
 const BEGIN: u8 = 162;

@@ -8,18 +8,18 @@ use flynn_discovery::{
 };
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// A key that is there for as long as this is renewed.
+/// A key that exists as long as its lease is renewed.
 #[derive(Debug, Clone)]
 pub(super) struct Presence {
     backend: Arc<dyn Backend>,
     pub(super) lease: LeaseId,
     ttl: Duration,
-    /// When the last renewal was asked for that the store has confirmed.
+    /// When the last confirmed renewal was sent.
     confirmed: Instant,
 }
 
 impl Presence {
-    /// Writes `value` to `key`. Whatever was there is replaced: it was written by our predecessor, whose server is gone.
+    /// Writes `value` to `key`. An existing value is replaced: this member wrote it under an earlier lease.
     pub(super) async fn begin(
         backend: &Arc<dyn Backend>,
         key: &Key,
@@ -42,14 +42,15 @@ impl Presence {
         })
     }
 
-    /// Renews it, in a task of its own, so that nothing that the member does holds it up. Returns when it is lost, or soon will be: before the store may let anybody else see it gone.
+    /// Renews the lease. Returns when the lease is lost or about to be, before other members can see it end. Run it in a task of
+    /// its own, so that the member's work cannot delay it.
     pub(super) async fn keep(mut self) {
         loop {
             let renewal = async {
                 sleep(self.ttl / 5).await;
                 loop {
                     let asked_at = Instant::now();
-                    // A late answer would not say that the lease lives now, so it is asked again.
+                    // A late answer does not prove that the lease lives now, so ask again.
                     let asked = self.backend.keep_alive(self.lease);
                     match timeout(self.ttl / 4, asked).await {
                         Ok(Ok(())) => return Some(asked_at),

@@ -1,4 +1,4 @@
-//! What the store says of a cluster.
+//! A member's copy of its cluster's keys in the store.
 
 use std::collections::BTreeMap;
 
@@ -125,7 +125,7 @@ impl View {
         InstanceId::parse(self.peers_prefix.strip(key)?).ok()
     }
 
-    /// Holds while the state is the one seen here.
+    /// A compare that holds while the stored state is the one in this view.
     pub(super) fn is_current(&self) -> Compare {
         let condition = match self.state {
             Some(_) => Condition::Version(self.version),
@@ -137,7 +137,7 @@ impl View {
         }
     }
 
-    /// Holds while the member `id` has the lease that it has here.
+    /// A compare that holds while the record of the member `id` is the one in this view.
     pub(super) fn is_alive(&self, id: &InstanceId) -> Compare {
         let version = self.versions.get(id).copied().unwrap_or_default();
         Compare {

@@ -1,4 +1,4 @@
-//! What we ask a server of MongoDB ourselves.
+//! The client of MongoDB that members and providers use.
 
 use std::{io, time::Duration};
 
@@ -66,7 +66,7 @@ impl Databases for MongodbDatabases {
     }
 }
 
-/// A connection as a member of the replica set, which also a server without data lets in. It is opened when it is needed.
+/// A connection that logs in with the replica set's key, which also works on a server without data. It is opened on first use.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) addr: String,
@@ -209,7 +209,7 @@ pub(super) const MEMBER: &str = "__system";
 pub(super) const USER_EXISTS: i32 = 51003;
 const ROLE_EXISTS: i32 = 51002;
 const NO_USER: i32 = 11;
-const ASKED: &str = "do what it was asked";
+const ASKED: &str = "run a command";
 const CONNECT: Duration = Duration::from_secs(3);
 /// How long a write of ours waits for the sync.
 const WRITE_MS: i32 = 10_000;

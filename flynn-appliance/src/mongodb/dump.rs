@@ -54,7 +54,7 @@ impl Mongodb {
     ) -> Result<()> {
         let mut tool = self.tool(DUMP, addr, &[which], (Stdio::null(), Stdio::piped()))?;
         let mut output = tool.stdout.take().expect("it is piped");
-        // The tool tells its progress, and would wait for a reader of that.
+        // Read both streams at once: the tool blocks when its progress is not read.
         let (copied, ended) = tokio::join!(
             async move { copy(&mut output, to).await },
             self.runner.finish(Path::new(DUMP), tool)
@@ -77,7 +77,7 @@ impl Mongodb {
             async move { copy(from, &mut input).await },
             self.runner.finish(Path::new(RESTORE), tool)
         );
-        // What the tool says about it is more to the point.
+        // Report the tool's error first: it explains a failed copy.
         ended?;
         copied.map_err(|source| file(Path::new(RESTORE), source))?;
         Ok(())

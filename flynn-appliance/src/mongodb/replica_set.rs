@@ -19,7 +19,7 @@ use tokio::{
 use super::client::{Connection, USER_EXISTS, documents, number};
 use crate::{Link, Position, Result, cluster::Writes, server::RETRY};
 
-/// What a server is in its replica set.
+/// A server's role in its replica set.
 #[derive(Debug, Clone)]
 pub(super) enum Duty {
     Lead(Writes),
@@ -27,13 +27,14 @@ pub(super) enum Duty {
     Follow(String),
 }
 
-/// A new duty, and where to say that the server does it, and what it had written by then.
+/// A new duty, and a sender for the server's last optime once the duty is in effect.
 pub(super) type Order = (Duty, oneshot::Sender<Result<Optime>>);
 
 /// A place in the history of writes: the number of an election, and a time.
 pub(super) type Optime = (i64, Position);
 
-/// Keeps our server at its duty: MongoDB's primary steps down when its sync is silent, and copies come at any time.
+/// Keeps our server at its duty. This never ends: MongoDB's primary steps down when its sync is silent, and copies join at any
+/// time.
 #[derive(Debug)]
 pub(super) struct Reconciler {
     pub(super) id: InstanceId,
@@ -76,7 +77,7 @@ impl Reconciler {
         }
     }
 
-    /// Succeeds when writes are acknowledged in no other way than `writes` says. The election may come later.
+    /// Succeeds when writes are acknowledged only as `writes` says. The election may come later.
     async fn lead(&mut self, writes: &Writes) -> Result<Optime> {
         let asking = self.own.distinct(("local", ASKING, "_id"), doc! {}).await?;
         let askers = asking

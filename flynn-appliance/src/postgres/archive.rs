@@ -1,4 +1,4 @@
-//! The log of writes in an archive: with it, any second of the last days can be brought back.
+//! The archived write-ahead log, which lets a restore go to any second of the last seven days.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -99,7 +99,7 @@ impl Archive {
         Ok(are_consecutive([&*first].into_iter().chain(later)))
     }
 
-    /// Deletes what is not needed to bring back any second of the last days.
+    /// Deletes the blobs that no restore to the last seven days needs.
     pub(super) async fn prune(&self, now_ms: u64) -> Result<()> {
         let Some(needed_ms) = needed_since(&self.good().await?, now_ms) else {
             return Ok(());
@@ -121,7 +121,7 @@ pub(super) async fn databases(server: &Connection) -> Result<BTreeSet<String>> {
     Ok(names.into_iter().map(|[name]| name).collect())
 }
 
-/// A time that PostgreSQL is told or tells.
+/// Evaluates the SQL expression `time` on the server.
 pub(super) async fn moment(server: &Connection, time: &str) -> Result<Moment> {
     let ask =
         format!("SELECT t, (extract(epoch FROM t) * 1000)::bigint FROM (SELECT {time} AS t) AS it");
@@ -142,8 +142,8 @@ fn are_consecutive<'n>(names: impl Iterator<Item = &'n str>) -> bool {
     last.is_some_and(|(last, first)| last - first + 1 == found.len() as u64)
 }
 
-/// Since when everything is needed: the begin of the newest base with which the time [`KEPT_MS`] ago can be brought
-/// back, or else of the oldest one.
+/// The time from which all blobs are needed: the start of the newest base that is older than [`KEPT_MS`], or else of the oldest
+/// base.
 fn needed_since(good: &[Good], now_ms: u64) -> Option<u64> {
     let is_old = |good: &&Good| good.at_ms + KEPT_MS <= now_ms;
     let first = good.iter().rfind(is_old).or_else(|| good.first());
@@ -153,7 +153,7 @@ fn needed_since(good: &[Good], now_ms: u64) -> Option<u64> {
 const CLUSTER: &str = "SELECT system_identifier FROM pg_control_system()";
 /// The table whose rows are looked for.
 pub(super) const TRIALS: &str = "backup_trials";
-/// So far may the clocks of hosts be apart.
+/// The most that the clocks of hosts may differ.
 const MARGIN_MS: u64 = 3600 * 1000;
 const RETRY: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -58,7 +58,7 @@ impl Postgres {
         }
     }
 
-    /// Stores the finished files of the log. Copies have them, too, and store what the primary has left.
+    /// Stores the finished files of the log. Copies have them, too, and store those that the primary has missed.
     pub(super) async fn store_finished(&self, archive: &Archive, is_primary: bool) -> Result<()> {
         let spool = self.settings.dir.join(SPOOL);
         let failed = |source| file(&spool, source);
@@ -114,7 +114,7 @@ impl Postgres {
                 if let Err(error) = &done {
                     tracing::warn!(error = %chain(error), "the backup failed; trying again later");
                 }
-                // Large databases are busy with it for at most a small part of the time.
+                // Pause longer after a slow backup, so that backups take only a small part of the time.
                 pause = BETWEEN_LOOKS.max(begun.elapsed() * 20);
             }
             // An upgrade ends the pause.
@@ -168,7 +168,7 @@ impl Postgres {
         };
         clear(&self.settings.dir.join(TRIAL)).await?;
         if tried.is_err() {
-            // The next one begins with a new base.
+            // The next attempt makes a new base.
             self.runner.write(&failed, "")?;
             if is_new {
                 archive.delete_base(&base).await?;
@@ -271,10 +271,10 @@ impl Backups for Postgres {
 
 /// Where a backup is restored on trial.
 const TRIAL: &str = "trial";
-/// There when a trial has failed, until one succeeds.
+/// This file exists from a failed trial until one succeeds.
 const FAILED: &str = "failed";
 
-/// So many files of the log wait for a store that is away: up to 1 GiB.
+/// The most files of the log that wait for an unreachable store: up to 1 GiB.
 const MAX_WAITING: usize = 64;
 /// How long copies leave it to the primary to store the log.
 const HEAD_START: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! What we ask a server of PostgreSQL ourselves.
+//! The client of PostgreSQL that members and providers use.
 
 use std::{
     io,
@@ -87,7 +87,7 @@ impl Databases for PostgresDatabases {
     }
 }
 
-/// A connection as the user who may do everything.
+/// A connection as the superuser.
 #[derive(Debug)]
 pub(super) struct Connection {
     addr: String,
@@ -156,7 +156,7 @@ impl Connection {
         Ok(self.ask(&count).await? != "0")
     }
 
-    /// Drops what bringing `database` back has made beside it: the new content or the old one, and who restored it.
+    /// Drops the leftovers of a restore of `database`: its new and old copy, and the role that loaded it.
     pub(super) async fn drop_copies(&self, database: &str) -> Result<()> {
         let new = format!("{database}.new");
         self.drop_database(&new).await?;
@@ -178,7 +178,7 @@ impl Connection {
     }
 
     pub(super) async fn set_password(&self, user: &str, password: &Secret) -> Result<()> {
-        // The server is told what it stores, so that no password gets into its log.
+        // Send the verifier, so that no password gets into the server's log.
         let verifier = scram_sha_256(password.expose().as_bytes());
         let alter = format!(
             "ALTER ROLE {} PASSWORD {}",
@@ -191,7 +191,7 @@ impl Connection {
     fn failed(&self, error: tokio_postgres::Error) -> Error {
         Error::Server {
             addr: self.addr.clone(),
-            operation: "do what it was asked",
+            operation: "run a command",
             source: Box::new(error),
         }
     }
@@ -210,7 +210,7 @@ impl ScramOnly {
         Self { inner, head }
     }
 
-    /// `R`, the length of the message, and what it wants.
+    /// The bytes of `R`, the message's length, and the method of authentication.
     const HEAD: usize = 9;
 
     fn check(&mut self, new: &[u8]) -> io::Result<()> {
@@ -223,7 +223,7 @@ impl ScramOnly {
             [b'R', _, _, _, _, wanted @ ..] if wanted.len() == 4 && wanted != SCRAM => {
                 Err(io::Error::new(
                     io::ErrorKind::PermissionDenied,
-                    "it wants to be told the password",
+                    "it asks for the password without SCRAM",
                 ))
             }
             _ => Ok(()),
@@ -261,7 +261,7 @@ impl AsyncWrite for ScramOnly {
     }
 }
 
-/// So that one user leaves room for the others: a server takes 100.
+/// The limit for each user, which leaves some of the server's 100 connections for the others.
 const MAX_CONNECTIONS: u32 = 20;
 const SCRAM: [u8; 4] = 10_u32.to_be_bytes();
 const CONNECT: Duration = Duration::from_secs(3);
@@ -288,7 +288,7 @@ mod tests {
         let opened = Connection::open(&addr, &Secret::new("secret"), "postgres").await;
         let error = format!("{:?}", opened.unwrap_err());
         assert!(
-            error.contains("it wants to be told the password"),
+            error.contains("it asks for the password without SCRAM"),
             "{error}"
         );
     }

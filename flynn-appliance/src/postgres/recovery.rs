@@ -1,4 +1,4 @@
-//! Bringing back what backups hold: in another server beside ours, which replays the log up to a time.
+//! Restores from backups. A spare server beside ours replays the log up to the wanted time.
 
 use std::{convert::Infallible, process::Stdio};
 
@@ -41,12 +41,12 @@ impl Postgres {
         let server = Connection::open(primary, &self.settings.secret, "postgres").await?;
         let time = format!("{}::timestamptz", escape_literal(time));
         let time = moment(&server, &time).await?;
-        // Without it, the restore could not be undone.
+        // Without a backup of the present data, the restore could not be undone.
         archive
             .newest_of(&server)
             .await?
             .ok_or_else(no_good_backup)?;
-        // Recovery knows that it is at its end when it sees a later write.
+        // Recovery reaches its target time only when it sees a later write.
         let (now, _) = archive.mark(primary, "now").await?;
         let good = archive.good().await?;
         let good = good.iter().rfind(|good| good.at_ms <= time.ms);
@@ -73,7 +73,7 @@ impl Postgres {
         })
     }
 
-    /// Has `database` on `server`, the primary, hold what it holds on `past`.
+    /// Replaces `database` on the primary `server` by its content on `past`. Returns the time that undoes this.
     async fn replace(
         &self,
         server: &Connection,
@@ -105,7 +105,7 @@ impl Postgres {
         replaced
     }
 
-    /// Makes a copy beside `database`, which has what is on `past`.
+    /// Loads `database` from `past` into `<database>.new` on the primary.
     async fn fill(
         &self,
         server: &Connection,
@@ -127,7 +127,7 @@ impl Postgres {
         }
         server.set_password(&copy, &self.settings.secret).await?;
 
-        // Those of another version may write statements that the primary does not know.
+        // Use the primary's version of the tools: others may write statements that it does not know.
         let version = server.version().await?;
         let dump = versions::program(version, "pg_dump")?;
         let restore = versions::program(version, "pg_restore")?;
@@ -162,7 +162,7 @@ impl Postgres {
             self.runner.finish(&dump, dumping),
             self.runner.finish(&restore, restoring)
         )?;
-        // If it owns anything, the copy is no good.
+        // This fails if the role owns anything, and then the copy must not be used.
         server.run(&format!("DROP ROLE {new}")).await
     }
 
@@ -177,8 +177,8 @@ impl Postgres {
         remove(&past.settings.dir)
     }
 
-    /// Another server, in the directory `name` beside our data, with what the databases held at the time `until`, or
-    /// with all that is stored. It ends when it is dropped.
+    /// Starts a spare server in the directory `name`, recovered to the time `until`, or to the end of the stored log. It ends when
+    /// it is dropped.
     pub(super) async fn recover(
         &self,
         archive: &Archive,
@@ -188,7 +188,7 @@ impl Postgres {
     ) -> Result<Self> {
         let dir = self.settings.dir.join(name);
         clear(&dir).await?;
-        // Ours may be new, and PostgreSQL's user must get through it.
+        // Our directory may be new, and PostgreSQL's user must be able to enter it.
         self.runner.own_dir(&self.settings.dir)?;
         let mut settings = Settings {
             addr: spare_addr().map_err(|source| file(&dir, source))?,
@@ -248,7 +248,7 @@ impl Postgres {
     }
 }
 
-/// Puts the copy of `database` in its place. Returns until when there was what was there before.
+/// Renames the copy of `database` into its place. Returns the last time at which the old content was there.
 async fn swap(server: &Connection, database: &str) -> Result<String> {
     let [name, new, old] =
         ["", ".new", ".old"].map(|end| escape_identifier(&format!("{database}{end}")));
@@ -278,7 +278,7 @@ async fn swap(server: &Connection, database: &str) -> Result<String> {
     }
 }
 
-/// What a server that recovers is given of the log, one file at a time.
+/// Serves files of the archived log to a recovering server, through two named pipes.
 struct Log<'s> {
     server: &'s Postgres,
     asked: Lines<BufReader<pipe::Receiver>>,
@@ -331,9 +331,9 @@ impl<'s> Log<'s> {
     }
 }
 
-/// Servers run it in their data directory.
+/// The `restore_command`. Servers run it in their data directory.
 const RESTORE: &str =
     "echo %f > ../asked && read found < ../told && test $found = yes && gunzip < ../log > %p";
-/// Where a cluster's first data are made from a backup, and where a database is as it was.
+/// The directories of spare servers: for a new cluster's first data, and for the restore of one database.
 const RESTORED: &str = "restored";
 pub(super) const PAST: &str = "past";

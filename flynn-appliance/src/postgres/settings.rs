@@ -16,7 +16,7 @@ const AUTHORITY: &str = "authority.pem";
 pub(super) const ACCESS: &str = "pg_hba.conf";
 /// Where finished files of the log wait until they are stored.
 pub(super) const SPOOL: &str = "spool";
-/// Who may do everything.
+/// The superuser.
 pub(super) const USER: &str = "flynn";
 /// No member has this name, so nothing is acknowledged that waits for it.
 pub(super) const NOBODY: &str = "nobody";
@@ -104,7 +104,7 @@ impl Settings {
         set("port", self.addr.port().to_string());
         set("unix_socket_directories", String::new());
         set("synchronous_standby_names", names(writes));
-        // What a deposed primary must have to be repaired.
+        // `pg_rewind` needs this.
         set("wal_log_hints", "on".to_owned());
         for (name, value) in FIXED {
             set(name, (*value).to_owned());
@@ -146,7 +146,7 @@ impl Settings {
     }
 }
 
-/// What replication rests on.
+/// Settings that replication depends on.
 const FIXED: &[(&str, &str)] = &[
     ("wal_level", "replica"),
     ("hot_standby", "on"),
@@ -167,11 +167,11 @@ const ARCHIVE: &[(&str, &str)] = &[
     ("archive_timeout", "60s"),
 ];
 
-/// What may be set otherwise.
+/// Defaults that `with_setting` can override.
 const DEFAULTS: &[(&str, &str)] = &[
     // After a crash, all files are synced at once instead of one by one.
     ("recovery_init_sync_method", "syncfs"),
-    // So much may be written while a member is away before it needs a new copy.
+    // A member that misses more log than this needs a new copy.
     ("wal_keep_size", "1GB"),
     ("temp_file_limit", "10GB"),
     ("wal_sender_timeout", "10s"),
@@ -193,7 +193,7 @@ fn names(writes: &Writes) -> String {
     }
 }
 
-/// As a value in the configuration and in what clients are told.
+/// Quotes a value for the configuration or a connection string.
 pub(super) fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
 }

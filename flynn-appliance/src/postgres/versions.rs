@@ -96,7 +96,7 @@ impl Postgres {
             let marked = timeout(LAST_BACKUP, archive.mark(&addr, "upgrade")).await;
             marked.map_err(late)??;
         }
-        // So that the server stops in time.
+        // A checkpoint now lets the server stop in time.
         server.run("CHECKPOINT").await?;
         self.stop(Stop::Cleanly).await?;
         let dir = self.settings.dir.join(UPGRADE);
@@ -117,7 +117,7 @@ impl Postgres {
         let databases = "SELECT datname FROM pg_database WHERE datallowconn";
         for [name] in server.rows(databases).await? {
             let database = Connection::open(&addr, secret, &name).await?;
-            // Its owner may have set others.
+            // The database's owner may have set other defaults.
             database
                 .run("SET search_path = ''; SET role = none")
                 .await?;

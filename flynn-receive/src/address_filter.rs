@@ -1,4 +1,5 @@
-//! Keeps repositories and registries that people name off the receiver's own machine, and off the metadata service of its cloud.
+//! Keeps requests to repositories and registries that users name away from the receiver's loopback and the cloud's metadata
+//! service.
 
 use std::{
     env,
@@ -15,7 +16,7 @@ use crate::{Error, Result};
 /// Returns `host:port:addresses` for curl's `--resolve`, so that curl connects only to the addresses that were checked.
 pub(crate) async fn check(url: &str) -> Result<String> {
     let uri = url.parse::<Uri>().unwrap_or_default();
-    // Programs differ in what they take for the host behind a login.
+    // Refuse logins and escapes: programs disagree about the host in such URLs.
     let Some(server) = uri
         .authority()
         .filter(|it| !it.as_str().contains(['@', '%']))

@@ -1,4 +1,4 @@
-//! Who carries out a build: a job of the cluster, or this process.
+//! Where builds run: in a job of the cluster, or in this process.
 
 mod job;
 mod local;
@@ -25,12 +25,12 @@ pub use local::LocalBuildRunner;
 /// Carries out builds.
 #[async_trait]
 pub trait BuildRunner: fmt::Debug + Send + Sync + 'static {
-    /// Builds what `order` says and stores it in the blob store. What happens is written to `console`.
+    /// Runs a build and stores its product in the blob store. The build's output goes to `console`.
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`](crate::Error::Refused) with a sentence for the one who pushed when the build fails;
-    /// [`Error::Stopped`](crate::Error::Stopped) after `cancel`, when nothing of the build is left running.
+    /// [`Error::Refused`](crate::Error::Refused) with a sentence for the pusher when the build fails;
+    /// [`Error::Stopped`](crate::Error::Stopped) after `cancel`, when nothing of the build runs any more.
     async fn build(
         &self,
         order: BuildOrder,
@@ -39,17 +39,17 @@ pub trait BuildRunner: fmt::Debug + Send + Sync + 'static {
     ) -> Result<Product>;
 }
 
-/// What a build brings.
+/// The result of a build.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Product {
     /// Files for the hosts' default stack.
     Slug(Slug),
-    /// A file system of its own.
+    /// A container image.
     Image(Image),
 }
 
-/// What is to be built.
+/// The input of a build.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct BuildOrder {
@@ -63,7 +63,7 @@ pub struct BuildOrder {
     pub source: PathBuf,
     /// The environment of the app's current release.
     pub env: BTreeMap<String, String>,
-    /// What the build may use.
+    /// The build's resource limits.
     pub resources: ProcessResources,
     /// The file in `source` that an image is built from, instead of a slug.
     pub dockerfile: Option<PathBuf>,
@@ -79,7 +79,7 @@ pub struct Slug {
     pub size: u64,
     /// Its SHA-256.
     pub sha256: Digest,
-    /// What kind of app it is, in the buildpack's words.
+    /// The kind of app, as the buildpack names it.
     pub kind: String,
     /// The commands, by process type.
     pub processes: ProcessTypes,

@@ -37,7 +37,7 @@ pub(crate) use image::{BuiltImage, ImageOrder};
 pub use job::main_in_job;
 pub(crate) use job::{JOB_ORDER_VARIABLE, JobOrder, JobReport, REPORT_PREFIX, SECRET_PREFIX};
 
-/// One build: what is built with what.
+/// The inputs and settings of one build.
 #[derive(Debug, Clone)]
 pub struct Build {
     dir: PathBuf,
@@ -51,7 +51,7 @@ pub struct Build {
     slug_limit: u64,
 }
 
-/// What a build came to.
+/// A slug that was built.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Built {
@@ -59,7 +59,7 @@ pub struct Built {
     pub size: u64,
     /// The SHA-256 of the slug.
     pub sha256: Digest,
-    /// What the buildpack calls this kind of app.
+    /// The kind of app, as the buildpack names it.
     pub kind: String,
     /// The commands, by process type.
     pub processes: ProcessTypes,
@@ -82,8 +82,8 @@ impl Built {
 }
 
 impl Build {
-    /// Builds the source in `dir`, in place. `cache` holds what builds of this app keep for the next; `scratch` is an
-    /// empty directory for the time of the build. `env` is the environment of the buildpack's programs.
+    /// Builds the source in `dir`, in place. `cache` is kept between builds of the app; `scratch` is an empty temporary directory.
+    /// `env` is the environment of the buildpack's programs.
     #[must_use]
     pub fn new(
         dir: impl Into<PathBuf>,
@@ -143,7 +143,7 @@ impl Build {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] with a sentence for the one who pushed; [`Error::Stopped`] after `cancel`.
+    /// [`Error::Refused`] with a sentence for the pusher; [`Error::Stopped`] after `cancel`.
     pub async fn run(
         &self,
         slug: &Path,
@@ -151,7 +151,7 @@ impl Build {
         cancel: &CancellationToken,
     ) -> Result<Built> {
         let deadline = Instant::now() + self.timeout;
-        // Before anything that takes time: a Procfile that is wrong is wrong at once.
+        // Check the Procfile before the slow steps.
         let procfile = own_file(&self.dir, Path::new("Procfile"))?;
         let procfile = procfile.map(|text| parse_procfile(&text)).transpose()?;
         let named = self.named_buildpacks()?;
@@ -176,8 +176,8 @@ impl Build {
         })
     }
 
-    /// Compiles with the buildpacks that the app names, in their order, or with the first of ours that knows it.
-    /// Returns what kind of app it is, and what they suggest.
+    /// Compiles with the buildpacks that the app names, in order, or else with the first built-in one that detects the app. Returns
+    /// the kind of app, and the buildpacks' suggestions.
     async fn compile_all(
         &self,
         named: &[String],
@@ -236,7 +236,7 @@ impl Build {
         }
         let mut command = chosen.pack.compile(&self.dir, &self.cache, &env_dir, env);
         if chosen.is_fetched {
-            // What it installs into its home is for the app, whose home is the same directory.
+            // Heroku's buildpacks install into `HOME`, which is the app's directory at run time.
             command.env("HOME", &self.dir);
         }
         let what = format!("the {} build", chosen.pack.name());
@@ -277,7 +277,7 @@ impl Build {
     }
 }
 
-/// What runs: what the Procfile says, and else what the buildpacks suggest. Whoever pushes sees why.
+/// Merges the Procfile over the buildpacks' suggestions, and prints each process type with its origin.
 async fn choose(
     suggested: Suggestion,
     procfile: ProcessTypes,
@@ -308,7 +308,7 @@ async fn choose(
     Ok(processes)
 }
 
-/// A file of the source in `dir`, if it is there. Whoever pushes can make it a link to anything that this process may read.
+/// Reads a file of the source in `dir`, if it exists. A link out of `dir` is refused: it could show any file of this host.
 fn own_file(dir: &Path, path: &Path) -> Result<Option<String>> {
     let name = path.display();
     let failed = || Error::storage(format!("read {name}"));
@@ -370,7 +370,7 @@ pub(crate) const SLUGS: &str = "slugs";
 /// The script in a slug that becomes one of its processes.
 const RUNNER: &str = ".flynn/run";
 
-/// The directory in a slug with what is ours.
+/// The platform's directory in a slug.
 const OURS: &str = ".flynn";
 
 /// For which system buildpacks are told to download programs, unless the app has a variable `STACK`: the one whose

@@ -1,4 +1,4 @@
-//! Buildpacks: what turns a kind of source into something that runs.
+//! Buildpacks turn source code into a runnable app.
 //!
 //! A buildpack is a directory with three programs, as Heroku's are:
 //! `bin/detect <build>` succeeds for source it knows and prints its kind; `bin/compile <build> <cache> <env>` makes the
@@ -97,7 +97,7 @@ impl Buildpack {
         &self.name
     }
 
-    /// Does it know the source in `build`? Then what it calls that kind of source.
+    /// Returns the kind of app in `build`, if this buildpack can build it.
     pub(crate) async fn detect(
         &self,
         build: &Path,
@@ -141,7 +141,7 @@ impl Buildpack {
         parse_release(&output)
     }
 
-    /// What the buildpacks after it find in `env`, once it has compiled the source.
+    /// Returns `env` with the variables that this buildpack exports for later ones.
     pub(crate) async fn exported(
         &self,
         build: &Path,
@@ -215,7 +215,7 @@ macro_rules! buildpacks {
     };
 }
 
-/// What buildpacks share.
+/// Files that all built-in buildpacks use.
 const SHARED: [(&str, &str); 2] = files!["order", "shared.sh"];
 
 const BUILTIN: &[[(&str, &str); 3]] = buildpacks![

@@ -1,4 +1,4 @@
-//! What builds of an app keep for the next one: a directory, as a blob. Best effort: a build without it is only slower.
+//! The build cache of an app: a directory, stored as a blob. Errors are only logged: a build without its cache is just slower.
 
 use std::{fs, path::Path};
 
@@ -15,7 +15,7 @@ pub(crate) fn name_of(app_id: &str) -> Result<BlobName> {
     Ok(BlobName::parse(format!("caches/{app_id}.tgz"))?)
 }
 
-/// Unpacks the cache `name` into `dir`. Returns what it was.
+/// Unpacks the cache `name` into `dir`, and returns its digest.
 pub(crate) async fn fetch(
     blobs: &dyn BlobStore,
     name: &BlobName,
@@ -56,7 +56,7 @@ async fn try_fetch(
     Ok(digest)
 }
 
-/// Keeps the cache in `dir` as `name`, unless it is as it `was`.
+/// Stores `dir` as the cache `name`, unless its digest is still `was`.
 pub(crate) async fn keep(
     blobs: &dyn BlobStore,
     name: &BlobName,

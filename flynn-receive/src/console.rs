@@ -1,4 +1,4 @@
-//! What the one who pushed sees while a push goes on.
+//! The output that the pusher sees.
 
 use std::fmt;
 
@@ -6,16 +6,16 @@ use bytes::Bytes;
 use flynn_discovery::terminal::harmless;
 use tokio::sync::mpsc;
 
-/// Writes to the terminal of the one who pushed. Clones write to the same one.
+/// Writes to the pusher's terminal. Clones write to the same one.
 ///
-/// Nobody may be there any more; then what is written is lost, and the work is stopped by other means.
+/// Output is discarded after the pusher has left. That alone stops no work.
 #[derive(Clone, Debug)]
 pub struct Console {
     output: mpsc::Sender<Bytes>,
 }
 
 impl Console {
-    /// A console and what is written to it.
+    /// A console, and the receiver of its output.
     #[must_use]
     pub fn new() -> (Self, mpsc::Receiver<Bytes>) {
         let (output, written) = mpsc::channel(BACKLOG);

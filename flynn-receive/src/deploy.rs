@@ -1,4 +1,4 @@
-//! Brings a release to life while the one who pushed watches.
+//! Deploys a release, and shows the progress to the pusher.
 
 mod pipeline;
 mod settings;
@@ -38,7 +38,7 @@ pub(crate) struct Deployer {
     pub(crate) turn_timeout: Duration,
 }
 
-/// How bringing a release to life ended.
+/// How a deployment ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub(crate) enum Outcome {
@@ -49,12 +49,12 @@ pub(crate) enum Outcome {
 }
 
 impl Deployer {
-    /// Waits until no deployment of the app is under way: one that somebody else began, or one whose controller died
-    /// (after a power cut, say) and which the next takes up when the claim on it has run out.
+    /// Waits until no deployment of the app is under way. Somebody else may have begun one, or a new controller may still have to
+    /// resume one.
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] when that takes too long; [`Error::Stopped`] when nobody waits any more.
+    /// [`Error::Refused`] when that takes too long; [`Error::Stopped`] when the pusher leaves.
     pub(crate) async fn wait_for_turn(
         &self,
         app: &App,
@@ -94,7 +94,7 @@ impl Deployer {
     async fn under_way(&self, app: &App) -> Result<Option<Deployment>> {
         let deployments = match self.controller.deployments(&app.id).await {
             Ok(deployments) => deployments,
-            // What is deleted is not deployed; whoever goes on with the app is told.
+            // A deleted app has no deployment. The next step reports the deletion.
             Err(error) if error.is_not_found() => return Ok(None),
             Err(error) => {
                 let what = "the app's deployments could not be looked up";
@@ -110,8 +110,8 @@ impl Deployer {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] with a sentence when it does not come up; what ran before runs still. [`Error::Stopped`] when
-    /// nobody waits any more: the deployment is cancelled then.
+    /// [`Error::Refused`] when the release does not come up; the previous one still runs. [`Error::Stopped`] when the pusher
+    /// leaves; the deployment is cancelled.
     pub(crate) async fn deploy(
         &self,
         app: &App,
@@ -156,7 +156,7 @@ impl Deployer {
         let begun = self.controller.create_deployment(&app.id, &new);
         let deployment = match begun.await {
             Ok(deployment) => deployment,
-            // Refused because of another, or begun without our hearing of it?
+            // Either another deployment came first, or ours began and the answer was lost.
             Err(error) => match self.under_way(app).await? {
                 Some(ours) if ours.new_release == release.id => ours,
                 Some(_) => return Ok(Outcome::Overtaken),
@@ -212,7 +212,7 @@ impl Deployer {
             .map_err(|e| Error::upstream("the app's scale could not be looked up", e))
     }
 
-    /// What the release command of `release` writes when it is deployed, as long as the connection lasts; `None` if it has none.
+    /// Follows the output of the release command; `None` if `release` has no such command.
     async fn output(&self, app: &App, release: &Release) -> Option<BoxStream<'static, LogLine>> {
         release.processes.get(ProcessType::RELEASE)?;
         let query = LogQuery {
@@ -251,9 +251,11 @@ impl Deployer {
                 }
                 event = events.next() => event,
             };
-            let event = event.ok_or_else(|| Error::refused("the deployment was lost sight of"))?;
-            let mut event =
-                event.map_err(|e| Error::upstream("the deployment was lost sight of", e))?;
+            let event = event
+                .ok_or_else(|| Error::refused("the deployment could not be followed to its end"))?;
+            let mut event = event.map_err(|e| {
+                Error::upstream("the deployment could not be followed to its end", e)
+            })?;
             let is_command = event.job_type == ProcessType::RELEASE;
             if !is_command_over && (is_command || event.status.is_final()) {
                 is_command_over = true;
@@ -287,7 +289,7 @@ impl Deployer {
         }
     }
 
-    /// All that the release command of a deployment wrote: its output as it came may lack the end.
+    /// The whole output of a deployment's release command. The followed stream may lack the end.
     async fn command_log(&self, deployment: &Deployment) -> Option<Vec<LogLine>> {
         let jobs = self.controller.jobs(&deployment.app).await.ok()?;
         let job = jobs.into_iter().find(|job| {

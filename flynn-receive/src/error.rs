@@ -14,7 +14,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// What was given is not acceptable; trying again cannot help.
+    /// The input is not acceptable; trying again cannot help.
     #[error("{what}: {why}")]
     Invalid {
         /// What was given.
@@ -25,7 +25,7 @@ pub enum Error {
     /// The blob store failed, or lacks what was asked for.
     #[error(transparent)]
     Blob(#[from] blob::Error),
-    /// A bound with a name was exceeded.
+    /// A limit was exceeded.
     #[error("{what} is larger than the {limit} bytes allowed")]
     TooLarge {
         /// What is too large.
@@ -33,7 +33,7 @@ pub enum Error {
         /// The bound, in bytes.
         limit: u64,
     },
-    /// Too few others answered; the operation may be tried again.
+    /// A service did not answer; the operation may be tried again.
     #[error("{what} is unavailable: {why}")]
     Unavailable {
         /// What is missing.
@@ -49,7 +49,7 @@ pub enum Error {
         /// What the operating system said.
         source: io::Error,
     },
-    /// A push or a build is refused, with a sentence for the one who pushed.
+    /// A push or a build is refused, with a sentence for the pusher.
     #[error("{why}")]
     Refused {
         /// The sentence: the cause and the next step.
@@ -64,7 +64,7 @@ pub enum Error {
     /// A program or a server that this crate relies on misbehaved.
     #[error("{what}")]
     Upstream {
-        /// What was asked of whom, and what came of it.
+        /// The request, and how it failed.
         what: String,
         /// The underlying error, if there is one.
         source: Option<BoxError>,

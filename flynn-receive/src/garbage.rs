@@ -1,4 +1,4 @@
-//! What nobody needs any more: releases that are too old to go back to, and the blobs of no release.
+//! Garbage collection: deletes old releases, and blobs that no release needs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +20,7 @@ use crate::{
     release::IMAGE,
 };
 
-/// Collects now and then, until `shutdown`.
+/// Collects once an hour, until `shutdown`.
 pub async fn run(controller: &Client, blobs: &dyn BlobStore, shutdown: impl Future<Output = ()>) {
     let rounds = async {
         loop {
@@ -55,13 +55,13 @@ pub async fn collect(
     let failed = |e| Error::upstream("the controller could not be asked", e);
     let min_age_ms = u64::try_from(min_age.as_millis()).unwrap_or(u64::MAX);
     let horizon_ms = Time::now().as_millis().saturating_sub(min_age_ms);
-    // Before the releases: one that is made of a blob meanwhile is seen then.
+    // List the blobs before the releases, so that a release made in between is seen.
     let old = old_blobs(blobs, horizon_ms).await?;
-    // Before and after the apps: one that is restored or deleted meanwhile is in one of the lists.
+    // List the deleted apps before and after the others, so that an app restored or deleted in between is in one list.
     let mut restorable = controller.deleted_apps().await.map_err(failed)?;
     let apps = controller.apps().await.map_err(failed)?;
     restorable.extend(controller.deleted_apps().await.map_err(failed)?);
-    // Steps of builds are repeated at least so often: what they download may have become better.
+    // Cached steps of Dockerfiles expire, so that builds pick up newer downloads.
     let steps_since = Version(Time::now().as_millis().saturating_sub(STEP_AGE_MS));
     let is_stale = |tag: &BlobName| {
         let mut old = old.iter();
@@ -132,7 +132,7 @@ pub async fn collect(
     let mut deleted = 0;
     for blob in old {
         if !needed.contains(blob.name.as_str()) {
-            // A push that has stored the same again meanwhile has made a later version of it, which stays.
+            // Delete only the listed version: a push may have stored the blob again since.
             let options = DeleteOptions::default().with_version(Version(blob.version.0 + 1));
             blobs.delete(&blob.name, options).await?;
             deleted += 1;
@@ -141,7 +141,7 @@ pub async fn collect(
     Ok(deleted)
 }
 
-/// What pushes have stored before `horizon_ms`.
+/// The blobs that pushes stored before `horizon_ms`.
 async fn old_blobs(blobs: &dyn BlobStore, horizon_ms: u64) -> Result<Vec<BlobInfo>> {
     let mut old = Vec::new();
     for kind in [SLUGS, "sources", "caches", IMAGES, TAGS] {
@@ -189,7 +189,7 @@ fn surplus<'r>(
         .collect()
 }
 
-/// Was it made by a receiver? Others keep their releases as long as they like.
+/// Did a receiver make this release? Other releases are never collected.
 fn is_ours(release: &Release) -> bool {
     release.is_built() || release.meta.contains_key(IMAGE)
 }

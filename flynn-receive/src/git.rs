@@ -1,7 +1,7 @@
-//! Bare repositories, one an app, and the system's `git` that works on them.
+//! One bare repository for each app, and the `git` commands that work on it.
 //!
-//! A repository is a cache. What is deployed is what the controller says; what is lost here is sent again by the next
-//! push, because a client sends everything that the repository does not offer.
+//! A repository is only a cache: the controller knows which commit is deployed. If a repository is lost, the next push sends
+//! everything again.
 
 mod hook;
 mod update;
@@ -36,7 +36,7 @@ pub(crate) use update::{Update, deployable};
 pub(crate) struct Repositories {
     dir: PathBuf,
     hooks: PathBuf,
-    /// What pushes leave here for their time.
+    /// The temporary directories of pushes.
     scratch: PathBuf,
     path: String,
     push_limit: u64,
@@ -104,8 +104,8 @@ impl Repositories {
         })
     }
 
-    /// Writes the files of a branch elsewhere into the directory `to`; returns its commit. A fetch that `is_fenced` reaches
-    /// nothing that the [filter](crate::address_filter) refuses.
+    /// Clones a remote branch into the directory `to`, and returns its commit. If `is_fenced`, the URL must pass the
+    /// [filter](crate::address_filter), and no redirect is followed.
     pub(crate) async fn fetch(
         &self,
         (url, branch): (&str, &str),
@@ -133,10 +133,10 @@ impl Repositories {
             .arg(dir.path())
             .envs(build_env(std::env::vars()))
             .envs(self.env())
-            // Others run programs, or read what is on this host.
+            // Other protocols run programs, or read this host's files.
             .env("GIT_ALLOW_PROTOCOL", "http:https");
         if let Some(login) = login {
-            // Arguments can be read by others.
+            // Use the environment: other users can read a program's arguments.
             clone
                 .env("GIT_CONFIG_COUNT", "1")
                 .env("GIT_CONFIG_KEY_0", format!("http.{url}.extraHeader"))
@@ -161,7 +161,7 @@ impl Repositories {
         self.dir.join(format!("{app_id}.log"))
     }
 
-    /// The file that is there while a webhook's build of the app was promised and has not ended.
+    /// The file that exists from the acceptance of a webhook's build until its end.
     pub(crate) fn promise_of(&self, app_id: &str) -> PathBuf {
         self.dir.join(format!("{app_id}{PROMISE}"))
     }
@@ -224,7 +224,10 @@ impl Repositories {
         }
         let stderr = String::from_utf8_lossy(&output.stderr);
         Err(Error::Upstream {
-            what: format!("git failed: {}", stderr.lines().next().unwrap_or("no word")),
+            what: format!(
+                "git failed: {}",
+                stderr.lines().next().unwrap_or("no message")
+            ),
             source: None,
         })
     }
@@ -280,8 +283,8 @@ pub(crate) struct Repository {
 impl Repository {
     /// Offers as branches only what is `deployed`, so that a push of anything else is not "up to date".
     ///
-    /// After a roll-back, or a push through another receiver, branches here may name what is no longer deployed.
-    /// Their commits are kept and offered under another name, so that they need not be sent again.
+    /// After a roll-back, or a push through another receiver, a branch here may name a commit that is no longer deployed. The
+    /// commit is kept under another ref, so that the client need not send it again.
     pub(crate) async fn offer(&self, deployed: Option<&str>) -> Result<()> {
         let mut list = self.git(["for-each-ref", "--format=%(objectname) %(refname)"]);
         list.arg("refs/heads");
@@ -300,7 +303,7 @@ impl Repository {
         Ok(())
     }
 
-    /// What a client is told over HTTP before it pushes.
+    /// The advertisement of refs that precedes a push over HTTP.
     pub(crate) async fn refs(&self) -> Result<Vec<u8>> {
         let mut command = self.receive_pack(Path::new(""), Transport::Http);
         command.arg("--http-backend-info-refs");
@@ -376,7 +379,7 @@ impl Repository {
                 .map_err(|e| Error::upstream("git could not be waited for", e))?;
             unpacked?;
             if !status.success() {
-                let why = complaint.lines().next().unwrap_or("no word").to_owned();
+                let why = complaint.lines().next().unwrap_or("no message").to_owned();
                 return Err(Error::refused(format!(
                     "git could not read the commit that was pushed: {why}"
                 )));
@@ -402,16 +405,16 @@ impl Repository {
 /// The most bytes of all paths of a commit.
 const MAX_LISTING_BYTES: u64 = 64 << 20;
 
-/// How the names of files end that say which builds were promised.
+/// The suffix of the files that mark promised builds.
 const PROMISE: &str = ".promised";
 
 /// Where the hook finds the receiver.
 pub(crate) const HOOK_DIR_VARIABLE: &str = "FLYNN_PUSH";
 
-/// How long a question to git may take.
+/// How long a local git command may take.
 const GIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a repository elsewhere may take.
+/// How long a clone may take.
 const CLONE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The most bytes of one push: 1 GiB.

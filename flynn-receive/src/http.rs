@@ -1,4 +1,4 @@
-//! The receiver's HTTP API, for whoever shows a key that the controller knows.
+//! The receiver's HTTP API. Callers authenticate with a token or key of the controller.
 //!
 //! It speaks plain HTTP, as the controller does: the routers have the certificate, and speak TLS with clients.
 
@@ -24,7 +24,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{push::Pushes, registry::Registry, ssh::Pusher};
 
-/// What the handlers work with.
+/// The state of the handlers.
 #[derive(Debug)]
 pub(crate) struct Api {
     pub(crate) pushes: Arc<Pushes>,
@@ -35,7 +35,7 @@ pub(crate) struct Api {
     pub(crate) buffered: Semaphore,
     /// Cancelled when the receiver shuts down.
     pub(crate) closing: CancellationToken,
-    /// What was begun for clients. It ends when they go, or the receiver shuts down.
+    /// The work begun for clients. It ends when they leave, or the receiver shuts down.
     pub(crate) tasks: TaskTracker,
 }
 
@@ -55,15 +55,15 @@ pub(crate) fn router(api: Arc<Api>, controller: Http) -> Router {
         .with_state(Arc::clone(&api));
     let images = api.registry.clone().map(Registry::guarded_router);
     let routes = routes.merge(images.unwrap_or_default());
-    // Who calls a webhook has signed the call.
+    // Webhooks are authenticated by their signature.
     let signed = Router::new()
         .route("/webhooks/{app}", post(webhook::called))
         .with_state(api);
     guarded(routes, controller).merge(signed)
 }
 
-/// Lets only those reach `routes` who show a key of the controller's API, as the password of any user. Handlers find the
-/// [`Pusher`] and their rights in an [`Extension`](axum::Extension).
+/// Requires a token or key of the controller, as the password of any user. Handlers find the [`Pusher`] and its rights in an
+/// [`Extension`](axum::Extension).
 pub(crate) fn guarded(routes: Router, controller: Http) -> Router {
     routes.layer(middleware::from_fn_with_state(controller, authenticate))
 }

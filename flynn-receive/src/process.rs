@@ -14,16 +14,16 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{Console, Error, Result};
 
-/// Whose signals a program gets.
+/// The process group of a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProcessGroup {
-    /// It is the head of its own process group, all of which is killed when it is stopped.
+    /// A new group, all of which is killed when the program is stopped.
     Own,
-    /// It stays in ours: who runs us stops it with us.
+    /// Our group: the host stops the program together with us.
     Ours,
 }
 
-/// Runs `command` to its end; what it writes to standard output and error goes to `console`, in its order.
+/// Runs `command` to its end. Its standard output and error go to `console`, in order.
 ///
 /// # Errors
 ///
@@ -65,7 +65,7 @@ pub(crate) async fn run(
         () = cancel.cancelled() => return Err(Error::Stopped { what: "the build" }),
     };
     match ended {
-        Ok(status) => status.map_err(|e| Error::upstream(format!("lost sight of {what}"), e)),
+        Ok(status) => status.map_err(|e| Error::upstream(format!("could not wait for {what}"), e)),
         Err(_) => Err(Error::refused(format!(
             "{what} did not end in time and was stopped"
         ))),
@@ -87,7 +87,7 @@ async fn follow(
             status = child.wait() => break status?,
         }
     };
-    // Something it left behind may hold the pipe open: what is in it is read, but its end is not waited for.
+    // A child of the program may hold the pipe open: read the remaining output, but do not wait for the pipe's end.
     while let Ok(Ok(Some(bytes))) = timeout(LAST_WORDS, read(output)).await {
         console.write(bytes).await;
     }

@@ -50,7 +50,7 @@ pub fn parse_procfile(text: &str) -> Result<ProcessTypes> {
     Ok(types)
 }
 
-/// What a buildpack's `bin/release` says.
+/// The output of a buildpack's `bin/release`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Suggestion {
@@ -76,7 +76,7 @@ pub fn parse_release(text: &str) -> Result<Suggestion> {
     }
     let mut suggestion = Suggestion::default();
     let mut section = "";
-    // What a line that is indented further goes on with.
+    // The current entry and its indentation. A line that is indented further continues it.
     let mut entry: Option<(usize, String)> = None;
     for line in text.lines().chain(["end:"]) {
         let content = line.trim();
@@ -105,7 +105,7 @@ pub fn parse_release(text: &str) -> Result<Suggestion> {
 }
 
 impl Suggestion {
-    /// Takes over what a later buildpack says.
+    /// Merges a later buildpack's suggestions over these.
     pub(crate) fn extend(&mut self, later: Self) {
         self.reasons
             .retain(|name, _| !later.processes.contains_key(name));
@@ -149,7 +149,7 @@ fn scalar(text: &str) -> (String, String) {
         let Some(inner) = text.strip_prefix(quote) else {
             continue;
         };
-        // What is escaped is no end.
+        // An escaped quote does not end the text.
         let hidden = inner.replace(escaped, "\0\0");
         if let Some(end) = hidden.find(quote) {
             let mut value = inner[..end].replace(escaped, &quote.to_string());

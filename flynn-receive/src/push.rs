@@ -33,7 +33,7 @@ pub(crate) struct Pushes {
     pub(crate) source_limits: Limits,
 }
 
-/// How a client speaks with `git receive-pack`.
+/// How a client reaches `git receive-pack`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transport {
     /// Over one connection.
@@ -95,13 +95,13 @@ impl Pushes {
         }
     }
 
-    /// What a client is told over HTTP before it pushes.
+    /// The advertisement of refs that precedes a push over HTTP.
     pub(crate) async fn offer(&self, app: &str, pusher: &Pusher) -> Result<Vec<u8>> {
         let turn = self.pipeline.turn(app, pusher).await?;
         self.repository(&turn.app).await?.refs().await
     }
 
-    /// The app's repository, which offers what is deployed.
+    /// The app's repository, with only the deployed commit as a branch.
     async fn repository(&self, app: &App) -> Result<Repository> {
         let repository = self.repositories.of_app(&app.id).await?;
         let deployed = self.pipeline.deployed(app).await?;
@@ -142,7 +142,7 @@ impl Pushes {
             let incoming = async {
                 let _ = tokio::io::copy(from_client, &mut stdin).await;
                 drop(stdin);
-                // What is said to git ends before what git says; only the latter counts.
+                // The client's input ends first; only the end of git's output ends the push.
                 std::future::pending::<()>().await;
             };
             let outgoing = async {
@@ -167,7 +167,7 @@ impl Pushes {
                 () = gone.cancelled() => break None,
             }
         };
-        // Without git nobody waits for the hook's answer: what it began is stopped, and has ended when this does.
+        // Git has ended or the client has left: stop the build or deployment, and wait for that.
         over.cancel();
         group.kill();
         if is_working {
@@ -179,7 +179,7 @@ impl Pushes {
         }
     }
 
-    /// Waits for the hook, does what it asks for, and answers it.
+    /// Waits for the hook, deploys the push, and answers the hook.
     async fn answer_hook(
         &self,
         mut hook: Hook,
@@ -210,7 +210,7 @@ impl Pushes {
                     () = over.cancelled() => break,
                 }
             }
-            // Nobody looks any more: what is written from now on must not wait.
+            // The pusher has left: later output must not block.
             drop(written);
         };
         let (result, ()) = tokio::join!(work, show);
@@ -256,11 +256,11 @@ impl Pushes {
     }
 }
 
-/// Says a sentence to the one who pushed, before or beside what git says.
+/// Writes a sentence to the pusher, outside git's protocol.
 async fn tell(stderr: &mut (impl AsyncWrite + Unpin), why: &str) {
     let _ = stderr.write_all(format!("flynn: {why}\n").as_bytes()).await;
     let _ = stderr.flush().await;
 }
 
-/// What somebody is told who wants to clone or fetch.
+/// The answer to a clone or fetch.
 pub(crate) const NOTHING_TO_FETCH: &str = "code is not kept to be fetched from here, only `git push` works: clone from where the app's repository lives";

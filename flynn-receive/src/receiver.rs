@@ -1,4 +1,4 @@
-//! The receiver as one thing to build and run.
+//! The [`Receiver`]: its builder, and its SSH and HTTP servers.
 
 use std::{collections::BTreeMap, io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -33,12 +33,12 @@ use crate::{
 pub struct Receiver {
     ssh: SshServer,
     api: Arc<Api>,
-    /// For those who show a key of its API.
+    /// The controller's client, which is given each HTTP caller's key.
     controller: Http,
     fingerprint: String,
 }
 
-/// What a receiver is made of.
+/// The settings of a [`Receiver`].
 #[derive(Debug)]
 pub struct ReceiverBuilder {
     controller: Http,
@@ -81,7 +81,7 @@ impl Receiver {
         }
     }
 
-    /// Serves on both listeners until `shutdown`; pushes under way then are told and stopped, their builds with them.
+    /// Serves on both listeners until `shutdown`. Then running pushes and their builds are stopped, and their clients told.
     ///
     /// # Errors
     ///
@@ -110,14 +110,14 @@ impl Receiver {
 }
 
 impl ReceiverBuilder {
-    /// Asks someone else than the controller's keys who may push.
+    /// Replaces [`ControllerKeys`] for SSH. The pushers that `authenticator` accepts may deploy every app.
     #[must_use]
     pub fn with_authenticator(mut self, authenticator: Arc<dyn Authenticator>) -> Self {
         self.authenticator = Some(authenticator);
         self
     }
 
-    /// Where `git` and what it needs are found; default [`DEFAULT_PATH`].
+    /// The `PATH` for `git`; default [`DEFAULT_PATH`].
     #[must_use]
     pub fn with_path(mut self, path: impl Into<String>) -> Self {
         self.path = path.into();
@@ -160,15 +160,15 @@ impl ReceiverBuilder {
         self
     }
 
-    /// Is a registry of images, too, and keeps them in `blobs`. `skopeo` and `curl`, which copy them from elsewhere, have the environment
-    /// `env` (see [`build_env`](crate::builder::build_env)).
+    /// Also serves a registry of images, which are kept in `blobs`. `skopeo` and `curl` copy images from other registries, with the
+    /// environment `env` (see [`build_env`](crate::builder::build_env)).
     #[must_use]
     pub fn with_images(mut self, blobs: Arc<dyn BlobStore>, env: BTreeMap<String, String>) -> Self {
         self.images = Some((blobs, env));
         self
     }
 
-    /// Checks what can be checked: that git is there, and the directory writable.
+    /// Builds the receiver, and checks that git is installed and the directory is writable.
     ///
     /// # Errors
     ///
@@ -286,7 +286,7 @@ fn same_key(known: &str, offered: &str) -> bool {
     matches!((pair(&mut known), pair(&mut offered)), (Some(a), Some(b)) if a == b)
 }
 
-/// Where programs are found if nothing else is said.
+/// The default `PATH` for `git`.
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// How long a push waits for a deployment of its app that is under way.

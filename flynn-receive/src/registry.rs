@@ -1,7 +1,7 @@
 //! A registry of images, as the distribution specification of the Open Container Initiative has it.
 //!
-//! `docker push images.example.com/shop:1.4` brings an image to the app `shop`. What images are made of lies in the blob store by
-//! its checksum, once for all apps; a tag is a blob that names a manifest.
+//! `docker push images.example.com/shop:1.4` stores an image for the app `shop`. Manifests, configurations and layers are blobs
+//! named by their digests, shared by all apps. A tag is a blob that names a manifest.
 
 mod base_layer;
 mod download;
@@ -63,11 +63,11 @@ pub(crate) struct Registry {
     exporting: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Whose images there are.
+/// The apps that a registry serves.
 #[derive(Debug, Clone)]
 pub(crate) enum Apps {
     All(Box<Client>),
-    /// That of a build, which knows no other.
+    /// Only the app that is being built or copied for.
     One(Box<App>),
 }
 
@@ -75,26 +75,25 @@ pub(crate) enum Apps {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Image {
-    /// As people know it.
+    /// The name that users see.
     pub name: String,
     /// The SHA-256 of its manifest.
     pub digest: Digest,
-    /// Where it listens, if it says so.
+    /// The lowest TCP port that it exposes.
     pub port: Option<u16>,
-    /// What else the app runs in it than the image's own command, by process type.
+    /// The commands of its Procfile, by process type.
     pub processes: ProcessTypes,
 }
 
 impl Image {
-    /// What makes it known to the controller.
+    /// The image as an artifact of the controller.
     pub(crate) fn artifact(&self) -> Artifact {
         Artifact::image(&self.name, &self.digest.to_string())
     }
 }
 
 impl Registry {
-    /// Keeps images in `blobs`, and what arrives of them in `dir` until it is whole. What copies them from elsewhere has the
-    /// environment `env`.
+    /// Keeps images in `blobs`, and unfinished uploads in `dir`. `env` is the environment of the programs that copy images.
     pub(crate) fn new(
         blobs: Arc<dyn BlobStore>,
         apps: Apps,
@@ -131,7 +130,7 @@ impl Registry {
             .with_state(self)
     }
 
-    /// The image with this name here, `APP:TAG` or `APP@DIGEST`, for machines like this one. People know it as `full_name`.
+    /// The image `APP:TAG` or `APP@DIGEST` of this registry, for this machine's architecture. Users see it as `full_name`.
     ///
     /// # Errors
     ///
@@ -154,14 +153,14 @@ impl Registry {
         }
     }
 
-    /// The image that the app has under this tag or digest, for machines like this one. People know it as `name`.
+    /// The app's image with this tag or digest, for this machine's architecture. Users see it as `name`.
     ///
     /// # Errors
     ///
     /// [`Error::Blob`]; [`Error::Refused`].
     pub(crate) async fn image(&self, app: &App, reference: &str, name: &str) -> Result<Image> {
         let (digest, manifest) = self.find(app, reference).await?;
-        // They may have no name, and no release yet.
+        // Protect the blobs from the collector: they may have no tag and no release yet.
         for named in manifest.parts()?.into_iter().chain([digest]) {
             self.claim(named).await?;
         }
@@ -181,8 +180,7 @@ impl Registry {
         Ok((digest, read(&*self.blobs, digest).await?))
     }
 
-    /// What is known of a part of images, for somebody who is about to need it: it is young again, so that the collector leaves it until
-    /// there is a manifest that names it.
+    /// Renews the age of a blob, so that the collector leaves it until a manifest names it.
     async fn claim(&self, digest: Digest) -> Result<BlobInfo> {
         Ok(self.blobs.renew(&part(digest)?, None).await?)
     }
@@ -207,11 +205,11 @@ impl Registry {
     }
 }
 
-/// The image with this digest, or that for machines like this one in an index. People know it as `name`.
+/// The image with this digest; of an index, the one for this machine's architecture. Users see it as `name`.
 ///
 /// # Errors
 ///
-/// [`Error::NotFound`]; [`Error::Refused`].
+/// [`Error::Blob`]; [`Error::Refused`].
 pub(crate) async fn image(blobs: &dyn BlobStore, mut digest: Digest, name: &str) -> Result<Image> {
     let mut manifest = read(blobs, digest).await?;
     if manifest.config()?.is_none() {
@@ -328,7 +326,7 @@ async fn finish(
     ))
 }
 
-/// Whoever asks this leaves out what is here from a push.
+/// A client skips the upload of a blob that exists, so the blob is renewed.
 async fn has_blob(
     State(registry): State<Registry>,
     Path((_, digest)): Path<(String, String)>,
@@ -412,7 +410,7 @@ async fn put_manifest(
     ))
 }
 
-/// Takes a tag away, or all those of a digest. What only they needed is collected later.
+/// Deletes a tag, or all tags of a digest. Their blobs are collected later.
 async fn untag(
     State(registry): State<Registry>,
     Path((app, reference)): Path<(String, String)>,
@@ -463,7 +461,7 @@ pub(crate) async fn tags(blobs: &dyn BlobStore, app: &App) -> Result<Vec<(BlobNa
             let text = blobs.get(&blob.name).await?.bytes(64).await?;
             match Digest::parse(&String::from_utf8_lossy(&text)) {
                 Ok(digest) => tags.push((blob.name.clone(), digest)),
-                // One app's oddity must not keep others from theirs.
+                // One app's malformed tag must not stop the collection for all apps.
                 Err(error) => tracing::warn!(tag = %blob.name, %error, "a tag names no image"),
             }
             options.after = Some(blob.name);
@@ -601,12 +599,12 @@ impl IntoResponse for Refusal {
     }
 }
 
-/// The directory of what images are made of, in the blob store.
+/// The directory of manifests, configurations and layers in the blob store.
 pub(crate) const IMAGES: &str = "images";
 /// The directory of tags, by the ids of apps.
 pub(crate) const TAGS: &str = "tags";
 pub(crate) const SHA256: &str = "sha256:";
-/// The tag that a name without one means. Unless it was pushed, it is what the app runs.
+/// The default tag. Unless it was pushed, it names the app's current release.
 const LATEST: &str = "latest";
 const API_VERSION: HeaderName = HeaderName::from_static("docker-distribution-api-version");
 const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");

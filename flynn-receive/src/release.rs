@@ -1,4 +1,4 @@
-//! What the release of a push is made of: the slug, and what the app's release before it had.
+//! Makes an app's next release from a slug or an image, and the current release.
 
 use flynn_controller::model::{
     HealthCheck, Port, PortService, ProcessResources, ProcessType, Release,
@@ -12,8 +12,8 @@ use crate::{
 
 /// The release of `slug`, after `current`.
 ///
-/// The environment is kept, and so are the settings of process types that there were before; only what they run
-/// changes. A process type that listens gets a port, and with it the service `<app>-<type>`.
+/// The environment and the settings of existing process types are kept; only the commands change. A process type that listens gets
+/// a port, and the service `<app>-<type>`.
 pub(crate) fn next_release(
     app_id: &str,
     app_name: &str,
@@ -32,7 +32,7 @@ pub(crate) fn next_release(
         let before = current.and_then(|current| current.processes.get(name));
         let mut process = ProcessType {
             args: process_args(command),
-            // What another kind of release ran is not what this one runs.
+            // Drop the command of an earlier image.
             cmd: Vec::new(),
             entrypoint: Vec::new(),
             ..before.cloned().unwrap_or_default()
@@ -45,8 +45,8 @@ pub(crate) fn next_release(
     release
 }
 
-/// The release of an image, after `current`. What ran in an image before runs in this one, with its settings; the first time that
-/// is `web`, the command that the image names.
+/// The release of an image, after `current`. The process types of an earlier image are kept. The first image gets `web`, which runs
+/// the image's own command.
 pub(crate) fn next_image_release(
     app_id: &str,
     app_name: &str,
@@ -99,8 +99,7 @@ pub(crate) fn in_image(command: &str) -> Vec<String> {
     ["/bin/sh", "-c", command].map(str::to_owned).to_vec()
 }
 
-/// A release of `artifact_id` with what every release keeps of the one before it: the environment, and the settings
-/// of the app's builds.
+/// A release of `artifact_id` that keeps the current release's environment and build limits.
 fn release_after(
     app_id: &str,
     current: Option<&Release>,
@@ -133,10 +132,10 @@ const RESERVED: [&str; 6] = [
     "STACK",
 ];
 
-/// The fact about a release that names its image.
+/// The key in a release's meta that names its image.
 pub(crate) const IMAGE: &str = "image";
 
-/// What builds of an app may use, after its current release: users set it as the limits of a process type.
+/// The limits of an app's builds. Users set them as those of the process type `slugbuilder`.
 pub(crate) fn build_resources(current: Option<&Release>) -> ProcessResources {
     let builds = current.and_then(|release| release.processes.get(ProcessType::BUILD));
     builds.map_or_else(ProcessResources::of_builds, |builds| {
@@ -158,12 +157,12 @@ pub(crate) fn first_type(release: &Release) -> Option<&str> {
     types.next().is_none().then_some(first)
 }
 
-/// Does a process type listen? `web`, `grpc` and what ends like them does, and what uses the variable that names the port.
+/// Does a process type listen? It does if it is `web` or `grpc`, ends in `-web` or `-grpc`, or uses `$PORT`.
 fn listens(name: &str, command: &str) -> bool {
     name == "web" || name.ends_with("-web") || speaks_http2(name) || uses_port(command)
 }
 
-/// `udp` and what ends in `-udp` takes datagrams, and whether it is healthy cannot be asked.
+/// The process types `udp` and `*-udp` take datagrams, and have no health check.
 fn takes_datagrams(name: &str) -> bool {
     name == "udp" || name.ends_with("-udp")
 }
@@ -175,7 +174,7 @@ fn uses_port(command: &str) -> bool {
     }) || command.contains("${PORT")
 }
 
-/// `grpc` and what ends in `-grpc` speaks HTTP/2 from the first byte on.
+/// The process types `grpc` and `*-grpc` speak HTTP/2 from the first byte on.
 fn speaks_http2(name: &str) -> bool {
     name == "grpc" || name.ends_with("-grpc")
 }

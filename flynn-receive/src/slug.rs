@@ -44,7 +44,7 @@ impl Default for Limits {
     }
 }
 
-/// What was packed.
+/// The size and digest of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packed {
     /// The size of the archive.
@@ -55,8 +55,7 @@ pub struct Packed {
 
 /// Packs the directory `dir` into the gzipped archive `to`. It blocks.
 ///
-/// Left out is `.git`, and what `ignore` names. Owners and times are not kept: owner 0, and 1980, the first year that
-/// ZIP knows.
+/// `.git` and the paths in `ignore` are left out. All entries get the owner 0 and the year 1980.
 ///
 /// # Errors
 ///
@@ -279,7 +278,7 @@ pub(crate) fn temporary_dir(purpose: &str, within: Option<&PathBuf>) -> Result<t
     .map_err(Error::storage("make a temporary directory"))
 }
 
-/// The checksum of what is in a gzipped file.
+/// The digest of a gzipped file's content.
 pub(crate) fn unzipped_digest(file: fs::File) -> io::Result<Digest> {
     let mut counted = Counted {
         inner: io::sink(),

@@ -33,14 +33,14 @@ use connection::{Connection, Progress};
 pub(crate) use command::GitCommand;
 pub use host_key::HostKey;
 
-/// Knows who may push.
+/// Decides which SSH keys may push.
 #[async_trait]
 pub trait Authenticator: fmt::Debug + Send + Sync + 'static {
-    /// Who has `key`; `None` when nobody known has it.
+    /// The owner of `key`; `None` for an unknown key.
     ///
     /// # Errors
     ///
-    /// When that cannot be known at present; the key is refused then.
+    /// When keys cannot be checked at present; the key is refused then.
     async fn identify(&self, key: &PushKey) -> Result<Option<Pusher>>;
 }
 
@@ -54,7 +54,7 @@ pub struct PushKey {
     pub fingerprint: String,
 }
 
-/// Who pushes.
+/// The person or webhook that deploys.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Pusher {
@@ -67,7 +67,7 @@ pub struct Pusher {
 }
 
 impl Pusher {
-    /// Someone of this name.
+    /// A pusher with this name, who may deploy every app.
     #[must_use]
     pub fn named(name: impl Into<String>) -> Self {
         Self {
@@ -91,7 +91,7 @@ impl Pusher {
             .map_err(|error| self.refusal(app, error))
     }
 
-    /// The same just before something is done for the pusher, which the audit log records.
+    /// Checks the role again just before an action, and records `what` in the audit log.
     pub(crate) async fn note(&self, app: &str, what: String) -> Result<()> {
         self.ask(app, Some(what))
             .await
@@ -125,11 +125,11 @@ impl Pusher {
 
 /// The three streams of a command.
 pub(crate) struct Streams {
-    /// What the client sends.
+    /// The client's input.
     pub(crate) stdin: Box<dyn AsyncRead + Send + Unpin>,
-    /// What git says to the client's git.
+    /// Git's protocol, to the client.
     pub(crate) stdout: Box<dyn AsyncWrite + Send + Unpin>,
-    /// What is for the person.
+    /// Messages for the user.
     pub(crate) stderr: Box<dyn AsyncWrite + Send + Unpin>,
 }
 
@@ -274,7 +274,7 @@ async fn session(
             .await;
         let _ = timeout(GOODBYE_TIMEOUT, session).await;
     }
-    // What the session began is over when this is: nothing outlives the server.
+    // Wait for the session's commands, so that none outlives the server.
     commands.close();
     commands.wait().await;
 }

@@ -1,5 +1,4 @@
-//! Submodules of what is pushed. A push holds no more of them than the names of their commits: the build fetches the
-//! rest, and can reach no more than builds may.
+//! Submodules. A push holds only the ids of their commits. The build fetches their content, with no more access than any build has.
 
 use std::{collections::BTreeMap, fs, io, io::Write as _, path::Path};
 
@@ -8,8 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{Console, Error, ProcessGroup, Result, process};
 
-/// Leaves the commits of the submodules for the build, as `git ls-tree -r -z` lists them, in the source that was
-/// unpacked into `dir`.
+/// Writes the submodules' commits from `listing`, the output of `git ls-tree -r -z`, to a file in `dir` for the build.
 pub(crate) fn note(listing: &[u8], dir: &Path) -> io::Result<()> {
     let entries = listing.split(|byte| *byte == 0);
     let links = entries.filter_map(|entry| entry.strip_prefix(b"160000 commit "));
@@ -50,7 +48,7 @@ pub(crate) async fn fetch(
         .env_clear()
         .envs(env)
         .env("GIT_TERMINAL_PROMPT", "0")
-        // Others run programs, or read what is on this host.
+        // Other protocols run programs, or read this host's files.
         .env("GIT_ALLOW_PROTOCOL", "http:https");
     let status = process::run("git submodule", git, group, console, deadline, cancel).await?;
     match status.success() {
@@ -64,7 +62,7 @@ pub(crate) async fn fetch(
 /// The file with the commits and paths of submodules.
 pub(crate) const COMMITS: &str = ".gitmodules.commits";
 
-/// The source becomes a repository for that time.
+/// Makes the source a temporary repository, and fetches its submodules.
 const FETCH: &str = r#"
 git init --quiet
 while read -r commit path; do git update-index --add --cacheinfo "160000,$commit,$path"; done <"$0"

@@ -1,7 +1,7 @@
 //! Builds as jobs of the cluster.
 //!
-//! The source becomes an artifact; a job made of it runs this crate's builder and is attached to, so that the pusher
-//! sees what it writes. What the job may do to the blob store is signed into the URLs it is given.
+//! The source becomes an artifact. A job with that artifact runs [`builder`](crate::builder), and the receiver attaches to it to
+//! show its output to the pusher. The job reaches the blob store only through signed URLs.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
@@ -49,9 +49,9 @@ pub struct JobBuildRunner {
 }
 
 impl JobBuildRunner {
-    /// Jobs run `program`, which calls [`main_in_job`](crate::builder::main_in_job): the path of the receiver's
-    /// program on the hosts, and its arguments. They read and write blobs at `blob_urls`, whose servers know
-    /// `capabilities`; `blobs` is this receiver's way there.
+    /// Jobs run `program`: the path and arguments of a program on the hosts that calls
+    /// [`main_in_job`](crate::builder::main_in_job). Jobs read and write blobs at `blob_urls`, whose servers check `capabilities`.
+    /// The receiver itself uses `blobs`.
     #[must_use]
     pub fn new(
         controller: Client,
@@ -81,7 +81,7 @@ impl JobBuildRunner {
         self
     }
 
-    /// The blob servers have certificates of the cell that this is the fingerprint of.
+    /// Has jobs verify that the blob servers belong to the cell with this fingerprint.
     #[must_use]
     pub fn with_cell(mut self, cell: Fingerprint) -> Self {
         self.cell = Some(cell.to_string());
@@ -102,7 +102,7 @@ impl JobBuildRunner {
         self
     }
 
-    /// Stores the source of a build. No other build has this blob: what the job may do ends with it.
+    /// Stores the source in a blob of its own. The job's capabilities end when that blob is deleted.
     async fn store_source(
         &self,
         order: &BuildOrder,
@@ -122,7 +122,9 @@ impl JobBuildRunner {
             .controller
             .create_artifact(&artifact)
             .await
-            .map_err(|e| Error::upstream("the source could not be made known", e))?;
+            .map_err(|e| {
+                Error::upstream("the controller did not store the source's artifact", e)
+            })?;
         Ok((name, artifact))
     }
 
@@ -132,7 +134,7 @@ impl JobBuildRunner {
         (source, artifact): &(BlobName, Artifact),
         build_id: &str,
     ) -> Result<NewJob> {
-        // The signatures end with the source, which is deleted after the build. If nobody is left to do that, this ends them.
+        // The capabilities end when the source is deleted after the build. The lifetime ends them if this receiver dies first.
         let lifetime = self.timeout + SIGNATURE_SLACK;
         let sign = |grant, limit| {
             let capability = self.capabilities.grant(grant, source, lifetime, limit);
@@ -181,7 +183,7 @@ impl JobBuildRunner {
             env: env.into(),
             meta: [(NewJob::BUILD_META.to_owned(), build_id.to_owned())].into(),
             partition: "background".to_owned(),
-            // The pusher has the output; its last line is for us.
+            // The output goes to the pusher, and its last line, the report, may hold secrets.
             disable_log: true,
             makes_containers: order.dockerfile.is_some(),
             resources: Some(order.resources.clone()),
@@ -189,7 +191,7 @@ impl JobBuildRunner {
         })
     }
 
-    /// Shows what the job writes until it ends; returns its report.
+    /// Starts the job, shows its output until it ends, and returns its report.
     async fn attend(
         &self,
         app_id: &str,
@@ -205,7 +207,7 @@ impl JobBuildRunner {
         loop {
             let next = attach::read(&mut attached)
                 .await
-                .map_err(|e| Error::upstream("the build job was lost sight of", e))?;
+                .map_err(|e| Error::upstream("the connection to the build job was lost", e))?;
             match next {
                 Some(FromJob::Stdout(bytes) | FromJob::Stderr(bytes)) => {
                     let shown = lines.take(&bytes);
@@ -229,7 +231,7 @@ impl JobBuildRunner {
         Ok(lines.report)
     }
 
-    /// Stops the job of a build that nobody waits for.
+    /// Stops the job of an abandoned build.
     async fn stop(&self, app_id: &str, build_id: &str) {
         let jobs = match self.controller.jobs(app_id).await {
             Ok(jobs) => jobs,
@@ -254,7 +256,7 @@ impl JobBuildRunner {
         }
     }
 
-    /// What a report says is only believed if the slug is there.
+    /// Checks the report against the stored slug: the job ran the pusher's code.
     async fn slug_of(&self, built: Built) -> Result<Slug> {
         let name = built.name()?;
         let stored = self.blobs.head(&name).await?;
@@ -265,7 +267,7 @@ impl JobBuildRunner {
         Ok(Slug::new(name, built))
     }
 
-    /// Why a build job ended that reported nothing: its host knows.
+    /// Asks the controller why a build job ended without a report.
     async fn cause_of_end(&self, order: &BuildOrder, build_id: &str) -> Error {
         let known = async {
             loop {
@@ -283,7 +285,8 @@ impl JobBuildRunner {
             Some(why) => format!(
                 "the build ended early ({why}): push again, or raise its limits with `flynn -a {name} limit set slugbuilder memory=2G disk=16G`"
             ),
-            None => "the build job ended without a word of its outcome: its host may have failed; push again".to_owned(),
+            None => "the build job ended without a result: its host may have failed; push again"
+                .to_owned(),
         })
     }
 }
@@ -308,7 +311,7 @@ impl BuildRunner for JobBuildRunner {
         if report.is_err() {
             self.stop(&order.app_id, &build_id).await;
         }
-        // The slug has what is needed of the source, and nothing may be uploaded for this build any more.
+        // Deleting the source also ends the job's capabilities.
         let deleted = self.blobs.delete(&source.0, DeleteOptions::default());
         if let Err(error) = deleted.await {
             warn!(%error, "the source of a build stays stored; its job could upload until its time has run out");
@@ -339,7 +342,7 @@ struct Lines {
 }
 
 impl Lines {
-    /// What of `bytes`, and of what was held back before, is to be shown.
+    /// Takes more output, and returns the part to show.
     fn take(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut shown = Vec::with_capacity(bytes.len());
         for part in bytes.split_inclusive(|b| *b == b'\n') {
@@ -364,7 +367,7 @@ impl Lines {
         shown
     }
 
-    /// What is still held, at the end of a line.
+    /// Ends a line. Returns the held bytes, unless they are the report.
     fn finish(&mut self) -> Vec<u8> {
         let line = std::mem::take(&mut self.held);
         let report = line
@@ -389,10 +392,10 @@ fn is_of_build(job: &Job, build_id: &str) -> bool {
 /// The most bytes of a report.
 const MAX_REPORT: usize = 1 << 20;
 
-/// How long after its end the controller may learn of it.
+/// How long the controller may take to learn that a job has ended.
 const KNOWN_IN: Duration = Duration::from_secs(10);
 
-/// How much longer than a build may take its signatures are good at most, and how long a job without a word is waited for.
+/// Added to the build's timeout: for the lifetime of its capabilities, and for the wait for its job.
 const SIGNATURE_SLACK: Duration = Duration::from_secs(5 * 60);
 /// All layers of an image and of the steps on the way to it, compressed.
 const MAX_IMAGE_BYTES: u64 = 8 << 30;

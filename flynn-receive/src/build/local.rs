@@ -16,8 +16,7 @@ use crate::{
 
 /// Builds in this process; the programs of buildpacks are its children.
 ///
-/// Whoever can push can run what they like as the user of this process: it is for tests, and for receivers whose
-/// pushers may do that.
+/// Every pusher can run any code as the user of this process. Use it only for tests, or with trusted pushers.
 #[derive(Debug)]
 pub struct LocalBuildRunner {
     blobs: Arc<dyn BlobStore>,

@@ -1,4 +1,4 @@
-//! Whoever waits for a build sees that it goes on, whatever the buildpack writes.
+//! Prints a line of progress while a build is silent.
 
 use std::{future::Future, time::Duration};
 
@@ -10,7 +10,7 @@ use tokio::{
 
 use crate::Console;
 
-/// Does `work` with a console of its own, and after each [`SILENCE`] there says on `console` what still goes on.
+/// Runs `work` and passes its output on to `console`. After each [`SILENCE`] without output, prints the current step.
 pub(crate) async fn with_progress<T, F: Future<Output = T>>(
     console: &Console,
     work: impl FnOnce(Console) -> F,
@@ -30,7 +30,7 @@ async fn pass_on(mut written: mpsc::Receiver<Bytes>, console: &Console) {
             }
             Ok(None) => return,
             Err(_) => {
-                // Into a line of dots nothing is written.
+                // End an unfinished line first.
                 let begin = if step.line.is_empty() { "" } else { "\n" };
                 step.line.clear();
                 let (name, seconds) = (&step.name, step.since.elapsed().as_secs());
@@ -41,12 +41,12 @@ async fn pass_on(mut written: mpsc::Receiver<Bytes>, console: &Console) {
     }
 }
 
-/// The step of a build that goes on: the last line that began with an arrow, as buildpacks write them.
+/// The current step of a build: the last line that began with `----->`.
 #[derive(Debug)]
 struct Step {
     name: String,
     since: Instant,
-    /// What there is of the line that is being written.
+    /// The beginning of the current line.
     line: Vec<u8>,
 }
 
@@ -76,7 +76,7 @@ impl Step {
     }
 }
 
-/// How long nothing may be written.
+/// The time without output after which progress is printed.
 const SILENCE: Duration = Duration::from_secs(10);
 
 /// The most of a line that is kept to find its step.

@@ -1,4 +1,4 @@
-//! Which buildpacks build an app: those that it names, or the first of ours that knows it.
+//! Chooses an app's buildpacks: those that it names, or the first built-in one that detects it.
 
 use std::path::{Path, PathBuf};
 
@@ -12,9 +12,9 @@ use crate::{Console, Error, Result, buildpack::Buildpack, process};
 #[derive(Debug)]
 pub(super) struct Chosen {
     pub(super) pack: Buildpack,
-    /// What it calls this kind of app.
+    /// The kind of app, as the buildpack names it.
     pub(super) kind: String,
-    /// It is not one of ours, and expects what Heroku gives it.
+    /// Was it fetched by URL? Then it expects Heroku's environment.
     pub(super) is_fetched: bool,
 }
 

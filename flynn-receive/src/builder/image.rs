@@ -1,7 +1,7 @@
 //! An image from a Dockerfile, built by `buildah` inside of a build job.
 //!
-//! The job lends `buildah` a registry over the blob store. What a step came to lies there, too, so that the next build, on whatever
-//! host, repeats only what has changed.
+//! The job serves `buildah` a registry on the loopback, backed by the blob store. The result of each step is stored there too, so
+//! the next build, on any host, repeats only the steps that changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +28,7 @@ use crate::{
     submodules,
 };
 
-/// What a build job is told that builds an image.
+/// The part of a job's order that is about building an image.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ImageOrder {
     pub(crate) app_id: String,
@@ -38,7 +38,7 @@ pub(crate) struct ImageOrder {
     pub(crate) images: String,
 }
 
-/// What a build came to: an image in the blob store.
+/// An image that was built and stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BuiltImage {
     pub(crate) digest: Digest,
@@ -170,8 +170,8 @@ fn arguments(dockerfile: &str) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Which registries need no certificate: ours, and those of this machine from which the Dockerfile takes something, which may be
-/// named in the `values` of its arguments.
+/// The text of `registries.conf`. No certificate is needed by our registry `own`, nor by loopback registries that the Dockerfile or
+/// the `values` of its arguments name.
 fn registries<'a>(
     dockerfile: &'a str,
     values: impl Iterator<Item = &'a str>,
@@ -202,7 +202,7 @@ fn words_after<'a>(
     })
 }
 
-/// The tag of what was built last.
+/// The tag of the last built image.
 const BUILT: &str = "deployed";
 const POLICY: &str = "policy.json";
 const REGISTRIES: &str = "registries.conf";

@@ -28,7 +28,7 @@ use crate::{
     slug::temporary_dir,
 };
 
-/// What a build job is told, as JSON in the variable [`JOB_ORDER_VARIABLE`].
+/// A build job's order, as JSON in the variable [`JOB_ORDER_VARIABLE`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct JobOrder {
     /// URLs of blob servers.
@@ -60,10 +60,10 @@ pub(crate) enum JobReport {
     Refused(String),
 }
 
-/// What begins the last line of a build job.
+/// The prefix of a build job's last line.
 pub(crate) const REPORT_PREFIX: &str = "##flynn-build ";
 
-/// What the variables of a build job begin with that hold the app's secrets.
+/// The prefix of the job's variables that hold the app's secrets.
 pub(crate) const SECRET_PREFIX: &str = "FLYNN_BUILD_SECRET_";
 /// The environment variable that holds a build job's order.
 pub(crate) const JOB_ORDER_VARIABLE: &str = "FLYNN_BUILD";
@@ -76,7 +76,7 @@ pub async fn main_in_job(dir: &Path, vars: BTreeMap<String, String>) -> ExitCode
     let printing = async {
         let mut stdout = tokio::io::stdout();
         while let Some(bytes) = written.recv().await {
-            // Nobody reads any more: the build goes on until it is stopped.
+            // Ignore errors: without a reader, the build goes on until it is stopped.
             let _ = stdout.write_all(&bytes).await;
             let _ = stdout.flush().await;
         }
@@ -87,7 +87,7 @@ pub async fn main_in_job(dir: &Path, vars: BTreeMap<String, String>) -> ExitCode
         let result = tokio::select! {
             result = build => result,
             () = terminated() => {
-                // Dropped above, the build has killed its programs.
+                // Dropping the build has killed its programs.
                 Err(Error::Stopped { what: "the build" })
             }
         };
@@ -147,7 +147,7 @@ async fn build(
     .await;
 
     let mut env = build_env(vars.clone());
-    // What package managers leave in their home must not end up in the slug.
+    // Keep the files that package managers write to `HOME` out of the slug.
     if env
         .get("HOME")
         .is_none_or(|home| Path::new(home).starts_with(dir))

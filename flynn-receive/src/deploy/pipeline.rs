@@ -1,4 +1,4 @@
-//! From a directory of code to an app that serves, whatever way the code came.
+//! Builds, releases and deploys a directory of code. Pushes, uploads and webhooks all end here.
 
 use std::{collections::HashSet, path::Path, sync::Arc};
 
@@ -21,21 +21,21 @@ use crate::{
     submodules,
 };
 
-/// Builds code, and releases and deploys what comes of it.
+/// Builds, releases and deploys code.
 #[derive(Debug)]
 pub(crate) struct Pipeline {
     controller: Client,
     runner: Arc<dyn BuildRunner>,
     deployer: Deployer,
-    /// The apps that somebody deploys, by id.
+    /// The ids of the apps for which a [`Turn`] is held.
     under_way: Arc<watch::Sender<HashSet<String>>>,
     /// How many builds run.
     builds: watch::Sender<usize>,
-    /// Held by the build that is next, so that they begin in the order in which they came.
+    /// Held by the first waiting build, so that builds start in order of arrival.
     next: tokio::sync::Mutex<()>,
 }
 
-/// The right to deploy an app, which one has at a time.
+/// The exclusive right to deploy an app through this receiver.
 #[derive(Debug)]
 pub(crate) struct Turn {
     pub(crate) app: App,
@@ -91,7 +91,7 @@ impl Pipeline {
         })
     }
 
-    /// The same for who can wait until the others are done.
+    /// Waits for the app's turn.
     pub(crate) async fn next_turn(&self, app: &App, pusher: &Pusher) -> Turn {
         let mut under_way = self.under_way.subscribe();
         loop {
@@ -102,12 +102,12 @@ impl Pipeline {
         }
     }
 
-    /// The pusher that an app's webhook is.
+    /// The pusher that acts for an app's webhook.
     pub(crate) fn webhook_of(&self, app: &App) -> Pusher {
         Pusher::named("webhook").with_controller(self.controller.for_webhook(app))
     }
 
-    /// An app that takes code.
+    /// Looks up an app, and refuses the platform's own apps.
     pub(crate) async fn app(&self, name: &str) -> Result<App> {
         let app = self.controller.app(name).await.map_err(|error| {
             if error.is_not_found() {
@@ -134,8 +134,8 @@ impl Pipeline {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] with a sentence for the pusher; [`Error::Stopped`] when `over` is cancelled. What ran before
-    /// runs still.
+    /// [`Error::Refused`] with a sentence for the pusher; [`Error::Stopped`] when `over` is cancelled. The previous release still
+    /// runs.
     pub(crate) async fn deploy(
         &self,
         turn: &Turn,
@@ -164,7 +164,7 @@ impl Pipeline {
         let is_trusted = turn.pusher.may_set_limits;
         let built = {
             let _slot = self.build_slot(console, over).await?;
-            // The push may have begun long ago, and a build sees the app's variables.
+            // Check the pusher's role again: the wait may have been long, and a build sees the app's variables.
             let what = format!("build {}", commit.unwrap_or("of an upload"));
             turn.pusher.note(&app.name, what).await?;
             let current = self.current_release(app).await?;
@@ -220,7 +220,7 @@ impl Pipeline {
             .await
     }
 
-    /// The app's databases of the kinds that `flynn.toml` names. Those that it lacks are made.
+    /// The app's databases of the kinds that `flynn.toml` names. Missing ones are created.
     async fn databases(
         &self,
         turn: &Turn,
@@ -270,7 +270,7 @@ impl Pipeline {
         Ok(databases)
     }
 
-    /// Makes the image what the app runs.
+    /// Releases and deploys an image.
     ///
     /// # Errors
     ///
@@ -349,7 +349,7 @@ impl Pipeline {
             ..self.deployer.clone()
         };
         for _ in 0..MAX_OVERTAKEN {
-            // A release carries on the environment of the one before, so that must not change any more.
+            // A release inherits the current one's environment, so wait until no deployment can change that.
             deployer.wait_for_turn(app, console, over).await?;
             console.line("-----> Creating release...").await;
             // Both may have changed while the build ran.
@@ -363,7 +363,7 @@ impl Pipeline {
                 .controller
                 .create_artifact(&artifact)
                 .await
-                .map_err(|e| Error::upstream("the slug could not be made known", e))?;
+                .map_err(|e| Error::upstream("the controller did not store the artifact", e))?;
             let release = next(&app, current.as_ref(), &artifact.id)?;
             let release = match &pusher.controller {
                 Some(own) => own.create_release(&release).await,
@@ -386,7 +386,7 @@ impl Pipeline {
                 )
                 .await?;
             if deployed == Outcome::Live {
-                // The app serves: that must not look like a push that failed.
+                // The app is live, so an error here must not fail the push.
                 let domain = deployer.domain.as_deref();
                 let applied = settings.apply(controller, &app, &release, domain, console);
                 if let Err(error) = applied.await {
@@ -400,7 +400,7 @@ impl Pipeline {
         }
         let name = &app.name;
         Err(Error::refused(format!(
-            "other deployments of {name} began first again and again: push again when they have ended, `flynn -a {name} deployment` shows them"
+            "other deployments of {name} kept starting first: push again when they have ended, `flynn -a {name} deployment` shows them"
         )))
     }
 
@@ -428,7 +428,7 @@ impl Pipeline {
 /// Makes the release of an artifact, by its id, after an app's current one.
 type Next<'a> = dyn Fn(&App, Option<&Release>, &str) -> Result<Release> + Send + Sync + 'a;
 
-/// The place of a build that runs.
+/// Counts one running build until it is dropped.
 struct BuildSlot<'a>(&'a watch::Sender<usize>);
 
 impl Drop for BuildSlot<'_> {
@@ -446,11 +446,11 @@ async fn mention_port(image: &Image, console: &Console) {
     }
 }
 
-/// The fact about a release that names its commit.
+/// The key in a release's meta that names its commit.
 const COMMIT: &str = "git.commit";
 
-/// What people call it.
+/// The usual name of a Dockerfile.
 const DOCKERFILE: &str = "Dockerfile";
 
-/// How often another deployment may begin between our look and our own.
+/// How often a release is made anew because another deployment began first.
 const MAX_OVERTAKEN: u32 = 5;

@@ -1,4 +1,4 @@
-//! `flynn.toml`: what the platform should know of an app, beside its code.
+//! `flynn.toml`: an app's settings, kept with its code.
 //!
 //! Each key is called like the command that does the same by hand.
 
@@ -25,7 +25,7 @@ use crate::{
     release::{IMAGE, in_image, service_name},
 };
 
-/// What `flynn.toml` says of an app.
+/// The content of `flynn.toml`.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Settings {
@@ -33,7 +33,7 @@ pub(crate) struct Settings {
     /// The kinds of databases that the app has.
     #[serde(deserialize_with = "one_or_more")]
     pub(crate) database: Vec<String>,
-    /// What an image is built from, in the place of what buildpacks would make.
+    /// The Dockerfile to build, instead of using buildpacks.
     pub(crate) dockerfile: Option<PathBuf>,
     /// The command that runs once in each deployment, before any new process.
     release: Option<String>,
@@ -92,7 +92,7 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] names what is not understood, and what may have been meant.
+    /// [`Error::Refused`] names the wrong key or value, and suggests a correction.
     pub(crate) fn of(source: &Path, app: &App) -> Result<(PathBuf, Self)> {
         let top = Self::read(source)?.unwrap_or_default();
         let inside = match &top.directory {
@@ -180,7 +180,7 @@ impl Settings {
         Ok(settings)
     }
 
-    /// What builds of the app may use, if the file says so, or else `before`. See [`change`](Self::change) for `is_trusted`.
+    /// The limits `before`, changed by `[limit.slugbuilder]`. See [`change`](Self::change) for `is_trusted`.
     pub(crate) fn build_resources(
         &self,
         mut before: ProcessResources,
@@ -192,8 +192,8 @@ impl Settings {
         Ok(before)
     }
 
-    /// Puts into a release what belongs there. Only who `is_trusted`, a holder of a key of the controller's API, may have limits above
-    /// the usual ones that nobody has set by hand: they protect other apps.
+    /// Applies the release command, limits and health checks to `release`. Only a pusher who `is_trusted` may raise a limit above
+    /// both the default and the present value: limits protect other apps.
     pub(crate) fn change(&self, release: &mut Release, is_trusted: bool) -> Result<()> {
         if let Some(command) = &self.release {
             let release_command = release.processes.entry(ProcessType::RELEASE.to_owned());
@@ -236,7 +236,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Does what is about the app, once `release` is live. All apps have their names in `shared_domain`.
+    /// Applies scale, routes and crons, once `release` is live. All apps have their names in `shared_domain`.
     pub(crate) async fn apply(
         &self,
         controller: &Client,
@@ -397,7 +397,7 @@ impl Limit {
     }
 }
 
-/// How many processes and threads a job may have if nobody has said it.
+/// The default limit of a job's processes and threads.
 const MAX_PROCESSES: i64 = 1024;
 
 type Slot = fn(&mut ProcessResources) -> &mut Option<Limits>;
@@ -448,7 +448,7 @@ const LIMITS: [&str; 5] = ["cpu", "max_fd", "max_pids", "memory", "temp_disk"];
 
 const MAX_BYTES: u64 = 64 << 10;
 
-/// What people write who want a database.
+/// Keys that people try when they want a database.
 const DATABASES: [&str; 11] = [
     "addons",
     "databases",

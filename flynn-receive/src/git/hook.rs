@@ -19,12 +19,12 @@ pub(crate) struct Hook {
     answer: pipe::Sender,
 }
 
-/// What the hook says of a push.
+/// The hook's description of a push.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pushed {
     /// The refs that would change.
     pub(crate) updates: Vec<Update>,
-    /// Variables that let git find what was pushed and is not accepted yet.
+    /// Variables that let git find the pushed objects in quarantine.
     pub(crate) quarantine: Vec<(String, String)>,
 }
 
@@ -37,8 +37,7 @@ impl Hook {
             mknodat(CWD, dir.join(name), FileType::Fifo, mode, 0)
                 .map_err(|e| failed()(e.into()))?;
         }
-        // Opened for reading and writing, a pipe neither waits for its other end nor ends with it: the hook may come
-        // and go when it likes.
+        // A pipe that is open for reading and writing neither blocks until the hook opens it, nor ends when the hook closes it.
         let mut options = pipe::OpenOptions::new();
         options.read_write(true);
         let request = options
@@ -52,7 +51,7 @@ impl Hook {
         })
     }
 
-    /// Waits for the hook to say what is pushed; for ever, if git never calls it.
+    /// Waits for the hook's description of the push. Never returns if git does not run the hook.
     pub(crate) async fn pushed(&mut self) -> Result<Pushed> {
         let mut pushed = Pushed::default();
         let mut line = Vec::new();
@@ -81,12 +80,12 @@ impl Hook {
         }
     }
 
-    /// Shows `bytes` to the one who pushed.
+    /// Shows `bytes` to the pusher.
     pub(crate) async fn show(&mut self, bytes: &[u8]) -> Result<()> {
         self.answer
             .write_all(bytes)
             .await
-            .map_err(Error::storage("show output to the one who pushed"))
+            .map_err(Error::storage("show output to the pusher"))
     }
 
     /// Ends the hook: git accepts the push, or not.
@@ -95,7 +94,7 @@ impl Hook {
         tokio::fs::write(self.dir.join("status"), status)
             .await
             .map_err(Error::storage("answer the hook"))
-        // Dropped here is the only writer of the pipe, so that the hook reads its end.
+        // Dropping `self` closes the pipe's only writer, so the hook goes on to read the status.
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) struct Asked {
     service: String,
 }
 
-/// Says which commit is there. Git shows its user what follows `ERR`.
+/// Advertises the refs. Git shows the text after `ERR` to its user.
 pub(super) async fn offer(
     State(api): State<Arc<Api>>,
     Extension(pusher): Extension<Pusher>,
@@ -109,7 +109,7 @@ pub(super) async fn receive(
         let _ = last.send(for_person(&text));
     });
     let mut said = BufReader::new(said);
-    // Some clients take an answer that begins before they have sent everything for the end.
+    // Wait for git's first output: some clients stop sending when the response begins.
     let _ = said.fill_buf().await;
     let last_words = stream::once(async { io::Result::Ok(last_words.await.unwrap_or_default()) });
     let answer = ReaderStream::new(said).chain(last_words).inspect(move |_| {
@@ -123,7 +123,8 @@ pub(super) async fn receive(
     (headers, Body::from_stream(answer)).into_response()
 }
 
-/// Passes on what the client sends. What git does not want any more is read all the same: clients read the answer only then.
+/// Passes the request's body to git. The rest is read even after git has ended: clients read the response only when they have sent
+/// everything.
 async fn feed(body: Body, mut to: DuplexStream) {
     let mut parts = body.into_data_stream();
     let mut is_wanted = true;
@@ -135,7 +136,7 @@ async fn feed(body: Body, mut to: DuplexStream) {
 fn unzipped(zipped: DuplexStream) -> DuplexStream {
     let (unzipped, to) = duplex(BUFFER);
     let (from, mut to) = (SyncIoBridge::new(zipped), SyncIoBridge::new(to));
-    // Ends with either of them. What is damaged ends too soon, which git notices.
+    // The task ends when either pipe closes. Damaged input ends early, which git notices.
     tokio::task::spawn_blocking(move || io::copy(&mut MultiGzDecoder::new(from), &mut to));
     unzipped
 }
@@ -144,13 +145,13 @@ fn app_of(repository: &str) -> &str {
     repository.strip_suffix(".git").unwrap_or(repository)
 }
 
-/// A part of git's protocol: its length in four hexadecimal digits, and what it says.
+/// A pkt-line: the length in four hexadecimal digits, and the payload.
 fn packet(says: &[u8]) -> Vec<u8> {
     let length = format!("{:04x}", says.len() + 4);
     [length.as_bytes(), says].concat()
 }
 
-/// What git shows its user.
+/// Wraps `text` in packets that git shows to its user.
 fn for_person(text: &str) -> Bytes {
     if text.is_empty() {
         return Bytes::new();
@@ -163,7 +164,7 @@ fn for_person(text: &str) -> Bytes {
 
 const FLUSH: &[u8] = b"0000";
 
-/// The side band for people.
+/// The side band for messages.
 const PROGRESS: u8 = 2;
 
 const MAX_PACKET: usize = 900;

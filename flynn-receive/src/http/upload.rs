@@ -1,4 +1,4 @@
-//! `flynn deploy`: a directory comes as an archive, and what its build writes goes back.
+//! `flynn deploy`: the request has an archive or names an image, and the response streams the output.
 
 use std::{io, sync::Arc};
 
@@ -32,8 +32,7 @@ use crate::{
     ssh::Pusher,
 };
 
-/// Says before anything large is sent whether the app could be deployed now, and what is wrong in its `flynn.toml`: the
-/// body.
+/// Checks, before the large upload, that the app can be deployed now and that the body is a valid `flynn.toml`.
 pub(super) async fn check(
     State(api): State<Arc<Api>>,
     Extension(pusher): Extension<Pusher>,
@@ -47,8 +46,7 @@ pub(super) async fn check(
     }
 }
 
-/// Deploys what the body holds. The answer is in frames of `flynn-attach/0`, as from a job: output, then the exit
-/// status.
+/// Deploys the archive in the body. The response is in frames of `flynn-attach/0`, as from a job: output, then the exit status.
 pub(super) async fn deploy(
     State(api): State<Arc<Api>>,
     Extension(pusher): Extension<Pusher>,
@@ -109,7 +107,7 @@ pub(super) async fn deploy_image(
     })
 }
 
-/// Works in the background, and answers with what is written meanwhile.
+/// Runs `work` in a task, and streams its output as the response.
 fn answer<W>(
     api: &Arc<Api>,
     work: impl FnOnce(Console, CancellationToken) -> W + Send + 'static,
@@ -143,7 +141,7 @@ where
     response
 }
 
-/// Unpacks the whole body. One that breaks off, wherever, is an error.
+/// Unpacks the body. A body that is cut off anywhere is an error.
 async fn received(api: &Api, body: Body) -> Result<TempDir> {
     let limit = usize::try_from(MAX_PUSH_BYTES).unwrap_or(usize::MAX);
     let parts = Body::new(Limited::new(body, limit)).into_data_stream();

@@ -1,4 +1,4 @@
-//! Webhooks of GitHub, Gitea and Forgejo: who pushes a branch there has it deployed here.
+//! Webhooks of GitHub, Gitea and Forgejo: a push to a branch there deploys the branch here.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -30,7 +30,7 @@ use tracing::warn;
 use super::Api;
 use crate::{Console, Error, Result, error::one_line, ssh::Pusher};
 
-/// What is deployed when somebody pushes it elsewhere.
+/// The repository and branch that an app is deployed from.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Webhook {
     repository: String,
@@ -38,7 +38,7 @@ pub(super) struct Webhook {
     /// Signs the calls.
     #[serde(default)]
     secret: String,
-    /// What the last build wrote.
+    /// The output of the last build.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     output: String,
     /// A build runs, or waits for its turn.
@@ -51,7 +51,7 @@ impl Webhook {
         serde_json::from_str(app.meta.get(App::WEBHOOK)?).ok()
     }
 
-    /// Did somebody call who has the secret?
+    /// Is the call signed with the secret?
     fn has_signed(&self, headers: &HeaderMap, body: &[u8]) -> bool {
         let signature = headers.get(SIGNATURE);
         let signature = signature.and_then(|value| value.to_str().ok()?.strip_prefix("sha256="));
@@ -63,7 +63,7 @@ impl Webhook {
     }
 }
 
-/// What belongs to whoever shows a key.
+/// The controller's client with the caller's rights.
 fn controller(pusher: &Pusher) -> &Client {
     let controller = pusher.controller.as_ref();
     controller.expect("whoever comes over HTTP has shown a key")
@@ -101,7 +101,7 @@ pub(super) async fn show(
     })))
 }
 
-/// Sets what is deployed, with a new secret. A change of the branch alone keeps the secret, which the forge has.
+/// Sets the repository and branch, with a new secret. A change of only the branch keeps the secret, which the forge has.
 pub(super) async fn set(
     Extension(pusher): Extension<Pusher>,
     Path(name): Path<String>,
@@ -162,12 +162,12 @@ pub(super) async fn deploy(
         ..pusher
     };
     begin(&api, app, Some(pusher)).map_err(|error| {
-        let why = format!("the receiver's disk takes nothing ({error}): try again");
+        let why = format!("the receiver cannot write to its disk ({error}): try again");
         Failure::unavailable(why).into_response()
     })
 }
 
-/// Somebody has pushed elsewhere, or so they say. The answer comes at once; the build goes on.
+/// Handles a forge's call. Answers at once, and builds in the background.
 pub(super) async fn called(
     State(api): State<Arc<Api>>,
     Path(name): Path<String>,
@@ -188,7 +188,7 @@ pub(super) async fn called(
             format!("{why}: try again\n"),
         )
     };
-    // Anybody may call: nothing is read before this could be right.
+    // Anybody may call, so read the body only after the cheap checks.
     let (head, body) = request.into_parts();
     if !head.headers.contains_key(SIGNATURE) {
         return wrong();
@@ -221,12 +221,13 @@ pub(super) async fn called(
     );
     if let Err(error) = begin(&api, app, None) {
         warn!(%error, "a webhook's build could not be promised");
-        return later("the receiver's disk takes nothing");
+        return later("the receiver cannot write to its disk");
     }
     (StatusCode::ACCEPTED, answer)
 }
 
-/// Reads a call. Only a large one takes room, and only for the bytes that have come: so strangers cannot keep usual calls out.
+/// Reads a call's body. Only a large one takes permits, and only for bytes that have arrived, so strangers cannot block calls of
+/// the usual size.
 async fn read(body: Body, room: &Semaphore) -> Option<(Vec<u8>, SemaphorePermit<'_>)> {
     let (mut all, mut taken) = (Vec::new(), room.try_acquire_many(0).ok()?);
     let mut parts = Body::new(Limited::new(body, MAX_BYTES)).into_data_stream();
@@ -239,7 +240,7 @@ async fn read(body: Body, room: &Semaphore) -> Option<(Vec<u8>, SemaphorePermit<
     Some((all, taken))
 }
 
-/// Goes on with the builds that a receiver promised before it stopped.
+/// Resumes the builds that were promised before the receiver stopped.
 pub(crate) async fn resume(api: Arc<Api>) {
     for id in api.pushes.repositories.promised() {
         let app = loop {
@@ -258,17 +259,17 @@ pub(crate) async fn resume(api: Arc<Api>) {
             None => std::fs::remove_file(api.pushes.repositories.promise_of(&id)),
         };
         if let Err(error) = begun {
-            warn!(id, %error, "a promised build is not gone on with");
+            warn!(id, %error, "a promised build was not resumed");
         }
     }
 }
 
-/// Promises a build, so that the next receiver here goes on with it if this one stops, and begins it.
+/// Starts a build. A file records the promise, so that a restarted receiver resumes it.
 ///
 /// The build has the rights of `asker`, or else those of the webhook's owner.
 fn begin(api: &Arc<Api>, app: App, asker: Option<Pusher>) -> io::Result<()> {
     let mut waiting = api.waiting.lock();
-    // One that waits will take the webhook and the branch as they are then.
+    // A build is waiting already, and will read the webhook and the branch when it starts.
     if let Some(earlier) = waiting.get_mut(&app.id) {
         *earlier = asker.or_else(|| earlier.take());
         return Ok(());
@@ -278,7 +279,7 @@ fn begin(api: &Arc<Api>, app: App, asker: Option<Pusher>) -> io::Result<()> {
     let working = Arc::clone(api);
     api.tasks.spawn(async move {
         if let Err(error) = build(&working, &app).await {
-            warn!(app = app.name, %error, "what a webhook's build writes is lost");
+            warn!(app = app.name, %error, "the output of a webhook's build is lost");
         }
         let waiting = working.waiting.lock();
         if !working.closing.is_cancelled() && !waiting.contains_key(&app.id) {
@@ -288,7 +289,7 @@ fn begin(api: &Arc<Api>, app: App, asker: Option<Pusher>) -> io::Result<()> {
     Ok(())
 }
 
-/// Deploys the branch as it is now, and keeps what that writes.
+/// Deploys the branch's present commit, and writes the output to the app's log file.
 async fn build(api: &Api, app: &App) -> Result<()> {
     let failed = || Error::storage("keep the output of a build");
     let pipeline = &api.pushes.pipeline;
@@ -359,7 +360,7 @@ const MAX_BYTES: usize = 25 << 20;
 const KEPT_OUTPUT_BYTES: usize = 512 << 10;
 /// How long a call may take to arrive.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long it takes until a controller that does not answer is asked again.
+/// The pause before a silent controller is asked again.
 const RETRY: Duration = Duration::from_secs(1);
 /// Most calls are smaller.
 const USUAL_BYTES: usize = 64 << 10;

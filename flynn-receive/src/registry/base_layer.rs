@@ -1,4 +1,4 @@
-//! What a slug needs of the system below it, copied from this machine: hosts run slugs with the same programs.
+//! The base layer of an exported slug, copied from this machine: hosts run slugs with the same programs.
 
 use std::{
     env::{consts::ARCH, current_exe},
@@ -16,7 +16,7 @@ pub(super) fn copy_for(own: &Path, below: &Path) -> io::Result<()> {
     }
     fs::write(below.join("etc/passwd"), "root:x:0:0:root:/app:/bin/sh\n")?;
     for dir in ["bin", "lib", "lib32", "lib64", "libx32", "sbin"] {
-        // What they are here.
+        // Recreate this machine's links, such as `/bin` to `/usr/bin`.
         if let Ok(target) = fs::read_link(Path::new("/").join(dir)) {
             symlink(target, below.join(dir))?;
         }
@@ -64,7 +64,7 @@ fn list(dir: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// Which program runs a script; empty if it is none.
+/// The `#!` line of a script; empty for other files.
 fn first_line(file: &Path) -> String {
     let mut line = Vec::new();
     let read =
@@ -75,7 +75,7 @@ fn first_line(file: &Path) -> String {
     }
 }
 
-/// What is here of a path, whose last name may end in `*`.
+/// The paths that match `path`, whose last part may end in `*`.
 fn found(path: &Path) -> Vec<PathBuf> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let Some(prefix) = name.strip_suffix('*') else {
@@ -87,8 +87,8 @@ fn found(path: &Path) -> Vec<PathBuf> {
     named.map(|it| it.path()).collect()
 }
 
-/// Copies a file or directory of this machine into the last of `layers`, unless they have it, with where links lead and
-/// the libraries that programs need. What is not here is left out.
+/// Copies a file or directory of this machine into the last of `layers`, unless one of them has it. The targets of links and the
+/// libraries of programs are copied too. Missing files are skipped.
 fn copy(path: &Path, layers: &[&Path]) -> io::Result<()> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Ok(());
@@ -160,7 +160,7 @@ fn copy_libraries(program: &Path, layers: &[&Path]) -> io::Result<()> {
     Ok(())
 }
 
-/// What every slug may use.
+/// The files that every slug gets.
 const SYSTEM: &[&str] = &[
     "/etc/mime.types",
     "/usr/bin/awk",
@@ -204,7 +204,7 @@ const SYSTEM: &[&str] = &[
     "/usr/share/zoneinfo",
 ];
 
-/// What those need whose slugs have the profile of a buildpack, or scripts for its language.
+/// The files for each language. A slug gets them if it has the language's profile or scripts.
 const LANGUAGES: &[(&str, &[&str])] = &[
     ("java", &["/usr/bin/java"]),
     (
@@ -242,5 +242,5 @@ const LANGUAGES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// How the names of files begin that only developers need.
+/// The prefixes of files that only developers need.
 const LEFT_OUT: &[&str] = &["config-3", "ct.sym", "jmods", "src.zip"];

@@ -1,7 +1,6 @@
 //! Apps that were pushed as code, as images that run on machines without the platform.
 //!
-//! Such an image has two layers: what the app needs of the hosts' system, the same for all apps of a language, and the
-//! slug in `/app`.
+//! Such an image has two layers: a base with the system files that all apps of a language need, and the slug in `/app`.
 
 use std::{
     fs::{self, File},
@@ -22,12 +21,12 @@ use crate::{
 };
 
 impl Registry {
-    /// The image of what the app runs. That of a slug is made when somebody asks for it, and collected like what has no
-    /// tag. The app's variables are not in it.
+    /// The image of the app's current release. For a slug it is made on demand, and later collected like any untagged image. The
+    /// app's variables are not in it.
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`] with `missing` when the app runs nothing.
+    /// [`blob::Error::NotFound`] with `missing` when the app has no release.
     pub(super) async fn export(&self, app: &App, missing: BlobName) -> Result<Digest> {
         let failed = |e| Error::upstream("the app's release could not be looked up", e);
         let Apps::All(controller) = &self.apps else {
@@ -82,7 +81,7 @@ impl Registry {
         let scratch = temporary_dir("export", None)?;
         let dir = scratch.path().to_owned();
         download(self.blobs.get(slug).await?, &dir.join("slug.tgz")).await?;
-        // Whoever wants it may go away: the directory stays until nobody works in it.
+        // The thread owns the directory, because the client may leave while it works.
         let (_scratch, layers) = blocking(move || {
             let [below, own] = ["system", "own"].map(|name| dir.join(name));
             let slug = File::open(dir.join("slug.tgz")).map_err(Error::storage("read the slug"))?;
@@ -107,7 +106,7 @@ impl Registry {
             .await
     }
 
-    /// Makes an image of layers that are here, with what it says of its containers.
+    /// Stores an image of stored layers, with `config` as its container configuration.
     pub(super) async fn put_image(&self, config: &Value, layers: &[Layer]) -> Result<Digest> {
         let ids = layers.iter().map(|it| format!("{SHA256}{}", it.unzipped));
         let config = json!({
@@ -145,7 +144,7 @@ impl Registry {
 pub(super) struct Layer {
     pub(super) digest: Digest,
     pub(super) size: u64,
-    /// The checksum of what is in the packing; the same without one.
+    /// The digest of the uncompressed layer.
     pub(super) unzipped: Digest,
 }
 
@@ -174,7 +173,7 @@ fn slug_of(artifact: &Artifact) -> Option<BlobName> {
     BlobName::parse(artifact.uri.strip_prefix("blob:")?).ok()
 }
 
-/// What the image runs if nothing else is said: what the first push of the app would start.
+/// The image's default command: that of the process type that a first push starts.
 fn command(release: &Release) -> Vec<String> {
     let first = first_type(release).and_then(|name| release.processes.get(name));
     first.map(|it| it.args.clone()).unwrap_or_default()

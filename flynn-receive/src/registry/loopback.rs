@@ -1,4 +1,4 @@
-//! The registry for a program on this machine that copies or builds images.
+//! Serves the registry on the loopback, for `skopeo` and `buildah`.
 
 use std::{
     collections::BTreeMap,
@@ -22,23 +22,23 @@ use uuid::Uuid;
 use super::Registry;
 use crate::{Error, Result, http::unauthorized};
 
-/// A registry that is there as long as this is.
+/// A registry that serves until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Loopback {
     pub(crate) addr: String,
-    /// The file with the login to it, as such programs read it. Their arguments can be read by others.
+    /// The file with the login, as these programs read it. Other users could read it in their arguments.
     pub(crate) logins: PathBuf,
     _serving: AbortOnDropHandle<std::io::Result<()>>,
 }
 
 impl Registry {
-    /// Serves it to whoever can read a file in `dir`, which holds the logins `auths` of other registries, too.
+    /// Serves the registry with a random password. A file in `dir` gets that login, and the logins `auths` of other registries.
     pub(crate) async fn serve_on_loopback(
         &self,
         dir: &Path,
         mut auths: BTreeMap<String, Value>,
     ) -> Result<Loopback> {
-        let failed = || Error::storage("lend the registry");
+        let failed = || Error::storage("serve the registry on the loopback");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.map_err(failed())?;
         let addr = listener.local_addr().map_err(failed())?.to_string();

@@ -1,4 +1,4 @@
-//! What an image is made of.
+//! The manifests and configurations of images.
 
 use std::env::consts::ARCH;
 
@@ -73,7 +73,7 @@ impl Manifest {
         self.fields.media_type.as_deref().unwrap_or(of_index)
     }
 
-    /// All that it names.
+    /// The digests of its configuration and layers, or of an index's manifests.
     pub(crate) fn parts(&self) -> Result<Vec<Digest>> {
         let Fields {
             config,
@@ -95,7 +95,7 @@ impl Manifest {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] names those that there are.
+    /// [`Error::Refused`] names the platforms that the index has.
     pub(crate) fn for_this_machine(&self) -> Result<Digest> {
         let own = own_architecture();
         let platforms = self.fields.manifests.iter();

@@ -22,7 +22,7 @@ use crate::{
     slug::temporary_dir,
 };
 
-/// An image of a registry, and who may have it.
+/// The name of an image in another registry, with a login for it.
 #[derive(Debug, Deserialize)]
 pub(crate) struct ImageSource {
     /// As `docker pull` takes it.
@@ -74,7 +74,7 @@ impl Registry {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] with a sentence for who wants it; [`Error::Stopped`] after `cancel`.
+    /// [`Error::Refused`] with a sentence for the user; [`Error::Stopped`] after `cancel`.
     pub(crate) async fn pull(
         &self,
         app: &App,
@@ -87,7 +87,7 @@ impl Registry {
         let scratch = temporary_dir("image", None)?;
         let login = wanted.login();
         let login = login.map(|(user, password)| (registry.to_owned(), login_as(user, password)));
-        // The image's name may lead to the lent registry itself.
+        // Serve only this app: the image's name may lead to the loopback registry itself.
         let mut of_app = self.clone();
         of_app.apps = super::Apps::One(Box::new(app.clone()));
         let own = of_app
@@ -141,5 +141,5 @@ pub(super) fn registry_of(name: &str) -> &str {
     }
 }
 
-/// The tag of what was copied last.
+/// The tag of the last copied image.
 const PULLED: &str = "deployed";

@@ -1,5 +1,5 @@
-//! What `docker push` of the original Flynn's command line speaks: it sends the layers that are missing, as `docker
-//! save` has them, and then says which of them are an image. It makes the release itself.
+//! The protocol of the original Flynn's `docker push`. The client uploads the missing layers, as `docker save` has them, and then
+//! lists the layers of the image. It makes the release itself.
 
 use axum::{
     Json, Router,
@@ -24,7 +24,7 @@ pub(super) fn router() -> Router<Registry> {
         .route("/artifact", post(artifact))
 }
 
-/// What there is of a layer. The client only passes it on.
+/// Describes a stored layer. The client only passes the description on.
 async fn layer(
     State(registry): State<Registry>,
     Path(digest): Path<String>,
@@ -94,10 +94,10 @@ async fn artifact(
         .await?;
     let artifact = Artifact::image("docker-push", &image.to_string());
     let Apps::All(controller) = &registry.apps else {
-        return Err(Error::refused("a build makes no image known").into());
+        return Err(Error::refused("a build cannot create artifacts").into());
     };
     let artifact = controller.create_artifact(&artifact).await;
     Ok(Json(artifact.map_err(|e| {
-        Error::upstream("the image could not be made known", e)
+        Error::upstream("the controller did not store the image's artifact", e)
     })?))
 }

@@ -1,4 +1,4 @@
-//! Layers on their way: files that grow until their client says which checksum they have.
+//! Unfinished uploads of layers: files that grow until the client sends their digest.
 
 use std::{io, path::PathBuf};
 
@@ -23,7 +23,7 @@ impl Uploads {
         Self { dir }
     }
 
-    /// Begins one, and removes those that nobody has touched for a day. Returns its name.
+    /// Begins an upload and returns its name. Removes uploads that were not touched for a day.
     pub(super) async fn begin(&self) -> Result<String> {
         let failed = || Error::storage("begin an upload");
         tokio::fs::create_dir_all(&self.dir)
@@ -37,7 +37,7 @@ impl Uploads {
         Ok(name)
     }
 
-    /// Adds what the request brings. Returns how much there is.
+    /// Appends the request's body, and returns the upload's size.
     pub(super) async fn add(&self, name: &str, request: Request) -> Result<u64> {
         let failed = || Error::storage("write an upload");
         let path = self.path(name)?;
@@ -70,7 +70,7 @@ impl Uploads {
         Ok(size)
     }
 
-    /// The file of one that is whole. It goes with the returned value.
+    /// The file of a finished upload. It is deleted when the returned value is dropped.
     pub(super) fn take(&self, name: &str) -> Result<Finished> {
         Ok(Finished(self.path(name)?))
     }
@@ -96,6 +96,6 @@ impl Drop for Finished {
 }
 
 fn unknown(name: &str) -> Error {
-    let why = "there is none of this name: begin anew";
+    let why = "it does not exist: begin anew";
     Error::invalid(format!("upload {name}"), why)
 }

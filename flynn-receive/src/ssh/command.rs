@@ -1,6 +1,6 @@
-//! What a client asks to run.
+//! Parses the command that an SSH client asks to run.
 
-/// A command of git's own, of those that go over SSH.
+/// A git command that comes over SSH.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum GitCommand {
     /// `git-receive-pack '<app>.git'`: the client pushes.

@@ -4,12 +4,13 @@
 
 use std::{
     collections::BTreeMap,
+    fmt::Display,
     fs, io,
     path::{Component, Path, PathBuf},
 };
 
 use flynn_controller::{
-    http::Client,
+    http::{Client, ClientError},
     model::{
         App, Counts, Cron, HealthCheck, Limits, NewRoute, ProcessResources, ProcessType, Release,
         ScaleRequest,
@@ -246,65 +247,69 @@ impl Settings {
         console: &Console,
     ) -> Result<()> {
         self.scale_new_types(controller, app, release).await?;
-        let failed = |what: String| {
-            move |e| {
-                Error::upstream(
-                    format!("the app is live, but {what} of its flynn.toml failed"),
-                    e,
-                )
-            }
-        };
-        if !self.route.is_empty() {
-            let known = controller
-                .routes(&app.id)
-                .await
-                .map_err(failed("route".to_owned()))?;
-            for name in &self.route {
-                let (domain, path) = name.split_once('/').unwrap_or((name, ""));
-                let new = NewRoute {
-                    kind: "http".to_owned(),
-                    service: service_name(app.first_name(), "web"),
-                    domain: domain.to_owned(),
-                    path: format!("/{path}"),
-                    drain_backends: true,
-                    ..NewRoute::default()
-                };
-                let is_there = known
-                    .iter()
-                    .filter_map(|route| route.rule.as_http())
-                    .any(|rule| {
-                        let path = rule.path.to_string();
-                        rule.domain.as_str() == domain
-                            && path.trim_matches('/') == new.path.trim_matches('/')
-                    });
-                if !is_there {
-                    let all = controller.all_routes().await;
-                    let all = all.map_err(failed(format!("route {name}")))?;
-                    let others = all
-                        .iter()
-                        .filter(|it| known.iter().all(|own| own.id != it.id));
-                    let wildcards = others.filter_map(|it| it.rule.as_http()?.domain.wildcard());
-                    let wildcards: Vec<_> = wildcards.filter(|it| !it.is_empty()).collect();
-                    if concerns_others(domain, app, &wildcards, shared_domain) {
-                        return Err(Error::refused(format!(
-                            "the app is live, but route {name} of its flynn.toml could take requests for other apps, and only `flynn route add` adds such a route"
-                        )));
-                    }
-                    let made = controller.create_route(&app.id, &new).await;
-                    made.map_err(failed(format!("route {name}")))?;
-                    console
-                        .line(format!("=====> {name} leads to the app"))
-                        .await;
-                }
-            }
+        self.add_routes(controller, app, shared_domain, console)
+            .await?;
+        self.put_crons(controller, app, console).await
+    }
+
+    async fn add_routes(
+        &self,
+        controller: &Client,
+        app: &App,
+        shared_domain: Option<&str>,
+        console: &Console,
+    ) -> Result<()> {
+        if self.route.is_empty() {
+            return Ok(());
         }
+        let known = controller.routes(&app.id).await.map_err(failed("route"))?;
+        for name in &self.route {
+            let (domain, path) = name.split_once('/').unwrap_or((name, ""));
+            let new = NewRoute {
+                kind: "http".to_owned(),
+                service: service_name(app.first_name(), "web"),
+                domain: domain.to_owned(),
+                path: format!("/{path}"),
+                drain_backends: true,
+                ..NewRoute::default()
+            };
+            let is_there = known
+                .iter()
+                .filter_map(|route| route.rule.as_http())
+                .any(|rule| {
+                    let path = rule.path.to_string();
+                    rule.domain.as_str() == domain
+                        && path.trim_matches('/') == new.path.trim_matches('/')
+                });
+            if is_there {
+                continue;
+            }
+            let all = controller.all_routes().await;
+            let all = all.map_err(failed(format!("route {name}")))?;
+            let others = all
+                .iter()
+                .filter(|it| known.iter().all(|own| own.id != it.id));
+            let wildcards = others.filter_map(|it| it.rule.as_http()?.domain.wildcard());
+            let wildcards: Vec<_> = wildcards.filter(|it| !it.is_empty()).collect();
+            if concerns_others(domain, app, &wildcards, shared_domain) {
+                return Err(Error::refused(format!(
+                    "the app is live, but route {name} of its flynn.toml could take requests for other apps, and only `flynn route add` adds such a route"
+                )));
+            }
+            let made = controller.create_route(&app.id, &new).await;
+            made.map_err(failed(format!("route {name}")))?;
+            console
+                .line(format!("=====> {name} leads to the app"))
+                .await;
+        }
+        Ok(())
+    }
+
+    async fn put_crons(&self, controller: &Client, app: &App, console: &Console) -> Result<()> {
         if self.cron.is_empty() {
             return Ok(());
         }
-        let known = controller
-            .crons(&app.id)
-            .await
-            .map_err(failed("cron".to_owned()))?;
+        let known = controller.crons(&app.id).await.map_err(failed("cron"))?;
         for (name, timetable) in &self.cron {
             let new = Cron {
                 name: name.clone(),
@@ -339,19 +344,18 @@ impl Settings {
         app: &App,
         release: &Release,
     ) -> Result<()> {
-        let failed = |e| Error::upstream("the app is live, but scale of its flynn.toml failed", e);
         if self.scale.is_empty() {
             return Ok(());
         }
         let formation = controller
             .formation(&app.id, &release.id)
             .await
-            .map_err(failed)?;
+            .map_err(failed("scale"))?;
         let mut new = self.scale.clone();
         new.retain(|name, _| !formation.iter().any(|it| it.processes.contains_key(name)));
         if !new.is_empty() {
             let request = ScaleRequest::to(&app.id, &release.id, new);
-            controller.scale(&request).await.map_err(failed)?;
+            controller.scale(&request).await.map_err(failed("scale"))?;
         }
         Ok(())
     }
@@ -428,8 +432,18 @@ fn concerns_others(domain: &str, app: &App, wildcards: &[&str], shared: Option<&
         || shared.is_some_and(|it| is_in(it) && !is_own(it))
 }
 
-fn refused(why: impl std::fmt::Display) -> Error {
+fn refused(why: impl Display) -> Error {
     Error::refused(format!("flynn.toml: {why}"))
+}
+
+/// The error for a `key` that could not be applied after the deployment.
+fn failed(key: impl Display) -> impl FnOnce(ClientError) -> Error {
+    move |error| {
+        Error::upstream(
+            format!("the app is live, but {key} of its flynn.toml failed"),
+            error,
+        )
+    }
 }
 
 const KEYS: [&str; 9] = [

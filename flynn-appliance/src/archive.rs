@@ -46,13 +46,13 @@ pub(crate) struct Good {
 /// A full copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Base {
-    /// What PostgreSQL calls the system identifier: that of the files' first ancestor. Dumps have `dump` here.
+    /// PostgreSQL's system identifier, which all copies of a server share. Dumps have `dump` here.
     pub(crate) cluster: String,
     /// When it was begun.
     pub(crate) begun_ms: u64,
 }
 
-/// What a trial has found.
+/// The findings of a trial restore.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Trial {
     /// The names of the databases; none if a server is one database.
@@ -79,7 +79,7 @@ impl Archive {
         }
     }
 
-    /// As of when this database was last restored on trial, in milliseconds since 1970.
+    /// The time of the newest verified backup, in milliseconds since 1970, if that backup has this database.
     ///
     /// # Errors
     ///
@@ -92,7 +92,7 @@ impl Archive {
         Ok(is_in.then_some(newest.at_ms))
     }
 
-    /// Those that were restored, the newest last.
+    /// The backups that passed their trial restore, the newest last.
     pub(crate) async fn good(&self) -> Result<Vec<Good>> {
         let listed = self.list("good/").await?;
         let names = listed
@@ -144,15 +144,12 @@ impl Archive {
     pub(crate) async fn put_base(
         &self,
         base: &Base,
-        files: impl AsyncRead + Send + Unpin,
+        mut files: impl AsyncRead + Send + Unpin,
     ) -> Result<()> {
-        let mut files = files;
         for part in 0.. {
             let mut content = Vec::new();
             let read = (&mut files).take(PART).read_to_end(&mut content).await;
-            read.map_err(|error| Error::Backup {
-                why: format!("the full copy cannot be read: {error}"),
-            })?;
+            read.map_err(|error| Error::backup(format!("the full copy cannot be read: {error}")))?;
             let is_last = (content.len() as u64) < PART;
             self.put(&format!("{base}{part:06}"), content).await?;
             if is_last {
@@ -166,13 +163,12 @@ impl Archive {
     pub(crate) async fn get_base(
         &self,
         base: &Base,
-        files: impl AsyncWrite + Send + Unpin,
+        mut files: impl AsyncWrite + Send + Unpin,
     ) -> Result<()> {
-        let mut files = files;
         let parts = self.list(&base.to_string()).await?;
         for part in 0..parts.len() {
             let content = self.get(&format!("{base}{part:06}")).await?;
-            // Whoever reads says what is wrong.
+            // The reader has failed, and reports its own error.
             if files.write_all(&content).await.is_err() {
                 break;
             }
@@ -257,8 +253,10 @@ impl Archive {
     pub(crate) async fn get(&self, name: &str) -> Result<Vec<u8>> {
         let name = self.name(name)?;
         let sealed = self.blobs.get(&name).await?.bytes(2 * PART).await?;
-        let damaged = || Error::Backup {
-            why: format!("{name} is damaged, or was encrypted with another secret"),
+        let damaged = || {
+            Error::backup(format!(
+                "{name} is damaged, or was encrypted with another secret"
+            ))
         };
         let (content, nonce) = sealed.split_last_chunk::<12>().ok_or_else(damaged)?;
         let (mut content, nonce) = (content.to_vec(), Nonce::from(nonce));
@@ -343,7 +341,7 @@ fn key_of(secret: &Secret) -> RandomizedNonceKey {
     RandomizedNonceKey::new(&AES_256_GCM, key.as_ref()).expect("it has 32 bytes")
 }
 
-/// So much of a base is in memory at a time.
+/// The size of one part of a base, which is held in memory.
 const PART: u64 = 16 << 20;
 /// Seven days.
 pub(crate) const KEPT_MS: u64 = 7 * 24 * 3600 * 1000;

@@ -10,7 +10,6 @@
 
 use std::{process::ExitStatus, sync::Arc};
 
-use async_trait::async_trait;
 use flynn_controller::model::App;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
@@ -21,9 +20,9 @@ use crate::{
     deploy::{Pipeline, Turn},
     error::one_line,
     git::{Hook, Pushed, Repositories, Repository, Update, deployable},
-    script::Group,
+    process::Group,
     slug::Limits,
-    ssh::{GitCommand, GitService, Pusher, Streams},
+    ssh::{GitCommand, Pusher, Streams},
 };
 
 /// Takes pushes.
@@ -34,18 +33,18 @@ pub(crate) struct Pushes {
     pub(crate) source_limits: Limits,
 }
 
-/// How a client speaks with `git receive-pack`.
+/// How a client reaches `git receive-pack`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Talk {
+pub(crate) enum Transport {
     /// Over one connection.
     Ssh,
     /// In one request, after it has asked for the refs in another.
     Http,
 }
 
-#[async_trait]
-impl GitService for Pushes {
-    async fn run(
+impl Pushes {
+    /// Runs the command of an SSH client, and returns its exit status. `gone` is cancelled when the client leaves.
+    pub(crate) async fn run_ssh(
         &self,
         pusher: &Pusher,
         command: GitCommand,
@@ -56,53 +55,28 @@ impl GitService for Pushes {
             tell(&mut streams.stderr, NOTHING_TO_FETCH).await;
             return 1;
         };
-        self.push(&app, pusher, Talk::Ssh, streams, gone).await
+        self.push(&app, pusher, Transport::Ssh, streams, gone).await
     }
-}
 
-impl Pushes {
     /// Takes one push, and returns its exit status.
     pub(crate) async fn push(
         &self,
         app: &str,
         pusher: &Pusher,
-        talk: Talk,
+        transport: Transport,
         mut streams: Streams,
         gone: CancellationToken,
     ) -> u32 {
-        match self.pipeline.turn(app, pusher).await {
-            Ok(turn) => self.receive(turn, talk, streams, gone).await,
+        let turn = match self.pipeline.turn(app, pusher).await {
+            Ok(turn) => turn,
             Err(error) => {
                 info!(app, pusher = pusher.name, %error, "push refused");
                 tell(&mut streams.stderr, &one_line(&error)).await;
-                1
+                return 1;
             }
-        }
-    }
-
-    /// What a client is told over HTTP before it pushes.
-    pub(crate) async fn offer(&self, app: &str, pusher: &Pusher) -> Result<Vec<u8>> {
-        let turn = self.pipeline.turn(app, pusher).await?;
-        self.repository(&turn.app).await?.refs().await
-    }
-
-    /// The app's repository, which offers what is deployed.
-    async fn repository(&self, app: &App) -> Result<Repository> {
-        let repository = self.repositories.of_app(&app.id).await?;
-        let deployed = self.pipeline.deployed(app).await?;
-        repository.offer(deployed.as_deref()).await?;
-        Ok(repository)
-    }
-
-    async fn receive(
-        &self,
-        turn: Turn,
-        talk: Talk,
-        mut streams: Streams,
-        gone: CancellationToken,
-    ) -> u32 {
+        };
         let (app, pusher) = (&turn.app.name, &turn.pusher.name);
-        match self.run_git(&turn, talk, &mut streams, &gone).await {
+        match self.run_git(&turn, transport, &mut streams, &gone).await {
             Ok(status) => {
                 let code = status.code().and_then(|code| u32::try_from(code).ok());
                 info!(app, pusher, ?code, "push ended");
@@ -121,18 +95,32 @@ impl Pushes {
         }
     }
 
+    /// The advertisement of refs that precedes a push over HTTP.
+    pub(crate) async fn offer(&self, app: &str, pusher: &Pusher) -> Result<Vec<u8>> {
+        let turn = self.pipeline.turn(app, pusher).await?;
+        self.repository(&turn.app).await?.refs().await
+    }
+
+    /// The app's repository, with only the deployed commit as a branch.
+    async fn repository(&self, app: &App) -> Result<Repository> {
+        let repository = self.repositories.of_app(&app.id).await?;
+        let deployed = self.pipeline.deployed(app).await?;
+        repository.offer(deployed.as_deref()).await?;
+        Ok(repository)
+    }
+
     /// Runs `git receive-pack` between the client and the hook.
     async fn run_git(
         &self,
         turn: &Turn,
-        talk: Talk,
+        transport: Transport,
         streams: &mut Streams,
         gone: &CancellationToken,
     ) -> Result<ExitStatus> {
         let repository = self.repository(&turn.app).await?;
         let dir = self.repositories.scratch("push")?;
         let hook = Hook::new(dir.path())?;
-        let mut command = repository.receive_pack(dir.path(), talk);
+        let mut command = repository.receive_pack(dir.path(), transport);
         command.process_group(0);
         let mut git = command
             .spawn()
@@ -154,15 +142,14 @@ impl Pushes {
             let incoming = async {
                 let _ = tokio::io::copy(from_client, &mut stdin).await;
                 drop(stdin);
-                // What is said to git ends before what git says; only the latter counts.
+                // The client's input ends first; only the end of git's output ends the push.
                 std::future::pending::<()>().await;
             };
             let outgoing = async {
-                let said = tokio::join!(
+                let _ = tokio::join!(
                     tokio::io::copy(&mut stdout, to_client),
                     tokio::io::copy(&mut stderr, to_person)
                 );
-                let _ = said;
                 git.wait().await
             };
             tokio::select! {
@@ -180,7 +167,7 @@ impl Pushes {
                 () = gone.cancelled() => break None,
             }
         };
-        // Without git nobody waits for the hook's answer: what it began is stopped, and has ended when this does.
+        // Git has ended or the client has left: stop the build or deployment, and wait for that.
         over.cancel();
         group.kill();
         if is_working {
@@ -192,7 +179,7 @@ impl Pushes {
         }
     }
 
-    /// Waits for the hook, does what it asks for, and answers it.
+    /// Waits for the hook, deploys the push, and answers the hook.
     async fn answer_hook(
         &self,
         mut hook: Hook,
@@ -223,7 +210,7 @@ impl Pushes {
                     () = over.cancelled() => break,
                 }
             }
-            // Nobody looks any more: what is written from now on must not wait.
+            // The pusher has left: later output must not block.
             drop(written);
         };
         let (result, ()) = tokio::join!(work, show);
@@ -269,11 +256,11 @@ impl Pushes {
     }
 }
 
-/// Says a sentence to the one who pushed, before or beside what git says.
+/// Writes a sentence to the pusher, outside git's protocol.
 async fn tell(stderr: &mut (impl AsyncWrite + Unpin), why: &str) {
     let _ = stderr.write_all(format!("flynn: {why}\n").as_bytes()).await;
     let _ = stderr.flush().await;
 }
 
-/// What somebody is told who wants to clone or fetch.
+/// The answer to a clone or fetch.
 pub(crate) const NOTHING_TO_FETCH: &str = "code is not kept to be fetched from here, only `git push` works: clone from where the app's repository lives";

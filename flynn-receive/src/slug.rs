@@ -6,6 +6,7 @@
 mod ignore;
 
 use std::{
+    cell::Cell,
     fs,
     io::{self, BufWriter, Read, Write},
     os::unix::fs::PermissionsExt,
@@ -13,10 +14,15 @@ use std::{
 };
 
 use flate2::{Compression, write::GzEncoder};
+use futures::StreamExt as _;
 use sha2::{Digest as _, Sha256};
 use tar::{EntryType, Header};
+use tokio::io::AsyncWriteExt as _;
 
-use crate::{Error, Result, blob::Digest};
+use crate::{
+    Error, Result,
+    blob::{Blob, BlobName, BlobStore, Digest, PutOptions, body_of_file},
+};
 
 pub use ignore::Ignore;
 
@@ -38,7 +44,7 @@ impl Default for Limits {
     }
 }
 
-/// What was packed.
+/// The size and digest of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packed {
     /// The size of the archive.
@@ -49,8 +55,7 @@ pub struct Packed {
 
 /// Packs the directory `dir` into the gzipped archive `to`. It blocks.
 ///
-/// Left out is `.git`, and what `ignore` names. Owners and times are not kept: owner 0, and 1980, the first year that
-/// ZIP knows.
+/// `.git` and the paths in `ignore` are left out. All entries get the owner 0 and the year 1980.
 ///
 /// # Errors
 ///
@@ -152,12 +157,19 @@ pub fn unpack(from: impl Read, dir: &Path, limits: Limits) -> Result<()> {
 fn unpack_tar(from: impl Read, dir: &Path, limits: Limits) -> Result<()> {
     let bad = |e: io::Error| Error::invalid("archive", e.to_string());
     fs::create_dir_all(dir).map_err(Error::storage(format!("create {}", dir.display())))?;
-    let mut archive = tar::Archive::new(from);
+    // The tar crate reads long names and extended headers into memory, whatever size they claim.
+    let budget = Cell::new(MAX_HEADER_BYTES);
+    let mut archive = tar::Archive::new(Budgeted {
+        inner: from,
+        budget: &budget,
+    });
     archive.set_preserve_mtime(false);
     archive.set_overwrite(true);
     let (mut bytes, mut count) = (0_u64, 0_u64);
     for entry in archive.entries().map_err(bad)? {
         let mut entry = entry.map_err(bad)?;
+        let stored = entry.header().entry_size().map_err(bad)?.min(entry.size());
+        budget.set(stored.saturating_add(MAX_HEADER_BYTES));
         let kind = entry.header().entry_type();
         if kind.is_pax_global_extensions() {
             continue;
@@ -200,12 +212,61 @@ fn unpack_tar(from: impl Read, dir: &Path, limits: Limits) -> Result<()> {
     Ok(())
 }
 
+/// A reader that fails when its budget of bytes is used up.
+struct Budgeted<'a, R> {
+    inner: R,
+    budget: &'a Cell<u64>,
+}
+
+impl<R: Read> Read for Budgeted<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.inner.read(buffer)?;
+        let left = self.budget.get().checked_sub(read as u64);
+        let left = left.ok_or_else(|| io::Error::other("the header of an entry is too large"))?;
+        self.budget.set(left);
+        Ok(read)
+    }
+}
+
 fn stays_inside(path: &Path) -> bool {
     path.components()
         .all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
 }
 
-/// A temporary file beside which archives are made.
+/// Stores the archive `file` as the blob `name`.
+pub(crate) async fn upload(
+    blobs: &dyn BlobStore,
+    name: &BlobName,
+    file: &Path,
+    packed: Packed,
+) -> Result<()> {
+    let options = PutOptions::new()
+        .with_sha256(packed.sha256)
+        .with_size(packed.size);
+    blobs.put(name, body_of_file(file).await?, options).await?;
+    Ok(())
+}
+
+/// Writes a blob into the file `to`.
+pub(crate) async fn download(mut blob: Blob, to: &Path) -> Result<()> {
+    let failed = || Error::storage(format!("write {}", to.display()));
+    let mut file = tokio::fs::File::create(to).await.map_err(failed())?;
+    while let Some(chunk) = blob.body.next().await {
+        file.write_all(&chunk?).await.map_err(failed())?;
+    }
+    file.flush().await.map_err(failed())
+}
+
+/// Runs blocking work, such as [`pack`] or [`unpack`], on a thread of its own.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|e| Error::upstream("work on files broke off", e))?
+}
+
+/// Makes a temporary directory, below `within` or else the system's.
 pub(crate) fn temporary_dir(purpose: &str, within: Option<&PathBuf>) -> Result<tempfile::TempDir> {
     let mut builder = tempfile::Builder::new();
     let prefix = format!("flynn-{purpose}-");
@@ -217,7 +278,7 @@ pub(crate) fn temporary_dir(purpose: &str, within: Option<&PathBuf>) -> Result<t
     .map_err(Error::storage("make a temporary directory"))
 }
 
-/// The checksum of what is in a gzipped file.
+/// The digest of a gzipped file's content.
 pub(crate) fn unzipped_digest(file: fs::File) -> io::Result<Digest> {
     let mut counted = Counted {
         inner: io::sink(),
@@ -255,6 +316,9 @@ impl<W: Write> Write for Counted<W> {
 #[derive(Debug, thiserror::Error)]
 #[error("the archive is over its limit")]
 struct OverLimit;
+
+/// The most bytes between the contents of two entries.
+const MAX_HEADER_BYTES: u64 = 1 << 20;
 
 /// The first moment of 1980 in UTC: earlier times cannot be stored in ZIP files, which some package tools make.
 const MTIME: u64 = 315_532_800;

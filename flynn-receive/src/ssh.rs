@@ -1,7 +1,6 @@
 //! An SSH server that takes `git push` and nothing else.
 //!
-//! Public keys only, no shell, no forwarding. What a push means is decided by a [`GitService`]; who may push, by an
-//! [`Authenticator`].
+//! Public keys only, no shell, no forwarding. An [`Authenticator`] decides who may push.
 
 mod command;
 mod connection;
@@ -28,20 +27,20 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 
-use crate::{Error, Result};
+use crate::{Error, Result, push::Pushes};
 use connection::{Connection, Progress};
 
-pub use command::GitCommand;
+pub(crate) use command::GitCommand;
 pub use host_key::HostKey;
 
-/// Knows who may push.
+/// Decides which SSH keys may push.
 #[async_trait]
 pub trait Authenticator: fmt::Debug + Send + Sync + 'static {
-    /// Who has `key`; `None` when nobody known has it.
+    /// The owner of `key`; `None` for an unknown key.
     ///
     /// # Errors
     ///
-    /// When that cannot be known at present; the key is refused then.
+    /// When keys cannot be checked at present; the key is refused then.
     async fn identify(&self, key: &PushKey) -> Result<Option<Pusher>>;
 }
 
@@ -55,7 +54,7 @@ pub struct PushKey {
     pub fingerprint: String,
 }
 
-/// Who pushes.
+/// The person or webhook that deploys.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Pusher {
@@ -68,7 +67,7 @@ pub struct Pusher {
 }
 
 impl Pusher {
-    /// Someone of this name.
+    /// A pusher with this name, who may deploy every app.
     #[must_use]
     pub fn named(name: impl Into<String>) -> Self {
         Self {
@@ -92,7 +91,7 @@ impl Pusher {
             .map_err(|error| self.refusal(app, error))
     }
 
-    /// The same just before something is done for the pusher, which the audit log records.
+    /// Checks the role again just before an action, and records `what` in the audit log.
     pub(crate) async fn note(&self, app: &str, what: String) -> Result<()> {
         self.ask(app, Some(what))
             .await
@@ -124,33 +123,14 @@ impl Pusher {
     }
 }
 
-/// Carries out git commands of clients that have shown a key.
-#[async_trait]
-pub trait GitService: fmt::Debug + Send + Sync + 'static {
-    /// Carries out `command` and returns its exit status. When the client goes away, `gone` is cancelled.
-    async fn run(
-        &self,
-        pusher: &Pusher,
-        command: GitCommand,
-        streams: Streams,
-        gone: CancellationToken,
-    ) -> u32;
-}
-
 /// The three streams of a command.
-pub struct Streams {
-    /// What the client sends.
-    pub stdin: Box<dyn AsyncRead + Send + Unpin>,
-    /// What git says to the client's git.
-    pub stdout: Box<dyn AsyncWrite + Send + Unpin>,
-    /// What is for the person.
-    pub stderr: Box<dyn AsyncWrite + Send + Unpin>,
-}
-
-impl fmt::Debug for Streams {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Streams")
-    }
+pub(crate) struct Streams {
+    /// The client's input.
+    pub(crate) stdin: Box<dyn AsyncRead + Send + Unpin>,
+    /// Git's protocol, to the client.
+    pub(crate) stdout: Box<dyn AsyncWrite + Send + Unpin>,
+    /// Messages for the user.
+    pub(crate) stderr: Box<dyn AsyncWrite + Send + Unpin>,
 }
 
 /// The SSH server.
@@ -163,14 +143,14 @@ pub(crate) struct SshServer {
 #[derive(Debug)]
 pub(crate) struct Parts {
     pub(crate) authenticator: Arc<dyn Authenticator>,
-    pub(crate) service: Arc<dyn GitService>,
+    pub(crate) pushes: Arc<Pushes>,
 }
 
 impl SshServer {
     pub(crate) fn new(
         host_key: HostKey,
         authenticator: Arc<dyn Authenticator>,
-        service: Arc<dyn GitService>,
+        pushes: Arc<Pushes>,
     ) -> Self {
         let config = Config {
             keys: vec![host_key.into_private()],
@@ -190,7 +170,7 @@ impl SshServer {
             config: Arc::new(config),
             parts: Arc::new(Parts {
                 authenticator,
-                service,
+                pushes,
             }),
         }
     }
@@ -294,13 +274,13 @@ async fn session(
             .await;
         let _ = timeout(GOODBYE_TIMEOUT, session).await;
     }
-    // What the session began is over when this is: nothing outlives the server.
+    // Wait for the session's commands, so that none outlives the server.
     commands.close();
     commands.wait().await;
 }
 
 /// The most sessions at once; further ones are closed at once.
-pub const MAX_SESSIONS: usize = 256;
+const MAX_SESSIONS: usize = 256;
 
 /// The most keys a client may try.
 const MAX_AUTH_ATTEMPTS: usize = 30;

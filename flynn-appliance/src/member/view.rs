@@ -1,14 +1,14 @@
-//! What the store says of a cluster.
+//! A member's copy of its cluster's keys in the store.
 
 use std::collections::BTreeMap;
 
 use flynn_discovery::{
-    InstanceId, Result,
+    Backend, InstanceId, Result, ServiceName,
     backend::{Change, Compare, Condition, Entry, Key, Prefix, Revision, WatchEvent},
 };
 use serde::de::DeserializeOwned;
 
-use super::upgrade::Request;
+use super::{Events, next, upgrade::Request};
 use crate::cluster::{Peer, State};
 
 /// The cluster's state and the members that are alive, as last seen.
@@ -47,6 +47,17 @@ impl View {
             peers: BTreeMap::new(),
             versions: BTreeMap::new(),
         })
+    }
+
+    /// The present view of the cluster `service`, and the changes that follow.
+    pub(super) async fn watch(
+        backend: &dyn Backend,
+        service: &ServiceName,
+    ) -> crate::Result<(Self, Events)> {
+        let mut view = Self::new(service.as_str())?;
+        let mut events = backend.watch(&view.prefix);
+        view.apply(next(&mut events).await?);
+        Ok((view, events))
     }
 
     pub(super) fn peer_key(&self, id: &InstanceId) -> Key {
@@ -114,7 +125,7 @@ impl View {
         InstanceId::parse(self.peers_prefix.strip(key)?).ok()
     }
 
-    /// Holds while the state is the one seen here.
+    /// A compare that holds while the stored state is the one in this view.
     pub(super) fn is_current(&self) -> Compare {
         let condition = match self.state {
             Some(_) => Condition::Version(self.version),
@@ -126,7 +137,7 @@ impl View {
         }
     }
 
-    /// Holds while the member `id` has the lease that it has here.
+    /// A compare that holds while the record of the member `id` is the one in this view.
     pub(super) fn is_alive(&self, id: &InstanceId) -> Compare {
         let version = self.versions.get(id).copied().unwrap_or_default();
         Compare {

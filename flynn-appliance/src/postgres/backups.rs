@@ -40,7 +40,11 @@ impl Postgres {
     async fn store_log(&self, archive: &Archive, status: &watch::Receiver<Status>) {
         let mut is_failing = false;
         loop {
-            let is_primary = is_primary(&status.borrow(), self);
+            let is_primary = status
+                .borrow()
+                .state
+                .as_ref()
+                .is_some_and(|it| it.primary == self.id);
             let stored = self.store_finished(archive, is_primary).await;
             match &stored {
                 Err(error) if !is_failing => {
@@ -54,7 +58,7 @@ impl Postgres {
         }
     }
 
-    /// Stores the finished files of the log. Copies have them, too, and store what the primary has left.
+    /// Stores the finished files of the log. Copies have them, too, and store those that the primary has missed.
     pub(super) async fn store_finished(&self, archive: &Archive, is_primary: bool) -> Result<()> {
         let spool = self.settings.dir.join(SPOOL);
         let failed = |source| file(&spool, source);
@@ -91,8 +95,8 @@ impl Postgres {
             if !archive.has(&stored).await? {
                 let content = tokio::fs::read(&path).await.map_err(failed)?;
                 let put = timeout(UPLOAD, archive.put(&stored, content)).await;
-                put.map_err(|_| Error::Backup {
-                    why: format!("{stored} was not stored within {UPLOAD:?}"),
+                put.map_err(|_| {
+                    Error::backup(format!("{stored} was not stored within {UPLOAD:?}"))
                 })??;
             }
             remove(&path)?;
@@ -110,7 +114,7 @@ impl Postgres {
                 if let Err(error) = &done {
                     tracing::warn!(error = %chain(error), "the backup failed; trying again later");
                 }
-                // Large databases are busy with it for at most a small part of the time.
+                // Pause longer after a slow backup, so that backups take only a small part of the time.
                 pause = BETWEEN_LOOKS.max(begun.elapsed() * 20);
             }
             // An upgrade ends the pause.
@@ -164,7 +168,7 @@ impl Postgres {
         };
         clear(&self.settings.dir.join(TRIAL)).await?;
         if tried.is_err() {
-            // The next one begins with a new base.
+            // The next attempt makes a new base.
             self.runner.write(&failed, "")?;
             if is_new {
                 archive.delete_base(&base).await?;
@@ -211,9 +215,9 @@ impl Postgres {
         past.stop(Stop::AtOnce).await?;
         let (found, databases) = found?;
         if found != "1" {
-            return Err(Error::Backup {
-                why: "the restored copy lacks a row that the primary had written".to_owned(),
-            });
+            return Err(Error::backup(
+                "the restored copy lacks a row that the primary had written",
+            ));
         }
         let at_ms = then.ms;
         let trial = Trial {
@@ -256,7 +260,7 @@ impl Backups for Postgres {
     }
 
     async fn restore_at(&self, primary: &str, database: &str, time: &str) -> Result<Restored> {
-        self.bring_back(primary, database, time).await
+        self.restore_database(primary, database, time).await
     }
 
     async fn back_up_now(&self, primary: &str) -> Result<Vec<BlobName>> {
@@ -265,17 +269,12 @@ impl Backups for Postgres {
     }
 }
 
-fn is_primary(status: &Status, server: &Postgres) -> bool {
-    let state = status.state.as_ref();
-    state.is_some_and(|state| state.primary == *server.id())
-}
-
 /// Where a backup is restored on trial.
 const TRIAL: &str = "trial";
-/// There when a trial has failed, until one succeeds.
+/// This file exists from a failed trial until one succeeds.
 const FAILED: &str = "failed";
 
-/// So many files of the log wait for a store that is away: up to 1 GiB.
+/// The most files of the log that wait for an unreachable store: up to 1 GiB.
 const MAX_WAITING: usize = 64;
 /// How long copies leave it to the primary to store the log.
 const HEAD_START: Duration = Duration::from_secs(60);

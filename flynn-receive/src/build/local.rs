@@ -8,16 +8,15 @@ use tokio_util::sync::CancellationToken;
 use super::{BuildOrder, BuildRunner, Product, Slug};
 use crate::{
     Console, Error, Result,
-    blob::{BlobStore, PutOptions, body_of_file},
-    builder::{BUILD_TIMEOUT, Build, slug_name},
+    blob::BlobStore,
+    builder::{BUILD_TIMEOUT, Build},
     cache,
     slug::temporary_dir,
 };
 
 /// Builds in this process; the programs of buildpacks are its children.
 ///
-/// Whoever can push can run what they like as the user of this process: it is for tests, and for receivers whose
-/// pushers may do that.
+/// Every pusher can run any code as the user of this process. Use it only for tests, or with trusted pushers.
 #[derive(Debug)]
 pub struct LocalBuildRunner {
     blobs: Arc<dyn BlobStore>,
@@ -81,14 +80,8 @@ impl BuildRunner for LocalBuildRunner {
             .with_timeout(self.timeout)
             .run(&slug, console, cancel)
             .await?;
-        let options = PutOptions::new()
-            .with_sha256(built.sha256)
-            .with_size(built.size);
-        let name = slug_name(&built)?;
-        self.blobs
-            .put(&name, body_of_file(&slug).await?, options)
-            .await?;
+        built.upload(&*self.blobs, &slug).await?;
         cache::keep(&*self.blobs, &cache_name, &cache_dir, scratch, kept).await;
-        Ok(Product::Slug(Slug::new(name, built)))
+        Ok(Product::Slug(Slug::new(built.name()?, built)))
     }
 }

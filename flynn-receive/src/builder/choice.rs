@@ -1,4 +1,4 @@
-//! Which buildpacks build an app: those that it names, or the first of ours that knows it.
+//! Chooses an app's buildpacks: those that it names, or the first built-in one that detects it.
 
 use std::path::{Path, PathBuf};
 
@@ -6,15 +6,15 @@ use tokio::{process::Command, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{Build, own_file};
-use crate::{Console, Error, Result, buildpack::Buildpack, script};
+use crate::{Console, Error, Result, buildpack::Buildpack, process};
 
 /// A buildpack that is going to build an app.
 #[derive(Debug)]
 pub(super) struct Chosen {
     pub(super) pack: Buildpack,
-    /// What it calls this kind of app.
+    /// The kind of app, as the buildpack names it.
     pub(super) kind: String,
-    /// It is not one of ours, and expects what Heroku gives it.
+    /// Was it fetched by URL? Then it expects Heroku's environment.
     pub(super) is_fetched: bool,
 }
 
@@ -108,7 +108,7 @@ impl Build {
             .envs(&self.env)
             .current_dir(&self.scratch);
         let what = format!("fetching the buildpack {name}");
-        let status = script::run(&what, command, self.group, console, deadline, cancel).await?;
+        let status = process::run(&what, command, self.group, console, deadline, cancel).await?;
         if !status.success() {
             return Err(Error::refused(format!(
                 "the buildpack {name} could not be fetched: the last lines above say why"

@@ -1,7 +1,7 @@
 //! An image from a Dockerfile, built by `buildah` inside of a build job.
 //!
-//! The job lends `buildah` a registry over the blob store. What a step came to lies there, too, so that the next build, on whatever
-//! host, repeats only what has changed.
+//! The job serves `buildah` a registry on the loopback, backed by the blob store. The result of each step is stored there too, so
+//! the next build, on any host, repeats only the steps that changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,12 +22,13 @@ use super::own_file;
 use crate::{
     Console, Error, ProcessGroup, Result,
     blob::{BlobStore, Digest},
+    process,
     procfile::{ProcessTypes, parse_procfile},
     registry::{Apps, Registry, is_local},
-    script, submodules,
+    submodules,
 };
 
-/// What a build job is told that builds an image.
+/// The part of a job's order that is about building an image.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ImageOrder {
     pub(crate) app_id: String,
@@ -37,7 +38,7 @@ pub(crate) struct ImageOrder {
     pub(crate) images: String,
 }
 
-/// What a build came to: an image in the blob store.
+/// An image that was built and stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BuiltImage {
     pub(crate) digest: Digest,
@@ -84,7 +85,9 @@ impl ImageBuild<'_> {
             uploads,
             BTreeMap::new(),
         );
-        let own = registry.lend(self.scratch, logins(self.app_env)?).await?;
+        let own = registry
+            .serve_on_loopback(self.scratch, logins(self.app_env)?)
+            .await?;
         let failed = || Error::storage("prepare to build the image");
         let policy = json!({"default": [{"type": "insecureAcceptAnything"}]}).to_string();
         fs::write(self.scratch.join(POLICY), policy).map_err(failed())?;
@@ -117,7 +120,7 @@ impl ImageBuild<'_> {
                 .arg(self.scratch.join(POLICY))
                 .args(args)
                 .current_dir(self.dir);
-            let ended = script::run("buildah", command, group, console, deadline, cancel).await?;
+            let ended = process::run("buildah", command, group, console, deadline, cancel).await?;
             match ended.success() {
                 true => Ok(()),
                 false => Err(Error::refused(
@@ -167,8 +170,8 @@ fn arguments(dockerfile: &str) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Which registries need no certificate: ours, and those of this machine from which the Dockerfile takes something, which may be
-/// named in the `values` of its arguments.
+/// The text of `registries.conf`. No certificate is needed by our registry `own`, nor by loopback registries that the Dockerfile or
+/// the `values` of its arguments name.
 fn registries<'a>(
     dockerfile: &'a str,
     values: impl Iterator<Item = &'a str>,
@@ -199,7 +202,7 @@ fn words_after<'a>(
     })
 }
 
-/// The tag of what was built last.
+/// The tag of the last built image.
 const BUILT: &str = "deployed";
 const POLICY: &str = "policy.json";
 const REGISTRIES: &str = "registries.conf";

@@ -22,13 +22,13 @@ use tokio_util::sync::CancellationToken;
 use super::{Build, Built, BuiltImage, ImageOrder, build_env, image::ImageBuild};
 use crate::{
     Console, Error, ProcessGroup, Result,
-    blob::{BlobName, BlobStore, Capability, HttpBlobStore, PutOptions, Servers, body_of_file},
+    blob::{BlobName, Capability, HttpBlobStore, Servers},
     cache,
     error::one_line,
     slug::temporary_dir,
 };
 
-/// What a build job is told, as JSON in the variable [`JOB_ORDER_VARIABLE`].
+/// A build job's order, as JSON in the variable [`JOB_ORDER_VARIABLE`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct JobOrder {
     /// URLs of blob servers.
@@ -60,13 +60,13 @@ pub(crate) enum JobReport {
     Refused(String),
 }
 
-/// What begins the last line of a build job.
+/// The prefix of a build job's last line.
 pub(crate) const REPORT_PREFIX: &str = "##flynn-build ";
 
-/// What the variables of a build job begin with that hold the app's secrets.
+/// The prefix of the job's variables that hold the app's secrets.
 pub(crate) const SECRET_PREFIX: &str = "FLYNN_BUILD_SECRET_";
 /// The environment variable that holds a build job's order.
-pub const JOB_ORDER_VARIABLE: &str = "FLYNN_BUILD";
+pub(crate) const JOB_ORDER_VARIABLE: &str = "FLYNN_BUILD";
 
 /// Carries out a build job in the directory `dir`, which holds the source; `vars` is the job's environment.
 ///
@@ -76,7 +76,7 @@ pub async fn main_in_job(dir: &Path, vars: BTreeMap<String, String>) -> ExitCode
     let printing = async {
         let mut stdout = tokio::io::stdout();
         while let Some(bytes) = written.recv().await {
-            // Nobody reads any more: the build goes on until it is stopped.
+            // Ignore errors: without a reader, the build goes on until it is stopped.
             let _ = stdout.write_all(&bytes).await;
             let _ = stdout.flush().await;
         }
@@ -87,7 +87,7 @@ pub async fn main_in_job(dir: &Path, vars: BTreeMap<String, String>) -> ExitCode
         let result = tokio::select! {
             result = build => result,
             () = terminated() => {
-                // Dropped above, the build has killed its programs.
+                // Dropping the build has killed its programs.
                 Err(Error::Stopped { what: "the build" })
             }
         };
@@ -147,7 +147,7 @@ async fn build(
     .await;
 
     let mut env = build_env(vars.clone());
-    // What package managers leave in their home must not end up in the slug.
+    // Keep the files that package managers write to `HOME` out of the slug.
     if env
         .get("HOME")
         .is_none_or(|home| Path::new(home).starts_with(dir))
@@ -166,24 +166,13 @@ async fn build(
         .run(&slug, console, cancel)
         .await?;
 
-    let options = PutOptions::new()
-        .with_sha256(built.sha256)
-        .with_size(built.size);
-    blobs(&order, &order.put_slug)?
-        .put(&slug_name(&built)?, body_of_file(&slug).await?, options)
+    built
+        .upload(&blobs(&order, &order.put_slug)?, &slug)
         .await?;
     let target = blobs(&order, &order.put_cache)?;
     cache::keep(&target, &order.cache, &cache_dir, scratch.path(), kept).await;
     Ok(JobReport::Built(built))
 }
-
-/// The name a slug has in the blob store: that of its content.
-pub(crate) fn slug_name(built: &Built) -> Result<BlobName> {
-    Ok(BlobName::parse(format!("{SLUGS}/{}.tgz", built.sha256))?)
-}
-
-/// The directory of slugs in the blob store.
-pub(crate) const SLUGS: &str = "slugs";
 
 fn blobs(order: &JobOrder, query: &str) -> Result<HttpBlobStore> {
     let capability = Capability::from_query(query)

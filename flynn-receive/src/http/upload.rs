@@ -1,4 +1,4 @@
-//! `flynn deploy`: a directory comes as an archive, and what its build writes goes back.
+//! `flynn deploy`: the request has an archive or names an image, and the response streams the output.
 
 use std::{io, sync::Arc};
 
@@ -23,12 +23,16 @@ use tokio_util::{
 
 use super::Api;
 use crate::{
-    Console, Error, Result, cache::blocking, deploy::Settings, error::one_line,
-    git::MAX_PUSH_BYTES, registry::Wanted, slug::unpack, ssh::Pusher,
+    Console, Error, Result,
+    deploy::Settings,
+    error::one_line,
+    git::MAX_PUSH_BYTES,
+    registry::ImageSource,
+    slug::{blocking, unpack},
+    ssh::Pusher,
 };
 
-/// Says before anything large is sent whether the app could be deployed now, and what is wrong in its `flynn.toml`: the
-/// body.
+/// Checks, before the large upload, that the app can be deployed now and that the body is a valid `flynn.toml`.
 pub(super) async fn check(
     State(api): State<Arc<Api>>,
     Extension(pusher): Extension<Pusher>,
@@ -42,8 +46,7 @@ pub(super) async fn check(
     }
 }
 
-/// Deploys what the body holds. The answer is in frames of `flynn-attach/0`, as from a job: output, then the exit
-/// status.
+/// Deploys the archive in the body. The response is in frames of `flynn-attach/0`, as from a job: output, then the exit status.
 pub(super) async fn deploy(
     State(api): State<Arc<Api>>,
     Extension(pusher): Extension<Pusher>,
@@ -73,7 +76,7 @@ pub(super) async fn deploy_image(
     Extension(rights): Extension<Rights>,
     Path(app): Path<String>,
     headers: HeaderMap,
-    Json(wanted): Json<Wanted>,
+    Json(wanted): Json<ImageSource>,
 ) -> Response {
     let Some(registry) = api.registry.clone() else {
         return Failure::validation("", "this receiver keeps no images").into_response();
@@ -81,29 +84,30 @@ pub(super) async fn deploy_image(
     let host = headers
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
-    // Both names lead here.
+    // `git.DOMAIN` and `images.DOMAIN` both lead to this receiver.
     let domain = host.and_then(|host| host.strip_prefix("git."));
     let own = domain.and_then(|domain| {
         let own = wanted.image.strip_prefix(&format!("images.{domain}/"));
         own.map(str::to_owned)
     });
+    let is_operator = rights.role_in(&Place::CLUSTER) >= Some(Role::Operator);
     let pipeline = Arc::clone(&api.pushes.pipeline);
     answer(&api, |console, gone| async move {
         let turn = pipeline.turn(&app, &pusher).await?;
         let image = match own {
             Some(own) => registry.own_image(&pusher, &own, &wanted.image).await?,
+            None if is_operator => registry.pull(&turn.app, &wanted, &console, &gone).await?,
             None => {
-                if rights.role_in(&Place::CLUSTER) < Some(Role::Operator) {
-                    wanted.check_outside().await?;
-                }
-                registry.pull(&turn.app, &wanted, &console, &gone).await?
+                registry
+                    .pull_fenced(&turn.app, &wanted, &console, &gone)
+                    .await?
             }
         };
         pipeline.deploy_image(&turn, &image, &console, &gone).await
     })
 }
 
-/// Works in the background, and answers with what is written meanwhile.
+/// Runs `work` in a task, and streams its output as the response.
 fn answer<W>(
     api: &Arc<Api>,
     work: impl FnOnce(Console, CancellationToken) -> W + Send + 'static,
@@ -137,7 +141,7 @@ where
     response
 }
 
-/// Unpacks the whole body. One that breaks off, wherever, is an error.
+/// Unpacks the body. A body that is cut off anywhere is an error.
 async fn received(api: &Api, body: Body) -> Result<TempDir> {
     let limit = usize::try_from(MAX_PUSH_BYTES).unwrap_or(usize::MAX);
     let parts = Body::new(Limited::new(body, limit)).into_data_stream();

@@ -1,4 +1,4 @@
-//! The registry for a program on this machine that copies or builds images.
+//! Serves the registry on the loopback, for `skopeo` and `buildah`.
 
 use std::{
     collections::BTreeMap,
@@ -22,23 +22,23 @@ use uuid::Uuid;
 use super::Registry;
 use crate::{Error, Result, http::unauthorized};
 
-/// A registry that is there as long as this is.
+/// A registry that serves until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Lent {
+pub(crate) struct Loopback {
     pub(crate) addr: String,
-    /// The file with the login to it, as such programs read it. Their arguments can be read by others.
+    /// The file with the login, as these programs read it. Other users could read it in their arguments.
     pub(crate) logins: PathBuf,
     _serving: AbortOnDropHandle<std::io::Result<()>>,
 }
 
 impl Registry {
-    /// Serves it to whoever can read a file in `dir`, which holds the logins `auths` of other registries, too.
-    pub(crate) async fn lend(
+    /// Serves the registry with a random password. A file in `dir` gets that login, and the logins `auths` of other registries.
+    pub(crate) async fn serve_on_loopback(
         &self,
         dir: &Path,
         mut auths: BTreeMap<String, Value>,
-    ) -> Result<Lent> {
-        let failed = || Error::storage("lend the registry");
+    ) -> Result<Loopback> {
+        let failed = || Error::storage("serve the registry on the loopback");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.map_err(failed())?;
         let addr = listener.local_addr().map_err(failed())?.to_string();
@@ -55,7 +55,7 @@ impl Registry {
             .open(&logins)
             .map_err(failed())?;
         serde_json::to_writer(file, &json!({ "auths": auths })).map_err(|e| failed()(e.into()))?;
-        Ok(Lent {
+        Ok(Loopback {
             addr,
             logins,
             _serving: AbortOnDropHandle::new(serving),
@@ -64,8 +64,11 @@ impl Registry {
 }
 
 pub(super) fn login_as(user: &str, key: &Secret) -> Value {
-    let pair = BASE64_STANDARD.encode(format!("{user}:{}", key.expose()));
-    json!({ "auth": pair })
+    json!({ "auth": basic_auth(user, key) })
+}
+
+pub(super) fn basic_auth(user: &str, key: &Secret) -> String {
+    BASE64_STANDARD.encode(format!("{user}:{}", key.expose()))
 }
 
 async fn let_in(State(key): State<Secret>, request: Request, next: Next) -> Response {
@@ -75,7 +78,23 @@ async fn let_in(State(key): State<Secret>, request: Request, next: Next) -> Resp
     }
 }
 
-/// Is it a registry of this machine's own? Those need no certificate.
+/// Is the registry `host[:port]` on the loopback? Such a registry needs no certificate.
 pub(crate) fn is_local(registry: &str) -> bool {
-    registry.starts_with("127.") || registry.starts_with("localhost")
+    let host = registry.split_once(':').map_or(registry, |(host, _)| host);
+    host == "localhost" || host.parse().is_ok_and(|ip: Ipv4Addr| ip.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_loopback_registries_are_trusted_without_a_certificate() {
+        for registry in ["localhost", "localhost:5000", "127.0.0.1", "127.0.0.2:5"] {
+            assert!(is_local(registry), "{registry}");
+        }
+        for registry in ["localhost.example.com", "127.example.com:5000", "10.0.0.1"] {
+            assert!(!is_local(registry), "{registry}");
+        }
+    }
 }

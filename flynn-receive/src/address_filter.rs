@@ -1,17 +1,22 @@
-//! Keeps repositories and registries that people name off the receiver's own machine, and off the metadata service of its cloud.
+//! Keeps requests to repositories and registries that users name away from the receiver's loopback and the cloud's metadata
+//! service.
 
-use std::{env, net::IpAddr};
+use std::{
+    env,
+    net::{IpAddr, Ipv4Addr},
+};
 
 use http::Uri;
 use tokio::net::lookup_host;
 
 use crate::{Error, Result};
 
-/// Refuses a URL that leads to a loopback or link-local address. Returns `host:port:addresses`, with which curl connects to no others;
-/// nothing if only a proxy can resolve the name.
+/// Refuses a URL that leads to a loopback or link-local address.
+///
+/// Returns `host:port:addresses` for curl's `--resolve`, so that curl connects only to the addresses that were checked.
 pub(crate) async fn check(url: &str) -> Result<String> {
     let uri = url.parse::<Uri>().unwrap_or_default();
-    // Programs differ in what they take for the host behind a login.
+    // Refuse logins and escapes: programs disagree about the host in such URLs.
     let Some(server) = uri
         .authority()
         .filter(|it| !it.as_str().contains(['@', '%']))
@@ -33,7 +38,8 @@ pub(crate) async fn check(url: &str) -> Result<String> {
                 .iter()
                 .any(|it| env::var_os(it).is_some()) =>
         {
-            return Ok(String::new());
+            // The proxy resolves the name. If curl bypasses the proxy, it must not resolve the name again.
+            return Ok(format!("{name}:{}", Ipv4Addr::BROADCAST));
         }
         Err(error) => return Err(Error::refused(format!("{server} cannot be found: {error}"))),
     };
@@ -50,11 +56,12 @@ pub(crate) async fn check(url: &str) -> Result<String> {
 }
 
 fn is_inside(addr: &IpAddr) -> bool {
-    let is_link_local = match addr {
-        IpAddr::V4(addr) => addr.is_link_local(),
-        IpAddr::V6(addr) => addr.is_unicast_link_local(),
+    // Clouds serve a machine's credentials at link-local addresses, and at the two that are named.
+    let is_metadata = match addr {
+        IpAddr::V4(addr) => addr.is_link_local() || addr.octets() == [100, 100, 100, 200],
+        IpAddr::V6(addr) => addr.is_unicast_link_local() || addr.segments()[..2] == [0xfd00, 0xec2],
     };
-    is_link_local || addr.is_loopback() || addr.is_unspecified()
+    is_metadata || addr.is_loopback() || addr.is_unspecified()
 }
 
 #[cfg(test)]
@@ -70,6 +77,8 @@ mod tests {
             "0.0.0.0",
             "[::ffff:127.0.0.1]",
             "169.254.169.254",
+            "100.100.100.200",
+            "[fd00:ec2::254]",
             "a@127.0.0.1",
         ] {
             assert!(

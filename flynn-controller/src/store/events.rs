@@ -57,14 +57,11 @@ impl Store {
         while end > since + 1 && found.len() < most {
             let begin = (end - STEP).max(since);
             let mut events = Vec::new();
-            let mut after = begin;
-            loop {
-                let (page, more) = page(&*self.backend, after).await?;
-                after = page.last().map_or(end, |last| last.id);
-                events.extend(page.into_iter().filter(|event| event.id < end));
-                if !more || after >= end - 1 {
-                    break;
-                }
+            let mut next = Some(begin);
+            while let Some(after) = next.filter(|after| *after < end - 1) {
+                let found;
+                (found, next) = page(&*self.backend, after).await?;
+                events.extend(found.into_iter().filter(|event| event.id < end));
             }
             let fitting = events.into_iter().rev().filter(|it| filter.admits(it));
             found.extend(fitting);
@@ -114,7 +111,7 @@ impl Store {
             fit,
             seen,
             backlog: VecDeque::new(),
-            is_caught_up: false,
+            next_page: Some(seen),
         })
     }
 }
@@ -127,7 +124,8 @@ struct Follow {
     fit: EventFilter,
     seen: i64,
     backlog: VecDeque<Event>,
-    is_caught_up: bool,
+    /// The id after which the next stored page begins; `None` when all pages are read.
+    next_page: Option<i64>,
 }
 
 async fn next(follow: Option<Follow>) -> Option<(Result<Event>, Option<Follow>)> {
@@ -140,11 +138,11 @@ async fn next(follow: Option<Follow>) -> Option<(Result<Event>, Option<Follow>)>
             }
             continue;
         }
-        if !follow.is_caught_up {
-            match page(&*follow.hub.backend, follow.seen).await {
-                Ok((events, more)) => {
+        if let Some(after) = follow.next_page {
+            match page(&*follow.hub.backend, after).await {
+                Ok((events, next_page)) => {
                     follow.backlog.extend(events);
-                    follow.is_caught_up = !more;
+                    follow.next_page = next_page;
                     continue;
                 }
                 Err(error) => return Some((Err(error), None)),
@@ -275,17 +273,20 @@ async fn announce(
     }
 }
 
-/// The events after one, oldest first, and whether there are more.
-async fn page(backend: &dyn Backend, after: i64) -> Result<(Vec<Event>, bool)> {
+/// A page of the events after an id, oldest first, without unreadable ones. If more follow, also the last id on this page.
+async fn page(backend: &dyn Backend, after: i64) -> Result<(Vec<Event>, Option<i64>)> {
     let options = ListOptions {
         after: Some(txn::event_key(u64::try_from(after).unwrap_or(0))?),
         ..ListOptions::default()
     };
     let page = backend.list(&prefix("events")?, options).await?;
-    let events = page
-        .entries
-        .iter()
-        .map(|entry| Ok(Stored::<txn::StoredEvent>::parse(entry)?.value.event))
-        .collect::<Result<_>>()?;
-    Ok((events, page.more))
+    let events = page.entries.iter().filter_map(|entry| {
+        Stored::<txn::StoredEvent>::parse(entry)
+            .inspect_err(|error| tracing::error!(%error, "an event is left out"))
+            .ok()
+            .map(|stored| stored.value.event)
+    });
+    let last = page.entries.last().filter(|_| page.more);
+    let last = last.and_then(|entry| entry.key.as_str().rsplit('/').next()?.parse().ok());
+    Ok((events.collect(), last))
 }

@@ -14,6 +14,10 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Object<T> {
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
         let Json(body) = Json::<Value>::from_request(request, state).await?;
+        if depth(&body) > MAX_DEPTH {
+            let why = format!("The body must not be nested deeper than {MAX_DEPTH} levels");
+            return Err(Failure::validation("", &why));
+        }
         // Serde would take a list for the fields of a struct in their order.
         let fields: Map<String, Value> = match body {
             Value::Object(fields) => fields,
@@ -25,6 +29,14 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Object<T> {
             let field = if path == "." { "" } else { &path };
             Failure::validation(field, &in_words_of_json(&error.inner().to_string()))
         })
+    }
+}
+
+fn depth(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
+        Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
+        _ => 0,
     }
 }
 
@@ -46,3 +58,6 @@ fn in_words_of_json(message: &str) -> String {
     };
     format!("must be {wanted}")
 }
+
+/// Records and events wrap parts of a body, and JSON of more than 128 levels can be written but not read again.
+const MAX_DEPTH: usize = 32;

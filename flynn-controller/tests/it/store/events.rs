@@ -189,3 +189,19 @@ async fn the_catalog_follows_every_change() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn an_unreadable_event_hides_no_other() {
+    let store = store();
+    let too_deep = (0..130).fold(serde_json::json!(0), |inner, _| serde_json::json!([inner]));
+    let bad = NewEvent::new(EventKind::Route, "even", "r", &too_deep);
+    for event in [ping(0), bad, ping(2)] {
+        store.record(event).await.unwrap();
+    }
+    let listed = store.events(&EventFilter::default()).await.unwrap();
+    assert_eq!(listed.iter().map(|it| it.id).collect::<Vec<_>>(), [3, 1]);
+    let mut followed = store.watch_events(Some(0));
+    for id in [1, 3] {
+        assert_eq!(next(&mut followed).await.id, id);
+    }
+}

@@ -17,6 +17,7 @@ mod deleted;
 mod drains;
 mod events;
 mod jobs;
+mod limits;
 #[cfg(feature = "http")]
 mod load;
 mod logs;

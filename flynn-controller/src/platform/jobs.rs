@@ -330,6 +330,16 @@ impl Platform {
         if job.release_env && !release.id.is_empty() && release.app_id != app.id {
             return Err(Error::invalid("release", "belongs to another app"));
         }
+        // The limits of a build are those of a process type, which were checked.
+        if let Some(wanted) = job
+            .resources
+            .as_ref()
+            .filter(|_| !self.caller.is_receiver())
+        {
+            let before: Vec<_> = release.processes.values().map(|it| &it.resources).collect();
+            let state = self.cluster.snapshot().await?;
+            self.check_limits(&state, "the job", wanted, &before)?;
+        }
         let artifacts = self.artifacts_of(&release, job).await?;
         let ids: Vec<_> = artifacts.iter().map(|it| it.id.clone()).collect();
         self.check_artifacts(app, &ids).await?;

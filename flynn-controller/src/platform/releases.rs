@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use flynn_sched::{Bytes, ClusterState, JobSpec, Resources};
+use flynn_sched::JobSpec;
 
 use super::{Platform, apps::check_service, autoscale::check_bounds, share::Demand};
 use crate::{
     Error, Result,
     model::{
-        App, Artifact, Counts, Deployment, Env, ExpandedFormation, Formation, Limits,
-        NewDeployment, Place, Release, Role, ScaleRequest, ScaleState, Time, check_id, new_id,
+        App, Artifact, Counts, Deployment, Env, ExpandedFormation, Formation, NewDeployment, Place,
+        Release, Role, ScaleRequest, ScaleState, Time, check_id, new_id,
     },
     reconcile::{process_spec, services},
     store::{Catalog, check_base},
@@ -146,7 +146,10 @@ impl Platform {
         }
         self.check_artifacts(&app, &release.artifacts).await?;
         self.check_privileges(&current, &release)?;
-        check_limits(&state, &current, &release)?;
+        for (name, process) in &release.processes {
+            let before = current.processes.get(name).map(|it| &it.resources);
+            self.check_limits(&state, name, &process.resources, before.as_slice())?;
+        }
         self.seal_release(&app, &current, &mut release).await?;
         for process in release.processes.values_mut() {
             process.resources.fill_defaults();
@@ -517,39 +520,6 @@ fn check_programs(app: &App, current: &Release, release: &Release) -> Result<()>
         "app {} is a part of the platform: a release can change its variables and limits, but not what it runs",
         app.name
     )))
-}
-
-/// Refuses to raise a limit above what the largest host has. Limits of the `current` release stay allowed, so that an app can be
-/// pushed after that host has left.
-fn check_limits(state: &ClusterState, current: &Release, release: &Release) -> Result<()> {
-    let largest = |amount: fn(&Resources) -> u64| {
-        let amounts = state.hosts().map(|host| amount(&host.host.capacity));
-        amounts.max().unwrap_or(u64::MAX)
-    };
-    let memory = largest(|capacity| capacity.memory_bytes);
-    let cpu = largest(|capacity| capacity.cpu_millis);
-    let is_raised_above = |most: u64, limits: Option<Limits>, before: Option<Limits>| {
-        let limit = |limits: Option<Limits>| limits?.limit.and_then(|n| u64::try_from(n).ok());
-        limit(limits).filter(|wanted| *wanted > most && Some(*wanted) > limit(before))
-    };
-    for (name, process) in &release.processes {
-        let new = &process.resources;
-        let before = current.processes.get(name).map(|it| &it.resources);
-        let refused = |wanted: String, most: String| {
-            Err(Error::refused(format!(
-                "no host has {wanted} for {name}; the most is {most}"
-            )))
-        };
-        if let Some(wanted) = is_raised_above(memory, new.memory, before.and_then(|it| it.memory)) {
-            let wanted = format!("{} of memory", Bytes(wanted));
-            return refused(wanted, Bytes(memory).to_string());
-        }
-        if let Some(wanted) = is_raised_above(cpu, new.cpu, before.and_then(|it| it.cpu)) {
-            let wanted = format!("{wanted} thousandths of a processor");
-            return refused(wanted, cpu.to_string());
-        }
-    }
-    Ok(())
 }
 
 /// Refuses a process type that the cell could not store.

@@ -6,7 +6,14 @@ mod command;
 mod connection;
 mod host_key;
 
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    fmt, io,
+    net::{self, Shutdown},
+    os::fd::AsFd as _,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use flynn_controller::{
@@ -182,6 +189,7 @@ impl SshServer {
         shutdown: impl Future<Output = ()>,
     ) -> io::Result<()> {
         let slots = Arc::new(Semaphore::new(MAX_SESSIONS));
+        let mut strangers = Strangers::default();
         let sessions = TaskTracker::new();
         let closing = CancellationToken::new();
         tokio::pin!(shutdown);
@@ -198,7 +206,13 @@ impl SshServer {
                 },
                 () = &mut shutdown => break,
             };
-            let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {
+            let mut slot = Arc::clone(&slots).try_acquire_owned().ok();
+            if slot.is_none() && strangers.close_oldest() {
+                let freed = timeout(GOODBYE_TIMEOUT, Arc::clone(&slots).acquire_owned()).await;
+                slot = freed.ok().and_then(std::result::Result::ok);
+            }
+            let (progress, seen) = watch::channel(Progress::Connected);
+            let Some(held) = slot.zip(strangers.add(&stream, seen)) else {
                 warn!(%peer, limit = MAX_SESSIONS, "too many SSH sessions: this one is closed");
                 continue;
             };
@@ -206,8 +220,8 @@ impl SshServer {
             let closing = closing.clone();
             sessions.spawn(async move {
                 debug!(%peer, "connected");
-                session(config, parts, stream, peer, closing).await;
-                drop(slot);
+                session(config, parts, stream, peer, progress, closing).await;
+                drop(held);
             });
         }
         drop(listener);
@@ -220,14 +234,54 @@ impl SshServer {
     }
 }
 
+/// The sessions that have not logged in and asked for a command yet, oldest first.
+///
+/// They give way to new connections, so that silent connections cannot keep pushes out.
+#[derive(Default)]
+struct Strangers(VecDeque<(Weak<net::TcpStream>, watch::Receiver<Progress>)>);
+
+impl Strangers {
+    /// Returns a second handle of the socket, which the session keeps until it ends. `None`: no file descriptor is left.
+    fn add(
+        &mut self,
+        stream: &TcpStream,
+        progress: watch::Receiver<Progress>,
+    ) -> Option<Arc<net::TcpStream>> {
+        self.prune();
+        let socket = Arc::new(stream.as_fd().try_clone_to_owned().ok()?.into());
+        self.0.push_back((Arc::downgrade(&socket), progress));
+        Some(socket)
+    }
+
+    /// `false`: there is none.
+    fn close_oldest(&mut self) -> bool {
+        self.prune();
+        let Some((socket, _)) = self.0.pop_front() else {
+            return false;
+        };
+        if let Some(socket) = socket.upgrade() {
+            // It fails only if the client has closed the connection already.
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+        true
+    }
+
+    fn prune(&mut self) {
+        self.0.retain(|(socket, progress)| {
+            socket.strong_count() > 0 && *progress.borrow() == Progress::Connected
+        });
+    }
+}
+
 async fn session(
     config: Arc<Config>,
     parts: Arc<Parts>,
     stream: TcpStream,
-    peer: std::net::SocketAddr,
+    peer: net::SocketAddr,
+    progress: watch::Sender<Progress>,
     closing: CancellationToken,
 ) {
-    let (progress, mut seen) = watch::channel(Progress::Connected);
+    let mut seen = progress.subscribe();
     let gone = CancellationToken::new();
     let _gone = gone.clone().drop_guard();
     let commands = TaskTracker::new();
@@ -279,7 +333,7 @@ async fn session(
     commands.wait().await;
 }
 
-/// The most sessions at once; further ones are closed at once.
+/// The most sessions at once. A further one replaces the oldest that has not logged in, or is closed.
 const MAX_SESSIONS: usize = 256;
 
 /// The most keys a client may try.

@@ -1,6 +1,7 @@
 //! Who may push, what may be pushed, and to what.
 
 use flynn_receive::slug::Limits;
+use tokio::{io::AsyncReadExt as _, net::TcpStream};
 
 use crate::{
     tiny::{Tiny, get},
@@ -137,4 +138,20 @@ async fn a_push_that_is_too_large_is_refused() {
         tiny.push().await.refused().shows(why);
         receiver.shut_down().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn silent_connections_do_not_keep_a_push_out() {
+    let tiny = Tiny::new().await;
+    let mut silent = Vec::new();
+    // As many as the receiver has sessions. Every other one gets past the greeting.
+    for n in 0..256 {
+        let mut stream = TcpStream::connect(tiny.checkout.addr).await.unwrap();
+        stream.read_u8().await.unwrap();
+        if n % 2 == 0 {
+            stream.try_write(b"SSH-2.0-silent\r\n").unwrap();
+        }
+        silent.push(stream);
+    }
+    tiny.push().await.ok();
 }

@@ -392,7 +392,7 @@ pub(crate) struct Checkout {
     home: PathBuf,
     known: PathBuf,
     pub(crate) key: PathBuf,
-    addr: SocketAddr,
+    pub(crate) addr: SocketAddr,
     pub(crate) http: SocketAddr,
     host_key: String,
 }

@@ -60,7 +60,10 @@ pub(crate) fn last_error(job: &flynn_sched::Job) -> Option<String> {
     let double = |limit_bytes: u64| limit_bytes.saturating_mul(2).div_ceil(1 << 20);
     let limit = match &**exceeded {
         Exceeded::Memory { limit_bytes } => format!("memory={}M", double(*limit_bytes)),
-        Exceeded::Disk { limit_bytes, .. } => format!("disk={}M", double(*limit_bytes)),
+        Exceeded::Disk {
+            limit_bytes,
+            used_bytes,
+        } if used_bytes > limit_bytes => format!("disk={}M", double(*limit_bytes)),
         _ => return Some(why),
     };
     Some(match kind.is_empty() {

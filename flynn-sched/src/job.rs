@@ -152,7 +152,8 @@ pub enum Exceeded {
         /// The limit.
         limit_bytes: u64,
     },
-    /// [`Resources::disk_bytes`](crate::Resources::disk_bytes), while its host's disk was almost full.
+    /// [`Resources::disk_bytes`](crate::Resources::disk_bytes), while its host's disk was almost full. On a full disk, the job that
+    /// has written most is killed even within its limit.
     Disk {
         /// The limit.
         limit_bytes: u64,
@@ -185,6 +186,12 @@ impl fmt::Display for Exceeded {
                 used_bytes,
             } => {
                 let (used, limit) = (Bytes(*used_bytes), Bytes(*limit_bytes));
+                if used_bytes <= limit_bytes {
+                    return write!(
+                        f,
+                        "was killed: the disk was full, and it wrote most: {used}"
+                    );
+                }
                 write!(
                     f,
                     "was killed: it wrote {used} to an almost full disk, and its limit is {limit}"

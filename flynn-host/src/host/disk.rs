@@ -1,7 +1,8 @@
 //! Keeps jobs from filling the disk, which they share with the platform's store.
 //!
 //! Few machines have file system quotas, so the host keeps a reserve. Below the reserve, the host takes no new jobs and kills the job
-//! that is furthest over its limit, until there is room again or no job is over its limit.
+//! that is furthest over its limit, until there is room again or no job is over its limit. Developers choose their own limits, so
+//! below half of the reserve no limit protects a job that has written much.
 
 mod measure;
 
@@ -54,19 +55,19 @@ pub(super) async fn watch(
             began < until && room.lacking_bytes <= then.lacking_bytes / 4 * 5
         });
         if is_short && !rests {
-            let has_found = make_room(&machine, &jobs, &events, room.lacking_bytes).await;
+            let has_found = make_room(&machine, &jobs, &events, room).await;
             fruitless = (!has_found).then(|| (Instant::now() + began.elapsed() * 20, room));
         }
         pause = pause.max(MIN_PAUSE);
     }
 }
 
-/// Has the job killed that is furthest over its limit, and waits until its files are gone. `false`: no job is over its limit.
+/// Has the job killed that is furthest over its limit, and waits until its files are gone. `false`: no job is to blame.
 async fn make_room(
     machine: &Machine,
     jobs: &watch::Receiver<Arc<Jobs>>,
     events: &mpsc::Sender<Event>,
-    lacking_bytes: u64,
+    room: Room,
 ) -> bool {
     let views = Arc::clone(&jobs.borrow());
     let mut quotas = Vec::new();
@@ -78,10 +79,11 @@ async fn make_room(
     let looked = spawn_blocking(move || {
         // A quick scan finds a job that writes large files. Accept its result only if killing that job ends the shortage.
         let used = measure(&quotas, &jobs_dir, &containers, QUICK_SCAN);
-        let worst = furthest_over(&quotas, &used, lacking_bytes);
+        let worst = furthest_over(&quotas, &used, room.lacking_bytes);
         let worst = worst.or_else(|| {
             let used = measure(&quotas, &jobs_dir, &containers, FULL_SCAN);
-            furthest_over(&quotas, &used, 1)
+            let largest = || largest_writer(&quotas, &used).filter(|_| room.is_critical);
+            furthest_over(&quotas, &used, 1).or_else(largest)
         });
         worst.map(|(quota, used_bytes)| (quota.job.clone(), quota.exceeded(used_bytes)))
     });
@@ -126,6 +128,13 @@ fn furthest_over<'p>(
         .max_by_key(excess)
 }
 
+/// The job that has written most outside of volumes, with that amount, if it is much.
+fn largest_writer<'p>(quotas: &'p [Quota], used_bytes: &[u64]) -> Option<(&'p Quota, u64)> {
+    let held = quotas.iter().zip(used_bytes.iter().copied());
+    held.filter(|(quota, used)| quota.volume.is_none() && *used > PROTECTED_BYTES)
+        .max_by_key(|(_, used)| *used)
+}
+
 /// How the free space compares to the reserve.
 #[derive(Debug, Clone, Copy, Default)]
 struct Room {
@@ -133,6 +142,8 @@ struct Room {
     spare_bytes: u64,
     /// What must be freed to end a shortage.
     lacking_bytes: u64,
+    /// Less than half of the reserve is left.
+    is_critical: bool,
 }
 
 fn room(dir: &Path) -> Room {
@@ -144,6 +155,7 @@ fn room(dir: &Path) -> Room {
     Room {
         spare_bytes: free.saturating_sub(reserve),
         lacking_bytes: (2 * reserve).saturating_sub(free),
+        is_critical: free < reserve / 2,
     }
 }
 
@@ -202,6 +214,8 @@ const FASTEST_WRITER: u64 = 4 << 20;
 const CLEARING: Duration = Duration::from_secs(10);
 /// How many files of each job a quick scan reads.
 const QUICK_SCAN: usize = 1000;
+/// A job that has written no more than this, and is within its limit, is never killed for room.
+const PROTECTED_BYTES: u64 = 100 << 20;
 /// The reserve for running jobs, logs and the store.
 const RESERVED_BYTES: u64 = 1 << 30;
 /// The same of inodes.

@@ -165,6 +165,31 @@ async fn a_job_that_fills_the_disk_is_killed_and_its_neighbours_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_limit_larger_than_the_disk_does_not_protect_a_job_that_fills_it() {
+    let Some((cell, _disk)) = on_a_small_disk("200m").await else {
+        return;
+    };
+    let fills = JobSpec {
+        limit: Resources {
+            disk_bytes: 1 << 50,
+            ..Resources::default()
+        },
+        ..sh("cat /dev/zero > file; exec sleep 1000")
+    };
+    let fills = cell.place(fills).await;
+    let status = cell.until(&fills, "killed", |s| s.restarts > 0).await;
+    let why = status.exceeded.unwrap().to_string();
+    assert!(
+        why.contains("the disk was full, and it wrote most"),
+        "{why}"
+    );
+    cell.stop(&fills).await;
+    cell.until_phase(&fills, Phase::Done).await;
+    cell.until_state("room", has_room).await;
+    cell.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_whose_volume_is_over_its_size_waits_for_room_and_loses_nothing() {
     let Some((cell, _disk)) = on_a_small_disk("100m").await else {
         return;

@@ -13,7 +13,7 @@ use tokio::{
 };
 
 #[cfg(all(feature = "tls", feature = "http"))]
-pub(crate) use self::certificate::trusts_nobody;
+pub(crate) use self::certificate::trusting;
 #[cfg(feature = "tls")]
 pub use self::{
     authority::{Authority, KeyPair},

@@ -610,7 +610,7 @@ pub(crate) enum ClusterCommand {
     Add {
         /// Its name.
         name: String,
-        /// Its domain, or the controller's URL.
+        /// Its domain, or the controller's URL; with https://controller.DOMAIN, everything is encrypted.
         domain: String,
         /// The cluster's key, or a token; if left out, `flynn login` comes next, or FLYNN_TOKEN has one.
         key: Option<String>,

@@ -31,7 +31,7 @@ pub struct Cluster {
     /// The controller's key.
     #[serde(alias = "key")]
     pub key: String,
-    /// Where the controller is: `http://controller.<domain>:<port>`.
+    /// Where the controller is: `http://controller.<domain>:<port>`, or the same with `https`.
     #[serde(rename = "ControllerURL", alias = "controller_url")]
     pub controller_url: String,
     /// Where apps are pushed to: `ssh://git@<host>:<port>`.

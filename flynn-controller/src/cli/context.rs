@@ -7,6 +7,7 @@ use flynn_discovery::{
     http::{Client as Http, ClientError, Secret},
     terminal::harmless,
 };
+use http::Uri;
 
 use super::{
     config::{Cluster, Config},
@@ -148,20 +149,29 @@ pub fn client(cluster: &Cluster) -> Result<Client> {
 
 /// The same for what is not in the controller's API.
 pub(super) fn http(cluster: &Cluster) -> Result<Http, ClientError> {
-    let endpoints = match cluster.addresses.as_slice() {
-        [] => vec![cluster.controller_url.clone()],
-        addresses => {
-            let urls = addresses.iter().map(|addr| format!("http://{addr}"));
-            urls.collect()
-        }
+    behind_routers(cluster, cluster.controller_host(), "controller")
+}
+
+/// A client of the service that the cluster's routers know as `host`, which may have a port.
+pub(super) fn behind_routers(
+    cluster: &Cluster,
+    host: &str,
+    noun: &str,
+) -> Result<Http, ClientError> {
+    let url = |addr: &str| format!("{}://{addr}", cluster.scheme());
+    let http = match cluster.addresses.as_slice() {
+        [] => Http::new(vec![url(host)])?,
+        addresses => Http::new(addresses.iter().map(|addr| url(addr)).collect())?.with_host(host),
     };
-    let http = Http::new(endpoints)?
+    let http = http
         .with_key(Secret::new(cluster.key.clone()))
-        .with_noun("controller");
-    Ok(match cluster.addresses.is_empty() {
-        true => http,
-        false => http.with_host(cluster.controller_host()),
-    })
+        .with_noun(noun);
+    match url(host).parse::<Uri>() {
+        Ok(url) if url.scheme_str() == Some("https") => {
+            http.with_https(url.host().unwrap_or_default().trim_matches(['[', ']']))
+        }
+        _ => Ok(http),
+    }
 }
 
 /// Which app may have been meant.

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use axum::body::Body;
-use flynn_discovery::http::{Client as Http, Secret, segment};
+use flynn_discovery::http::{Client as Http, segment};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Method, header};
 use serde_json::{Value, json};
@@ -176,18 +176,11 @@ fn host(cluster: &Cluster) -> String {
 
 /// The receiver behind the cluster's routers.
 fn receiver(cluster: &Cluster) -> Result<Http> {
-    let host = host(cluster);
-    let endpoints = match &cluster.addresses[..] {
-        [] => vec![format!("{}://{host}", cluster.scheme())],
-        addresses => addresses
-            .iter()
-            .map(|addr| format!("http://{addr}"))
-            .collect(),
-    };
-    Ok(Http::new(endpoints)?
-        .with_key(Secret::new(cluster.key.clone()))
-        .with_noun("receiver")
-        .with_host(&host))
+    Ok(super::context::behind_routers(
+        cluster,
+        &host(cluster),
+        "receiver",
+    )?)
 }
 
 /// The files of a directory that belong to the app: what git would take, or else all.

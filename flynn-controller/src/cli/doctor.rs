@@ -300,7 +300,12 @@ async fn check_controller(cluster: &Cluster, client: &Client) -> Result<Option<P
 async fn diagnose(cluster: &Cluster, error: &ClientError) -> Problem {
     let (name, (domain, _)) = (&cluster.name, cluster.domain());
     let url = &cluster.controller_url;
-    let add = format!("flynn cluster add --force {name} {domain} KEY");
+    // A bare domain stands for HTTP.
+    let (target, port) = match cluster.scheme() {
+        "https" => (url.as_str(), 443),
+        _ => (domain, 80),
+    };
+    let add = format!("flynn cluster add --force {name} {target} KEY");
     let look = "This, typed on a server, shows whether the platform runs there:";
     let host = cluster.controller_host().split(':').next();
     match error {
@@ -311,7 +316,7 @@ async fn diagnose(cluster: &Cluster, error: &ClientError) -> Problem {
             let cause = format!(
                 "No DNS record tells the address of {url}. Set one for *.{domain} with the addresses of your servers. Until then, this names a server:"
             );
-            Problem::new(cause).try_command(format!("{add} --addresses SERVER:80"))
+            Problem::new(cause).try_command(format!("{add} --addresses SERVER:{port}"))
         }
         ClientError::Refused { endpoint, why, .. } => {
             let cause = format!("Nothing answers at {endpoint}: {why}. {look}");

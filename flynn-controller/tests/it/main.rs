@@ -25,6 +25,8 @@ mod explain;
 mod faulty;
 mod guards;
 #[cfg(feature = "cli")]
+mod https;
+#[cfg(feature = "cli")]
 mod metrics;
 mod openapi;
 mod outage;

@@ -295,13 +295,13 @@ impl AsyncWrite for AdmittedStream {
     }
 }
 
-/// TLS of a client that knows no authority.
+/// TLS of a client that has no certificate and trusts these authorities.
 #[cfg(feature = "http")]
-pub(crate) fn trusts_nobody() -> ClientConfig {
+pub(crate) fn trusting(authorities: RootCertStore) -> ClientConfig {
     ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .expect(HAS_TLS13)
-        .with_root_certificates(RootCertStore::empty())
+        .with_root_certificates(authorities)
         .with_no_client_auth()
 }
 

@@ -115,6 +115,23 @@ impl Client {
         }
     }
 
+    /// Speaks only HTTPS, and only to servers with a certificate for `name` from an authority that this machine trusts.
+    /// `SSL_CERT_FILE` or `SSL_CERT_DIR` name other authorities.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Invalid`] when `name` is neither a DNS name nor an IP address.
+    #[cfg(feature = "tls")]
+    pub fn with_https(mut self, name: &str) -> Result<Self, ClientError> {
+        let server = name.to_owned().try_into();
+        let server = server.map_err(|_| ClientError::Invalid {
+            what: format!("server name {name:?}"),
+            why: "it is neither a DNS name nor an IP address".to_owned(),
+        })?;
+        self.pool = connector::pool(connector::public(server));
+        Ok(self)
+    }
+
     /// Names this host (`host:port`) in requests instead of the endpoint's, for a service behind a router whose name has
     /// no address of its own. A name that cannot be a header's value is left out.
     #[must_use]

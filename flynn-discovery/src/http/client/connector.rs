@@ -7,6 +7,8 @@ use hyper_util::{
     client::legacy::{Client as Pool, connect::HttpConnector},
     rt::{TokioExecutor, TokioTimer},
 };
+#[cfg(feature = "tls")]
+use rustls::pki_types::ServerName;
 
 /// Every connection of a client is made here.
 pub(super) fn pool(connector: Connector) -> Pool<Connector, Body> {
@@ -28,22 +30,40 @@ pub(super) fn plain() -> Connector {
 
 #[cfg(feature = "tls")]
 pub(super) fn plain() -> Connector {
-    hyper_rustls::HttpsConnector::from((tcp(), crate::credentials::trusts_nobody()))
+    let tls = crate::credentials::trusting(rustls::RootCertStore::empty());
+    hyper_rustls::HttpsConnector::from((tcp(), tls))
 }
 
-/// Refuses URLs that are not `https`.
+/// For a server that shows a certificate for `name` from an authority that this machine trusts.
+#[cfg(feature = "tls")]
+pub(super) fn public(name: ServerName<'static>) -> Connector {
+    let mut authorities = rustls::RootCertStore::empty();
+    authorities.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    https_only(tcp(), crate::credentials::trusting(authorities), name)
+}
+
+/// For a server that has `role` in the cell.
 #[cfg(feature = "tls")]
 pub(super) fn encrypted(tls: rustls::ClientConfig, role: &'static str) -> Connector {
-    let role = rustls::pki_types::ServerName::try_from(role).expect("a role is a name");
+    let role = ServerName::try_from(role).expect("a role is a name");
     let mut tcp = tcp();
-    tcp.enforce_http(false);
     tcp.set_keepalive(Some(PROBE_IN_CELL));
     tcp.set_keepalive_interval(Some(PROBE_IN_CELL));
     tcp.set_keepalive_retries(Some(PROBES_IN_CELL));
+    https_only(tcp, tls, role)
+}
+
+#[cfg(feature = "tls")]
+fn https_only(
+    mut tcp: HttpConnector,
+    tls: rustls::ClientConfig,
+    name: ServerName<'static>,
+) -> Connector {
+    tcp.enforce_http(false);
     hyper_rustls::HttpsConnectorBuilder::new()
         .with_tls_config(tls)
         .https_only()
-        .with_server_name_resolver(hyper_rustls::FixedServerNameResolver::new(role))
+        .with_server_name_resolver(hyper_rustls::FixedServerNameResolver::new(name))
         .enable_http1()
         .wrap_connector(tcp)
 }

@@ -133,6 +133,11 @@ impl Release {
         std::iter::once(&mut self.env).chain(own).collect()
     }
 
+    /// Has it a process type of this name that a formation can count?
+    pub(crate) fn has_scaled(&self, name: &str) -> bool {
+        self.processes.contains_key(name) && ProcessType::is_scaled(name)
+    }
+
     /// This release without the values of its variables, for places that are kept or shown.
     #[must_use]
     pub fn without_env(&self) -> Self {

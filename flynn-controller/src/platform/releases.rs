@@ -450,6 +450,7 @@ impl Platform {
         let current = app.release.as_deref().unwrap_or_default();
         let admission = self.lock_quota(&app).await?;
         let mut wanted = self.store.next_formation(&app).await?;
+        wanted.processes.retain(|name, _| release.has_scaled(name));
         // A release that has served may always come back with the present counts.
         let is_back = release.served_at.is_some() && !wanted.processes.is_empty();
         if wanted.processes.is_empty() {

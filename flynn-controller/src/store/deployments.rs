@@ -416,8 +416,7 @@ fn new_record(
         mut tags,
         ..
     } = next;
-    processes
-        .retain(|name, _| release.processes.contains_key(name) && ProcessType::is_scaled(name));
+    processes.retain(|name, _| release.has_scaled(name));
     tags.retain(|name, _| release.processes.contains_key(name));
     if processes.is_empty() {
         processes.clone_from(first);

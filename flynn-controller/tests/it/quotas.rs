@@ -6,8 +6,8 @@ use flynn_controller::{
     Platform,
     auth::Caller,
     model::{
-        App, Autoscale, Counts, Cron, Job, JobState, NewJob, ProcessType, Release, ScaleRequest,
-        TeamLimits,
+        App, Autoscale, Counts, Cron, Job, JobState, NewDeployment, NewJob, ProcessType, Release,
+        ScaleRequest, TeamLimits,
     },
 };
 use flynn_sched::DiscoveryCluster;
@@ -257,4 +257,27 @@ async fn a_deployment_hides_no_jobs_and_its_release_command_reserves_little() {
         .await;
     assert_eq!(platform.quota("red").await.unwrap().used.jobs, 3);
     assert!(platform.hosts().await.unwrap()[0].free_cpu_millis > 60_000);
+}
+
+#[tokio::test]
+async fn a_deployment_of_only_new_process_types_is_counted() {
+    let world = World::with_hosts(1).await;
+    let (shop, first) = of_red(&world.platform, "shop").await;
+    world.platform.scale(scale_to(&first, 1)).await.unwrap();
+    world.platform.put_quota("red", jobs(3)).await.unwrap();
+    let other = Release {
+        processes: [("other".to_owned(), ProcessType::command(["sleep"]))].into(),
+        ..release_of(&shop, "sleep")
+    };
+    let other = world.platform.create_release(other).await.unwrap();
+    let deploy = async |count| {
+        let new = NewDeployment {
+            processes: [("other".to_owned(), count)].into(),
+            ..NewDeployment::of(&other.id)
+        };
+        world.platform.create_deployment("shop", new).await
+    };
+    let refused = deploy(4).await.unwrap_err().to_string();
+    assert!(refused.contains("quota"), "{refused}");
+    deploy(2).await.unwrap();
 }

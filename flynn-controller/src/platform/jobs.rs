@@ -305,6 +305,7 @@ impl Platform {
         if job.full_args().is_empty() {
             return Err(Error::invalid("args", "must name a command to run"));
         }
+        crate::model::check_text("args", &job.full_args())?;
         crate::model::check_env("env", &job.env)?;
         crate::model::check_text("meta", job.meta.iter().flat_map(<[_; 2]>::from))?;
         if job.makes_containers {

@@ -21,6 +21,9 @@ const ARTIFACT_PATIENCE: Duration = Duration::from_secs(24 * 60 * 60);
 /// How large a process type may be with its variables, as the cell stores it. The cell's store takes 1 MiB.
 const MAX_PROCESS_BYTES: usize = 512 << 10;
 
+/// How large a release may be without its variables. Events carry up to two, and thousands of events are kept.
+const MAX_RELEASE_BYTES: usize = 64 << 10;
+
 impl Platform {
     /// Registers an artifact; the one with this kind, URI and app is returned if there is one.
     ///
@@ -156,6 +159,14 @@ impl Platform {
         }
         for (name, process) in &release.processes {
             check_size(name, &process_spec(&app, &release, &[], name, process))?;
+        }
+        let json = serde_json::to_vec(&release.without_env()).expect("a release is JSON");
+        if json.len() > MAX_RELEASE_BYTES {
+            let most = MAX_RELEASE_BYTES >> 10;
+            let why = format!(
+                "must take at most {most} KiB without variables; move long commands into scripts"
+            );
+            return Err(Error::invalid("processes", why));
         }
         for service in services(&app, &release).keys() {
             check_service(&state, service)?;

@@ -49,7 +49,7 @@ impl Store {
     pub async fn events(&self, filter: &EventFilter) -> Result<Vec<Event>> {
         let last = self.last_event().await?;
         let oldest = last - i64::try_from(MAX_EVENTS).unwrap_or(i64::MAX);
-        let since = filter.since.unwrap_or(0).max(oldest).max(0);
+        let since = filter.since.unwrap_or(0).clamp(oldest.max(0), last);
         let most = filter.count.unwrap_or(usize::MAX);
         let mut end = filter.before.unwrap_or(i64::MAX).min(last + 1);
         let mut found = Vec::new();

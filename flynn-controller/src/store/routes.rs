@@ -53,7 +53,10 @@ impl Store {
             txn.changed("route", route.rule.to_string(), ());
             if let Some(mut deletion) = self.read::<Deletion>(&deletion_key(app)?).await? {
                 self.plan_kept_route(&mut txn, app, route).await?;
-                deletion.value.routes.push(removed.data.clone());
+                // The record must stay small enough to be stored, or the deletion would never end.
+                if deletion.json.len() + removed.data.to_string().len() < MAX_DELETION_BYTES {
+                    deletion.value.routes.push(removed.data.clone());
+                }
                 txn.unchanged(&deletion)
                     .put(deletion.key.clone(), &deletion.value);
             }
@@ -88,3 +91,6 @@ impl Store {
 fn event(kind: EventKind, app: &str, route: &Route) -> NewEvent {
     NewEvent::new(kind, app, route.id.uuid.to_string(), route)
 }
+
+/// Routes that would make the record of an app's deletion larger than this are left out of it.
+const MAX_DELETION_BYTES: usize = 256 << 10;

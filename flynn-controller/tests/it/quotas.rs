@@ -281,3 +281,16 @@ async fn a_deployment_of_only_new_process_types_is_counted() {
     assert!(refused.contains("quota"), "{refused}");
     deploy(2).await.unwrap();
 }
+
+/// Each event of a job repeats its command, and the events of all apps share the store.
+#[tokio::test]
+async fn commands_that_would_fill_the_store_are_refused() {
+    let world = World::with_hosts(1).await;
+    let (shop, _) = of_red(&world.platform, "shop").await;
+    let long = "x".repeat(300 << 10);
+    let release = world.platform.create_release(release_of(&shop, &long));
+    let job = world.platform.run("shop", &command(&long)).await;
+    for refused in [release.await.unwrap_err(), job.unwrap_err()] {
+        assert!(refused.to_string().contains(" KiB"), "{refused}");
+    }
+}

@@ -171,6 +171,12 @@ impl Rollout {
         let next = match self.wait {
             Wait::Command if plan.trial.is_some() => Some(Wait::Canary),
             Wait::Canary => Some(Wait::Trial),
+            // The new release was scaled before its deployment. Its jobs must be up before old ones stop.
+            Wait::Nothing | Wait::Command | Wait::Trial
+                if has_jobs(&self.old) && has_jobs(&self.new) =>
+            {
+                Some(Wait::Up)
+            }
             _ => None,
         };
         if let Some(next) = next {

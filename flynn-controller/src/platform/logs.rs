@@ -83,18 +83,19 @@ impl Platform {
                 reads.push(read(streams, host, job.clone(), past).boxed());
             }
         }
-        let mut lines: Vec<LogLine> = stream::iter(reads)
-            .buffer_unordered(16)
-            .collect::<Vec<_>>()
-            .await
-            .concat();
+        let mut reads = stream::iter(reads).buffer_unordered(16);
         let mut cursors: BTreeMap<String, Cursor> = BTreeMap::new();
-        for line in &lines {
-            cursors.entry(line.job_id.clone()).or_default().pass(line);
-        }
-        lines.sort_by_key(|line| line.timestamp);
-        if let Some(most) = query.lines {
-            lines.drain(..lines.len().saturating_sub(most));
+        let mut lines: Vec<LogLine> = Vec::new();
+        // Cut after each job: the lines of all jobs together can exceed the controller's memory.
+        while let Some(read) = reads.next().await {
+            for line in &read {
+                cursors.entry(line.job_id.clone()).or_default().pass(line);
+            }
+            lines.extend(read);
+            lines.sort_by_key(|line| line.timestamp);
+            if let Some(most) = query.lines {
+                lines.drain(..lines.len().saturating_sub(most));
+            }
         }
         let past = stream::iter(lines.into_iter().map(Ok));
         if !query.follow {

@@ -25,8 +25,7 @@ impl Platform {
     /// The volumes of an app, in the order in which they were made, with those that can be restored.
     pub async fn volumes(&self, app: &str) -> Result<Vec<Volume>> {
         let app = self.app(app).await?;
-        let mut all = self.store.volumes().await?;
-        let mut own = all.remove(app.first_name()).unwrap_or_default();
+        let mut own = self.store.volumes_of(app.first_name()).await?;
         // An earlier release kept here the volumes of a deleted app of the same name, which may have been another team's.
         own.retain(|it| it.app == app.id || self.has(Role::Operator, &Place::CLUSTER));
         self.with_status(own).await
@@ -76,8 +75,7 @@ impl Platform {
         if app.is_system() {
             return Ok(());
         }
-        let present = self.store.volumes().await?.remove(app.first_name());
-        let present = present.unwrap_or_default();
+        let present = self.store.volumes_of(app.first_name()).await?;
         // Removed volumes count as known, so that a deployment does not make them again.
         let mut known: BTreeSet<_> = present
             .iter()
@@ -112,8 +110,7 @@ impl Platform {
         if wanted.size_bytes == Some(0) {
             return Err(Error::invalid("size_bytes", "must be more than 0"));
         }
-        let mut present = self.store.volumes().await?;
-        let present = present.remove(app.first_name()).unwrap_or_default();
+        let present = self.store.volumes_of(app.first_name()).await?;
         let is_it = |volume: &&Volume| {
             volume.decommissioned_at.is_none()
                 && (&volume.path, &volume.job_type) == (&wanted.path, &wanted.job_type)

@@ -12,15 +12,22 @@ use crate::{
 };
 
 impl Store {
-    /// The volumes of each app by its name, in the order in which they were made.
+    /// The volumes of each app by its name, in the order in which they were made. Unreadable records are left out.
     pub async fn volumes(&self) -> Result<BTreeMap<String, Vec<Volume>>> {
         let below = prefix("state/volumes")?;
         let entries = list_all(&*self.backend, &below).await?;
-        let volumes = entries.iter().map(|entry| {
+        let volumes = entries.iter().filter_map(|entry| {
             let app = below.strip(&entry.key).unwrap_or_default();
-            Ok((app.to_owned(), Stored::parse(entry)?.value))
+            let stored = Stored::parse(entry)
+                .inspect_err(|error| tracing::error!(%error, "an app's volumes are left out"));
+            Some((app.to_owned(), stored.ok()?.value))
         });
-        volumes.collect()
+        Ok(volumes.collect())
+    }
+
+    /// The volumes of the app with this name.
+    pub(crate) async fn volumes_of(&self, app: &str) -> Result<Vec<Volume>> {
+        Ok(self.lookup(volumes_key(app)).await?.unwrap_or_default())
     }
 
     /// Changes the volumes of the app with this name, all or nothing, and returns them. `change` is called again if another

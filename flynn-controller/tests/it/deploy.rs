@@ -10,6 +10,7 @@ use flynn_controller::{
     },
     reconcile::META_TRIAL,
 };
+use flynn_discovery::backend::{Condition, Key};
 use flynn_sched::{Cluster as _, HostLink as _, JobStatus, Phase};
 use futures::StreamExt as _;
 use tokio::task::JoinHandle;
@@ -587,4 +588,36 @@ async fn a_canary_serves_before_the_other_jobs_follow_and_ends_it_when_it_crashe
             live.all(|job| !job.spec.metadata.contains_key(META_TRIAL))
         })
         .await;
+}
+
+#[tokio::test]
+async fn unreadable_volumes_of_another_app_stop_no_deployment() {
+    let world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let key = Key::parse("controller/state/volumes/other").unwrap();
+    let put = world.backend.put(&key, "{}".into(), Condition::Any);
+    put.await.unwrap();
+    let (app, _) = running(&world, "all-at-once", 1).await;
+    let (_, deployment) = deploys(&world, &app, "ok").await;
+    let events = ended(world.platform.store(), &deployment).await;
+    assert_eq!(events.last().unwrap().status, DeploymentStatus::Complete);
+}
+
+#[tokio::test]
+async fn a_release_that_was_scaled_before_its_deployment_must_be_up_too() {
+    let world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let (app, first) = running(&world, "all-at-once", 2).await;
+    let hangs = world.platform.create_release(release_of(&app, "hang"));
+    let hangs = hangs.await.unwrap();
+    world.platform.scale(scale_to(&hangs, 2)).await.unwrap();
+    let soon = AppUpdate {
+        deploy_timeout: Some(1),
+        ..AppUpdate::default()
+    };
+    world.platform.update_app("blog", soon).await.unwrap();
+    let deployment = world.platform.deploy("blog", &hangs.id).await.unwrap();
+    let events = ended(world.platform.store(), &deployment).await;
+    assert_eq!(events.last().unwrap().status, DeploymentStatus::Failed);
+    world.until_up(&first, "web", 2).await;
 }

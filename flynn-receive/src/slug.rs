@@ -195,6 +195,10 @@ fn unpack_tar(from: impl Read, dir: &Path, limits: Limits) -> Result<()> {
                 "its name leaves the directory",
             ));
         }
+        if path.components().count() > MAX_DEPTH {
+            let why = format!("a name has more than {MAX_DEPTH} directories");
+            return Err(Error::invalid("archive", why));
+        }
         if !(kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
             continue;
         }
@@ -319,6 +323,9 @@ struct OverLimit;
 
 /// The most bytes between the contents of two entries.
 const MAX_HEADER_BYTES: u64 = 1 << 20;
+
+/// The most parts of a name in an archive. The time to unpack an entry grows with the cube of that number.
+const MAX_DEPTH: usize = 100;
 
 /// The first moment of 1980 in UTC: earlier times cannot be stored in ZIP files, which some package tools make.
 const MTIME: u64 = 315_532_800;

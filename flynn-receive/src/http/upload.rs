@@ -53,17 +53,17 @@ pub(super) async fn deploy(
     Path(app): Path<String>,
     body: Body,
 ) -> Response {
+    // The turn comes first, so that an app has only one upload on the disk.
     let received = async {
-        pusher.check_role(&app).await?;
-        received(&api, body).await
+        let turn = api.pushes.pipeline.turn(&app, &pusher).await?;
+        Ok::<_, Error>((turn, received(&api, body).await?))
     };
-    let source = match received.await {
-        Ok(source) => source,
+    let (turn, source) = match received.await {
+        Ok(received) => received,
         Err(error) => return Failure::validation("", &one_line(&error)).into_response(),
     };
     let pipeline = Arc::clone(&api.pushes.pipeline);
     answer(&api, |console, gone| async move {
-        let turn = pipeline.turn(&app, &pusher).await?;
         let source = source.path();
         pipeline.deploy(&turn, source, None, &console, &gone).await
     })

@@ -151,3 +151,19 @@ fn two_thousand_nested_directories_are_packed() {
     assert!(mkdir.status().unwrap().success());
     pack(&source, &archive, &Ignore::default(), u64::MAX).unwrap();
 }
+
+#[test]
+fn a_name_of_very_many_directories_is_refused() {
+    let mut archive = tar::Builder::new(Vec::new());
+    let mut header = tar::Header::new_gnu();
+    header.set_size(0);
+    let name = "a/".repeat(200) + "x";
+    archive.append_data(&mut header, name, &[][..]).unwrap();
+    let archive = archive.into_inner().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let error = unpack(&archive[..], dir.path(), Limits::default()).unwrap_err();
+    assert!(
+        error.to_string().contains("more than 100 directories"),
+        "{error}"
+    );
+}

@@ -56,7 +56,11 @@ pub(super) fn limit_ports(spec: &ContainerSpec) -> Result<(), RulesetError> {
 #[cfg(feature = "docker")]
 pub(in crate::runtime) fn limit_contained(ports: &[u16]) -> io::Result<()> {
     listen_only_on(ports).map_err(io::Error::other)?;
-    seccompiler::apply_filter(&refuse(UNKNOWN, unknown())?).map_err(io::Error::other)
+    // An engine may allow io_uring, whose sockets no filter sees.
+    let uring = FORBIDDEN.iter().filter(|name| name.starts_with("io_uring"));
+    let mut calls = unknown();
+    calls.extend(uring.map(|name| json!({"syscall": name})));
+    seccompiler::apply_filter(&refuse(UNKNOWN, calls)?).map_err(io::Error::other)
 }
 
 /// Lets this thread and all that it starts listen only on these TCP ports, and on those that the system chooses.

@@ -52,6 +52,7 @@ pub use router::{Builder, Router, listen_shared};
 pub use stats::Stats;
 #[doc(inline)]
 pub use store::{DiscoveryRouteStore, MemoryRouteStore, RouteChange, RouteStore, StoredRoute};
+pub use table::RouteTable;
 pub use traffic::Traffic;
 
 #[cfg(feature = "conformance")]

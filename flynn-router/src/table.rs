@@ -14,7 +14,7 @@ use crate::{Domain, PathPrefix};
 ///
 /// Paths are compared as most apps read them: `/%61dmin`, `//admin` and `/x/../admin` are `/admin`.
 #[derive(Debug, Clone)]
-pub(crate) struct RouteTable<T> {
+pub struct RouteTable<T> {
     hosts: HashMap<Arc<str>, Paths<T>>,
     /// By the name behind `*.`.
     wildcards: HashMap<Box<str>, Paths<T>>,
@@ -33,9 +33,7 @@ impl<T> Default for RouteTable<T> {
 
 impl<T> RouteTable<T> {
     /// The table of `routes`. Of two for the same domain and path, the later one counts.
-    pub(crate) fn build<'r>(
-        routes: impl IntoIterator<Item = (&'r Domain, &'r PathPrefix, T)>,
-    ) -> Self {
+    pub fn build<'r>(routes: impl IntoIterator<Item = (&'r Domain, &'r PathPrefix, T)>) -> Self {
         let mut table = Self::default();
         for (domain, path, target) in routes {
             table.insert(domain, path, target);
@@ -54,7 +52,8 @@ impl<T> RouteTable<T> {
     }
 
     /// The target for `path` on `host`. The host is lower case, without port and without a dot at its end.
-    pub(crate) fn lookup(&self, host: &str, path: &str) -> Option<&T> {
+    #[must_use]
+    pub fn lookup(&self, host: &str, path: &str) -> Option<&T> {
         let path = &*plain(path);
         let exact = self.hosts.get(host).and_then(|paths| paths.lookup(path));
         exact

@@ -1,7 +1,7 @@
 //! Telling connections that the router is stopping.
 
 use std::{
-    future::Future as _,
+    future::Future,
     pin::Pin,
     sync::{
         Arc,
@@ -12,7 +12,7 @@ use std::{
 
 use tokio::sync::{Notify, futures::OwnedNotified};
 
-/// Told once that the router is stopping.
+/// The signal that the router is stopping.
 #[derive(Debug, Default)]
 pub(crate) struct Drain {
     has_begun: AtomicBool,
@@ -29,7 +29,7 @@ impl Drain {
         self.has_begun.load(Ordering::Relaxed)
     }
 
-    /// For one task.
+    /// A future that is ready once the drain has begun.
     pub(crate) fn listen(self: &Arc<Self>) -> Draining {
         Draining {
             drain: Arc::clone(self),
@@ -39,10 +39,9 @@ impl Drain {
     }
 }
 
-/// What one task hears of the drain.
+/// Ready once the drain has begun.
 ///
-/// It takes a lock the first time it is polled and never again: a task is woken where it registered, however often it
-/// waits for something else in between. So it must be polled by one task only.
+/// It registers its waker only on the first poll, so later polls take no lock. Therefore only one task may poll it.
 #[derive(Debug)]
 pub(crate) struct Draining {
     drain: Arc<Drain>,
@@ -50,8 +49,10 @@ pub(crate) struct Draining {
     is_registered: bool,
 }
 
-impl Draining {
-    pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+impl Future for Draining {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         if !self.is_registered {
             if self.notified.as_mut().poll(context).is_ready() {
                 return Poll::Ready(());

@@ -63,7 +63,16 @@ impl Error {
     }
 }
 
-/// Names what failed when discovery's error is the cause.
-pub(crate) fn while_(operation: &'static str) -> impl FnOnce(flynn_discovery::Error) -> Error {
+pub(crate) fn invalid(what: impl Into<String>, why: impl Into<String>) -> Error {
+    Error::Invalid {
+        what: what.into(),
+        why: why.into(),
+    }
+}
+
+/// Wraps an error of discovery with the operation that failed.
+pub(crate) fn discovery_error(
+    operation: &'static str,
+) -> impl FnOnce(flynn_discovery::Error) -> Error {
     move |source| Error::Discovery { operation, source }
 }

@@ -1,17 +1,17 @@
-//! What can be asked of a running router.
+//! The status and metrics of a running router.
 
 use std::{
     collections::HashMap,
     fmt::Write as _,
     net::SocketAddr,
-    sync::{Arc, OnceLock, atomic::Ordering},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use flynn_discovery::{InstanceId, ServiceName};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tokio::{sync::watch, time::Instant};
+use tokio::time::Instant;
 
 use crate::{
     Stats, Traffic,
@@ -21,14 +21,13 @@ use crate::{
     traffic::{self, Counts},
 };
 
-/// What can be asked of a running router.
+/// A handle that reports the status and metrics of a running router.
 #[derive(Debug, Clone)]
 pub struct Monitor {
     pub(crate) proxy: Arc<Proxy>,
-    pub(crate) is_ready: watch::Receiver<bool>,
 }
 
-/// A route that is in use, and what the router has seen of it. Services that share a route have one each.
+/// A route in use, with its traffic. A route that is split between services has one status for each.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RouteStatus {
@@ -38,11 +37,11 @@ pub struct RouteStatus {
     pub rule: String,
     /// The service that answers.
     pub service: ServiceName,
-    /// How many instances that has.
+    /// The number of the service's instances.
     pub backends: usize,
-    /// How many of them are not left alone.
+    /// The number of instances that are not ejected.
     pub backends_up: usize,
-    /// Its requests; those of TCP routes are not known.
+    /// The route's HTTP traffic; empty for other kinds of routes.
     pub traffic: Traffic,
 }
 
@@ -56,18 +55,18 @@ pub struct BackendStatus {
     pub id: InstanceId,
     /// Its address.
     pub addr: SocketAddr,
-    /// Requests and connections that are with it now.
+    /// Its requests and connections in flight.
     pub in_flight: usize,
-    /// Until when it is left alone, because it refused connections, failed or did not answer.
+    /// The end of its ejection, if it refused connections, failed or did not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ejected_until: Option<Timestamp>,
-    /// It is left alone for its answers, which were errors or did not come, while others of its service do well.
+    /// It is ejected for errors or silence, not for refusing connections.
     #[serde(default)]
     pub is_failing: bool,
 }
 
 impl Monitor {
-    /// What was counted so far.
+    /// The counters since the router was built.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.proxy.counters.read()
@@ -76,31 +75,29 @@ impl Monitor {
     /// Does the router know its routes, and for each the endpoints?
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.proxy.has_table.load(Ordering::Acquire)
+        *self.proxy.is_ready.borrow()
     }
 
     /// Waits until the router knows its routes. Never ends if the router ends before.
     pub async fn ready(&mut self) {
-        if self.is_ready.wait_for(|ready| *ready).await.is_err() {
-            std::future::pending::<()>().await;
-        }
+        self.proxy.ready().await;
     }
 
-    /// The routes that are in use. If services share one, its own comes before the others.
+    /// The routes in use. For a split route, its own service comes first.
     #[must_use]
     pub fn routes(&self) -> Vec<RouteStatus> {
         let now = Instant::now();
         let status = |route: &KnownRoute| {
-            let view = route.side.service.view();
+            let view = route.via.service.view();
             let endpoints = view.endpoints();
             RouteStatus {
                 id: route.id,
                 rule: route.rule.to_string(),
-                service: route.side.service.name().clone(),
+                service: route.via.service.name().clone(),
                 backends: endpoints.len(),
                 backends_up: endpoints.iter().filter(|e| !e.is_ejected(now)).count(),
                 traffic: route
-                    .side
+                    .via
                     .counts
                     .seen()
                     .map(Counts::traffic)
@@ -115,7 +112,7 @@ impl Monitor {
     pub fn backends(&self) -> Vec<BackendStatus> {
         let now = Instant::now();
         let routes = self.proxy.routes.load();
-        let mut services: Vec<_> = routes.iter().map(|route| &route.side.service).collect();
+        let mut services: Vec<_> = routes.iter().map(|route| &route.via.service).collect();
         services.sort_by_key(|service| service.name());
         services.dedup_by_key(|service| service.name());
         let mut all = Vec::new();
@@ -135,16 +132,16 @@ impl Monitor {
         all
     }
 
-    /// Do requests go to this instance, or has it some to answer from routes that [drain](Route::drain_backends)? Whoever stops it
-    /// waits for that to end after it has left its service.
+    /// Does a route that [drains](Route::drain_backends) still use this instance, for new requests or for requests in flight? To
+    /// stop an instance safely, deregister it and wait until this is `false`.
     #[must_use]
     pub fn uses(&self, service: &ServiceName, id: &InstanceId) -> bool {
         let routes = self.proxy.routes.load();
         let mut routes = routes.iter().filter(|route| route.drains);
-        routes.any(|route| route.side.service.name() == service && route.side.service.uses(id))
+        routes.any(|route| route.via.service.name() == service && route.via.service.uses(id))
     }
 
-    /// All numbers in the text format of Prometheus. At most [`MAX_SERIES`](Self::MAX_SERIES) routes have numbers of their own.
+    /// The metrics in the text format of Prometheus. At most [`MAX_SERIES`](Self::MAX_SERIES) routes have series of their own.
     #[must_use]
     pub fn metrics(&self) -> String {
         let mut out = String::new();
@@ -160,9 +157,9 @@ impl Monitor {
         let routes = self.proxy.routes.load();
         let listed = routes.iter().filter(|route| route.is_listed());
         let listed = listed.map(|route| {
-            let (rule, service) = (&route.rule, route.side.service.name().as_str());
+            let (rule, service) = (&route.rule, route.via.service.name().as_str());
             let labels = format!("id=\"{}\",route={rule:?},service={service:?}", route.id);
-            (labels, route.side.counts.own())
+            (labels, route.via.counts.own())
         });
         let rest = (
             "id=\"other\",route=\"other\",service=\"other\"".to_owned(),
@@ -217,7 +214,7 @@ impl Monitor {
         out
     }
 
-    /// How many routes have numbers of their own in [`metrics`](Self::metrics). Those of the others are added up.
+    /// How many routes have series of their own in [`metrics`](Self::metrics). The others are summed up as `other`.
     pub const MAX_SERIES: usize = 1000;
 }
 
@@ -227,22 +224,22 @@ pub(crate) struct KnownRoute {
     id: RouteId,
     rule: Box<str>,
     drains: bool,
-    pub(crate) side: Side,
+    pub(crate) via: RouteService,
 }
 
-/// A service that gets traffic of a route, and what was counted of that.
+/// One service of a route, with the counters of the route's requests to it.
 #[derive(Debug, Clone)]
-pub(crate) struct Side {
+pub(crate) struct RouteService {
     pub(crate) service: Arc<Service>,
     pub(crate) counts: Arc<RouteCounts>,
 }
 
-/// What was counted of the requests of a route that one service got.
+/// The counters of a route's requests to one service.
 #[derive(Debug, Default)]
 pub(crate) struct RouteCounts {
-    /// Most of many routes never see a request, and need no room to count any.
+    /// Allocated on first use: in a large table, most routes never get a request.
     own: OnceLock<Box<Counts>>,
-    /// Where they are counted too, if the route has no numbers of its own in the metrics.
+    /// The shared `other` series, if the route has no series of its own.
     rest: Option<Arc<Counts>>,
 }
 
@@ -251,7 +248,7 @@ impl RouteCounts {
         self.own.get_or_init(Box::default)
     }
 
-    /// The same, if something was counted.
+    /// The counters, if they were allocated.
     pub(crate) fn seen(&self) -> Option<&Counts> {
         self.own.get().map(|counts| &**counts)
     }
@@ -266,14 +263,14 @@ impl RouteCounts {
 
 impl KnownRoute {
     fn is_listed(&self) -> bool {
-        self.id.kind == RouteKind::Http && self.side.counts.rest.is_none()
+        self.id.kind == RouteKind::Http && self.via.counts.rest.is_none()
     }
 
     fn key(&self) -> (RouteId, &ServiceName) {
-        (self.id, self.side.service.name())
+        (self.id, self.via.service.name())
     }
 
-    /// The routes, once for each of [their services](Route::services), with the counts that they had among `old`.
+    /// One entry for each route and [service](Route::services). Entries that are in `old` keep their counters.
     pub(crate) fn all(
         routes: &[Route],
         old: &[Self],
@@ -289,7 +286,7 @@ impl KnownRoute {
         let mut listed = still.filter(|known| known.is_listed()).count();
         let known = |(route, name): (&Route, &ServiceName)| {
             let counts = match old.get(&(route.id, name)) {
-                Some(known) => Arc::clone(&known.side.counts),
+                Some(known) => Arc::clone(&known.via.counts),
                 None => {
                     let rest = (listed >= Monitor::MAX_SERIES).then(|| Arc::clone(rest));
                     listed += usize::from(rest.is_none());
@@ -303,7 +300,7 @@ impl KnownRoute {
                 id: route.id,
                 rule: route.rule.to_string().into(),
                 drains: route.drain_backends,
-                side: Side {
+                via: RouteService {
                     service: service(name),
                     counts,
                 },

@@ -1,4 +1,4 @@
-//! What all connections share, and the connections.
+//! The data path: serving connections, and the state that they share.
 //!
 //! ```text
 //! client ── head ── parse ── route ── choose ── connect or reuse ──▶ backend     head.rs, table.rs, service.rs, pool.rs
@@ -9,11 +9,9 @@
 //!    └── next request                            back to the pool ◀─────┘
 //! ```
 //!
-//! One task carries a request from the client to the backend and the answer back: no channel, no lock, no other task.
+//! One task carries a request from the client to the backend and the answer back. Only an HTTP/2 backend has a task of its own.
 
-mod access;
 mod answer;
-mod arrival;
 mod connect;
 mod downstream;
 mod exchange;
@@ -21,30 +19,25 @@ pub(crate) mod http;
 mod http1;
 pub(crate) mod http2;
 mod origin;
+mod preamble;
 pub(crate) mod tcp;
 pub(crate) mod udp;
 mod upgrade;
 mod upstream;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use crate::{
     Network,
     access_log::AccessLog,
-    answers::Answers,
+    challenges::Challenges,
     drain::Drain,
     filter::RouteFilters,
     limits::Limits,
-    monitor::{KnownRoute, Side},
+    monitor::{KnownRoute, RouteService},
     service::Service,
     stats::Counters,
     table::RouteTable,
@@ -55,46 +48,46 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Proxy {
     pub(crate) table: ArcSwap<RouteTable<Arc<HttpTarget>>>,
-    /// Is the table there? Before, nothing is known to have no route.
-    pub(crate) has_table: AtomicBool,
+    /// True once the first routes are in use. Until then, an unknown host gets 503, not 404.
+    pub(crate) is_ready: watch::Sender<bool>,
     pub(crate) limits: Limits,
     pub(crate) counters: Arc<Counters>,
-    /// All routes, for those who ask about them.
+    /// All routes, for the [`Monitor`](crate::Monitor).
     pub(crate) routes: ArcSwap<Vec<KnownRoute>>,
-    /// The requests of routes that have no numbers of their own in the metrics.
+    /// The counters of the routes that have no series of their own in the metrics.
     pub(crate) rest: Arc<Counts>,
     pub(crate) log: Option<AccessLog>,
     pub(crate) drain: Arc<Drain>,
-    /// For as many connections, and requests beyond the first of a connection, as there may be.
-    pub(crate) room: Arc<Semaphore>,
-    pub(crate) answers: Arc<Answers>,
-    /// Those who are believed whom they forward requests for.
+    /// One permit for each client connection, UDP session, and HTTP/2 stream beyond the first of its connection.
+    pub(crate) permits: Arc<Semaphore>,
+    pub(crate) challenges: Arc<Challenges>,
+    /// The networks of proxies whose `X-Forwarded-*` headers are believed.
     pub(crate) trusted: Vec<Network>,
-    /// They say so at the beginning of each connection, by the PROXY protocol.
+    /// Trusted proxies begin each connection with a PROXY protocol header.
     pub(crate) has_proxy_protocol: bool,
-    /// Connections that are not decrypted here, if there are any.
+    /// The TLS passthrough routes, if there are any.
     pub(crate) tls: ArcSwapOption<RouteTable<RawTarget>>,
 }
 
 impl Proxy {
     pub(crate) fn new(
         limits: Limits,
-        answers: Arc<Answers>,
+        challenges: Arc<Challenges>,
         trusted: Vec<Network>,
         has_proxy_protocol: bool,
         log: Option<AccessLog>,
     ) -> Self {
         Self {
-            room: Arc::new(Semaphore::new(limits.max_connections)),
+            permits: Arc::new(Semaphore::new(limits.max_connections)),
             table: ArcSwap::default(),
-            has_table: AtomicBool::new(false),
+            is_ready: watch::Sender::new(false),
             limits,
             counters: Arc::default(),
             routes: ArcSwap::default(),
             rest: Arc::default(),
             log,
             drain: Arc::default(),
-            answers,
+            challenges,
             trusted,
             has_proxy_protocol,
             tls: ArcSwapOption::empty(),
@@ -104,50 +97,51 @@ impl Proxy {
     /// How long a connection may wait for its next request.
     pub(crate) fn keep_alive(&self) -> Duration {
         const CROWDED: Duration = Duration::from_secs(5);
-        let is_crowded = self.room.available_permits() < self.limits.max_connections / 2;
+        let is_crowded = self.permits.available_permits() < self.limits.max_connections / 2;
         match is_crowded {
             true => CROWDED.min(self.limits.keep_alive_timeout),
             false => self.limits.keep_alive_timeout,
         }
     }
 
-    pub(crate) fn replace_table(&self, table: RouteTable<Arc<HttpTarget>>) {
-        self.table.store(Arc::new(table));
-        self.has_table.store(true, Ordering::Release);
+    /// Waits until the first routes are in use.
+    pub(crate) async fn ready(&self) {
+        // This cannot fail: `self` holds the sender.
+        let _ = self.is_ready.subscribe().wait_for(|ready| *ready).await;
     }
 }
 
 /// Where an HTTP route leads.
 #[derive(Debug)]
 pub(crate) struct HttpTarget {
-    pub(crate) own: Side,
+    pub(crate) own: RouteService,
     /// The `parent_ref` of the route, for the access log.
     pub(crate) parent: String,
     pub(crate) leader: bool,
     pub(crate) sticky: bool,
     pub(crate) disable_keep_alives: bool,
     pub(crate) hsts: bool,
-    /// If it has any.
+    /// `None` if the route has no filters.
     pub(crate) filters: Option<Arc<RouteFilters>>,
-    /// What each service gets, if there are several.
+    /// Empty unless the route is split between services.
     pub(crate) shares: Vec<Share>,
     pub(crate) max_body: u64,
     pub(crate) response_timeout: Duration,
 }
 
-/// What one of several services gets that share a route.
+/// One service's share of a split route.
 #[derive(Debug)]
 pub(crate) struct Share {
-    pub(crate) side: Side,
+    pub(crate) via: RouteService,
     pub(crate) percent: u8,
-    /// What the cookies of its clients begin with.
+    /// The prefix of this service's sticky cookies.
     pub(crate) cookie: String,
 }
 
 impl HttpTarget {
-    /// Which service answers: that of the client's cookie, else one by its share. One without endpoints leaves its share to the
-    /// route's own.
-    pub(crate) fn side(&self, cookie: Option<&str>) -> &Side {
+    /// Chooses the service: by the sticky cookie, or else at random by the shares. A service without endpoints leaves its share to
+    /// the route's own service.
+    pub(crate) fn choose(&self, cookie: Option<&str>) -> &RouteService {
         if self.shares.is_empty() {
             return &self.own;
         }
@@ -163,17 +157,17 @@ impl HttpTarget {
                 is_it
             })
         };
-        let side = of_cookie.or_else(by_share).map(|share| &share.side);
-        side.filter(|side| !side.service.view().is_empty())
+        let via = of_cookie.or_else(by_share).map(|share| &share.via);
+        via.filter(|via| !via.service.view().is_empty())
             .unwrap_or(&self.own)
     }
 }
 
-/// Where a route leads whose traffic is not looked into.
+/// Where a TCP, UDP or TLS passthrough route leads.
 #[derive(Debug, Clone)]
 pub(crate) struct RawTarget {
     pub(crate) service: Arc<Service>,
     pub(crate) leader: bool,
-    /// The backend is told who the client is.
+    /// The backend gets a PROXY protocol header.
     pub(crate) proxy_protocol: bool,
 }

@@ -31,11 +31,11 @@ pub(crate) struct Service {
 
 /// What all services of a router share.
 #[derive(Debug, Clone)]
-pub(crate) struct Surroundings {
+pub(crate) struct ServiceContext {
     pub(crate) source: Arc<dyn Source>,
     pub(crate) balancer: Arc<dyn Balancer>,
     pub(crate) key: CookieKey,
-    /// Where the router is.
+    /// The router's zone.
     pub(crate) zone: Option<Arc<str>>,
     pub(crate) counters: Arc<Counters>,
 }
@@ -48,24 +48,24 @@ struct State {
     leaving: Mutex<Vec<Arc<Endpoint>>>,
     budget: Budget,
     counters: Arc<Counters>,
-    /// Has the source said anything yet?
+    /// Has the first set of instances arrived?
     is_known: watch::Sender<bool>,
 }
 
 impl Service {
     /// Follows `name`.
-    pub(crate) fn start(name: ServiceName, around: Surroundings) -> Self {
-        let view = View::build(&[], None, &*around.balancer);
+    pub(crate) fn start(name: ServiceName, context: ServiceContext) -> Self {
+        let view = View::build(&[], None, &*context.balancer);
         let state = Arc::new(State {
             name,
             view: ArcSwap::from_pointee(view),
             leaving: Mutex::default(),
             budget: Budget::default(),
-            counters: Arc::clone(&around.counters),
+            counters: Arc::clone(&context.counters),
             is_known: watch::Sender::new(false),
         });
         let follower = Follower {
-            around,
+            context,
             state: Arc::clone(&state),
         };
         let follower = tokio::spawn(follower.run());
@@ -92,7 +92,7 @@ impl Service {
         self.state.view.load_full()
     }
 
-    /// Do requests go to this instance, or has it some to answer?
+    /// Is this instance in the service, or has it left with requests still in flight?
     pub(crate) fn uses(&self, id: &InstanceId) -> bool {
         let leaving = self.state.leaving.lock();
         let is_left = leaving.iter().any(|e| e.id() == id && e.requests() > 0);
@@ -108,7 +108,7 @@ impl Service {
 }
 
 impl State {
-    /// Leaves those endpoints alone that do worse than others.
+    /// Ejects the endpoints that fail while others are healthy.
     fn eject_outliers(&self, now: Instant) {
         let view = self.view.load();
         for (i, fault) in outliers(view.endpoints.iter().map(|e| e.health()), now) {
@@ -116,7 +116,7 @@ impl State {
             endpoint.health().eject(fault, now);
             self.counters.ejections.add();
             let (service, id, addr) = (&self.name, endpoint.id(), endpoint.addr());
-            tracing::warn!(%service, %id, %addr, ?fault, "a backend is left alone for a while");
+            tracing::warn!(%service, %id, %addr, ?fault, "a backend is ejected for a while");
         }
     }
 }
@@ -142,9 +142,9 @@ pub(crate) struct View {
     trial_percent: u8,
 }
 
-/// What a request wants of its endpoint.
+/// The inputs for choosing an endpoint.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Wish<'w> {
+pub(crate) struct Criteria<'w> {
     pub(crate) leader: bool,
     /// What the client's cookie says.
     pub(crate) sticky: Option<&'w str>,
@@ -152,15 +152,15 @@ pub(crate) struct Wish<'w> {
     pub(crate) now: Instant,
 }
 
-/// The endpoints a request was at already.
+/// The endpoints that a request has tried already.
 #[derive(Debug, Default)]
 pub(crate) struct Tried(SmallVec<[(Arc<Endpoint>, HowTried); 2]>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HowTried {
-    /// It did not accept a connection.
+    /// Connecting failed.
     Refused,
-    /// It had one and lost it.
+    /// The connection broke.
     Lost,
 }
 
@@ -228,31 +228,33 @@ impl View {
 
     /// The endpoint for the next attempt: one that was not tried and is not ejected, else one that was not tried, else
     /// one that at least accepted a connection before.
-    pub(crate) fn choose(&self, wish: Wish<'_>, tried: &Tried) -> Option<Arc<Endpoint>> {
-        if wish.leader {
+    pub(crate) fn choose(&self, criteria: Criteria<'_>, tried: &Tried) -> Option<Arc<Endpoint>> {
+        if criteria.leader {
             return self.leader.clone().filter(|leader| !tried.refused(leader));
         }
-        let is_good = |e: &Endpoint| !tried.contains(e) && !e.is_ejected(wish.now);
-        if let Some(endpoint) = wish.sticky.and_then(|cookie| self.by_cookie.get(cookie))
+        let is_good = |e: &Endpoint| !tried.contains(e) && !e.is_ejected(criteria.now);
+        if let Some(endpoint) = criteria
+            .sticky
+            .and_then(|cookie| self.by_cookie.get(cookie))
             && !tried.contains(endpoint)
-            && endpoint.health().keeps_sessions(wish.now)
+            && endpoint.health().keeps_sessions(criteria.now)
         {
             return Some(Arc::clone(endpoint));
         }
-        let is_for_trial = wish.random % 100 < u64::from(self.trial_percent);
+        let is_for_trial = criteria.random % 100 < u64::from(self.trial_percent);
         let is_due = |e: &Endpoint| e.trial_percent().is_some() == is_for_trial && is_good(e);
         let chosen = self
-            .near(wish.random, &is_due)
-            .or_else(|| self.pick.pick(wish.random, &is_due))
-            .or_else(|| self.pick.pick(wish.random, &is_good))
-            .or_else(|| self.pick.pick(wish.random, &|e| !tried.contains(e)))
-            .or_else(|| self.pick.pick(wish.random, &|e| !tried.refused(e)));
+            .near(criteria.random, &is_due)
+            .or_else(|| self.pick.pick(criteria.random, &is_due))
+            .or_else(|| self.pick.pick(criteria.random, &is_good))
+            .or_else(|| self.pick.pick(criteria.random, &|e| !tried.contains(e)))
+            .or_else(|| self.pick.pick(criteria.random, &|e| !tried.refused(e)));
         chosen.cloned()
     }
 
-    /// One in the router's zone, as long as those there keep up: the others are farther, and traffic between zones costs.
+    /// An endpoint in the router's zone, unless it is overloaded. Other zones are slower to reach, and their traffic costs money.
     fn near(&self, random: u64, is_good: &dyn Fn(&Endpoint) -> bool) -> Option<&Arc<Endpoint>> {
-        /// One that has more in flight than this, and twice as much as another one, has enough.
+        /// A near endpoint is overloaded with more than this in flight, if that is also over twice the load of another.
         const FEW: usize = 4;
         if !self.has_choice_of_zones {
             return None;
@@ -267,7 +269,7 @@ impl View {
 
 /// Keeps the view of one service up to date.
 struct Follower {
-    around: Surroundings,
+    context: ServiceContext,
     state: Arc<State>,
 }
 
@@ -276,14 +278,14 @@ impl Follower {
         const SWEEP: Duration = Duration::from_secs(2);
         let mut sweep = interval(SWEEP);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut sets = follow_always(Arc::clone(&self.around.source), &self.state.name);
+        let mut sets = follow_always(Arc::clone(&self.context.source), &self.state.name);
         loop {
             tokio::select! {
                 Some(set) = sets.next() => self.apply(set).await,
                 now = sweep.tick() => {
                     self.state.budget.age();
                     self.state.eject_outliers(now);
-                    self.state.view.load().endpoints.iter().for_each(|e| e.sweep(now));
+                    self.state.view.load().endpoints.iter().for_each(|e| e.pool().sweep(now));
                     self.state.leaving.lock().retain(|e| e.requests() > 0);
                 }
             }
@@ -305,9 +307,9 @@ impl Follower {
         }
         let is_gone = |e: &&Arc<Endpoint>| !endpoints.iter().any(|new| Arc::ptr_eq(new, e));
         let gone: Vec<_> = old.endpoints.iter().filter(is_gone).cloned().collect();
-        // Before the view: who asks in between must not take them for gone.
+        // Before the view is replaced, so that `uses` never misses these endpoints.
         self.state.leaving.lock().extend(gone.iter().cloned());
-        let view = View::build(&endpoints, set.leader.as_ref(), &*self.around.balancer);
+        let view = View::build(&endpoints, set.leader.as_ref(), &*self.context.balancer);
         self.state.view.store(Arc::new(view));
         self.state.is_known.send_replace(true);
         gone.iter().for_each(|e| e.retire());
@@ -317,7 +319,7 @@ impl Follower {
     fn endpoint(&self, old: &View, instance: &Instance, addr: SocketAddr) -> Arc<Endpoint> {
         let id = &instance.id;
         let zone = instance.attributes.get("zone");
-        let is_near = zone.is_some() && zone.map(|zone| &**zone) == self.around.zone.as_deref();
+        let is_near = zone.is_some() && zone.map(|zone| &**zone) == self.context.zone.as_deref();
         let trial = instance.attributes.get("trial_percent");
         let trial = trial.and_then(|percent| percent.parse().ok());
         let same = |e: &&Arc<Endpoint>| {
@@ -326,7 +328,7 @@ impl Follower {
         match old.endpoints.iter().find(same) {
             Some(endpoint) => Arc::clone(endpoint),
             None => {
-                let cookie = self.around.key.cookie(&self.state.name, id);
+                let cookie = self.context.key.cookie(&self.state.name, id);
                 let endpoint = Endpoint::new(id.clone(), addr, cookie, &instance.proto);
                 Arc::new(endpoint.with_near(is_near).with_trial(trial))
             }

@@ -1,4 +1,4 @@
-//! Under which address others reach this host.
+//! Finds the address to register for this host.
 
 use std::net::{IpAddr, UdpSocket};
 
@@ -69,11 +69,7 @@ fn bracketed(host: &str) -> String {
 }
 
 /// The address of a network interface: the first IPv4 address, else the first IPv6 address that others can use.
-///
-/// # Errors
-///
-/// [`Error::NoAddress`].
-pub fn interface_address(name: &str) -> Result<IpAddr> {
+fn interface_address(name: &str) -> Result<IpAddr> {
     let no_address = |why: &str| Error::NoAddress {
         interface: name.to_owned(),
         why: why.to_owned(),
@@ -104,7 +100,7 @@ pub fn interface_address(name: &str) -> Result<IpAddr> {
     })
 }
 
-/// Our side of the way to `peer`. Connecting a datagram socket sends nothing.
+/// The local address of the route to `peer`. Connecting a UDP socket sends nothing.
 fn local_address(peer: &str) -> Result<IpAddr> {
     let find = || {
         let unspecified: &[std::net::SocketAddr] = &[

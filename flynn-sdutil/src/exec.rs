@@ -5,14 +5,13 @@ use flynn_discovery::Registry;
 use crate::{
     Announcement, Error, Program, Result, Signals,
     announce::Announced,
-    process::Process,
     signals::{comes_from_terminal, is_end},
 };
 
 /// Runs `program` and registers `announcement` while it runs; gives the exit status to end with.
 ///
-/// The program has our input and output, and gets the signals we get. Its end, however it comes, takes the instances out
-/// at once. A signal that asks it to end takes them out first, so that no new work arrives while it finishes.
+/// The program inherits our input and output, and gets our signals. When it ends, the instances are deregistered at once. On TERM or
+/// INT they are deregistered first, so that no new work arrives while the program finishes.
 ///
 /// # Errors
 ///
@@ -43,21 +42,17 @@ pub async fn exec(
             }
             error = failed(announced.as_mut()) => match error {
                 Error::Replaced { .. } => {
-                    // The program still serves whom it serves.
+                    // Let the program run: it may still have clients.
                     tracing::warn!("{error}");
                 }
                 error => {
-                    return stop(process, announced.take(), error).await;
+                    end(announced).await;
+                    process.stop().await?;
+                    return Err(error);
                 }
             },
         }
     }
-}
-
-async fn stop(process: Process, announced: Option<Announced>, error: Error) -> Result<u8> {
-    end(announced).await;
-    process.stop(crate::expose::STOP_GRACE).await?;
-    Err(error)
 }
 
 async fn end(announced: Option<Announced>) {

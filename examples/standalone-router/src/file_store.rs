@@ -14,7 +14,9 @@ use futures::StreamExt as _;
 /// Opens the store in this file, or begins one.
 pub(crate) async fn open(path: &'static str) -> Result<Arc<dyn Backend>> {
     let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-    if let Ok(text) = fs::read(path) {
+    // A file that cannot be read must not be replaced by an empty store: its certificates would be lost.
+    if fs::exists(path)? {
+        let text = fs::read(path).with_context(|| format!("{path} could not be read"))?;
         let entries: BTreeMap<Key, String> =
             serde_json::from_slice(&text).with_context(|| format!("{path} is damaged"))?;
         for (key, value) in entries {
@@ -35,14 +37,14 @@ pub(crate) async fn open(path: &'static str) -> Result<Arc<dyn Backend>> {
 
 async fn save(store: &dyn Backend, path: &str) -> Result<()> {
     let entries = list_all(store, &Prefix::root()).await?;
-    // What has a lease belongs to this process, not to the next.
+    // Leased keys belong to this process, so they are not saved.
     let lasting = entries.iter().filter(|entry| entry.lease.is_none());
     let entries: BTreeMap<&Key, _> = lasting
         .map(|entry| (&entry.key, String::from_utf8_lossy(&entry.value)))
         .collect();
     let new = format!("{path}.new");
     let mut options = fs::OpenOptions::new();
-    // There are private keys in it.
+    // The file holds private keys.
     let file = options.write(true).create(true).truncate(true).mode(0o600);
     let written = file.open(&new).and_then(|mut file| {
         file.write_all(&serde_json::to_vec(&entries)?)?;

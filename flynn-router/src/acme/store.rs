@@ -1,4 +1,4 @@
-//! What the worker keeps below `router/`, and what routers read of it.
+//! The keys of ACME below `router/`: the worker writes them, and routers follow the challenges.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -14,11 +14,11 @@ use rustls::{pki_types::PrivatePkcs8KeyDer, sign::CertifiedKey};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
 
-use super::agenda::Record;
+use super::schedule::Record;
 use crate::{
     Result, RouteId,
-    answers::{Answers, Known},
-    error::while_,
+    challenges::{Challenges, Responses},
+    error::discovery_error,
     tls::provider,
 };
 
@@ -37,7 +37,7 @@ pub(super) struct StoredAccount {
     pub(super) credentials: AccountCredentials,
 }
 
-/// What an authority is answered that asks for this token, or for a certificate of this name.
+/// The response to a challenge: by HTTP for its token, or by TLS for `name`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Answer {
     pub(super) name: String,
@@ -49,12 +49,12 @@ impl Store {
         Self(Arc::new(PrefixedBackend::new(backend, prefix("router/"))))
     }
 
-    /// Waits until nobody else works.
+    /// Waits for the lock that allows only one worker.
     pub(super) async fn lock(&self) -> Result<Lock> {
         /// A worker that died is replaced after this time.
         const TTL: Duration = Duration::from_secs(10);
         let lock = Lock::acquire(Arc::clone(&self.0), "acme", TTL).await;
-        lock.map_err(while_("waiting to obtain certificates"))
+        lock.map_err(discovery_error("waiting to obtain certificates"))
     }
 
     pub(super) async fn account(&self) -> Result<Option<StoredAccount>> {
@@ -88,7 +88,7 @@ impl Store {
         self.write(lock, vec![Op::delete(record_key(id))]).await
     }
 
-    /// The routes that there are records of.
+    /// The routes that have a record.
     pub(super) async fn recorded(&self) -> Result<Vec<RouteId>> {
         let orders = prefix("acme/orders/");
         let entries = self.list(&orders).await?;
@@ -105,7 +105,7 @@ impl Store {
         self.write(lock, vec![Op::delete(answer_key(token)?)]).await
     }
 
-    /// Deletes what a worker that died left.
+    /// Deletes the challenges that a previous worker left behind.
     pub(super) async fn delete_answers(&self, lock: &Lock) -> Result<()> {
         for entry in self.list(&prefix("challenges/")).await? {
             self.write(lock, vec![Op::delete(entry.key)]).await?;
@@ -115,26 +115,26 @@ impl Store {
 
     async fn list(&self, keys: &Prefix) -> Result<Vec<Entry>> {
         let entries = list_all(&*self.0, keys).await;
-        entries.map_err(while_("listing what is known of certificates"))
+        entries.map_err(discovery_error("listing what is known of certificates"))
     }
 
     async fn read<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>> {
         let entry = self.0.get(key).await;
-        let entry = entry.map_err(while_("reading what is known of certificates"))?;
-        // What cannot be read is made anew, as if it had never been there.
+        let entry = entry.map_err(discovery_error("reading what is known of certificates"))?;
+        // A damaged value counts as absent, and is made anew.
         Ok(entry.and_then(|entry| serde_json::from_slice(&entry.value).ok()))
     }
 
-    /// Writes as long as the lock is ours: another worker may have gone on.
+    /// Writes only while the lock is still ours.
     async fn write(&self, lock: &Lock, ops: Vec<Op>) -> Result<()> {
         let written = self.0.commit(vec![lock.held()], ops).await;
-        let written = written.map_err(while_("writing what is known of certificates"));
+        let written = written.map_err(discovery_error("writing what is known of certificates"));
         written.map(drop)
     }
 }
 
-/// Keeps the answers of a router as they are in the store, for ever.
-pub(crate) async fn follow_answers(backend: Arc<dyn Backend>, answers: Arc<Answers>) {
+/// Copies the challenges in the store to a router, for ever.
+pub(crate) async fn follow_challenges(backend: Arc<dyn Backend>, challenges: Arc<Challenges>) {
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
     let keys = prefix("router/challenges/");
     loop {
@@ -161,15 +161,15 @@ pub(crate) async fn follow_answers(backend: Arc<dyn Backend>, answers: Arc<Answe
                 }
                 _ => {}
             }
-            answers.replace(read_answers(&keys, present.values()));
+            challenges.replace(read_challenges(&keys, present.values()));
         }
         tracing::debug!("answers to authorities are not known to be current");
         backoff.wait().await;
     }
 }
 
-fn read_answers<'e>(keys: &Prefix, entries: impl Iterator<Item = &'e Entry>) -> Known {
-    let mut known = Known::default();
+fn read_challenges<'e>(keys: &Prefix, entries: impl Iterator<Item = &'e Entry>) -> Responses {
+    let mut known = Responses::default();
     for entry in entries {
         let answer: Result<Answer, _> = serde_json::from_slice(&entry.value);
         let (Some(token), Ok(answer)) = (keys.strip(&entry.key), answer) else {
@@ -185,7 +185,7 @@ fn read_answers<'e>(keys: &Prefix, entries: impl Iterator<Item = &'e Entry>) -> 
     known
 }
 
-/// The certificate by which a name proves that it leads here (RFC 8737, 3).
+/// The self-signed certificate that answers a TLS-ALPN challenge (RFC 8737, 3).
 fn certificate_of(answer: &Answer) -> Option<CertifiedKey> {
     let digest = Sha256::digest(&answer.text);
     let mut params = CertificateParams::new([answer.name.clone()]).ok()?;
@@ -194,7 +194,7 @@ fn certificate_of(answer: &Answer) -> Option<CertifiedKey> {
     let made = params.self_signed(&key).ok()?;
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
     let key = provider().key_provider.load_private_key(key.into()).ok()?;
-    // Without the check whether they belong together, which refuses all extensions that it does not know.
+    // Skips the check that key and certificate match: that check rejects the unknown critical extension.
     Some(CertifiedKey::new(vec![made.der().clone()], key))
 }
 
@@ -215,8 +215,8 @@ fn record_key(id: &RouteId) -> Key {
     key.expect("a route id fits into a key")
 }
 
-/// Tokens come from the authority.
+/// This can fail, because tokens come from the authority.
 fn answer_key(token: &str) -> Result<Key> {
     let key = prefix("challenges/").key(token);
-    key.map_err(while_("answering an authority"))
+    key.map_err(discovery_error("answering an authority"))
 }

@@ -1,4 +1,4 @@
-//! How often each client may do something.
+//! Rate limits per client.
 
 use std::{
     collections::HashMap,
@@ -11,23 +11,23 @@ use parking_lot::Mutex;
 use super::{HttpAnswer, HttpFilter, HttpRequest};
 use crate::RateLimit;
 
-/// Counts what clients do, each by its address; those of IPv6 by their network of 64 bits, which is one customer's.
+/// A token bucket for each [`client_key`].
 #[derive(Debug)]
 pub(super) struct Limiter {
-    /// One of a client's turns comes back after so long.
+    /// The time in which one token is refilled.
     interval: Duration,
     burst: u32,
     clients: Mutex<Clients>,
 }
 
-/// For each client, when it will have all its turns again. Of the clients that came last, at least `MOST` are known.
+/// When each client's bucket is full again. Two generations bound the memory; the last `MOST` clients are always known.
 #[derive(Debug, Default)]
 struct Clients {
     new: HashMap<IpAddr, Instant>,
     old: HashMap<IpAddr, Instant>,
 }
 
-/// Half of the clients that are remembered at a time.
+/// The size of one generation.
 const MOST: usize = 16 * 1024;
 
 impl Limiter {
@@ -39,22 +39,22 @@ impl Limiter {
         }
     }
 
-    /// Has the client a turn? `Err`: it has to wait so long.
+    /// Does the client have a token? The error is the time to wait for one.
     pub(super) fn peek(&self, client: IpAddr, now: Instant) -> Result<(), Duration> {
         self.next(&self.clients.lock(), client, now).map(drop)
     }
 
-    /// Takes one of the client's turns, if it has any.
+    /// Takes a token. The error is the time to wait for one.
     pub(super) fn take(&self, client: IpAddr, now: Instant) -> Result<(), Duration> {
         let mut clients = self.clients.lock();
         let whole = self.next(&clients, client, now)?;
-        clients.insert(customer(client), whole);
+        clients.insert(client_key(client), whole);
         Ok(())
     }
 
-    /// When the client will have all its turns again if it takes one now.
+    /// When the client's bucket will be full again if it takes a token now.
     fn next(&self, clients: &Clients, client: IpAddr, now: Instant) -> Result<Instant, Duration> {
-        let client = customer(client);
+        let client = client_key(client);
         let known = clients
             .new
             .get(&client)
@@ -90,10 +90,10 @@ pub(super) fn too_many(wait: Duration) -> HttpAnswer {
     HttpAnswer::new(429, sentence).with_header("Retry-After", seconds.to_string())
 }
 
-/// Who has this address: with IPv6, whoever has one has all of its network.
-pub(crate) fn customer(client: IpAddr) -> IpAddr {
-    match client {
-        IpAddr::V4(_) => client,
+/// Identifies a client for limits: by its IPv4 address, or by its IPv6 /64 network, which usually belongs to one subscriber.
+pub(crate) fn client_key(client: IpAddr) -> IpAddr {
+    match client.to_canonical() {
+        IpAddr::V4(addr) => addr.into(),
         IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),
     }
 }
@@ -127,6 +127,11 @@ mod tests {
         // Who waits longer has no more than the burst.
         let passed = (0..9).filter(|_| limiter.take(client, at(60_000)).is_ok());
         assert_eq!(passed.count(), 3);
+    }
+
+    #[test]
+    fn ipv4_clients_of_a_dual_stack_socket_are_not_one_client() {
+        assert_eq!(client_key(addr("::ffff:192.0.2.1")), addr("192.0.2.1"));
     }
 
     #[test]

@@ -2,20 +2,20 @@
 
 use std::{sync::Arc, time::Instant};
 
-use super::{HttpAnswer, HttpFilter, HttpRequest, basic_auth::Gate, limiter::Limiter};
+use super::{HttpAnswer, HttpFilter, HttpRequest, basic_auth::PasswordCheck, limiter::Limiter};
 use crate::{HttpPolicy, HttpRule, RedirectTo};
 
-/// The filters of one route, with what they remember of clients.
+/// The filters of one route, with their state, such as rate limits.
 #[derive(Debug)]
 pub(crate) struct RouteFilters {
     policy: Box<HttpPolicy>,
     redirect_http: bool,
     filters: Vec<Arc<dyn HttpFilter>>,
-    gate: Option<Gate>,
+    password: Option<PasswordCheck>,
 }
 
 impl RouteFilters {
-    /// Those of the embedder, then those that `rule` asks for, if there are any.
+    /// The embedder's filters, then those of `rule`; `None` if there are none.
     pub(crate) fn new(
         rule: &HttpRule,
         embedded: &[Arc<dyn HttpFilter>],
@@ -35,21 +35,21 @@ impl RouteFilters {
         if let Some(sentence) = &policy.maintenance {
             filters.push(Arc::new(Maintenance(sentence.clone())));
         }
-        let gate = policy.basic_auth.clone().map(Gate::new);
-        (!filters.is_empty() || gate.is_some() || policy.delay.is_some()).then(|| Self {
+        let password = policy.basic_auth.clone().map(PasswordCheck::new);
+        (!filters.is_empty() || password.is_some() || policy.delay.is_some()).then(|| Self {
             policy: policy.clone(),
             redirect_http: rule.redirect_http,
             filters,
-            gate,
+            password,
         })
     }
 
-    /// Are they what `rule` asks for?
+    /// Were these filters built for the same settings as `rule` has?
     pub(crate) fn fit(&self, rule: &HttpRule) -> bool {
         self.policy == rule.policy && self.redirect_http == rule.redirect_http
     }
 
-    /// The answer of the first that has one.
+    /// Runs the filters in order, until one answers.
     pub(crate) async fn check(
         &self,
         request: &HttpRequest<'_>,
@@ -57,10 +57,10 @@ impl RouteFilters {
     ) -> Option<HttpAnswer> {
         let mut filters = self.filters.iter();
         let answer = filters.find_map(|filter| filter.check(request, now));
-        let answer = match &self.gate {
-            Some(gate) if answer.is_none() => {
-                gate.learn(request, now).await;
-                gate.check(request, now)
+        let answer = match &self.password {
+            Some(password) if answer.is_none() => {
+                password.learn(request, now).await;
+                password.check(request, now)
             }
             _ => answer,
         };
@@ -81,18 +81,21 @@ struct ToHttps {
 
 impl HttpFilter for ToHttps {
     fn check(&self, request: &HttpRequest<'_>, _now: Instant) -> Option<HttpAnswer> {
+        if request.scheme != "http" {
+            return None;
+        }
         let port = match self.port {
             443 => String::new(),
             port => format!(":{port}"),
         };
         let url = format!("https://{}{port}{}", request.host, request.path);
-        (request.scheme == "http").then(|| moved("this is at HTTPS only", url))
+        Some(moved("this is at HTTPS only", url))
     }
 }
 
 impl HttpFilter for RedirectTo {
     fn check(&self, request: &HttpRequest<'_>, _now: Instant) -> Option<HttpAnswer> {
-        // A route for `*.example.test` may lead to a name of its own.
+        // Avoid a loop: a route for `*.example.test` may redirect to a name that it also serves.
         let authority = request.header("host").unwrap_or(request.host);
         let is_there = self.is_at(request.scheme, authority);
         (!is_there).then(|| moved("this has moved", format!("{self}{}", request.path)))

@@ -6,7 +6,7 @@ use super::{Fields, MAX_FIELDS, Refusal, Role, Span, content_length, fields::spa
 use crate::body::Framing;
 
 /// The head of a request, as places in the buffer it was read into.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RequestHead {
     /// How many bytes of the buffer it takes.
     pub(crate) len: usize,
@@ -16,19 +16,6 @@ pub(crate) struct RequestHead {
     pub(crate) is_http_10: bool,
     pub(crate) fields: Fields,
     pub(crate) framing: Framing,
-}
-
-impl Default for RequestHead {
-    fn default() -> Self {
-        Self {
-            len: 0,
-            method: 0..0,
-            target: 0..0,
-            is_http_10: false,
-            fields: Fields::default(),
-            framing: Framing::None,
-        }
-    }
 }
 
 /// What a request target says.
@@ -52,11 +39,11 @@ impl<'t> Target<'t> {
             return None;
         }
         let (authority, path_and_query) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        // A query without a path is a part of the authority here, which is refused for that.
+        // In `http://host?query`, the query lands in the authority, which is then refused as a host name.
         Some(Self {
             authority: Some(authority),
             path_and_query: match (path_and_query, method) {
-                // This is how `*` is written there (RFC 9112, 3.2.4).
+                // The absolute form of `OPTIONS *` (RFC 9112, 3.2.4).
                 ("", b"OPTIONS") => "*",
                 ("", _) => "/",
                 _ => path_and_query,
@@ -102,7 +89,7 @@ impl RequestHead {
 
     /// The protocol that the client wants to change to; a body goes before the change (RFC 9110, 7.8).
     ///
-    /// `h2c` is not passed on: what came after it would be requests that nobody here has seen.
+    /// An upgrade to `h2c` is ignored: later requests on that connection would bypass the router.
     pub(crate) fn upgrade(&self, buffer: &[u8]) -> Option<Span> {
         let is_asked = self.fields.upgrade && !self.is_http_10;
         let line = self.fields.single(Role::Upgrade).ok()??;
@@ -127,7 +114,6 @@ impl RequestHead {
                 "the request has both Content-Length and Transfer-Encoding: send one of them",
             )),
             (Some(length), None) => match content_length(&buffer[length.value.clone()]) {
-                Some(0) => Ok(Framing::Length(0)),
                 Some(n) => Ok(Framing::Length(n)),
                 None => Err(Refusal::new(400, "the Content-Length is not a number")),
             },
@@ -144,7 +130,7 @@ impl RequestHead {
                         501,
                         "the only Transfer-Encoding known here is chunked",
                     )),
-                    // Nobody knows where it ends.
+                    // The end of the body is unknown.
                     (false, _) => Err(Refusal::new(400, "the Transfer-Encoding is not chunked")),
                 }
             }
@@ -202,7 +188,7 @@ impl RequestHead {
         Ok(())
     }
 
-    /// What follows the host in the URL of the request: its target, as a server is told that (RFC 9112, 3.2.1).
+    /// The request target in origin form, as the backend gets it (RFC 9112, 3.2.1).
     pub(crate) fn path_and_query<'b>(&self, buffer: &'b [u8]) -> &'b str {
         self.target(buffer)
             .map_or("", |target| target.path_and_query)
@@ -255,7 +241,7 @@ fn is_chunked(coding: &[u8]) -> bool {
     coding.trim_ascii().eq_ignore_ascii_case(b"chunked")
 }
 
-/// The same head in HTTP/1.1, if it is in a later HTTP/1: that is how it is to be read (RFC 9110, 2.5).
+/// Rewrites HTTP/1.2 to HTTP/1.9 as HTTP/1.1, which is how they must be read (RFC 9110, 2.5).
 fn with_known_version(buffer: &[u8]) -> Result<Vec<u8>, Refusal> {
     let start = buffer.iter().position(|b| !b.is_ascii_whitespace());
     let start = start.unwrap_or_default();

@@ -8,7 +8,6 @@ mod request;
 mod sending;
 
 use std::{
-    fmt::Write as _,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -20,10 +19,10 @@ use tokio::time::Instant;
 
 use self::{receiving::Receiving, request::Request, sending::Sending};
 use super::{
-    HttpTarget, Proxy, access::Access, downstream::Downstream, origin::Origin, upgrade,
-    upstream::Upstream,
+    HttpTarget, Proxy, downstream::Downstream, origin::Origin, upgrade, upstream::Upstream,
 };
 use crate::{
+    HttpAnswer,
     access_log::{Facts, Record},
     buffer::Buffer,
     endpoint::Endpoint,
@@ -31,14 +30,14 @@ use crate::{
     head::{Refusal, RequestHead, ResponseHead},
     monitor::RouteCounts,
     retry::{Failure, History, may_repeat},
-    service::{HowTried, Service, Tried, Wish},
+    service::{Criteria, HowTried, Service, Tried},
     timer::Timer,
 };
 
 /// The cookie of sticky routes.
 const COOKIE: &str = "_backend";
 
-/// Everything that one request needs after the other.
+/// The state and buffers of a request. They are reused for the next request of the connection.
 #[derive(Debug)]
 pub(super) struct Exchange {
     pub(super) proxy: Arc<Proxy>,
@@ -58,9 +57,9 @@ pub(super) struct Exchange {
     id: String,
     /// The id of its trace, if the client has one.
     trace: String,
-    /// Who is at the other end of the connection.
+    /// The other end of the connection.
     peer: Arc<Origin>,
-    /// Who sent the present request: the peer, or somebody whom a trusted proxy names.
+    /// The sender of the current request: the peer, or the client that a trusted proxy reports.
     origin: Arc<Origin>,
     pub(super) timer: Timer,
 }
@@ -72,7 +71,7 @@ pub(super) enum Next {
     Request,
     /// It ends, and the client is given time to read to the end.
     Close,
-    /// It is cut, so that nobody takes what was sent for the whole.
+    /// It is reset, so that the client does not take a partial answer for a complete one.
     Abort,
 }
 
@@ -101,15 +100,38 @@ enum ClientFault {
     SlowBody,
 }
 
-/// What the two directions of an exchange tell each other.
+/// The state that the sending and the receiving half of an attempt share.
 #[derive(Default)]
 struct Progress {
-    /// The system took some bytes of the request.
+    /// The kernel has accepted some bytes of the request.
     was_sent: AtomicBool,
+    /// A piece of a streamed body was read or sent since the receiving half last cleared this.
+    has_moved: AtomicBool,
     /// The whole request is sent.
     is_sent: AtomicBool,
     /// Something of an answer went to the client.
     was_answered: AtomicBool,
+}
+
+/// The facts of a request for the access log and the metrics.
+#[derive(Debug)]
+struct Access {
+    started: Instant,
+    status: u16,
+    /// The length of the response body that went to the client.
+    bytes: u64,
+    backend: Option<Arc<Endpoint>>,
+}
+
+impl Access {
+    fn new(started: Instant) -> Self {
+        Self {
+            started,
+            status: 0,
+            bytes: 0,
+            backend: None,
+        }
+    }
 }
 
 impl Exchange {
@@ -156,40 +178,39 @@ impl Exchange {
         let trace = forward::trace_id(&self.head.fields, self.down.bytes());
         self.trace.push_str(trace.unwrap_or_default());
         let path = self.head.path(self.down.bytes());
-        let answer = self.proxy.answers.by_http(path);
+        let challenge = self.proxy.challenges.by_http(path);
         let target = self.proxy.table.load().lookup(&self.host, path).cloned();
         let mut counts = target.as_ref().map(|target| &*target.own.counts);
-        let next = match (answer, &target) {
-            (Some(answer), _) => self.prove(client, &answer, &mut access).await,
-            (None, Some(target)) => {
-                let answer = match &target.filters {
-                    None => None,
-                    Some(filters) => {
-                        let now = access.started.into_std();
-                        filters.check(&self.request(), now).await
-                    }
-                };
-                match answer {
-                    Some(answer) => self.answer_for(client, &answer, &mut access).await,
-                    None => match self.prepare(target) {
-                        Ok(request) => {
-                            let side = target.side(request.sticky.as_deref());
-                            counts = Some(&side.counts);
-                            let service = &side.service;
-                            self.forward(client, target, service, &request, &mut access)
-                                .await
-                        }
-                        Err(fault) => self.client_fault(client, fault, &mut access, false).await,
-                    },
+        let routed = match (challenge, target.as_deref()) {
+            (Some(proof), _) => Err(HttpAnswer::new(200, &*proof)),
+            (None, None) => Err(self.no_route()),
+            (None, Some(target)) => match &target.filters {
+                None => Ok(target),
+                Some(filters) => {
+                    let now = access.started.into_std();
+                    let answer = filters.check(&self.request(), now).await;
+                    answer.map_or(Ok(target), Err)
                 }
-            }
-            (None, None) => self.no_route(client, &mut access).await,
+            },
+        };
+        let next = match routed {
+            Err(answer) => self.answer_unforwarded(client, &mut access, &answer).await,
+            Ok(target) => match self.prepare(target) {
+                Ok(request) => {
+                    let via = target.choose(request.sticky.as_deref());
+                    counts = Some(&via.counts);
+                    let service = &via.service;
+                    self.forward(client, target, service, &request, &mut access)
+                        .await
+                }
+                Err(fault) => self.client_fault(client, fault, &mut access, false).await,
+            },
         };
         self.log(&access, counts, target.as_ref().map_or("", |it| &it.parent));
         next
     }
 
-    /// Answers a request that was not understood. What follows it cannot be understood either.
+    /// Answers a request that cannot be parsed. The connection ends, because the start of the next request is unknown.
     pub(super) async fn refuse(&mut self, client: &mut Downstream<'_>, refusal: Refusal) -> Next {
         self.proxy.counters.requests.add();
         self.proxy.counters.refused.add();
@@ -197,7 +218,7 @@ impl Exchange {
         self.trace.clear();
         self.new_id();
         self.origin = Arc::clone(&self.peer);
-        // What there is of it is only good for the log.
+        // Keep the first bytes for the access log.
         self.out.clear();
         let known = self.down.bytes();
         self.out.extend_from_slice(&known[..known.len().min(256)]);
@@ -205,8 +226,8 @@ impl Exchange {
         self.head.method = 0..0;
         self.head.is_http_10 = false;
         let mut access = Access::new(Instant::now());
-        let answer = self.answer(client, &mut access, refusal.status, refusal.why, false);
-        let next = answer.await;
+        let answer = HttpAnswer::new(refusal.status, refusal.why);
+        let next = self.answer(client, &mut access, &answer, false).await;
         self.log(&access, None, "");
         next
     }
@@ -240,9 +261,10 @@ impl Exchange {
     }
 
     fn new_id(&mut self) {
-        let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
-        // Writing to a string cannot fail.
-        let _ = write!(self.id, "{}", id.as_hyphenated());
+        let random = rand::random::<u128>().to_ne_bytes();
+        let id = uuid::Builder::from_random_bytes(random).into_uuid();
+        let mut text = uuid::Uuid::encode_buffer();
+        self.id.push_str(id.as_hyphenated().encode_lower(&mut text));
     }
 
     /// Passes the request on and the answer back, to one backend after the other where that is safe.
@@ -270,13 +292,13 @@ impl Exchange {
         loop {
             let now = Instant::now();
             let view = service.view();
-            let wish = Wish {
+            let criteria = Criteria {
                 leader: target.leader,
                 sticky: request.sticky.as_deref(),
                 random: rand::random(),
                 now,
             };
-            let Some(endpoint) = view.choose(wish, &tried) else {
+            let Some(endpoint) = view.choose(criteria, &tried) else {
                 return self.failed(client, service, last, access, is_read).await;
             };
             if history.attempts > 0 {
@@ -285,7 +307,7 @@ impl Exchange {
             history.attempts += 1;
             access.backend = Some(Arc::clone(&endpoint));
             let in_flight = endpoint.begin();
-            // After one dead connection the others of the pool are not trusted with this request.
+            // A retry uses a new connection: the other pooled ones may be dead too.
             let may_reuse = !target.disable_keep_alives && tried.is_empty();
             let is_repeatable = history.is_idempotent && history.is_replayable;
             let opened =
@@ -367,7 +389,7 @@ impl Exchange {
         progress: &Progress,
         access: &mut Access,
     ) -> Outcome {
-        // What another connection said too much is no answer to this request.
+        // Discard bytes left over from the previous backend.
         self.up.consume(self.up.len());
         let (from_client, to_client) = client.split();
         let (from_backend, to_backend) = backend.split();
@@ -377,7 +399,7 @@ impl Exchange {
             down: &mut self.down,
             head: &self.out,
             body: request.streamed.clone(),
-            room: request.room,
+            max_body: request.max_body,
             idle_timeout: self.proxy.limits.idle_timeout,
             progress,
         };
@@ -394,20 +416,10 @@ impl Exchange {
             progress,
             access,
         };
-        let outcome = tokio::select! {
+        tokio::select! {
             biased;
             fault = sending.run() => Outcome::Client(fault),
             outcome = receiving.run() => outcome,
-        };
-        match outcome {
-            Outcome::Done {
-                backend_stays,
-                client_stays,
-            } => Outcome::Done {
-                backend_stays: backend_stays && self.up.is_empty(),
-                client_stays,
-            },
-            other => other,
         }
     }
 }

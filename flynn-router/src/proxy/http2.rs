@@ -3,7 +3,7 @@
 mod backend;
 mod body;
 mod client;
-mod gathered;
+mod write_batch;
 
 use std::{
     future::{Future, pending, poll_fn},
@@ -23,11 +23,11 @@ use h2::{
 use http::Request;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    time::{Instant, sleep_until, timeout},
+    time::{Instant, timeout},
 };
 
-pub(crate) use self::backend::Shared;
-use self::gathered::Gathered;
+pub(crate) use self::backend::Http2Pool;
+use self::write_batch::WriteBatch;
 pub(super) use self::{
     backend::Backend,
     body::{Outgoing, Unsent},
@@ -39,17 +39,17 @@ use super::{
     exchange::{Exchange, Next},
     origin::Origin,
 };
-use crate::{body::Framing, forward::frames, limits::Limits};
+use crate::{body::Framing, forward::translate, limits::Limits, timer::Timer};
 
-/// What a client sends first that speaks HTTP/2 without having agreed on it.
+/// The first bytes of an HTTP/2 client.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The most requests of a connection at a time.
 const MAX_STREAMS: u32 = 128;
 
-/// How many requests a client may take back, beyond those it let be answered, before it is taken for an attacker: taking back is
-/// cheap for it, and has cost a backend a connection.
-const MAX_TAKEN_BACK: u32 = 100;
+/// How far a client's reset streams may outnumber its answered ones before the connection is closed. This stops the "rapid reset"
+/// attack: a reset is cheap for the client, and costs a backend connection.
+const MAX_RESETS: u32 = 100;
 
 /// Serves a client until it leaves, or the router stops.
 pub(super) async fn serve(
@@ -57,7 +57,7 @@ pub(super) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     origin: Arc<Origin>,
 ) {
-    let stream = Gathered::new(stream);
+    let stream = WriteBatch::new(stream);
     let handshake = settings(&proxy.limits).handshake(stream.clone());
     let handshake = sending(&stream, handshake);
     let Ok(Some(Ok(connection))) = timeout(proxy.limits.head_timeout, handshake).await else {
@@ -66,16 +66,16 @@ pub(super) async fn serve(
     let streams = Streams {
         exchanges: FuturesUnordered::new(),
         spare: Vec::new(),
-        taken_back: 0,
+        resets: 0,
         proxy,
         origin,
     };
     streams.run(connection, stream).await;
 }
 
-/// Carries `work` on, and sends what it wrote whenever it has to wait. `None`: that failed.
+/// Polls `work`, and sends the batched writes whenever `work` has to wait. Returns `None` if sending fails.
 async fn sending<T: AsyncWrite + Unpin, R>(
-    stream: &Gathered<T>,
+    stream: &WriteBatch<T>,
     work: impl Future<Output = R>,
 ) -> Option<R> {
     let mut work = pin!(work);
@@ -90,11 +90,11 @@ async fn sending<T: AsyncWrite + Unpin, R>(
 }
 
 fn settings(limits: &Limits) -> server::Builder {
-    /// What a client may send ahead of one stream, and of all.
+    /// The flow control windows of a stream and of the connection.
     const WINDOWS: (u32, u32) = (256 * 1024, 1024 * 1024);
-    /// The longest head: a few bytes can stand for all of it, and there may be one for each stream.
+    /// The longest head. It is lower than for HTTP/1, because HPACK expands a few bytes into a whole head, for each stream.
     const HEAD: u32 = 32 * 1024;
-    /// What waits in memory for a client that reads slowly, for each stream.
+    /// The send buffer of each stream.
     const UNSENT: usize = 64 * 1024;
     let mut builder = server::Builder::new();
     builder
@@ -109,13 +109,13 @@ fn settings(limits: &Limits) -> server::Builder {
     builder
 }
 
-/// The streams of one connection. They are one task with it, so that answers that are ready together leave together.
+/// The streams of one connection. They run in the connection's task, so that answers that are ready together share a write.
 struct Streams {
-    /// Each says whether the client let its request be answered.
+    /// Each returns `false` if the client reset the stream, and its exchange for reuse.
     exchanges: FuturesUnordered<BoxFuture<'static, (bool, Exchange)>>,
-    /// Of requests that have ended, for the next ones.
+    /// Exchanges of finished requests, for reuse.
     spare: Vec<Exchange>,
-    taken_back: u32,
+    resets: u32,
     proxy: Arc<Proxy>,
     origin: Arc<Origin>,
 }
@@ -123,25 +123,32 @@ struct Streams {
 impl Streams {
     async fn run<T: AsyncRead + AsyncWrite + Unpin>(
         mut self,
-        mut connection: Connection<Gathered<T>, Bytes>,
-        stream: Gathered<T>,
+        mut connection: Connection<WriteBatch<T>, Bytes>,
+        stream: WriteBatch<T>,
     ) {
-        /// How long a client may take to hear that the connection ends.
+        /// How long closing the connection may take.
         const LAST: Duration = Duration::from_secs(2);
+        /// How long an idle connection keeps more than one spare exchange. A busy client is often idle for a moment, between two
+        /// batches of requests.
+        const SPARE_TIME: Duration = Duration::from_secs(1);
+        let mut timer = Timer::new();
         let mut draining = self.proxy.drain.listen();
         let (mut is_draining, mut is_ending) = (false, false);
         let mut idle_since = Instant::now();
         loop {
+            let has_spares = !is_ending && self.spare.len() > 1;
             let most = match (is_ending, self.exchanges.is_empty()) {
                 (true, _) => Some(LAST),
+                (false, true) if has_spares => Some(SPARE_TIME.min(self.proxy.keep_alive())),
                 (false, true) => Some(self.proxy.keep_alive()),
                 (false, false) => None,
             };
             let idle = async {
-                match most {
-                    Some(most) => sleep_until(idle_since + most).await,
-                    None => pending().await,
-                }
+                let Some(most) = most else {
+                    return pending().await;
+                };
+                let left = most.saturating_sub(idle_since.elapsed());
+                timer.limit(left, pending::<()>()).await
             };
             tokio::select! {
                 biased;
@@ -157,13 +164,18 @@ impl Streams {
                     Some(Ok((request, respond))) => self.begin(request, respond),
                     Some(Err(_)) | None => break,
                 },
-                () = poll_fn(|context| draining.poll(context)), if !is_draining => {
+                () = &mut draining, if !is_draining => {
                     connection.graceful_shutdown();
                     is_draining = true;
                 }
-                () = idle => {
+                _ = idle => {
                     if is_ending {
                         break;
+                    }
+                    if has_spares {
+                        self.spare.truncate(1);
+                        self.spare.shrink_to_fit();
+                        continue;
                     }
                     connection.abrupt_shutdown(Reason::NO_ERROR);
                     (is_ending, idle_since) = (true, Instant::now());
@@ -171,40 +183,37 @@ impl Streams {
             }
         }
         drop((connection, stream));
-        // What was asked for hears that the client is gone, and says so in the log.
+        // Let the open requests notice that the client is gone, so that they are logged.
         let all = async { while self.exchanges.next().await.is_some() {} };
         let _ = timeout(LAST, all).await;
     }
 
-    /// Keeps what a request needed for the next one, but little of it while nobody asks for anything.
+    /// Keeps an exchange for reuse.
     fn keep(&mut self, mut exchange: Exchange) {
         const MOST: usize = 16;
         exchange.down.consume(exchange.down.len());
         exchange.release();
-        if self.exchanges.is_empty() {
-            self.spare.clear();
-        }
         if self.spare.len() < MOST {
             self.spare.push(exchange);
         }
     }
 
-    /// Counts a request that has ended.
+    /// Counts a finished request. Has the client reset too many?
     fn is_abused(&mut self, was_answered: bool) -> bool {
-        self.taken_back = match was_answered {
-            true => self.taken_back.saturating_sub(1),
-            false => self.taken_back + 1,
+        self.resets = match was_answered {
+            true => self.resets.saturating_sub(1),
+            false => self.resets + 1,
         };
-        self.taken_back > MAX_TAKEN_BACK
+        self.resets > MAX_RESETS
     }
 
-    /// Serves a request, if there is room: one of a connection has that of the connection itself.
+    /// Starts to serve a request. The first stream uses the connection's permit; each further one needs its own.
     fn begin(&mut self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
-        let room = match self.exchanges.is_empty() {
+        let permit = match self.exchanges.is_empty() {
             true => None,
-            false => match Arc::clone(&self.proxy.room).try_acquire_owned() {
-                Ok(room) => Some(room),
-                // It was not looked at: the client may send it again.
+            false => match Arc::clone(&self.proxy.permits).try_acquire_owned() {
+                Ok(permit) => Some(permit),
+                // The request was not processed, so the client may retry it.
                 Err(_) => return respond.send_reset(Reason::REFUSED_STREAM),
             },
         };
@@ -212,24 +221,24 @@ impl Streams {
         let mut exchange = self.spare.pop().unwrap_or_else(new);
         self.exchanges.push(Box::pin(async move {
             let was_answered = serve_stream(&mut exchange, request, respond).await;
-            drop(room);
+            drop(permit);
             (was_answered, exchange)
         }));
     }
 }
 
-/// Answers one request; `false`: the client has taken it back.
+/// Serves one request. Returns `false` if the client reset the stream.
 async fn serve_stream(
     exchange: &mut Exchange,
     request: Request<RecvStream>,
     respond: SendResponse<Bytes>,
 ) -> bool {
     let (head, body) = request.into_parts();
-    // What follows a request for another protocol is in that protocol.
+    // The data of an extended CONNECT belongs to the new protocol, and is no request body.
     let is_upgrade = head.extensions.get::<Protocol>().is_some();
     let has_body = !body.is_end_stream() && !is_upgrade;
     let down = &mut exchange.down;
-    down.write(|text| frames::write_request(text, &head, has_body));
+    down.write(|text| translate::write_request(text, &head, has_body));
     let parsed = exchange.head.parse(down.bytes(), &mut exchange.host);
     let is_chunked = exchange.head.framing == Framing::Chunked;
     let mut client = Client::new(body, is_chunked, respond);

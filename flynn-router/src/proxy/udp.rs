@@ -20,24 +20,24 @@ use tokio::{
 use super::{Proxy, RawTarget};
 use crate::{
     endpoint::Endpoint,
-    filter::customer,
-    service::{Tried, Wish},
+    filter::client_key,
+    service::{Criteria, Tried},
 };
 
 /// A client belongs to its backend until both were silent for so long.
 const SILENCE: Duration = Duration::from_secs(30);
 
-/// How many sessions a port has at a time. Addresses are easily forged, so the datagrams of others are lost then.
-const MOST_SESSIONS: usize = 4096;
+/// The most sessions of a port. Source addresses are easily forged, so datagrams that need a further session are dropped.
+const MAX_SESSIONS: usize = 4096;
 
-/// How many of them one customer has. A new one then takes the place of the one that was silent longest.
-const MOST_OF_ONE: usize = 256;
+/// The most sessions of one [`client_key`]. A further one replaces the session that was idle longest.
+const MAX_SESSIONS_PER_CLIENT: usize = 256;
 
-/// How many datagrams of a client wait for its backend; more are lost, as on any network.
-const MOST_WAITING: usize = 64;
+/// The most datagrams that wait in a session; further ones are dropped.
+const MAX_QUEUED: usize = 64;
 
 /// The longest datagram.
-const LONGEST: usize = 64 * 1024;
+const MAX_DATAGRAM: usize = 64 * 1024;
 
 /// A client, by its address and port, and its backend.
 struct Session {
@@ -52,18 +52,18 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
     let socket = Arc::new(socket);
     let mut clients: HashMap<IpAddr, HashMap<SocketAddr, Session>> = HashMap::new();
     let mut sessions = JoinSet::new();
-    let mut buffer = vec![0; LONGEST];
-    let answers = Arc::new(Mutex::new(vec![0; LONGEST]));
+    let mut buffer = vec![0; MAX_DATAGRAM];
+    let answers = Arc::new(Mutex::new(vec![0; MAX_DATAGRAM]));
     loop {
         tokio::select! {
             received = socket.recv_from(&mut buffer) => {
-                // An error is that of an earlier datagram, whose client is gone.
+                // An error here is about an earlier datagram to a client that is gone.
                 let Ok((n, client)) = received else { continue };
                 let datagram = buffer[..n].to_vec();
                 let now = Instant::now();
                 let (view, leader) = (target.load().service.view(), target.load().leader);
-                let customer = customer(client.ip());
-                let known = clients.get_mut(&customer);
+                let client_key = client_key(client.ip());
+                let known = clients.get_mut(&client_key);
                 // A client that never pauses must not keep a backend that has left the service.
                 if let Some(session) = known.and_then(|known| known.get_mut(&client))
                     && view.has(&session.endpoint, leader)
@@ -72,24 +72,24 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
                     let _ = session.datagrams.try_send(datagram);
                     continue;
                 }
-                let wish = Wish {
+                let criteria = Criteria {
                     leader,
                     sticky: None,
                     random: rand::random(),
                     now,
                 };
-                let Some(endpoint) = view.choose(wish, &Tried::default()) else {
+                let Some(endpoint) = view.choose(criteria, &Tried::default()) else {
                     proxy.counters.no_backend.add();
                     continue;
                 };
-                let room = Arc::clone(&proxy.room).try_acquire_owned();
-                let (Ok(room), true) = (room, sessions.len() < MOST_SESSIONS) else {
+                let permit = Arc::clone(&proxy.permits).try_acquire_owned();
+                let (Ok(permit), true) = (permit, sessions.len() < MAX_SESSIONS) else {
                     continue;
                 };
-                let (sender, datagrams) = mpsc::channel(MOST_WAITING);
+                let (sender, datagrams) = mpsc::channel(MAX_QUEUED);
                 let _ = sender.try_send(datagram);
-                let known = clients.entry(customer).or_default();
-                if known.len() >= MOST_OF_ONE {
+                let known = clients.entry(client_key).or_default();
+                if known.len() >= MAX_SESSIONS_PER_CLIENT {
                     let oldest = known.iter().min_by_key(|(_, session)| session.last_used);
                     let oldest = oldest.map(|(client, _)| *client);
                     oldest.and_then(|client| known.remove(&client));
@@ -108,16 +108,16 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
                         tracing::debug!(%id, %addr, %error, "a backend takes no datagrams");
                         endpoint.refused(Instant::now());
                     }
-                    drop(room);
-                    customer
+                    drop(permit);
+                    client_key
                 });
             }
-            Some(Ok(customer)) = sessions.join_next() => {
-                if let Some(known) = clients.get_mut(&customer) {
+            Some(Ok(client_key)) = sessions.join_next() => {
+                if let Some(known) = clients.get_mut(&client_key) {
                     // The client may have another session by now.
                     known.retain(|_, session| !session.datagrams.is_closed());
                     if known.is_empty() {
-                        clients.remove(&customer);
+                        clients.remove(&client_key);
                     }
                 }
             }
@@ -135,8 +135,9 @@ async fn carry(
 ) -> io::Result<()> {
     let _in_flight = endpoint.begin().into_tunnel();
     let to = endpoint.addr();
-    // A server that listens on all addresses answers from 127.0.0.1, whichever loopback address it was asked at. So its answers are
-    // told by their port, on a socket that only this machine reaches. Nothing says there that nobody listens.
+    // A server that listens on all addresses answers from 127.0.0.1, whichever loopback address it was sent to. A connected socket
+    // would drop those answers. So use an unconnected socket on loopback, and match answers by port. Such a socket gets no error
+    // when nothing listens.
     let is_loose = to.is_ipv4() && to.ip().is_loopback() && to.ip() != Ipv4Addr::LOCALHOST;
     let from = match to.ip() {
         _ if is_loose => IpAddr::from(Ipv4Addr::LOCALHOST),
@@ -176,7 +177,7 @@ async fn carry(
     }
 }
 
-/// Waits for a datagram from this port, without memory: all sessions read into the same `buffer`.
+/// Receives a datagram that comes from `port`. All sessions share `buffer`, so a waiting session holds none.
 async fn receive(socket: &UdpSocket, port: u16, buffer: &Mutex<Vec<u8>>) -> io::Result<Vec<u8>> {
     loop {
         socket.readable().await?;

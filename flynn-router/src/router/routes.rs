@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
-    future::poll_fn,
     sync::Arc,
     time::Duration,
 };
@@ -10,10 +9,7 @@ use std::{
 use flynn_discovery::{Backoff, ServiceName};
 use futures::{StreamExt as _, future::join_all, stream};
 use rustls::sign::CertifiedKey;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Builder,
@@ -24,7 +20,7 @@ use crate::{
     filter::RouteFilters,
     monitor::KnownRoute,
     proxy::{HttpTarget, Proxy, RawTarget, Share},
-    service::{Service, Surroundings},
+    service::{Service, ServiceContext},
     table::RouteTable,
 };
 
@@ -35,9 +31,8 @@ pub(super) struct Follower {
     services: HashMap<ServiceName, Arc<Service>>,
     ports: Option<Ports>,
     certified: HashMap<RouteId, Certified>,
-    /// Of the routes that have any. What they remember of clients outlives changes of other routes.
+    /// Kept across updates, so that a change of one route does not reset the rate limits of others.
     filters: HashMap<RouteId, Arc<RouteFilters>>,
-    is_ready: Arc<watch::Sender<bool>>,
 }
 
 /// A certificate with its key, as it was read last.
@@ -47,12 +42,7 @@ struct Certified {
 }
 
 impl Follower {
-    pub(super) fn new(
-        parts: Builder,
-        proxy: Arc<Proxy>,
-        own_ports: BTreeSet<u16>,
-        is_ready: Arc<watch::Sender<bool>>,
-    ) -> Self {
+    pub(super) fn new(parts: Builder, proxy: Arc<Proxy>, own_ports: BTreeSet<u16>) -> Self {
         let ports = parts
             .tcp
             .map(|addrs| Ports::new(addrs, Arc::clone(&proxy), own_ports));
@@ -63,15 +53,13 @@ impl Follower {
             ports,
             certified: HashMap::new(),
             filters: HashMap::new(),
-            is_ready,
         }
     }
 
     /// Follows the routes until the drain begins, then waits for the connections of TCP routes to end.
     pub(super) async fn run(mut self) {
-        let mut draining = self.proxy.drain.listen();
         tokio::select! {
-            () = poll_fn(|context| draining.poll(context)) => {}
+            () = self.proxy.drain.listen() => {}
             () = self.follow() => {}
         }
         if let Some(ports) = self.ports {
@@ -82,7 +70,7 @@ impl Follower {
     async fn follow(&mut self) {
         /// A port that another process has may be free later.
         const TRY_PORTS_AGAIN: Duration = Duration::from_secs(1);
-        /// Where changes never end, tables are built in one tenth of the time, and requests have the rest.
+        /// After building a table, pause for this multiple of the time it took. So constant changes use a tenth of a thread.
         const REST: u32 = 9;
         const MOST_REST: Duration = Duration::from_secs(1);
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
@@ -119,7 +107,7 @@ impl Follower {
         }
     }
 
-    /// Makes `routes` those in use; returns how long that took beside waiting.
+    /// Puts `routes` into use. Returns the time that building the tables took.
     async fn apply(&mut self, routes: Vec<Route>) -> Duration {
         self.follow_services(&routes).await;
         let begin = Instant::now();
@@ -131,10 +119,10 @@ impl Follower {
         let (mut http, mut tls) = (RouteTable::default(), None);
         let (mut ports, count) = (HashMap::new(), routes.len());
         let mut next = &known[..];
-        // Each route gives its memory to the target of the next one.
+        // Consuming the routes one by one keeps the peak memory low.
         for route in routes {
-            let sides;
-            (sides, next) = next.split_at(route.services().count());
+            let services;
+            (services, next) = next.split_at(route.services().count());
             let target = |proxy_protocol| RawTarget {
                 service: service(&route),
                 leader: route.leader,
@@ -142,7 +130,7 @@ impl Follower {
             };
             match &route.rule {
                 Rule::Http(rule) => {
-                    let target = self.http_target(&route, rule, sides);
+                    let target = self.http_target(&route, rule, services);
                     http.insert(&rule.domain, &rule.path, Arc::new(target));
                 }
                 Rule::Tcp {
@@ -161,7 +149,7 @@ impl Follower {
         }
         self.proxy.tls.store(tls.map(Arc::new));
         self.proxy.routes.store(Arc::new(known));
-        self.proxy.replace_table(http);
+        self.proxy.table.store(Arc::new(http));
         tracing::info!(routes = count, "routes are in use");
         match &mut self.ports {
             Some(open) => open.apply(ports),
@@ -171,40 +159,40 @@ impl Follower {
                 "TCP and UDP routes are not served by this router"
             ),
         }
-        self.is_ready.send_replace(true);
+        self.proxy.is_ready.send_replace(true);
         begin.elapsed()
     }
 
-    /// Where a route leads; `sides` are its services.
-    fn http_target(&self, route: &Route, rule: &HttpRule, sides: &[KnownRoute]) -> HttpTarget {
+    /// Where a route leads; `known` are its services.
+    fn http_target(&self, route: &Route, rule: &HttpRule, known: &[KnownRoute]) -> HttpTarget {
         let timeout = rule.policy.timeout_ms;
         let timeout = timeout.map(|ms| Duration::from_millis(ms.get()));
         HttpTarget {
-            own: sides[0].side.clone(),
+            own: known[0].via.clone(),
             parent: route.parent_ref.clone(),
             leader: route.leader,
             sticky: rule.sticky,
             disable_keep_alives: rule.disable_keep_alives,
             hsts: rule.hsts,
             filters: self.filters.get(&route.id).cloned(),
-            shares: self.shares(route, rule, sides),
+            shares: self.shares(route, rule, known),
             max_body: rule.policy.max_body_bytes.unwrap_or(u64::MAX),
             response_timeout: timeout.unwrap_or(self.parts.limits.response_timeout),
         }
     }
 
     /// What each service of a route gets, if there are several.
-    fn shares(&self, route: &Route, rule: &HttpRule, sides: &[KnownRoute]) -> Vec<Share> {
+    fn shares(&self, route: &Route, rule: &HttpRule, known: &[KnownRoute]) -> Vec<Share> {
         let Some(split) = &rule.policy.split else {
             return Vec::new();
         };
         let rest = split.iter().fold(100, |rest, (_, percent)| rest - percent);
         let all = split.iter().chain([(&route.service, rest)]);
         let share = |(name, percent)| {
-            let mut sides = sides.iter().map(|known| &known.side);
-            let side = sides.find(|side| side.service.name() == name);
+            let mut all = known.iter().map(|known| &known.via);
+            let via = all.find(|via| via.service.name() == name);
             Share {
-                side: side.expect("a side for each service").clone(),
+                via: via.expect("each service of the route is known").clone(),
                 percent,
                 cookie: self.parts.cookie_key.service(name),
             }
@@ -226,7 +214,7 @@ impl Follower {
         }
     }
 
-    /// Reads the keys of new certificates; `false`: not all could be read, and those who have to wait keep their old certificate.
+    /// Reads the keys of new certificates. Returns `false` if some could not be read; those routes keep their old certificate.
     async fn follow_certificates(&mut self, routes: &[Route]) -> bool {
         /// How many keys are read at a time.
         const AT_ONCE: usize = 16;
@@ -253,7 +241,7 @@ impl Follower {
         for (id, certificate, key) in read {
             let certified = match key {
                 Ok(Some(key)) => certificate.certify(&key),
-                // It was changed since, and the next list says so.
+                // The route has changed again, and the next list will show that.
                 Ok(None) => continue,
                 Err(error) => {
                     has_all = false;
@@ -281,11 +269,11 @@ impl Follower {
         has_all
     }
 
-    /// Starts to follow what is new and ends following what is gone.
+    /// Starts to follow newly named services, and stops following those that no route names.
     async fn follow_services(&mut self, routes: &[Route]) {
         /// A new route must not be answered with 503 only because its endpoints were not looked up yet.
         const LOOK_UP: Duration = Duration::from_secs(2);
-        let around = Surroundings {
+        let context = ServiceContext {
             source: Arc::clone(&self.parts.endpoints),
             balancer: Arc::clone(&self.parts.balancer),
             key: self.parts.cookie_key.clone(),
@@ -296,13 +284,13 @@ impl Follower {
         let named: HashSet<&ServiceName> = routes.iter().flat_map(Route::services).collect();
         for &name in &named {
             if !self.services.contains_key(name) {
-                let service = Arc::new(Service::start(name.clone(), around.clone()));
+                let service = Arc::new(Service::start(name.clone(), context.clone()));
                 new.push(Arc::clone(&service));
                 self.services.insert(name.clone(), service);
             }
         }
         self.services.retain(|name, _| named.contains(name));
-        // Past that time they are used as they become known.
+        // After the time limit, the routes go into use without waiting for their endpoints.
         let _ = timeout(LOOK_UP, join_all(new.iter().map(|s| s.known()))).await;
     }
 }

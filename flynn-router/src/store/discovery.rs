@@ -1,6 +1,6 @@
 //! Routes in discovery's store.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use async_trait::async_trait;
 use flynn_discovery::{
@@ -8,16 +8,21 @@ use flynn_discovery::{
     backend::{Change, Compare, Condition, Entry, Key, Op, Prefix, Revision, WatchEvent, list_all},
     rewritten,
 };
-use futures::{StreamExt as _, stream::BoxStream};
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
 
 use super::{KeyChange, RouteStore, StoredRoute, certificate};
-use crate::{Error, PrivateKey, Result, Route, RouteId, Rule, error::while_, route::escape};
+use crate::{
+    Error, PrivateKey, Result, Route, RouteId, Rule, error::discovery_error, route::escape,
+};
 
 /// Routes in discovery's store: a typed view over a [`Backend`].
 ///
-/// A route is the key `router/routes/<type>/<uuid>`. The traffic it takes is a second key below `router/names/` that
-/// holds its id; both are written in one transaction, so two routes for the same traffic cannot both be created.
-/// So is the private key of its certificate, below `router/keys/`, which only routers and those who write routes need to read.
+/// A route is the key `router/routes/<type>/<uuid>`. A second key below `router/names/` claims its traffic, so that two routes
+/// cannot take the same. The private key of its certificate is below `router/keys/`, which only routers and writers of routes need
+/// to read. All three are written in one transaction.
 #[derive(Debug, Clone)]
 pub struct DiscoveryRouteStore {
     backend: Arc<dyn Backend>,
@@ -63,12 +68,12 @@ impl DiscoveryRouteStore {
             Rule::Udp { port } => self.names.key(format_args!("udp/{port}")),
             Rule::Tls { domain, .. } => self.names.key(format_args!("tls/{domain}")),
         };
-        key.map_err(while_("naming a route"))
+        key.map_err(discovery_error("naming a route"))
     }
 
     async fn read(&self, id: &RouteId) -> Result<Option<(Entry, StoredRoute)>> {
         let entry = self.backend.get(&self.route_key(id)).await;
-        match entry.map_err(while_("reading a route"))? {
+        match entry.map_err(discovery_error("reading a route"))? {
             Some(entry) => {
                 let stored = decode(&entry)?;
                 Ok(Some((entry, stored)))
@@ -80,15 +85,15 @@ impl DiscoveryRouteStore {
     /// The route that holds `name`, if it still does.
     async fn holder(&self, name: &Key) -> Result<Option<Route>> {
         let entry = self.backend.get(name).await;
-        let Some(entry) = entry.map_err(while_("reading a route's name"))? else {
+        let Some(entry) = entry.map_err(discovery_error("reading a route's name"))? else {
             return Ok(None);
         };
         let id = std::str::from_utf8(&entry.value).unwrap_or_default();
         Ok(self.read(&RouteId::parse(id)?).await?.map(|(_, s)| s.route))
     }
 
-    /// What [`put`](RouteStore::put) writes: for whoever writes more than the route, in the same transaction of the same
-    /// backend. When that meets a conflict, the route has to be planned again.
+    /// Plans the transaction of [`put`](RouteStore::put), so that the caller can commit it together with other changes. After a
+    /// conflict, plan again.
     ///
     /// # Errors
     ///
@@ -128,7 +133,7 @@ impl DiscoveryRouteStore {
         Ok(change)
     }
 
-    /// What [`remove`](RouteStore::remove) writes, see [`plan`](Self::plan).
+    /// Plans the transaction of [`remove`](RouteStore::remove), see [`plan`](Self::plan).
     ///
     /// # Errors
     ///
@@ -158,7 +163,7 @@ impl DiscoveryRouteStore {
         }
     }
 
-    /// A change of nothing yet, for which the route must still be as it was read.
+    /// An empty change that requires the route to be as it was read.
     fn unchanged(&self, id: &RouteId, current: Option<&(Entry, StoredRoute)>) -> RouteChange {
         let condition = match current {
             Some((entry, _)) => Condition::Version(entry.version),
@@ -170,7 +175,7 @@ impl DiscoveryRouteStore {
         }
     }
 
-    /// Makes a change. `None`: something moved meanwhile, plan it again.
+    /// Commits a change. Returns `None` after a conflict: plan it again.
     async fn commit(&self, change: RouteChange) -> Result<Option<Revision>> {
         match self.backend.commit(change.compares, change.ops).await {
             Ok(revision) => Ok(Some(revision)),
@@ -186,9 +191,9 @@ impl DiscoveryRouteStore {
 /// A change of a route, as a part of a transaction.
 #[derive(Debug, Clone)]
 pub struct RouteChange {
-    /// What must hold for it.
+    /// The conditions of the transaction.
     pub compares: Vec<Compare>,
-    /// What it writes.
+    /// Its writes.
     pub ops: Vec<Op>,
 }
 
@@ -196,9 +201,8 @@ pub struct RouteChange {
 impl RouteStore for DiscoveryRouteStore {
     async fn list(&self) -> Result<Vec<StoredRoute>> {
         let entries = list_all(&*self.backend, &self.routes).await;
-        let mut entries = entries.map_err(while_("listing routes"))?;
-        entries.sort_by_key(|e| e.created);
-        Ok(readable(&entries).collect())
+        let entries = entries.map_err(discovery_error("listing routes"))?;
+        Ok(readable(entries.iter()).collect())
     }
 
     async fn get(&self, id: &RouteId) -> Result<Option<StoredRoute>> {
@@ -207,7 +211,7 @@ impl RouteStore for DiscoveryRouteStore {
 
     async fn key(&self, id: &RouteId) -> Result<Option<PrivateKey>> {
         let entry = self.backend.get(&self.secret_key(id)).await;
-        let entry = entry.map_err(while_("reading the key of a certificate"))?;
+        let entry = entry.map_err(discovery_error("reading the key of a certificate"))?;
         Ok(entry.map(|entry| PrivateKey::new(String::from_utf8_lossy(&entry.value))))
     }
 
@@ -232,42 +236,33 @@ impl RouteStore for DiscoveryRouteStore {
     }
 
     fn watch(&self) -> BoxStream<'static, Result<Vec<Route>>> {
-        let changes = self.backend.watch(&self.routes);
-        let view = Vec::<Entry>::new();
-        futures::stream::unfold((changes, view), |(mut changes, mut view)| async move {
-            let event = match changes.next().await? {
-                Ok(event) => event,
-                Err(source) => {
-                    let operation = "watching routes";
-                    let error = Error::Discovery { operation, source };
-                    return Some((Err(error), (changes, view)));
-                }
-            };
-            match event {
-                WatchEvent::Reset { entries, .. } if entries.is_empty() && !view.is_empty() => {
-                    tracing::error!(
-                        "the store has lost all routes: restore it; the last known ones serve on"
-                    );
-                }
-                WatchEvent::Reset { entries, .. } => view = entries,
-                WatchEvent::Changes { changes, .. } => {
-                    for change in changes {
-                        apply(&mut view, change);
+        /// The most events that are applied before the routes are decoded again.
+        const BATCH: usize = 1024;
+        let mut view = BTreeMap::new();
+        let batches = self.backend.watch(&self.routes).ready_chunks(BATCH);
+        let lists = batches.flat_map(move |events| {
+            let (mut has_list, mut error) = (false, None);
+            for event in events {
+                match event {
+                    Ok(event) => {
+                        apply(&mut view, event);
+                        has_list = true;
                     }
+                    Err(source) => error = Some(Err(discovery_error("watching routes")(source))),
                 }
-                _ => {}
             }
-            view.sort_by_key(|e| e.created);
-            let routes = readable(&view).map(|stored| stored.route).collect();
-            Some((Ok(routes), (changes, view)))
-        })
-        .boxed()
+            let list = has_list.then(|| Ok(readable(view.values()).map(|it| it.route).collect()));
+            stream::iter(list.into_iter().chain(error))
+        });
+        lists.boxed()
     }
 }
 
-/// One damaged entry must not hide the others, or take them off the air.
-fn readable(entries: &[Entry]) -> impl Iterator<Item = StoredRoute> {
-    entries.iter().filter_map(|entry| match decode(entry) {
+/// The routes, oldest first. One damaged entry must not hide the others, or take them off the air.
+fn readable<'e>(entries: impl Iterator<Item = &'e Entry>) -> impl Iterator<Item = StoredRoute> {
+    let mut entries: Vec<_> = entries.collect();
+    entries.sort_by_key(|entry| entry.created);
+    entries.into_iter().filter_map(|entry| match decode(entry) {
         Ok(stored) => Some(stored),
         Err(error) => {
             tracing::error!(key = %entry.key, %error, "this route is damaged and is left out");
@@ -276,14 +271,27 @@ fn readable(entries: &[Entry]) -> impl Iterator<Item = StoredRoute> {
     })
 }
 
-fn apply(view: &mut Vec<Entry>, change: Change) {
-    let (key, entry) = match change {
-        Change::Put(entry) => (entry.key.clone(), Some(entry)),
-        Change::Delete(key) => (key, None),
-        _ => return,
-    };
-    view.retain(|e| e.key != key);
-    view.extend(entry);
+fn apply(view: &mut BTreeMap<Key, Entry>, event: WatchEvent) {
+    match event {
+        WatchEvent::Reset { entries, .. } if entries.is_empty() && !view.is_empty() => {
+            tracing::error!(
+                "the store has lost all routes: restore it; the last known ones serve on"
+            );
+        }
+        WatchEvent::Reset { entries, .. } => {
+            *view = entries.into_iter().map(|e| (e.key.clone(), e)).collect();
+        }
+        WatchEvent::Changes { changes, .. } => {
+            for change in changes {
+                match change {
+                    Change::Put(entry) => view.insert(entry.key.clone(), entry),
+                    Change::Delete(key) => view.remove(&key),
+                    _ => None,
+                };
+            }
+        }
+        _ => {}
+    }
 }
 
 fn decode(entry: &Entry) -> Result<StoredRoute> {

@@ -1,26 +1,29 @@
 //! The answer, on its way to the client.
 
-mod in_frames;
-
 use std::{
-    fmt::Write as _,
     future::{Future as _, poll_fn},
     io,
     pin::pin,
     sync::atomic::Ordering,
+    time::Duration,
 };
 
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use super::{COOKIE, ClientFault, Outcome, Progress, request::Request};
+use super::{Access, COOKIE, ClientFault, Outcome, Progress, request::Request};
 use crate::{
     body::{Body, Framing, Part},
     buffer::Buffer,
     endpoint::Endpoint,
-    forward::{self, ResponseFacts, frames},
+    forward::{self, ResponseFacts, translate},
     head::{BadResponse, ResponseHead, may_be_complete},
-    proxy::{Proxy, access::Access, downstream::ToClient, upstream::FromBackend},
+    proxy::{
+        Proxy,
+        downstream::ToClient,
+        http2::{Outgoing, Unsent},
+        upstream::FromBackend,
+    },
     retry::Failure,
     timer::Timer,
 };
@@ -42,6 +45,10 @@ pub(super) struct Receiving<'a> {
 
 impl Receiving<'_> {
     pub(super) async fn run(&mut self) -> Outcome {
+        /// The most interim responses for an HTTP/2 client. Heads have no flow control there, so a backend could fill the memory with
+        /// them. Further ones are dropped, and so are those beyond the size of one head in total.
+        const MAX_INTERIM: usize = 64;
+        let (mut count, mut size) = (0, 0);
         loop {
             if let Err(failure) = self.read_head().await {
                 return Outcome::Failed(failure);
@@ -49,9 +56,15 @@ impl Receiving<'_> {
             if !self.response.is_interim() {
                 break;
             }
-            if self.pass_on_interim().await.is_err() {
+            (count, size) = (count + 1, size + self.response.len);
+            let is_wanted = match self.to {
+                ToClient::H1(_) => !self.request.is_http_10,
+                ToClient::H2(_) => count <= MAX_INTERIM && size <= self.proxy.limits.max_head_bytes,
+            };
+            if is_wanted && self.pass_on_head().await.is_err() {
                 return Outcome::Client(ClientFault::Gone);
             }
+            self.up.consume(self.response.len);
         }
         self.access.status = self.response.status;
         if self.response.status == 101 {
@@ -65,6 +78,7 @@ impl Receiving<'_> {
         let (health, is_sent) = (self.endpoint.health(), &self.progress.is_sent);
         let mut awaited = None;
         let mut seen = 0;
+        let mut stalled = Duration::ZERO;
         loop {
             let bytes = self.up.bytes();
             if !bytes.is_empty() && may_be_complete(bytes, seen) {
@@ -83,7 +97,7 @@ impl Receiving<'_> {
             }
             let was_complete = is_sent.load(Ordering::Relaxed);
             let (up, from) = (&mut *self.up, &mut self.from);
-            // Backends may take long: whoever waits for them holds no memory.
+            // Take a buffer only when there is something to read: backends may take long.
             let mut fill = pin!(async {
                 from.ready().await?;
                 up.fill_large(from, limits.max_head_bytes).await
@@ -94,7 +108,11 @@ impl Receiving<'_> {
                 }
                 fill.as_mut().poll(context)
             });
-            match self.timer.limit(self.request.response_timeout, fill).await {
+            let limit = match was_complete {
+                true => self.request.response_timeout,
+                false => self.request.response_timeout.min(limits.idle_timeout),
+            };
+            match self.timer.limit(limit, fill).await {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::NotConnected => {
                     return Err(Failure::Connect);
                 }
@@ -106,9 +124,19 @@ impl Receiving<'_> {
                     return Err(Failure::Closed { was_sent });
                 }
                 Ok(Ok(_)) => {}
-                // The time for the answer begins with the end of the request, which may have come at any moment of this wait.
-                Err(_) if !was_complete => {}
-                Err(_) => return Err(Failure::TimedOut),
+                Err(_) if was_complete => return Err(Failure::TimedOut),
+                // The response timeout starts at the end of the request, which may have come at any moment of this wait.
+                Err(_) if is_sent.load(Ordering::Relaxed) => {}
+                Err(_) if self.progress.has_moved.swap(false, Ordering::Relaxed) => {
+                    stalled = Duration::ZERO;
+                }
+                // The backend takes no more of the request. For a slow client, the sending half would have timed out first.
+                Err(_) => {
+                    stalled += limit;
+                    if stalled >= limits.idle_timeout {
+                        return Err(Failure::TimedOut);
+                    }
+                }
             }
         }
     }
@@ -119,15 +147,13 @@ impl Receiving<'_> {
         Failure::BadResponse
     }
 
-    /// `100 Continue` and the like, for clients that know them.
-    async fn pass_on_interim(&mut self) -> io::Result<()> {
-        if !self.request.is_http_10 {
-            self.progress.was_answered.store(true, Ordering::Relaxed);
-            self.write_head(false, None)?;
-            self.to.send(self.reply).await?;
-        }
-        self.up.consume(self.response.len);
-        Ok(())
+    /// Passes on a head that has no body: an interim response such as `100 Continue`, or an upgrade.
+    async fn pass_on_head(&mut self) -> io::Result<()> {
+        self.progress.was_answered.store(true, Ordering::Relaxed);
+        self.write_head(false, None)?;
+        let send = self.to.send(self.reply);
+        let sent = self.timer.limit(self.proxy.limits.idle_timeout, send).await;
+        sent.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
     async fn pass_on_upgrade(&mut self) -> Outcome {
@@ -138,13 +164,11 @@ impl Receiving<'_> {
         if !self.progress.is_sent.load(Ordering::Relaxed) {
             return Outcome::Failed(self.bad_response("an upgrade before the end of the request"));
         }
-        let is_written = self.write_head(false, None);
-        self.up.consume(self.response.len);
-        self.progress.was_answered.store(true, Ordering::Relaxed);
-        match (is_written, self.to.send(self.reply).await) {
-            (Ok(()), Ok(())) => Outcome::Upgraded,
-            _ => Outcome::Client(ClientFault::Gone),
+        if self.pass_on_head().await.is_err() {
+            return Outcome::Client(ClientFault::Gone);
         }
+        self.up.consume(self.response.len);
+        Outcome::Upgraded
     }
 
     /// Passes on head and body.
@@ -154,10 +178,10 @@ impl Receiving<'_> {
             && matches!(self.to, ToClient::H2(_))
             && self.response.status < 300
         {
-            // There, this would say that the protocol has changed.
+            // In HTTP/2, any 2xx would tell the client that the upgrade succeeded.
             return Outcome::Failed(self.bad_response("no change of protocol"));
         }
-        // An HTTP/1.0 client knows no chunks: it gets what is in them, to the end of the connection.
+        // An HTTP/1.0 client knows no chunks: it gets the bare data, and then the connection ends.
         let unwraps = framing == Framing::Chunked && self.request.is_http_10;
         let client_stays = self.request.keeps_alive
             && !unwraps
@@ -180,15 +204,16 @@ impl Receiving<'_> {
             Ok(()) => Outcome::Done {
                 client_stays,
                 backend_stays: self.response.keeps_alive()
+                    && self.up.is_empty()
                     && self.progress.is_sent.load(Ordering::Relaxed),
             },
             Err(outcome) => outcome,
         }
     }
 
-    /// Passes on the head, which is in `reply`, with what is there of the body, and then the rest as it comes.
+    /// Sends the head in `reply` to an HTTP/1 client, together with the buffered part of the body, then streams the rest.
     async fn pass_on_body(&mut self, body: &mut Body, unwraps: bool) -> Result<(), Outcome> {
-        /// Up to so much of a body is copied behind the head, which is cheaper than sending it as a second piece.
+        /// A body up to this size is copied behind the head, which is cheaper than a vectored write.
         const TOGETHER: usize = 4 * 1024;
         let idle_timeout = self.proxy.limits.idle_timeout;
         let mut last = self.up.len();
@@ -230,7 +255,36 @@ impl Receiving<'_> {
         }
     }
 
-    /// Moves what is in the chunks from `up` to `reply`; returns how much of `up` that was.
+    /// Streams the body and its trailers to an HTTP/2 client, within its flow control.
+    async fn pass_on_frames(&mut self, answer: &Outgoing, body: &mut Body) -> Result<(), Outcome> {
+        let idle_timeout = self.proxy.limits.idle_timeout;
+        let gone = || Outcome::Client(ClientFault::Gone);
+        let mut framing = Vec::new();
+        let mut last = self.up.len();
+        loop {
+            let passing = answer.pass_on(body, self.up.bytes(), &mut framing);
+            let (taken, sent) = match self.timer.limit(idle_timeout, passing).await {
+                Ok(Ok(passed)) => passed,
+                Ok(Err(Unsent::BadChunk)) => return Err(Outcome::Broken),
+                Ok(Err(Unsent::Refused)) | Err(_) => return Err(gone()),
+            };
+            self.up.consume(taken);
+            self.access.bytes += sent;
+            if body.is_done() {
+                return Ok(());
+            }
+            let fill = self.up.fill_after(&mut self.from, last);
+            match self.timer.limit(idle_timeout, fill).await {
+                Ok(Ok(0)) if matches!(body, Body::UntilClose) => {
+                    return answer.end(http::HeaderMap::new()).map_err(|_| gone());
+                }
+                Ok(Ok(0) | Err(_)) | Err(_) => return Err(Outcome::Broken),
+                Ok(Ok(n)) => last = n,
+            }
+        }
+    }
+
+    /// Appends the data of the chunks in `up` to `reply`. Returns how many bytes of `up` were used.
     fn unwrap_chunks(&mut self, body: &mut Body) -> Result<usize, Outcome> {
         let bytes = self.up.bytes();
         let mut taken = 0;
@@ -248,7 +302,7 @@ impl Receiving<'_> {
         Ok(taken)
     }
 
-    /// Writes the head into `reply`, or sends it if that is all there is to it.
+    /// For an HTTP/1 client, writes the head into `reply`. For an HTTP/2 client, sends it and leaves `reply` empty.
     fn write_head(&mut self, close: bool, cookie: Option<&str>) -> io::Result<()> {
         let facts = ResponseFacts {
             close,
@@ -265,21 +319,16 @@ impl Receiving<'_> {
                 Ok(())
             }
             ToClient::H2(answer) => answer.send_head(
-                frames::response(head, buffer, &facts),
+                translate::response(head, buffer, &facts),
                 head.framing.is_empty() && head.status != 101,
             ),
         }
     }
 
-    /// The cookie that leads the client back here, if it has another or none.
+    /// The sticky cookie to set, unless the client has the right one already.
     fn cookie(&self) -> Option<String> {
         let given = self.request.sticky.as_ref()?;
         let value = self.endpoint.cookie();
-        (given != value).then(|| {
-            let mut cookie = String::new();
-            // Writing to a string cannot fail.
-            let _ = write!(cookie, "{COOKIE}={value}; Path=/; HttpOnly; SameSite=Lax");
-            cookie
-        })
+        (given != value).then(|| format!("{COOKIE}={value}; Path=/; HttpOnly; SameSite=Lax"))
     }
 }

@@ -19,15 +19,15 @@ pub(super) struct Sending<'a> {
     pub(super) down: &'a mut Buffer,
     pub(super) head: &'a [u8],
     pub(super) body: Option<Body>,
-    /// How much of it may still come.
-    pub(super) room: u64,
+    /// How many more bytes of the body are allowed.
+    pub(super) max_body: u64,
     pub(super) idle_timeout: Duration,
     pub(super) progress: &'a Progress,
 }
 
 impl Sending<'_> {
-    /// Sends all of the request, then watches the client. Ends only with a fault of the client: what goes wrong with the
-    /// backend is seen, with an answer that may have come before, by whoever reads from it.
+    /// Sends the request, then watches for the client to leave. Returns only for a fault of the client. Failures of the backend are
+    /// left to the receiving half, because the backend may have answered before it failed.
     pub(super) async fn run(&mut self) -> ClientFault {
         /// How much of the next request is read while this one is answered.
         const AHEAD: usize = Buffer::SMALL;
@@ -42,6 +42,12 @@ impl Sending<'_> {
             }
         }
         self.progress.is_sent.store(true, Ordering::Relaxed);
+        if let FromClient::H2(client) = &self.from {
+            // No further request follows on a stream, so waiting needs no buffer.
+            self.down.release();
+            client.gone().await;
+            return ClientFault::Gone;
+        }
         while self.down.len() < AHEAD {
             match self.down.fill(&mut self.from, AHEAD).await {
                 Ok(0) | Err(_) => return ClientFault::Gone,
@@ -55,7 +61,7 @@ impl Sending<'_> {
         let to = match &mut self.to {
             ToBackend::H1(to) => to,
             ToBackend::H2(backend) => {
-                // If that is not true, whoever reads the answer is told.
+                // If sending fails, the receiving half gets an error that says that nothing was sent.
                 self.progress.was_sent.store(true, Ordering::Relaxed);
                 let asked = backend.ask(self.head, self.body.is_none()).await;
                 return asked.map_err(|_| io::ErrorKind::BrokenPipe.into());
@@ -79,6 +85,7 @@ impl Sending<'_> {
         let mut framing = Vec::new();
         let mut last = 0;
         while !body.is_done() {
+            self.progress.has_moved.store(true, Ordering::Relaxed);
             if self.down.is_empty() {
                 let fill = self.down.fill_after(&mut self.from, last);
                 match timer.limit(self.idle_timeout, fill).await {
@@ -87,13 +94,14 @@ impl Sending<'_> {
                     Err(_) => return Err(Some(ClientFault::SlowBody)),
                 }
             }
+            self.progress.has_moved.store(true, Ordering::Relaxed);
             let bytes = self.down.bytes();
-            let before = (self.room < u64::MAX).then(|| body.clone());
+            let before = (self.max_body < u64::MAX).then(|| body.clone());
             if let Some(body) = &before
                 && body
                     .data_in(bytes)
                     .map_err(|_| Some(ClientFault::BadBody))?
-                    > self.room
+                    > self.max_body
             {
                 return Err(Some(ClientFault::LargeBody));
             }
@@ -108,7 +116,7 @@ impl Sending<'_> {
             match sent {
                 Ok(n) => {
                     let passed = before.and_then(|body| body.data_in(&bytes[..n]).ok());
-                    self.room -= passed.unwrap_or(0);
+                    self.max_body -= passed.unwrap_or(0);
                     self.down.consume(n);
                 }
                 Err(Unsent::BadChunk) => return Err(Some(ClientFault::BadBody)),

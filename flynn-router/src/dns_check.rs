@@ -1,4 +1,4 @@
-//! Where names lead, and which DNS record makes them lead here.
+//! Checks that a domain resolves to the routers, and says which DNS record to set if not.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -6,65 +6,61 @@ use tokio::{net::lookup_host, time::timeout};
 
 use crate::Domain;
 
-/// Where a name leads.
+/// Where a domain resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Lead {
-    /// Here, or nobody can say.
+pub(crate) enum DnsTarget {
+    /// To the routers, or their address is unknown.
     Here,
-    /// To these addresses. What answers there may still pass requests on to here.
+    /// To these other addresses, which may still be a proxy in front of the routers.
     Elsewhere(String),
     Nowhere,
 }
 
-/// Which DNS record has to be set so that `domain` leads to where `address` leads; `None` if it does, or if nobody can say.
+/// Says which DNS record to set so that `domain` resolves like `address`. `None` if it does already, or `address` does not resolve.
 pub async fn dns_problem(domain: &Domain, address: &Domain) -> Option<String> {
     let (_, problem) = look_up(domain, address).await;
     problem
 }
 
-/// Where `domain` leads, and what to do about it.
-pub(crate) async fn look_up(domain: &Domain, address: &Domain) -> (Lead, Option<String>) {
-    // Whoever has set a wildcard's record has set it for any name.
-    let name = match domain.wildcard() {
-        Some(parent) => format!("any.{parent}"),
-        None => domain.to_string(),
-    };
+/// Resolves `domain`, and returns the advice of [`dns_problem`] too.
+pub(crate) async fn look_up(domain: &Domain, address: &Domain) -> (DnsTarget, Option<String>) {
+    let name = domain.sample_host();
     let (there, here) = tokio::join!(addresses(&name), addresses(address.as_str()));
-    let lead = compare(&there, &here);
-    let problem = problem(domain, address, &lead, &here);
-    (lead, problem)
+    let target = compare(&there, &here);
+    let problem = problem(domain, address, &target, &here);
+    (target, problem)
 }
 
 async fn addresses(name: &str) -> BTreeSet<IpAddr> {
-    /// People wait for the answer.
+    /// Short, because a user waits for the result.
     const PATIENCE: Duration = Duration::from_secs(5);
     let found = timeout(PATIENCE, lookup_host((name, 443))).await;
     let found = found.into_iter().flatten().flatten();
     found.map(|addr| addr.ip()).collect()
 }
 
-fn compare(there: &BTreeSet<IpAddr>, here: &BTreeSet<IpAddr>) -> Lead {
+fn compare(there: &BTreeSet<IpAddr>, here: &BTreeSet<IpAddr>) -> DnsTarget {
     if here.is_empty() || !there.is_disjoint(here) {
-        Lead::Here
+        DnsTarget::Here
     } else if there.is_empty() {
-        Lead::Nowhere
+        DnsTarget::Nowhere
     } else {
-        Lead::Elsewhere(list(there))
+        DnsTarget::Elsewhere(list(there))
     }
 }
 
 fn problem(
     domain: &Domain,
     address: &Domain,
-    lead: &Lead,
+    target: &DnsTarget,
     here: &BTreeSet<IpAddr>,
 ) -> Option<String> {
-    let state = match lead {
-        Lead::Here => return None,
-        Lead::Elsewhere(there) => format!("leads to {there}, not here"),
-        Lead::Nowhere => "leads nowhere yet".to_owned(),
+    let state = match target {
+        DnsTarget::Here => return None,
+        DnsTarget::Elsewhere(there) => format!("leads to {there}, not here"),
+        DnsTarget::Nowhere => "leads nowhere yet".to_owned(),
     };
-    // The root of a zone can have no CNAME.
+    // Also offer the addresses: the apex of a zone cannot have a CNAME.
     let here = list(here);
     Some(format!(
         "{domain} {state}: set the DNS record \"{domain} CNAME {address}\", or one with the address {here}"
@@ -96,6 +92,6 @@ mod tests {
         let elsewhere = format!("www.a.test leads to 192.0.2.9, not here: {set}");
         assert_eq!(say(&["192.0.2.9"]), Some(elsewhere));
         // Without an address of our own there is nothing to compare with.
-        assert_eq!(compare(&addrs(&[]), &addrs(&[])), Lead::Here);
+        assert_eq!(compare(&addrs(&[]), &addrs(&[])), DnsTarget::Here);
     }
 }

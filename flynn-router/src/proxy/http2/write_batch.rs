@@ -1,4 +1,4 @@
-//! Many frames in one write.
+//! Batches many HTTP/2 frames into one write.
 
 use std::{
     io::{self, IoSlice},
@@ -14,19 +14,19 @@ use crate::buffer::Buffer;
 
 /// A connection that keeps what is written until [`poll_send`](Self::poll_send).
 ///
-/// HTTP/2 is written frame by frame, and the answers to several requests are often ready at the same time. Clones are for whoever
-/// writes the frames and whoever knows that they are all there; both are one task, so nobody waits for the lock.
-pub(super) struct Gathered<T>(Arc<Mutex<State<T>>>);
+/// `h2` flushes frame by frame, but the answers to several requests are often ready together. `h2` writes to one clone, and the
+/// connection's loop sends through another. Both run in one task, so the lock is never contended.
+pub(super) struct WriteBatch<T>(Arc<Mutex<State<T>>>);
 
 struct State<T> {
     stream: T,
     unsent: Buffer,
 }
 
-/// More than this does not wait for more.
+/// A batch of this size is sent before more is accepted.
 const MOST: usize = 48 * 1024;
 
-impl<T: AsyncWrite + Unpin> Gathered<T> {
+impl<T: AsyncWrite + Unpin> WriteBatch<T> {
     pub(super) fn new(stream: T) -> Self {
         let unsent = Buffer::default();
         Self(Arc::new(Mutex::new(State { stream, unsent })))
@@ -38,7 +38,7 @@ impl<T: AsyncWrite + Unpin> Gathered<T> {
     }
 }
 
-impl<T> Clone for Gathered<T> {
+impl<T> Clone for WriteBatch<T> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
@@ -58,7 +58,7 @@ impl<T: AsyncWrite + Unpin> State<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Gathered<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for WriteBatch<T> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -68,7 +68,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Gathered<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Gathered<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for WriteBatch<T> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -94,7 +94,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Gathered<T> {
         true
     }
 
-    /// Not yet: more may come.
+    /// Does nothing: `poll_send` flushes.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -103,5 +103,41 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Gathered<T> {
         let mut state = self.0.lock();
         ready!(state.poll_send(context))?;
         Pin::new(&mut state.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
+    use super::*;
+
+    #[test]
+    fn a_long_download_by_a_slow_client_takes_bounded_memory() {
+        const FRAME: usize = 16 * 1024;
+        let (socket, mut client) = duplex(FRAME);
+        let mut batch = WriteBatch::new(socket);
+        let (mut written, mut read) = (0_u8, 0_u8);
+        let mut frame = [0; FRAME];
+        while read < 200 {
+            // As the connection does: write until that blocks, then send.
+            while batch.write_all(&[written; FRAME]).now_or_never().is_some() {
+                written += 1;
+            }
+            std::future::poll_fn(|context| batch.poll_send(context)).now_or_never();
+            client
+                .read_exact(&mut frame)
+                .now_or_never()
+                .unwrap()
+                .unwrap();
+            assert!(frame == [read; FRAME], "frame {read} is damaged");
+            read += 1;
+            let held = batch.0.lock().unsent.capacity();
+            assert!(
+                held <= 2 * Buffer::LARGE,
+                "{held} bytes after {read} frames"
+            );
+        }
     }
 }

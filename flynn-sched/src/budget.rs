@@ -48,7 +48,7 @@ impl Budget {
         let up = if floor == 0 {
             0
         } else {
-            let up = state.jobs_of(&group.id).filter(|job| is_up(state, job));
+            let up = state.jobs_of(&group.id).filter(|job| state.is_up(job));
             count(up.count())
         };
         Self { wanted, floor, up }
@@ -60,21 +60,15 @@ impl Budget {
     /// down already, so it may always go.
     #[must_use]
     pub fn allows(&self, state: &ClusterState, job: &Job) -> bool {
-        if self.floor == 0 || job.status.phase == Phase::Restarting {
+        if self.floor == 0 || job.status.phase == Phase::Restarting || !state.is_there(&job.host) {
             return true;
         }
-        if state
-            .host(&job.host)
-            .is_none_or(|host| host.lost_since_ms.is_some())
-        {
-            return true;
-        }
-        self.up.saturating_sub(u32::from(is_up(state, job))) >= self.floor
+        self.up.saturating_sub(u32::from(state.is_up(job))) >= self.floor
     }
 
     /// Counts the job out. `state` is the one before it was told to stop.
     pub fn take(&mut self, state: &ClusterState, job: &Job) {
-        self.up = self.up.saturating_sub(u32::from(is_up(state, job)));
+        self.up = self.up.saturating_sub(u32::from(state.is_up(job)));
     }
 }
 
@@ -86,14 +80,6 @@ impl Group {
             None => (wanted / TENTH).max(1),
         }
     }
-}
-
-fn is_up(state: &ClusterState, job: &Job) -> bool {
-    job.status.phase == Phase::Up
-        && !job.is_stopping
-        && state
-            .host(&job.host)
-            .is_some_and(|host| host.lost_since_ms.is_none())
 }
 
 fn count(n: usize) -> u32 {

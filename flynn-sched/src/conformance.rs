@@ -169,15 +169,10 @@ fn job(id: &str, group: &str, host: &str, memory_bytes: u64) -> Job {
 }
 
 fn group(id: &str, count: u32) -> Group {
+    let kind = GroupKind::Service { count };
     Group {
-        id: group_id(id),
-        kind: GroupKind::Service { count },
-        spec: Arc::new(JobSpec::default()),
-        priority: 50,
-        max_unavailable: None,
-        keep: None,
-        scheduler: None,
         owner: "conformance".to_owned(),
+        ..Group::new(group_id(id), kind, JobSpec::default())
     }
 }
 

@@ -19,7 +19,7 @@ use futures::{
 };
 
 use crate::{
-    Cluster, ClusterState, Error, Job, JobId, JobSpec, Phase, Result, Scheduler, Transaction,
+    Cluster, ClusterState, Error, JobId, JobSpec, Result, Scheduler, Transaction,
     clock::{Clock, millis},
     scheduler::{Agenda, SeededIds},
     transaction::{Change, Refused},
@@ -213,22 +213,19 @@ impl Driver {
     /// Does this driver schedule? Of the drivers that run as jobs of one group, the first that is up does. If none is up,
     /// all do: commits keep them from doing anything twice.
     fn is_in_charge(&self, state: &ClusterState) -> bool {
-        let is_up = |job: &&Arc<Job>| {
-            job.status.phase == Phase::Up && !job.is_stopping && state.is_there(&job.host)
-        };
         match &self.others {
             Others::None => true,
             Others::InGroup(own) => {
                 let Some(own) = state.job(own) else {
                     return true;
                 };
-                let others = state.jobs_of(&own.group).filter(is_up);
+                let others = state.jobs_of(&own.group).filter(|job| state.is_up(job));
                 let first = others.min_by_key(|job| (job.placed_at_ms, &job.id));
                 first.is_none_or(|first| first.id == own.id)
             }
             Others::AsJobs(run_drivers) => {
                 let mut groups = state.groups().filter(|group| run_drivers(&group.spec));
-                !groups.any(|group| state.jobs_of(&group.id).any(|job| is_up(&job)))
+                !groups.any(|group| state.jobs_of(&group.id).any(|job| state.is_up(job)))
             }
         }
     }
@@ -329,16 +326,13 @@ async fn commit(
     scheduler: &'static str,
     transaction: Transaction,
 ) -> Result<Option<Arc<ClusterState>>> {
-    let is_start = |change: &Change| matches!(change, Change::Start(_));
-    let starts = |changes: &mut dyn Iterator<Item = &Change>| {
-        u64::try_from(changes.filter(|change| is_start(change)).count()).unwrap_or(u64::MAX)
-    };
-    let started = starts(&mut transaction.changes.iter());
+    let starts = |change: &Change| u64::from(matches!(change, Change::Start(_)));
+    let started: u64 = transaction.changes.iter().map(starts).sum();
     let (state, is_conflict) = match cluster.commit(transaction).await {
         Ok(committed) => {
             let refused = &committed.refused;
             refused.iter().for_each(|refused| log(scheduler, refused));
-            let failed = starts(&mut refused.iter().map(|refused| &refused.change));
+            let failed = refused.iter().map(|refused| starts(&refused.change)).sum();
             let placements = started.saturating_sub(failed);
             counters.placements.fetch_add(placements, Ordering::Relaxed);
             let is_conflict = refused.iter().any(|refused| refused.is_conflict);

@@ -108,9 +108,7 @@ impl Resources {
     /// any of it is used.
     #[must_use]
     pub fn dominant_share(&self, whole: &Self) -> f64 {
-        share(self.cpu_millis, whole.cpu_millis)
-            .max(share(self.memory_bytes, whole.memory_bytes))
-            .max(share(self.disk_bytes, whole.disk_bytes))
+        self.shares(whole).into_iter().fold(0.0, f64::max)
     }
 }
 

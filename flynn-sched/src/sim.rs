@@ -288,14 +288,11 @@ impl SimCluster {
             let mut sim = self.sim.lock();
             (change(&mut sim), Arc::clone(&sim.state))
         };
-        let published = self.published.update(|known| {
+        let Ok(()) = self.published.update(|known| {
             let is_newer = state.revision() > known.revision();
             Ok::<_, Infallible>((is_newer.then_some(state), ()))
         });
-        match published {
-            Ok(()) => result,
-            Err(never) => match never {},
-        }
+        result
     }
 }
 
@@ -380,7 +377,7 @@ impl Sim {
                 Change::Stop(id) => {
                     self.counters.stopped += 1;
                     if let Some(job) = self.state.job(id).cloned() {
-                        self.plan_end(&job, 10..200, Phase::Done, None);
+                        self.plan(&job, 10..200, Phase::Done, None);
                     }
                 }
                 Change::Evict { job, why } => {
@@ -390,7 +387,7 @@ impl Sim {
                             Eviction::Preempted { .. } => self.counters.preempted += 1,
                             _ => self.counters.evicted += 1,
                         }
-                        self.plan_end(&job, 10..200, Phase::Done, None);
+                        self.plan(&job, 10..200, Phase::Done, None);
                     }
                 }
                 _ => {}

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use crate::{
-    Group, GroupId, GroupStatus, HostId, Job, JobId, Namespace,
+    Group, GroupId, GroupStatus, HostId, Job, JobId, Namespace, Phase,
     quota::{Quota, Usage},
 };
 
@@ -88,6 +88,11 @@ impl ClusterState {
     pub(crate) fn is_there(&self, id: &HostId) -> bool {
         let host = self.host(id);
         host.is_some_and(|host| host.lost_since_ms.is_none())
+    }
+
+    /// Is the job up, on a live host, and not told to stop?
+    pub(crate) fn is_up(&self, job: &Job) -> bool {
+        job.status.phase == Phase::Up && !job.is_stopping && self.is_there(&job.host)
     }
 
     /// All groups, by id.

@@ -40,8 +40,7 @@ impl LocalCluster {
     /// Loses `host`, as if it had stopped renewing its lease.
     pub fn lose(&self, host: &HostId) {
         let now_ms = self.clock.now_ms();
-        self.replace(|state| Ok::<_, Infallible>(state.host_lost(host, now_ms)))
-            .unwrap_or_else(|never| match never {});
+        let Ok(()) = self.replace(|state| Ok::<_, Infallible>(state.host_lost(host, now_ms)));
     }
 
     fn replace<E>(

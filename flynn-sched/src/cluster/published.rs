@@ -73,11 +73,7 @@ impl<T: Clone + Send + 'static> Published<T> {
 
     #[cfg(feature = "remote")]
     pub(crate) fn set(&self, value: T) {
-        let set = self.update(|_| Ok::<_, std::convert::Infallible>((Some(value), ())));
-        match set {
-            Ok(()) => {}
-            Err(never) => match never {},
-        }
+        let Ok(()) = self.update(|_| Ok::<_, std::convert::Infallible>((Some(value), ())));
     }
 
     /// Follows the value.

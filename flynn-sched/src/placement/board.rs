@@ -9,10 +9,7 @@ use imbl::ordmap::DiffItem;
 use rustc_hash::FxHashMap;
 
 use crate::{
-    ClusterState, GroupId, HostId, JobSpec, Namespace, Phase,
-    placement::{Need, Obstacle, obstacle},
-    quota::Usage,
-    state::HostState,
+    ClusterState, GroupId, HostId, JobSpec, Namespace, Phase, quota::Usage, state::HostState,
 };
 
 /// The hosts of a snapshot in the order of their ids, and what has been claimed on them since.
@@ -115,14 +112,6 @@ impl Board {
     /// One host, with what was claimed on it.
     pub(crate) fn host(&self, id: &HostId) -> Option<&HostState> {
         self.position(id).map(|at| &self.hosts[at])
-    }
-
-    /// What keeps another job from the host. A host that is not on the board counts as lost.
-    pub(crate) fn obstacle(&self, id: &HostId, need: &Need<'_>) -> Option<Obstacle> {
-        match self.host(id) {
-            Some(host) => obstacle(host, need),
-            None => Some(Obstacle::Lost),
-        }
     }
 
     /// Why one more job like this would be more than its namespace's quota.

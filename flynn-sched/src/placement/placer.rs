@@ -132,7 +132,7 @@ impl Placer {
             return why;
         }
         let is_down = |host: &HostId| {
-            let host = board.position(host).map(|at| &board.hosts()[at]);
+            let host = board.host(host);
             host.is_none_or(|host| host.lost_since_ms.is_some())
         };
         for volume in &need.spec.volumes {

@@ -206,20 +206,10 @@ async fn check_that_there_is_a_cell(backend: &dyn Backend) -> flynn_discovery::R
 /// Stands for a job whose record or description this program cannot read because a later version wrote it. It is listed as
 /// ended, but not as stopping: a host that runs the job lets it run, and a host that does not run it does not start it.
 fn unreadable(id: JobId, host: HostId) -> Arc<Job> {
-    Arc::new(Job {
-        id,
-        host,
-        group: GroupId::parse("unreadable").expect("letters are an id"),
-        spec: Arc::default(),
-        is_stopping: false,
-        evicted: None,
-        placed_at_ms: 0,
-        attempt: 0,
-        status: JobStatus {
-            phase: Phase::Done,
-            ..JobStatus::default()
-        },
-    })
+    let group = GroupId::parse("unreadable").expect("letters are an id");
+    let mut job = Job::new(id, group, host, JobSpec::default());
+    job.status.phase = Phase::Done;
+    Arc::new(job)
 }
 
 fn read_status(entry: &Entry) -> Option<(JobId, JobStatus)> {

@@ -78,25 +78,19 @@ impl Mirror {
             WatchEvent::Reset {
                 entries, revision, ..
             } => {
-                let mut next = Taking::default();
+                let mut next = Self::default();
                 let mut entries: Vec<(CellKey, Entry)> =
                     entries.into_iter().filter_map(parsed).collect();
                 entries.sort_by(|(a, _), (b, _)| a.cmp(b));
                 for (key, entry) in entries {
                     next.put(key, &entry, now_ms);
                 }
-                next.state.remember(&self.state);
-                next.finish(revision)
+                next.state_mut().remember(&self.state);
+                next.state_mut().reach(revision.0);
+                next
             }
             WatchEvent::Changes { changes, revision } => {
-                let mut next = Taking {
-                    state: ClusterState::clone(&self.state),
-                    versions: self.versions.clone(),
-                    specs: self.specs.clone(),
-                    described: self.described.clone(),
-                    workers: self.workers.clone(),
-                    unread: self.unread.clone(),
-                };
+                let mut next = self.clone();
                 // First, since another job may have the id of one that was removed.
                 for (host, id) in removed_jobs(&changes) {
                     next.remove_job(&host, &id, revision);
@@ -108,7 +102,8 @@ impl Mirror {
                 for key in deletes {
                     next.delete(&key, revision, now_ms);
                 }
-                next.finish(revision)
+                next.state_mut().reach(revision.0);
+                next
             }
             _ => self.clone(),
         }
@@ -157,18 +152,12 @@ fn parsed(entry: Entry) -> Option<(CellKey, Entry)> {
     Some((CellKey::parse(&entry.key)?, entry))
 }
 
-/// A mirror in the making.
-#[derive(Default)]
-struct Taking {
-    state: ClusterState,
-    versions: Versions,
-    specs: Specs,
-    described: imbl::OrdMap<JobId, SpecHash>,
-    workers: imbl::OrdMap<HostId, AdmittedWorker>,
-    unread: imbl::OrdMap<CellKey, Bytes>,
-}
+/// How events change a mirror.
+impl Mirror {
+    fn state_mut(&mut self) -> &mut ClusterState {
+        Arc::make_mut(&mut self.state)
+    }
 
-impl Taking {
     /// Keeps the record if this release would write another one for what it has read.
     fn compare(&mut self, key: &CellKey, record: &Bytes, read: &impl Serialize) {
         if serde_json::to_vec(read).is_ok_and(|written| written == *record) {
@@ -185,7 +174,7 @@ impl Taking {
                 let host = read::<Host>(&entry.value, &key).filter(|host| host.id == *id);
                 let host = self.as_admitted(host.unwrap_or_else(|| unreadable_host(id)));
                 let created = entry.created.0;
-                self.state
+                self.state_mut()
                     .put_host(Arc::new(host), created, version, now_ms);
             }
             CellKey::Known(id) => {
@@ -195,7 +184,7 @@ impl Taking {
                     && host.id == *id
                 {
                     let host = self.as_admitted(host);
-                    self.state.put_lost_host(Arc::new(host), now_ms);
+                    self.state_mut().put_lost_host(Arc::new(host), now_ms);
                 }
             }
             CellKey::Group(id) => {
@@ -212,7 +201,7 @@ impl Taking {
                     // A cell of many equal jobs keeps one description.
                     group.spec = self.specs.share(hash, group.spec);
                 }
-                self.state.put_group(Arc::new(group), version);
+                self.state_mut().put_group(Arc::new(group), version);
             }
             CellKey::Spec(hash) => {
                 // What is under a hash never changes.
@@ -225,7 +214,7 @@ impl Taking {
             }
             CellKey::Job(host, id) => {
                 match self.job(host, id, entry, &key) {
-                    Some(job) => self.state.put_job(Arc::new(job), version, now_ms),
+                    Some(job) => self.state_mut().put_job(Arc::new(job), version, now_ms),
                     None => self.specs.has_unread_jobs = true,
                 }
                 // The state knows its version.
@@ -235,13 +224,13 @@ impl Taking {
                 if self.state.job(id).is_some_and(|job| job.host == *host)
                     && let Some(status) = read(&entry.value, &key)
                 {
-                    self.state.put_status(id, status, version);
+                    self.state_mut().put_status(id, status, version);
                 }
                 return;
             }
             CellKey::Note(group) => {
                 if let Some(status) = read(&entry.value, &key) {
-                    self.state.put_note(group, Arc::new(status), version);
+                    self.state_mut().put_note(group, Arc::new(status), version);
                 }
                 return;
             }
@@ -249,7 +238,7 @@ impl Taking {
                 if let Some(quota) = read::<crate::quota::Quota>(&entry.value, &key)
                     && quota.namespace == *namespace
                 {
-                    self.state.put_quota(Arc::new(quota));
+                    self.state_mut().put_quota(Arc::new(quota));
                 }
             }
             CellKey::Worker(host) => {
@@ -259,7 +248,7 @@ impl Taking {
                 }
             }
             CellKey::HostSeq(_) | CellKey::QuotaSeq(_) => {}
-            CellKey::GroupSeq(id) => self.state.touch_group(id, version),
+            CellKey::GroupSeq(id) => self.state_mut().touch_group(id, version),
         }
         self.versions.insert(key, entry.version);
     }
@@ -293,7 +282,7 @@ impl Taking {
 
     fn remove_job(&mut self, host: &HostId, id: &JobId, revision: Revision) {
         if self.state.job(id).is_some_and(|job| job.host == *host) {
-            self.state.remove_job(id, revision.0);
+            self.state_mut().remove_job(id, revision.0);
             self.unread.remove(&CellKey::Job(host.clone(), id.clone()));
             if let Some(hash) = self.described.remove(id) {
                 self.specs.release(&hash);
@@ -305,21 +294,21 @@ impl Taking {
         self.versions.remove(key);
         let version = revision.0;
         match key {
-            CellKey::Host(id) => self.state.lose_host(id, now_ms),
+            CellKey::Host(id) => self.state_mut().lose_host(id, now_ms),
             CellKey::Known(id) => {
                 if self.versions.get(&CellKey::Host(id.clone())).is_none() {
-                    self.state.remove_host(id, now_ms);
+                    self.state_mut().remove_host(id, now_ms);
                 }
             }
             CellKey::Group(id) => {
                 let spec = self.state.group(id).map(|group| Arc::clone(&group.spec));
-                self.state.remove_group(id, version);
+                self.state_mut().remove_group(id, version);
                 self.unread.remove(key);
                 self.unshare(spec);
             }
             CellKey::Spec(hash) => self.specs.forget(hash),
-            CellKey::Note(group) => self.state.put_note(group, Arc::default(), version),
-            CellKey::Quota(namespace) => self.state.remove_quota(namespace),
+            CellKey::Note(group) => self.state_mut().put_note(group, Arc::default(), version),
+            CellKey::Quota(namespace) => self.state_mut().remove_quota(namespace),
             CellKey::Worker(host) => drop(self.workers.remove(host)),
             // Jobs were removed before anything else.
             CellKey::Job(..)
@@ -336,18 +325,6 @@ impl Taking {
             && self.versions.get(&CellKey::Spec(hash)).is_none()
         {
             self.specs.forget(&hash);
-        }
-    }
-
-    fn finish(mut self, revision: Revision) -> Mirror {
-        self.state.reach(revision.0);
-        Mirror {
-            state: Arc::new(self.state),
-            versions: self.versions,
-            specs: self.specs,
-            described: self.described,
-            workers: self.workers,
-            unread: self.unread,
         }
     }
 }

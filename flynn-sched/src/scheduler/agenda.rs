@@ -30,12 +30,6 @@ pub struct Agenda {
     board: Option<Board>,
 }
 
-/// Groups to look at.
-enum Due {
-    Everything,
-    Some(BTreeSet<GroupId>),
-}
-
 impl Agenda {
     /// Lets the scheduler propose what it would change about the cell now; nothing if there is nothing to look at.
     pub fn round(
@@ -48,12 +42,8 @@ impl Agenda {
         let is_called = self.seen.is_none() || self.wake_at_ms.is_some_and(|at| at <= now_ms);
         let due = self.due(cell, now_ms);
         self.seen = Some(cell.clone());
-        let ids_due: Vec<GroupId> = match due {
-            Due::Everything => cell.group_versions().keys().cloned().collect(),
-            Due::Some(due) => due.into_iter().collect(),
-        };
         let (mut groups, mut gone): (Vec<Arc<Group>>, Vec<GroupId>) = (Vec::new(), Vec::new());
-        for id in ids_due {
+        for id in due {
             self.blocked.remove(&id);
             match cell.group(&id) {
                 Some(group) if scheduler.takes(group) => groups.push(Arc::clone(group)),
@@ -94,13 +84,15 @@ impl Agenda {
         first.into_iter().chain(self.wake_at_ms).min()
     }
 
-    fn due(&mut self, cell: &ClusterState, now_ms: u64) -> Due {
+    /// The groups to look at now, of all schedulers.
+    fn due(&mut self, cell: &ClusterState, now_ms: u64) -> BTreeSet<GroupId> {
+        let all = || cell.group_versions().keys().cloned().collect();
         let mut due = std::mem::take(&mut self.open);
         while self.times.first().is_some_and(|(at, _)| *at <= now_ms) {
             due.extend(self.times.pop_first().map(|(_, id)| id));
         }
         let Some(before) = &self.seen else {
-            return Due::Everything;
+            return all();
         };
         for item in before.group_versions().diff(cell.group_versions()) {
             let (DiffItem::Add(id, _)
@@ -117,10 +109,10 @@ impl Agenda {
             } = item
             else {
                 // A host that comes or goes for good concerns everybody.
-                return Due::Everything;
+                return all();
             };
             if old.lost_since_ms.is_some() && new.lost_since_ms.is_none() {
-                return Due::Everything;
+                return all();
             }
             let is_told = !Arc::ptr_eq(&old.host, &new.host) && old.host != new.host;
             if is_told || old.lost_since_ms.is_some() != new.lost_since_ms.is_some() {
@@ -151,6 +143,6 @@ impl Agenda {
                 due.insert(id.clone());
             }
         }
-        Due::Some(due)
+        due
     }
 }

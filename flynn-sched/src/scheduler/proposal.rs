@@ -125,7 +125,8 @@ impl<'a> Proposal<'a> {
     /// Starts one job of the group on this host, if there is room.
     pub(super) fn start_on(&mut self, group: &Group, host: &HostId) -> bool {
         let need = Need::of(group);
-        let is_able = self.board.obstacle(host, &need).is_none()
+        let known = self.board.host(host);
+        let is_able = known.is_some_and(|host| obstacle(host, &need).is_none())
             && self.board.quota_exceeded(need.spec).is_none();
         if is_able {
             self.board.claim(host, &group.id, &group.spec);

@@ -71,20 +71,10 @@ impl Sim {
         };
         let end = up - self.now_ms + millis(lasts).max(1);
         if has_failed {
-            self.plan_end(job, end..end + 1, Phase::Crashed, Some(1));
+            self.plan(job, end..end + 1, Phase::Crashed, Some(1));
         } else {
-            self.plan_end(job, end..end + 1, Phase::Done, Some(0));
+            self.plan(job, end..end + 1, Phase::Done, Some(0));
         }
-    }
-
-    pub(super) fn plan_end(
-        &mut self,
-        job: &Job,
-        after_ms: Range<u64>,
-        phase: Phase,
-        exit_status: Option<i32>,
-    ) {
-        self.plan(job, after_ms, phase, exit_status);
     }
 
     /// A host came back: jobs that are still wanted run again, and those that were told to stop have stopped.
@@ -95,14 +85,15 @@ impl Sim {
                 continue;
             }
             if job.is_stopping {
-                self.plan_end(&job, 10..200, Phase::Done, None);
+                self.plan(&job, 10..200, Phase::Done, None);
             } else {
                 self.plan_start(&job);
             }
         }
     }
 
-    fn plan(
+    /// Plans that the host reports this phase of the job. Returns when.
+    pub(super) fn plan(
         &mut self,
         job: &Job,
         after_ms: Range<u64>,

@@ -82,10 +82,9 @@ fn obey(state: ClusterState, now_ms: u64) -> ClusterState {
         } else {
             Phase::Up
         };
-        let is_there = |id| state.host(id).is_some_and(|h| h.lost_since_ms.is_none());
         let status = &job.status;
         let is_known = status.phase == phase && state.is_confirmed(&job.id);
-        if status.phase.is_final() || is_known || !is_there(&job.host) {
+        if status.phase.is_final() || is_known || !state.is_there(&job.host) {
             continue;
         }
         let is_new = status.phase != phase;

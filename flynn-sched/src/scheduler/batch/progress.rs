@@ -103,22 +103,25 @@ impl<'s> Progress<'s> {
         let mut due_here = count;
         for attempt in 0..=attempts.min(retries) {
             let ended = get(&self.ended, attempt);
-            let started = ended
-                .succeeded
-                .saturating_add(ended.failed)
-                .saturating_add(ended.stopped)
-                .saturating_add(get(&self.live_by_attempt, attempt));
-            let n = due_here.saturating_sub(started).min(room);
+            let n = due_here.saturating_sub(self.started(attempt)).min(room);
             room -= n;
             wanted.push(n);
             let early = get(&self.early, attempt);
             due_here = ended.failed.saturating_sub(early);
             if attempt < retries {
-                let started_next = started_at(self, attempt + 1);
+                let started_next = self.started(attempt + 1);
                 self.waiting += ended.failed.saturating_sub(started_next).min(early);
             }
         }
         wanted
+    }
+
+    /// How many jobs of this attempt were started, whether they have ended or not.
+    fn started(&self, attempt: u32) -> u32 {
+        let ended = get(&self.ended, attempt);
+        let live = get(&self.live_by_attempt, attempt);
+        let counts = [ended.succeeded, ended.failed, ended.stopped, live];
+        counts.into_iter().fold(0, u32::saturating_add)
     }
 
     fn live_count(&self) -> u32 {
@@ -151,11 +154,6 @@ impl<'s> Progress<'s> {
             None => format!("{failed} given up: stopped"),
         }
     }
-}
-
-fn started_at(progress: &Progress<'_>, attempt: u32) -> u32 {
-    let ended = get(&progress.ended, attempt);
-    ended.succeeded + ended.failed + ended.stopped + get(&progress.live_by_attempt, attempt)
 }
 
 /// A job that was told to stop is not to blame for how it ended.

@@ -28,11 +28,7 @@ impl Applying<'_> {
             return Ok(());
         };
         self.open(&job.group)?;
-        let is_lost = self
-            .state
-            .host(&job.host)
-            .is_none_or(|host| host.lost_since_ms.is_some());
-        if !job.status.phase.is_final() && !is_lost {
+        if !job.status.phase.is_final() && self.state.is_there(&job.host) {
             return Err(No::conflict(
                 &job.host,
                 format!("job {id} is not at its end there: stop it first"),

@@ -3,7 +3,7 @@
 //! ```text
 //!    watch ──► debounce ──► schedule ──► commit ──► refused? ──► schedule on the new state (bounded)
 //!      ▲          ▲                                    │ no
-//!      └──────────┴────── wait: change, wish, shutdown ◄┘
+//!      └──────────┴────── wait: change, time, shutdown ◄┘
 //! ```
 
 use std::{
@@ -203,8 +203,8 @@ impl Driver {
                 }
             }
             rounded.is_contended |= has_conflict;
-            let wish = rounded.wake_at_ms.into_iter().chain(agenda.wakes_at());
-            rounded.wake_at_ms = wish.min();
+            let times = rounded.wake_at_ms.into_iter().chain(agenda.wakes_at());
+            rounded.wake_at_ms = times.min();
         }
         rounded.state = state;
         Ok(rounded)
@@ -291,7 +291,7 @@ impl Driver {
         watch: &mut BoxStream<'static, Result<Arc<ClusterState>>>,
         wake_at_ms: Option<u64>,
     ) -> Result<Arc<ClusterState>> {
-        let wish = async {
+        let timer = async {
             match wake_at_ms {
                 Some(at) => {
                     let wait = at.saturating_sub(self.clock.now_ms()).max(1);
@@ -305,7 +305,7 @@ impl Driver {
             is_transient: true,
             source: "the watch ended".into(),
         };
-        match future::select(watch.next(), std::pin::pin!(wish)).await {
+        match future::select(watch.next(), std::pin::pin!(timer)).await {
             Either::Left((state, _)) => {
                 let mut newest = state.ok_or_else(ended)??;
                 self.timer.sleep(Self::DEBOUNCE).await;

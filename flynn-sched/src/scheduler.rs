@@ -6,6 +6,7 @@ mod batch;
 #[cfg(feature = "cron")]
 mod cron;
 mod ids;
+mod mass_failure;
 mod omni;
 mod preemption;
 mod proposal;
@@ -13,7 +14,6 @@ mod rebalance;
 mod replicas;
 mod roster;
 mod service;
-mod suspension;
 
 use std::fmt;
 

@@ -24,11 +24,11 @@ use crate::{
     Result, Scheduler, Transaction,
     clock::{Clock, millis},
     cluster::Published,
-    scheduler::{self, SeededIds},
+    scheduler::{Agenda, SeededIds},
     transaction::{Change, Committed, Mode, Refused},
 };
 
-use agents::Agenda;
+use agents::Events;
 
 /// A simulated cell. Clones are handles on the same one.
 #[derive(Debug, Clone)]
@@ -49,7 +49,7 @@ struct Sim {
     refusals: f64,
     staleness: usize,
     behaviours: BTreeMap<GroupId, Behaviour>,
-    agenda: Agenda,
+    events: Events,
     log: String,
     counters: SimCounters,
 }
@@ -109,7 +109,7 @@ impl SimCluster {
                 refusals: 0.0,
                 staleness: 0,
                 behaviours: BTreeMap::new(),
-                agenda: Agenda::default(),
+                events: Events::default(),
                 log: String::new(),
                 counters: SimCounters::default(),
             })),
@@ -221,24 +221,24 @@ impl SimCluster {
     /// propose, and commit in random order, until they come to rest.
     pub fn run(&self, schedulers: &mut [&mut dyn Scheduler], time: Duration) {
         let end = self.now_ms().saturating_add(millis(time));
-        let mut agendas: Vec<scheduler::Agenda> = Vec::new();
-        agendas.resize_with(schedulers.len(), scheduler::Agenda::default);
+        let mut agendas: Vec<Agenda> = Vec::new();
+        agendas.resize_with(schedulers.len(), Agenda::default);
         loop {
             self.settle(schedulers, &mut agendas);
             let now = self.now_ms();
             if now >= end {
                 return;
             }
-            let next = self.sim.lock().agenda.next_ms();
-            let wishes = agendas.iter().filter_map(scheduler::Agenda::wakes_at);
-            let until = next.into_iter().chain(wishes).min().unwrap_or(end);
+            let next = self.sim.lock().events.next_ms();
+            let wake_times = agendas.iter().filter_map(Agenda::wakes_at);
+            let until = next.into_iter().chain(wake_times).min().unwrap_or(end);
             let until = until.clamp(now + 1, end);
             self.advance(Duration::from_millis(until - now));
         }
     }
 
     /// Runs schedulers at this moment until they come to rest.
-    fn settle(&self, schedulers: &mut [&mut dyn Scheduler], agendas: &mut [scheduler::Agenda]) {
+    fn settle(&self, schedulers: &mut [&mut dyn Scheduler], agendas: &mut [Agenda]) {
         for round in 0..Self::MAX_ROUNDS {
             let mut saw_old_news = false;
             let mut proposals = Vec::new();

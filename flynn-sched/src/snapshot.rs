@@ -1,7 +1,7 @@
 //! A whole cell as one JSON document, and what schedulers would make of it.
 
 mod redact;
-mod rest;
+mod what_if;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -16,7 +16,7 @@ use crate::{
     quota::Quota, state::HostState,
 };
 
-pub use rest::run_to_rest;
+pub use what_if::run_to_rest;
 
 /// Everything a scheduler looks at, to be written to a file or sent over a wire: hosts (those that are lost or draining
 /// too), groups, jobs, quotas and what schedulers said of groups.

@@ -206,7 +206,7 @@ impl ClusterState {
 
     /// Must the job leave its host before it ends, because the host drains by a set time or has a taint that drives the job
     /// out?
-    pub(crate) fn is_pressed(&self, job: &Job) -> bool {
+    pub(crate) fn must_leave_early(&self, job: &Job) -> bool {
         let Some(host) = self.host(&job.host) else {
             return false;
         };

@@ -8,7 +8,7 @@ use crate::Job;
 /// Statuses, which come from the host itself, make no difference.
 #[derive(Debug, Default)]
 pub(crate) struct Assignments {
-    told: Option<Vec<Arc<Job>>>,
+    sent: Option<Vec<Arc<Job>>>,
 }
 
 impl Assignments {
@@ -18,11 +18,11 @@ impl Assignments {
         jobs: impl Iterator<Item = Arc<Job>>,
     ) -> Option<Vec<Arc<Job>>> {
         let jobs: Vec<Arc<Job>> = jobs.collect();
-        let is_same = self.told.as_ref().is_some_and(|told| {
-            told.len() == jobs.len() && told.iter().zip(&jobs).all(|(a, b)| wants_the_same(a, b))
+        let is_same = self.sent.as_ref().is_some_and(|sent| {
+            sent.len() == jobs.len() && sent.iter().zip(&jobs).all(|(a, b)| wants_the_same(a, b))
         });
         (!is_same).then(|| {
-            self.told = Some(jobs.clone());
+            self.sent = Some(jobs.clone());
             jobs
         })
     }

@@ -35,7 +35,7 @@ struct Assigned {
     jobs: BTreeMap<JobId, Arc<Job>>,
     /// The descriptions of its jobs, and of some that it had.
     specs: HashMap<SpecHash, Arc<JobSpec>>,
-    told: Assignments,
+    sent: Assignments,
     /// Was the host given jobs before, by this watch or an earlier one?
     had_jobs: Arc<AtomicBool>,
     has_ended: bool,
@@ -52,7 +52,7 @@ pub(super) fn assignments(
         host,
         jobs: BTreeMap::new(),
         specs: HashMap::new(),
-        told: Assignments::default(),
+        sent: Assignments::default(),
         had_jobs,
         has_ended: false,
     };
@@ -75,7 +75,7 @@ impl Assigned {
                 self.has_ended = true;
                 return Some(Err(store_error("following assignments", error)));
             }
-            if let Some(jobs) = self.told.changed(self.jobs.values().cloned()) {
+            if let Some(jobs) = self.sent.changed(self.jobs.values().cloned()) {
                 self.had_jobs.fetch_or(!jobs.is_empty(), Ordering::Relaxed);
                 return Some(Ok(jobs));
             }

@@ -114,12 +114,12 @@ impl Agenda {
             if old.lost_since_ms.is_some() && new.lost_since_ms.is_none() {
                 return all();
             }
-            let is_told = !Arc::ptr_eq(&old.host, &new.host) && old.host != new.host;
-            if is_told || old.lost_since_ms.is_some() != new.lost_since_ms.is_some() {
+            let has_new_record = !Arc::ptr_eq(&old.host, &new.host) && old.host != new.host;
+            if has_new_record || old.lost_since_ms.is_some() != new.lost_since_ms.is_some() {
                 has_news = true;
                 due.extend(cell.jobs_on(id).map(|job| job.group.clone()));
             }
-            if is_told || new.has_gained(old) {
+            if has_new_record || new.has_gained(old) {
                 gained.push(new);
             }
         }

@@ -62,7 +62,7 @@ impl BatchScheduler {
         let mut progress = Progress::of(cell, group, proposal);
         let wanted = progress.wanted(count, retries);
         let surplus = stop_surplus(cell, proposal, &progress, count);
-        let mut blocked = leave(cell, proposal, group, &progress, &surplus);
+        let mut blocked = evict_from_emptied_hosts(cell, proposal, group, &progress, &surplus);
         let mut missing: u32 = wanted.iter().sum();
         let mut left = Self::MAX_STARTS;
         'attempts: for (attempt, jobs) in (0..).zip(&wanted) {
@@ -161,7 +161,7 @@ fn stop_surplus(
 
 /// Evicts jobs that must not stay on their hosts until they end, as far as the group can do without them. Says why others
 /// stay.
-fn leave(
+fn evict_from_emptied_hosts(
     cell: &ClusterState,
     proposal: &mut Proposal<'_>,
     group: &Group,
@@ -173,7 +173,7 @@ fn leave(
         .iter()
         .filter(|job| !surplus.contains(&job.id));
     let pressed: Vec<(&Arc<Job>, String)> = staying
-        .filter_map(|job| Some((*job, pushed(cell, job, proposal)?)))
+        .filter_map(|job| Some((*job, why_it_must_leave(cell, job, proposal)?)))
         .collect();
     let (_, why) = pressed.first()?;
     let mut budget = Budget::of(cell, group);
@@ -201,8 +201,12 @@ fn leave(
 /// Why the job must leave its host before its end, if it must. If it must later, asks to be called then.
 ///
 /// A second copy would do the same work twice, so unlike jobs of services it is not replaced before it stops.
-fn pushed(cell: &ClusterState, job: &Job, proposal: &mut Proposal<'_>) -> Option<String> {
-    if job.is_stopping || !cell.is_pressed(job) || !cell.is_there(&job.host) {
+fn why_it_must_leave(
+    cell: &ClusterState,
+    job: &Job,
+    proposal: &mut Proposal<'_>,
+) -> Option<String> {
+    if job.is_stopping || !cell.must_leave_early(job) || !cell.is_there(&job.host) {
         return None;
     }
     let host = &cell.host(&job.host)?.host;

@@ -102,7 +102,7 @@ fn schedule(
     let now_ms = proposal.now_ms();
     let active = runs.iter().filter(|run| !run.is_complete).count();
     let is_full = cron.overlap == Overlap::Allow && is_full(cron, active);
-    let standing = |decided_ms, last_run_ms| GroupStatus {
+    let status_at = |decided_ms, last_run_ms| GroupStatus {
         blocked: is_full.then(|| format!("{active} runs have not ended, so no other begins")),
         decided_ms: Some(decided_ms),
         next_run_ms: timetable.next_after(decided_ms),
@@ -112,11 +112,11 @@ fn schedule(
     // Runs that fell due while the group was suspended are skipped: it had no next run then.
     let Some(decided_ms) = known.decided_ms.filter(|_| known.next_run_ms.is_some()) else {
         // First sight of this group: start counting now. The version guard lets one scheduler win.
-        let status = standing(now_ms, known.last_run_ms);
+        let status = status_at(now_ms, known.last_run_ms);
         return decided(proposal, group, Vec::new(), status);
     };
     let Some(decision) = decide(cron, &timetable, decided_ms, now_ms, active) else {
-        let status = standing(decided_ms, known.last_run_ms);
+        let status = status_at(decided_ms, known.last_run_ms);
         let next_ms = status.next_run_ms.filter(|next| *next > now_ms);
         next_ms
             .into_iter()
@@ -126,7 +126,7 @@ fn schedule(
     let due_ms = match decision {
         Decision::Start(due_ms) => due_ms,
         Decision::Skip(until_ms) => {
-            let status = standing(until_ms, known.last_run_ms);
+            let status = status_at(until_ms, known.last_run_ms);
             return decided(proposal, group, Vec::new(), status);
         }
     };
@@ -144,7 +144,7 @@ fn schedule(
         changes.push(proposal.guard(&run.id));
         changes.push(Change::PutGroup(Arc::new(run)));
     }
-    decided(proposal, group, changes, standing(due_ms, Some(due_ms)));
+    decided(proposal, group, changes, status_at(due_ms, Some(due_ms)));
 }
 
 /// Commits the decision as a whole. Writing the cron group again changes its version, so that a scheduler with an older

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     ClusterState, Group, GroupKind, Placer, Scheduler,
     clock::millis,
-    scheduler::{Proposal, omni, replicas, suspension::MassFailure},
+    scheduler::{Proposal, mass_failure::MassFailure, omni, replicas},
     transaction::Change,
 };
 

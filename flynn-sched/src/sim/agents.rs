@@ -12,7 +12,7 @@ use crate::{
 
 /// Events to come, the soonest first; those of one moment in the order in which they were planned.
 #[derive(Debug, Default)]
-pub(super) struct Agenda {
+pub(super) struct Events {
     heap: BinaryHeap<Reverse<(u64, u64, Planned)>>,
     planned: u64,
 }
@@ -27,7 +27,7 @@ struct Planned {
     exit_status: Option<i32>,
 }
 
-impl Agenda {
+impl Events {
     pub(super) fn next_ms(&self) -> Option<u64> {
         self.heap.peek().map(|Reverse((at, ..))| *at)
     }
@@ -36,8 +36,8 @@ impl Agenda {
 impl Sim {
     /// Lets time pass, and carries out the planned events.
     pub(super) fn pass_until(&mut self, end: u64) {
-        while self.agenda.next_ms().is_some_and(|at| at <= end) {
-            let Some(Reverse((at, _, planned))) = self.agenda.heap.pop() else {
+        while self.events.next_ms().is_some_and(|at| at <= end) {
+            let Some(Reverse((at, _, planned))) = self.events.heap.pop() else {
                 break;
             };
             self.now_ms = self.now_ms.max(at);
@@ -102,15 +102,15 @@ impl Sim {
     ) -> u64 {
         let at = self.now_ms + self.rng.random_range(after_ms);
         let joined = self.state.host(&job.host).map_or(0, |host| host.joined);
-        self.agenda.planned += 1;
+        self.events.planned += 1;
         let planned = Planned {
             job: job.id.clone(),
             joined,
             phase,
             exit_status,
         };
-        let order = self.agenda.planned;
-        self.agenda.heap.push(Reverse((at, order, planned)));
+        let order = self.events.planned;
+        self.events.heap.push(Reverse((at, order, planned)));
         at
     }
 

@@ -13,7 +13,7 @@ use crate::{
     quota::Quota,
 };
 
-use super::{ClusterState, HostState, JobEntry, Versions, host::made_for};
+use super::{ClusterState, HostState, JobEntry, Versions, host::preemptor_priority};
 
 impl ClusterState {
     /// Moves the revision forward.
@@ -201,7 +201,7 @@ impl ClusterState {
         host.jobs.insert(job.id.clone());
         if !job.status.phase.is_final() {
             host.count_in(&job.group, &job.spec);
-            if let Some(priority) = made_for(job) {
+            if let Some(priority) = preemptor_priority(job) {
                 host.begin_making_room(priority);
             }
             match self.usage.get_mut(&job.spec.namespace) {

@@ -109,7 +109,7 @@ impl HostState {
         if !spec.named.is_empty() {
             self.promised_named.add(&spec.named);
         }
-        if is_minded(spec) {
+        if can_exclude_others(spec) {
             self.neighbours.push(Neighbour {
                 group: group.clone(),
                 spec: Arc::clone(spec),
@@ -124,7 +124,7 @@ impl HostState {
         if !spec.named.is_empty() {
             self.promised_named.sub(&spec.named);
         }
-        if is_minded(spec) {
+        if can_exclude_others(spec) {
             let mut all = self.neighbours.iter();
             if let Some(at) = all.position(|other| other.group == *group && *other.spec == *spec) {
                 self.neighbours.swap_remove(at);
@@ -139,7 +139,7 @@ impl HostState {
 
     /// A job has stopped.
     pub(crate) fn end_making_room(&mut self, job: &Job) {
-        if let Some(priority) = made_for(job) {
+        if let Some(priority) = preemptor_priority(job) {
             let mut all = self.making_room.iter();
             if let Some(at) = all.position(|other| *other == priority) {
                 self.making_room.swap_remove(at);
@@ -149,13 +149,13 @@ impl HostState {
 }
 
 /// The priority of the group for which the job was told to stop, if there is one.
-pub(super) fn made_for(job: &Job) -> Option<u8> {
+pub(super) fn preemptor_priority(job: &Job) -> Option<u8> {
     match &job.evicted {
         Some(Eviction::Preempted { priority, .. }) if job.is_stopping => Some(*priority),
         _ => None,
     }
 }
 
-fn is_minded(spec: &JobSpec) -> bool {
+fn can_exclude_others(spec: &JobSpec) -> bool {
     spec.fixed_ports().next().is_some() || spec.constraints.contains(&Constraint::DistinctHosts)
 }

@@ -16,7 +16,7 @@ use crate::{
     transaction::{Change, Mode, Refused, Transaction},
 };
 
-use refusal::{No, NoKind};
+use refusal::{Refusal, RefusalKind};
 
 /// What applying a transaction to a state gives.
 #[derive(Debug, Clone)]
@@ -44,7 +44,7 @@ impl ClusterState {
             before: self,
             state: self.clone(),
             revision: self.revision() + 1,
-            closed: BTreeSet::new(),
+            failed_guards: BTreeSet::new(),
             incomplete: BTreeSet::new(),
             budgets: BTreeMap::new(),
         };
@@ -54,16 +54,16 @@ impl ClusterState {
             match applying.change(change) {
                 Ok(()) if matches!(change, Change::ExpectGroup { .. }) => {}
                 Ok(()) => accepted.push(change.clone()),
-                Err(no) if transaction.mode == Mode::AllOrNothing => {
-                    return Err(no.into_error(change));
+                Err(refusal) if transaction.mode == Mode::AllOrNothing => {
+                    return Err(refusal.into_error(change));
                 }
-                Err(no) => {
+                Err(refusal) => {
                     applying.remember_refusal(change);
                     refused.push(Refused {
                         change: change.clone(),
-                        is_conflict: no.is_conflict(),
-                        host: no.host,
-                        why: no.why,
+                        is_conflict: refusal.is_conflict(),
+                        host: refusal.host,
+                        why: refusal.why,
                     });
                 }
             }
@@ -85,7 +85,7 @@ struct Applying<'t> {
     state: ClusterState,
     revision: u64,
     /// Groups whose guard failed.
-    closed: BTreeSet<GroupId>,
+    failed_guards: BTreeSet<GroupId>,
     /// Groups of which a change was refused: a status that was written for all changes would be wrong.
     incomplete: BTreeSet<GroupId>,
     /// Of groups whose jobs were preempted, as long as nothing else was changed about them.
@@ -93,20 +93,20 @@ struct Applying<'t> {
 }
 
 impl Applying<'_> {
-    fn change(&mut self, change: &Change) -> Result<(), No> {
+    fn change(&mut self, change: &Change) -> Result<(), Refusal> {
         match change {
             Change::Start(job) => self.start(job),
             Change::Stop(id) => self.stop(id),
             Change::Evict { job, why } => self.evict(job, why),
             Change::Remove(id) => self.remove(id),
             Change::PutGroup(group) => {
-                self.open(&group.id)?;
+                self.check_guard(&group.id)?;
                 self.budgets.remove(&group.id);
                 self.state.put_group(Arc::clone(group), self.revision);
                 Ok(())
             }
             Change::RemoveGroup(group) => {
-                self.open(group)?;
+                self.check_guard(group)?;
                 self.budgets.remove(group);
                 self.state.remove_group(group, self.revision);
                 Ok(())
@@ -115,16 +115,16 @@ impl Applying<'_> {
                 if self.before.group_version(group) == *version {
                     return Ok(());
                 }
-                self.closed.insert(group.clone());
-                self.open(group)
+                self.failed_guards.insert(group.clone());
+                self.check_guard(group)
             }
             Change::Note { group, status } => {
-                self.open(group)?;
+                self.check_guard(group)?;
                 if self.state.group(group).is_none() {
-                    return Err(No::invalid("there is no such group"));
+                    return Err(Refusal::invalid("there is no such group"));
                 }
                 if self.incomplete.contains(group) {
-                    return Err(No::group(
+                    return Err(Refusal::group(
                         group,
                         "its status describes changes that were refused",
                     ));
@@ -169,9 +169,9 @@ impl Applying<'_> {
     }
 
     /// The group's guard, if there is one, has held.
-    fn open(&self, group: &GroupId) -> Result<(), No> {
-        if self.closed.contains(group) {
-            return Err(No::group(
+    fn check_guard(&self, group: &GroupId) -> Result<(), Refusal> {
+        if self.failed_guards.contains(group) {
+            return Err(Refusal::group(
                 group,
                 "it or its jobs changed since the snapshot",
             ));

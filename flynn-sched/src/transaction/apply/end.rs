@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use crate::{HostId, Job, JobId};
 
-use super::{Applying, No};
+use super::{Applying, Refusal};
 
 impl Applying<'_> {
-    pub(super) fn stop(&mut self, id: &JobId) -> Result<(), No> {
+    pub(super) fn stop(&mut self, id: &JobId) -> Result<(), Refusal> {
         let Some(job) = self.state.job(id).cloned() else {
             return Ok(());
         };
-        self.open(&job.group)?;
+        self.check_guard(&job.group)?;
         if !job.is_stopping {
             let stopping = Job {
                 is_stopping: true,
@@ -23,13 +23,13 @@ impl Applying<'_> {
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, id: &JobId) -> Result<(), No> {
+    pub(super) fn remove(&mut self, id: &JobId) -> Result<(), Refusal> {
         let Some(job) = self.state.job(id).cloned() else {
             return Ok(());
         };
-        self.open(&job.group)?;
+        self.check_guard(&job.group)?;
         if !job.status.phase.is_final() && self.state.is_there(&job.host) {
-            return Err(No::conflict(
+            return Err(Refusal::conflict(
                 &job.host,
                 format!("job {id} is not at its end there: stop it first"),
             ));
@@ -39,15 +39,15 @@ impl Applying<'_> {
         Ok(())
     }
 
-    pub(super) fn forget_host(&mut self, id: &HostId) -> Result<(), No> {
+    pub(super) fn forget_host(&mut self, id: &HostId) -> Result<(), Refusal> {
         let Some(host) = self.state.host(id) else {
             return Ok(());
         };
         if host.lost_since_ms.is_none() {
-            return Err(No::conflict(id, "is alive"));
+            return Err(Refusal::conflict(id, "is alive"));
         }
         if !host.jobs.is_empty() {
-            return Err(No::conflict(
+            return Err(Refusal::conflict(
                 id,
                 format!("has {} jobs: remove them first", host.jobs.len()),
             ));

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use crate::{Eviction, Group, GroupId, Job, JobId, budget::Budget, spec::Partition};
 
-use super::{Applying, No};
+use super::{Applying, Refusal};
 
 impl Applying<'_> {
-    pub(super) fn evict(&mut self, id: &JobId, why: &Eviction) -> Result<(), No> {
+    pub(super) fn evict(&mut self, id: &JobId, why: &Eviction) -> Result<(), Refusal> {
         let Some(job) = self.state.job(id).cloned() else {
             return Ok(());
         };
-        self.open(&job.group)?;
+        self.check_guard(&job.group)?;
         if job.is_stopping || job.status.phase.is_final() {
             return Ok(());
         }
@@ -24,7 +24,7 @@ impl Applying<'_> {
             Eviction::Moving { why } | Eviction::Emptying { why }
                 if why.len() > Eviction::WHY_MAX =>
             {
-                return Err(No::invalid(format!(
+                return Err(Refusal::invalid(format!(
                     "the reason of its move has {} bytes: use at most {}",
                     why.len(),
                     Eviction::WHY_MAX
@@ -44,14 +44,14 @@ impl Applying<'_> {
     }
 
     /// May the job be preempted for this group? If so, its group's budget is one less.
-    fn preempt(&mut self, job: &Job, by: &GroupId, priority: u8) -> Result<(), No> {
-        self.open(by)?;
-        let no = |why: String| Err(No::conflict(&job.host, why));
+    fn preempt(&mut self, job: &Job, by: &GroupId, priority: u8) -> Result<(), Refusal> {
+        self.check_guard(by)?;
+        let no = |why: String| Err(Refusal::conflict(&job.host, why));
         let Some(winner) = self.state.group(by) else {
-            return Err(No::group(by, "it is gone"));
+            return Err(Refusal::group(by, "it is gone"));
         };
         if winner.priority != priority {
-            return Err(No::group(
+            return Err(Refusal::group(
                 by,
                 format!("its priority is {}, not {priority}", winner.priority),
             ));
@@ -78,9 +78,9 @@ impl Applying<'_> {
     }
 
     /// A job that runs to its end is not moved: the one in its place would do the same work beside it.
-    fn may_move(&self, job: &Job) -> Result<(), No> {
+    fn may_move(&self, job: &Job) -> Result<(), Refusal> {
         match self.state.group(&job.group) {
-            Some(group) if group.kind.ends() => Err(No::invalid(format!(
+            Some(group) if group.kind.ends() => Err(Refusal::invalid(format!(
                 "group {} runs to completion, and its jobs are not moved: a second one would do the same work; drain or \
                  taint the host instead",
                 group.id
@@ -91,10 +91,10 @@ impl Applying<'_> {
 
     /// May the job be told to go because its host is being emptied? If so, its group's
     /// budget is one less.
-    fn empty(&mut self, job: &Job) -> Result<(), No> {
+    fn empty(&mut self, job: &Job) -> Result<(), Refusal> {
         let group = self.state.group(&job.group).cloned();
-        if !self.state.is_pressed(job) {
-            return Err(No::conflict(
+        if !self.state.must_leave_early(job) {
+            return Err(Refusal::conflict(
                 &job.host,
                 format!(
                     "job {} may stay: the host neither drains by a set time nor has a taint that drives it out",
@@ -107,10 +107,10 @@ impl Applying<'_> {
     }
 
     /// The group's budget allows that the job goes, and is one less from then on.
-    fn take_from(&mut self, group: &Group, job: &Job) -> Result<(), No> {
+    fn take_from(&mut self, group: &Group, job: &Job) -> Result<(), Refusal> {
         let mut budget = self.budget(group);
         if !budget.allows(&self.state, job) {
-            return Err(No::conflict(
+            return Err(Refusal::conflict(
                 &job.host,
                 format!(
                     "job {} cannot be spared: group {} has {} up and needs at least {}",

@@ -3,14 +3,14 @@
 use crate::{Error, GroupId, HostId, Namespace, transaction::Change};
 
 /// Why not.
-pub(super) struct No {
+pub(super) struct Refusal {
     pub(super) host: Option<HostId>,
-    pub(super) kind: NoKind,
+    pub(super) kind: RefusalKind,
     pub(super) why: String,
 }
 
 #[derive(PartialEq, Eq)]
-pub(super) enum NoKind {
+pub(super) enum RefusalKind {
     /// The cell has moved on.
     Conflict,
     /// The group has moved on.
@@ -23,11 +23,11 @@ pub(super) enum NoKind {
     Invalid,
 }
 
-impl No {
+impl Refusal {
     pub(super) fn conflict(host: &HostId, why: impl Into<String>) -> Self {
         Self {
             host: Some(host.clone()),
-            kind: NoKind::Conflict,
+            kind: RefusalKind::Conflict,
             why: why.into(),
         }
     }
@@ -35,7 +35,7 @@ impl No {
     pub(super) fn group(group: &GroupId, why: impl Into<String>) -> Self {
         Self {
             host: None,
-            kind: NoKind::Group(group.clone()),
+            kind: RefusalKind::Group(group.clone()),
             why: why.into(),
         }
     }
@@ -43,34 +43,36 @@ impl No {
     pub(super) fn invalid(why: impl Into<String>) -> Self {
         Self {
             host: None,
-            kind: NoKind::Invalid,
+            kind: RefusalKind::Invalid,
             why: why.into(),
         }
     }
 
     pub(super) fn is_conflict(&self) -> bool {
-        self.kind != NoKind::Invalid
+        self.kind != RefusalKind::Invalid
     }
 
     pub(super) fn into_error(self, change: &Change) -> Error {
         match (self.kind, self.host) {
-            (NoKind::Conflict, Some(host)) => Error::Conflict {
+            (RefusalKind::Conflict, Some(host)) => Error::Conflict {
                 host,
                 why: self.why,
             },
-            (NoKind::Unknown, Some(host)) => Error::UnknownHost { host },
-            (NoKind::Group(group), _) => Error::GroupChanged {
+            (RefusalKind::Unknown, Some(host)) => Error::UnknownHost { host },
+            (RefusalKind::Group(group), _) => Error::GroupChanged {
                 group,
                 why: self.why,
             },
-            (NoKind::Quota(namespace), _) => Error::QuotaExceeded {
+            (RefusalKind::Quota(namespace), _) => Error::QuotaExceeded {
                 namespace,
                 why: self.why,
             },
-            (NoKind::Conflict | NoKind::Unknown | NoKind::Invalid, _) => Error::Invalid {
-                what: change.subject(),
-                why: self.why,
-            },
+            (RefusalKind::Conflict | RefusalKind::Unknown | RefusalKind::Invalid, _) => {
+                Error::Invalid {
+                    what: change.subject(),
+                    why: self.why,
+                }
+            }
         }
     }
 }

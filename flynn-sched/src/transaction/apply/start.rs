@@ -7,24 +7,24 @@ use crate::{
     placement::{Need, obstacle},
 };
 
-use super::{Applying, No, NoKind};
+use super::{Applying, Refusal, RefusalKind};
 
 impl Applying<'_> {
-    pub(super) fn start(&mut self, job: &Arc<Job>) -> Result<(), No> {
-        self.open(&job.group)?;
+    pub(super) fn start(&mut self, job: &Arc<Job>) -> Result<(), Refusal> {
+        self.check_guard(&job.group)?;
         if let Some(other) = self.state.job(&job.id) {
             let host = &other.host;
-            return Err(No::invalid(format!(
+            return Err(Refusal::invalid(format!(
                 "a job with this id exists already on host {host}"
             )));
         }
         if job.is_stopping || job.evicted.is_some() {
-            return Err(No::invalid("it is marked as stopping or evicted"));
+            return Err(Refusal::invalid("it is marked as stopping or evicted"));
         }
         let Some(host) = self.state.host(&job.host) else {
-            return Err(No {
+            return Err(Refusal {
                 host: Some(job.host.clone()),
-                kind: NoKind::Unknown,
+                kind: RefusalKind::Unknown,
                 why: "is not in the cluster".to_owned(),
             });
         };
@@ -35,7 +35,7 @@ impl Applying<'_> {
             priority: group.map_or(0, |group| group.priority),
         };
         if let Some(obstacle) = obstacle(host, &need) {
-            return Err(No::conflict(&job.host, obstacle.describe(host, &need)));
+            return Err(Refusal::conflict(&job.host, obstacle.describe(host, &need)));
         }
         self.quota(job)?;
         let mut job = Arc::clone(job);
@@ -48,7 +48,7 @@ impl Applying<'_> {
         Ok(())
     }
 
-    fn quota(&self, job: &Job) -> Result<(), No> {
+    fn quota(&self, job: &Job) -> Result<(), Refusal> {
         let namespace = &job.spec.namespace;
         let quota = self.state.quota(namespace);
         let exceeded = quota.and_then(|quota| {
@@ -56,9 +56,9 @@ impl Applying<'_> {
             quota.exceeded(&usage, &job.spec)
         });
         exceeded.map_or(Ok(()), |why| {
-            Err(No {
+            Err(Refusal {
                 host: None,
-                kind: NoKind::Quota(namespace.clone()),
+                kind: RefusalKind::Quota(namespace.clone()),
                 why,
             })
         })

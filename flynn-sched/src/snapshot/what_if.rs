@@ -63,9 +63,9 @@ pub fn run_to_rest(
             }
         }
         if is_quiet {
-            let wishes = agendas.iter().filter_map(Agenda::wakes_at);
-            match wishes.min().map(|wish| wish.max(now_ms + 1)) {
-                Some(wish) if wish <= end => now_ms = wish,
+            let wake_times = agendas.iter().filter_map(Agenda::wakes_at);
+            match wake_times.min().map(|at_ms| at_ms.max(now_ms + 1)) {
+                Some(at_ms) if at_ms <= end => now_ms = at_ms,
                 _ => return Some(state),
             }
         }

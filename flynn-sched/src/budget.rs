@@ -1,11 +1,11 @@
-//! How many jobs of a group may be down because the cell wills it.
+//! Disruption budgets: how many jobs of a group the cell may evict.
 
 use crate::{
     ClusterState, Group, GroupKind, Job, Phase,
     placement::{Need, Obstacle, obstacle},
 };
 
-/// How far a group is from its floor: the number of jobs below which the cell does not bring it by its own will.
+/// A group's disruption budget: the cell evicts no job if fewer than `floor` jobs would be up afterwards.
 ///
 /// The floor is the wanted count less [`Group::max_unavailable`]. Every job that is down uses up the budget, for whatever
 /// reason: it failed, its host was lost, or there was never room for it. A group that is at its floor or below loses no job
@@ -73,7 +73,7 @@ impl Budget {
 }
 
 impl Group {
-    /// How many of `wanted` jobs may be down by the cell's will.
+    /// How many of `wanted` jobs may be down after an eviction.
     pub(crate) fn may_be_down(&self, wanted: u32) -> u32 {
         match self.max_unavailable {
             Some(max) => max,
@@ -86,5 +86,5 @@ fn count(n: usize) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }
 
-/// Which part of a group may be down where nothing is said.
+/// By default, one job in ten may be down.
 const TENTH: u32 = 10;

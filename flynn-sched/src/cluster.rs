@@ -1,5 +1,4 @@
-//! The cell behind two traits: [`Cluster`] for those who decide (schedulers, controllers), [`HostLink`] for those who
-//! carry out (host agents). [`ClusterState`] is what both look at.
+//! The two traits of a cell: [`Cluster`] for schedulers and controllers, [`HostLink`] for host agents.
 
 mod assignments;
 mod local;
@@ -23,7 +22,7 @@ pub(crate) use published::Published;
 /// The cell: a snapshot to decide on, and the one place where its state changes.
 #[async_trait]
 pub trait Cluster: fmt::Debug + Send + Sync + 'static {
-    /// The present state. Cheap, and never changes under the caller's hands.
+    /// The present state: cheap to take, and immutable.
     ///
     /// # Errors
     ///
@@ -73,7 +72,7 @@ pub trait HostLink: fmt::Debug + Send + Sync + 'static {
     /// is absent from the list is not wanted here (any more). An `Err` item is the last; follow again after a pause.
     fn assignments(&self, host: &HostId) -> BoxStream<'static, Result<Vec<Arc<Job>>>>;
 
-    /// Says how a job of this host is. A report about a job that the cell has forgotten is dropped without an error.
+    /// Reports the statuses of this host's jobs. A report about a removed job is dropped without an error.
     ///
     /// # Errors
     ///
@@ -81,8 +80,8 @@ pub trait HostLink: fmt::Debug + Send + Sync + 'static {
     async fn report(&self, host: &HostId, statuses: Vec<(JobId, JobStatus)>) -> Result<()>;
 }
 
-/// A host's stay in the cell. Dropping it stops the renewals and the lease runs out; [`leave`](Self::leave) ends it at
-/// once.
+/// A host's membership in the cell. Dropping it stops the renewals, so the lease runs out; [`leave`](Self::leave) ends
+/// it at once.
 #[async_trait]
 pub trait Membership: fmt::Debug + Send + Sync {
     /// Replaces what the host says about itself (tags, draining, capacity).

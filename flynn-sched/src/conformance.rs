@@ -48,9 +48,9 @@ pub trait Harness: fmt::Debug + Send + Sync {
 /// A cell, from both sides.
 #[derive(Debug, Clone)]
 pub struct Fixture {
-    /// For those who decide.
+    /// The side of schedulers and controllers.
     pub cluster: Arc<dyn Cluster>,
-    /// For those who carry out.
+    /// The side of host agents.
     pub link: Arc<dyn HostLink>,
 }
 

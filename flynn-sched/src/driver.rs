@@ -1,4 +1,4 @@
-//! The loop around schedulers: wake, look, schedule, commit; again on conflict.
+//! The loop that runs schedulers: it waits for a change, commits their proposals, and retries after conflicts.
 //!
 //! ```text
 //!    watch ──► debounce ──► schedule ──► commit ──► refused? ──► schedule on the new state (bounded)
@@ -25,7 +25,7 @@ use crate::{
     transaction::{Change, Refused},
 };
 
-/// Waits; given from outside, since this crate has no runtime of its own.
+/// A source of delays. The caller provides it, because this crate has no runtime.
 pub trait Timer: fmt::Debug + Send + Sync + 'static {
     /// Resolves after this long.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;

@@ -91,7 +91,7 @@ impl Error {
         )
     }
 
-    /// What lies beneath, for logs; empty if nothing does.
+    /// The text of the source error, for logs; empty without one.
     pub(crate) fn source_text(&self) -> String {
         std::error::Error::source(self).map_or_else(String::new, ToString::to_string)
     }

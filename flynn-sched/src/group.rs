@@ -17,7 +17,7 @@ pub struct Group {
     pub id: GroupId,
     /// How many, and what happens when they end.
     pub kind: GroupKind,
-    /// What each of them is.
+    /// The description of its jobs.
     pub spec: Arc<JobSpec>,
     /// Higher goes first; 0 to 100, users' default 50.
     #[serde(default = "default_priority")]
@@ -40,7 +40,7 @@ pub struct Group {
     /// that are shipped, by its kind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduler: Option<String>,
-    /// Who wrote it, so that writers do not clean up after each other; the controller writes `controller`.
+    /// The name of its writer, such as `controller`. Each writer removes only its own groups.
     #[serde(default)]
     pub owner: String,
 }
@@ -103,7 +103,7 @@ impl GroupKind {
     }
 }
 
-/// What a group's scheduler says of it: what is missing and why, and how far a batch is. The default says nothing.
+/// A group's status, written by its scheduler: how many jobs are missing and why, and the progress of a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GroupStatus {
@@ -119,7 +119,7 @@ pub struct GroupStatus {
     pub failed: u32,
     /// A batch has run: nothing more will be started.
     pub is_complete: bool,
-    /// What must be remembered of a batch's jobs that the cell no longer keeps, by attempt.
+    /// How the removed jobs of a batch ended, by attempt.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub forgotten: Vec<Forgotten>,
     /// How a job of a batch failed last.

@@ -25,8 +25,8 @@ pub struct Host {
     /// What it has of named resources, such as GPUs.
     #[serde(default, skip_serializing_if = "Named::is_empty")]
     pub named: Named,
-    /// How many jobs it may have, if something bounds them, such as the addresses that each gets one of. It binds those of users
-    /// only: the platform's are counted, and always admitted.
+    /// The most jobs it can run, for example because each needs an address. Jobs of the platform count, but are never
+    /// refused for this reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_jobs: Option<u32>,
     /// Free-form labels that constraints refer to.
@@ -39,15 +39,15 @@ pub struct Host {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taints: Vec<Taint>,
     /// Takes no jobs of [`Partition::System`](crate::spec::Partition::System), for example because it must not know their secrets.
-    /// In a `DiscoveryCluster` it is not the host that says so, but whoever admits it: see `remote::worker_key`.
+    /// A `DiscoveryCluster` ignores the host's own value, and looks for `remote::worker_key` instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_worker: bool,
     /// Takes no new jobs; those it has are moved away, except that jobs of batches may run to their end.
     #[serde(default)]
     pub is_draining: bool,
-    /// Where it drains: how long jobs of batches may stay, in milliseconds since the Unix epoch. Those that run
-    /// then are stopped and run anew elsewhere, which does not count as an attempt. `None`: until they end. Services
-    /// neither wait for it nor are hurried by it: each goes as soon as another is up in its place.
+    /// While it drains: until when batch jobs may stay, in milliseconds since the Unix epoch. `None`: until they end.
+    /// A job that is stopped then runs again elsewhere, as the same attempt. Jobs of services ignore this time: each stops
+    /// when its replacement is up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_by_ms: Option<u64>,
     /// Why it takes no new jobs although it is alive, such as a full disk; those it has stay.

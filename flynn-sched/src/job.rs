@@ -15,7 +15,7 @@ pub struct Job {
     pub group: GroupId,
     /// The host it was placed on. A job never moves; it is replaced.
     pub host: HostId,
-    /// What it is.
+    /// Its description.
     pub spec: Arc<JobSpec>,
     /// Should it run (`false`) or stop and stay stopped (`true`)?
     #[serde(default)]
@@ -33,7 +33,7 @@ pub struct Job {
     /// Which attempt of a batch job this is, from 0.
     #[serde(default)]
     pub attempt: u32,
-    /// What its host last said of it.
+    /// Its host's last report.
     #[serde(default)]
     pub status: JobStatus,
 }

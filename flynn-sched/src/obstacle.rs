@@ -1,5 +1,4 @@
-//! What keeps a job from a host: the one place that says it. Commits, placement, preemption, rebalancing and groups that
-//! run everywhere all ask here.
+//! Why a host cannot take a job. Commits, placement, preemption and rebalancing all use this one function.
 
 use std::sync::Arc;
 
@@ -15,7 +14,7 @@ use crate::{
 pub struct Need<'a> {
     /// Its group.
     pub group: &'a GroupId,
-    /// What it is.
+    /// Its description.
     pub spec: &'a Arc<JobSpec>,
     /// The priority of its group: room that is being made for a more important one is not given to it.
     pub priority: u8,
@@ -43,8 +42,7 @@ impl<'a> Need<'a> {
     }
 }
 
-/// What keeps a job from a host. They are ordered by how much would have to change: a host that lacks only resources is the
-/// nearest to taking the job.
+/// Why a host cannot take a job. The order is from the hardest to remove to the easiest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Obstacle {
@@ -73,7 +71,7 @@ pub enum Obstacle {
     Resources,
 }
 
-/// What keeps the job from the host, if anything does.
+/// Why the host cannot take the job; `None` if it can.
 #[must_use]
 pub fn obstacle(host: &HostState, need: &Need<'_>) -> Option<Obstacle> {
     let (described, spec) = (&*host.host, need.spec);
@@ -132,7 +130,7 @@ impl Obstacle {
         }
     }
 
-    /// What the host lacks, in a sentence fragment. `self` is what [`obstacle`] said of the two.
+    /// What the host lacks, in a sentence fragment. Pass the same host and need as to [`obstacle`].
     #[must_use]
     pub fn describe(self, host: &HostState, need: &Need<'_>) -> String {
         let (described, spec) = (&*host.host, need.spec);

@@ -87,7 +87,7 @@ pub use board::Board;
 pub use placer::Placer;
 pub use scores::{Alignment, LeastLoaded};
 
-/// Says which hosts can take a job, beside what every [`obstacle`] says.
+/// A further condition on hosts, besides those of [`obstacle`].
 pub trait Filter: fmt::Debug + Send + Sync {
     /// What the host lacks to take the job, in a sentence fragment; `None` if it can. Asked of many hosts, so it should be
     /// cheap.

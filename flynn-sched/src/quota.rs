@@ -10,7 +10,7 @@ use crate::{JobSpec, Namespace, Resources, named::Named};
 /// mentioned, are unbounded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
-    /// Whose it is.
+    /// The namespace that it limits.
     pub namespace: Namespace,
     /// Processor time, in thousandths of a core.
     #[serde(default)]

@@ -132,8 +132,8 @@ impl DiscoveryCluster {
     }
 }
 
-/// What a worker had when it was admitted, as JSON under its [key](worker_key). Somebody may break into it later: whatever it says
-/// then, the cell takes it to be at this address and to have no more than this.
+/// A worker's address and capacity at its admission, as JSON under its [key](worker_key). A worker may be compromised later,
+/// so the cell keeps this address and at most this capacity, whatever the worker reports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmittedWorker {
     /// As in [`Host::addr`].

@@ -30,7 +30,7 @@ pub use proposal::Proposal;
 pub use rebalance::RebalanceScheduler;
 pub use service::ServiceScheduler;
 
-/// Proposes; never acts.
+/// A scheduling policy. It proposes changes; a [`Driver`](crate::Driver) commits them.
 ///
 /// A scheduler must be deterministic (same cell and time, same proposal) and must come to rest: where nothing is left to
 /// do, it proposes nothing.

@@ -40,7 +40,7 @@ pub struct SimCluster {
 #[derive(Debug)]
 struct Sim {
     state: Arc<ClusterState>,
-    /// Earlier states and when they were replaced, the newest last, for schedulers that look at old news.
+    /// Earlier states and when they were replaced, the newest last: stale snapshots for schedulers.
     past: VecDeque<(u64, Arc<ClusterState>)>,
     now_ms: u64,
     rng: ChaCha8Rng,
@@ -240,15 +240,15 @@ impl SimCluster {
     /// Runs schedulers at this moment until they come to rest.
     fn settle(&self, schedulers: &mut [&mut dyn Scheduler], agendas: &mut [Agenda]) {
         for round in 0..Self::MAX_ROUNDS {
-            let mut saw_old_news = false;
+            let mut saw_stale_state = false;
             let mut proposals = Vec::new();
             for (n, (scheduler, agenda)) in schedulers.iter_mut().zip(&mut *agendas).enumerate() {
                 let (mut ids, state, now_ms) = self.sim.lock().show(n, round);
                 proposals.extend(agenda.round(*scheduler, &state, now_ms, &mut ids));
                 self.sim.lock().ids[n] = ids;
-                saw_old_news |= state.revision() < self.state().revision();
+                saw_stale_state |= state.revision() < self.state().revision();
             }
-            if proposals.is_empty() && !saw_old_news {
+            if proposals.is_empty() && !saw_stale_state {
                 return;
             }
             let mut sim = self.sim.lock();
@@ -325,11 +325,11 @@ impl Sim {
             self.ids
                 .push(SeededIds::new(self.seed.wrapping_add(salt << 32)));
         }
-        let news_ms = self.now_ms.saturating_sub(millis(OLD_NEWS));
+        let news_ms = self.now_ms.saturating_sub(millis(MAX_STALE_AGE));
         let recent = self.past.iter().rev();
         let recent = recent.take_while(|(until_ms, _)| *until_ms >= news_ms);
-        // News arrives in the end.
-        let old = if round < OLD_NEWS_ROUNDS {
+        // Staleness ends after a few rounds, or schedulers would never come to rest.
+        let old = if round < STALE_ROUNDS {
             recent.count().min(self.staleness)
         } else {
             0
@@ -476,7 +476,7 @@ fn summary(change: &Change) -> String {
 }
 
 /// How long after a change schedulers may still see what was before.
-const OLD_NEWS: Duration = Duration::from_millis(500);
-/// For how many rounds at one moment schedulers may see old news.
-const OLD_NEWS_ROUNDS: usize = 4;
+const MAX_STALE_AGE: Duration = Duration::from_millis(500);
+/// For how many rounds at one moment schedulers may see stale snapshots.
+const STALE_ROUNDS: usize = 4;
 const INTERFERED: &str = "the simulation refused it";

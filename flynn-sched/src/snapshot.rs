@@ -1,4 +1,4 @@
-//! A whole cell as one JSON document, and what schedulers would make of it.
+//! A whole cell as one JSON document, and dry runs of schedulers on a copy.
 
 mod redact;
 mod what_if;
@@ -42,13 +42,13 @@ impl CellSnapshot {
         }
     }
 
-    /// The state it is of.
+    /// The cell's state.
     #[must_use]
     pub fn into_state(self) -> ClusterState {
         self.state
     }
 
-    /// The state it is of.
+    /// The cell's state.
     #[must_use]
     pub fn state(&self) -> &ClusterState {
         &self.state

@@ -44,7 +44,7 @@ pub struct JobSpec {
     pub stop_grace: Option<Duration>,
     /// Directories that outlive the job on its host. Where it finds one is told in [`Volume::variable`].
     pub volumes: Vec<Volume>,
-    /// Who it works for.
+    /// Whether it belongs to the platform or to a user.
     #[serde(deserialize_with = "known::or_default")]
     pub partition: Partition,
     /// Keep standard input open until an attached client closes it.
@@ -56,7 +56,7 @@ pub struct JobSpec {
     /// Keep no log: its output goes to attached clients only.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub disables_log: bool,
-    /// It makes containers of its own, as whoever builds an image does: it is root among users of its own, and may mount.
+    /// It may create containers, as an image build does: it is root in its own user namespace, and may mount.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub makes_containers: bool,
     /// Free-form facts for people and tools, such as `flynn-controller.app`.
@@ -67,8 +67,8 @@ pub struct JobSpec {
     /// The taints it tolerates.
     #[serde(deserialize_with = "known::all", skip_serializing_if = "Vec::is_empty")]
     pub tolerations: Vec<Toleration>,
-    /// Whose it is: counted against that namespace's quota. Jobs that have addresses of their own reach only those of the same
-    /// namespace, and of namespaces that are linked to it.
+    /// The namespace whose quota it counts against. A job with its own address reaches only jobs of the same namespace
+    /// and of linked namespaces.
     pub namespace: Namespace,
     /// What a later release wrote and this one does not understand.
     #[serde(skip)]
@@ -202,7 +202,7 @@ pub enum RestartPolicy {
 pub struct Volume {
     /// Its name, `[a-z0-9-]+`; unique on a host within [`Volume::owner`].
     pub name: String,
-    /// Whose it is: jobs that name the same owner and name get the same directory. The controller uses the app's id.
+    /// Its owner: jobs that name the same owner and name get the same directory. The controller uses the app's id.
     pub owner: String,
     /// Where a job with a file system of its own sees it. `None`: at `/volumes/<name>`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -216,7 +216,7 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// What people call it: its path, or else its name.
+    /// Its name in messages: its path, or else its name.
     #[must_use]
     pub fn label(&self) -> &str {
         self.path.as_deref().unwrap_or(&self.name)

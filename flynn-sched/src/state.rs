@@ -100,7 +100,7 @@ impl ClusterState {
         self.groups.values()
     }
 
-    /// The groups whose ids begin so.
+    /// The groups whose ids begin with `prefix`.
     #[cfg(feature = "cron")]
     pub(crate) fn groups_below(&self, prefix: &str) -> impl Iterator<Item = &Arc<Group>> {
         self.groups
@@ -128,13 +128,13 @@ impl ClusterState {
         &self.group_versions
     }
 
-    /// What the group's scheduler says of it, if it has anything to say.
+    /// The group's status, unless it is the default.
     #[must_use]
     pub fn group_status(&self, id: &GroupId) -> Option<&Arc<GroupStatus>> {
         self.notes.get(id)
     }
 
-    /// What the schedulers say of all groups that they have anything to say of, by group.
+    /// All statuses that are not the default, by group.
     pub fn group_statuses(&self) -> impl Iterator<Item = (&GroupId, &Arc<GroupStatus>)> {
         self.notes.iter()
     }

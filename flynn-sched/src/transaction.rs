@@ -134,10 +134,10 @@ pub enum Change {
     Note {
         /// The group.
         group: GroupId,
-        /// What is said.
+        /// Its new status.
         status: Arc<GroupStatus>,
     },
-    /// Writes a quota. What is used already stays, even if it is more.
+    /// Writes a quota. Running jobs stay, even if they exceed it.
     PutQuota(Arc<Quota>),
     /// Removes a namespace's quota. Removing one that is gone succeeds.
     RemoveQuota(Namespace),

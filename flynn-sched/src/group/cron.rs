@@ -1,10 +1,10 @@
-//! When a job is to run again and again.
+//! The settings of cron groups.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A timetable and what becomes of its runs: what the `CronScheduler` (feature `cron`) goes by.
+/// The timetable and policies of a cron group, for the `CronScheduler` (feature `cron`).
 ///
 /// Each run is a [`Batch`](crate::GroupKind::Batch) group of its own, named after the group and the time it was due, as
 /// in `backup.20261121T023000Z`, so that however many schedulers look at the group, a run is written once.
@@ -28,7 +28,7 @@ pub struct Cron {
     /// What happens when a run is due and an earlier one has not ended.
     #[serde(default)]
     pub overlap: Overlap,
-    /// How many runs there may be at once with [`Overlap::Allow`]. While there are so many, it is as if none were allowed beside them.
+    /// The most runs at once with [`Overlap::Allow`]. At this limit, a due run is treated as with [`Overlap::Forbid`].
     #[serde(default = "Cron::default_max_active")]
     pub max_active: u32,
     /// A run that is later than this is not started any more. `None`: it is started however late, as far as `missed`
@@ -73,7 +73,7 @@ impl Cron {
         }
     }
 
-    /// What [`Cron::max_active`] is if nobody said.
+    /// Default of [`Cron::max_active`].
     pub const MAX_ACTIVE: u32 = 10;
 
     fn default_max_active() -> u32 {
@@ -97,7 +97,7 @@ pub enum Missed {
     RunOnce,
     /// They are all made up for, the oldest first.
     RunAll {
-        /// Of more than this, only the latest are; at most [`Cron::MAX_MADE_UP`].
+        /// Only the latest so many runs are started; at most [`Cron::MAX_MADE_UP`].
         limit: u32,
     },
 }

@@ -115,7 +115,7 @@ impl Placer {
         Some(self.rank(need, board, at, spread).total)
     }
 
-    /// No host is worth more.
+    /// The highest total that a host can get.
     pub(crate) fn most(&self) -> f64 {
         IDEAL + self.scored()
     }

@@ -1,4 +1,4 @@
-//! Time from outside.
+//! The real clock and timer.
 
 use std::time::{Duration, UNIX_EPOCH};
 

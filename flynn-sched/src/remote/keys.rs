@@ -37,7 +37,7 @@ impl CellKey {
         Prefix::parse(format!("{ROOT}jobs/{host}/")).expect("host ids are segments")
     }
 
-    /// Of each host that was given jobs, one.
+    /// The sequence keys: one for each host that was ever given a job.
     pub(super) fn sequences() -> Prefix {
         Prefix::parse(format!("{ROOT}seq/")).expect("it is a prefix")
     }

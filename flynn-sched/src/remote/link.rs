@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// The jobs that one watch tells.
+/// A host's jobs, kept up to date by one watch.
 struct Assigned {
     backend: Arc<dyn Backend>,
     host: HostId,

@@ -1,4 +1,4 @@
-//! A host's stay in the cell: a lease that is renewed, and written anew if it was lost.
+//! A host's membership: a lease that is renewed, and granted again if it was lost.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
     remote::{keys::CellKey, store_error},
 };
 
-/// A host's stay; the keeper does the work and ends with it.
+/// A handle on the [`Keeper`] task, which ends when this is dropped.
 #[derive(Debug)]
 pub(super) struct LeasedMembership {
     orders: mpsc::Sender<Order>,

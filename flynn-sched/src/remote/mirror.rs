@@ -1,4 +1,4 @@
-//! The cell as one watch tells it.
+//! The mirror: a copy of the stored cell that one watch keeps up to date.
 
 use std::{
     collections::HashMap,
@@ -52,7 +52,7 @@ impl Mirror {
         }
     }
 
-    /// What is written in place of a record: `value`, and what of the record only another release understands.
+    /// `value`, plus the fields of the stored record that only another release understands.
     pub(super) fn rewritten<T>(&self, key: &CellKey, value: Vec<u8>) -> Vec<u8>
     where
         T: Serialize + DeserializeOwned,
@@ -253,7 +253,7 @@ impl Mirror {
         self.versions.insert(key, entry.version);
     }
 
-    /// The host as whoever admitted it wants it, whatever it says: it may have been broken into.
+    /// The host's record, limited to what it was admitted with: a worker may be compromised.
     fn as_admitted(&self, mut host: Host) -> Host {
         let worker = CellKey::Worker(host.id.clone());
         host.is_worker = self.versions.get(&worker).is_some();
@@ -372,7 +372,7 @@ fn read<T: DeserializeOwned>(value: &Bytes, key: &CellKey) -> Option<T> {
 pub(super) enum View {
     /// Nothing yet.
     Loading,
-    /// This.
+    /// The newest mirror.
     Ready(Arc<Mirror>),
     /// The watch ended with an error; it is begun anew after a pause.
     Failed(WatchFailed),

@@ -1,9 +1,7 @@
-//! Jobs as the store keeps them: what all jobs of a group share, their description, is kept once, under the hash of its
-//! content.
+//! The stored form of jobs. A description is stored once, under the hash of its content.
 //!
-//! Every commit that writes a job writes the job's description as well, the same bytes under the same key. So the
-//! description's version changes whenever a job comes to need it, and whoever deletes it compares that version: a
-//! description that a job needs is never swept away.
+//! Every commit that writes a job also writes its description, which gives that key a new version. The commit that deletes
+//! an unused description compares this version, so it never deletes one that a new job needs.
 
 use std::{collections::HashMap, fmt, str::FromStr, sync::Arc};
 

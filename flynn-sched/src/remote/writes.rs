@@ -1,4 +1,4 @@
-//! What accepted changes compare and write, as one commit of the store. Pure.
+//! Turns accepted changes into the compares and ops of one commit of the store. Pure.
 //!
 //! A commit compares the keys on which its decision rests: those of the hosts on which it places jobs, of the groups that
 //! it guards, and of the quotas that it uses. It also writes a sequence key for each host and group whose placements it

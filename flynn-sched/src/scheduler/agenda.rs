@@ -19,7 +19,7 @@ use crate::{
 pub struct Agenda {
     /// The cell at the last look.
     seen: Option<ClusterState>,
-    /// Groups for which something was proposed: whatever became of it, they are looked at again.
+    /// Groups with a proposal in the last round. They are looked at again, whether it was committed or not.
     open: BTreeSet<GroupId>,
     /// Groups that wait for room.
     blocked: BTreeSet<GroupId>,
@@ -108,7 +108,7 @@ impl Agenda {
                 new: (id, new),
             } = item
             else {
-                // A host that comes or goes for good concerns everybody.
+                // A new or forgotten host can affect every group.
                 return all();
             };
             if old.lost_since_ms.is_some() && new.lost_since_ms.is_none() {

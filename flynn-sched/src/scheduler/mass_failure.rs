@@ -1,5 +1,5 @@
-//! When many hosts vanish at once, the observer is more likely cut off than that they all died: replacing all their jobs
-//! would start a storm on those that are left.
+//! Detects that many hosts vanished at once. A broken network is then the likelier cause, and replacing all their jobs
+//! would overload the remaining hosts.
 
 use crate::{ClusterState, clock::millis, scheduler::ServiceScheduler};
 

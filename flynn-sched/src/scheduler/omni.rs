@@ -33,7 +33,7 @@ pub(super) fn schedule(
     roster.clear_lost(cell, per_host == 0, proposal);
     let spots: Vec<Spot<'_>> = Spot::all(cell, &roster, &need, per_host);
     let now_ms = proposal.now_ms();
-    // One that fails at once must not replace one that runs. (Clocks of hosts may differ.)
+    // A new job that fails at once must not replace a running one. `abs_diff`: clocks of hosts may differ.
     let is_steady = |job: &&Arc<Job>| {
         job.status.phase == Phase::Up && now_ms.abs_diff(job.status.since_ms) >= STEADY_MS
     };
@@ -57,7 +57,7 @@ pub(super) fn schedule(
     for mut spot in spots {
         let id = spot.host.id();
         if !spot.is_meant {
-            // What runs elsewhere stops last, unless its host must be emptied.
+            // Jobs on hosts that the group no longer matches stop last, unless their host must be emptied.
             let is_over = spot.is_unwanted && unsettled == 0;
             let (emptied, outdated): (Vec<_>, Vec<_>) = spot
                 .old
@@ -139,7 +139,7 @@ struct Spot<'s> {
     is_meant: bool,
     /// Is it to have no new ones, whatever else runs there?
     is_unwanted: bool,
-    /// May those that run stay nevertheless?
+    /// May its current jobs stay although it gets no new ones?
     keeps_current: bool,
     current: Vec<&'s Arc<Job>>,
     /// Jobs that are to leave, or run what the group no longer is.

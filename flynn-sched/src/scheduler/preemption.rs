@@ -1,4 +1,4 @@
-//! Who must stop so that something more important can run.
+//! Preemption: chooses the jobs that must stop so that a more important one can run.
 //!
 //! ```text
 //!  no host takes a job ──► tell the victims to stop ──► their host gains room ──► start the job there
@@ -118,7 +118,7 @@ fn victims(
         host.count_out(&job.group, &job.spec);
         victims.push(job);
     }
-    // What was chosen early may be needless by now: the most important first.
+    // A later victim may have made an earlier one needless. Spare those, the most important first.
     for at in (0..victims.len()).rev() {
         let job = victims[at];
         host.count_in(&job.group, &job.spec);

@@ -1,4 +1,4 @@
-//! Moves running jobs that stand badly.
+//! Moves running jobs to better hosts.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,10 +9,9 @@ use crate::{
 
 /// Moves jobs of services, one of a group at a time, to hosts that the placer finds better by more than a little.
 ///
-/// After losses and returns of hosts, jobs stand where there was room at the time: all copies of an app on two of three
-/// hosts, a full host beside an empty one. For a move it starts a job in the better place and marks the old one as
-/// [moving](Eviction::Moving); the [`ServiceScheduler`](super::ServiceScheduler), which must run as well, stops the old one
-/// when as many as there should be are up without it. Jobs with volumes stay where their data is.
+/// After hosts were lost and came back, jobs are unevenly spread: a full host beside an empty one. A move starts a job on
+/// the better host and marks the old job as [moving](Eviction::Moving). The [`ServiceScheduler`](super::ServiceScheduler),
+/// which must run as well, stops the old job when the new one is up. Jobs with volumes are not moved.
 #[derive(Debug, Default)]
 pub struct RebalanceScheduler {
     placer: Placer,
@@ -25,8 +24,8 @@ impl RebalanceScheduler {
     pub const PAUSE: Duration = Duration::from_secs(300);
     /// How long the cell rests after a move.
     pub const BETWEEN_MOVES: Duration = Duration::from_secs(5);
-    /// By how much a host must be better: as much as half of its load. A host without other jobs of the group is better by
-    /// two than one with another, a zone by one.
+    /// How much higher the new host must score. An empty host scores 1 more than a full one; a host without a job of the
+    /// group 2 more than a host with one; a zone with one job fewer 1 more.
     pub const GAIN: f64 = 0.5;
 
     /// Moves by the scores by which the service scheduler places.
@@ -102,7 +101,7 @@ impl Scheduler for RebalanceScheduler {
                 job.status.phase == Phase::Up && !job.is_stopping && !job.is_moving()
             };
             if !jobs().all(stays) || jobs().count() != count as usize {
-                // Its scheduler is at work on it, and the end of that is a change.
+                // The service scheduler is still at work. Its last change brings the group back here.
                 continue;
             }
             let newest = jobs().map(|job| job.placed_at_ms).max().unwrap_or_default();

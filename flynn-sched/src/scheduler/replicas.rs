@@ -41,7 +41,7 @@ pub(super) fn schedule(
     if started < wanted {
         let why = proposal.why_not(group, &scheduler.placer);
         let lacking = wanted - started;
-        // Nobody stops for a job that can stay where it is.
+        // A job that moves only for balance can stay: preempt nobody for it.
         let movers = kept.iter().filter(|job| job.is_moving());
         let movers = movers.filter(|job| !must_leave(job, cell.host(&job.host)));
         let coming = if group.priority > Group::PRIORITY {
@@ -103,7 +103,7 @@ pub(super) fn describe(held: &Held, roster: &Roster<'_>, group: &Group) -> Strin
     )
 }
 
-/// Stops what is more than `count`, the most expendable first.
+/// Stops the jobs beyond `count`, the most expendable first.
 fn stop_surplus(
     cell: &ClusterState,
     proposal: &mut Proposal<'_>,

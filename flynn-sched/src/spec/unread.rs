@@ -13,8 +13,8 @@ use super::JobSpec;
 
 /// A job's description as a later release wrote it, if this release understands only a part of it.
 ///
-/// Whoever passes the description on writes it as it was, so that the hosts and schedulers of the later release find all of it.
-/// It makes no difference between two descriptions: what nobody here understands is no reason to replace a job.
+/// This release writes such a description back unchanged, so that hosts and schedulers of the later release find all of it.
+/// Comparisons ignore this value: an unknown field is no reason to replace a job.
 #[derive(Clone, Default)]
 pub struct Unread(Option<Arc<Value>>);
 
@@ -73,7 +73,7 @@ impl Serialize for JobSpec {
         let read = Self::deserialize(&**written).map_err(ser::Error::custom)?;
         match read == *self {
             true => written.serialize(serializer),
-            // It was made of the other one, and is another now.
+            // The description was changed after it was read.
             false => Self::serialize(self, serializer),
         }
     }

@@ -1,5 +1,5 @@
-//! Raw edits: facts written into the state without asking whether they are allowed. A [`Transaction`](crate::Transaction)
-//! asks first; changes that a store reports were asked about before they were stored.
+//! Edits of the state without any check. A [`Transaction`](crate::Transaction) checks before it edits; changes from a store
+//! were checked before they were stored.
 //!
 //! Every edit keeps the indices and sums right: `promised` is the sum over a host's jobs that are not final,
 //! `usage` the same by namespace, `jobs_by_group` and [`HostState::jobs`] hold exactly the jobs there are.
@@ -240,7 +240,7 @@ impl ClusterState {
         true
     }
 
-    /// Something was said of the group or its jobs.
+    /// Records a new status of the group or of one of its jobs.
     fn hear_of_group(&mut self, id: &GroupId, version: u64) {
         if let Some(versions) = self.group_versions.get_mut(id) {
             versions.reported = versions.reported.max(version);

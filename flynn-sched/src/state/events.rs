@@ -1,7 +1,6 @@
 //! What happens to a cell apart from transactions: hosts come, change, vanish and return, and report on their jobs.
 //!
-//! These are the pure operations behind [`LocalCluster`](crate::LocalCluster), public for those who bring a `Cluster` of
-//! their own. Each gives a new state at the next revision.
+//! These pure operations are public for your own implementation of `Cluster`. Each returns a new state at the next revision.
 
 use std::sync::Arc;
 

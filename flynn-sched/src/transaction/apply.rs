@@ -168,7 +168,7 @@ impl Applying<'_> {
         }
     }
 
-    /// The group's guard, if there is one, has held.
+    /// Refuses the change if the group's guard has failed.
     fn check_guard(&self, group: &GroupId) -> Result<(), Refusal> {
         if self.failed_guards.contains(group) {
             return Err(Refusal::group(

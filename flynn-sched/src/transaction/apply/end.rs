@@ -1,4 +1,4 @@
-//! Jobs that are told to stop, and what is removed and forgotten.
+//! Stopping and removing jobs, and forgetting hosts.
 
 use std::sync::Arc;
 

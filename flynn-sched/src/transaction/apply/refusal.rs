@@ -2,7 +2,7 @@
 
 use crate::{Error, GroupId, HostId, Namespace, transaction::Change};
 
-/// Why not.
+/// Why a change is refused.
 pub(super) struct Refusal {
     pub(super) host: Option<HostId>,
     pub(super) kind: RefusalKind,

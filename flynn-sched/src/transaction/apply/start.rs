@@ -40,7 +40,7 @@ impl Applying<'_> {
         self.quota(job)?;
         let mut job = Arc::clone(job);
         if job.status != JobStatus::default() {
-            // What a host says, only hosts say.
+            // Only the host may report a status.
             Arc::make_mut(&mut job).status = JobStatus::default();
         }
         self.budgets.remove(&job.group);

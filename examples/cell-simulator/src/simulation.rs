@@ -1,4 +1,4 @@
-//! Scheduling architectures, simulated: who decides for which jobs, on what, and how conflicts end.
+//! A discrete-event simulation of five scheduling architectures.
 //!
 //! Source: Schwarzkopf, Konwinski, Abd-El-Malek, Wilkes: "Omega: flexible, scalable schedulers for large compute clusters",
 //! EuroSys 2013, and its *lightweight simulator* (section 4). A scheduler takes one job at a time from its queue, looks at

@@ -314,7 +314,7 @@ impl LogNormal {
         grid().map(|z| bell(z) * self.at(z)).sum::<f64>() / weights
     }
 
-    /// How much is left of what is under way at some moment: long ones are met more often, each at a random point.
+    /// The distribution of the time that a running job has left. Long jobs are more likely to be running, each at a random point.
     fn remaining(&self) -> Remaining {
         let mut sum = 0.0;
         let cumulated = grid().map(|z| {
@@ -355,7 +355,7 @@ fn bell(z: f64) -> f64 {
     (-z * z / 2.0).exp()
 }
 
-/// What random numbers are for: drawing more for one purpose changes nothing about another.
+/// Each purpose has its own stream of random numbers, so more draws for one do not change the others.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Purpose {
     Machines,

@@ -1,6 +1,6 @@
 //! Run with `cargo run -p custom-scheduler`; in a running cluster with `cargo run -p custom-scheduler -- URL CREDENTIALS-FILE`.
 //!
-//! An own scheduling policy: the most urgent groups first, on the cheapest host that has room.
+//! A scheduling policy of your own: the most urgent groups first, on the cheapest host that has room.
 #![allow(clippy::print_stdout, reason = "an example shows what it did")]
 
 mod deadline;
@@ -25,9 +25,9 @@ use tokio::{net::TcpListener, sync::oneshot, task::JoinSet};
 
 use deadline::DeadlineScheduler;
 
-/// What there is: two cheap hosts, and one that costs ten times as much.
+/// The hosts and their prices.
 const HOSTS: [(&str, &str); 3] = [("cheap1", "1"), ("cheap2", "1"), ("dear", "10")];
-/// What is asked for: how many jobs, and by when, in seconds from now.
+/// The batches: how many jobs, and the deadline in seconds from now.
 const BATCHES: [(&str, u32, u64); 3] = [("report", 6, 60), ("invoice", 4, 20), ("backup", 6, 600)];
 
 #[tokio::main]
@@ -162,7 +162,7 @@ async fn until_all_is_done_on_a_remote_cell() -> std::result::Result<(), Box<dyn
     Ok(())
 }
 
-/// What a host does, in short: whatever is assigned to it is done.
+/// A fake host: it reports each assigned job as done.
 async fn run_jobs(cell: DiscoveryCluster, host: HostId) -> Result<()> {
     let mut assignments = cell.assignments(&host);
     while let Some(jobs) = assignments.next().await {

@@ -12,7 +12,7 @@ use crate::{
     workload::Class,
 };
 
-/// Who has been offered what.
+/// The open offers, and each scheduler's share of the cell.
 pub(super) struct Allocator {
     /// What of each machine is in an offer that is not answered yet.
     offered: Vec<Amount>,
@@ -23,7 +23,7 @@ pub(super) struct Allocator {
     is_allocating: bool,
 }
 
-/// An offer that a scheduler holds, and what it makes of it.
+/// An offer that a scheduler holds, with the machines that it chose from it.
 pub(super) struct Offer {
     /// What of each machine it was given.
     given: Vec<Amount>,
@@ -78,7 +78,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// The poorest scheduler that wants an offer gets all that is free, and thinks about all jobs that wait.
+    /// Offers all free resources to the waiting scheduler with the smallest dominant share.
     pub(super) fn offer(&mut self) {
         let Some(allocator) = &mut self.allocator else {
             return;
@@ -95,7 +95,7 @@ impl Simulation<'_> {
             .collect();
         let is_useful = |amount: &Amount| amount.cpu_millis > 0 && amount.memory_bytes > 0;
         if !given.iter().any(is_useful) {
-            // The next task that ends, or the next answer, brings something.
+            // Try again when a task ends or an offer is answered.
             return;
         }
         for (offered, given) in allocator.offered.iter_mut().zip(&given) {

@@ -181,7 +181,7 @@ impl Keeper {
         }
         let condition = match self.owner().await? {
             Owner::Another { .. } => return Ok(false),
-            Owner::Me(entry) if entry.lease == Some(self.lease) => {
+            Owner::Me(entry) if self.is_current(&entry) => {
                 self.version = entry.version;
                 return Ok(true);
             }
@@ -195,6 +195,12 @@ impl Keeper {
         }
     }
 
+    /// Does the host's key have the present lease and description?
+    fn is_current(&self, entry: &Entry) -> bool {
+        let value = serde_json::to_vec(&self.host);
+        entry.lease == Some(self.lease) && value.is_ok_and(|value| entry.value == value)
+    }
+
     async fn update(&mut self, host: Host) -> Result<()> {
         self.host = Host {
             id: self.host.id.clone(),
@@ -203,7 +209,7 @@ impl Keeper {
         };
         match self.write(Condition::Version(self.version)).await {
             Ok(()) => Ok(()),
-            // The renewal joins again, with the new description.
+            // The lease is lost, or the answer to an earlier write was. The renewal writes the new description.
             Err(StoreError::LeaseLost { .. } | StoreError::Conflict { .. }) => {
                 match self.renew().await? {
                     true => Ok(()),

@@ -138,6 +138,26 @@ async fn a_host_that_was_cut_off_is_lost_and_joins_again_by_itself() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_update_is_stored_although_the_answer_to_the_one_before_was_lost() {
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let cell = DiscoveryCluster::new(Arc::clone(&backend));
+    let member = cell.join(host("a", 100)).await.unwrap();
+    // A write whose answer was lost leaves a version that the host does not know.
+    let key = Key::parse("cell/hosts/a").unwrap();
+    let Entry { value, lease, .. } = backend.get(&key).await.unwrap().unwrap();
+    let again = vec![Op::Put { key, value, lease }];
+    backend.commit(Vec::new(), again).await.unwrap();
+
+    let mut draining = host("a", 100);
+    draining.is_draining = true;
+    member.update(draining).await.unwrap();
+    until(&cell, "it drains", |state| {
+        state.hosts().any(|host| host.host.is_draining)
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_host_that_often_updates_its_description_keeps_its_lease() {
     let clock = Arc::new(ManualClock::at(5000));
     let cell = DiscoveryCluster::new(Arc::new(MemoryBackend::new()))

@@ -1,6 +1,9 @@
 //! What a scheduler has to look at next.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use imbl::ordmap::DiffItem;
 
@@ -25,6 +28,8 @@ pub struct Agenda {
     blocked: BTreeSet<GroupId>,
     /// When to look at groups. An entry may be out of date, which costs a look.
     times: BTreeSet<(u64, GroupId)>,
+    /// The one entry that each group may have in `times`.
+    time_of: BTreeMap<GroupId, u64>,
     /// When the scheduler itself wishes to be called.
     wake_at_ms: Option<u64>,
     board: Option<Board>,
@@ -66,9 +71,9 @@ impl Agenda {
         scheduler.schedule(cell, &mut proposal);
         proposal.clear_orphans();
         self.blocked.append(&mut proposal.blocked);
-        let wakes = std::mem::take(&mut proposal.wakes);
-        self.times
-            .extend(wakes.into_iter().map(|(id, ms)| (ms, id)));
+        for (id, ms) in std::mem::take(&mut proposal.wakes) {
+            self.wake(id, ms);
+        }
         self.wake_at_ms = proposal.wake_at_ms;
         self.open.append(&mut proposal.postponed);
         let (transactions, mut proposed, board) = proposal.into_parts();
@@ -84,12 +89,24 @@ impl Agenda {
         first.into_iter().chain(self.wake_at_ms).min()
     }
 
+    /// Keeps only the earliest time of a group: at that look the scheduler asks for the next one. With more entries, each
+    /// would renew itself for as long as the group waits.
+    fn wake(&mut self, id: GroupId, ms: u64) {
+        let known = self.time_of.entry(id.clone()).or_insert(ms);
+        self.times.remove(&(*known, id.clone()));
+        *known = ms.min(*known);
+        self.times.insert((*known, id));
+    }
+
     /// The groups to look at now, of all schedulers.
     fn due(&mut self, cell: &ClusterState, now_ms: u64) -> BTreeSet<GroupId> {
         let all = || cell.group_versions().keys().cloned().collect();
         let mut due = std::mem::take(&mut self.open);
-        while self.times.first().is_some_and(|(at, _)| *at <= now_ms) {
-            due.extend(self.times.pop_first().map(|(_, id)| id));
+        while self.times.first().is_some_and(|(at, _)| *at <= now_ms)
+            && let Some((_, id)) = self.times.pop_first()
+        {
+            self.time_of.remove(&id);
+            due.insert(id);
         }
         let Some(before) = &self.seen else {
             return all();

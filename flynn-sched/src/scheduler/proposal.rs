@@ -86,7 +86,7 @@ impl<'a> Proposal<'a> {
         self.now_ms
     }
 
-    /// Asks to look at the group at this time even if it has not changed.
+    /// Asks to look at the group at this time even if it has not changed. Only the earliest time is kept, so ask at each look.
     pub fn wake_at(&mut self, group: &GroupId, ms: u64) {
         let known = self.wakes.entry(group.clone()).or_insert(ms);
         *known = ms.min(*known);

@@ -73,6 +73,26 @@ fn small() -> Namespace {
     Namespace::parse("small").unwrap()
 }
 
+#[test]
+fn a_blocked_group_is_retried_once_a_minute_however_often_it_has_changed() {
+    let (mut agenda, mut ids) = (Agenda::default(), SeededIds::new(1));
+    let mut scheduler = ServiceScheduler::new();
+    let mut state = ClusterState::default();
+    for second in 0..30 {
+        let put = Transaction::on(&state).put_group(a_group(3, 1, 1));
+        state = state.apply(&put).unwrap().state;
+        for proposed in agenda.round(&mut scheduler, &state, second * 1000, &mut ids) {
+            state = state.apply(&proposed).unwrap().state;
+        }
+    }
+    let mut retries = 0;
+    while let Some(now_ms) = agenda.wakes_at().filter(|ms| *ms <= 600_000) {
+        agenda.round(&mut scheduler, &state, now_ms, &mut ids);
+        retries += 1;
+    }
+    assert_eq!(retries, 10);
+}
+
 struct World {
     state: ClusterState,
     now_ms: u64,

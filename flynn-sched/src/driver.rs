@@ -354,7 +354,12 @@ fn log(scheduler: &'static str, refused: &Refused) {
     if refused.is_conflict {
         tracing::debug!(scheduler, host = ?refused.host, why = refused.why, "a change was refused");
     } else {
-        tracing::warn!(scheduler, change = ?refused.change, why = refused.why, "a change can never be applied");
+        tracing::warn!(
+            scheduler,
+            change = refused.change.subject(),
+            why = refused.why,
+            "a change can never be applied"
+        );
     }
 }
 

@@ -78,8 +78,8 @@ impl Refusal {
 }
 
 impl Change {
-    /// What the change is about, for messages.
-    fn subject(&self) -> String {
+    /// What the change is about, for messages and logs. `Debug` would show the variables of a job.
+    pub(crate) fn subject(&self) -> String {
         match self {
             Self::Start(job) => format!("start of job {}", job.id),
             Self::Stop(job) => format!("stop of job {job}"),

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use crate::{
     HostId,
-    placement::{Alignment, Board, Filter, LeastLoaded, Need, Obstacle, Score, obstacle},
+    placement::{
+        Alignment, Board, Filter, HostState, LeastLoaded, Need, Obstacle, Score, obstacle,
+    },
     taint::{Taint, TaintEffect},
 };
 
@@ -91,7 +93,7 @@ impl Placer {
             if best.is_some_and(|(rank, _)| spread + most <= rank.total) {
                 // Even the best scores would not make it better.
                 seen += 1;
-            } else if self.admits(need, board, at) {
+            } else if self.admits(need, &board.hosts()[at]) {
                 let rank = self.rank(need, board, at, spread);
                 if best.is_none_or(|known| is_better((rank, at), known)) {
                     best = Some((rank, at));
@@ -155,7 +157,7 @@ impl Placer {
                     )
                 }
                 Some(found) => (Some(found), found.name(), 0.0),
-                None if self.lack(need, board, at).is_some() => (None, "filters", 0.0),
+                None if self.lack(need, host).is_some() => (None, "filters", 0.0),
                 None => return format!("host {} can take it", host.id()),
             };
             *counts.entry((found, name)).or_default() += 1;
@@ -174,7 +176,7 @@ impl Placer {
         let host = &board.hosts()[at];
         let lack = match found {
             Some(obstacle) => obstacle.describe(host, need),
-            None => self.lack(need, board, at).unwrap_or_default(),
+            None => self.lack(need, host).unwrap_or_default(),
         };
         let id = host.id();
         let (hosts, is_full) = (board.hosts().len(), found == Some(Obstacle::Resources));
@@ -214,12 +216,12 @@ impl Placer {
         (0..hosts).map(move |nth| (start % hosts + nth * step) % hosts)
     }
 
-    fn admits(&self, need: &Need<'_>, board: &Board, at: usize) -> bool {
-        obstacle(&board.hosts()[at], need).is_none() && self.lack(need, board, at).is_none()
+    /// Can the host take the job, and do the filters accept it?
+    pub(crate) fn admits(&self, need: &Need<'_>, host: &HostState) -> bool {
+        obstacle(host, need).is_none() && self.lack(need, host).is_none()
     }
 
-    fn lack(&self, need: &Need<'_>, board: &Board, at: usize) -> Option<String> {
-        let host = &board.hosts()[at];
+    fn lack(&self, need: &Need<'_>, host: &HostState) -> Option<String> {
         let mut filters = self.filters.iter();
         filters.find_map(|filter| filter.lack(need, host))
     }

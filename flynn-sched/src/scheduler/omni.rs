@@ -9,7 +9,7 @@ use crate::{
     scheduler::{
         Proposal, ServiceScheduler,
         backoff::Held,
-        preemption::make_room,
+        preemption::{Scope, make_room},
         replicas::describe,
         roster::{Roster, by_expendability, must_leave},
     },
@@ -121,7 +121,7 @@ pub(super) fn schedule(
         let why = proposal.why_not_on(group, id);
         blocked.get_or_insert(why);
         if group.priority > Group::PRIORITY {
-            make_room(proposal, cell, group, wanted - started, Some(id));
+            make_room(proposal, cell, group, wanted - started, Scope::Host(id));
         }
     }
     let status = GroupStatus {

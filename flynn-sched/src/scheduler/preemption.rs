@@ -16,7 +16,7 @@ use std::{
 };
 
 use crate::{
-    ClusterState, Eviction, Group, GroupId, HostId, Job,
+    ClusterState, Eviction, Group, GroupId, HostId, Job, Placer,
     budget::Budget,
     placement::{Need, Obstacle, obstacle},
     scheduler::Proposal,
@@ -28,30 +28,40 @@ use crate::{
 /// the victims as few.
 type Cost = (Option<u8>, usize);
 
-/// Makes room for so many jobs of the group, on this host or anywhere. Returns for how many of them there will be room.
+/// Where room may be made.
+#[derive(Clone, Copy)]
+pub(super) enum Scope<'a> {
+    Host(&'a HostId),
+    /// On any host that the placer's filters accept.
+    Anywhere(&'a Placer),
+}
+
+/// Makes room for `wanted` jobs of the group. Returns for how many of them there will be room.
 pub(super) fn make_room(
     proposal: &mut Proposal<'_>,
     cell: &ClusterState,
     group: &Group,
     wanted: usize,
-    on: Option<&HostId>,
+    scope: Scope<'_>,
 ) -> usize {
-    let mut budgets = Budgets(BTreeMap::new());
-    let all = cell.hosts().map(HostState::id);
-    let hosts: Vec<&HostId> = all.filter(|id| on.is_none_or(|on| on == *id)).collect();
+    let hosts: Vec<&HostId> = match scope {
+        Scope::Host(id) => vec![id],
+        Scope::Anywhere(_) => cell.hosts().map(HostState::id).collect(),
+    };
     let mut plans: BinaryHeap<Reverse<(Cost, &HostId)>> = hosts
         .into_iter()
         .filter_map(|id| {
-            let victims = victims(proposal, cell, group, id, &mut budgets)?;
+            let victims = victims(proposal, cell, group, id, scope)?;
             Some(Reverse((cost(cell, &victims), id)))
         })
         .collect();
     let mut coming = 0;
     while coming < wanted
+        && proposal.board().quota_exceeded(&group.spec).is_none()
         && let Some(Reverse((expected, id))) = plans.pop()
     {
         // Plans that were carried out may have changed this one.
-        let Some(victims) = victims(proposal, cell, group, id, &mut budgets) else {
+        let Some(victims) = victims(proposal, cell, group, id, scope) else {
             continue;
         };
         let actual = cost(cell, &victims);
@@ -60,7 +70,7 @@ pub(super) fn make_room(
             continue;
         }
         for job in victims {
-            budgets.take(cell, &job);
+            proposal.budgets.take(cell, &job);
             let board = proposal.board();
             board.release(id, &job.group, &job.spec);
             board.make_room(id, group.priority);
@@ -85,13 +95,17 @@ fn victims(
     cell: &ClusterState,
     group: &Group,
     id: &HostId,
-    budgets: &mut Budgets,
+    scope: Scope<'_>,
 ) -> Option<Vec<Arc<Job>>> {
     let need = Need::of(group);
     let mut host = proposal.board().host(id)?.clone();
     if obstacle(&host, &need).is_some_and(|obstacle| obstacle <= Obstacle::Unhealthy) {
         return None;
     }
+    let fits = |host: &HostState| match scope {
+        Scope::Host(_) => obstacle(host, &need).is_none(),
+        Scope::Anywhere(placer) => placer.admits(&need, host),
+    };
     let mut candidates: Vec<(u8, &Arc<Job>)> = Vec::new();
     for job in cell.jobs_on(id) {
         if job.status.phase.is_final() || proposal.stopped.contains(&job.id) {
@@ -113,8 +127,8 @@ fn victims(
     candidates.sort_by_key(|(priority, job)| (*priority, Reverse(job.placed_at_ms)));
     let mut left = candidates.into_iter();
     let mut victims: Vec<&Arc<Job>> = Vec::new();
-    while obstacle(&host, &need).is_some() {
-        let (_, job) = left.find(|(_, job)| budgets.allow(cell, job, &victims))?;
+    while !fits(&host) {
+        let (_, job) = left.find(|(_, job)| proposal.budgets.allow(cell, job, &victims))?;
         host.count_out(&job.group, &job.spec);
         victims.push(job);
     }
@@ -122,7 +136,7 @@ fn victims(
     for at in (0..victims.len()).rev() {
         let job = victims[at];
         host.count_in(&job.group, &job.spec);
-        if obstacle(&host, &need).is_none() {
+        if fits(&host) {
             victims.remove(at);
         } else {
             host.count_out(&job.group, &job.spec);
@@ -136,8 +150,9 @@ fn cost(cell: &ClusterState, victims: &[Arc<Job>]) -> Cost {
     (victims.iter().map(priority).max(), victims.len())
 }
 
-/// The budgets of groups, less what was taken from them.
-struct Budgets(BTreeMap<GroupId, Budget>);
+/// The budgets of groups, less the victims of this round.
+#[derive(Debug, Default)]
+pub(super) struct Budgets(BTreeMap<GroupId, Budget>);
 
 impl Budgets {
     /// May the job stop, beside these others?

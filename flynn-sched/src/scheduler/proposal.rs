@@ -10,7 +10,7 @@ use crate::{
     ClusterState, Eviction, Group, GroupId, GroupStatus, HostId, Job, JobId, Placer, Transaction,
     clock::millis,
     placement::{Board, Need, obstacle},
-    scheduler::SeededIds,
+    scheduler::{SeededIds, preemption::Budgets},
     transaction::Change,
 };
 
@@ -32,6 +32,7 @@ pub struct Proposal<'a> {
     wholes: Vec<Transaction>,
     /// Jobs that were told to make room.
     pub(super) stopped: BTreeSet<JobId>,
+    pub(super) budgets: Budgets,
     /// Groups that lack room.
     pub(super) blocked: BTreeSet<GroupId>,
     /// When groups are to be looked at again.
@@ -60,6 +61,7 @@ impl<'a> Proposal<'a> {
             transaction: Transaction::on(cell),
             wholes: Vec::new(),
             stopped: BTreeSet::new(),
+            budgets: Budgets::default(),
             blocked: BTreeSet::new(),
             wakes: BTreeMap::new(),
             wake_at_ms: None,

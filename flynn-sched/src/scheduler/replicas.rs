@@ -9,7 +9,7 @@ use crate::{
     scheduler::{
         Proposal, ServiceScheduler,
         backoff::{Held, how_it_ended},
-        preemption::make_room,
+        preemption::{Scope, make_room},
         roster::{Roster, by_expendability, must_leave},
     },
 };
@@ -50,7 +50,7 @@ pub(super) fn schedule(
                 cell,
                 group,
                 lacking.saturating_sub(movers.count()),
-                None,
+                Scope::Anywhere(&scheduler.placer),
             )
         } else {
             0

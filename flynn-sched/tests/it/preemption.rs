@@ -1,12 +1,16 @@
 //! Preemption by schedulers on simulated cells: each test is one story, the last is all of them.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use flynn_sched::{
-    ClusterState, Group, GroupKind, Phase, SimCluster,
+    Cluster, ClusterState, Group, GroupKind, Namespace, Phase, Placer, SimCluster, Transaction,
+    placement::{Filter, HostState, Need},
+    quota::Quota,
     scheduler::{BatchScheduler, Budget, ServiceScheduler},
     sim::Behaviour,
+    transaction::Change,
 };
+use futures::executor::block_on;
 use proptest::prelude::*;
 
 use crate::fixture::{group, group_id, host, host_id};
@@ -153,6 +157,65 @@ fn an_omni_group_makes_room_on_each_of_its_hosts() {
     );
     assert_eq!(cell.counters().preempted, 2);
     assert!(!is_making_room(&cell.state()));
+}
+
+#[test]
+fn an_omni_group_counts_the_victims_of_all_hosts_against_one_budget() {
+    let cell = cell(1, &[("a", 100), ("b", 100)]);
+    cell.put_group(service("spare", 10, 2, 50));
+    cell.put_group(Group {
+        max_unavailable: Some(1),
+        ..service("scarce", 10, 2, 50)
+    });
+    run(&cell, SECOND);
+    cell.put_group(Group {
+        priority: 90,
+        ..group("agent", GroupKind::Omni { per_host: 1 }, 100)
+    });
+    run(&cell, 5 * SECOND);
+    assert_eq!(up(&cell.state(), "agent"), 1);
+    assert_eq!(cell.counters().preempted, 2, "{}", cell.log());
+}
+
+#[test]
+fn a_group_whose_quota_is_used_up_preempts_nobody() {
+    let cell = cell(1, &[("a", 100)]);
+    let team = Namespace::parse("team").unwrap();
+    let quota = Arc::new(Quota {
+        jobs: Some(1),
+        ..Quota::of(team.clone())
+    });
+    block_on(cell.commit(Transaction::default().with(Change::PutQuota(quota)))).unwrap();
+    cell.put_group(service("low", 10, 2, 50));
+    run(&cell, SECOND);
+    let mut high = service("high", 90, 2, 50);
+    Arc::make_mut(&mut high.spec).namespace = team;
+    cell.put_group(high);
+    run(&cell, 5 * MINUTE);
+    assert_eq!(cell.counters().preempted, 1, "{}", cell.log());
+    assert!(blocked(&cell, "high").starts_with("the quota of namespace team"));
+}
+
+#[test]
+fn nobody_is_preempted_on_a_host_that_a_filter_refuses() {
+    #[derive(Debug)]
+    struct NotOnA;
+
+    impl Filter for NotOnA {
+        fn lack(&self, need: &Need<'_>, host: &HostState) -> Option<String> {
+            let is_refused = need.group.as_str() == "high" && host.id().as_str() == "a";
+            is_refused.then(|| "is a".to_owned())
+        }
+    }
+
+    let cell = cell(1, &[("a", 100), ("b", 100)]);
+    cell.put_group(service("low", 10, 2, 100));
+    run(&cell, SECOND);
+    cell.put_group(service("high", 90, 1, 100));
+    let mut scheduler = ServiceScheduler::new().with_placer(Placer::default().with_filter(NotOnA));
+    cell.run(&mut [&mut scheduler], 5 * MINUTE);
+    assert_eq!(cell.counters().preempted, 1, "{}", cell.log());
+    assert_eq!(up(&cell.state(), "high"), 1);
 }
 
 #[test]

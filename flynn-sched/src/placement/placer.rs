@@ -204,7 +204,7 @@ impl Placer {
     }
 
     /// The order in which hosts are looked at: by id to fill them one by one, else as good as random.
-    fn order(&self, board: &Board) -> impl Iterator<Item = usize> + use<> {
+    pub(crate) fn order(&self, board: &Board) -> impl Iterator<Item = usize> + use<> {
         let hosts = board.hosts().len();
         let (start, step) = if self.is_in_order {
             (0, 1)

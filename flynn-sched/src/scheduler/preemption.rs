@@ -24,9 +24,15 @@ use crate::{
     state::HostState,
 };
 
-/// What a plan costs; the cheaper one is chosen: first the most important victim should be as unimportant as can be, then
-/// the victims as few.
-type Cost = (Option<u8>, usize);
+/// The cost of making room for one job on a host. The lowest wins; earlier fields count first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Cost {
+    /// Of the most important victim.
+    priority: Option<u8>,
+    /// Does the host make room already? Victims for a second job may make those for the first one needless.
+    is_making_room: bool,
+    victims: usize,
+}
 
 /// Where room may be made.
 #[derive(Clone, Copy)]
@@ -44,27 +50,16 @@ pub(super) fn make_room(
     wanted: usize,
     scope: Scope<'_>,
 ) -> usize {
-    let hosts: Vec<&HostId> = match scope {
-        Scope::Host(id) => vec![id],
-        Scope::Anywhere(_) => cell.hosts().map(HostState::id).collect(),
-    };
-    let mut plans: BinaryHeap<Reverse<(Cost, &HostId)>> = hosts
-        .into_iter()
-        .filter_map(|id| {
-            let victims = victims(proposal, cell, group, id, scope)?;
-            Some(Reverse((cost(cell, &victims), id)))
-        })
-        .collect();
+    let mut plans = first_plans(proposal, cell, group, wanted, scope);
     let mut coming = 0;
     while coming < wanted
         && proposal.board().quota_exceeded(&group.spec).is_none()
         && let Some(Reverse((expected, id))) = plans.pop()
     {
         // Plans that were carried out may have changed this one.
-        let Some(victims) = victims(proposal, cell, group, id, scope) else {
+        let Some((actual, victims)) = plan(proposal, cell, group, &id, scope) else {
             continue;
         };
-        let actual = cost(cell, &victims);
         if actual > expected {
             plans.push(Reverse((actual, id)));
             continue;
@@ -72,8 +67,8 @@ pub(super) fn make_room(
         for job in victims {
             proposal.budgets.take(cell, &job);
             let board = proposal.board();
-            board.release(id, &job.group, &job.spec);
-            board.make_room(id, group.priority);
+            board.release(&id, &job.group, &job.spec);
+            board.make_room(&id, group.priority);
             let why = Eviction::Preempted {
                 by: group.id.clone(),
                 priority: group.priority,
@@ -81,27 +76,57 @@ pub(super) fn make_room(
             proposal.evict(&group.id, &job.id, why);
             proposal.stopped.insert(job.id.clone());
         }
-        proposal.board().claim(id, &group.id, &group.spec);
+        proposal.board().claim(&id, &group.id, &group.spec);
         coming += 1;
         plans.push(Reverse((actual, id)));
     }
     coming
 }
 
-/// The victims: jobs that must stop so that the host can take one more job of the group. Empty if the jobs that are
-/// stopping there already free enough room. `None` if the host could not take the job even without all candidates.
-fn victims(
+/// The hosts to choose from, the cheapest on top. Like the placer, it looks only at a sample of a large cell.
+fn first_plans(
+    proposal: &mut Proposal<'_>,
+    cell: &ClusterState,
+    group: &Group,
+    wanted: usize,
+    scope: Scope<'_>,
+) -> BinaryHeap<Reverse<(Cost, HostId)>> {
+    let rate = |proposal: &mut Proposal<'_>, id: HostId| {
+        let (cost, _) = plan(proposal, cell, group, &id, scope)?;
+        Some(Reverse((cost, id)))
+    };
+    let placer = match scope {
+        Scope::Host(id) => return rate(proposal, id.clone()).into_iter().collect(),
+        Scope::Anywhere(placer) => placer,
+    };
+    let sample = placer.order(proposal.board()).filter_map(|at| {
+        let id = proposal.board().hosts()[at].id().clone();
+        rate(proposal, id)
+    });
+    let mut plans: BinaryHeap<_> = sample.take(wanted.saturating_add(SPARE_HOSTS)).collect();
+    // The victims of an earlier round must be found, or more jobs would stop for the same purpose.
+    let begun = cell
+        .hosts()
+        .filter(|host| host.makes_room_for(group.priority));
+    plans.extend(begun.filter_map(|host| rate(proposal, host.id().clone())));
+    plans
+}
+
+/// The victims that must stop so that the host can take one more job of the group, and their cost. There are none if the jobs
+/// that are stopping there already free enough room. `None` if the host could not take the job even without all candidates.
+fn plan(
     proposal: &mut Proposal<'_>,
     cell: &ClusterState,
     group: &Group,
     id: &HostId,
     scope: Scope<'_>,
-) -> Option<Vec<Arc<Job>>> {
+) -> Option<(Cost, Vec<Arc<Job>>)> {
     let need = Need::of(group);
     let mut host = proposal.board().host(id)?.clone();
     if obstacle(&host, &need).is_some_and(|obstacle| obstacle <= Obstacle::Unhealthy) {
         return None;
     }
+    let is_making_room = host.makes_room_above(0);
     let fits = |host: &HostState| match scope {
         Scope::Host(_) => obstacle(host, &need).is_none(),
         Scope::Anywhere(placer) => placer.admits(&need, host),
@@ -116,7 +141,7 @@ fn victims(
             host.end_making_room(job);
             continue;
         }
-        let priority = cell.group(&job.group).map_or(0, |group| group.priority);
+        let priority = priority_of(cell, job);
         let is_protected =
             job.spec.partition == Partition::System && group.spec.partition != Partition::System;
         if priority < group.priority && !is_protected {
@@ -142,12 +167,16 @@ fn victims(
             host.count_out(&job.group, &job.spec);
         }
     }
-    Some(victims.into_iter().cloned().collect())
+    let cost = Cost {
+        priority: victims.iter().map(|job| priority_of(cell, job)).max(),
+        is_making_room,
+        victims: victims.len(),
+    };
+    Some((cost, victims.into_iter().cloned().collect()))
 }
 
-fn cost(cell: &ClusterState, victims: &[Arc<Job>]) -> Cost {
-    let priority = |job: &Arc<Job>| cell.group(&job.group).map_or(0, |group| group.priority);
-    (victims.iter().map(priority).max(), victims.len())
+fn priority_of(cell: &ClusterState, job: &Job) -> u8 {
+    cell.group(&job.group).map_or(0, |group| group.priority)
 }
 
 /// The budgets of groups, less the victims of this round.
@@ -183,3 +212,6 @@ impl Budgets {
         Some(budget)
     }
 }
+
+/// The sample has one host for each job, and so many more to choose from.
+const SPARE_HOSTS: usize = 128;

@@ -39,7 +39,7 @@ pub(super) fn schedule(
     let start = |_: &usize| proposal.start_one(group, &scheduler.placer, 0).is_some();
     let started = (0..wanted).take_while(start).count();
     if started < wanted {
-        let why = proposal.why_not(group, &scheduler.placer);
+        proposal.wait_for_room(group);
         let lacking = wanted - started;
         // A job that moves only for balance can stay: preempt nobody for it.
         let movers = kept.iter().filter(|job| job.is_moving());
@@ -58,7 +58,7 @@ pub(super) fn schedule(
         blocked = Some(if coming > 0 {
             format!("less important jobs are stopping to make room for {coming} of its jobs")
         } else {
-            why
+            proposal.why_not(group, &scheduler.placer)
         });
         give_up(cell, proposal, group, &kept, lacking - coming);
     }

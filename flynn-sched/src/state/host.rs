@@ -93,6 +93,11 @@ impl HostState {
         self.making_room.iter().any(|other| *other > priority)
     }
 
+    /// Are jobs stopping here for a group of this priority?
+    pub(crate) fn makes_room_for(&self, priority: u8) -> bool {
+        self.making_room.contains(&priority)
+    }
+
     /// Has it more room than `before`?
     pub(crate) fn has_gained(&self, before: &Self) -> bool {
         !before.free().fits(&self.free())

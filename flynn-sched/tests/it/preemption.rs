@@ -286,6 +286,20 @@ fn a_wave_of_important_jobs_makes_room_for_all_of_them() {
 }
 
 #[test]
+fn a_cell_larger_than_the_sample_loses_no_more_jobs_than_needed() {
+    let hosts: Vec<String> = (0..400).map(|n| format!("h{n}")).collect();
+    let hosts: Vec<(&str, u64)> = hosts.iter().map(|id| (id.as_str(), 100)).collect();
+    let cell = cell(1, &hosts);
+    cell.put_group(service("low", 10, 400, 100));
+    run(&cell, Duration::ZERO);
+    cell.advance(SECOND);
+    cell.put_group(service("high", 90, 20, 100));
+    run(&cell, SECOND);
+    assert_eq!(up(&cell.state(), "high"), 20);
+    assert_eq!(cell.counters().preempted, 20);
+}
+
+#[test]
 fn a_preempted_batch_job_runs_again_as_the_same_attempt() {
     let cell = cell(1, &[("a", 100)]);
     let batch = GroupKind::Batch {

@@ -1,11 +1,11 @@
-//! How many jobs of a group may be down because the cell wills it.
+//! Disruption budgets: how many jobs of a group the cell may evict.
 
 use crate::{
     ClusterState, Group, GroupKind, Job, Phase,
     placement::{Need, Obstacle, obstacle},
 };
 
-/// How far a group is from its floor: the number of jobs below which the cell does not bring it by its own will.
+/// A group's disruption budget: the cell evicts no job if fewer than `floor` jobs would be up afterwards.
 ///
 /// The floor is the wanted count less [`Group::max_unavailable`]. Every job that is down uses up the budget, for whatever
 /// reason: it failed, its host was lost, or there was never room for it. A group that is at its floor or below loses no job
@@ -48,7 +48,7 @@ impl Budget {
         let up = if floor == 0 {
             0
         } else {
-            let up = state.jobs_of(&group.id).filter(|job| is_up(state, job));
+            let up = state.jobs_of(&group.id).filter(|job| state.is_up(job));
             count(up.count())
         };
         Self { wanted, floor, up }
@@ -60,26 +60,20 @@ impl Budget {
     /// down already, so it may always go.
     #[must_use]
     pub fn allows(&self, state: &ClusterState, job: &Job) -> bool {
-        if self.floor == 0 || job.status.phase == Phase::Restarting {
+        if self.floor == 0 || job.status.phase == Phase::Restarting || !state.is_there(&job.host) {
             return true;
         }
-        if state
-            .host(&job.host)
-            .is_none_or(|host| host.lost_since_ms.is_some())
-        {
-            return true;
-        }
-        self.up.saturating_sub(u32::from(is_up(state, job))) >= self.floor
+        self.up.saturating_sub(u32::from(state.is_up(job))) >= self.floor
     }
 
     /// Counts the job out. `state` is the one before it was told to stop.
     pub fn take(&mut self, state: &ClusterState, job: &Job) {
-        self.up = self.up.saturating_sub(u32::from(is_up(state, job)));
+        self.up = self.up.saturating_sub(u32::from(state.is_up(job)));
     }
 }
 
 impl Group {
-    /// How many of `wanted` jobs may be down by the cell's will.
+    /// How many of `wanted` jobs may be down after an eviction.
     pub(crate) fn may_be_down(&self, wanted: u32) -> u32 {
         match self.max_unavailable {
             Some(max) => max,
@@ -88,17 +82,9 @@ impl Group {
     }
 }
 
-fn is_up(state: &ClusterState, job: &Job) -> bool {
-    job.status.phase == Phase::Up
-        && !job.is_stopping
-        && state
-            .host(&job.host)
-            .is_some_and(|host| host.lost_since_ms.is_none())
-}
-
 fn count(n: usize) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }
 
-/// Which part of a group may be down where nothing is said.
+/// By default, one job in ten may be down.
 const TENTH: u32 = 10;

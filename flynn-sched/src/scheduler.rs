@@ -6,6 +6,7 @@ mod batch;
 #[cfg(feature = "cron")]
 mod cron;
 mod ids;
+mod mass_failure;
 mod omni;
 mod preemption;
 mod proposal;
@@ -13,7 +14,6 @@ mod rebalance;
 mod replicas;
 mod roster;
 mod service;
-mod suspension;
 
 use std::fmt;
 
@@ -30,7 +30,7 @@ pub use proposal::Proposal;
 pub use rebalance::RebalanceScheduler;
 pub use service::ServiceScheduler;
 
-/// Proposes; never acts.
+/// A scheduling policy. It proposes changes; a [`Driver`](crate::Driver) commits them.
 ///
 /// A scheduler must be deterministic (same cell and time, same proposal) and must come to rest: where nothing is left to
 /// do, it proposes nothing.

@@ -24,11 +24,11 @@ use crate::{
     Result, Scheduler, Transaction,
     clock::{Clock, millis},
     cluster::Published,
-    scheduler::{self, SeededIds},
+    scheduler::{Agenda, SeededIds},
     transaction::{Change, Committed, Mode, Refused},
 };
 
-use agents::Agenda;
+use agents::Events;
 
 /// A simulated cell. Clones are handles on the same one.
 #[derive(Debug, Clone)]
@@ -40,7 +40,7 @@ pub struct SimCluster {
 #[derive(Debug)]
 struct Sim {
     state: Arc<ClusterState>,
-    /// Earlier states and when they were replaced, the newest last, for schedulers that look at old news.
+    /// Earlier states and when they were replaced, the newest last: stale snapshots for schedulers.
     past: VecDeque<(u64, Arc<ClusterState>)>,
     now_ms: u64,
     rng: ChaCha8Rng,
@@ -49,7 +49,7 @@ struct Sim {
     refusals: f64,
     staleness: usize,
     behaviours: BTreeMap<GroupId, Behaviour>,
-    agenda: Agenda,
+    events: Events,
     log: String,
     counters: SimCounters,
 }
@@ -109,7 +109,7 @@ impl SimCluster {
                 refusals: 0.0,
                 staleness: 0,
                 behaviours: BTreeMap::new(),
-                agenda: Agenda::default(),
+                events: Events::default(),
                 log: String::new(),
                 counters: SimCounters::default(),
             })),
@@ -221,34 +221,34 @@ impl SimCluster {
     /// propose, and commit in random order, until they come to rest.
     pub fn run(&self, schedulers: &mut [&mut dyn Scheduler], time: Duration) {
         let end = self.now_ms().saturating_add(millis(time));
-        let mut agendas: Vec<scheduler::Agenda> = Vec::new();
-        agendas.resize_with(schedulers.len(), scheduler::Agenda::default);
+        let mut agendas: Vec<Agenda> = Vec::new();
+        agendas.resize_with(schedulers.len(), Agenda::default);
         loop {
             self.settle(schedulers, &mut agendas);
             let now = self.now_ms();
             if now >= end {
                 return;
             }
-            let next = self.sim.lock().agenda.next_ms();
-            let wishes = agendas.iter().filter_map(scheduler::Agenda::wakes_at);
-            let until = next.into_iter().chain(wishes).min().unwrap_or(end);
+            let next = self.sim.lock().events.next_ms();
+            let wake_times = agendas.iter().filter_map(Agenda::wakes_at);
+            let until = next.into_iter().chain(wake_times).min().unwrap_or(end);
             let until = until.clamp(now + 1, end);
             self.advance(Duration::from_millis(until - now));
         }
     }
 
     /// Runs schedulers at this moment until they come to rest.
-    fn settle(&self, schedulers: &mut [&mut dyn Scheduler], agendas: &mut [scheduler::Agenda]) {
+    fn settle(&self, schedulers: &mut [&mut dyn Scheduler], agendas: &mut [Agenda]) {
         for round in 0..Self::MAX_ROUNDS {
-            let mut saw_old_news = false;
+            let mut saw_stale_state = false;
             let mut proposals = Vec::new();
             for (n, (scheduler, agenda)) in schedulers.iter_mut().zip(&mut *agendas).enumerate() {
                 let (mut ids, state, now_ms) = self.sim.lock().show(n, round);
                 proposals.extend(agenda.round(*scheduler, &state, now_ms, &mut ids));
                 self.sim.lock().ids[n] = ids;
-                saw_old_news |= state.revision() < self.state().revision();
+                saw_stale_state |= state.revision() < self.state().revision();
             }
-            if proposals.is_empty() && !saw_old_news {
+            if proposals.is_empty() && !saw_stale_state {
                 return;
             }
             let mut sim = self.sim.lock();
@@ -288,14 +288,11 @@ impl SimCluster {
             let mut sim = self.sim.lock();
             (change(&mut sim), Arc::clone(&sim.state))
         };
-        let published = self.published.update(|known| {
+        let Ok(()) = self.published.update(|known| {
             let is_newer = state.revision() > known.revision();
             Ok::<_, Infallible>((is_newer.then_some(state), ()))
         });
-        match published {
-            Ok(()) => result,
-            Err(never) => match never {},
-        }
+        result
     }
 }
 
@@ -328,11 +325,11 @@ impl Sim {
             self.ids
                 .push(SeededIds::new(self.seed.wrapping_add(salt << 32)));
         }
-        let news_ms = self.now_ms.saturating_sub(millis(OLD_NEWS));
+        let news_ms = self.now_ms.saturating_sub(millis(MAX_STALE_AGE));
         let recent = self.past.iter().rev();
         let recent = recent.take_while(|(until_ms, _)| *until_ms >= news_ms);
-        // News arrives in the end.
-        let old = if round < OLD_NEWS_ROUNDS {
+        // Staleness ends after a few rounds, or schedulers would never come to rest.
+        let old = if round < STALE_ROUNDS {
             recent.count().min(self.staleness)
         } else {
             0
@@ -380,7 +377,7 @@ impl Sim {
                 Change::Stop(id) => {
                     self.counters.stopped += 1;
                     if let Some(job) = self.state.job(id).cloned() {
-                        self.plan_end(&job, 10..200, Phase::Done, None);
+                        self.plan(&job, 10..200, Phase::Done, None);
                     }
                 }
                 Change::Evict { job, why } => {
@@ -390,7 +387,7 @@ impl Sim {
                             Eviction::Preempted { .. } => self.counters.preempted += 1,
                             _ => self.counters.evicted += 1,
                         }
-                        self.plan_end(&job, 10..200, Phase::Done, None);
+                        self.plan(&job, 10..200, Phase::Done, None);
                     }
                 }
                 _ => {}
@@ -479,7 +476,7 @@ fn summary(change: &Change) -> String {
 }
 
 /// How long after a change schedulers may still see what was before.
-const OLD_NEWS: Duration = Duration::from_millis(500);
-/// For how many rounds at one moment schedulers may see old news.
-const OLD_NEWS_ROUNDS: usize = 4;
+const MAX_STALE_AGE: Duration = Duration::from_millis(500);
+/// For how many rounds at one moment schedulers may see stale snapshots.
+const STALE_ROUNDS: usize = 4;
 const INTERFERED: &str = "the simulation refused it";

@@ -1,7 +1,7 @@
-//! A whole cell as one JSON document, and what schedulers would make of it.
+//! A whole cell as one JSON document, and dry runs of schedulers on a copy.
 
 mod redact;
-mod rest;
+mod what_if;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -16,7 +16,7 @@ use crate::{
     quota::Quota, state::HostState,
 };
 
-pub use rest::run_to_rest;
+pub use what_if::run_to_rest;
 
 /// Everything a scheduler looks at, to be written to a file or sent over a wire: hosts (those that are lost or draining
 /// too), groups, jobs, quotas and what schedulers said of groups.
@@ -42,13 +42,13 @@ impl CellSnapshot {
         }
     }
 
-    /// The state it is of.
+    /// The cell's state.
     #[must_use]
     pub fn into_state(self) -> ClusterState {
         self.state
     }
 
-    /// The state it is of.
+    /// The cell's state.
     #[must_use]
     pub fn state(&self) -> &ClusterState {
         &self.state

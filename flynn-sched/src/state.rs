@@ -7,7 +7,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use crate::{
-    Group, GroupId, GroupStatus, HostId, Job, JobId, Namespace,
+    Group, GroupId, GroupStatus, HostId, Job, JobId, Namespace, Phase,
     quota::{Quota, Usage},
 };
 
@@ -90,12 +90,17 @@ impl ClusterState {
         host.is_some_and(|host| host.lost_since_ms.is_none())
     }
 
+    /// Is the job up, on a live host, and not told to stop?
+    pub(crate) fn is_up(&self, job: &Job) -> bool {
+        job.status.phase == Phase::Up && !job.is_stopping && self.is_there(&job.host)
+    }
+
     /// All groups, by id.
     pub fn groups(&self) -> impl Iterator<Item = &Arc<Group>> {
         self.groups.values()
     }
 
-    /// The groups whose ids begin so.
+    /// The groups whose ids begin with `prefix`.
     #[cfg(feature = "cron")]
     pub(crate) fn groups_below(&self, prefix: &str) -> impl Iterator<Item = &Arc<Group>> {
         self.groups
@@ -123,13 +128,13 @@ impl ClusterState {
         &self.group_versions
     }
 
-    /// What the group's scheduler says of it, if it has anything to say.
+    /// The group's status, unless it is the default.
     #[must_use]
     pub fn group_status(&self, id: &GroupId) -> Option<&Arc<GroupStatus>> {
         self.notes.get(id)
     }
 
-    /// What the schedulers say of all groups that they have anything to say of, by group.
+    /// All statuses that are not the default, by group.
     pub fn group_statuses(&self) -> impl Iterator<Item = (&GroupId, &Arc<GroupStatus>)> {
         self.notes.iter()
     }
@@ -201,7 +206,7 @@ impl ClusterState {
 
     /// Must the job leave its host before it ends, because the host drains by a set time or has a taint that drives the job
     /// out?
-    pub(crate) fn is_pressed(&self, job: &Job) -> bool {
+    pub(crate) fn must_leave_early(&self, job: &Job) -> bool {
         let Some(host) = self.host(&job.host) else {
             return false;
         };

@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// The jobs that one watch tells.
+/// A host's jobs, kept up to date by one watch.
 struct Assigned {
     backend: Arc<dyn Backend>,
     host: HostId,
@@ -35,7 +35,7 @@ struct Assigned {
     jobs: BTreeMap<JobId, Arc<Job>>,
     /// The descriptions of its jobs, and of some that it had.
     specs: HashMap<SpecHash, Arc<JobSpec>>,
-    told: Assignments,
+    sent: Assignments,
     /// Was the host given jobs before, by this watch or an earlier one?
     had_jobs: Arc<AtomicBool>,
     has_ended: bool,
@@ -52,7 +52,7 @@ pub(super) fn assignments(
         host,
         jobs: BTreeMap::new(),
         specs: HashMap::new(),
-        told: Assignments::default(),
+        sent: Assignments::default(),
         had_jobs,
         has_ended: false,
     };
@@ -75,7 +75,7 @@ impl Assigned {
                 self.has_ended = true;
                 return Some(Err(store_error("following assignments", error)));
             }
-            if let Some(jobs) = self.told.changed(self.jobs.values().cloned()) {
+            if let Some(jobs) = self.sent.changed(self.jobs.values().cloned()) {
                 self.had_jobs.fetch_or(!jobs.is_empty(), Ordering::Relaxed);
                 return Some(Ok(jobs));
             }
@@ -206,20 +206,10 @@ async fn check_that_there_is_a_cell(backend: &dyn Backend) -> flynn_discovery::R
 /// Stands for a job whose record or description this program cannot read because a later version wrote it. It is listed as
 /// ended, but not as stopping: a host that runs the job lets it run, and a host that does not run it does not start it.
 fn unreadable(id: JobId, host: HostId) -> Arc<Job> {
-    Arc::new(Job {
-        id,
-        host,
-        group: GroupId::parse("unreadable").expect("letters are an id"),
-        spec: Arc::default(),
-        is_stopping: false,
-        evicted: None,
-        placed_at_ms: 0,
-        attempt: 0,
-        status: JobStatus {
-            phase: Phase::Done,
-            ..JobStatus::default()
-        },
-    })
+    let group = GroupId::parse("unreadable").expect("letters are an id");
+    let mut job = Job::new(id, group, host, JobSpec::default());
+    job.status.phase = Phase::Done;
+    Arc::new(job)
 }
 
 fn read_status(entry: &Entry) -> Option<(JobId, JobStatus)> {

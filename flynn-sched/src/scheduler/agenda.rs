@@ -1,6 +1,9 @@
 //! What a scheduler has to look at next.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use imbl::ordmap::DiffItem;
 
@@ -19,21 +22,17 @@ use crate::{
 pub struct Agenda {
     /// The cell at the last look.
     seen: Option<ClusterState>,
-    /// Groups for which something was proposed: whatever became of it, they are looked at again.
+    /// Groups with a proposal in the last round. They are looked at again, whether it was committed or not.
     open: BTreeSet<GroupId>,
     /// Groups that wait for room.
     blocked: BTreeSet<GroupId>,
     /// When to look at groups. An entry may be out of date, which costs a look.
     times: BTreeSet<(u64, GroupId)>,
+    /// The one entry that each group may have in `times`.
+    time_of: BTreeMap<GroupId, u64>,
     /// When the scheduler itself wishes to be called.
     wake_at_ms: Option<u64>,
     board: Option<Board>,
-}
-
-/// Groups to look at.
-enum Due {
-    Everything,
-    Some(BTreeSet<GroupId>),
 }
 
 impl Agenda {
@@ -48,12 +47,8 @@ impl Agenda {
         let is_called = self.seen.is_none() || self.wake_at_ms.is_some_and(|at| at <= now_ms);
         let due = self.due(cell, now_ms);
         self.seen = Some(cell.clone());
-        let ids_due: Vec<GroupId> = match due {
-            Due::Everything => cell.group_versions().keys().cloned().collect(),
-            Due::Some(due) => due.into_iter().collect(),
-        };
         let (mut groups, mut gone): (Vec<Arc<Group>>, Vec<GroupId>) = (Vec::new(), Vec::new());
-        for id in ids_due {
+        for id in due {
             self.blocked.remove(&id);
             match cell.group(&id) {
                 Some(group) if scheduler.takes(group) => groups.push(Arc::clone(group)),
@@ -76,9 +71,9 @@ impl Agenda {
         scheduler.schedule(cell, &mut proposal);
         proposal.clear_orphans();
         self.blocked.append(&mut proposal.blocked);
-        let wakes = std::mem::take(&mut proposal.wakes);
-        self.times
-            .extend(wakes.into_iter().map(|(id, ms)| (ms, id)));
+        for (id, ms) in std::mem::take(&mut proposal.wakes) {
+            self.wake(id, ms);
+        }
         self.wake_at_ms = proposal.wake_at_ms;
         self.open.append(&mut proposal.postponed);
         let (transactions, mut proposed, board) = proposal.into_parts();
@@ -94,13 +89,27 @@ impl Agenda {
         first.into_iter().chain(self.wake_at_ms).min()
     }
 
-    fn due(&mut self, cell: &ClusterState, now_ms: u64) -> Due {
+    /// Keeps only the earliest time of a group: at that look the scheduler asks for the next one. With more entries, each
+    /// would renew itself for as long as the group waits.
+    fn wake(&mut self, id: GroupId, ms: u64) {
+        let known = self.time_of.entry(id.clone()).or_insert(ms);
+        self.times.remove(&(*known, id.clone()));
+        *known = ms.min(*known);
+        self.times.insert((*known, id));
+    }
+
+    /// The groups to look at now, of all schedulers.
+    fn due(&mut self, cell: &ClusterState, now_ms: u64) -> BTreeSet<GroupId> {
+        let all = || cell.group_versions().keys().cloned().collect();
         let mut due = std::mem::take(&mut self.open);
-        while self.times.first().is_some_and(|(at, _)| *at <= now_ms) {
-            due.extend(self.times.pop_first().map(|(_, id)| id));
+        while self.times.first().is_some_and(|(at, _)| *at <= now_ms)
+            && let Some((_, id)) = self.times.pop_first()
+        {
+            self.time_of.remove(&id);
+            due.insert(id);
         }
         let Some(before) = &self.seen else {
-            return Due::Everything;
+            return all();
         };
         for item in before.group_versions().diff(cell.group_versions()) {
             let (DiffItem::Add(id, _)
@@ -116,18 +125,18 @@ impl Agenda {
                 new: (id, new),
             } = item
             else {
-                // A host that comes or goes for good concerns everybody.
-                return Due::Everything;
+                // A new or forgotten host can affect every group.
+                return all();
             };
             if old.lost_since_ms.is_some() && new.lost_since_ms.is_none() {
-                return Due::Everything;
+                return all();
             }
-            let is_told = !Arc::ptr_eq(&old.host, &new.host) && old.host != new.host;
-            if is_told || old.lost_since_ms.is_some() != new.lost_since_ms.is_some() {
+            let has_new_record = !Arc::ptr_eq(&old.host, &new.host) && old.host != new.host;
+            if has_new_record || old.lost_since_ms.is_some() != new.lost_since_ms.is_some() {
                 has_news = true;
                 due.extend(cell.jobs_on(id).map(|job| job.group.clone()));
             }
-            if is_told || new.has_gained(old) {
+            if has_new_record || new.has_gained(old) {
                 gained.push(new);
             }
         }
@@ -151,6 +160,6 @@ impl Agenda {
                 due.insert(id.clone());
             }
         }
-        Due::Some(due)
+        due
     }
 }

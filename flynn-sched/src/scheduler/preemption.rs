@@ -1,4 +1,4 @@
-//! Who must stop so that something more important can run.
+//! Preemption: chooses the jobs that must stop so that a more important one can run.
 //!
 //! ```text
 //!  no host takes a job ──► tell the victims to stop ──► their host gains room ──► start the job there
@@ -16,7 +16,7 @@ use std::{
 };
 
 use crate::{
-    ClusterState, Eviction, Group, GroupId, HostId, Job,
+    ClusterState, Eviction, Group, GroupId, HostId, Job, Placer,
     budget::Budget,
     placement::{Need, Obstacle, obstacle},
     scheduler::Proposal,
@@ -24,46 +24,51 @@ use crate::{
     state::HostState,
 };
 
-/// What a plan costs; the cheaper one is chosen: first the most important victim should be as unimportant as can be, then
-/// the victims as few.
-type Cost = (Option<u8>, usize);
+/// The cost of making room for one job on a host. The lowest wins; earlier fields count first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Cost {
+    /// Of the most important victim.
+    priority: Option<u8>,
+    /// Does the host make room already? Victims for a second job may make those for the first one needless.
+    is_making_room: bool,
+    victims: usize,
+}
 
-/// Makes room for so many jobs of the group, on this host or anywhere. Returns for how many of them there will be room.
+/// Where room may be made.
+#[derive(Clone, Copy)]
+pub(super) enum Scope<'a> {
+    Host(&'a HostId),
+    /// On any host that the placer's filters accept.
+    Anywhere(&'a Placer),
+}
+
+/// Makes room for `wanted` jobs of the group. Returns for how many of them there will be room.
 pub(super) fn make_room(
     proposal: &mut Proposal<'_>,
     cell: &ClusterState,
     group: &Group,
     wanted: usize,
-    on: Option<&HostId>,
+    scope: Scope<'_>,
 ) -> usize {
-    let mut budgets = Budgets(BTreeMap::new());
-    let all = cell.hosts().map(HostState::id);
-    let hosts: Vec<&HostId> = all.filter(|id| on.is_none_or(|on| on == *id)).collect();
-    let mut plans: BinaryHeap<Reverse<(Cost, &HostId)>> = hosts
-        .into_iter()
-        .filter_map(|id| {
-            let victims = victims(proposal, cell, group, id, &mut budgets)?;
-            Some(Reverse((cost(cell, &victims), id)))
-        })
-        .collect();
+    let mut plans = first_plans(proposal, cell, group, wanted, scope);
     let mut coming = 0;
     while coming < wanted
+        && proposal.board().quota_exceeded(&group.spec).is_none()
         && let Some(Reverse((expected, id))) = plans.pop()
     {
         // Plans that were carried out may have changed this one.
-        let Some(victims) = victims(proposal, cell, group, id, &mut budgets) else {
+        let Some((actual, victims)) = plan(proposal, cell, group, &id, scope) else {
             continue;
         };
-        let actual = cost(cell, &victims);
         if actual > expected {
             plans.push(Reverse((actual, id)));
             continue;
         }
         for job in victims {
-            budgets.take(cell, &job);
+            proposal.budgets.take(cell, &job);
             let board = proposal.board();
-            board.release(id, &job.group, &job.spec);
-            board.make_room(id, group.priority);
+            board.release(&id, &job.group, &job.spec);
+            board.make_room(&id, group.priority);
             let why = Eviction::Preempted {
                 by: group.id.clone(),
                 priority: group.priority,
@@ -71,27 +76,61 @@ pub(super) fn make_room(
             proposal.evict(&group.id, &job.id, why);
             proposal.stopped.insert(job.id.clone());
         }
-        proposal.board().claim(id, &group.id, &group.spec);
+        proposal.board().claim(&id, &group.id, &group.spec);
         coming += 1;
         plans.push(Reverse((actual, id)));
     }
     coming
 }
 
-/// The victims: jobs that must stop so that the host can take one more job of the group. Empty if the jobs that are
-/// stopping there already free enough room. `None` if the host could not take the job even without all candidates.
-fn victims(
+/// The hosts to choose from, the cheapest on top. Like the placer, it looks only at a sample of a large cell.
+fn first_plans(
+    proposal: &mut Proposal<'_>,
+    cell: &ClusterState,
+    group: &Group,
+    wanted: usize,
+    scope: Scope<'_>,
+) -> BinaryHeap<Reverse<(Cost, HostId)>> {
+    let rate = |proposal: &mut Proposal<'_>, id: HostId| {
+        let (cost, _) = plan(proposal, cell, group, &id, scope)?;
+        Some(Reverse((cost, id)))
+    };
+    let placer = match scope {
+        Scope::Host(id) => return rate(proposal, id.clone()).into_iter().collect(),
+        Scope::Anywhere(placer) => placer,
+    };
+    let sample = placer.order(proposal.board()).filter_map(|at| {
+        let id = proposal.board().hosts()[at].id().clone();
+        rate(proposal, id)
+    });
+    let mut plans: BinaryHeap<_> = sample.take(wanted.saturating_add(SPARE_HOSTS)).collect();
+    // The victims of an earlier round must be found, or more jobs would stop for the same purpose.
+    let begun = cell
+        .hosts()
+        .filter(|host| host.makes_room_for(group.priority));
+    plans.extend(begun.filter_map(|host| rate(proposal, host.id().clone())));
+    plans
+}
+
+/// The victims that must stop so that the host can take one more job of the group, and their cost. There are none if the jobs
+/// that are stopping there already free enough room. `None` if the host could not take the job even without all candidates.
+fn plan(
     proposal: &mut Proposal<'_>,
     cell: &ClusterState,
     group: &Group,
     id: &HostId,
-    budgets: &mut Budgets,
-) -> Option<Vec<Arc<Job>>> {
+    scope: Scope<'_>,
+) -> Option<(Cost, Vec<Arc<Job>>)> {
     let need = Need::of(group);
     let mut host = proposal.board().host(id)?.clone();
     if obstacle(&host, &need).is_some_and(|obstacle| obstacle <= Obstacle::Unhealthy) {
         return None;
     }
+    let is_making_room = host.makes_room_above(0);
+    let fits = |host: &HostState| match scope {
+        Scope::Host(_) => obstacle(host, &need).is_none(),
+        Scope::Anywhere(placer) => placer.admits(&need, host),
+    };
     let mut candidates: Vec<(u8, &Arc<Job>)> = Vec::new();
     for job in cell.jobs_on(id) {
         if job.status.phase.is_final() || proposal.stopped.contains(&job.id) {
@@ -102,7 +141,7 @@ fn victims(
             host.end_making_room(job);
             continue;
         }
-        let priority = cell.group(&job.group).map_or(0, |group| group.priority);
+        let priority = priority_of(cell, job);
         let is_protected =
             job.spec.partition == Partition::System && group.spec.partition != Partition::System;
         if priority < group.priority && !is_protected {
@@ -113,31 +152,36 @@ fn victims(
     candidates.sort_by_key(|(priority, job)| (*priority, Reverse(job.placed_at_ms)));
     let mut left = candidates.into_iter();
     let mut victims: Vec<&Arc<Job>> = Vec::new();
-    while obstacle(&host, &need).is_some() {
-        let (_, job) = left.find(|(_, job)| budgets.allow(cell, job, &victims))?;
+    while !fits(&host) {
+        let (_, job) = left.find(|(_, job)| proposal.budgets.allow(cell, job, &victims))?;
         host.count_out(&job.group, &job.spec);
         victims.push(job);
     }
-    // What was chosen early may be needless by now: the most important first.
+    // A later victim may have made an earlier one needless. Spare those, the most important first.
     for at in (0..victims.len()).rev() {
         let job = victims[at];
         host.count_in(&job.group, &job.spec);
-        if obstacle(&host, &need).is_none() {
+        if fits(&host) {
             victims.remove(at);
         } else {
             host.count_out(&job.group, &job.spec);
         }
     }
-    Some(victims.into_iter().cloned().collect())
+    let cost = Cost {
+        priority: victims.iter().map(|job| priority_of(cell, job)).max(),
+        is_making_room,
+        victims: victims.len(),
+    };
+    Some((cost, victims.into_iter().cloned().collect()))
 }
 
-fn cost(cell: &ClusterState, victims: &[Arc<Job>]) -> Cost {
-    let priority = |job: &Arc<Job>| cell.group(&job.group).map_or(0, |group| group.priority);
-    (victims.iter().map(priority).max(), victims.len())
+fn priority_of(cell: &ClusterState, job: &Job) -> u8 {
+    cell.group(&job.group).map_or(0, |group| group.priority)
 }
 
-/// The budgets of groups, less what was taken from them.
-struct Budgets(BTreeMap<GroupId, Budget>);
+/// The budgets of groups, less the victims of this round.
+#[derive(Debug, Default)]
+pub(super) struct Budgets(BTreeMap<GroupId, Budget>);
 
 impl Budgets {
     /// May the job stop, beside these others?
@@ -168,3 +212,6 @@ impl Budgets {
         Some(budget)
     }
 }
+
+/// The sample has one host for each job, and so many more to choose from.
+const SPARE_HOSTS: usize = 128;

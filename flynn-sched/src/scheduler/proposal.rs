@@ -10,7 +10,7 @@ use crate::{
     ClusterState, Eviction, Group, GroupId, GroupStatus, HostId, Job, JobId, Placer, Transaction,
     clock::millis,
     placement::{Board, Need, obstacle},
-    scheduler::SeededIds,
+    scheduler::{SeededIds, preemption::Budgets},
     transaction::Change,
 };
 
@@ -32,6 +32,7 @@ pub struct Proposal<'a> {
     wholes: Vec<Transaction>,
     /// Jobs that were told to make room.
     pub(super) stopped: BTreeSet<JobId>,
+    pub(super) budgets: Budgets,
     /// Groups that lack room.
     pub(super) blocked: BTreeSet<GroupId>,
     /// When groups are to be looked at again.
@@ -60,6 +61,7 @@ impl<'a> Proposal<'a> {
             transaction: Transaction::on(cell),
             wholes: Vec::new(),
             stopped: BTreeSet::new(),
+            budgets: Budgets::default(),
             blocked: BTreeSet::new(),
             wakes: BTreeMap::new(),
             wake_at_ms: None,
@@ -86,7 +88,7 @@ impl<'a> Proposal<'a> {
         self.now_ms
     }
 
-    /// Asks to look at the group at this time even if it has not changed.
+    /// Asks to look at the group at this time even if it has not changed. Only the earliest time is kept, so ask at each look.
     pub fn wake_at(&mut self, group: &GroupId, ms: u64) {
         let known = self.wakes.entry(group.clone()).or_insert(ms);
         *known = ms.min(*known);
@@ -125,7 +127,8 @@ impl<'a> Proposal<'a> {
     /// Starts one job of the group on this host, if there is room.
     pub(super) fn start_on(&mut self, group: &Group, host: &HostId) -> bool {
         let need = Need::of(group);
-        let is_able = self.board.obstacle(host, &need).is_none()
+        let known = self.board.host(host);
+        let is_able = known.is_some_and(|host| obstacle(host, &need).is_none())
             && self.board.quota_exceeded(need.spec).is_none();
         if is_able {
             self.board.claim(host, &group.id, &group.spec);

@@ -9,7 +9,7 @@ use crate::{
     scheduler::{
         Proposal, ServiceScheduler,
         backoff::{Held, how_it_ended},
-        preemption::make_room,
+        preemption::{Scope, make_room},
         roster::{Roster, by_expendability, must_leave},
     },
 };
@@ -39,9 +39,9 @@ pub(super) fn schedule(
     let start = |_: &usize| proposal.start_one(group, &scheduler.placer, 0).is_some();
     let started = (0..wanted).take_while(start).count();
     if started < wanted {
-        let why = proposal.why_not(group, &scheduler.placer);
+        proposal.wait_for_room(group);
         let lacking = wanted - started;
-        // Nobody stops for a job that can stay where it is.
+        // A job that moves only for balance can stay: preempt nobody for it.
         let movers = kept.iter().filter(|job| job.is_moving());
         let movers = movers.filter(|job| !must_leave(job, cell.host(&job.host)));
         let coming = if group.priority > Group::PRIORITY {
@@ -50,7 +50,7 @@ pub(super) fn schedule(
                 cell,
                 group,
                 lacking.saturating_sub(movers.count()),
-                None,
+                Scope::Anywhere(&scheduler.placer),
             )
         } else {
             0
@@ -58,7 +58,7 @@ pub(super) fn schedule(
         blocked = Some(if coming > 0 {
             format!("less important jobs are stopping to make room for {coming} of its jobs")
         } else {
-            why
+            proposal.why_not(group, &scheduler.placer)
         });
         give_up(cell, proposal, group, &kept, lacking - coming);
     }
@@ -103,7 +103,7 @@ pub(super) fn describe(held: &Held, roster: &Roster<'_>, group: &Group) -> Strin
     )
 }
 
-/// Stops what is more than `count`, the most expendable first.
+/// Stops the jobs beyond `count`, the most expendable first.
 fn stop_surplus(
     cell: &ClusterState,
     proposal: &mut Proposal<'_>,

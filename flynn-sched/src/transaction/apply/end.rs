@@ -1,17 +1,17 @@
-//! Jobs that are told to stop, and what is removed and forgotten.
+//! Stopping and removing jobs, and forgetting hosts.
 
 use std::sync::Arc;
 
 use crate::{HostId, Job, JobId};
 
-use super::{Applying, No};
+use super::{Applying, Refusal};
 
 impl Applying<'_> {
-    pub(super) fn stop(&mut self, id: &JobId) -> Result<(), No> {
+    pub(super) fn stop(&mut self, id: &JobId) -> Result<(), Refusal> {
         let Some(job) = self.state.job(id).cloned() else {
             return Ok(());
         };
-        self.open(&job.group)?;
+        self.check_guard(&job.group)?;
         if !job.is_stopping {
             let stopping = Job {
                 is_stopping: true,
@@ -23,17 +23,13 @@ impl Applying<'_> {
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, id: &JobId) -> Result<(), No> {
+    pub(super) fn remove(&mut self, id: &JobId) -> Result<(), Refusal> {
         let Some(job) = self.state.job(id).cloned() else {
             return Ok(());
         };
-        self.open(&job.group)?;
-        let is_lost = self
-            .state
-            .host(&job.host)
-            .is_none_or(|host| host.lost_since_ms.is_some());
-        if !job.status.phase.is_final() && !is_lost {
-            return Err(No::conflict(
+        self.check_guard(&job.group)?;
+        if !job.status.phase.is_final() && self.state.is_there(&job.host) {
+            return Err(Refusal::conflict(
                 &job.host,
                 format!("job {id} is not at its end there: stop it first"),
             ));
@@ -43,15 +39,15 @@ impl Applying<'_> {
         Ok(())
     }
 
-    pub(super) fn forget_host(&mut self, id: &HostId) -> Result<(), No> {
+    pub(super) fn forget_host(&mut self, id: &HostId) -> Result<(), Refusal> {
         let Some(host) = self.state.host(id) else {
             return Ok(());
         };
         if host.lost_since_ms.is_none() {
-            return Err(No::conflict(id, "is alive"));
+            return Err(Refusal::conflict(id, "is alive"));
         }
         if !host.jobs.is_empty() {
-            return Err(No::conflict(
+            return Err(Refusal::conflict(
                 id,
                 format!("has {} jobs: remove them first", host.jobs.len()),
             ));

@@ -63,9 +63,9 @@ pub fn run_to_rest(
             }
         }
         if is_quiet {
-            let wishes = agendas.iter().filter_map(Agenda::wakes_at);
-            match wishes.min().map(|wish| wish.max(now_ms + 1)) {
-                Some(wish) if wish <= end => now_ms = wish,
+            let wake_times = agendas.iter().filter_map(Agenda::wakes_at);
+            match wake_times.min().map(|at_ms| at_ms.max(now_ms + 1)) {
+                Some(at_ms) if at_ms <= end => now_ms = at_ms,
                 _ => return Some(state),
             }
         }
@@ -82,10 +82,9 @@ fn obey(state: ClusterState, now_ms: u64) -> ClusterState {
         } else {
             Phase::Up
         };
-        let is_there = |id| state.host(id).is_some_and(|h| h.lost_since_ms.is_none());
         let status = &job.status;
         let is_known = status.phase == phase && state.is_confirmed(&job.id);
-        if status.phase.is_final() || is_known || !is_there(&job.host) {
+        if status.phase.is_final() || is_known || !state.is_there(&job.host) {
             continue;
         }
         let is_new = status.phase != phase;

@@ -10,16 +10,14 @@ use anyhow::{Result, ensure};
 
 use crate::{
     Scenario,
-    fixture::{Shared, says},
+    fixture::{Cluster, says},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "alerts::a_webhook_gets_the_test_and_a_port_of_a_host_does_not",
-    a_webhook_gets_the_test_and_a_port_of_a_host_does_not,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Heavy: a_webhook_gets_the_test_and_a_port_of_a_host_does_not,
+};
 
-fn a_webhook_gets_the_test_and_a_port_of_a_host_does_not(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn a_webhook_gets_the_test_and_a_port_of_a_host_does_not(cluster: &Cluster) -> Result<()> {
     let alert = |args: &[&str]| cluster.flynn(&[&["alert", "--all-apps"], args].concat());
     let listener = TcpListener::bind("127.0.0.99:0")?;
     let hook = format!("http://{}/", listener.local_addr()?);

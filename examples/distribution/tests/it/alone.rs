@@ -11,62 +11,29 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
-use flynn_demo::testbed::{bin_dir, eventually, processes_of};
+use flynn_demo::testbed::{bin_dir, processes_of};
 use serde_json::{Value, json};
 
 use crate::{
     Scenario,
-    fixture::{Cluster, PATIENCE, Shared, checked, curl, says},
+    fixture::{Cluster, checked, curl, eventually, refused, says},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "alone::hosts_keep_a_service_up_without_any_program_of_a_platform",
-        hosts_keep_a_service_up_without_any_program_of_a_platform,
-    ),
-    (
-        "alone::a_bootstrap_can_be_repeated",
-        a_bootstrap_can_be_repeated,
-    ),
-    (
-        "alone::a_demo_that_is_run_again_keeps_the_apps",
-        a_demo_that_is_run_again_keeps_the_apps,
-    ),
-    (
-        "alone::the_receiver_of_a_single_host_can_be_updated",
-        the_receiver_of_a_single_host_can_be_updated,
-    ),
-    (
-        "alone::without_a_cluster_the_cli_says_what_to_do",
-        without_a_cluster_the_cli_says_what_to_do,
-    ),
-    (
-        "alone::a_daemon_that_is_missing_is_told_at_once",
-        a_daemon_that_is_missing_is_told_at_once,
-    ),
-    (
-        "alone::a_service_that_ends_at_once_is_not_up",
-        a_service_that_ends_at_once_is_not_up,
-    ),
-    (
-        "alone::who_drains_a_host_does_not_wait_for_jobs_that_must_stay",
-        who_drains_a_host_does_not_wait_for_jobs_that_must_stay,
-    ),
-    (
-        "alone::no_host_is_upgraded_while_another_is_lost",
-        no_host_is_upgraded_while_another_is_lost,
-    ),
-    (
-        "alone::a_second_daemon_in_one_directory_is_refused",
-        a_second_daemon_in_one_directory_is_refused,
-    ),
-    (
-        "alone::a_host_that_waits_for_the_other_founders_stops_when_it_is_told_to",
-        a_host_that_waits_for_the_other_founders_stops_when_it_is_told_to,
-    ),
-];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: hosts_keep_a_service_up_without_any_program_of_a_platform,
+    Own: a_bootstrap_can_be_repeated,
+    Own: a_demo_that_is_run_again_keeps_the_apps,
+    Own: the_receiver_of_a_single_host_can_be_updated,
+    Light: without_a_cluster_the_cli_says_what_to_do,
+    Own: a_daemon_that_is_missing_is_told_at_once,
+    Light: a_service_that_ends_at_once_is_not_up,
+    Own: who_drains_a_host_does_not_wait_for_jobs_that_must_stay,
+    Own: no_host_is_upgraded_while_another_is_lost,
+    Light: a_second_daemon_in_one_directory_is_refused,
+    Own: a_host_that_waits_for_the_other_founders_stops_when_it_is_told_to,
+};
 
-fn no_host_is_upgraded_while_another_is_lost(_: &Shared) -> Result<()> {
+fn no_host_is_upgraded_while_another_is_lost() -> Result<()> {
     let mut cluster = Cluster::not_started(3, |_| Ok(()))?;
     // The daemons run other files than those that are installed.
     let programs = cluster.dir().join("bin");
@@ -77,7 +44,7 @@ fn no_host_is_upgraded_while_another_is_lost(_: &Shared) -> Result<()> {
     cluster.bed.use_programs(programs);
     cluster.bed.start_all()?;
     let until = |cluster: &Cluster, state: &str| {
-        cluster.eventually(&format!("host3 to be {state}"), || {
+        eventually(&format!("host3 to be {state}"), || {
             let hosts = cluster.host_json(0, &["list"])?;
             let host3 = hosts.as_array().and_then(|hosts| hosts.get(2));
             ensure!(host3.is_some_and(|host| host["state"] == state), "{hosts}");
@@ -90,16 +57,14 @@ fn no_host_is_upgraded_while_another_is_lost(_: &Shared) -> Result<()> {
 
     let mut upgrade = Command::new(bin_dir().join("flynn-host"));
     let data_dir = &cluster.bed.hosts()[0].data_dir;
-    let refused = upgrade
-        .args(["upgrade", "--data-dir"])
-        .arg(data_dir)
-        .output()?;
-    ensure!(!refused.status.success(), "it began");
-    let why = String::from_utf8(refused.stderr)?;
-    says(&why, &["host3 is lost", "flynn-host remove host3"])
+    upgrade.args(["upgrade", "--data-dir"]).arg(data_dir);
+    refused(
+        &upgrade.output()?,
+        &["host3 is lost", "flynn-host remove host3"],
+    )
 }
 
-fn hosts_keep_a_service_up_without_any_program_of_a_platform(_: &Shared) -> Result<()> {
+fn hosts_keep_a_service_up_without_any_program_of_a_platform() -> Result<()> {
     const SERVER: &str = r#"echo serving $WORD; exec python3 -m http.server "$PORT""#;
     let mut cluster = Cluster::not_started(3, |_| Ok(()))?;
     let programs = cluster.dir().join("bin");
@@ -114,27 +79,15 @@ fn hosts_keep_a_service_up_without_any_program_of_a_platform(_: &Shared) -> Resu
     let serve = ["sh", "-c", SERVER];
     let three = ["run", "--name", "web", "--count", "3", "-p", "80"];
     let three = [&three[..], &["-e", "WORD=one"], &serve].concat();
-    let leads = |host: &Value| host["raft"] == "leader";
-    let has_store = |host: &Value| host["raft"] != "client";
-    let leader = cluster.eventually("three hosts with the store, and a leader", || {
-        let hosts = cluster.host_json(0, &["list"])?;
-        let hosts = hosts.as_array();
-        let hosts = hosts.filter(|hosts| hosts.len() == 3 && hosts.iter().all(has_store));
-        let ids =
-            hosts.and_then(|hosts| Some(hosts.iter().find(|host| leads(host))?["id"].clone()));
-        ids.context("none leads")
-    })?;
+    let leader = cluster.leader_of_three()?;
     let service = cluster.host_json(0, &three)?;
     ensure!(answering(&service["jobs"])?.len() == 3, "{service}");
 
     // The host that schedules dies.
-    let mut hosts = cluster.bed.hosts().iter();
-    let dead = hosts.position(|host| leader == host.id.as_str());
-    let dead = dead.context("the leader is one of them")?;
-    cluster.runtime.block_on(cluster.bed.cut_power(&[dead]))?;
-    let alive = (dead + 1) % 3;
+    cluster.runtime.block_on(cluster.bed.cut_power(&[leader]))?;
+    let alive = (leader + 1) % 3;
     let up = |cluster: &Cluster, count: usize| {
-        cluster.eventually(&format!("{count} jobs on two hosts"), || {
+        eventually(&format!("{count} jobs on two hosts"), || {
             let jobs = cluster.host_json(alive, &["ps", "web"])?;
             let up = jobs.as_array().context("jobs are a list")?.iter();
             let up: Value = up.filter(|job| job["state"] == "up").cloned().collect();
@@ -144,19 +97,14 @@ fn hosts_keep_a_service_up_without_any_program_of_a_platform(_: &Shared) -> Resu
         })
     };
     up(&cluster, 3)?;
-    cluster.eventually("the metrics to say that a voter is missing", || {
+    eventually("the metrics to say that a voter is missing", || {
         let metrics = curl(&cluster.bed.hosts()[alive], "/metrics").output()?;
         let wanted = ["store_voters 3\n", "store_voters_answering 2\n"];
         says(&String::from_utf8(metrics.stdout)?, &wanted)
     })?;
 
     // The same over HTTP, and its end.
-    let on_host = |args: &[&str]| {
-        let host = &cluster.bed.hosts()[alive].data_dir;
-        let mut command = cluster.command("flynn-host");
-        command.arg("--data-dir").arg(host).args(args);
-        command
-    };
+    let on_host = |args: &[&str]| cluster.flynn_host(alive, args);
     let said = |output: Output| -> Result<String> {
         let output = checked(output, "flynn-host")?;
         Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
@@ -168,7 +116,7 @@ fn hosts_keep_a_service_up_without_any_program_of_a_platform(_: &Shared) -> Resu
         .output()?;
     checked(put, "curl")?;
     up(&cluster, 4)?;
-    cluster.eventually("all jobs to be new", || {
+    eventually("all jobs to be new", || {
         let get = curl(host, "/cell/services/web").arg("-f").output()?;
         let status: Value = serde_json::from_slice(&checked(get, "curl")?.stdout)?;
         ensure!(status["is_complete"] == true, "{status}");
@@ -181,7 +129,7 @@ fn hosts_keep_a_service_up_without_any_program_of_a_platform(_: &Shared) -> Resu
         &said(on_host(&["stop", "web"]).output()?)?,
         &["web has ended"],
     )?;
-    cluster.eventually("no job to be left", || {
+    eventually("no job to be left", || {
         let jobs = cluster.host_json(alive, &["ps", "web"])?;
         ensure!(jobs.as_array().is_some_and(Vec::is_empty), "{jobs}");
         Ok(())
@@ -225,7 +173,7 @@ fn answering(jobs: &Value) -> Result<BTreeSet<String>> {
     jobs.map(answer).collect()
 }
 
-fn a_bootstrap_can_be_repeated(_: &Shared) -> Result<()> {
+fn a_bootstrap_can_be_repeated() -> Result<()> {
     let cluster = Cluster::boot(1)?;
     let apps = cluster.flynn_json(&["apps"])?;
     // Without it, this user's configuration is not written: the key in it is the first one.
@@ -237,26 +185,14 @@ fn a_bootstrap_can_be_repeated(_: &Shared) -> Result<()> {
         "the second bootstrap changed the apps"
     );
     // With two hosts, losing one stops the store.
-    let output = cluster
-        .command("flynn-host")
-        .args([
-            "bootstrap",
-            "--min-hosts",
-            "2",
-            "--domain",
-            "x.localhost",
-            "--data-dir",
-        ])
-        .arg(&cluster.bed.hosts()[0].data_dir)
-        .output()?;
-    ensure!(output.status.code() == Some(1), "{output:?}");
-    says(
-        &String::from_utf8_lossy(&output.stderr),
+    let two = ["bootstrap", "--min-hosts", "2", "--domain", "x.localhost"];
+    refused(
+        &cluster.flynn_host(0, &two).output()?,
         &["losing one stops the store"],
     )
 }
 
-fn a_demo_that_is_run_again_keeps_the_apps(_: &Shared) -> Result<()> {
+fn a_demo_that_is_run_again_keeps_the_apps() -> Result<()> {
     let mut cluster = Cluster::boot(3)?;
     cluster.flynn(&["create", "mine"])?;
     cluster.bed.leave_running();
@@ -270,28 +206,23 @@ fn a_demo_that_is_run_again_keeps_the_apps(_: &Shared) -> Result<()> {
     says(&cluster.flynn(&["apps"])?, &["mine"])
 }
 
-fn a_host_that_waits_for_the_other_founders_stops_when_it_is_told_to(_: &Shared) -> Result<()> {
+fn a_host_that_waits_for_the_other_founders_stops_when_it_is_told_to() -> Result<()> {
     let mut cluster = Cluster::not_started(3, |_| Ok(()))?;
     cluster.bed.start_host(0)?;
     let data_dir = cluster.bed.hosts()[0].data_dir.clone();
-    let starts = || async {
-        let log = fs::read_to_string(data_dir.join("daemon.log"))?;
-        says(&log, &["host is starting"])
-    };
-    let started = eventually("the host to start", PATIENCE, starts);
-    cluster.runtime.block_on(started)?;
+    eventually("the host to start", || {
+        says(&cluster.daemon_log(0), &["host is starting"])
+    })?;
     for pid in processes_of(slice::from_ref(&data_dir)) {
         Command::new("kill").arg(pid.to_string()).status()?;
     }
-    let dirs = [data_dir.clone()];
-    let ended = eventually("the host to stop", PATIENCE, || async {
-        ensure!(processes_of(&dirs).is_empty());
+    eventually("the host to stop", || {
+        ensure!(processes_of(slice::from_ref(&data_dir)).is_empty());
         Ok(())
-    });
-    cluster.runtime.block_on(ended)
+    })
 }
 
-fn the_receiver_of_a_single_host_can_be_updated(_: &Shared) -> Result<()> {
+fn the_receiver_of_a_single_host_can_be_updated() -> Result<()> {
     let cluster = Cluster::boot(1)?;
     let app = [("index.html", "one")];
     let repository = cluster.repository("site", &app)?;
@@ -304,21 +235,16 @@ fn the_receiver_of_a_single_host_can_be_updated(_: &Shared) -> Result<()> {
     Ok(())
 }
 
-fn without_a_cluster_the_cli_says_what_to_do(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn without_a_cluster_the_cli_says_what_to_do(cluster: &Cluster) -> Result<()> {
     let output = cluster
         .command("flynn")
         .env("FLYNNRC", cluster.dir().join("nothing"))
         .arg("apps")
         .output()?;
-    ensure!(output.status.code() == Some(1), "{output:?}");
-    says(
-        &String::from_utf8_lossy(&output.stderr),
-        &["no clusters configured", "flynn cluster add"],
-    )
+    refused(&output, &["no clusters configured", "flynn cluster add"])
 }
 
-fn a_daemon_that_is_missing_is_told_at_once(_: &Shared) -> Result<()> {
+fn a_daemon_that_is_missing_is_told_at_once() -> Result<()> {
     let mut cluster = Cluster::not_started(1, |_| Ok(()))?;
     let host = &cluster.bed.hosts()[0];
     for args in [
@@ -327,12 +253,11 @@ fn a_daemon_that_is_missing_is_told_at_once(_: &Shared) -> Result<()> {
         &["stop", "web"],
         &["bootstrap", "--domain", "x.localhost", "--timeout", "1"],
     ] {
-        let mut command = cluster.command("flynn-host");
-        command.arg("--data-dir").arg(&host.data_dir).args(args);
-        let output = command.output()?;
-        ensure!(output.status.code() == Some(1), "{output:?}");
-        let expected = ["no daemon runs here; start it with `flynn-host daemon"];
-        says(&String::from_utf8_lossy(&output.stderr), &expected)?;
+        let output = cluster.flynn_host(0, args).output()?;
+        refused(
+            &output,
+            &["no daemon runs here; start it with `flynn-host daemon"],
+        )?;
     }
 
     // One that ends tells why, and whoever waits for it hears it.
@@ -345,14 +270,8 @@ fn a_daemon_that_is_missing_is_told_at_once(_: &Shared) -> Result<()> {
     says(&ended, &["host1 ended", "the discovery API cannot listen"])
 }
 
-fn a_service_that_ends_at_once_is_not_up(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    let on_host = |args: &[&str]| {
-        let mut command = cluster.command("flynn-host");
-        let data_dir = &cluster.bed.hosts()[0].data_dir;
-        command.arg("--data-dir").arg(data_dir).args(args);
-        command
-    };
+fn a_service_that_ends_at_once_is_not_up(cluster: &Cluster) -> Result<()> {
+    let on_host = |args: &[&str]| cluster.flynn_host(0, args);
     let mut run = on_host(&["run", "--name", "short", "false"])
         .stderr(Stdio::piped())
         .spawn()?;
@@ -364,33 +283,21 @@ fn a_service_that_ends_at_once_is_not_up(shared: &Shared) -> Result<()> {
     says(&said, &["Service short: exited with status 1"])
 }
 
-fn who_drains_a_host_does_not_wait_for_jobs_that_must_stay(_: &Shared) -> Result<()> {
+fn who_drains_a_host_does_not_wait_for_jobs_that_must_stay() -> Result<()> {
     let cluster = Cluster::hosts(1)?;
-    cluster.eventually("the host to be there", || {
+    eventually("the host to be there", || {
         let hosts = cluster.host_json(0, &["list"])?;
         ensure!(hosts[0]["state"] == "up", "{hosts}");
         Ok(())
     })?;
     cluster.host_json(0, &["run", "--name", "idle", "sleep", "1000"])?;
-    let mut drain = cluster.command("flynn-host");
-    let data_dir = &cluster.bed.hosts()[0].data_dir;
-    drain.arg("--data-dir").arg(data_dir);
-    let output = drain.args(["drain", "host1", "--timeout", "30"]).output()?;
-    ensure!(output.status.code() == Some(1), "{output:?}");
-    let said = String::from_utf8_lossy(&output.stderr);
-    says(&said, &["no other host can take over 1 of idle"])
+    let mut drain = cluster.flynn_host(0, &["drain", "host1", "--timeout", "30"]);
+    refused(&drain.output()?, &["no other host can take over 1 of idle"])
 }
 
-fn a_second_daemon_in_one_directory_is_refused(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    let output = cluster
-        .command("flynn-host")
-        .args(["daemon", "--data-dir"])
-        .arg(&cluster.bed.hosts()[0].data_dir)
-        .output()?;
-    ensure!(output.status.code() == Some(1), "{output:?}");
-    says(
-        &String::from_utf8_lossy(&output.stderr),
+fn a_second_daemon_in_one_directory_is_refused(cluster: &Cluster) -> Result<()> {
+    refused(
+        &cluster.flynn_host(0, &["daemon"]).output()?,
         &["another daemon"],
     )
 }

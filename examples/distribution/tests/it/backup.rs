@@ -1,26 +1,19 @@
 //! A platform in a file, and out of it again.
 
-use std::{
-    fs,
-    path::Path,
-    process::{Command, Output},
-};
+use std::{fs, path::Path, process::Command};
 
 use anyhow::{Result, ensure};
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, checked, says, web_app},
+    fixture::{Cluster, checked, eventually, refused, says, web_app},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "backup::a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app",
-    a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app,
+};
 
-fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app(
-    _: &Shared,
-) -> Result<()> {
+fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() -> Result<()> {
     let old = Cluster::in_process()?;
     let files = web_app("one");
     let page = "open(os.environ['FLYNN_VOLUME_DATA'] + '/page').read() + 'one ' +";
@@ -38,7 +31,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app(
     let ask = |cluster: &Cluster, query: &str| {
         cluster.flynn(&["-a", "diary", "pg", "psql", "--", "-Atc", query])
     };
-    old.eventually("the database to take writes", || {
+    eventually("the database to take writes", || {
         ask(
             &old,
             "create table if not exists notes as select 'dear database' as text",
@@ -48,7 +41,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app(
 
     on_diary(&["resource", "add", "redis"])?;
     on_diary(&["resource", "rotate", "redis"])?;
-    old.eventually("Redis to take writes", || {
+    eventually("Redis to take writes", || {
         says(
             &on_diary(&["redis", "cli", "set", "note", "dear Redis"])?,
             &["OK"],
@@ -68,11 +61,9 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app(
     let (file, passphrase) = (old.dir().join("backup"), old.dir().join("passphrase"));
     fs::write(&passphrase, "correct horse\n")?;
     let run = |cluster: &Cluster, command: &str, file: &Path, passphrase: &Path| {
-        let mut flynn_host: Command = cluster.command("flynn-host");
-        flynn_host.arg(command).arg(file);
-        flynn_host.arg("--passphrase-file").arg(passphrase);
-        let data_dir = &cluster.bed.hosts()[0].data_dir;
-        flynn_host.arg("--data-dir").arg(data_dir).output()
+        let mut command = cluster.flynn_host(0, &[command]);
+        command.arg(file).arg("--passphrase-file");
+        command.arg(passphrase).output()
     };
     let made = checked(run(&old, "backup", &file, &passphrase)?, "backup")?;
     let told = String::from_utf8_lossy(&made.stdout);
@@ -98,21 +89,17 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app(
 
     fs::remove_file(&image)?;
 
-    let refused = |output: Output, why: &[&str]| {
-        ensure!(output.status.code() == Some(1), "{output:?}");
-        says(&String::from_utf8(output.stderr)?, why)
-    };
     refused(
-        spoiled,
+        &spoiled,
         &["was written, but it has only an older copy", "diary-redis"],
     )?;
     let present = run(&old, "restore", &file, &passphrase)?;
-    refused(present, &["has a platform already"])?;
+    refused(&present, &["has a platform already"])?;
     let new = Cluster::hosts(1)?;
     let wrong = old.dir().join("wrong");
     fs::write(&wrong, "battery staple")?;
     refused(
-        run(&new, "restore", &file, &wrong)?,
+        &run(&new, "restore", &file, &wrong)?,
         &["the passphrase is not"],
     )?;
     let whole = fs::read(&file)?;
@@ -121,11 +108,11 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app(
     let damaged = old.dir().join("damaged");
     fs::write(&damaged, changed)?;
     let output = run(&new, "restore", &damaged, &passphrase)?;
-    refused(output, &["damaged or cut off"])?;
+    refused(&output, &["damaged or cut off"])?;
     fs::write(&damaged, &whole[..whole.len() - 1])?;
     let output = run(&new, "restore", &damaged, &passphrase)?;
     let why = ["only the platform's own apps run", "damaged or cut off"];
-    refused(output, &why)?;
+    refused(&output, &why)?;
 
     let restored = run(&new, "restore", &file, &passphrase)?;
     let restored = checked(restored, "restore")?;
@@ -142,7 +129,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app(
         );
         Ok(())
     };
-    new.eventually("the app to answer", || answers("one"))?;
+    eventually("the app to answer", || answers("one"))?;
 
     let kept = new.host_json(0, &["ps", "keeper"])?;
     ensure!(kept[0]["state"] == "up", "{kept}");
@@ -150,7 +137,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app(
     // The users' key is lost; theirs for git is as it was.
     new.bootstrap(&["--new-key"])?;
     says(&new.flynn(&["-a", "diary", "volume"])?, &["/data", "host1"])?;
-    new.eventually("the database to be there", || {
+    eventually("the database to be there", || {
         says(&ask(&new, "select text from notes")?, &["dear database"])?;
         let note = new.flynn(&["-a", "diary", "redis", "cli", "get", "note"])?;
         says(&note, &["dear Redis"])

@@ -7,16 +7,15 @@ use flynn_host::blob::Bucket;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, checked, curl, says, web_app},
+    fixture::{Cluster, checked, curl, eventually, refused, says, web_app},
 };
 
 #[path = "../../../../flynn-host/tests/it/seaweedfs.rs"]
 mod seaweedfs;
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "blobs::they_move_into_a_bucket_and_pushes_go_on",
-    they_move_into_a_bucket_and_pushes_go_on,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: they_move_into_a_bucket_and_pushes_go_on,
+};
 
 /// The slugs that the cell has, as a host tells them.
 pub(crate) fn slugs(cluster: &Cluster, host: usize) -> Result<Vec<String>> {
@@ -26,7 +25,7 @@ pub(crate) fn slugs(cluster: &Cluster, host: usize) -> Result<Vec<String>> {
     )?)
 }
 
-fn they_move_into_a_bucket_and_pushes_go_on(_: &Shared) -> Result<()> {
+fn they_move_into_a_bucket_and_pushes_go_on() -> Result<()> {
     let [own, others] = match [seaweedfs::bucket(), seaweedfs::bucket()] {
         [Ok(own), Ok(others)] => [own, others],
         [Err(skip), _] | [_, Err(skip)] => {
@@ -35,30 +34,22 @@ fn they_move_into_a_bucket_and_pushes_go_on(_: &Shared) -> Result<()> {
         }
     };
     let cluster = Cluster::in_process()?;
-    let files = web_app("one");
-    let files = files.iter().map(|(name, text)| (*name, text.as_str()));
-    let repository = cluster.repository("hello", &files.collect::<Vec<_>>())?;
+    let repository = cluster.repository("hello", &web_app("one"))?;
     cluster.push(&repository)?;
     let before = slugs(&cluster, 0)?;
     ensure!(before.len() == 1, "{before:?}");
 
     let move_to = |cluster: &Cluster, bucket: &Bucket, secret: &str| -> Result<Output> {
-        let mut command = cluster.command("flynn-host");
+        let mut command = cluster.flynn_host(0, &["blobs", &format!("s3://{}", bucket.name)]);
         command
-            .args(["blobs", &format!("s3://{}", bucket.name), "--data-dir"])
-            .arg(&cluster.bed.hosts()[0].data_dir)
             .args(["--endpoint", bucket.endpoint.as_deref().unwrap_or_default()])
             .env("AWS_ACCESS_KEY_ID", &bucket.access_key_id)
             .env("AWS_SECRET_ACCESS_KEY", secret);
         Ok(command.output()?)
     };
-    let refused = |output: Output, why: &[&str]| {
-        ensure!(!output.status.success(), "{output:?}");
-        says(&String::from_utf8_lossy(&output.stderr), why)
-    };
     let wrong = move_to(&cluster, &own, "wrong")?;
     refused(
-        wrong,
+        &wrong,
         &["cannot be used, and the blobs stay where they are"],
     )?;
     let on_disk = |host: usize| -> Result<usize> {
@@ -70,7 +61,7 @@ fn they_move_into_a_bucket_and_pushes_go_on(_: &Shared) -> Result<()> {
     let moved = move_to(&cluster, &own, seaweedfs::SECRET)?;
     checked(moved, "flynn-host blobs")?;
     for host in 0..3 {
-        cluster.eventually("the disk to be empty", || {
+        eventually("the disk to be empty", || {
             let left = on_disk(host)?;
             ensure!(left == 0, "{left} blobs are on the disk");
             Ok(())
@@ -91,12 +82,12 @@ fn they_move_into_a_bucket_and_pushes_go_on(_: &Shared) -> Result<()> {
     // For good, and for one cell.
     let elsewhere = move_to(&cluster, &others, seaweedfs::SECRET)?;
     refused(
-        elsewhere,
+        &elsewhere,
         &[&format!("are in bucket {} for good", own.name)],
     )?;
     let stranger = Cluster::hosts(1)?;
     let shared = move_to(&stranger, &own, seaweedfs::SECRET)?;
-    refused(shared, &["it has the blobs of another cell"])?;
+    refused(&shared, &["it has the blobs of another cell"])?;
     let shown = cluster.host_json(0, &["ps"])?.to_string();
     ensure!(!shown.contains(seaweedfs::SECRET), "a job has the key");
     Ok(())

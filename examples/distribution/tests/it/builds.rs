@@ -4,22 +4,15 @@ use anyhow::{Result, ensure};
 
 use crate::{
     Scenario,
-    fixture::{Shared, says, web_app},
+    fixture::{Cluster, eventually, says, web_app},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "builds::a_build_has_the_code_in_app_and_the_variables_of_its_app",
-        a_build_has_the_code_in_app_and_the_variables_of_its_app,
-    ),
-    (
-        "builds::a_build_that_wants_too_much_fails_and_the_old_release_serves",
-        a_build_that_wants_too_much_fails_and_the_old_release_serves,
-    ),
-];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Heavy: a_build_has_the_code_in_app_and_the_variables_of_its_app,
+    Heavy: a_build_that_wants_too_much_fails_and_the_old_release_serves,
+};
 
-fn a_build_has_the_code_in_app_and_the_variables_of_its_app(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn a_build_has_the_code_in_app_and_the_variables_of_its_app(cluster: &Cluster) -> Result<()> {
     let package = r#"{"scripts": {"build": "mkdir dist && echo built in $PWD with $GREETING | tee dist/index.html && echo and $TOKEN"}}"#;
     let repository = cluster.repository("front", &[("package.json", package)])?;
     cluster.flynn(&["-a", "front", "env", "set", "GREETING=a smile"])?;
@@ -33,7 +26,7 @@ fn a_build_has_the_code_in_app_and_the_variables_of_its_app(shared: &Shared) -> 
             "Application deployed",
         ],
     )?;
-    cluster.eventually("the site to answer", || {
+    eventually("the site to answer", || {
         let (status, body) = cluster.get("front", "/")?;
         ensure!(
             status == 200 && body == "built in /app with a smile\n",
@@ -43,14 +36,8 @@ fn a_build_has_the_code_in_app_and_the_variables_of_its_app(shared: &Shared) -> 
     })
 }
 
-fn a_build_that_wants_too_much_fails_and_the_old_release_serves(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    let app = web_app("one");
-    let files: Vec<_> = app
-        .iter()
-        .map(|(name, text)| (*name, text.as_str()))
-        .collect();
-    let repository = cluster.repository("greedy", &files)?;
+fn a_build_that_wants_too_much_fails_and_the_old_release_serves(cluster: &Cluster) -> Result<()> {
+    let repository = cluster.repository("greedy", &web_app("one"))?;
     cluster.push(&repository)?;
     // Processes without end, and memory without end.
     for (script, why) in [

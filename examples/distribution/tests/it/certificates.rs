@@ -11,13 +11,12 @@ use flynn_demo::testbed::Testbed;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, checked, pushed, says},
+    fixture::{Cluster, checked, eventually, pushed, refused, says},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "certificates::a_route_obtains_its_certificate",
-    a_route_obtains_its_certificate,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Heavy: a_route_obtains_its_certificate,
+};
 
 /// An authority with its name server. Both end with this, and with the test binary.
 struct Authority {
@@ -76,7 +75,7 @@ impl Authority {
         ];
         authority.run("pebble-challtestsrv", &[&args[..], &off].concat())?;
         authority.run("pebble", &["-config", &config, "-dnsserver", &names])?;
-        cluster.eventually("the authority", || {
+        eventually("the authority", || {
             Ok(TcpStream::connect(format!("{own}:14000"))?)
         })?;
         Ok(authority)
@@ -117,7 +116,7 @@ fn visit(cluster: &Cluster, domain: &str) -> Result<()> {
     fs::write(&file, &chain[issuer..])?;
     let to = format!("::{}:{}", cluster.bed.hosts()[0].addr, Testbed::HTTPS_PORT);
     let url = format!("https://{domain}/");
-    cluster.eventually("the certificate to be served", || {
+    eventually("the certificate to be served", || {
         let mut curl = Command::new("curl");
         curl.args([
             "-sSf",
@@ -132,9 +131,8 @@ fn visit(cluster: &Cluster, domain: &str) -> Result<()> {
     })
 }
 
-fn a_route_obtains_its_certificate(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
+fn a_route_obtains_its_certificate(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "runner")?;
     let domain = format!("secure.{}", cluster.bed.domain());
     let add = [
         "-a",
@@ -145,14 +143,9 @@ fn a_route_obtains_its_certificate(shared: &Shared) -> Result<()> {
         &domain,
         "--auto-tls",
     ];
-    let refused = cluster.flynn_output(&add)?;
-    ensure!(refused.status.code() == Some(1), "{refused:?}");
-    says(
-        &String::from_utf8_lossy(&refused.stderr),
-        &["ACME_CONTACT="],
-    )?;
+    refused(&cluster.flynn_output(&add)?, &["ACME_CONTACT="])?;
 
-    let authority = Authority::start(&cluster)?;
+    let authority = Authority::start(cluster)?;
     let directory = format!("ACME_DIRECTORY={}", authority.directory);
     let root = format!("ACME_ROOT={}", authority.root);
     let contact = "ACME_CONTACT=ops@example.org";
@@ -166,7 +159,7 @@ fn a_route_obtains_its_certificate(shared: &Shared) -> Result<()> {
     let mut lines = routes.lines();
     let route = lines.find(|line| line.starts_with(&domain));
     says(route.context("the route is listed")?, &["until "])?;
-    visit(&cluster, &domain)?;
+    visit(cluster, &domain)?;
     cluster.flynn(&["-a", "runner", "route", "remove", &domain])?;
     let names = ["ACME_CONTACT", "ACME_DIRECTORY", "ACME_ROOT"];
     cluster.flynn(&[&["-a", "controller", "env", "unset"], &names[..]].concat())?;

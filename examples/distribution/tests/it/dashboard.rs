@@ -7,25 +7,21 @@ use serde_json::Value;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, checked, says},
+    fixture::{Cluster, checked, eventually, says},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "dashboard::an_upgrade_adds_it_when_no_user_has_its_name",
-    an_upgrade_adds_it_when_no_user_has_its_name,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: an_upgrade_adds_it_when_no_user_has_its_name,
+};
 
-fn an_upgrade_adds_it_when_no_user_has_its_name(_: &Shared) -> Result<()> {
+fn an_upgrade_adds_it_when_no_user_has_its_name() -> Result<()> {
     let cluster = Cluster::hosts(1)?;
     let mut steps: Vec<Value> = serde_json::from_str(include_str!("../../bootstrap.json"))?;
     steps.retain(|step| step["id"] != "dashboard" && step["app"] != "dashboard");
     let manifest = cluster.dir().join("without.json");
     fs::write(&manifest, serde_json::to_string(&steps)?)?;
     cluster.bootstrap(&[&manifest.to_string_lossy()])?;
-    let mut upgrade = cluster.command("flynn-host");
-    upgrade
-        .args(["upgrade", "--data-dir"])
-        .arg(&cluster.bed.hosts()[0].data_dir);
+    let mut upgrade = cluster.flynn_host(0, &["upgrade"]);
 
     cluster.flynn(&["create", "dashboard"])?;
     let refused = String::from_utf8(upgrade.output()?.stderr)?;
@@ -39,7 +35,7 @@ fn an_upgrade_adds_it_when_no_user_has_its_name(_: &Shared) -> Result<()> {
 
     cluster.flynn(&["-a", "dashboard", "delete", "--yes"])?;
     checked(upgrade.output()?, "upgrade")?;
-    cluster.eventually("the dashboard to answer", || {
+    eventually("the dashboard to answer", || {
         let jobs = cluster.flynn_json(&["-a", "dashboard", "ps"])?;
         ensure!(jobs[0]["state"] == "up", "{jobs}");
         let (status, _) = cluster.get("dashboard", "/")?;

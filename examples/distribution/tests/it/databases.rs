@@ -8,33 +8,20 @@ use serde_json::Value;
 
 use crate::{
     Scenario,
-    fixture::{Shared, pushed, says},
+    fixture::{Cluster, eventually, pushed, says},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "databases::an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies",
-        an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies,
-    ),
-    (
-        "databases::an_app_gets_a_mariadb_and_a_redis_beside_it",
-        an_app_gets_a_mariadb_and_a_redis_beside_it,
-    ),
-    (
-        "databases::django_and_rails_migrate_theirs_and_outlive_a_fail_over",
-        django_and_rails_migrate_theirs_and_outlive_a_fail_over,
-    ),
-    (
-        "databases::an_app_gets_a_mongodb_where_the_operator_has_named_one",
-        an_app_gets_a_mongodb_where_the_operator_has_named_one,
-    ),
-];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Heavy: an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies,
+    Heavy: an_app_gets_a_mariadb_and_a_redis_beside_it,
+    Heavy: django_and_rails_migrate_theirs_and_outlive_a_fail_over,
+    Heavy: an_app_gets_a_mongodb_where_the_operator_has_named_one,
+};
 
 fn an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies(
-    shared: &Shared,
+    cluster: &Cluster,
 ) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "todo")?;
+    pushed(cluster, "todo")?;
     let added = cluster.flynn(&["-a", "todo", "resource", "add", "postgres"])?;
     says(&added, &["todo finds todo-postgres at $DATABASE_URL now."])?;
     let ask = |query: &str| {
@@ -56,13 +43,13 @@ fn an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies(
     let job = jobs.find(is_there).and_then(|job| job["id"].as_str());
     let job = job.with_context(|| format!("{} has no server", host.id))?;
     cluster.flynn(&["-a", "postgres", "kill", job])?;
-    cluster.eventually("the database to answer again", || {
+    eventually("the database to answer again", || {
         let found = ask("select what from todo")?;
         ensure!(found.trim() == "buy milk", "{found}");
         Ok(())
     })?;
 
-    cluster.eventually("a backup that was restored", || {
+    eventually("a backup that was restored", || {
         says(
             &cluster.flynn(&["-a", "todo", "resource"])?,
             &["todo-postgres", " ago"],
@@ -79,21 +66,20 @@ fn an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies(
     cluster.flynn(&["-a", "todo", "resource", "rotate", "postgres"])?;
     ensure!(url()? != old, "the app has the old password");
     let primary = ask("select inet_server_addr()")?;
-    let said = cluster.eventually("three servers for a fail-over", || {
+    let said = eventually("three servers for a fail-over", || {
         cluster.flynn(&["-a", "todo", "resource", "failover", "postgres"])
     })?;
-    cluster.eventually("the new primary to answer", || {
+    eventually("the new primary to answer", || {
         let new = ask("select inet_server_addr()")?;
         ensure!(new != primary, "the old one answers");
         says(&said, &[new.trim()])
     })
 }
 
-fn django_and_rails_migrate_theirs_and_outlive_a_fail_over(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn django_and_rails_migrate_theirs_and_outlive_a_fail_over(cluster: &Cluster) -> Result<()> {
     // The number of this visit, and the rest of the page.
     let visit = |app: &str| {
-        cluster.eventually(&format!("{app} to count a visit"), || {
+        eventually(&format!("{app} to count a visit"), || {
             let (status, page) = cluster.get(app, "/")?;
             ensure!(status == 200, "{status} {page}");
             let found = page
@@ -113,7 +99,7 @@ fn django_and_rails_migrate_theirs_and_outlive_a_fail_over(shared: &Shared) -> R
     let (_, asset) = visit("rails-web")?;
     let (status, style) = cluster.get("rails-web", &asset)?;
     ensure!(status == 200 && style.contains("sans-serif"), "{asset}");
-    cluster.eventually("three servers for a fail-over", || {
+    eventually("three servers for a fail-over", || {
         cluster.flynn(&["-a", "rails-web", "resource", "failover", "postgres"])
     })?;
     for (app, before) in apps.into_iter().zip(before) {
@@ -126,9 +112,8 @@ fn django_and_rails_migrate_theirs_and_outlive_a_fail_over(shared: &Shared) -> R
         .try_for_each(|app| cluster.flynn(&["-a", app, "delete", "-y"]).map(drop))
 }
 
-fn an_app_gets_a_mariadb_and_a_redis_beside_it(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "todo")?;
+fn an_app_gets_a_mariadb_and_a_redis_beside_it(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "todo")?;
     let added = cluster.flynn(&["-a", "todo", "resource", "add", "mariadb"])?;
     says(&added, &["todo finds todo-mariadb at $"])?;
     let create = "create table todo (what text); insert into todo values ('buy milk')";
@@ -151,7 +136,7 @@ fn an_app_gets_a_mariadb_and_a_redis_beside_it(shared: &Shared) -> Result<()> {
     // An app must not get at what the servers agree on, nor at their files.
     says(&redis(&["config", "get", "dir"])?, &["NOPERM"])?;
 
-    cluster.eventually("backups that were restored", || {
+    eventually("backups that were restored", || {
         let all = cluster.flynn_json(&["-a", "todo", "resource"])?;
         let mut all = all.as_array().into_iter().flatten();
         ensure!(all.all(|it| it["backup_at"].is_string()), "one has none");
@@ -169,18 +154,17 @@ fn an_app_gets_a_mariadb_and_a_redis_beside_it(shared: &Shared) -> Result<()> {
     Ok(())
 }
 
-fn an_app_gets_a_mongodb_where_the_operator_has_named_one(shared: &Shared) -> Result<()> {
+fn an_app_gets_a_mongodb_where_the_operator_has_named_one(cluster: &Cluster) -> Result<()> {
     let found = Command::new("which").arg("mongod").output()?.stdout;
     let Ok(mongod) = fs::canonicalize(String::from_utf8(found)?.trim()) else {
         eprintln!("skipped: there is no mongod; with micromamba, .ci/setup test installs it");
         return Ok(());
     };
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "notes")?;
+    pushed(cluster, "notes")?;
     let on_notes = |args: &[&str]| cluster.flynn(&[&["-a", "notes"], args].concat());
     let named = format!("MONGOD={}", mongod.display());
     cluster.flynn(&["-a", "mongodb", "env", "set", &named])?;
-    let added = cluster.eventually("a database", || on_notes(&["resource", "add", "mongodb"]))?;
+    let added = eventually("a database", || on_notes(&["resource", "add", "mongodb"]))?;
     says(&added, &["notes finds notes-mongodb at $DATABASE_URL now."])?;
 
     // The app finds the primary by its URL alone. The input is `{"what": "buy milk"}` in BSON.
@@ -196,7 +180,7 @@ fn an_app_gets_a_mongodb_where_the_operator_has_named_one(shared: &Shared) -> Re
         on_notes(&["mongodb", "dump", "-f", &path])?;
         Ok(String::from_utf8_lossy(&fs::read(&file)?).into_owned())
     };
-    cluster.eventually("a backup that was restored", || {
+    eventually("a backup that was restored", || {
         says(&on_notes(&["resource"])?, &["notes-mongodb", " ago"])
     })?;
     let before = Time::now().to_string();
@@ -208,10 +192,10 @@ fn an_app_gets_a_mongodb_where_the_operator_has_named_one(shared: &Shared) -> Re
     ensure!(!dump()?.contains("buy milk"), "the later write is there");
 
     on_notes(&["resource", "rotate", "mongodb"])?;
-    cluster.eventually("three servers for a fail-over", || {
+    eventually("three servers for a fail-over", || {
         on_notes(&["resource", "failover", "mongodb"])
     })?;
-    cluster.eventually("the new primary to take writes", || {
+    eventually("the new primary to take writes", || {
         on_notes(&["mongodb", "restore", "-f", &saved.to_string_lossy()])
     })?;
     says(&dump()?, &["buy milk"])

@@ -4,20 +4,14 @@ use anyhow::{Result, ensure};
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, pushed, says},
+    fixture::{Cluster, eventually, pushed, says},
     syslog_server::{SyslogServer, tally},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "drains::an_app_has_its_requests_in_its_log_and_its_drain_and_no_others",
-        an_app_has_its_requests_in_its_log_and_its_drain_and_no_others,
-    ),
-    (
-        "drains::no_line_is_lost_when_the_daemon_is_killed_or_the_power_is_cut",
-        no_line_is_lost_when_the_daemon_is_killed_or_the_power_is_cut,
-    ),
-];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Light: an_app_has_its_requests_in_its_log_and_its_drain_and_no_others,
+    Own: no_line_is_lost_when_the_daemon_is_killed_or_the_power_is_cut,
+};
 
 /// Adds a drain to an rsyslog at an address that no host has.
 pub(crate) fn drained(cluster: &Cluster, app: &str) -> Result<SyslogServer> {
@@ -33,14 +27,13 @@ pub(crate) fn drained(cluster: &Cluster, app: &str) -> Result<SyslogServer> {
     Ok(rsyslog)
 }
 
-fn an_app_has_its_requests_in_its_log_and_its_drain_and_no_others(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "logged")?;
-    let rsyslog = drained(&cluster, "logged")?;
+fn an_app_has_its_requests_in_its_log_and_its_drain_and_no_others(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "logged")?;
+    let rsyslog = drained(cluster, "logged")?;
     cluster.get("controller", "/ping")?;
     cluster.get("logged", "/needle")?;
     cluster.get("logged", "/hay")?;
-    cluster.eventually("the job's and the router's line in the drain", || {
+    eventually("the job's and the router's line in the drain", || {
         let lines = rsyslog.lines();
         for (process, text) in [("web.", "GET /needle"), ("router.", "path=\"/needle\"")] {
             let mut lines = lines.iter().filter(|it| it.process.starts_with(process));
@@ -74,7 +67,7 @@ fn an_app_has_its_requests_in_its_log_and_its_drain_and_no_others(shared: &Share
 
     let api = format!("https://{}:1113/host/jobs", cluster.bed.hosts()[1].addr);
     cluster.flynn(&["-a", "logged", "drain", "add", &api])?;
-    cluster.eventually("the drain to a host to be refused", || {
+    eventually("the drain to a host to be refused", || {
         cluster.get("logged", "/")?;
         says(
             &cluster.flynn(&["-a", "logged", "drain"])?,
@@ -93,7 +86,7 @@ fn an_app_has_its_requests_in_its_log_and_its_drain_and_no_others(shared: &Share
     Ok(())
 }
 
-fn no_line_is_lost_when_the_daemon_is_killed_or_the_power_is_cut(_: &Shared) -> Result<()> {
+fn no_line_is_lost_when_the_daemon_is_killed_or_the_power_is_cut() -> Result<()> {
     let mut cluster = Cluster::boot(1)?;
     let count = "#!/bin/sh\nwhile :; do seq 50; sleep 0.1; done\n";
     let files = [("Procfile", "count: ./count\n"), ("count", count)];
@@ -103,8 +96,8 @@ fn no_line_is_lost_when_the_daemon_is_killed_or_the_power_is_cut(_: &Shared) -> 
     cluster.flynn(&["-a", "counter", "scale", "count=1"])?;
     // The checker fails at the first sequence number that is missing.
     let mut last = 0;
-    let mut goes_on = |cluster: &Cluster, rsyslog: &SyslogServer| {
-        last = cluster.eventually("more lines", || {
+    let mut goes_on = |rsyslog: &SyslogServer| {
+        last = eventually("more lines", || {
             let lines = rsyslog.lines();
             let jobs = tally(&lines);
             let now: u64 = jobs.values().map(|job| job.last).sum();
@@ -116,10 +109,10 @@ fn no_line_is_lost_when_the_daemon_is_killed_or_the_power_is_cut(_: &Shared) -> 
         })?;
         anyhow::Ok(())
     };
-    goes_on(&cluster, &rsyslog)?;
+    goes_on(&rsyslog)?;
 
     rsyslog.kill();
-    cluster.eventually("the drain to fail", || {
+    eventually("the drain to fail", || {
         says(
             &cluster.flynn(&["-a", "counter", "drain"])?,
             &["failing", "host1: "],
@@ -128,12 +121,12 @@ fn no_line_is_lost_when_the_daemon_is_killed_or_the_power_is_cut(_: &Shared) -> 
     cluster.bed.kill_daemon(0)?;
     cluster.bed.start_host(0)?;
     rsyslog.start();
-    goes_on(&cluster, &rsyslog)?;
+    goes_on(&rsyslog)?;
 
     cluster.runtime.block_on(cluster.bed.cut_power(&[0]))?;
     cluster.bed.start_host(0)?;
-    goes_on(&cluster, &rsyslog)?;
-    cluster.eventually("the drain to be well", || {
+    goes_on(&rsyslog)?;
+    eventually("the drain to be well", || {
         let drains = cluster.flynn_json(&["-a", "counter", "drain"])?;
         let drain = &drains[0];
         ensure!(
@@ -144,5 +137,5 @@ fn no_line_is_lost_when_the_daemon_is_killed_or_the_power_is_cut(_: &Shared) -> 
         );
         Ok(())
     })?;
-    goes_on(&cluster, &rsyslog)
+    goes_on(&rsyslog)
 }

@@ -7,83 +7,45 @@ use serde_json::Value;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, PATIENCE, Shared, checked, says, web_app},
+    fixture::{Cluster, checked, eventually, is_root_for, pushed, refused, says},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "faults::a_host_of_another_cell_is_refused",
-        a_host_of_another_cell_is_refused,
-    ),
-    (
-        "faults::a_second_host_with_a_known_id_is_refused",
-        a_second_host_with_a_known_id_is_refused,
-    ),
-    (
-        "faults::a_truncated_raft_log_is_told_and_the_member_joins_anew",
-        a_truncated_raft_log_is_told_and_the_member_joins_anew,
-    ),
-    (
-        "faults::a_full_disk_is_told_and_nothing_acknowledged_is_lost",
-        a_full_disk_is_told_and_nothing_acknowledged_is_lost,
-    ),
-    (
-        "faults::a_job_that_finds_no_room_is_told_so_and_the_others_go_on",
-        a_job_that_finds_no_room_is_told_so_and_the_others_go_on,
-    ),
-    (
-        "faults::a_job_that_fills_the_disk_is_killed_and_the_store_goes_on",
-        a_job_that_fills_the_disk_is_killed_and_the_store_goes_on,
-    ),
-    (
-        "faults::without_a_majority_it_is_said_who_answers_and_what_to_do",
-        without_a_majority_it_is_said_who_answers_and_what_to_do,
-    ),
-    (
-        "faults::oversized_headers_and_smuggled_requests_are_refused_at_the_edge",
-        oversized_headers_and_smuggled_requests_are_refused_at_the_edge,
-    ),
-];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: a_host_of_another_cell_is_refused,
+    Own: a_second_host_with_a_known_id_is_refused,
+    Own: a_truncated_raft_log_is_told_and_the_member_joins_anew,
+    Own: a_full_disk_is_told_and_nothing_acknowledged_is_lost,
+    Own: a_job_that_finds_no_room_is_told_so_and_the_others_go_on,
+    Own: a_job_that_fills_the_disk_is_killed_and_the_store_goes_on,
+    Own: without_a_majority_it_is_said_who_answers_and_what_to_do,
+    Light: oversized_headers_and_smuggled_requests_are_refused_at_the_edge,
+};
 
 /// Waits until a host's daemon has ended by itself, as a failure.
 fn daemon_fails(cluster: &mut Cluster, n: usize) -> Result<()> {
-    let Cluster { bed, runtime, .. } = cluster;
-    let ended = async {
-        loop {
-            if let Some(status) = bed.daemon_exit(n)? {
-                return Ok::<_, anyhow::Error>(status);
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    };
-    let status = runtime.block_on(async { tokio::time::timeout(PATIENCE, ended).await })??;
+    let status = eventually("the daemon to end", || {
+        cluster.bed.daemon_exit(n)?.context("it runs")
+    })?;
     ensure!(status.code() == Some(1), "{status:?}");
     Ok(())
 }
 
-fn a_host_of_another_cell_is_refused(_: &Shared) -> Result<()> {
+fn a_host_of_another_cell_is_refused() -> Result<()> {
     let mut cluster = Cluster::hosts(3)?;
-    cluster.eventually("the cluster to begin", || {
-        let hosts = cluster.host_json(0, &["list"])?;
-        let has_store = |host: &Value| host["raft"] != "client";
-        let all = hosts.as_array().context("a list")?;
-        ensure!(all.len() == 3 && all.iter().all(has_store), "{hosts}");
-        Ok(())
-    })?;
+    cluster.leader_of_three()?;
     cluster.runtime.block_on(cluster.bed.cut_power(&[2]))?;
     let stranger = &cluster.bed.hosts()[2];
     let other = Cluster::not_started(3, |_| Ok(()))?;
     let certificate = other.bed.hosts()[2].data_dir.join("certificate.pem");
     fs::copy(certificate, stranger.data_dir.join("certificate.pem"))?;
     cluster.bed.start_host(2)?;
-    cluster.eventually("the stranger to say why it is kept out", || {
+    eventually("the stranger to say why it is kept out", || {
         says(&cluster.daemon_log(2), &["certificate"])
     })?;
     daemon_fails(&mut cluster, 2)?;
     // It may have led the store: the others need a moment to elect a leader.
-    cluster.eventually("the others to list the hosts without it", || {
-        let hosts = cluster.host_json(0, &["list"])?;
-        let hosts = hosts.as_array().context("a list")?;
+    eventually("the others to list the hosts without it", || {
+        let hosts = cluster.host_rows(0, &["list"])?;
         let stranger = cluster.bed.hosts()[2].id.to_string();
         let is_up = |host: &Value| host["id"] == stranger.as_str() && host["state"] == "up";
         ensure!(!hosts.iter().any(is_up), "{hosts:?}");
@@ -92,7 +54,7 @@ fn a_host_of_another_cell_is_refused(_: &Shared) -> Result<()> {
 }
 
 /// Whatever still stands on the last host says so: a controller or, if the two were elsewhere, none.
-fn without_a_majority_it_is_said_who_answers_and_what_to_do(_: &Shared) -> Result<()> {
+fn without_a_majority_it_is_said_who_answers_and_what_to_do() -> Result<()> {
     let mut cluster = Cluster::boot(3)?;
     // One on each host, so that it is the store that fails and not the way to it.
     cluster.flynn(&["-a", "controller", "scale", "web=3"])?;
@@ -124,21 +86,20 @@ fn without_a_majority_it_is_said_who_answers_and_what_to_do(_: &Shared) -> Resul
         .args(["ps", "--data-dir"])
         .arg(&cluster.bed.hosts()[2].data_dir)
         .output()?;
-    ensure!(output.status.code() == Some(1), "{output:?}");
-    says(&String::from_utf8_lossy(&output.stderr), &["no majority"])?;
+    refused(&output, &["no majority"])?;
     // With the second back there is a majority, and nobody has to do more.
     cluster.bed.start_host(1)?;
-    cluster.eventually("the platform to be back", || cluster.flynn(&["apps"]))?;
-    cluster.eventually("the lack of a reserve to be a problem", || {
+    eventually("the platform to be back", || cluster.flynn(&["apps"]))?;
+    eventually("the lack of a reserve to be a problem", || {
         let problems = cluster.flynn(&["alert", "--all-apps"])?;
         says(&problems, &["The store has 2 of 3 voters"])
     })
 }
 
-fn a_second_host_with_a_known_id_is_refused(_: &Shared) -> Result<()> {
+fn a_second_host_with_a_known_id_is_refused() -> Result<()> {
     let cluster = Cluster::hosts(1)?;
     let first = &cluster.bed.hosts()[0];
-    let command = cluster.eventually("the first host to be in the cell", || {
+    let command = eventually("the first host to be in the cell", || {
         let token = cluster.host_json(0, &["token"])?;
         Ok(token["command"]
             .as_str()
@@ -164,7 +125,7 @@ fn a_second_host_with_a_known_id_is_refused(_: &Shared) -> Result<()> {
     says(&join("host3")?, &["token", "was used"])
 }
 
-fn a_truncated_raft_log_is_told_and_the_member_joins_anew(_: &Shared) -> Result<()> {
+fn a_truncated_raft_log_is_told_and_the_member_joins_anew() -> Result<()> {
     let mut cluster = Cluster::boot(3)?;
     // The host that founded the cell.
     cluster.runtime.block_on(cluster.bed.cut_power(&[0]))?;
@@ -185,20 +146,7 @@ fn a_truncated_raft_log_is_told_and_the_member_joins_anew(_: &Shared) -> Result<
     // What it said to do next works.
     fs::remove_dir_all(cluster.bed.hosts()[0].data_dir.join("store"))?;
     cluster.bed.start_host(0)?;
-    cluster.eventually("the member to be back", || {
-        let hosts = cluster.host_json(0, &["list"])?;
-        let alive = hosts
-            .as_array()
-            .context("a list")?
-            .iter()
-            .filter(|host| host["state"] == "up")
-            .count();
-        ensure!(alive == 3, "{alive} hosts are up");
-        let has_store = |host: &Value| host["raft"] != "client" && host["raft"] != "learner";
-        let all = hosts.as_array().context("a list")?;
-        ensure!(all.iter().all(has_store), "{hosts}");
-        Ok(())
-    })?;
+    cluster.leader_of_three()?;
     // The two others still have everything.
     ensure!(
         cluster
@@ -210,21 +158,12 @@ fn a_truncated_raft_log_is_told_and_the_member_joins_anew(_: &Shared) -> Result<
     Ok(())
 }
 
-fn a_job_that_finds_no_room_is_told_so_and_the_others_go_on(_: &Shared) -> Result<()> {
-    // A small file system of our own under the whole testbed; mounting needs root.
-    if !nix_is_root() {
-        ensure!(std::env::var_os("CI").is_none(), "CI runs as root");
-        eprintln!("skipped: mounting a small file system needs root");
+fn a_job_that_finds_no_room_is_told_so_and_the_others_go_on() -> Result<()> {
+    if !is_root_for("mounting a small file system")? {
         return Ok(());
     }
     let cluster = Cluster::boot(1)?;
-    let content = web_app("one");
-    let files: Vec<_> = content
-        .iter()
-        .map(|(name, text)| (*name, text.as_str()))
-        .collect();
-    let repository = cluster.repository("kept", &files)?;
-    cluster.push(&repository)?;
+    pushed(&cluster, "kept")?;
     // The disk "fills" for new jobs: the directory they are made in is on a file system without room.
     let jobs = cluster.bed.hosts()[0].data_dir.join("jobs");
     let full = Mounted::full(&jobs)?;
@@ -246,7 +185,7 @@ fn a_job_that_finds_no_room_is_told_so_and_the_others_go_on(_: &Shared) -> Resul
 }
 
 /// The whole data directory is full: the store takes no write it could not keep, and goes on when there is room.
-fn a_full_disk_is_told_and_nothing_acknowledged_is_lost(_: &Shared) -> Result<()> {
+fn a_full_disk_is_told_and_nothing_acknowledged_is_lost() -> Result<()> {
     let Some(cluster) = on_a_small_disk("256m")? else {
         return Ok(());
     };
@@ -279,7 +218,7 @@ fn a_full_disk_is_told_and_nothing_acknowledged_is_lost(_: &Shared) -> Result<()
 
     drop(file);
     fs::remove_file(&filler)?;
-    cluster.eventually("the store to take writes again", || {
+    eventually("the store to take writes again", || {
         cluster
             .flynn(&["-a", "kept", "env", "set", "AFTER=1"])
             .map(drop)
@@ -302,7 +241,7 @@ fn a_full_disk_is_told_and_nothing_acknowledged_is_lost(_: &Shared) -> Result<()
 }
 
 /// As fast as it can, on the disk that the store is on.
-fn a_job_that_fills_the_disk_is_killed_and_the_store_goes_on(_: &Shared) -> Result<()> {
+fn a_job_that_fills_the_disk_is_killed_and_the_store_goes_on() -> Result<()> {
     let Some(cluster) = on_a_small_disk("512m")? else {
         return Ok(());
     };
@@ -313,7 +252,7 @@ fn a_job_that_fills_the_disk_is_killed_and_the_store_goes_on(_: &Shared) -> Resu
     let fill = "cat /dev/zero > $TMPDIR/file; exec sleep 1000";
     cluster.flynn(&["-a", "hog", "run", "-d", "--", "sh", "-c", fill])?;
     let mut acknowledged = 0;
-    cluster.eventually("the job to be killed for what it wrote", || {
+    eventually("the job to be killed for what it wrote", || {
         let value = format!("N={}", acknowledged + 1);
         let set = cluster.flynn_output(&["-a", "kept", "env", "set", &value])?;
         acknowledged += i32::from(set.status.success());
@@ -326,7 +265,7 @@ fn a_job_that_fills_the_disk_is_killed_and_the_store_goes_on(_: &Shared) -> Resu
             ],
         )
     })?;
-    cluster.eventually("the store to take writes", || {
+    eventually("the store to take writes", || {
         let set = cluster.flynn(&["-a", "kept", "env", "set", "AFTER=1"]);
         set.map(drop)
     })?;
@@ -341,9 +280,7 @@ fn a_job_that_fills_the_disk_is_killed_and_the_store_goes_on(_: &Shared) -> Resu
 
 /// One host with the platform, whose whole data directory is on a small file system; `None` where none can be mounted.
 fn on_a_small_disk(size: &str) -> Result<Option<Cluster>> {
-    if !nix_is_root() {
-        ensure!(std::env::var_os("CI").is_none(), "CI runs as root");
-        eprintln!("skipped: mounting a small file system needs root");
+    if !is_root_for("mounting a small file system")? {
         return Ok(None);
     }
     let mut mounted = None;
@@ -387,16 +324,10 @@ impl Drop for Mounted {
     }
 }
 
-fn nix_is_root() -> bool {
-    Command::new("id")
-        .arg("-u")
-        .output()
-        .is_ok_and(|output| output.stdout == b"0\n")
-}
-
-fn oversized_headers_and_smuggled_requests_are_refused_at_the_edge(shared: &Shared) -> Result<()> {
+fn oversized_headers_and_smuggled_requests_are_refused_at_the_edge(
+    cluster: &Cluster,
+) -> Result<()> {
     use std::io::{Read as _, Write as _};
-    let cluster = shared.cluster()?;
     let router = &cluster.bed.router_addrs()[0];
     let host = format!("controller.{}", cluster.bed.domain());
     let ask = |request: &str| -> Result<String> {

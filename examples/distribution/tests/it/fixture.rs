@@ -4,57 +4,44 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    sync::{Mutex, MutexGuard},
+    sync::{Arc, Mutex, PoisonError},
+    thread::sleep,
     time::Duration,
 };
 
-use anyhow::{Result, bail, ensure};
-use flynn_demo::testbed::{TestHost, Testbed, TestbedOptions, bin_dir, eventually};
+use anyhow::{Context as _, Result, bail, ensure};
+use flynn_demo::testbed::{
+    TestHost, Testbed, TestbedOptions, bin_dir,
+    load::{self, Load, LoadOptions},
+};
 use flynn_discovery::backend::RemoteBackend;
 use flynn_distribution::settings::{self, DISCOVERY_PORT, Network, Runtime};
 use serde_json::Value;
 use tempfile::TempDir;
-use tokio::runtime;
+use tokio::{runtime, time::Instant};
 
 use crate::faults::Mounted;
 
 /// The cluster that scenarios share.
-#[derive(Default)]
-pub(crate) struct Shared(Mutex<Option<Cluster>>);
+pub(crate) struct Shared(Mutex<Option<Arc<Cluster>>>);
 
 impl Shared {
+    pub(crate) const fn new() -> Self {
+        Self(Mutex::new(None))
+    }
+
     /// The cluster, booted when it is first asked for.
-    pub(crate) fn cluster(&self) -> Result<SharedCluster<'_>> {
-        let mut guard = self
-            .0
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
-        if guard.is_none() {
-            *guard = Some(Cluster::in_process()?);
-        }
-        Ok(SharedCluster(guard))
+    pub(crate) fn cluster(&self) -> Result<Arc<Cluster>> {
+        let mut booted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(Arc::clone(match &mut *booted {
+            Some(cluster) => cluster,
+            none => none.insert(Arc::new(Cluster::in_process()?)),
+        }))
     }
 
-    /// Stops it.
+    /// Stops the cluster, if it runs.
     pub(crate) fn stop(&self) {
-        let mut guard = self
-            .0
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
-        if let Some(mut cluster) = guard.take() {
-            let _ = cluster.stop();
-        }
-    }
-}
-
-pub(crate) struct SharedCluster<'a>(MutexGuard<'a, Option<Cluster>>);
-
-impl std::ops::Deref for SharedCluster<'_> {
-    type Target = Cluster;
-    fn deref(&self) -> &Cluster {
-        self.0
-            .as_ref()
-            .expect("it was booted when the guard was made")
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 }
 
@@ -92,7 +79,7 @@ impl Cluster {
         let cluster = Self::hosts_in(count, |_| Ok(()))?;
         // Commands that need a daemon do not wait for one.
         let first = settings::Settings::load(&cluster.bed.hosts()[0].data_dir)?;
-        cluster.eventually("a daemon to listen", || {
+        eventually("a daemon to listen", || {
             ensure!(first.has_daemon(), "none does");
             Ok(())
         })?;
@@ -130,9 +117,7 @@ impl Cluster {
         count: u8,
         prepare: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<Option<Self>> {
-        if !nix::unistd::geteuid().is_root() {
-            ensure!(std::env::var_os("CI").is_none(), "CI runs as root");
-            eprintln!("skipped: making network namespaces needs root");
+        if !is_root_for("making network namespaces")? {
             return Ok(None);
         }
         let network = [198, 18, rand::random::<u8>().max(1)];
@@ -184,14 +169,10 @@ impl Cluster {
 
     /// These hosts with the platform, and a user's key.
     pub(crate) fn with_platform(self) -> Result<Self> {
-        let cluster = self;
-        cluster.bootstrap(&[])?;
-        cluster.flynn(&[
-            "key",
-            "add",
-            &cluster.key.with_extension("pub").display().to_string(),
-        ])?;
-        Ok(cluster)
+        self.bootstrap(&[])?;
+        let key = self.key.with_extension("pub");
+        self.flynn(&["key", "add", &key.to_string_lossy()])?;
+        Ok(self)
     }
 
     pub(crate) fn bootstrap(&self, more: &[&str]) -> Result<Output> {
@@ -230,17 +211,62 @@ impl Cluster {
         )?)
     }
 
+    /// `flynn-host`, as it is typed on a host.
+    pub(crate) fn flynn_host(&self, host: usize, args: &[&str]) -> Command {
+        let mut command = self.command("flynn-host");
+        let data_dir = &self.bed.hosts()[host].data_dir;
+        command.arg("--data-dir").arg(data_dir).args(args);
+        command
+    }
+
     pub(crate) fn host_json(&self, host: usize, args: &[&str]) -> Result<Value> {
         let output = self
-            .command("flynn-host")
-            .arg("--json")
-            .arg("--data-dir")
-            .arg(&self.bed.hosts()[host].data_dir)
-            .args(args)
+            .flynn_host(host, &[&["--json"], args].concat())
             .output()?;
         Ok(serde_json::from_slice(
             &checked(output, "flynn-host")?.stdout,
         )?)
+    }
+
+    /// The rows that `flynn-host list` or `ps` prints on a host.
+    pub(crate) fn host_rows(&self, host: usize, args: &[&str]) -> Result<Vec<Value>> {
+        Ok(serde_json::from_value(self.host_json(host, args)?)?)
+    }
+
+    /// Waits until three hosts are up and vote in the store. Returns the position of the leader.
+    pub(crate) fn leader_of_three(&self) -> Result<usize> {
+        eventually("three voters that are up, and a leader", || {
+            let hosts = self.host_rows(0, &["list"])?;
+            let votes = |host: &Value| host["raft"] == "leader" || host["raft"] == "follower";
+            let is_well = |host: &Value| host["state"] == "up" && votes(host);
+            ensure!(hosts.len() == 3 && hosts.iter().all(is_well), "{hosts:?}");
+            let leader = hosts.iter().find(|host| host["raft"] == "leader");
+            let leader = &leader.context("nobody leads")?["id"];
+            let mut hosts = self.bed.hosts().iter();
+            hosts
+                .position(|host| leader == host.id.as_str())
+                .context("a stranger leads")
+        })
+    }
+
+    /// Clients that ask an app for a path again and again. They begin at different routers.
+    pub(crate) fn load(&self, app: &str, path: &str, clients: usize, pause_ms: u64) -> Load {
+        let _in_runtime = self.runtime.enter();
+        Load::start(&LoadOptions {
+            addrs: self.bed.router_addrs(),
+            host: format!("{app}.{}", self.bed.domain()),
+            path: path.to_owned(),
+            is_tls: false,
+            clients,
+            pause: Duration::from_millis(pause_ms),
+        })
+    }
+
+    /// Ends a load, of whose requests none may have failed.
+    pub(crate) fn none_failed(&self, load: Load) -> Result<()> {
+        let report = self.runtime.block_on(load.finish());
+        ensure!(report.requests > 0 && report.failed == 0, "{report:?}");
+        Ok(())
     }
 
     /// The cell's store, as operators reach it.
@@ -253,7 +279,11 @@ impl Cluster {
     }
 
     /// A repository with these files, committed, and an app with a git remote.
-    pub(crate) fn repository(&self, app: &str, files: &[(&str, &str)]) -> Result<PathBuf> {
+    pub(crate) fn repository(
+        &self,
+        app: &str,
+        files: &[(&str, impl AsRef<str>)],
+    ) -> Result<PathBuf> {
         let repository = self.dir.path().join(app);
         fs::create_dir_all(&repository)?;
         self.git(&repository, &["init", "-q", "-b", "main"])?;
@@ -274,14 +304,18 @@ impl Cluster {
         let mut copy = Command::new("cp");
         copy.arg("-r").arg(apps.join(app)).arg(self.dir.path());
         checked(copy.output()?, "cp")?;
-        self.repository(app, &[])
+        self.repository(app, &[] as &[(_, &str)])
     }
 
     /// Commits files; one that begins with `#!` is executable.
-    pub(crate) fn commit(&self, repository: &Path, files: &[(&str, &str)]) -> Result<()> {
+    pub(crate) fn commit(
+        &self,
+        repository: &Path,
+        files: &[(&str, impl AsRef<str>)],
+    ) -> Result<()> {
         use std::os::unix::fs::PermissionsExt as _;
         for (name, content) in files {
-            let path = repository.join(name);
+            let (path, content) = (repository.join(name), content.as_ref());
             fs::write(&path, content)?;
             if content.starts_with("#!") {
                 fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
@@ -346,23 +380,10 @@ impl Cluster {
     /// What an app answers through the routers.
     pub(crate) fn get(&self, app: &str, path: &str) -> Result<(u16, String)> {
         let host = format!("{app}.{}", self.bed.domain());
-        let (status, body) = self.runtime.block_on(flynn_demo::testbed::load::get(
-            &self.bed.router_addrs(),
-            &host,
-            path,
-        ))?;
+        let (status, body) =
+            self.runtime
+                .block_on(load::get(&self.bed.router_addrs(), &host, path))?;
         Ok((status, String::from_utf8_lossy(&body).into_owned()))
-    }
-
-    /// Probes again and again until it succeeds.
-    pub(crate) fn eventually<T>(
-        &self,
-        what: &str,
-        mut probe: impl FnMut() -> Result<T>,
-    ) -> Result<T> {
-        self.runtime.block_on(eventually(what, PATIENCE, || {
-            std::future::ready(tokio::task::block_in_place(&mut probe))
-        }))
     }
 
     /// The log of a host's daemon.
@@ -385,6 +406,35 @@ impl Drop for Cluster {
     }
 }
 
+/// Probes again and again until it succeeds. Most probes start a program, so the pauses grow: the cluster needs the cores.
+pub(crate) fn eventually<T>(what: &str, mut probe: impl FnMut() -> Result<T>) -> Result<T> {
+    let began = Instant::now();
+    loop {
+        match probe() {
+            Ok(value) => return Ok(value),
+            Err(error) if began.elapsed() >= PATIENCE => {
+                return Err(error.context(format!("waited {PATIENCE:?} for {what}")));
+            }
+            Err(_) => sleep(Duration::from_millis(20) + began.elapsed() / 20),
+        }
+    }
+}
+
+/// Whether this is root, which the scenario needs for `what`. If not, it says that the scenario is skipped.
+pub(crate) fn is_root_for(what: &str) -> Result<bool> {
+    let is_root = nix::unistd::geteuid().is_root();
+    if !is_root {
+        ensure!(std::env::var_os("CI").is_none(), "CI runs as root");
+        eprintln!("skipped: {what} needs root");
+    }
+    Ok(is_root)
+}
+
+/// Whether this is `make soak`, which has time for more repetitions.
+pub(crate) fn is_soak() -> bool {
+    std::env::var_os("FLYNN_SOAK").is_some()
+}
+
 pub(crate) fn make_key(path: &Path) -> Result<()> {
     let output = Command::new("ssh-keygen")
         .args(["-q", "-t", "ed25519", "-N", "", "-C", "test", "-f"])
@@ -405,6 +455,12 @@ pub(crate) fn checked(output: Output, what: &str) -> Result<Output> {
     Ok(output)
 }
 
+/// The command must have failed with status 1, and said each of the parts on standard error.
+pub(crate) fn refused(output: &Output, parts: &[&str]) -> Result<()> {
+    ensure!(output.status.code() == Some(1), "{output:?}");
+    says(&String::from_utf8_lossy(&output.stderr), parts)
+}
+
 /// The text must hold each of the parts.
 pub(crate) fn says(text: &str, parts: &[&str]) -> Result<()> {
     for part in parts {
@@ -418,17 +474,12 @@ pub(crate) fn pushed(cluster: &Cluster, app: &str) -> Result<()> {
     if cluster.flynn_output(&["-a", app, "info"])?.status.success() {
         return Ok(());
     }
-    let content = web_app("one");
-    let files: Vec<_> = content
-        .iter()
-        .map(|(name, text)| (*name, text.as_str()))
-        .collect();
-    let repository = cluster.repository(app, &files)?;
+    let repository = cluster.repository(app, &web_app("one"))?;
     cluster.push(&repository)?;
     Ok(())
 }
 
-/// A web server in POSIX sh and busybox-free Python, small enough to be in a test: answers with its version.
+/// The files of a small web server in Python, which answers with its version.
 pub(crate) fn web_app(version: &str) -> Vec<(&'static str, String)> {
     vec![
         ("Procfile", "web: ./serve\n".to_owned()),

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use flynn_demo::testbed::{bin_dir, clear_jobs, eventually, kill_all, lan::Lan};
+use flynn_demo::testbed::{bin_dir, clear_jobs, kill_all, lan::Lan};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -19,20 +19,15 @@ use tokio::runtime::Runtime;
 
 use crate::{
     Scenario,
-    fixture::{PATIENCE, Shared, checked, says, web_app},
+    fixture::{checked, eventually, is_root_for, says, web_app},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "guide::its_commands_make_a_platform_of_three_servers_replace_a_dead_one_and_back_up",
-    its_commands_make_a_platform_of_three_servers_replace_a_dead_one_and_back_up,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: its_commands_make_a_platform_of_three_servers_replace_a_dead_one_and_back_up,
+};
 
-fn its_commands_make_a_platform_of_three_servers_replace_a_dead_one_and_back_up(
-    _: &Shared,
-) -> Result<()> {
-    if !nix::unistd::geteuid().is_root() {
-        ensure!(std::env::var_os("CI").is_none(), "CI runs as root");
-        eprintln!("skipped: making network namespaces needs root");
+fn its_commands_make_a_platform_of_three_servers_replace_a_dead_one_and_back_up() -> Result<()> {
+    if !is_root_for("making network namespaces")? {
         return Ok(());
     }
     let guide = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operators.md");
@@ -52,7 +47,7 @@ fn carry_out(guide: &str, site: &mut Site) -> Result<()> {
     site.until_serving(&["server1", "server2", "server3"])?;
 
     site.follow(block(guide, "Add workers")?)?;
-    site.eventually("worker5 to be up", |site| {
+    eventually("worker5 to be up", || {
         let hosts = site.run("server1", "flynn-host list")?;
         let worker = hosts.lines().find(|host| host.contains("worker5"));
         says(worker.unwrap_or_default(), &["up", "worker "])
@@ -62,7 +57,7 @@ fn carry_out(guide: &str, site: &mut Site) -> Result<()> {
     site.follow(block(guide, "Upgrade")?)?;
 
     site.cut_power("server3")?;
-    site.eventually("server3 to be lost", |site| {
+    eventually("server3 to be lost", || {
         says(&site.run("server1", "flynn-host list")?, &["lost"])
     })?;
     site.follow(block(guide, "Replace a dead server")?)?;
@@ -248,22 +243,11 @@ impl Site {
         for server in servers {
             let addr = server.replace("server", "10.0.0.");
             let ask = format!("curl -sSf -m 5 -H 'Host: hello.example.test' http://{addr}/");
-            self.eventually(&format!("{server} to serve"), |lan| {
-                says(&lan.run("laptop", &ask)?, &["one "])
+            eventually(&format!("{server} to serve"), || {
+                says(&self.run("laptop", &ask)?, &["one "])
             })?;
         }
         Ok(())
-    }
-
-    fn eventually(
-        &mut self,
-        what: &str,
-        mut probe: impl FnMut(&mut Self) -> Result<()>,
-    ) -> Result<()> {
-        let runtime = self.runtime.handle().clone();
-        runtime.block_on(eventually(what, PATIENCE, || {
-            std::future::ready(tokio::task::block_in_place(|| probe(self)))
-        }))
     }
 }
 

@@ -13,32 +13,25 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, checked, says, web_app},
+    fixture::{Cluster, checked, eventually, says, web_app},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "images::an_image_is_pushed_and_deployed_and_its_next_version_too",
-        an_image_is_pushed_and_deployed_and_its_next_version_too,
-    ),
-    (
-        "images::a_dockerfile_is_built_and_of_its_steps_only_those_that_changed",
-        a_dockerfile_is_built_and_of_its_steps_only_those_that_changed,
-    ),
-];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Heavy: an_image_is_pushed_and_deployed_and_its_next_version_too,
+    Heavy: a_dockerfile_is_built_and_of_its_steps_only_those_that_changed,
+};
 
-fn an_image_is_pushed_and_deployed_and_its_next_version_too(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn an_image_is_pushed_and_deployed_and_its_next_version_too(cluster: &Cluster) -> Result<()> {
     let dir = cluster.dir().join("images");
     fs::create_dir_all(&dir)?;
     cluster.flynn(&["create", "pictured", "-y"])?;
     for version in ["one", "two"] {
         let image = image(&dir, version)?;
         let name = format!("images.{}:8080/pictured:{version}", cluster.bed.domain());
-        skopeo(&cluster, &dir, &image, &format!("docker://{name}"))?;
+        skopeo(cluster, &dir, &image, &format!("docker://{name}"))?;
         let shown = cluster.flynn(&["-a", "pictured", "deploy", "image", &name])?;
         says(&shown, &["=====> Application deployed"])?;
-        cluster.eventually("the image to answer", || {
+        eventually("the image to answer", || {
             let (status, body) = cluster.get("pictured", "/")?;
             ensure!(
                 status == 200 && body.starts_with(version),
@@ -49,7 +42,7 @@ fn an_image_is_pushed_and_deployed_and_its_next_version_too(shared: &Shared) -> 
         // Whoever has no Flynn gets it back.
         let back = dir.join(format!("{version}-back"));
         skopeo(
-            &cluster,
+            cluster,
             &dir,
             &format!("docker://{name}"),
             &format!("dir:{}", back.display()),
@@ -63,9 +56,9 @@ fn an_image_is_pushed_and_deployed_and_its_next_version_too(shared: &Shared) -> 
     }
     let name = |tag| format!("images.{}:8080/pictured:{tag}", cluster.bed.domain());
     for program in ["podman", "buildah"] {
-        transfer(&cluster, &dir, program, &["pull", &name("two")])?;
+        transfer(cluster, &dir, program, &["pull", &name("two")])?;
         transfer(
-            &cluster,
+            cluster,
             &dir,
             program,
             &["push", &name("two"), &name(program)],
@@ -75,7 +68,7 @@ fn an_image_is_pushed_and_deployed_and_its_next_version_too(shared: &Shared) -> 
     // Its checksum is right, and it is no archive.
     let image = image(&dir, BROKEN)?;
     let name = format!("images.{}:8080/pictured:{BROKEN}", cluster.bed.domain());
-    skopeo(&cluster, &dir, &image, &format!("docker://{name}"))?;
+    skopeo(cluster, &dir, &image, &format!("docker://{name}"))?;
     let refused = cluster.flynn_output(&["-a", "pictured", "deploy", "image", &name])?;
     ensure!(!refused.status.success(), "a broken layer was deployed");
     let said = String::from_utf8_lossy(&refused.stdout);
@@ -89,13 +82,11 @@ fn an_image_is_pushed_and_deployed_and_its_next_version_too(shared: &Shared) -> 
     says(&said, &["connection refused", "could not be copied"])?;
 
     // The image of an app that was pushed as code runs without what hosts give to code.
-    let app = web_app("three");
-    let files = app.iter().map(|(name, text)| (*name, text.as_str()));
-    let repository = cluster.repository("coded", &files.collect::<Vec<_>>())?;
+    let repository = cluster.repository("coded", &web_app("three"))?;
     cluster.push(&repository)?;
     let name = format!("images.{}:8080/coded", cluster.bed.domain());
     cluster.flynn(&["-a", "pictured", "deploy", "image", &name])?;
-    cluster.eventually("the app's image to answer", || {
+    eventually("the app's image to answer", || {
         let (status, body) = cluster.get("pictured", "/")?;
         ensure!(
             status == 200 && body.starts_with("three"),
@@ -105,11 +96,10 @@ fn an_image_is_pushed_and_deployed_and_its_next_version_too(shared: &Shared) -> 
     })
 }
 
-fn a_dockerfile_is_built_and_of_its_steps_only_those_that_changed(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn a_dockerfile_is_built_and_of_its_steps_only_those_that_changed(cluster: &Cluster) -> Result<()> {
     let dir = cluster.dir().join("dockerfile");
     fs::create_dir_all(&dir)?;
-    let base = base(&cluster, &dir)?;
+    let base = base(&dir)?;
     let repository = cluster.example("dockerfile-web")?;
     cluster.flynn(&[
         "-a",
@@ -134,7 +124,7 @@ fn a_dockerfile_is_built_and_of_its_steps_only_those_that_changed(shared: &Share
     let said = cluster.push(&repository)?;
     says(&said, &["RUN mkdir /site", "=====> Application deployed"])?;
     let built = || -> Result<String> {
-        cluster.eventually("the image to answer", || {
+        eventually("the image to answer", || {
             let (status, body) = cluster.get("dockerfile-web", "/built.txt")?;
             ensure!(status == 200, "{status} {body}");
             Ok(body)
@@ -143,7 +133,7 @@ fn a_dockerfile_is_built_and_of_its_steps_only_those_that_changed(shared: &Share
     let first = built()?;
     cluster.commit(&repository, &[("index.html", "another page")])?;
     says(&cluster.push(&repository)?, &["Cache pulled"])?;
-    cluster.eventually("the new page", || {
+    eventually("the new page", || {
         let (_, body) = cluster.get("dockerfile-web", "/")?;
         ensure!(body == "another page", "{body}");
         Ok(())
@@ -192,7 +182,7 @@ impl Drop for Base {
     }
 }
 
-fn base(cluster: &Cluster, dir: &Path) -> Result<Base> {
+fn base(dir: &Path) -> Result<Base> {
     let addr = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
     fs::write(dir.join("htpasswd"), HTPASSWD)?;
     let config = json!({"version": 0.1, "log": {"level": "error"}, "http": {"addr": addr.to_string()},
@@ -223,7 +213,7 @@ fn base(cluster: &Cluster, dir: &Path) -> Result<Base> {
         &["/bin/sh", "-c", "httpd -f -p $PORT"],
     )?;
     let to = format!("docker://{}", base.name);
-    cluster.eventually("the registry to take an image", || {
+    eventually("the registry to take an image", || {
         let mut copy = Command::new("skopeo");
         copy.args(["--insecure-policy", "copy", "-q", "--dest-tls-verify=false"]);
         copy.arg(format!("--dest-creds=ali:{PASSWORD}"));

@@ -10,12 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use flynn_demo::testbed::{
-    bin_dir,
-    lan::Cut,
-    load::{Load, LoadOptions},
-    processes_of,
-};
+use flynn_demo::testbed::{bin_dir, lan::Cut, processes_of};
 use flynn_discovery::{
     Backend as _,
     backend::{Condition, Key},
@@ -27,13 +22,12 @@ use tokio::time::Instant;
 use crate::{
     Scenario,
     faults::Mounted,
-    fixture::{Cluster, Shared, pushed},
+    fixture::{Cluster, eventually, pushed},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "machines::whatever_befalls_one_no_request_fails_and_it_ends_without_hands",
-    whatever_befalls_one_no_request_fails_and_it_ends_without_hands,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: whatever_befalls_one_no_request_fails_and_it_ends_without_hands,
+};
 
 /// What befalls a machine.
 #[derive(Debug, Clone, Copy)]
@@ -65,7 +59,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Longer than a host may be silent before its jobs run elsewhere.
 const LASTS: Duration = Duration::from_secs(4);
 
-fn whatever_befalls_one_no_request_fails_and_it_ends_without_hands(_: &Shared) -> Result<()> {
+fn whatever_befalls_one_no_request_fails_and_it_ends_without_hands() -> Result<()> {
     let mut small_disks = Vec::new();
     let machines = Cluster::machines(3, |place| {
         for host in ["host1", "host2", "host3"].map(|host| place.join(host)) {
@@ -82,7 +76,7 @@ fn whatever_befalls_one_no_request_fails_and_it_ends_without_hands(_: &Shared) -
     let mut cluster = cluster.with_platform()?;
     pushed(&cluster, "steady")?;
     cluster.flynn(&["-a", "steady", "scale", "web=3"])?;
-    let wanted = cluster.eventually("three instances", || {
+    let wanted = eventually("three instances", || {
         let jobs = jobs(&cluster, 0)?;
         ensure!(jobs.get("steady.web") == Some(&3), "{jobs:?}");
         is_settled(&cluster, &jobs)?;
@@ -97,7 +91,8 @@ fn whatever_befalls_one_no_request_fails_and_it_ends_without_hands(_: &Shared) -
 fn befall(cluster: &mut Cluster, fault: Fault, wanted: &BTreeMap<String, usize>) -> Result<()> {
     // Whoever leads the store is missed most.
     let victim = leader(cluster)?;
-    let load = load(cluster);
+    // Sixty requests a second, while none of the clients waits.
+    let load = cluster.load("steady", "/", 12, 200);
     let began = Instant::now();
     begin(cluster, fault, victim)?;
     match fault {
@@ -108,7 +103,7 @@ fn befall(cluster: &mut Cluster, fault: Fault, wanted: &BTreeMap<String, usize>)
     }
     end(cluster, fault, victim)?;
     let ended = Instant::now();
-    let settled = cluster.eventually("everything to be as before", || {
+    let settled = eventually("everything to be as before", || {
         sleep(PAUSE);
         is_settled(cluster, wanted)
     });
@@ -165,7 +160,7 @@ fn end(cluster: &mut Cluster, fault: Fault, victim: usize) -> Result<()> {
 /// Waits until three instances run on the other hosts.
 fn until_replaced(cluster: &Cluster, lost: usize) -> Result<()> {
     let id = cluster.bed.hosts()[lost].id.as_str();
-    cluster.eventually("three instances on the other hosts", || {
+    eventually("three instances on the other hosts", || {
         sleep(PAUSE);
         let jobs = cluster.host_json((lost + 1) % 3, &["ps"])?;
         let jobs = jobs.as_array().context("jobs are a list")?.iter();
@@ -183,7 +178,7 @@ fn filler(cluster: &Cluster, host: usize) -> PathBuf {
 /// Writes until another host leads the store: the full one has used up the room that it took in advance.
 fn write_until_another_leads(cluster: &Cluster, full: usize) -> Result<()> {
     let (store, key) = (cluster.store()?, Key::parse("test/much")?);
-    cluster.eventually("another host to lead the store", || {
+    eventually("another host to lead the store", || {
         for _ in 0..20 {
             let put = store.put(&key, vec![0; 100_000].into(), Condition::Any);
             cluster.runtime.block_on(put)?;
@@ -221,26 +216,8 @@ fn with_clock(dir: &Path) -> Result<PathBuf> {
     Ok(programs)
 }
 
-/// Clients that begin at different routers, with sixty requests a second while none of them waits.
-fn load(cluster: &Cluster) -> Load {
-    let _in_runtime = cluster.runtime.enter();
-    Load::start(&LoadOptions {
-        addrs: cluster.bed.router_addrs(),
-        host: format!("steady.{}", cluster.bed.domain()),
-        path: "/".to_owned(),
-        is_tls: false,
-        clients: 12,
-        pause: Duration::from_millis(200),
-    })
-}
-
-fn hosts(cluster: &Cluster) -> Result<Vec<Value>> {
-    let hosts = cluster.host_json(0, &["list"])?;
-    Ok(hosts.as_array().context("hosts are a list")?.clone())
-}
-
 fn leader(cluster: &Cluster) -> Result<usize> {
-    let hosts = hosts(cluster)?;
+    let hosts = cluster.host_rows(0, &["list"])?;
     let leader = hosts.iter().find(|host| host["raft"] == "leader");
     let leader = leader.context("nobody leads")?;
     let mut hosts = cluster.bed.hosts().iter();
@@ -262,7 +239,7 @@ fn jobs(cluster: &Cluster, host: usize) -> Result<BTreeMap<String, usize>> {
 
 /// All hosts are up and vote, and as many jobs run as are wanted: as the cell tells, and as processes.
 fn is_settled(cluster: &Cluster, wanted: &BTreeMap<String, usize>) -> Result<()> {
-    let hosts = hosts(cluster)?;
+    let hosts = cluster.host_rows(0, &["list"])?;
     let is_well = |host: &Value| {
         host["state"] == "up"
             && host["unhealthy"].is_null()

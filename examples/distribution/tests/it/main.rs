@@ -1,8 +1,15 @@
 //! System tests: real daemons on three loopback addresses, real `git` and `ssh`, real kills.
 //!
-//! Scenarios that leave the cluster as they found it share one, which is booted by the first of them. Those that break hosts
-//! boot their own.
+//! Scenarios that leave the cluster as they found it share one, and run first. Those that break hosts boot their own. [`Run`] says
+//! which is which.
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "these are tests")]
+
+/// Lists the scenarios of a module, each as a variant of [`Run`] and a function, after which it is named.
+macro_rules! scenarios {
+    ($($run:ident: $name:ident,)*) => {
+        &[$((concat!(module_path!(), "::", stringify!($name)), crate::Run::$run($name))),*]
+    };
+}
 
 mod alerts;
 mod alone;
@@ -35,21 +42,35 @@ mod upgrade;
 mod users;
 mod workers;
 
-use std::process::ExitCode;
+use std::{process::ExitCode, thread};
 
+use anyhow::{Result, anyhow};
 use libtest_mimic::{Arguments, Failed, Trial};
 
-use self::fixture::Shared;
+use self::fixture::{Cluster, Shared};
 
-/// A scenario: a sentence, and what shows that it is true.
-type Scenario = (&'static str, fn(&Shared) -> anyhow::Result<()>);
+/// A sentence, and the function that shows that it is true.
+type Scenario = (&'static str, Run);
+
+/// Where and when a scenario runs. They take turns in this order, since they have only two cores.
+#[derive(Clone, Copy)]
+enum Run {
+    /// On the shared cluster. It needs little processor time, and touches only its own apps.
+    Light(fn(&Cluster) -> Result<()>),
+    /// The same, but it mostly waits for timers of the platform. So it begins at once, beside the light ones.
+    Waiting(fn(&Cluster) -> Result<()>),
+    /// Alone on the shared cluster: it needs the cores, or changes the platform.
+    Heavy(fn(&Cluster) -> Result<()>),
+    /// Without the shared cluster, which is stopped by then.
+    Own(fn() -> Result<()>),
+}
+
+static SHARED: Shared = Shared::new();
 
 fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
-    // They share a cluster and two cores.
     arguments.test_threads = Some(1);
-    let shared: &'static Shared = Box::leak(Box::default());
-    let scenarios = [
+    let mut scenarios = [
         package::SCENARIOS,
         alone::SCENARIOS,
         push::SCENARIOS,
@@ -79,18 +100,39 @@ fn main() -> ExitCode {
         upgrade::SCENARIOS,
     ]
     .concat();
-    let trials = scenarios
-        .into_iter()
-        .map(|(name, scenario): Scenario| {
-            let trial = Trial::test(name, move || {
-                scenario(shared).map_err(|error| Failed::from(format!("{error:#}")))
-            });
-            // `make upgrade-test` builds what it needs.
-            let is_for_later = name.starts_with("upgrade::") && upgrade::previous().is_none();
-            trial.with_ignored_flag(is_for_later)
-        })
-        .collect();
-    let conclusion = libtest_mimic::run(&arguments, trials);
-    shared.stop();
+    scenarios.sort_by_key(|(_, run)| match run {
+        Run::Light(_) => 0,
+        Run::Waiting(_) => 1,
+        Run::Heavy(_) => 2,
+        Run::Own(_) => 3,
+    });
+    let trials = scenarios.into_iter().map(|it| trial(it, &arguments));
+    let conclusion = libtest_mimic::run(&arguments, trials.collect());
+    SHARED.stop();
     conclusion.exit_code()
+}
+
+fn trial((path, run): Scenario, arguments: &Arguments) -> Trial {
+    let name = path.trim_start_matches("it::");
+    let carry_out = move || match run {
+        Run::Light(scenario) | Run::Waiting(scenario) | Run::Heavy(scenario) => {
+            scenario(&*SHARED.cluster()?)
+        }
+        Run::Own(scenario) => {
+            SHARED.stop();
+            scenario()
+        }
+    };
+    let failed = |error: anyhow::Error| Failed::from(format!("{error:#}"));
+    let trial = Trial::test(name, move || carry_out().map_err(failed));
+    let is_chosen = !arguments.list && !arguments.ignored && !arguments.is_filtered_out(&trial);
+    if is_chosen && matches!(run, Run::Waiting(_)) {
+        let running = thread::spawn(carry_out);
+        return Trial::test(name, move || {
+            let ended = running.join().map_err(|_| anyhow!("it panicked"));
+            ended.flatten().map_err(failed)
+        });
+    }
+    // `make upgrade-test` builds what it needs.
+    trial.with_ignored_flag(name.starts_with("upgrade::") && upgrade::previous().is_none())
 }

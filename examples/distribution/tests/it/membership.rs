@@ -13,16 +13,15 @@ use tokio::time::Instant;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, PATIENCE, Shared, checked, says},
+    fixture::{Cluster, PATIENCE, checked, eventually, says},
     recovery::Daemon,
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "membership::what_is_interrupted_ends_well_when_it_is_repeated_and_leaves_nothing",
-    what_is_interrupted_ends_well_when_it_is_repeated_and_leaves_nothing,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: what_is_interrupted_ends_well_when_it_is_repeated_and_leaves_nothing,
+};
 
-fn what_is_interrupted_ends_well_when_it_is_repeated_and_leaves_nothing(_: &Shared) -> Result<()> {
+fn what_is_interrupted_ends_well_when_it_is_repeated_and_leaves_nothing() -> Result<()> {
     let mut cluster = Cluster::not_started(3, |_| Ok(()))?;
     cluster.bed.start_host(0)?;
     cluster.bed.start_host(1)?;
@@ -71,7 +70,7 @@ fn joined_and_removed(cluster: &Cluster) -> Result<()> {
         Ok::<_, anyhow::Error>(host.map(|host| host["state"].clone()))
     };
     let becomes = |wanted: &str| {
-        cluster.eventually(&format!("host4 to be {wanted}"), || {
+        eventually(&format!("host4 to be {wanted}"), || {
             let state = state()?;
             ensure!(state == Some(wanted.into()), "{state:?}");
             Ok(())
@@ -82,19 +81,14 @@ fn joined_and_removed(cluster: &Cluster) -> Result<()> {
     drop(daemon);
     becomes("lost")?;
 
-    let removed = until_ended(|| {
-        let mut remove = cluster.command("flynn-host");
-        remove.args(["remove", "host4", "--data-dir"]);
-        remove.arg(&cluster.bed.hosts()[0].data_dir);
-        remove
-    })?;
+    let removed = until_ended(|| cluster.flynn_host(0, &["remove", "host4"]))?;
     if !removed.status.success() {
         // The one before was killed when all was done.
         let why = String::from_utf8_lossy(&removed.stderr);
         says(&why, &["host4 is not in the cell"])?;
     }
     ensure!(state()?.is_none(), "it is still there");
-    cluster.eventually("nothing to be left of host4", || {
+    eventually("nothing to be left of host4", || {
         let left = keys(cluster, "host4")?;
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
@@ -105,17 +99,11 @@ fn recovered(cluster: &mut Cluster) -> Result<()> {
     for host in 0..3 {
         cluster.bed.kill_daemon(host)?;
     }
-    let survivor = cluster.bed.hosts()[1].data_dir.clone();
-    let recovered = until_ended(|| {
-        let mut recover = cluster.command("flynn-host");
-        recover.args(["recover", "--yes", "--data-dir"]);
-        recover.arg(&survivor);
-        recover
-    })?;
+    let recovered = until_ended(|| cluster.flynn_host(1, &["recover", "--yes"]))?;
     checked(recovered, "recover, when repeated")?;
     cluster.bed.start_host(1)?;
     for host in ["host1", "host3"] {
-        cluster.eventually(&format!("{host} to be lost"), || {
+        eventually(&format!("{host} to be lost"), || {
             let hosts = cluster.host_json(1, &["list"])?;
             let mut hosts = hosts.as_array().context("a list")?.iter();
             let is_lost = |it: &Value| it["id"] == host && it["state"] == "lost";
@@ -154,8 +142,7 @@ fn until_ended(command: impl Fn() -> Command) -> Result<Output> {
 }
 
 fn voters(cluster: &Cluster) -> Result<usize> {
-    let hosts = cluster.host_json(0, &["list"])?;
-    let hosts = hosts.as_array().context("a list")?;
+    let hosts = cluster.host_rows(0, &["list"])?;
     let votes = |host: &&Value| host["raft"] == "leader" || host["raft"] == "follower";
     Ok(hosts.iter().filter(votes).count())
 }

@@ -18,23 +18,21 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, checked, pushed, says},
+    fixture::{Cluster, checked, eventually, pushed, says},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "metrics::prometheus_finds_every_component_and_the_platform_keeps_and_pushes_them",
-    prometheus_finds_every_component_and_the_platform_keeps_and_pushes_them,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Waiting: prometheus_finds_every_component_and_the_platform_keeps_and_pushes_them,
+};
 
 fn prometheus_finds_every_component_and_the_platform_keeps_and_pushes_them(
-    shared: &Shared,
+    cluster: &Cluster,
 ) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "measured")?;
+    pushed(cluster, "measured")?;
     cluster.flynn(&["-a", "measured", "resource", "add", "postgres"])?;
     let dir = tempfile::tempdir()?;
-    let prometheus = Prometheus::start(&cluster, dir.path())?;
-    pushes_reach_a_receiver_and_no_port_of_a_host(&cluster)?;
+    let prometheus = Prometheus::start(cluster, dir.path())?;
+    pushes_reach_a_receiver_and_no_port_of_a_host(cluster)?;
 
     for query in [
         r#"count(count by (job) (up{job=~"flynn-(controller|host|router|scheduler|receive|postgres)"})) == 6"#,
@@ -52,7 +50,7 @@ fn prometheus_finds_every_component_and_the_platform_keeps_and_pushes_them(
         "flynn_receive_builds_total",
         "flynn_scheduler_placements_total",
     ] {
-        cluster.eventually(query, || {
+        eventually(query, || {
             cluster.get("measured", "/")?;
             let found = prometheus.ask("query", &format!("query={query}"))?;
             ensure!(found["result"][0].is_object(), "{found}");
@@ -68,7 +66,7 @@ fn prometheus_finds_every_component_and_the_platform_keeps_and_pushes_them(
         checked(bash.current_dir(&dir).output()?, url)?;
     }
 
-    cluster.eventually("the app's history", || {
+    eventually("the app's history", || {
         cluster.get("measured", "/")?;
         let shown = cluster.flynn(&["-a", "measured", "metrics", "web"])?;
         says(&shown, &["requests/s", "p99", "web cpu", "web memory", "█"])
@@ -82,7 +80,7 @@ fn prometheus_finds_every_component_and_the_platform_keeps_and_pushes_them(
 fn pushes_reach_a_receiver_and_no_port_of_a_host(cluster: &Cluster) -> Result<()> {
     let otlp = |args: &[&str]| cluster.flynn(&[&["metrics", "otlp"], args].concat());
     otlp(&[&format!("http://{}:1113", cluster.bed.hosts()[1].addr)])?;
-    cluster.eventually("the push to a host to be refused", || {
+    eventually("the push to a host to be refused", || {
         says(&otlp(&[])?, &["failing", "own machines only"])
     })?;
     let (sender, received) = mpsc::sync_channel(100);
@@ -97,7 +95,7 @@ fn pushes_reach_a_receiver_and_no_port_of_a_host(cluster: &Cluster) -> Result<()
     let serving = flynn_discovery::http::serve(listener, receiver, pending());
     let _serving = AbortOnDropHandle::new(cluster.runtime.spawn(serving));
     otlp(&[&url, "-H", "Api-Key: s3cret"])?;
-    cluster.eventually("the push to arrive", || says(&otlp(&[])?, &[" ok"]))?;
+    eventually("the push to arrive", || says(&otlp(&[])?, &[" ok"]))?;
     otlp(&["--off"])?;
     let mut all = String::new();
     for (headers, body) in received.try_iter() {

@@ -13,13 +13,12 @@ use tokio::time::Instant;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, checked},
+    fixture::{Cluster, checked, eventually},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "names::one_name_and_one_address_lead_to_routers_that_live",
-    one_name_and_one_address_lead_to_routers_that_live,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: one_name_and_one_address_lead_to_routers_that_live,
+};
 
 /// What befalls the host that has the floating address.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +38,7 @@ const FAULTS: [Fault; 4] = [
     Fault::Frozen,
 ];
 
-fn one_name_and_one_address_lead_to_routers_that_live(_: &Shared) -> Result<()> {
+fn one_name_and_one_address_lead_to_routers_that_live() -> Result<()> {
     let Some(mut cluster) = Cluster::machines(3, |_| Ok(()))? else {
         return Ok(());
     };
@@ -123,7 +122,7 @@ fn befall(
 fn settled(cluster: &Cluster, floating: Ipv4Addr) -> Result<usize> {
     let addrs = cluster.bed.hosts().iter().map(|host| host.addr.to_string());
     let all: Vec<String> = addrs.collect();
-    cluster.eventually("one host to have the address, and all the name", || {
+    eventually("one host to have the address, and all the name", || {
         for host in &all {
             let told = client(cluster, &format!("dig +short @{host} shop.{DOMAIN} | sort"))?;
             ensure!(told.lines().eq(&all), "{host} tells {told:?}");

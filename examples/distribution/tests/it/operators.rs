@@ -1,44 +1,25 @@
 //! What operators ask of a running cell.
 
-use std::process::{Command, Output};
+use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, checked, curl, pushed, says},
-    platform::{load, none_failed},
+    fixture::{Cluster, checked, curl, eventually, pushed, refused, says},
+    platform::load,
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "operators::what_if_tells_what_would_become_of_jobs_and_changes_nothing",
-        what_if_tells_what_would_become_of_jobs_and_changes_nothing,
-    ),
-    (
-        "operators::a_drained_host_gives_its_jobs_away_and_no_request_fails_until_it_has_jobs_again",
-        a_drained_host_gives_its_jobs_away_and_no_request_fails_until_it_has_jobs_again,
-    ),
-    (
-        "operators::the_cell_is_shown_without_secrets_and_only_to_operators",
-        the_cell_is_shown_without_secrets_and_only_to_operators,
-    ),
-];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Heavy: what_if_tells_what_would_become_of_jobs_and_changes_nothing,
+    Heavy: a_drained_host_gives_its_jobs_away_and_no_request_fails_until_it_has_jobs_again,
+    Heavy: the_cell_is_shown_without_secrets_and_only_to_operators,
+};
 
-fn flynn_host(cluster: &Cluster, args: &[&str]) -> Result<Output> {
-    Ok(cluster
-        .command("flynn-host")
-        .args(args)
-        .arg("--data-dir")
-        .arg(&cluster.bed.hosts()[0].data_dir)
-        .output()?)
-}
-
-fn what_if_tells_what_would_become_of_jobs_and_changes_nothing(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn what_if_tells_what_would_become_of_jobs_and_changes_nothing(cluster: &Cluster) -> Result<()> {
     let wanted = |cluster: &Cluster| cluster.flynn(&["-a", "controller", "scale"]);
-    let before = wanted(&cluster)?;
+    let before = wanted(cluster)?;
     let outcome = cluster.host_json(
         0,
         &["what-if", "lose host host3", "scale controller.web to 500"],
@@ -61,7 +42,10 @@ fn what_if_tells_what_would_become_of_jobs_and_changes_nothing(shared: &Shared) 
     says(&why.to_string(), &["hosts can take it", "is free"])?;
 
     // The same from a file, for a person.
-    let snapshot = checked(flynn_host(&cluster, &["cell"])?, "flynn-host cell")?;
+    let snapshot = checked(
+        cluster.flynn_host(0, &["cell"]).output()?,
+        "flynn-host cell",
+    )?;
     let file = cluster.bed.hosts()[0].data_dir.join("cell.json");
     std::fs::write(&file, snapshot.stdout)?;
     let report = cluster
@@ -75,38 +59,33 @@ fn what_if_tells_what_would_become_of_jobs_and_changes_nothing(shared: &Shared) 
         &String::from_utf8_lossy(&report.stdout),
         &["If you drain host host2", " from host2"],
     )?;
-    ensure!(wanted(&cluster)? == before, "it scaled the controller");
-    let hosts = cluster.host_json(0, &["list"])?;
-    let hosts = hosts.as_array().context("hosts are a list")?;
+    ensure!(wanted(cluster)? == before, "it scaled the controller");
+    let hosts = cluster.host_rows(0, &["list"])?;
     ensure!(
         hosts.iter().all(|host| host["state"] == "up"),
         "it drained or lost a host: {hosts:?}"
     );
 
-    let typo = flynn_host(&cluster, &["what-if", "loose zone b"])?;
-    ensure!(typo.status.code() == Some(1), "{typo:?}");
-    says(
-        &String::from_utf8_lossy(&typo.stderr),
-        &["loose zone b", "say `lose zone b`"],
-    )
+    let typo = cluster
+        .flynn_host(0, &["what-if", "loose zone b"])
+        .output()?;
+    refused(&typo, &["loose zone b", "say `lose zone b`"])
 }
 
 fn a_drained_host_gives_its_jobs_away_and_no_request_fails_until_it_has_jobs_again(
-    shared: &Shared,
+    cluster: &Cluster,
 ) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
+    pushed(cluster, "runner")?;
     cluster.flynn(&["-a", "runner", "scale", "web=3"])?;
     let host3 = || -> Result<Value> {
-        let hosts = cluster.host_json(0, &["list"])?;
-        let hosts = hosts.as_array().context("hosts are a list")?;
+        let hosts = cluster.host_rows(0, &["list"])?;
         let host = hosts.iter().find(|host| host["id"] == "host3");
         Ok(host.context("host3 is listed")?.clone())
     };
     ensure!(host3()?["jobs"] != 0, "nothing runs on host3");
-    let load = load(&cluster, "runner");
+    let load = load(cluster, "runner");
 
-    let drained = flynn_host(&cluster, &["drain", "host3"])?;
+    let drained = cluster.flynn_host(0, &["drain", "host3"]).output()?;
     let said = String::from_utf8_lossy(&drained.stderr).into_owned();
     ensure!(drained.status.success(), "{said}");
     says(&said, &["Host host3 drains", "has no jobs any more"])?;
@@ -120,30 +99,32 @@ fn a_drained_host_gives_its_jobs_away_and_no_request_fails_until_it_has_jobs_aga
     cluster.flynn(&["-a", "runner", "scale", "web=4"])?;
     ensure!(host3()?["jobs"] == 0, "a job was placed on it");
 
-    checked(flynn_host(&cluster, &["undrain", "host3"])?, "undrain")?;
-    cluster.eventually("host3 to have a router again", || {
+    checked(
+        cluster.flynn_host(0, &["undrain", "host3"]).output()?,
+        "undrain",
+    )?;
+    eventually("host3 to have a router again", || {
         let seen = host3()?;
         ensure!(seen["state"] == "up" && seen["jobs"] != 0, "{seen}");
         Ok(())
     })?;
     cluster.flynn(&["-a", "runner", "scale", "web=1"])?;
-    none_failed(&cluster, load)?;
+    cluster.none_failed(load)?;
 
     for command in ["drain", "undrain"] {
-        let typo = flynn_host(&cluster, &[command, "host33"])?;
-        ensure!(typo.status.code() == Some(1), "{typo:?}");
-        says(
-            &String::from_utf8_lossy(&typo.stderr),
-            &["host33 is not in the cell", "flynn-host list"],
-        )?;
+        let typo = cluster.flynn_host(0, &[command, "host33"]).output()?;
+        refused(&typo, &["host33 is not in the cell", "flynn-host list"])?;
     }
     Ok(())
 }
 
-fn the_cell_is_shown_without_secrets_and_only_to_operators(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn the_cell_is_shown_without_secrets_and_only_to_operators(cluster: &Cluster) -> Result<()> {
     let host = &cluster.bed.hosts()[0];
-    let cell = checked(flynn_host(&cluster, &["cell"])?, "flynn-host cell")?.stdout;
+    let cell = checked(
+        cluster.flynn_host(0, &["cell"]).output()?,
+        "flynn-host cell",
+    )?
+    .stdout;
     let cell = String::from_utf8(cell)?;
     ensure!(!cell.contains("BEGIN"), "a certificate or a key is in it");
     let said = |mut curl: Command| -> Result<String> {

@@ -11,15 +11,14 @@ use flynn_demo::testbed::bin_dir;
 
 use crate::{
     Scenario,
-    fixture::{Shared, checked, says},
+    fixture::{checked, says},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "package::a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs",
-    a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs,
+};
 
-fn a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs(_: &Shared) -> Result<()> {
+fn a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let built = Path::new(env!("CARGO_MANIFEST_DIR")).join("package/build");
     run(Command::new(built).arg(bin_dir()).arg(dir.path()))?;

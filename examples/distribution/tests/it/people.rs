@@ -6,16 +6,14 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::{
     Scenario,
-    fixture::{Shared, checked, make_key, says, web_app},
+    fixture::{Cluster, checked, eventually, make_key, says, web_app},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "people::a_server_lets_an_admin_in_and_a_developer_pushes_until_removed",
-    a_server_lets_an_admin_in_and_a_developer_pushes_until_removed,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Light: a_server_lets_an_admin_in_and_a_developer_pushes_until_removed,
+};
 
-fn a_server_lets_an_admin_in_and_a_developer_pushes_until_removed(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn a_server_lets_an_admin_in_and_a_developer_pushes_until_removed(cluster: &Cluster) -> Result<()> {
     let password = cluster.dir().join("password");
     fs::write(&password, "correct horse\n")?;
     let run = |mut command: Command| -> Result<String> {
@@ -39,9 +37,7 @@ fn a_server_lets_an_admin_in_and_a_developer_pushes_until_removed(shared: &Share
     make_key(&key)?;
     types("bob", "flynn key add bob.pub")?;
 
-    let files = web_app("bread");
-    let files: Vec<_> = files.iter().map(|(name, text)| (*name, &**text)).collect();
-    let repository = cluster.repository("bakery", &files)?;
+    let repository = cluster.repository("bakery", &web_app("bread"))?;
     let push = || cluster.git_output(&repository, &["push", "flynn", "main"], &key);
     says(
         &String::from_utf8(push()?.stderr)?,
@@ -56,10 +52,7 @@ fn a_server_lets_an_admin_in_and_a_developer_pushes_until_removed(shared: &Share
     // The second time, the account is there, and its password is lost.
     types("ann", add)?;
     for _ in 0..2 {
-        let mut invite = cluster.command("flynn-host");
-        invite
-            .args(["invite", "ann", "--data-dir"])
-            .arg(&cluster.bed.hosts()[0].data_dir);
+        let invite = cluster.flynn_host(0, &["invite", "ann"]);
         types("ann", run(invite)?.trim())?;
     }
     let audit = types("ann", "flynn audit --who bob")?;
@@ -67,7 +60,7 @@ fn a_server_lets_an_admin_in_and_a_developer_pushes_until_removed(shared: &Share
     types("ann", "flynn user remove bob -y")?;
     cluster.commit(&repository, &[("more", "bread")])?;
     ensure!(!push()?.status.success() && types("bob", "flynn apps").is_err());
-    cluster.eventually("the record to be in the controller's log", || {
+    eventually("the record to be in the controller's log", || {
         let log = types("ann", "flynn -a controller log --grep audit")?;
         says(&log, &["DELETE /accounts/bob"])
     })?;

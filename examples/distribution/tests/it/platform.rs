@@ -10,46 +10,22 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use flynn_demo::testbed::{
-    load::{Load, LoadOptions},
-    processes_of,
-};
+use flynn_demo::testbed::{load::Load, processes_of};
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, pushed, says},
+    fixture::{Cluster, eventually, pushed, says},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "platform::its_parts_are_scaled_up_and_down_and_no_request_fails",
-        its_parts_are_scaled_up_and_down_and_no_request_fails,
-    ),
-    (
-        "platform::a_new_release_of_the_router_takes_over_without_a_gap",
-        a_new_release_of_the_router_takes_over_without_a_gap,
-    ),
-    (
-        "platform::apps_and_parts_of_the_platform_restart_and_no_request_fails",
-        apps_and_parts_of_the_platform_restart_and_no_request_fails,
-    ),
-    (
-        "platform::deployments_in_a_row_fail_no_request",
-        deployments_in_a_row_fail_no_request,
-    ),
-    (
-        "platform::top_shows_the_requests_of_an_app_as_the_routers_tell_them",
-        top_shows_the_requests_of_an_app_as_the_routers_tell_them,
-    ),
-    (
-        "platform::a_log_that_nobody_reads_does_not_stop_the_router",
-        a_log_that_nobody_reads_does_not_stop_the_router,
-    ),
-    (
-        "platform::a_part_that_nobody_can_do_without_is_not_scaled_to_nothing",
-        a_part_that_nobody_can_do_without_is_not_scaled_to_nothing,
-    ),
-];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Heavy: its_parts_are_scaled_up_and_down_and_no_request_fails,
+    Heavy: a_new_release_of_the_router_takes_over_without_a_gap,
+    Heavy: apps_and_parts_of_the_platform_restart_and_no_request_fails,
+    Heavy: deployments_in_a_row_fail_no_request,
+    Heavy: top_shows_the_requests_of_an_app_as_the_routers_tell_them,
+    Heavy: a_log_that_nobody_reads_does_not_stop_the_router,
+    Heavy: a_part_that_nobody_can_do_without_is_not_scaled_to_nothing,
+};
 
 /// How many jobs of an app are up on each host, as the hosts' own command tells it.
 fn on_hosts(cluster: &Cluster, app: &str) -> Result<BTreeMap<String, usize>> {
@@ -73,32 +49,13 @@ fn up(cluster: &Cluster, app: &str) -> Result<Vec<String>> {
 }
 
 pub(crate) fn load(cluster: &Cluster, app: &str) -> Load {
-    load_of(cluster, app, "/")
+    cluster.load(app, "/", 4, 2)
 }
 
-fn load_of(cluster: &Cluster, app: &str, path: &str) -> Load {
-    let _in_runtime = cluster.runtime.enter();
-    Load::start(&LoadOptions {
-        addrs: cluster.bed.router_addrs(),
-        host: format!("{app}.{}", cluster.bed.domain()),
-        path: path.to_owned(),
-        is_tls: false,
-        clients: 4,
-        pause: Duration::from_millis(2),
-    })
-}
-
-pub(crate) fn none_failed(cluster: &Cluster, load: Load) -> Result<()> {
-    let report = cluster.runtime.block_on(load.finish());
-    ensure!(report.requests > 0 && report.failed == 0, "{report:?}");
-    Ok(())
-}
-
-fn its_parts_are_scaled_up_and_down_and_no_request_fails(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
+fn its_parts_are_scaled_up_and_down_and_no_request_fails(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "runner")?;
     let hosts = cluster.bed.hosts().len();
-    let load = load(&cluster, "runner");
+    let load = load(cluster, "runner");
     // The router runs its count on every host: two of them share the host's port.
     for (app, process, is_omni, counts) in [
         ("controller", "web", false, [3, 1, 2]),
@@ -118,36 +75,34 @@ fn its_parts_are_scaled_up_and_down_and_no_request_fails(shared: &Shared) -> Res
                 &[&format!("Scaling {process}"), &format!("to {count}")],
             )?;
             let each = if is_omni { hosts } else { 1 };
-            cluster
-                .eventually("the hosts' ps to show the new count", || {
-                    let seen = on_hosts(&cluster, app)?;
-                    ensure!(seen.values().sum::<usize>() == count * each, "{seen:?}");
-                    ensure!(!is_omni || seen.values().all(|n| *n == count), "{seen:?}");
-                    Ok(())
-                })
-                .with_context(context)?;
+            eventually("the hosts' ps to show the new count", || {
+                let seen = on_hosts(cluster, app)?;
+                ensure!(seen.values().sum::<usize>() == count * each, "{seen:?}");
+                ensure!(!is_omni || seen.values().all(|n| *n == count), "{seen:?}");
+                Ok(())
+            })
+            .with_context(context)?;
             let shown = cluster.flynn_json(&["-a", app, "scale"])?;
             ensure!(shown[process] == count, "{shown}");
         }
     }
-    none_failed(&cluster, load)
+    cluster.none_failed(load)
 }
 
-fn a_new_release_of_the_router_takes_over_without_a_gap(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
-    let before = up(&cluster, "router")?;
-    let load = load(&cluster, "runner");
+fn a_new_release_of_the_router_takes_over_without_a_gap(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "runner")?;
+    let before = up(cluster, "router")?;
+    let load = load(cluster, "runner");
     cluster.flynn(&["-a", "router", "env", "set", "TRUSTED_PROXIES=0.0.0.0/0"])?;
-    cluster.eventually("the old routers to be gone", || {
-        let now = up(&cluster, "router")?;
+    eventually("the old routers to be gone", || {
+        let now = up(cluster, "router")?;
         ensure!(
             now.len() == before.len() && now.iter().all(|job| !before.contains(job)),
             "{now:?}"
         );
         Ok(())
     })?;
-    none_failed(&cluster, load)?;
+    cluster.none_failed(load)?;
     // The new ones believe a proxy that its client came by HTTPS.
     let domain = format!("runner.{}", cluster.bed.domain());
     let redirect = |whether: &str| {
@@ -163,7 +118,7 @@ fn a_new_release_of_the_router_takes_over_without_a_gap(shared: &Shared) -> Resu
         Ok(String::from_utf8(curl.output()?.stdout)?)
     };
     redirect("yes")?;
-    let answers = cluster.eventually("clients of HTTP to be sent to HTTPS", || {
+    let answers = eventually("clients of HTTP to be sent to HTTPS", || {
         let answers = [status("http")?, status("https")?];
         ensure!(answers == ["308", "200"], "{answers:?}");
         Ok(())
@@ -172,42 +127,39 @@ fn a_new_release_of_the_router_takes_over_without_a_gap(shared: &Shared) -> Resu
     answers
 }
 
-fn apps_and_parts_of_the_platform_restart_and_no_request_fails(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
-    let load = load(&cluster, "runner");
+fn apps_and_parts_of_the_platform_restart_and_no_request_fails(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "runner")?;
+    let load = load(cluster, "runner");
     // The app ends as soon as it is asked to, whatever it has to answer.
-    let slow = load_of(&cluster, "runner", "/slow");
+    let slow = cluster.load("runner", "/slow", 4, 2);
     for app in ["runner", "scheduler", "controller", "router"] {
-        let before = up(&cluster, app)?;
+        let before = up(cluster, app)?;
         cluster.flynn(&["-a", app, "restart"])?;
-        let now = up(&cluster, app)?;
+        let now = up(cluster, app)?;
         ensure!(
             now.len() == before.len() && now.iter().all(|job| !before.contains(job)),
             "{app}: {now:?}"
         );
     }
-    none_failed(&cluster, slow)?;
-    none_failed(&cluster, load)
+    cluster.none_failed(slow)?;
+    cluster.none_failed(load)
 }
 
 /// Five of them, or a hundred with `FLYNN_SOAK`.
-fn deployments_in_a_row_fail_no_request(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
+fn deployments_in_a_row_fail_no_request(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "runner")?;
     let count = std::env::var_os("FLYNN_SOAK").map_or(5, |_| 100);
-    let load = load(&cluster, "runner");
+    let load = load(cluster, "runner");
     for n in 0..count {
         cluster.flynn(&["-a", "runner", "env", "set", &format!("TURN={n}")])?;
     }
-    none_failed(&cluster, load)
+    cluster.none_failed(load)
 }
 
-fn top_shows_the_requests_of_an_app_as_the_routers_tell_them(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
-    let load = load(&cluster, "runner");
-    cluster.eventually("top to show requests", || {
+fn top_shows_the_requests_of_an_app_as_the_routers_tell_them(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "runner")?;
+    let load = load(cluster, "runner");
+    eventually("top to show requests", || {
         let shown = cluster.flynn_json(&["-a", "runner", "top"])?;
         let route = &shown[0]["routes"][0];
         ensure!(route["requests_per_second"].as_f64() > Some(0.0), "{shown}");
@@ -215,15 +167,14 @@ fn top_shows_the_requests_of_an_app_as_the_routers_tell_them(shared: &Shared) ->
         ensure!(shown[0]["memory_bytes"].as_u64() > Some(0), "{shown}");
         Ok(())
     })?;
-    none_failed(&cluster, load)?;
+    cluster.none_failed(load)?;
     let table = cluster.flynn(&["top"])?;
     says(&table, &["REQ/S", "controller", "runner"])
 }
 
 /// A stopped shim stands for a disk that stalls: it does not take the lines that the router writes for each request.
-fn a_log_that_nobody_reads_does_not_stop_the_router(shared: &Shared) -> Result<()> {
+fn a_log_that_nobody_reads_does_not_stop_the_router(cluster: &Cluster) -> Result<()> {
     const AT_ONCE: usize = 100;
-    let cluster = shared.cluster()?;
     let host = &cluster.bed.hosts()[0];
     // An old router may still be on its way out.
     let shims: Vec<String> = processes_of(std::slice::from_ref(&host.data_dir))
@@ -265,7 +216,7 @@ fn a_log_that_nobody_reads_does_not_stop_the_router(shared: &Shared) -> Result<(
     })();
     signal("-CONT")?;
     asked.context("requests while the log is not read")?;
-    cluster.eventually("the log to say what it lacks", || {
+    eventually("the log to say what it lacks", || {
         says(
             &cluster.flynn(&["-a", "router", "log"])?,
             &["lines of this log were dropped"],
@@ -274,8 +225,7 @@ fn a_log_that_nobody_reads_does_not_stop_the_router(shared: &Shared) -> Result<(
 }
 
 /// Without a router nobody could undo it.
-fn a_part_that_nobody_can_do_without_is_not_scaled_to_nothing(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn a_part_that_nobody_can_do_without_is_not_scaled_to_nothing(cluster: &Cluster) -> Result<()> {
     for (app, wish) in [
         ("router", "edge=0"),
         ("controller", "web=0"),

@@ -7,78 +7,38 @@ use flynn_demo::testbed::bin_dir;
 
 use crate::{
     Scenario,
-    fixture::{Shared, checked, make_key, says, web_app},
+    fixture::{Cluster, checked, eventually, make_key, says, web_app},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "push::a_push_goes_live_and_the_next_one_takes_its_place",
-        a_push_goes_live_and_the_next_one_takes_its_place,
-    ),
-    (
-        "push::code_comes_over_http_and_without_git",
-        code_comes_over_http_and_without_git,
-    ),
-    (
-        "push::a_push_with_an_unknown_key_is_refused",
-        a_push_with_an_unknown_key_is_refused,
-    ),
-    (
-        "push::a_push_to_an_unknown_app_is_refused",
-        a_push_to_an_unknown_app_is_refused,
-    ),
-    (
-        "push::a_push_to_a_deleted_app_is_refused",
-        a_push_to_a_deleted_app_is_refused,
-    ),
-    (
-        "push::a_procfile_without_a_process_type_is_refused",
-        a_procfile_without_a_process_type_is_refused,
-    ),
-    (
-        "push::a_release_that_exits_at_once_fails_and_the_old_one_serves",
-        a_release_that_exits_at_once_fails_and_the_old_one_serves,
-    ),
-    (
-        "push::a_port_that_is_never_opened_fails_the_deployment",
-        a_port_that_is_never_opened_fails_the_deployment,
-    ),
-    (
-        "push::a_release_command_runs_first_and_blocks_the_release_when_it_fails",
-        a_release_command_runs_first_and_blocks_the_release_when_it_fails,
-    ),
-    (
-        "push::a_canary_gets_a_small_share_of_the_requests",
-        a_canary_gets_a_small_share_of_the_requests,
-    ),
-    (
-        "push::a_deployment_waits_for_the_path_that_a_user_names",
-        a_deployment_waits_for_the_path_that_a_user_names,
-    ),
-];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Light: a_push_goes_live_and_the_next_one_takes_its_place,
+    Light: code_comes_over_http_and_without_git,
+    Light: a_push_with_an_unknown_key_is_refused,
+    Light: a_push_to_an_unknown_app_is_refused,
+    Light: a_push_to_a_deleted_app_is_refused,
+    Light: a_procfile_without_a_process_type_is_refused,
+    Light: a_release_that_exits_at_once_fails_and_the_old_one_serves,
+    Waiting: a_port_that_is_never_opened_fails_the_deployment,
+    Light: a_release_command_runs_first_and_blocks_the_release_when_it_fails,
+    Waiting: a_canary_gets_a_small_share_of_the_requests,
+    Waiting: a_deployment_waits_for_the_path_that_a_user_names,
+};
 
-fn files<'a>(app: &'a [(&'static str, String)]) -> Vec<(&'a str, &'a str)> {
-    app.iter()
-        .map(|(name, content)| (*name, content.as_str()))
-        .collect()
-}
-
-fn a_push_goes_live_and_the_next_one_takes_its_place(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    let repository = cluster.repository("live", &files(&web_app("one")))?;
+fn a_push_goes_live_and_the_next_one_takes_its_place(cluster: &Cluster) -> Result<()> {
+    let repository = cluster.repository("live", &web_app("one"))?;
     let shown = cluster.push(&repository)?;
     says(
         &shown,
         &["Building live", "Creating release", "Application deployed"],
     )?;
-    cluster.eventually("the first version to answer", || {
+    eventually("the first version to answer", || {
         let (status, body) = cluster.get("live", "/")?;
         ensure!(status == 200 && body.starts_with("one "), "{status} {body}");
         Ok(())
     })?;
-    cluster.commit(&repository, &files(&web_app("two")))?;
+    cluster.commit(&repository, &web_app("two"))?;
     cluster.push(&repository)?;
-    cluster.eventually("the second version to answer", || {
+    eventually("the second version to answer", || {
         let (status, body) = cluster.get("live", "/")?;
         ensure!(status == 200 && body.starts_with("two "), "{status} {body}");
         Ok(())
@@ -88,9 +48,8 @@ fn a_push_goes_live_and_the_next_one_takes_its_place(shared: &Shared) -> Result<
     Ok(())
 }
 
-fn code_comes_over_http_and_without_git(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    let repository = cluster.repository("ways", &files(&web_app("one")))?;
+fn code_comes_over_http_and_without_git(cluster: &Cluster) -> Result<()> {
+    let repository = cluster.repository("ways", &web_app("one"))?;
     let host = format!("git.{}:8080", cluster.bed.domain());
     // The name has no address here, as a user's would.
     let resolve = format!("http.curloptResolve={host}:{}", cluster.bed.hosts()[0].addr);
@@ -109,7 +68,7 @@ fn code_comes_over_http_and_without_git(shared: &Shared) -> Result<()> {
     fs::write(repository.join("serve"), &web_app("two")[1].1)?;
     let deploy = ["-a", "ways", "deploy", &repository.display().to_string()];
     says(&cluster.flynn(&deploy)?, &["=====> Application deployed"])?;
-    cluster.eventually("the second version to answer", || {
+    eventually("the second version to answer", || {
         let (status, body) = cluster.get("ways", "/")?;
         ensure!(status == 200 && body.starts_with("two "), "{status} {body}");
         Ok(())
@@ -138,9 +97,8 @@ fn code_comes_over_http_and_without_git(shared: &Shared) -> Result<()> {
     )
 }
 
-fn a_push_with_an_unknown_key_is_refused(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    let repository = cluster.repository("unknown-key", &files(&web_app("one")))?;
+fn a_push_with_an_unknown_key_is_refused(cluster: &Cluster) -> Result<()> {
+    let repository = cluster.repository("unknown-key", &web_app("one"))?;
     let stranger = cluster.dir().join("stranger");
     make_key(&stranger)?;
     let output = cluster.git_output(&repository, &["push", "flynn", "main"], &stranger)?;
@@ -151,9 +109,8 @@ fn a_push_with_an_unknown_key_is_refused(shared: &Shared) -> Result<()> {
     )
 }
 
-fn a_push_to_an_unknown_app_is_refused(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    let repository = cluster.repository("known", &files(&web_app("one")))?;
+fn a_push_to_an_unknown_app_is_refused(cluster: &Cluster) -> Result<()> {
+    let repository = cluster.repository("known", &web_app("one"))?;
     let remotes = cluster.git_output(&repository, &["remote", "get-url", "flynn"], &cluster.key)?;
     let url = String::from_utf8(remotes.stdout)?
         .trim()
@@ -166,23 +123,22 @@ fn a_push_to_an_unknown_app_is_refused(shared: &Shared) -> Result<()> {
     )
 }
 
-fn a_push_to_a_deleted_app_is_refused(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    let repository = cluster.repository("gone", &files(&web_app("one")))?;
+fn a_push_to_a_deleted_app_is_refused(cluster: &Cluster) -> Result<()> {
+    let repository = cluster.repository("gone", &web_app("one"))?;
     cluster.push(&repository)?;
     cluster.flynn(&["-a", "gone", "delete", "-y"])?;
-    cluster.commit(&repository, &files(&web_app("two")))?;
+    cluster.commit(&repository, &web_app("two"))?;
     says(
         &cluster.push_refused(&repository)?,
         &["gone", "does not exist"],
     )?;
-    cluster.eventually("the deleted app's route to be gone", || {
+    eventually("the deleted app's route to be gone", || {
         let (status, body) = cluster.get("gone", "/")?;
         ensure!(status == 404, "{status} {body}");
         Ok(())
     })?;
     cluster.flynn(&["restore", "gone"])?;
-    cluster.eventually("the restored app to answer", || {
+    eventually("the restored app to answer", || {
         says(&cluster.get("gone", "/")?.1, &["one "])
     })?;
     cluster
@@ -190,8 +146,7 @@ fn a_push_to_a_deleted_app_is_refused(shared: &Shared) -> Result<()> {
         .map(drop)
 }
 
-fn a_procfile_without_a_process_type_is_refused(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn a_procfile_without_a_process_type_is_refused(cluster: &Cluster) -> Result<()> {
     let repository = cluster.repository("empty-procfile", &[("Procfile", "# nothing here\n")])?;
     says(
         &cluster.push_refused(&repository)?,
@@ -199,9 +154,8 @@ fn a_procfile_without_a_process_type_is_refused(shared: &Shared) -> Result<()> {
     )
 }
 
-fn a_release_that_exits_at_once_fails_and_the_old_one_serves(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    let repository = cluster.repository("crasher", &files(&web_app("one")))?;
+fn a_release_that_exits_at_once_fails_and_the_old_one_serves(cluster: &Cluster) -> Result<()> {
+    let repository = cluster.repository("crasher", &web_app("one"))?;
     cluster.push(&repository)?;
     let broken = "#!/bin/sh\necho 'no configuration, giving up' >&2\nexit 3\n";
     cluster.commit(&repository, &[("serve", broken)])?;
@@ -219,8 +173,7 @@ fn a_release_that_exits_at_once_fails_and_the_old_one_serves(shared: &Shared) ->
     Ok(())
 }
 
-fn a_port_that_is_never_opened_fails_the_deployment(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn a_port_that_is_never_opened_fails_the_deployment(cluster: &Cluster) -> Result<()> {
     let repository = cluster.repository(
         "deaf",
         &[
@@ -229,23 +182,18 @@ fn a_port_that_is_never_opened_fails_the_deployment(shared: &Shared) -> Result<(
         ],
     )?;
     cluster.flynn(&["-a", "deaf", "deployment", "timeout", "60"])?;
-    let shown = cluster.push_refused(&repository)?;
-    says(&shown, &["port"])?;
-    // The whole story is in the job's own words too.
-    fs::write(cluster.dir().join("deaf.txt"), shown)?;
-    Ok(())
+    says(&cluster.push_refused(&repository)?, &["port"])
 }
 
 fn a_release_command_runs_first_and_blocks_the_release_when_it_fails(
-    shared: &Shared,
+    cluster: &Cluster,
 ) -> Result<()> {
-    let cluster = shared.cluster()?;
-    let repository = cluster.repository("migrated", &files(&web_app("one")))?;
+    let repository = cluster.repository("migrated", &web_app("one"))?;
     cluster.push(&repository)?;
     let next = |command: &str| {
         let mut app = web_app("two");
         app[0].1 = format!("release: {command}\nweb: ./serve\n");
-        cluster.commit(&repository, &files(&app))
+        cluster.commit(&repository, &app)
     };
     next("echo no such table >&2; exit 4")?;
     says(
@@ -263,18 +211,17 @@ fn a_release_command_runs_first_and_blocks_the_release_when_it_fails(
     says(&shown, &["| all tables are there", "Application deployed"])
 }
 
-fn a_canary_gets_a_small_share_of_the_requests(shared: &Shared) -> Result<()> {
+fn a_canary_gets_a_small_share_of_the_requests(cluster: &Cluster) -> Result<()> {
     const REQUESTS: usize = 200;
-    let cluster = shared.cluster()?;
-    let repository = cluster.repository("canary", &files(&web_app("one")))?;
+    let repository = cluster.repository("canary", &web_app("one"))?;
     cluster.push(&repository)?;
     cluster.flynn(&["-a", "canary", "deployment", "strategy", "canary"])?;
     cluster.flynn(&["-a", "canary", "deployment", "canary", "10", "30"])?;
-    cluster.commit(&repository, &files(&web_app("two")))?;
+    cluster.commit(&repository, &web_app("two"))?;
     let is_new = || anyhow::Ok(cluster.get("canary", "/")?.1.starts_with("two "));
     std::thread::scope(|scope| {
         let push = scope.spawn(|| cluster.push(&repository));
-        cluster.eventually("the canary to answer", || {
+        eventually("the canary to answer", || {
             ensure!(is_new()?, "only the old release answers");
             Ok(())
         })?;
@@ -286,7 +233,7 @@ fn a_canary_gets_a_small_share_of_the_requests(shared: &Shared) -> Result<()> {
         ensure!((1..60).contains(&answers), "{answers} of {REQUESTS}");
         push.join().expect("a push does not panic")
     })?;
-    cluster.eventually("the new release to answer alone", || {
+    eventually("the new release to answer alone", || {
         for _ in 0..20 {
             ensure!(is_new()?, "the old release still answers");
         }
@@ -294,8 +241,7 @@ fn a_canary_gets_a_small_share_of_the_requests(shared: &Shared) -> Result<()> {
     })
 }
 
-fn a_deployment_waits_for_the_path_that_a_user_names(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn a_deployment_waits_for_the_path_that_a_user_names(cluster: &Cluster) -> Result<()> {
     let procfile = "web: exec python3 -m http.server $PORT\n";
     let repository = cluster.repository("ready", &[("Procfile", procfile)])?;
     cluster.push(&repository)?;

@@ -3,39 +3,24 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use flynn_demo::testbed::load::{Load, LoadOptions};
+
 use serde_json::Value;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, checked, says, web_app},
+    fixture::{Cluster, checked, eventually, pushed, says, web_app},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "recovery::a_dead_host_goes_unnoticed_and_a_power_cut_is_survived",
-        a_dead_host_goes_unnoticed_and_a_power_cut_is_survived,
-    ),
-    (
-        "recovery::an_app_waits_for_the_host_of_its_volume_and_finds_its_data_there",
-        an_app_waits_for_the_host_of_its_volume_and_finds_its_data_there,
-    ),
-    (
-        "recovery::a_host_joins_later_and_runs_jobs",
-        a_host_joins_later_and_runs_jobs,
-    ),
-    (
-        "recovery::jobs_outlive_their_daemon_and_are_found_again",
-        jobs_outlive_their_daemon_and_are_found_again,
-    ),
-    (
-        "recovery::a_daemon_that_stood_still_does_not_end_the_leases_of_others",
-        a_daemon_that_stood_still_does_not_end_the_leases_of_others,
-    ),
-];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: a_dead_host_goes_unnoticed_and_a_power_cut_is_survived,
+    Own: an_app_waits_for_the_host_of_its_volume_and_finds_its_data_there,
+    Own: a_host_joins_later_and_runs_jobs,
+    Own: jobs_outlive_their_daemon_and_are_found_again,
+    Own: a_daemon_that_stood_still_does_not_end_the_leases_of_others,
+};
 
 /// A fourth host is a client of the store.
-fn a_host_joins_later_and_runs_jobs(_: &Shared) -> Result<()> {
+fn a_host_joins_later_and_runs_jobs() -> Result<()> {
     let cluster = Cluster::boot(3)?;
     let first = &cluster.bed.hosts()[0];
     let data_dir = cluster.dir().join("host4");
@@ -62,12 +47,12 @@ fn a_host_joins_later_and_runs_jobs(_: &Shared) -> Result<()> {
         ensure!(fourth["state"] == "up", "{fourth}");
         Ok(fourth["raft"].as_str().unwrap_or_default().to_owned())
     };
-    cluster.eventually("the fourth host to be a client of the store", || {
+    eventually("the fourth host to be a client of the store", || {
         let role = role()?;
         ensure!(role == "client", "{role}");
         Ok(())
     })?;
-    cluster.eventually("a router on the fourth host", || {
+    eventually("a router on the fourth host", || {
         let jobs = up(&cluster, 0)?;
         ensure!(
             jobs.iter()
@@ -105,48 +90,27 @@ impl Drop for Daemon<'_> {
 }
 
 fn up(cluster: &Cluster, host: usize) -> Result<Vec<Value>> {
-    let jobs = cluster.host_json(host, &["ps"])?;
-    Ok(jobs
-        .as_array()
-        .context("jobs are a list")?
-        .iter()
-        .filter(|job| job["state"] == "up")
-        .cloned()
-        .collect())
+    let mut jobs = cluster.host_rows(host, &["ps"])?;
+    jobs.retain(|job| job["state"] == "up");
+    Ok(jobs)
 }
 
 fn deploy(cluster: &Cluster, app: &str, copies: u32) -> Result<()> {
-    let content = web_app("one");
-    let files: Vec<_> = content
-        .iter()
-        .map(|(name, text)| (*name, text.as_str()))
-        .collect();
-    let repository = cluster.repository(app, &files)?;
-    cluster.push(&repository)?;
+    pushed(cluster, app)?;
     cluster.flynn(&["-a", app, "scale", &format!("web={copies}")])?;
     Ok(())
 }
 
-fn a_dead_host_goes_unnoticed_and_a_power_cut_is_survived(_: &Shared) -> Result<()> {
+fn a_dead_host_goes_unnoticed_and_a_power_cut_is_survived() -> Result<()> {
     let mut cluster = Cluster::boot(3)?;
     deploy(&cluster, "steady", 3)?;
     let releases = cluster.flynn_json(&["-a", "steady", "release"])?;
 
-    let load = {
-        let _context = cluster.runtime.enter();
-        Load::start(&LoadOptions {
-            addrs: cluster.bed.router_addrs(),
-            host: format!("steady.{}", cluster.bed.domain()),
-            path: "/".to_owned(),
-            is_tls: false,
-            clients: 8,
-            pause: Duration::from_millis(10),
-        })
-    };
+    let load = cluster.load("steady", "/", 8, 10);
     let dead = 2;
     let id = cluster.bed.hosts()[dead].id.to_string();
     cluster.runtime.block_on(cluster.bed.cut_power(&[dead]))?;
-    cluster.eventually("three copies on the hosts that are left", || {
+    eventually("three copies on the hosts that are left", || {
         let jobs = up(&cluster, 0)?;
         let copies = jobs
             .iter()
@@ -155,27 +119,16 @@ fn a_dead_host_goes_unnoticed_and_a_power_cut_is_survived(_: &Shared) -> Result<
         ensure!(copies == 3, "{copies} copies");
         Ok(())
     })?;
-    let report = cluster.runtime.block_on(load.finish());
-    ensure!(report.requests > 0 && report.failed == 0, "{report:?}");
+    cluster.none_failed(load)?;
 
     // The host comes back, and then the power goes for all.
     cluster.bed.start_host(dead)?;
-    cluster.eventually("the host to be back", || {
-        let hosts = cluster.host_json(0, &["list"])?;
-        let alive = hosts
-            .as_array()
-            .context("a list")?
-            .iter()
-            .filter(|host| host["state"] == "up")
-            .count();
-        ensure!(alive == 3, "{alive} hosts are up");
-        Ok(())
-    })?;
+    cluster.leader_of_three()?;
     cluster
         .runtime
         .block_on(cluster.bed.cut_power(&[0, 1, 2]))?;
     cluster.bed.start_all()?;
-    cluster.eventually("the app to answer after the power cut", || {
+    eventually("the app to answer after the power cut", || {
         let (status, body) = cluster.get("steady", "/")?;
         ensure!(status == 200 && body.starts_with("one "), "{status} {body}");
         let jobs = up(&cluster, 0)?;
@@ -192,7 +145,7 @@ fn a_dead_host_goes_unnoticed_and_a_power_cut_is_survived(_: &Shared) -> Result<
     Ok(())
 }
 
-fn an_app_waits_for_the_host_of_its_volume_and_finds_its_data_there(_: &Shared) -> Result<()> {
+fn an_app_waits_for_the_host_of_its_volume_and_finds_its_data_there() -> Result<()> {
     let mut cluster = Cluster::boot(3)?;
     deploy(&cluster, "diary", 1)?;
     let flynn = |args: &[&str]| cluster.flynn(&[&["-a", "diary"], args].concat());
@@ -225,13 +178,13 @@ fn an_app_waits_for_the_host_of_its_volume_and_finds_its_data_there(_: &Shared) 
 
     cluster.runtime.block_on(cluster.bed.cut_power(&[home]))?;
     let lost = format!("its volume /data is on {id}, which is down");
-    cluster.eventually("the app to wait for its volume", || {
+    eventually("the app to wait for its volume", || {
         says(&cluster.flynn(&["-a", "diary", "ps"])?, &["blocked", &lost])
     })?;
     let listed = cluster.flynn(&["-a", "diary", "volume"])?;
     says(&listed, &["/data", "1 GiB", &format!("{id} is down")])?;
     cluster.bed.start_host(home)?;
-    cluster.eventually("the app to have its data again", || is_read(&cluster))?;
+    eventually("the app to have its data again", || is_read(&cluster))?;
 
     // Without its data it can go on elsewhere.
     let moved = cluster.flynn(&["-a", "diary", "volume", "move", "/data", "--yes"])?;
@@ -239,7 +192,7 @@ fn an_app_waits_for_the_host_of_its_volume_and_finds_its_data_there(_: &Shared) 
     Ok(())
 }
 
-fn jobs_outlive_their_daemon_and_are_found_again(_: &Shared) -> Result<()> {
+fn jobs_outlive_their_daemon_and_are_found_again() -> Result<()> {
     let mut cluster = Cluster::boot(1)?;
     deploy(&cluster, "survivor", 1)?;
     let (_, before) = cluster.get("survivor", "/")?;
@@ -248,7 +201,7 @@ fn jobs_outlive_their_daemon_and_are_found_again(_: &Shared) -> Result<()> {
     let (status, during) = cluster.get("survivor", "/")?;
     ensure!(status == 200 && during == before, "{status} {during}");
     cluster.bed.start_host(0)?;
-    cluster.eventually("the daemon to know its jobs again", || {
+    eventually("the daemon to know its jobs again", || {
         let jobs = up(&cluster, 0)?;
         ensure!(
             jobs.iter()
@@ -265,7 +218,7 @@ fn jobs_outlive_their_daemon_and_are_found_again(_: &Shared) -> Result<()> {
     Ok(())
 }
 
-fn a_daemon_that_stood_still_does_not_end_the_leases_of_others(_: &Shared) -> Result<()> {
+fn a_daemon_that_stood_still_does_not_end_the_leases_of_others() -> Result<()> {
     use flynn_demo::testbed::processes_of;
     use nix::{
         sys::signal::{Signal, kill},
@@ -275,7 +228,7 @@ fn a_daemon_that_stood_still_does_not_end_the_leases_of_others(_: &Shared) -> Re
     const STILL: Duration = Duration::from_secs(6);
     let cluster = Cluster::hosts(3)?;
     let all_are_up = || {
-        cluster.eventually("all hosts to be up", || {
+        eventually("all hosts to be up", || {
             let hosts = cluster.host_json(0, &["list"])?;
             let hosts = hosts.as_array().context("a list")?;
             let alive = hosts.iter().filter(|host| host["state"] == "up").count();

@@ -1,43 +1,25 @@
 //! The cell's store, whose members choose and replace themselves.
 
-use std::{fs, process::Output};
+use std::fs;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, checked, says},
+    fixture::{Cluster, checked, eventually, refused},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "store::hosts_choose_voters_by_themselves_and_a_dead_one_is_removed",
-        hosts_choose_voters_by_themselves_and_a_dead_one_is_removed,
-    ),
-    (
-        "store::one_survivor_makes_a_new_cell_and_an_emptied_founder_makes_none",
-        one_survivor_makes_a_new_cell_and_an_emptied_founder_makes_none,
-    ),
-];
-
-fn flynn_host(cluster: &Cluster, host: usize, args: &[&str]) -> Result<Output> {
-    let mut command = cluster.command("flynn-host");
-    let command = command.args(args).arg("--data-dir");
-    Ok(command.arg(&cluster.bed.hosts()[host].data_dir).output()?)
-}
-
-fn refused(output: &Output, parts: &[&str]) -> Result<()> {
-    ensure!(!output.status.success(), "it was not refused");
-    says(&String::from_utf8_lossy(&output.stderr), parts)
-}
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: hosts_choose_voters_by_themselves_and_a_dead_one_is_removed,
+    Own: one_survivor_makes_a_new_cell_and_an_emptied_founder_makes_none,
+};
 
 /// Waits until that many hosts are up, as this one sees it, of which some have a vote; where the others are in the testbed.
 fn wait_for(cluster: &Cluster, seen_by: usize, up: usize, voters: usize) -> Result<Vec<usize>> {
     let what = format!("{up} hosts, and {voters} voters");
-    cluster.eventually(&what, || {
-        let hosts = cluster.host_json(seen_by, &["list"])?;
-        let hosts = hosts.as_array().context("a list")?;
+    eventually(&what, || {
+        let hosts = cluster.host_rows(seen_by, &["list"])?;
         let is_up = hosts.iter().filter(|host| host["state"] == "up").count();
         let is_client = |host: &&Value| host["raft"] == "client";
         let clients: Vec<&Value> = hosts.iter().filter(is_client).collect();
@@ -53,7 +35,7 @@ fn wait_for(cluster: &Cluster, seen_by: usize, up: usize, voters: usize) -> Resu
     })
 }
 
-fn hosts_choose_voters_by_themselves_and_a_dead_one_is_removed(_: &Shared) -> Result<()> {
+fn hosts_choose_voters_by_themselves_and_a_dead_one_is_removed() -> Result<()> {
     let mut cluster = Cluster::hosts(4)?;
     let clients = wait_for(&cluster, 0, 4, 3)?;
     let [client] = clients[..] else {
@@ -62,16 +44,18 @@ fn hosts_choose_voters_by_themselves_and_a_dead_one_is_removed(_: &Shared) -> Re
     let id = cluster.bed.hosts()[client].id.to_string();
     let seen_by = usize::from(client == 0);
     // A slow machine may have let this host have the store for a moment, too.
-    cluster.eventually("the refusal", || {
-        let output = flynn_host(&cluster, client, &["token"])?;
+    eventually("the refusal", || {
+        let output = cluster.flynn_host(client, &["token"]).output()?;
         refused(&output, &["no copy of", "type it on"])
     })?;
     refused(
-        &flynn_host(&cluster, seen_by, &["remove", &id])?,
+        &cluster.flynn_host(seen_by, &["remove", &id]).output()?,
         &["is alive", "flynn-host drain"],
     )?;
     // Its daemon goes on, as that of somebody who broke in would.
-    let removed = flynn_host(&cluster, seen_by, &["remove", "--force", &id])?;
+    let removed = cluster
+        .flynn_host(seen_by, &["remove", "--force", &id])
+        .output()?;
     checked(removed, "remove --force")?;
     wait_for(&cluster, seen_by, 3, 3)?;
     // Everybody finds the others again.
@@ -84,26 +68,29 @@ fn hosts_choose_voters_by_themselves_and_a_dead_one_is_removed(_: &Shared) -> Re
     wait_for(&cluster, seen_by, 3, 3).map(drop)
 }
 
-fn one_survivor_makes_a_new_cell_and_an_emptied_founder_makes_none(_: &Shared) -> Result<()> {
+fn one_survivor_makes_a_new_cell_and_an_emptied_founder_makes_none() -> Result<()> {
     let mut cluster = Cluster::hosts(3)?;
     wait_for(&cluster, 0, 3, 3)?;
     refused(
-        &flynn_host(&cluster, 2, &["recover", "--yes"])?,
+        &cluster.flynn_host(2, &["recover", "--yes"]).output()?,
         &["stop it first"],
     )?;
     cluster.bed.kill_daemon(2)?;
     refused(
-        &flynn_host(&cluster, 2, &["recover", "--yes"])?,
+        &cluster.flynn_host(2, &["recover", "--yes"]).output()?,
         &["have a majority", "nothing is lost"],
     )?;
     for host in 0..2 {
         cluster.bed.kill_daemon(host)?;
     }
     refused(
-        &flynn_host(&cluster, 2, &["recover"])?,
+        &cluster.flynn_host(2, &["recover"]).output()?,
         &["is lost", "--yes"],
     )?;
-    checked(flynn_host(&cluster, 2, &["recover", "--yes"])?, "recover")?;
+    checked(
+        cluster.flynn_host(2, &["recover", "--yes"]).output()?,
+        "recover",
+    )?;
     cluster.bed.start_host(2)?;
     wait_for(&cluster, 2, 1, 1)?;
     // They have their old data, and a majority of the old cell.
@@ -120,7 +107,7 @@ fn one_survivor_makes_a_new_cell_and_an_emptied_founder_makes_none(_: &Shared) -
     alone.bed.kill_daemon(0)?;
     fs::remove_dir_all(alone.bed.hosts()[0].data_dir.join("store"))?;
     refused(
-        &flynn_host(&alone, 0, &["daemon"])?,
+        &alone.flynn_host(0, &["daemon"]).output()?,
         &["store is gone", "from a backup"],
     )
 }

@@ -16,23 +16,14 @@ use rustix::{
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, pushed, says},
+    fixture::{Cluster, eventually, pushed, says},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "terminal::a_job_has_the_users_terminal_and_gives_it_back",
-        a_job_has_the_users_terminal_and_gives_it_back,
-    ),
-    (
-        "terminal::a_command_enters_a_running_job",
-        a_command_enters_a_running_job,
-    ),
-    (
-        "terminal::a_job_without_a_terminal_leaves_the_user_his",
-        a_job_without_a_terminal_leaves_the_user_his,
-    ),
-];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Light: a_job_has_the_users_terminal_and_gives_it_back,
+    Light: a_command_enters_a_running_job,
+    Light: a_job_without_a_terminal_leaves_the_user_his,
+};
 
 /// A terminal with a command of ours on it.
 struct Terminal {
@@ -88,10 +79,10 @@ impl Terminal {
     }
 
     /// Types, and waits for what is said to it.
-    fn talk(&mut self, cluster: &Cluster, typed: &str, expected: &str) -> Result<()> {
+    fn talk(&mut self, typed: &str, expected: &str) -> Result<()> {
         lock(&self.said).clear();
         self.ours.write_all(typed.as_bytes())?;
-        cluster.eventually(&format!("{expected:?} after {typed:?}"), || {
+        eventually(&format!("{expected:?} after {typed:?}"), || {
             says(&lock(&self.said), &[expected])
         })
     }
@@ -101,8 +92,8 @@ impl Terminal {
         Ok(!modes.intersects(LocalModes::ECHO | LocalModes::ICANON))
     }
 
-    fn end(mut self, cluster: &Cluster) -> Result<ExitStatus> {
-        let status = cluster.eventually("the command to end", || {
+    fn end(mut self) -> Result<ExitStatus> {
+        let status = eventually("the command to end", || {
             self.child.try_wait()?.context("it goes on")
         })?;
         ensure!(!self.is_raw()?, "the terminal was not given back");
@@ -124,72 +115,65 @@ fn resize(terminal: &impl std::os::fd::AsFd, rows: u16, columns: u16) -> Result<
     Ok(tcsetwinsize(terminal, size)?)
 }
 
-fn a_job_has_the_users_terminal_and_gives_it_back(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
-    let mut user = Terminal::open(&cluster, &["-a", "runner", "run", "sh"])?;
-    user.talk(
-        &cluster,
-        "stty size; echo $TERM\n",
-        "30 100\r\nxterm-256color\r\n",
-    )?;
+fn a_job_has_the_users_terminal_and_gives_it_back(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "runner")?;
+    let mut user = Terminal::open(cluster, &["-a", "runner", "run", "sh"])?;
+    user.talk("stty size; echo $TERM\n", "30 100\r\nxterm-256color\r\n")?;
     ensure!(
         user.is_raw()?,
         "ctrl-C would end the command, not the job's"
     );
     resize(&user.ours, 40, 120)?;
     let until = "until stty size | grep '40 120'; do sleep 0.1; done\n";
-    user.talk(&cluster, until, "\n40 120\r\n")?;
-    user.talk(&cluster, "echo sleeps; sleep 1000\n", "\nsleeps\r\n")?;
-    user.talk(&cluster, "\x03", "^C")?;
-    user.talk(&cluster, "echo goes on\n", "\ngoes on\r\n")?;
+    user.talk(until, "\n40 120\r\n")?;
+    user.talk("echo sleeps; sleep 1000\n", "\nsleeps\r\n")?;
+    user.talk("\x03", "^C")?;
+    user.talk("echo goes on\n", "\ngoes on\r\n")?;
     user.ours.write_all(b"exit 3\n")?;
-    let status = user.end(&cluster)?;
+    let status = user.end()?;
     ensure!(status.code() == Some(3), "{status}");
 
-    let mut user = Terminal::open(&cluster, &["-a", "runner", "run", "sh"])?;
-    user.talk(&cluster, "echo $((6 * 7))\n", "42\r\n")?;
+    let mut user = Terminal::open(cluster, &["-a", "runner", "run", "sh"])?;
+    user.talk("echo $((6 * 7))\n", "42\r\n")?;
     Command::new("kill")
         .arg(user.child.id().to_string())
         .status()?;
-    let status = user.end(&cluster)?;
+    let status = user.end()?;
     ensure!(status.code() == Some(1), "{status}");
-    cluster.eventually("the job to end with its client", || {
+    eventually("the job to end with its client", || {
         let listed = cluster.flynn(&["-a", "runner", "ps"])?;
         ensure!(!listed.contains("run."), "{listed}");
         Ok(())
     })
 }
 
-fn a_job_without_a_terminal_leaves_the_user_his(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn a_job_without_a_terminal_leaves_the_user_his(cluster: &Cluster) -> Result<()> {
     let program = cluster.command("flynn-host");
     let data_dir = cluster.bed.hosts()[0].data_dir.display().to_string();
     let script = "echo one; echo two; exec cat";
     let args = ["--data-dir", &data_dir, "run", "-i", "sh", "-c", script];
     let mut user = Terminal::open_with(&program, &args)?;
-    user.talk(&cluster, "", "one\r\ntwo\r\n")?;
+    user.talk("", "one\r\ntwo\r\n")?;
     ensure!(
         !user.is_raw()?,
         "lines would begin where the last one ended"
     );
-    user.talk(&cluster, "word\n", "word\r\nword\r\n")?;
+    user.talk("word\n", "word\r\nword\r\n")?;
     user.ours.write_all(b"\x03")?;
-    let status = user.end(&cluster)?;
+    let status = user.end()?;
     ensure!(status.code() == Some(130), "{status}");
 
     // A terminal without keys would be one that nobody can leave.
     let mut user = Terminal::open_with(&program, &["--data-dir", &data_dir, "run", "-t", "sh"])?;
-    user.talk(&cluster, "stty size\n", "30 100\r\n")?;
+    user.talk("stty size\n", "30 100\r\n")?;
     user.ours.write_all(b"exit 6\n")?;
-    let status = user.end(&cluster)?;
+    let status = user.end()?;
     ensure!(status.code() == Some(6), "{status}");
     Ok(())
 }
 
-fn a_command_enters_a_running_job(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
+fn a_command_enters_a_running_job(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "runner")?;
     let script = "echo $FLYNN_PROCESS_TYPE; test -f Procfile && exit 4";
     let args = ["-a", "runner", "exec", "web.1", "--", "sh", "-c", script];
     let output = cluster.flynn_output(&args)?;
@@ -197,10 +181,10 @@ fn a_command_enters_a_running_job(shared: &Shared) -> Result<()> {
         output.status.code() == Some(4) && output.stdout == b"web\n",
         "{output:?}"
     );
-    let mut user = Terminal::open(&cluster, &["-a", "runner", "exec", "web.1"])?;
-    user.talk(&cluster, "stty size\n", "30 100\r\n")?;
+    let mut user = Terminal::open(cluster, &["-a", "runner", "exec", "web.1"])?;
+    user.talk("stty size\n", "30 100\r\n")?;
     user.ours.write_all(b"exit 6\n")?;
-    let status = user.end(&cluster)?;
+    let status = user.end()?;
     ensure!(status.code() == Some(6), "{status}");
 
     let missing = cluster.flynn_output(&["-a", "runner", "exec", "web.9", "--", "true"])?;
@@ -215,19 +199,15 @@ fn a_command_enters_a_running_job(shared: &Shared) -> Result<()> {
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
     ensure!(refused.stdout.is_empty(), "{refused:?}");
     says(&said, &["is a part of the platform", "`flynn-host exec`"])?;
-    let output = cluster
-        .command("flynn-host")
-        .arg("--data-dir")
-        .arg(&cluster.bed.hosts()[0].data_dir)
-        .args([
-            "exec",
-            job,
-            "--",
-            "sh",
-            "-c",
-            "echo $FLYNN_APP_NAME; exit 5",
-        ])
-        .output()?;
+    let args = [
+        "exec",
+        job,
+        "--",
+        "sh",
+        "-c",
+        "echo $FLYNN_APP_NAME; exit 5",
+    ];
+    let output = cluster.flynn_host(0, &args).output()?;
     ensure!(
         output.status.code() == Some(5) && output.stdout == b"router\n",
         "{output:?}"

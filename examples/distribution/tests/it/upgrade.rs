@@ -8,34 +8,28 @@ use std::{
     os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     process::Stdio,
-    time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
-use flynn_demo::testbed::{
-    bin_dir,
-    load::{Load, LoadOptions},
-    processes_of,
-};
+use flynn_demo::testbed::{bin_dir, processes_of};
 use serde_json::Value;
 
 use crate::{
     Scenario,
     blobs::slugs,
-    fixture::{Cluster, Shared, pushed, says, web_app},
+    fixture::{Cluster, eventually, pushed, says, web_app},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "upgrade::hosts_are_upgraded_one_after_the_other_and_no_request_fails",
-    hosts_are_upgraded_one_after_the_other_and_no_request_fails,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: hosts_are_upgraded_one_after_the_other_and_no_request_fails,
+};
 
 /// The programs of the release before, if somebody built them.
 pub(crate) fn previous() -> Option<PathBuf> {
     std::env::var_os("FLYNN_PREVIOUS").map(PathBuf::from)
 }
 
-fn hosts_are_upgraded_one_after_the_other_and_no_request_fails(_: &Shared) -> Result<()> {
+fn hosts_are_upgraded_one_after_the_other_and_no_request_fails() -> Result<()> {
     let previous = previous().context("FLYNN_PREVIOUS is not set: run `make upgrade-test`")?;
     let mut cluster = Cluster::not_started(3, |_| Ok(()))?;
     // Not in `/tmp`, of which each job has its own; and jobs are users of their own, who must get through.
@@ -48,16 +42,7 @@ fn hosts_are_upgraded_one_after_the_other_and_no_request_fails(_: &Shared) -> Re
     pushed(&cluster, "hello")?;
     cluster.flynn(&["-a", "hello", "scale", "web=3"])?;
 
-    let load = cluster.runtime.block_on(async {
-        Load::start(&LoadOptions {
-            addrs: cluster.bed.router_addrs(),
-            host: format!("hello.{}", cluster.bed.domain()),
-            path: "/".to_owned(),
-            is_tls: false,
-            clients: 4,
-            pause: Duration::from_millis(20),
-        })
-    });
+    let load = cluster.load("hello", "/", 4, 20);
     let mut users = jobs(&cluster, &["hello"])?;
     // Hosts of one machine share the programs: from now on, old daemons start jobs with new ones.
     install(&bin_dir(), programs.path())?;
@@ -89,9 +74,7 @@ fn hosts_are_upgraded_one_after_the_other_and_no_request_fails(_: &Shared) -> Re
             )?,
         }
     }
-    let report = cluster.runtime.block_on(load.finish());
-    eprintln!("{report:?}");
-    ensure!(report.requests > 0 && report.failed == 0, "{report:?}");
+    cluster.none_failed(load)?;
     same(&users, &jobs(&cluster, &["hello"])?)?;
 
     // The hosts have what the receivers had, and builds find it.
@@ -116,7 +99,7 @@ fn push(cluster: &Cluster, version: &str) -> Result<()> {
     let repository = cluster.dir().join("hello");
     cluster.commit(&repository, &[("serve", &web_app(version)[1].1)])?;
     // Just after the receivers were replaced, nobody may take it yet.
-    cluster.eventually("a push", || cluster.push(&repository))?;
+    eventually("a push", || cluster.push(&repository))?;
     says(&cluster.get("hello", "/")?.1, &[version])
 }
 
@@ -141,12 +124,8 @@ fn install(from: &Path, programs: &Path) -> Result<()> {
 /// Types `flynn-host upgrade` on a host, and restarts its daemon when that asks for it. What it said. It is killed as soon as it has
 /// said `last`.
 fn upgrade(cluster: &mut Cluster, host: usize, last: Option<&str>) -> Result<String> {
-    let mut command = cluster.command("flynn-host");
-    command
-        .args(["upgrade", "--data-dir"])
-        .arg(&cluster.bed.hosts()[host].data_dir)
-        .stderr(Stdio::piped());
-    let mut upgrade = command.spawn()?;
+    let mut command = cluster.flynn_host(host, &["upgrade"]);
+    let mut upgrade = command.stderr(Stdio::piped()).spawn()?;
     let said = BufReader::new(upgrade.stderr.take().context("it is piped")?);
     let mut all = String::new();
     for line in said.lines() {

@@ -13,53 +13,23 @@ use flynn_distribution::settings::Runtime;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, checked, pushed, says, web_app},
+    fixture::{Cluster, checked, eventually, pushed, refused, says, web_app},
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[
-    (
-        "users::variables_are_set_shown_and_reach_the_app",
-        variables_are_set_shown_and_reach_the_app,
-    ),
-    (
-        "users::an_app_is_scaled_and_its_jobs_are_listed",
-        an_app_is_scaled_and_its_jobs_are_listed,
-    ),
-    (
-        "users::a_command_runs_attached_and_its_exit_status_is_ours",
-        a_command_runs_attached_and_its_exit_status_is_ours,
-    ),
-    (
-        "users::a_database_s_client_needs_only_to_be_on_the_hosts",
-        a_database_s_client_needs_only_to_be_on_the_hosts,
-    ),
-    (
-        "users::a_job_finds_another_app_by_name",
-        a_job_finds_another_app_by_name,
-    ),
-    (
-        "users::a_log_shows_what_the_jobs_wrote",
-        a_log_shows_what_the_jobs_wrote,
-    ),
-    ("users::a_killed_job_is_replaced", a_killed_job_is_replaced),
-    (
-        "users::a_job_that_keeps_crashing_is_shown_with_its_reason",
-        a_job_that_keeps_crashing_is_shown_with_its_reason,
-    ),
-    ("users::a_release_is_rolled_back", a_release_is_rolled_back),
-    (
-        "users::routes_are_added_and_removed",
-        routes_are_added_and_removed,
-    ),
-    (
-        "users::bad_usage_and_failure_have_different_exit_codes",
-        bad_usage_and_failure_have_different_exit_codes,
-    ),
-    (
-        "users::a_wrong_key_is_told_in_one_sentence",
-        a_wrong_key_is_told_in_one_sentence,
-    ),
-];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Light: variables_are_set_shown_and_reach_the_app,
+    Light: an_app_is_scaled_and_its_jobs_are_listed,
+    Light: a_command_runs_attached_and_its_exit_status_is_ours,
+    Light: a_database_s_client_needs_only_to_be_on_the_hosts,
+    Light: a_job_finds_another_app_by_name,
+    Light: a_log_shows_what_the_jobs_wrote,
+    Light: a_killed_job_is_replaced,
+    Light: a_job_that_keeps_crashing_is_shown_with_its_reason,
+    Light: a_release_is_rolled_back,
+    Light: routes_are_added_and_removed,
+    Light: bad_usage_and_failure_have_different_exit_codes,
+    Light: a_wrong_key_is_told_in_one_sentence,
+};
 
 fn jobs(cluster: &Cluster, app: &str) -> Result<Vec<serde_json::Value>> {
     Ok(cluster
@@ -69,9 +39,8 @@ fn jobs(cluster: &Cluster, app: &str) -> Result<Vec<serde_json::Value>> {
         .clone())
 }
 
-fn variables_are_set_shown_and_reach_the_app(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "vars")?;
+fn variables_are_set_shown_and_reach_the_app(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "vars")?;
     cluster.flynn(&[
         "-a",
         "vars",
@@ -84,7 +53,7 @@ fn variables_are_set_shown_and_reach_the_app(shared: &Shared) -> Result<()> {
         cluster.flynn(&["-a", "vars", "env", "get", "GREETING"])? == "good morning\n",
         "get"
     );
-    cluster.eventually("the variable to reach the app", || {
+    eventually("the variable to reach the app", || {
         let (_, body) = cluster.get("vars", "/")?;
         ensure!(body.contains("good morning"), "{body}");
         Ok(())
@@ -98,9 +67,8 @@ fn variables_are_set_shown_and_reach_the_app(shared: &Shared) -> Result<()> {
     Ok(())
 }
 
-fn an_app_is_scaled_and_its_jobs_are_listed(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "scaled")?;
+fn an_app_is_scaled_and_its_jobs_are_listed(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "scaled")?;
     let shown = cluster.flynn_output(&["-a", "scaled", "scale", "web=3"])?;
     ensure!(
         shown.status.success(),
@@ -111,7 +79,7 @@ fn an_app_is_scaled_and_its_jobs_are_listed(shared: &Shared) -> Result<()> {
         &String::from_utf8_lossy(&shown.stderr),
         &["Scaling web from 1 to 3"],
     )?;
-    let listed = jobs(&cluster, "scaled")?;
+    let listed = jobs(cluster, "scaled")?;
     ensure!(
         listed.iter().filter(|job| job["state"] == "up").count() == 3,
         "{listed:?}"
@@ -122,22 +90,17 @@ fn an_app_is_scaled_and_its_jobs_are_listed(shared: &Shared) -> Result<()> {
         .collect();
     ensure!(hosts.len() == 3, "three jobs are on {hosts:?}");
     cluster.flynn(&["-a", "scaled", "scale", "web=1"])?;
-    cluster.eventually("one job to be left", || {
-        let listed = jobs(&cluster, "scaled")?;
+    eventually("one job to be left", || {
+        let listed = jobs(cluster, "scaled")?;
         ensure!(listed.len() == 1, "{listed:?}");
         Ok(())
     })?;
     let unknown = cluster.flynn_output(&["-a", "scaled", "scale", "worker=1"])?;
-    ensure!(unknown.status.code() == Some(1), "{:?}", unknown.status);
-    says(
-        &String::from_utf8_lossy(&unknown.stderr),
-        &["there is no process type worker", "web"],
-    )
+    refused(&unknown, &["there is no process type worker", "web"])
 }
 
-fn a_command_runs_attached_and_its_exit_status_is_ours(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
+fn a_command_runs_attached_and_its_exit_status_is_ours(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "runner")?;
     let output = cluster.flynn_output(&[
         "-a",
         "runner",
@@ -171,8 +134,7 @@ fn a_command_runs_attached_and_its_exit_status_is_ours(shared: &Shared) -> Resul
     Ok(())
 }
 
-fn a_database_s_client_needs_only_to_be_on_the_hosts(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn a_database_s_client_needs_only_to_be_on_the_hosts(cluster: &Cluster) -> Result<()> {
     let provider = TcpListener::bind("127.0.0.1:0")?;
     let url = format!("http://{}/cache", provider.local_addr()?);
     thread::spawn(move || -> Result<()> {
@@ -192,14 +154,13 @@ fn a_database_s_client_needs_only_to_be_on_the_hosts(shared: &Shared) -> Result<
     says(&version, &["redis-cli "])
 }
 
-fn a_job_finds_another_app_by_name(shared: &Shared) -> Result<()> {
+fn a_job_finds_another_app_by_name(cluster: &Cluster) -> Result<()> {
     if Runtime::detect().0 == Runtime::Process {
         eprintln!("skipped: jobs without containers ask their host's name servers");
         return Ok(());
     }
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
-    pushed(&cluster, "scaled")?;
+    pushed(cluster, "runner")?;
+    pushed(cluster, "scaled")?;
     let ask = [
         "-a",
         "runner",
@@ -217,10 +178,9 @@ fn a_job_finds_another_app_by_name(shared: &Shared) -> Result<()> {
     says(&cluster.flynn(&visit)?, &["one "])
 }
 
-fn a_log_shows_what_the_jobs_wrote(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
-    cluster.eventually("the job's line in the log", || {
+fn a_log_shows_what_the_jobs_wrote(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "runner")?;
+    eventually("the job's line in the log", || {
         let log = cluster.flynn(&["-a", "runner", "log", "-t", "web"])?;
         ensure!(
             log.contains("serving one") && log.contains(" app[web.1]: "),
@@ -230,14 +190,13 @@ fn a_log_shows_what_the_jobs_wrote(shared: &Shared) -> Result<()> {
     })
 }
 
-fn a_killed_job_is_replaced(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
-    let before = jobs(&cluster, "runner")?;
+fn a_killed_job_is_replaced(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "runner")?;
+    let before = jobs(cluster, "runner")?;
     let victim = before[0]["uuid"].clone();
     cluster.flynn(&["-a", "runner", "kill", "web.1"])?;
-    cluster.eventually("another job in its place", || {
-        let now = jobs(&cluster, "runner")?;
+    eventually("another job in its place", || {
+        let now = jobs(cluster, "runner")?;
         ensure!(
             now.iter()
                 .any(|job| job["state"] == "up" && job["name"] == "web.1" && job["uuid"] != victim),
@@ -247,42 +206,32 @@ fn a_killed_job_is_replaced(shared: &Shared) -> Result<()> {
     })
 }
 
-fn a_job_that_keeps_crashing_is_shown_with_its_reason(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn a_job_that_keeps_crashing_is_shown_with_its_reason(cluster: &Cluster) -> Result<()> {
     // The app needs a server: where jobs are in containers, they see nothing else of ours.
     let server = TcpListener::bind("127.0.0.1:0")?;
     let port = server.local_addr()?.port();
     let procfile = format!("web: bash -c '</dev/tcp/127.0.0.1/{port}' && exec ./serve\n");
     let mut files = web_app("one");
     files[0].1 = procfile;
-    let files: Vec<_> = files
-        .iter()
-        .map(|(name, text)| (*name, text.as_str()))
-        .collect();
     cluster.push(&cluster.repository("fragile", &files)?)?;
     drop(server);
     cluster.flynn(&["-a", "fragile", "kill", "web.1"])?;
-    cluster.eventually("the crashed job in the list", || {
+    eventually("the crashed job in the list", || {
         let shown = cluster.flynn(&["-a", "fragile", "ps"])?;
         says(&shown, &["web.1", "crashed", "exited with status 1"])
     })?;
     let scaled = cluster.flynn_output(&["-a", "fragile", "scale", "web=2"])?;
-    ensure!(scaled.status.code() == Some(1), "{scaled:?}");
-    says(
-        &String::from_utf8_lossy(&scaled.stderr),
-        &["keeps crashing", "exited with status 1"],
-    )
+    refused(&scaled, &["keeps crashing", "exited with status 1"])
 }
 
-fn a_release_is_rolled_back(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "back")?;
+fn a_release_is_rolled_back(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "back")?;
     cluster.flynn(&["-a", "back", "env", "set", "GREETING=second"])?;
     // It has this value already: no release, and no restart.
     let again = cluster.flynn(&["-a", "back", "env", "set", "GREETING=second"])?;
     says(&again, &["Nothing changes"])?;
     cluster.flynn(&["-a", "back", "release", "rollback", "-y"])?;
-    cluster.eventually("the first release to answer", || {
+    eventually("the first release to answer", || {
         let (status, body) = cluster.get("back", "/")?;
         ensure!(status == 200 && !body.contains("second"), "{body}");
         Ok(())
@@ -296,13 +245,12 @@ fn a_release_is_rolled_back(shared: &Shared) -> Result<()> {
     Ok(())
 }
 
-fn routes_are_added_and_removed(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
-    pushed(&cluster, "runner")?;
+fn routes_are_added_and_removed(cluster: &Cluster) -> Result<()> {
+    pushed(cluster, "runner")?;
     let domain = format!("other.{}", cluster.bed.domain());
     let added = cluster.flynn(&["-a", "runner", "route", "add", "http", &domain])?;
     ensure!(added.trim() == domain, "{added}");
-    cluster.eventually("the new domain to answer", || {
+    eventually("the new domain to answer", || {
         let (status, body) = cluster.get("other", "/")?;
         ensure!(status == 200, "{status} {body}");
         Ok(())
@@ -328,21 +276,16 @@ fn routes_are_added_and_removed(shared: &Shared) -> Result<()> {
         .output()?;
     checked(visit, "curl")?;
     let duplicate = cluster.flynn_output(&["-a", "runner", "route", "add", "http", &domain])?;
-    ensure!(duplicate.status.code() == Some(1), "{duplicate:?}");
-    says(
-        &String::from_utf8_lossy(&duplicate.stderr),
-        &["Duplicate route"],
-    )?;
+    refused(&duplicate, &["Duplicate route"])?;
     cluster.flynn(&["-a", "runner", "route", "remove", &domain])?;
-    cluster.eventually("the domain to be gone", || {
+    eventually("the domain to be gone", || {
         let (status, body) = cluster.get("other", "/")?;
         ensure!(status == 404, "{status} {body}");
         Ok(())
     })
 }
 
-fn bad_usage_and_failure_have_different_exit_codes(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn bad_usage_and_failure_have_different_exit_codes(cluster: &Cluster) -> Result<()> {
     ensure!(
         cluster
             .flynn_output(&["scale", "--nonsense"])?
@@ -352,15 +295,10 @@ fn bad_usage_and_failure_have_different_exit_codes(shared: &Shared) -> Result<()
         "bad usage"
     );
     let unknown = cluster.flynn_output(&["-a", "no-such-app", "ps"])?;
-    ensure!(unknown.status.code() == Some(1), "{unknown:?}");
-    says(
-        &String::from_utf8_lossy(&unknown.stderr),
-        &["no-such-app does not exist", "flynn create"],
-    )
+    refused(&unknown, &["no-such-app does not exist", "flynn create"])
 }
 
-fn a_wrong_key_is_told_in_one_sentence(shared: &Shared) -> Result<()> {
-    let cluster = shared.cluster()?;
+fn a_wrong_key_is_told_in_one_sentence(cluster: &Cluster) -> Result<()> {
     let rc = cluster.dir().join("wrong-key");
     let text = std::fs::read_to_string(cluster.bed.flynnrc())?;
     let text: Vec<String> = text

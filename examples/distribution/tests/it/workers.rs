@@ -13,20 +13,19 @@ use serde_json::Value;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, Shared, checked, pushed, says},
+    fixture::{Cluster, checked, eventually, pushed, says},
     recovery::Daemon,
 };
 
-pub(crate) const SCENARIOS: &[Scenario] = &[(
-    "workers::a_worker_runs_apps_and_learns_nothing_but_what_they_need",
-    a_worker_runs_apps_and_learns_nothing_but_what_they_need,
-)];
+pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
+    Own: a_worker_runs_apps_and_learns_nothing_but_what_they_need,
+};
 
-fn a_worker_runs_apps_and_learns_nothing_but_what_they_need(_: &Shared) -> Result<()> {
+fn a_worker_runs_apps_and_learns_nothing_but_what_they_need() -> Result<()> {
     let cluster = Cluster::hosts(2)?;
     let data_dir = join(&cluster)?;
     let _daemon = Daemon::start(&cluster, &data_dir)?;
-    cluster.eventually("the worker to be up", || {
+    eventually("the worker to be up", || {
         let worker = listed(&cluster)?;
         ensure!(worker["state"] == "up", "{worker}");
         Ok(())
@@ -38,11 +37,11 @@ fn a_worker_runs_apps_and_learns_nothing_but_what_they_need(_: &Shared) -> Resul
     cluster.flynn(&["-a", "hello", "env", "set", "--secret", "GREETING=welcome"])?;
     let rsyslog = crate::drains::drained(&cluster, "hello")?;
     move_to_worker(&cluster, "hello")?;
-    cluster.eventually("the app to answer from the worker", || {
+    eventually("the app to answer from the worker", || {
         says(&cluster.get("hello", "/")?.1, &["welcome", "work1-"])
     })?;
     says(&cluster.flynn(&["-a", "hello", "log"])?, &["serving one"])?;
-    cluster.eventually("the worker to ship the app's lines", || {
+    eventually("the worker to ship the app's lines", || {
         ensure!(rsyslog.lines().iter().any(|line| line.host == WORKER));
         Ok(())
     })?;

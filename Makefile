@@ -83,12 +83,15 @@ upgrade-test:
 	FLYNN_PREVIOUS=$$(.ci/previous-release '$(CACHE)/previous'); export FLYNN_PREVIOUS; \
 	cargo test --locked --workspace --exclude flynn-benches --all-features --test it -- upgrade::
 
+# One name at a time: the distribution's tests take a single filter.
 soak:
 	@.ci/setup build containers etcd zookeeper test
 	@$(ROCKSDB); export FLYNN_SOAK=1; \
 	cargo test --locked -p flynn-host --all-features --test it churn -- --nocapture; \
 	cargo test --locked -p flynn-discovery --all-features --test it faults -- --nocapture; \
-	cargo test --locked --workspace --exclude flynn-benches --all-features --test it -- --nocapture in_a_row a_power_cut_of_all_hosts
+	for name in in_a_row a_power_cut_of_all_hosts whatever_befalls stood_still; do \
+	    cargo test --locked --workspace --exclude flynn-benches --all-features --test it -- --nocapture $$name; \
+	done
 
 sim:
 	@.ci/setup build

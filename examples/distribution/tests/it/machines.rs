@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::{
     Scenario,
     faults::Mounted,
-    fixture::{Cluster, eventually, pushed},
+    fixture::{Cluster, eventually, is_soak, pushed},
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
@@ -44,14 +44,11 @@ enum Fault {
     Ahead,
 }
 
-const FAULTS: [Fault; 6] = [
-    Fault::Killed,
-    Fault::CutOff(Cut::Others),
-    Fault::CutOff(Cut::Incoming),
-    Fault::Frozen,
-    Fault::Full,
-    Fault::Ahead,
-];
+/// The other hosts must take over from the leader.
+const FAULTS: &[Fault] = &[Fault::Killed, Fault::CutOff(Cut::Others), Fault::Full];
+
+/// These only last for a while. In `make test`, the tests of flynn-chaos cause them on a host that is chosen at random.
+const SOAK_FAULTS: &[Fault] = &[Fault::CutOff(Cut::Incoming), Fault::Frozen, Fault::Ahead];
 
 /// Between two looks at the cluster, which needs this machine's cores.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -82,14 +79,15 @@ fn whatever_befalls_one_no_request_fails_and_it_ends_without_hands() -> Result<(
         is_settled(&cluster, &jobs)?;
         Ok(jobs)
     })?;
-    for fault in FAULTS {
+    let more = if is_soak() { SOAK_FAULTS } else { &[] };
+    for fault in [FAULTS, more].concat() {
         befall(&mut cluster, fault, &wanted).with_context(|| format!("{fault:?}"))?;
     }
     Ok(())
 }
 
 fn befall(cluster: &mut Cluster, fault: Fault, wanted: &BTreeMap<String, usize>) -> Result<()> {
-    // Whoever leads the store is missed most.
+    // The store's leader is missed most.
     let victim = leader(cluster)?;
     // Sixty requests a second, while none of the clients waits.
     let load = cluster.load("steady", "/", 12, 200);

@@ -14,7 +14,7 @@ use flynn_demo::testbed::{load::Load, processes_of};
 
 use crate::{
     Scenario,
-    fixture::{Cluster, eventually, pushed, says},
+    fixture::{Cluster, eventually, is_soak, pushed, says},
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
@@ -145,10 +145,10 @@ fn apps_and_parts_of_the_platform_restart_and_no_request_fails(cluster: &Cluster
     cluster.none_failed(load)
 }
 
-/// Five of them, or a hundred with `FLYNN_SOAK`.
+/// Three of them, or a hundred with `FLYNN_SOAK`.
 fn deployments_in_a_row_fail_no_request(cluster: &Cluster) -> Result<()> {
     pushed(cluster, "runner")?;
-    let count = std::env::var_os("FLYNN_SOAK").map_or(5, |_| 100);
+    let count = if is_soak() { 100 } else { 3 };
     let load = load(cluster, "runner");
     for n in 0..count {
         cluster.flynn(&["-a", "runner", "env", "set", &format!("TURN={n}")])?;

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, checked, eventually, pushed, says, web_app},
+    fixture::{Cluster, checked, eventually, is_soak, pushed, says, web_app},
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
@@ -224,22 +224,14 @@ fn a_daemon_that_stood_still_does_not_end_the_leases_of_others() -> Result<()> {
         sys::signal::{Signal, kill},
         unistd::Pid,
     };
-    /// Longer than a host's lease, which ends after five seconds.
-    const STILL: Duration = Duration::from_secs(6);
+    /// Longer than a host's lease, which ends after three seconds.
+    const STILL: Duration = Duration::from_secs(5);
     let cluster = Cluster::hosts(3)?;
-    let all_are_up = || {
-        eventually("all hosts to be up", || {
-            let hosts = cluster.host_json(0, &["list"])?;
-            let hosts = hosts.as_array().context("a list")?;
-            let alive = hosts.iter().filter(|host| host["state"] == "up").count();
-            ensure!(alive == 3, "{alive} hosts are up");
-            Ok(())
-        })
-    };
     let losses = |host| cluster.daemon_log(host).matches("lease was lost").count();
-    all_are_up()?;
-    // One of them leads the store.
-    for still in 0..3 {
+    let leader = cluster.leader_of_three()?;
+    // Only the leader ends leases.
+    let turns = if is_soak() { 3 } else { 1 };
+    for still in (0..turns).map(|turn| (leader + turn) % 3) {
         let others = [(still + 1) % 3, (still + 2) % 3];
         let before = others.map(losses);
         let daemons = processes_of(&[cluster.bed.hosts()[still].data_dir.clone()]);
@@ -251,7 +243,7 @@ fn a_daemon_that_stood_still_does_not_end_the_leases_of_others() -> Result<()> {
         for pid in &daemons {
             kill(Pid::from_raw(*pid), Signal::SIGCONT)?;
         }
-        all_are_up()?;
+        cluster.leader_of_three()?;
         // A lease that was ended wrongly is missed at its next renewal.
         std::thread::sleep(Duration::from_secs(2));
         ensure!(

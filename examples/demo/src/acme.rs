@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{
-    Options, SLOW, bootstrap, controller_answers, flynn, looking::jobs_up, say, seconds,
+    Options, SLOW, bootstrap, controller_answers, flynn, say, seconds, status::jobs_up,
     table::Table,
 };
 use crate::testbed::{

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use hyper::Method;
 use tokio::time::Instant;
 
-use super::{Options, flynn, looking::hosts_up, pushing, say, seconds, table::Table};
+use super::{Options, flynn, git_push, say, seconds, status::hosts_up, table::Table};
 use crate::testbed::{Testbed, eventually, load};
 
 const APP: &str = "todo";
@@ -18,11 +18,11 @@ pub(super) async fn show(
     key: &Path,
     table: &mut Table,
 ) -> Result<()> {
-    pushing::create(bed, options, APP, key).await?;
+    git_push::create(bed, options, APP, key).await?;
     let started = Instant::now();
     flynn(bed, &["-a", APP, "resource", "add", "postgres"]).await?;
     table.seconds("database_s", "a database for todo", seconds(started));
-    table.push(APP, pushing::push(bed, APP, key).await?);
+    table.push(APP, git_push::push(bed, APP, key).await?);
     flynn(bed, &["-a", APP, "scale", "web=2", "worker=1"]).await?;
 
     let host = format!("{APP}.{}", bed.domain());

@@ -7,9 +7,9 @@ use flynn_discovery::ServiceName;
 use tokio::time::Instant;
 
 use super::{
-    looking::{jobs_up, leader, on_host},
-    noticing::Watches,
+    detection::Watches,
     say, seconds,
+    status::{jobs_up, leader, on_host},
     table::Table,
 };
 use crate::testbed::{

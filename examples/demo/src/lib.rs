@@ -4,9 +4,9 @@
 mod acme;
 mod databases;
 mod dead_host;
-mod looking;
-mod noticing;
-mod pushing;
+mod detection;
+mod git_push;
+mod status;
 mod table;
 pub mod testbed;
 
@@ -27,9 +27,9 @@ use tokio::{
 
 use self::{
     dead_host::kill_a_host,
-    looking::{flynn_json, hosts_up, inventory},
-    noticing::crash,
-    pushing::{create, make_ssh_key, push},
+    detection::crash,
+    git_push::{create, make_ssh_key, push},
+    status::{flynn_json, hosts_up, inventory},
     table::Table,
     testbed::{StoreKind, Testbed, TestbedOptions, disks, eventually, lan::Lan, load},
 };

@@ -19,7 +19,7 @@ fn main() -> Result<()> {
     let share = share.context("usage: flynn-manual DIRECTORY")?;
     for mut command in [
         flynn::Cli::command(),
-        flynn_distribution::host::command(),
+        flynn_distribution::cli::command(),
         discoverd::Options::command(),
         sdutil::Cli::command(),
     ] {

@@ -16,7 +16,7 @@ use flynn_host::{
     operator::Operator,
 };
 
-use crate::{member::Member, settings::HOST_PORT};
+use crate::{components::job_env::JobEnv, settings::HOST_PORT};
 
 /// Which bucket, and where.
 #[derive(Debug, clap::Args)]
@@ -123,16 +123,16 @@ pub(crate) async fn of_cell(operator: &Operator) -> Result<HttpBlobStore> {
 }
 
 /// Where a part of the platform asks for the cell's blobs: this host first.
-pub(crate) fn servers(member: &Member) -> Vec<String> {
-    let hosts = member.hosts.iter();
+pub(crate) fn servers(job: &JobEnv) -> Vec<String> {
+    let hosts = job.hosts.iter();
     let urls = hosts.map(|host| format!("https://{host}:{HOST_PORT}{}", HttpBlobStore::PATH));
     urls.collect()
 }
 
 /// The cell's blobs, as a part of the platform reaches them.
-pub(crate) fn of_part(member: &Member) -> Result<HttpBlobStore> {
-    let blobs = HttpBlobStore::new(servers(member))?;
-    Ok(blobs.with_credentials(member.certificate.clone(), Identity::HOST))
+pub(crate) fn of_part(job: &JobEnv) -> Result<HttpBlobStore> {
+    let blobs = HttpBlobStore::new(servers(job))?;
+    Ok(blobs.with_credentials(job.certificate.clone(), Identity::HOST))
 }
 
 /// The key that signs what builds may do with blobs, made by the receiver that asks first.

@@ -2,6 +2,7 @@
 
 pub mod controller;
 pub mod datastores;
+pub(crate) mod job_env;
 pub mod receive;
 pub mod router;
 pub mod scheduler;

@@ -1,8 +1,8 @@
 //! The daemon of a host: a member of the cell's store, the discovery API over it, and the host that runs jobs.
 
 mod blobs;
-pub(crate) mod floating;
-mod names;
+pub(crate) mod floating_address;
+mod name_server;
 mod recover;
 mod routers;
 mod secrets;
@@ -50,8 +50,8 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 pub use self::recover::recover;
 use self::{
     blobs::Blobs,
-    floating::Floating,
-    names::Names,
+    floating_address::Floating,
+    name_server::NameServer,
     routers::{Routers, Senders},
     store::Store,
 };
@@ -121,7 +121,7 @@ struct Home {
     discovery: TcpListener,
     api: TcpListener,
     /// `None` if it does not answer DNS.
-    names: Option<Names>,
+    names: Option<NameServer>,
     routers: watch::Sender<Routers>,
     /// Locked as long as the daemon runs: `make clean` looks.
     _settings: File,
@@ -144,7 +144,7 @@ impl Home {
         let routers = watch::Sender::default();
         let names = match settings.no_dns {
             true => None,
-            false => Names::serve(settings.addr, routers.subscribe()).await,
+            false => NameServer::serve(settings.addr, routers.subscribe()).await,
         };
         Ok(Self {
             names,
@@ -345,7 +345,7 @@ async fn start_host(
     parts: PartsEnv,
     backend: Arc<dyn Backend>,
     roles: &Roles,
-    names: Option<&Names>,
+    names: Option<&NameServer>,
     blobs: Blobs,
 ) -> Result<Host> {
     let program = |name: &str| {

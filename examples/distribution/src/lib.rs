@@ -2,7 +2,7 @@
 //!
 //! | module | what it is |
 //! |---|---|
-//! | [`host`], [`daemon`], [`bootstrap`], [`backup`], [`blobs`] | `flynn-host` |
+//! | [`cli`], [`daemon`], [`bootstrap`], [`backup`], [`blobs`] | `flynn-host` |
 //! | `identity`, `access` | who is in the cell, and who may do what: joining, certificates, rights |
 //! | [`settings`], `upgrade` | what a host has in its data directory, and how it takes a new release |
 //! | [`components`] | controller, scheduler, router and receiver, as jobs of the platform |
@@ -11,14 +11,12 @@ mod access;
 pub mod backup;
 pub mod blobs;
 pub mod bootstrap;
+pub mod cli;
 pub mod components;
 pub mod daemon;
-pub mod host;
 mod identity;
-pub mod member;
 mod metrics;
 pub mod settings;
-mod streams;
 mod upgrade;
 
 use std::{io::ErrorKind, net::IpAddr};

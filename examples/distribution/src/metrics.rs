@@ -13,7 +13,7 @@ use flynn_sched::remote::DiscoveryCluster;
 use http::Method;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{access::Roles, member::Member};
+use crate::{access::Roles, components::job_env::JobEnv};
 
 /// The metrics of a daemon: its machine, its jobs, its drains, and its member of the store.
 pub(crate) fn of_daemon(
@@ -41,18 +41,18 @@ pub(crate) fn of_daemon(
 /// Serves the metrics of a part at the port in the variable `port`, until the result is dropped. A job that an earlier release
 /// has described has no such port.
 pub(crate) async fn serve(
-    member: &Member,
+    job: &JobEnv,
     port: &str,
     read: impl Fn() -> Metrics + Clone + Send + Sync + 'static,
 ) -> Result<Option<AbortOnDropHandle<std::io::Result<()>>>> {
     if env::var_os(port).is_none() {
         return Ok(None);
     }
-    let listener = member.listen(port, "API for metrics").await?;
+    let listener = job.listen(port, "API for metrics").await?;
     let read = move || std::future::ready(read());
     let api = Routes::default().on(Right::Observe, Method::GET, "/metrics", read);
-    let roles = Roles::new(DiscoveryCluster::clone(&member.cluster()));
+    let roles = Roles::new(DiscoveryCluster::clone(&job.cluster()));
     let api = api.guarded(Keys::default().with_policy(roles));
-    let serving = serve_as(listener, member.certificate.clone().into(), api, pending());
+    let serving = serve_as(listener, job.certificate.clone().into(), api, pending());
     Ok(Some(AbortOnDropHandle::new(tokio::spawn(serving))))
 }

@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    flynn_distribution::host::main()
+    flynn_distribution::cli::main()
 }

@@ -1,5 +1,7 @@
 //! The controller: its API, and what makes the cell follow it.
 
+mod host_streams;
+
 use std::{env, sync::Arc};
 
 use anyhow::Result;
@@ -12,7 +14,8 @@ use flynn_controller::{
 use flynn_discovery::{Backend, cli::program, http::serve};
 use flynn_router::{DiscoveryRouteStore, Domain, acme::Acme};
 
-use crate::{member::Member, streams::HostStreams};
+use self::host_streams::HostStreams;
+use crate::components::job_env::JobEnv;
 
 /// The controller as a job of the platform. Several may run.
 ///
@@ -21,27 +24,27 @@ use crate::{member::Member, streams::HostStreams};
 /// When the environment is not that of a job of the platform, or the port is taken.
 pub async fn main() -> Result<()> {
     let stop = program::shutdown()?;
-    let member = Member::from_env()?;
-    let listener = member.listen("PORT", "controller").await?;
-    let streams = HostStreams::new(member.certificate.clone(), member.urls.clone())?;
-    let courier = NetworkCourier::new(Arc::clone(&member.backend), member.host_addr.to_string());
-    let routers = Routers::new(member.registry.clone(), member.certificate.clone());
-    let mut platform = Platform::new(Arc::clone(&member.backend), member.cluster())
+    let job = JobEnv::from_env()?;
+    let listener = job.listen("PORT", "controller").await?;
+    let streams = HostStreams::new(job.certificate.clone(), job.urls.clone())?;
+    let courier = NetworkCourier::new(Arc::clone(&job.backend), job.host_addr.to_string());
+    let routers = Routers::new(job.registry.clone(), job.certificate.clone());
+    let mut platform = Platform::new(Arc::clone(&job.backend), job.cluster())
         .with_streams(Arc::new(streams))
         .with_routers(routers)
         .with_courier(Arc::new(courier))
-        .with_credentials(member.certificate.clone());
+        .with_credentials(job.certificate.clone());
     let mut acme = None;
     if let Ok(domain) = env::var("DEFAULT_ROUTE_DOMAIN") {
         platform = platform.with_default_route_domain(&domain);
         // A name that leads to the routers, as all of the domain do.
         let address = Domain::parse(format!("controller.{domain}"))?;
-        acme = authority(&member.backend, &address)?;
+        acme = authority(&job.backend, &address)?;
         if acme.is_some() {
             platform = platform.with_auto_tls(address);
         }
     }
-    let keys = BackendKeys::follow(member.backend);
+    let keys = BackendKeys::follow(job.backend);
     let mut server = Server::new(platform.clone(), Arc::new(keys));
     if let Ok(secret) = env::var("DASHBOARD_SECRET") {
         server = server.with_dashboard(Secret::new(secret));

@@ -29,8 +29,9 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 pub(crate) use self::cluster::Cluster;
 use crate::{
     access::Roles,
-    blobs, identity,
-    member::{self, Member},
+    blobs,
+    components::job_env::{self, JobEnv},
+    identity,
 };
 
 /// The servers of one kind of database as a job of the platform. The kind is the only argument.
@@ -42,15 +43,15 @@ pub async fn main() -> Result<()> {
     let stop = program::shutdown()?;
     let kind = env::args().nth(1).and_then(|name| Kind::named(&name));
     let kind = kind.context("name a kind of database: postgres, mariadb, mongodb or redis")?;
-    let member = Member::from_env()?;
-    let data_dir = PathBuf::from(member::variable("FLYNN_VOLUME_DATA")?);
-    let secret = Secret::new(member::variable(SECRET)?);
+    let job = JobEnv::from_env()?;
+    let data_dir = PathBuf::from(job_env::variable("FLYNN_VOLUME_DATA")?);
+    let secret = Secret::new(job_env::variable(SECRET)?);
     if matches!(kind, Kind::Mongodb) {
         // Before we listen, so that a wrong path neither replaces a server that runs nor is taken for a provider.
-        shared::mongod(&member, &data_dir, &secret)?;
+        shared::mongod(&job, &data_dir, &secret)?;
     }
-    let listener = member.listen("PORT", "provider of databases").await?;
-    let following = identity::follow(Arc::clone(&member.backend), member.certificate.clone());
+    let listener = job.listen("PORT", "provider of databases").await?;
+    let following = identity::follow(Arc::clone(&job.backend), job.certificate.clone());
     let _following = AbortOnDropHandle::new(tokio::spawn(following));
 
     // The job that this one replaces uses the data until it ends. It is stopped as soon as this one listens.
@@ -69,11 +70,11 @@ pub async fn main() -> Result<()> {
     }
     // The server is another user, who may not see our directory.
     env::set_current_dir("/")?;
-    let blobs: Arc<dyn BlobStore> = Arc::new(blobs::of_part(&member)?);
+    let blobs: Arc<dyn BlobStore> = Arc::new(blobs::of_part(&job)?);
     let place = Place {
         blobs: Arc::clone(&blobs),
-        is_alone: servers(&*member.backend).await? == 1,
-        member: &member,
+        is_alone: servers(&*job.backend).await? == 1,
+        job: &job,
         data_dir,
         secret: secret.clone(),
         stopping: stopping.clone(),
@@ -89,15 +90,15 @@ pub async fn main() -> Result<()> {
         kind,
         databases,
         secret,
-        store: Arc::clone(&member.backend),
+        store: Arc::clone(&job.backend),
         blobs,
         restoring: Arc::default(),
     };
-    let roles = Roles::new(DiscoveryCluster::clone(&member.cluster()));
+    let roles = Roles::new(DiscoveryCluster::clone(&job.cluster()));
     let api = routes(provider).guarded(Keys::default().with_policy(roles));
     tracing::info!(?kind, "serving databases");
     let stopped = stopping.cancelled_owned();
-    serve_as(listener, member.certificate.into(), api, stopped).await?;
+    serve_as(listener, job.certificate.into(), api, stopped).await?;
     running.await?;
     Ok(())
 }
@@ -116,7 +117,7 @@ async fn servers(store: &dyn Backend) -> Result<usize> {
 
 /// Where servers run, and for how long.
 struct Place<'m> {
-    member: &'m Member,
+    job: &'m JobEnv,
     blobs: Arc<dyn BlobStore>,
     data_dir: PathBuf,
     secret: Secret,

@@ -40,8 +40,8 @@ use self::metrics::CountedBuilds;
 use crate::{
     access::Roles,
     blobs::{self, make_capability_key},
+    components::job_env::{self, JobEnv},
     identity, listen,
-    member::{self, Member},
 };
 
 /// `flynn-receive serve` serves; `flynn-receive build` is what a build job runs; `flynn-receive serve-static DIR` is what a
@@ -68,27 +68,27 @@ pub fn main() -> ExitCode {
 
 async fn receive(has_blob_port: bool) -> Result<()> {
     let stop = program::shutdown()?;
-    let member = Member::from_env()?;
-    let data_dir = PathBuf::from(member::variable("FLYNN_VOLUME_DATA")?);
+    let job = JobEnv::from_env()?;
+    let data_dir = PathBuf::from(job_env::variable("FLYNN_VOLUME_DATA")?);
     // The first port was for blobs then, which hosts of that release ask for until all are upgraded.
     let (former, ports) = match has_blob_port {
         true => (
-            Some(member.listen("PORT", "blob store").await?),
+            Some(job.listen("PORT", "blob store").await?),
             ["PORT_1", "PORT_2"],
         ),
         false => (None, ["PORT", "PORT_1"]),
     };
-    let ssh_listener = member.listen(ports[0], "receiver").await?;
-    let http_listener = member.listen(ports[1], "receiver").await?;
+    let ssh_listener = job.listen(ports[0], "receiver").await?;
+    let http_listener = job.listen(ports[1], "receiver").await?;
 
-    let blobs: Arc<dyn BlobStore> = Arc::new(blobs::of_part(&member)?);
-    let capabilities = make_capability_key(&*member.backend).await?;
-    let following = identity::follow(Arc::clone(&member.backend), member.certificate.clone());
+    let blobs: Arc<dyn BlobStore> = Arc::new(blobs::of_part(&job)?);
+    let capabilities = make_capability_key(&*job.backend).await?;
+    let following = identity::follow(Arc::clone(&job.backend), job.certificate.clone());
     let _following = AbortOnDropHandle::new(tokio::spawn(following));
     let _former = former.map(|listener| {
-        let roles = Roles::new(DiscoveryCluster::clone(&member.cluster()));
+        let roles = Roles::new(DiscoveryCluster::clone(&job.cluster()));
         let server = BlobServer::new(Arc::clone(&blobs), Keys::default().with_policy(roles));
-        let certificate = member.certificate.clone().into();
+        let certificate = job.certificate.clone().into();
         let serving = serve_as(listener, certificate, server.router(), pending());
         AbortOnDropHandle::new(tokio::spawn(serving))
     });
@@ -97,7 +97,7 @@ async fn receive(has_blob_port: bool) -> Result<()> {
         _ => None,
     };
 
-    let http = controller(&member).await?;
+    let http = controller(&job).await?;
     let controller = Controller::over(http.clone());
     let collector = controller.clone();
     let exe = env::current_exe().context("our own program cannot be found")?;
@@ -106,24 +106,24 @@ async fn receive(has_blob_port: bool) -> Result<()> {
     let runner = JobBuildRunner::new(
         controller,
         Arc::clone(&blobs),
-        blobs::servers(&member),
+        blobs::servers(&job),
         capabilities,
         build,
     )
-    .with_cell(member.certificate.authority())
+    .with_cell(job.certificate.authority())
     .with_env(env.clone());
     let runner = CountedBuilds::new(runner);
     let counted = Arc::clone(&runner);
     let _metrics = match has_blob_port {
         true => None,
-        false => crate::metrics::serve(&member, "PORT_2", move || counted.metrics()).await?,
+        false => crate::metrics::serve(&job, "PORT_2", move || counted.metrics()).await?,
     };
-    let host_key = HostKey::parse(&member::variable("SSH_HOST_KEY")?)?;
+    let host_key = HostKey::parse(&job_env::variable("SSH_HOST_KEY")?)?;
     let receiver = Receiver::builder(http, runner, host_key, data_dir.join("repositories"))
         .with_path(env::var("PATH").unwrap_or_default())
         .with_images(Arc::clone(&blobs), env)
-        .with_domain(&member::variable("DOMAIN")?)
-        .with_http_port(member::port("ROUTER_PORT", 80)?)
+        .with_domain(&job_env::variable("DOMAIN")?)
+        .with_http_port(job_env::port("ROUTER_PORT", 80)?)
         .build()
         .await?;
 
@@ -156,15 +156,15 @@ async fn hand_over(dir: PathBuf, blobs: Arc<dyn BlobStore>) -> Result<AbortOnDro
 const LONGEST_PUSH: Duration = Duration::from_secs(3600);
 
 /// The controller behind the routers, this host's first: they know which controllers are up.
-async fn controller(member: &Member) -> Result<Http> {
-    let port = member::port("ROUTER_PORT", 80)?;
-    let domain = member::variable("DOMAIN")?;
-    let mut hosts = member.hosts.clone();
-    if member.addr != member.host_addr {
+async fn controller(job: &JobEnv) -> Result<Http> {
+    let port = job_env::port("ROUTER_PORT", 80)?;
+    let domain = job_env::variable("DOMAIN")?;
+    let mut hosts = job.hosts.clone();
+    if job.addr != job.host_addr {
         // Other machines' routers, where what is sent to them is encrypted.
-        let subnets = list_all(&*member.backend, &NetworkKey::subnets()).await?;
+        let subnets = list_all(&*job.backend, &NetworkKey::subnets()).await?;
         // They have no router, and are not to be shown the key.
-        let workers = list_all(&*member.backend, &Prefix::parse("cell/workers/")?).await?;
+        let workers = list_all(&*job.backend, &Prefix::parse("cell/workers/")?).await?;
         let is_worker = |subnet: &Entry| {
             let holder: Value = serde_json::from_slice(&subnet.value).unwrap_or_default();
             let host = HostId::parse(holder["host"].as_str().unwrap_or_default());
@@ -176,12 +176,12 @@ async fn controller(member: &Member) -> Result<Http> {
             }
             _ => None,
         };
-        let all = iter::once(member.addr).chain(subnets.iter().filter_map(first));
+        let all = iter::once(job.addr).chain(subnets.iter().filter_map(first));
         hosts = all.map(|addr: IpAddr| addr.to_string()).collect();
     }
     let hosts = hosts.iter();
     let endpoints = hosts.map(|host| format!("http://{host}:{port}")).collect();
-    let key = Secret::new(member::variable("CONTROLLER_KEY")?);
+    let key = Secret::new(job_env::variable("CONTROLLER_KEY")?);
     Ok(Http::new(endpoints)?
         .with_key(key)
         .with_noun("controller")
@@ -197,7 +197,7 @@ async fn serve_static(root: PathBuf) -> Result<()> {
     let ip = ip
         .parse()
         .with_context(|| format!("LISTEN_IP={ip} is not an IP address"))?;
-    let listener = listen(ip, member::port("PORT", 8080)?, "file server").await?;
+    let listener = listen(ip, job_env::port("PORT", 8080)?, "file server").await?;
     let server = StaticServer::new(&root).await?;
     tracing::info!(addr = %listener.local_addr()?, root = %root.display(), "serving files");
     serve(listener, server.router(), stop).await?;

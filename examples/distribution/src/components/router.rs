@@ -24,8 +24,8 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
     access::Roles,
+    components::job_env::{self, JobEnv},
     identity,
-    member::{self, Member},
 };
 
 /// The router as a job of the platform.
@@ -35,10 +35,10 @@ use crate::{
 /// When the environment is not that of a job of the platform, or the port is taken.
 pub async fn main() -> Result<()> {
     let stop = program::shutdown()?;
-    let member = Member::from_env()?;
-    let port = member::port("HTTP_PORT", 80)?;
-    let https_port = member::port("HTTPS_PORT", 443)?;
-    let addrs = BTreeSet::from([member.host_addr, member.addr]);
+    let job = JobEnv::from_env()?;
+    let port = job_env::port("HTTP_PORT", 80)?;
+    let https_port = job_env::port("HTTPS_PORT", 443)?;
+    let addrs = BTreeSet::from([job.host_addr, job.addr]);
     let listen = |port| {
         let listen = |addr: &IpAddr| {
             let addr = SocketAddr::new(*addr, port);
@@ -61,31 +61,31 @@ pub async fn main() -> Result<()> {
         Err(error) => return Err(error),
     };
     // Whoever has no certificate of his own is served with the platform's.
-    let own_name = Domain::parse(format!("controller.{}", member::variable("DOMAIN")?))?;
-    let status_listener = member.listen("PORT_1", "router's status").await?;
+    let own_name = Domain::parse(format!("controller.{}", job_env::variable("DOMAIN")?))?;
+    let status_listener = job.listen("PORT_1", "router's status").await?;
     // A cluster that was bootstrapped by an earlier release gives it no port.
     let api_listener = match env::var_os("PORT_3") {
-        Some(_) => Some(member.listen("PORT_3", "router's API").await?),
+        Some(_) => Some(job.listen("PORT_3", "router's API").await?),
         None => None,
     };
-    let cell = DiscoveryCluster::clone(&member.cluster());
-    let following = identity::follow(Arc::clone(&member.backend), member.certificate.clone());
+    let cell = DiscoveryCluster::clone(&job.cluster());
+    let following = identity::follow(Arc::clone(&job.backend), job.certificate.clone());
     let _following = AbortOnDropHandle::new(tokio::spawn(following));
-    let routes = Arc::new(DiscoveryRouteStore::new(Arc::clone(&member.backend)));
+    let routes = Arc::new(DiscoveryRouteStore::new(Arc::clone(&job.backend)));
     let trusted = env::var("TRUSTED_PROXIES").unwrap_or_default();
     let trusted = trusted
         .split(',')
         .map(str::trim)
         .filter(|it| !it.is_empty());
     let trusted: Result<Vec<Network>, _> = trusted.map(str::parse).collect();
-    let mut builder = Router::builder(routes, Arc::new(member.registry))
+    let mut builder = Router::builder(routes, Arc::new(job.registry))
         .with_trusted_proxies(trusted.context("TRUSTED_PROXIES lists networks")?);
     if env::var("PROXY_PROTOCOL").is_ok_and(|value| value == "true") {
         builder = builder.with_proxy_protocol();
     }
     let mut router = builder
-        .with_acme(member.backend)
-        .with_tcp_routes(member.host_addr, is_route_port)
+        .with_acme(job.backend)
+        .with_tcp_routes(job.host_addr, is_route_port)
         .with_https(encrypted, own_name)
         .with_access_log(io::stderr())?;
     if let Ok(zone) = env::var("HOST_ZONE") {
@@ -107,13 +107,10 @@ pub async fn main() -> Result<()> {
     let stopped = stopping.clone().cancelled_owned();
     let serving = tokio::spawn(serve(status_listener, status, stopped));
     if let Some(listener) = api_listener {
-        let (own, stopped) = (
-            member.certificate.into(),
-            stopping.clone().cancelled_owned(),
-        );
+        let (own, stopped) = (job.certificate.into(), stopping.clone().cancelled_owned());
         tokio::spawn(serve_as(listener, own, api, stopped));
     }
-    tracing::info!(addr = %member.host_addr, port, https_port, "routing");
+    tracing::info!(addr = %job.host_addr, port, https_port, "routing");
     router.run(listeners, stop).await;
     stopping.cancel();
     serving.await??;

@@ -14,7 +14,7 @@ use flynn_sched::{
 
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{identity, member::Member, metrics};
+use crate::{components::job_env::JobEnv, identity, metrics};
 
 /// The scheduler as a job of the platform. Several may run: the first that is up schedules, and the others stand by.
 ///
@@ -23,13 +23,13 @@ use crate::{identity, member::Member, metrics};
 /// When the environment is not that of a job of the platform.
 pub async fn main() -> Result<()> {
     let stop = program::shutdown()?;
-    let member = Member::from_env()?;
-    tracing::info!(host = %member.host, "scheduling");
-    let following = identity::follow(Arc::clone(&member.backend), member.certificate.clone());
+    let env = JobEnv::from_env()?;
+    tracing::info!(host = %env.host, "scheduling");
+    let following = identity::follow(Arc::clone(&env.backend), env.certificate.clone());
     let _following = AbortOnDropHandle::new(tokio::spawn(following));
-    let driver = driver(member.cluster(), own_job());
+    let driver = driver(env.cluster(), own_job());
     let counters = driver.counters();
-    let _metrics = metrics::serve(&member, "PORT", move || read(&counters)).await?;
+    let _metrics = metrics::serve(&env, "PORT", move || read(&counters)).await?;
     driver.run(stop).await;
     Ok(())
 }

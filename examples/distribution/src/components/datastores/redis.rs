@@ -28,16 +28,16 @@ use super::{
     Cluster, Databases, Kind, PATIENCE, Place, RETRY, Started, Variables, cluster::Running,
     password,
 };
-use crate::member::variable;
+use crate::components::job_env::variable;
 
 pub(super) fn redis(place: Place<'_>) -> Result<Started> {
     let restores = place.data_dir.join("restore");
-    let databases = Clusters::new(&place.member.backend, place.secret.clone(), restores);
+    let databases = Clusters::new(&place.job.backend, place.secret.clone(), restores);
     let servers = Servers {
         wanted: databases.wanted.clone(),
         blobs: place.blobs,
-        registry: place.member.registry.clone(),
-        addr: place.member.addr,
+        registry: place.job.registry.clone(),
+        addr: place.job.addr,
         dir: place.data_dir.join("databases"),
         secret: place.secret,
         memory: variable("MAXMEMORY")?,

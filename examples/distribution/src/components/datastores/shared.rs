@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     Cluster, Databases, Kind, MONGOD, PATIENCE, Place, RETRY, Started, Variables, password,
 };
-use crate::member::{Member, variable};
+use crate::components::job_env::{JobEnv, variable};
 
 /// How apps find the databases of a kind.
 #[derive(Debug)]
@@ -89,17 +89,14 @@ const MONGODB: Access = Access {
 pub(super) fn mongodb(place: Place<'_>) -> Result<Started> {
     let cluster = Cluster::of(Kind::Mongodb, "", &place.secret, &place.blobs)?;
     let server =
-        mongod(place.member, &place.data_dir, &place.secret)?.with_archive(cluster.archive.clone());
+        mongod(place.job, &place.data_dir, &place.secret)?.with_archive(cluster.archive.clone());
     let databases = Arc::new(MongodbDatabases::new(place.secret.clone()));
     start(place, &MONGODB, cluster, Arc::new(server), databases)
 }
 
 /// This host's server of MongoDB, which does not run yet.
-pub(super) fn mongod(member: &Member, dir: &Path, secret: &Secret) -> Result<Mongodb> {
-    let (addr, named) = (
-        SocketAddr::new(member.addr, MONGODB.port),
-        env::var_os(MONGOD),
-    );
+pub(super) fn mongod(job: &JobEnv, dir: &Path, secret: &Secret) -> Result<Mongodb> {
+    let (addr, named) = (SocketAddr::new(job.addr, MONGODB.port), env::var_os(MONGOD));
     let server = Mongodb::new(dir, addr, secret.clone(), named.as_ref().map(Path::new))?;
     let cache = "storage.wiredTiger.engineConfig.cacheSizeGB";
     Ok(server.with_setting(cache, variable("CACHE_GB")?))
@@ -107,7 +104,7 @@ pub(super) fn mongod(member: &Member, dir: &Path, secret: &Secret) -> Result<Mon
 
 pub(super) fn mariadb(place: Place<'_>) -> Result<Started> {
     let cluster = Cluster::of(Kind::Mariadb, "", &place.secret, &place.blobs)?;
-    let addr = SocketAddr::new(place.member.addr, MARIADB.port);
+    let addr = SocketAddr::new(place.job.addr, MARIADB.port);
     let server = Mariadb::new(&*place.data_dir, addr, place.secret.clone())?
         .with_archive(cluster.archive.clone());
     let databases = Arc::new(MariadbDatabases::new(place.secret.clone()));
@@ -117,7 +114,7 @@ pub(super) fn mariadb(place: Place<'_>) -> Result<Started> {
 pub(super) fn postgres(place: Place<'_>) -> Result<Started> {
     let cluster = Cluster::of(Kind::Postgres, "", &place.secret, &place.blobs)?;
     let certificate = variable("CERTIFICATE")?;
-    let addr = SocketAddr::new(place.member.addr, POSTGRES.port);
+    let addr = SocketAddr::new(place.job.addr, POSTGRES.port);
     let server = Postgres::new(&*place.data_dir, addr, place.secret.clone())?
         .with_archive(cluster.archive.clone())
         .with_tls(Tls {
@@ -140,7 +137,7 @@ fn start(
     server: Arc<dyn Backups>,
     databases: Arc<dyn Appliance>,
 ) -> Result<Started> {
-    let store = Arc::clone(&place.member.backend);
+    let store = Arc::clone(&place.job.backend);
     let running = cluster.join(&store, Arc::clone(&server), place.is_alone)?;
     let shared = Shared {
         access,

@@ -46,7 +46,7 @@ use tokio::{
 
 use super::{PATIENCE, switch::SwitchBackend};
 use crate::{
-    host, identity, listen,
+    cli, identity, listen,
     settings::{self, DISCOVERY_PORT, RAFT_PORT, Settings},
 };
 
@@ -364,7 +364,7 @@ impl Embedded {
             Err(error) if members.peers().is_empty() => {
                 let _ = members.raft.shutdown().await;
                 fs::remove_dir_all(self.store_dir())?;
-                if !host::is_refusal(&error) {
+                if !cli::is_refusal(&error) {
                     sleep(LOOK_INTERVAL).await;
                     self.invited.notify_one();
                 }

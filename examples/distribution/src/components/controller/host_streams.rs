@@ -25,14 +25,14 @@ use futures::{StreamExt as _, stream::BoxStream};
 
 /// Asks each host with the controller's certificate.
 #[derive(Debug, Clone)]
-pub(crate) struct HostStreams {
+pub(super) struct HostStreams {
     certificate: Certificate,
     discovery: http::Client,
 }
 
 impl HostStreams {
     /// With this certificate, and the URLs of the hosts' discovery APIs.
-    pub(crate) fn new(certificate: Certificate, urls: Vec<String>) -> anyhow::Result<Self> {
+    pub(super) fn new(certificate: Certificate, urls: Vec<String>) -> anyhow::Result<Self> {
         let discovery =
             http::Client::new(urls)?.with_credentials(certificate.clone(), Identity::HOST);
         Ok(Self {

@@ -14,32 +14,28 @@ use crate::identity;
 
 /// The environment a host gives to the platform's jobs.
 #[derive(Debug)]
-pub struct Member {
+pub(crate) struct JobEnv {
     /// The address to listen on and to be reached at by others of the cell.
-    pub addr: IpAddr,
+    pub(crate) addr: IpAddr,
     /// The host's address, where users come. Between machines, what is sent to it is not encrypted.
-    pub host_addr: IpAddr,
+    pub(crate) host_addr: IpAddr,
     /// The host's id.
-    pub host: String,
+    pub(crate) host: String,
     /// Who it is.
-    pub certificate: Certificate,
+    pub(crate) certificate: Certificate,
     /// The hosts of the store, as they stand in URLs; this one first.
-    pub hosts: Vec<String>,
+    pub(crate) hosts: Vec<String>,
     /// Their discovery APIs.
-    pub urls: Vec<String>,
+    pub(crate) urls: Vec<String>,
     /// The store.
-    pub backend: Arc<dyn Backend>,
+    pub(crate) backend: Arc<dyn Backend>,
     /// Services in it.
-    pub registry: Registry,
+    pub(crate) registry: Registry,
 }
 
-impl Member {
+impl JobEnv {
     /// Reads `DISCOVERD`, `FLYNN_CREDENTIALS`, `EXTERNAL_IP` and `HOST_IP`.
-    ///
-    /// # Errors
-    ///
-    /// When one is missing: the program was not started by a host.
-    pub fn from_env() -> Result<Self> {
+    pub(crate) fn from_env() -> Result<Self> {
         let addr = |name| -> Result<IpAddr> {
             let addr = variable(name)?;
             let parsed = addr.parse();
@@ -75,38 +71,26 @@ impl Member {
     }
 
     /// Listens on this host's address, at the port in this variable.
-    ///
-    /// # Errors
-    ///
-    /// When there is none, or it is taken.
-    pub async fn listen(&self, port: &str, what: &str) -> Result<TcpListener> {
+    pub(crate) async fn listen(&self, port: &str, what: &str) -> Result<TcpListener> {
         crate::listen(self.addr, self::port(port, 0)?, what).await
     }
 
     /// The cell.
     #[must_use]
-    pub fn cluster(&self) -> Arc<DiscoveryCluster> {
+    pub(crate) fn cluster(&self) -> Arc<DiscoveryCluster> {
         Arc::new(DiscoveryCluster::new(Arc::clone(&self.backend)))
     }
 }
 
 /// A variable that must be there.
-///
-/// # Errors
-///
-/// When it is not.
-pub fn variable(name: &str) -> Result<String> {
+pub(crate) fn variable(name: &str) -> Result<String> {
     env::var(name).with_context(|| {
         format!("{name} is not set: this program is started by a host, as a job of the platform")
     })
 }
 
 /// A port number in a variable, or a default.
-///
-/// # Errors
-///
-/// When it is set and not a port.
-pub fn port(name: &str, default: u16) -> Result<u16> {
+pub(crate) fn port(name: &str, default: u16) -> Result<u16> {
     match env::var(name) {
         Ok(text) => text
             .parse()

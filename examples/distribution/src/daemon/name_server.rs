@@ -22,13 +22,13 @@ use crate::settings::DNS_PORT;
 
 /// The name server. It answers from the start, since jobs of an earlier life of the daemon ask it for names of others.
 #[derive(Debug)]
-pub(super) struct Names {
+pub(super) struct NameServer {
     registry: watch::Sender<Option<Registry>>,
     jobs: watch::Sender<Option<AddressRange>>,
     _server: AbortOnDropHandle<()>,
 }
 
-impl Names {
+impl NameServer {
     /// Answers on port 53 of `addr`. A host that cannot do so does everything else.
     pub(super) async fn serve(addr: IpAddr, routers: watch::Receiver<Routers>) -> Option<Self> {
         let addr = SocketAddr::new(addr, DNS_PORT);

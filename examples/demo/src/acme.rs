@@ -1,7 +1,7 @@
 //! `make demo TOPOLOGY=acme`: an airline of two services and a database over three zones. Load scales it out and in, and each
 //! fault of `flynn-chaos` runs once.
 
-use std::{env, fs, path::PathBuf, process::Stdio, time::Duration};
+use std::{env, fs, process::Stdio, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use flynn_distribution::components::scheduler::LOST_GRACE;
@@ -35,7 +35,7 @@ const REPLACED_LIMIT: Duration = Duration::from_millis(1500);
 
 /// Returns what fell short.
 pub(super) async fn show(bed: &mut Testbed, options: &Options) -> Result<Vec<String>> {
-    let mut table = Table::new();
+    let mut table = Table::default();
     let mut shortfalls = Vec::new();
     let first_answer = start(bed, options, &mut table).await?;
     if first_answer > FIRST_ANSWER_LIMIT_S {
@@ -167,8 +167,7 @@ async fn scale_out_and_in(bed: &Testbed, table: &mut Table) -> Result<u64> {
     )
     .await?;
     table.seconds("scaled_out_s", "scaled out under load", seconds(started));
-    let dirs: Vec<PathBuf> = bed.hosts().iter().map(|it| it.data_dir.clone()).collect();
-    let memory = testbed::memory_of(&dirs);
+    let memory = testbed::memory_of(&bed.data_dirs());
     let report = load.finish().await;
     table.number("load_requests", "  requests meanwhile", report.requests);
     ensure!(report.failed == 0, "requests failed under load: {report:?}");

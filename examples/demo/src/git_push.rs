@@ -17,10 +17,9 @@ pub(super) async fn create(bed: &Testbed, options: &Options, app: &str, key: &Pa
     let work = repository(bed, app);
     fs::create_dir_all(work.parent().context("it has one")?)?;
     copy_tree(&options.apps.join(app), &work)?;
-    with_key("git", &work, &["init", "-q", "-b", "main"], key).await?;
-    with_key("git", &work, &["add", "-A"], key).await?;
-    with_key(
-        "git",
+    git(&work, &["init", "-q", "-b", "main"], key).await?;
+    git(&work, &["add", "-A"], key).await?;
+    git(
         &work,
         &[
             "-c",
@@ -46,7 +45,7 @@ pub(super) async fn push(bed: &Testbed, app: &str, key: &Path) -> Result<f64> {
     say(&format!("git push flynn main   ({app})"));
     let started = Instant::now();
     let push = ["push", "flynn", "main"];
-    with_key("git", &repository(bed, app), &push, key).await?;
+    git(&repository(bed, app), &push, key).await?;
     Ok(seconds(started))
 }
 
@@ -54,9 +53,9 @@ fn repository(bed: &Testbed, app: &str) -> PathBuf {
     bed.dir().join("push").join(app)
 }
 
-/// Runs a command with our SSH key, its output on our own.
-async fn with_key(program: &str, dir: &Path, args: &[&str], key: &Path) -> Result<()> {
-    let status = Command::new(program)
+/// Runs git with our SSH key. Its output is ours.
+async fn git(dir: &Path, args: &[&str], key: &Path) -> Result<()> {
+    let status = Command::new("git")
         .args(args)
         .current_dir(dir)
         .env("GIT_SSH_COMMAND", ssh_command(key))
@@ -65,10 +64,10 @@ async fn with_key(program: &str, dir: &Path, args: &[&str], key: &Path) -> Resul
         .kill_on_drop(true)
         .status()
         .await
-        .with_context(|| format!("{program} cannot be started"))?;
+        .context("git cannot be started")?;
     ensure!(
         status.success(),
-        "{program} {} ended with {status}",
+        "git {} ended with {status}",
         args.join(" ")
     );
     Ok(())

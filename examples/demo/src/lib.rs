@@ -275,12 +275,7 @@ fn is_in_lan(dir: &Path) -> bool {
 /// Starts the hosts of an earlier run that do not run, and waits for the platform.
 async fn start_again(bed: &mut Testbed, options: &Options) -> Result<()> {
     say("starting the cluster of an earlier run; `make demo NEW=1` deletes it and begins anew");
-    let dirs: Vec<PathBuf> = bed
-        .hosts()
-        .iter()
-        .map(|host| host.data_dir.clone())
-        .collect();
-    if testbed::processes_of(&dirs).is_empty() {
+    if testbed::processes_of(&bed.data_dirs()).is_empty() {
         ports_are_free(bed, options).await?;
     }
     for n in 0..bed.hosts().len() {
@@ -333,7 +328,7 @@ fn controller_answers(bed: &Testbed) -> impl Future<Output = Result<()>> + use<>
 }
 
 async fn show(bed: &mut Testbed, options: &Options) -> Result<Vec<String>> {
-    let mut table = Table::new();
+    let mut table = Table::default();
     let mut shortfalls = Vec::new();
     table.seconds("build_s", "build", build_seconds());
 
@@ -466,12 +461,10 @@ async fn show(bed: &mut Testbed, options: &Options) -> Result<Vec<String>> {
         seconds(started),
     );
 
-    let dirs: Vec<PathBuf> = bed
-        .hosts()
-        .iter()
-        .map(|host| host.data_dir.clone())
-        .collect();
-    table.memory(&testbed::rss_by_program(&dirs), bed.hosts().len());
+    table.memory(
+        &testbed::rss_by_program(&bed.data_dirs()),
+        bed.hosts().len(),
+    );
 
     // A database outlives each host.
     databases::show(bed, options, &key, &mut table).await?;

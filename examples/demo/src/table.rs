@@ -7,20 +7,13 @@ use comfy_table::{CellAlignment, presets};
 use serde_json::{Map, Value, json};
 
 /// Figures in the order they were taken.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Table {
     rows: Vec<(String, String)>,
     json: Map<String, Value>,
 }
 
 impl Table {
-    pub(super) fn new() -> Self {
-        Self {
-            rows: Vec::new(),
-            json: Map::new(),
-        }
-    }
-
     pub(super) fn seconds(&mut self, key: &str, what: &str, seconds: f64) {
         self.row(what, format!("{seconds:.2} s"));
         self.json.insert(key.to_owned(), rounded(seconds));

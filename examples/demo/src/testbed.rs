@@ -219,6 +219,12 @@ impl Testbed {
         &self.hosts
     }
 
+    /// The data directories of all hosts.
+    #[must_use]
+    pub fn data_dirs(&self) -> Vec<PathBuf> {
+        self.hosts.iter().map(|it| it.data_dir.clone()).collect()
+    }
+
     /// The directory of everything.
     #[must_use]
     pub fn dir(&self) -> &Path {
@@ -376,7 +382,7 @@ impl Testbed {
         let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
         let cluster = Arc::new(DiscoveryCluster::new(Arc::clone(&backend)));
         self.in_process
-            .spawn(scheduler::run(cluster, None, std::future::pending()));
+            .spawn(scheduler::run(cluster, std::future::pending()));
         for host in &self.hosts {
             let (backend, data_dir) = (Arc::clone(&backend), host.data_dir.clone());
             let log = host.log_path();
@@ -484,12 +490,7 @@ impl Testbed {
         self.in_process.shutdown().await;
         let all: Vec<usize> = (0..self.hosts.len()).collect();
         self.cut_power(&all).await?;
-        let dirs: Vec<PathBuf> = self
-            .hosts
-            .iter()
-            .map(|host| host.data_dir.clone())
-            .collect();
-        clear_jobs(&dirs).await?;
+        clear_jobs(&self.data_dirs()).await?;
         if let Some(lan) = self.lan.take() {
             lan.remove()?;
         }
@@ -536,12 +537,7 @@ impl Drop for Testbed {
     /// A test that fails must not leave daemons behind.
     fn drop(&mut self) {
         if self.hosts.iter().any(|host| host.daemon.is_some()) {
-            let dirs: Vec<PathBuf> = self
-                .hosts
-                .iter()
-                .map(|host| host.data_dir.clone())
-                .collect();
-            processes::kill_all_now(&dirs);
+            processes::kill_all_now(&self.data_dirs());
             let _ = stop_services(self.dir());
         }
         if let Some(lan) = &self.lan {

@@ -94,7 +94,7 @@ enum Command {
     },
     /// Run the host: its member of the store, its jobs, its APIs.
     Daemon,
-    /// Make a new cell of what this host has, when most of the store's voters are lost for good. Its daemon must be stopped.
+    /// Make a new cell from this host's copy of the store, when most of the store's voters are lost for good. Its daemon must be stopped.
     Recover {
         /// Do not ask.
         #[arg(long)]
@@ -113,19 +113,19 @@ enum Command {
     },
     /// Write the whole platform into one encrypted file, while its apps serve: settings, slugs and volumes.
     ///
-    /// What a job writes to its volume meanwhile is copied as it stands, file by file: let a database write a dump there before.
+    /// Volumes are copied file by file while their jobs write: let a database write a dump to its volume first.
     Backup(backup::BackupOptions),
     /// Make the platform in a backup anew, on hosts that have none.
     Restore(backup::RestoreOptions),
     /// Keep blobs (slugs, images, caches of builds) in a bucket of S3 instead of on the disks of all servers.
     ///
-    /// What there is moves, too. The key to the bucket is read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or asked for.
+    /// Existing blobs move, too. The key to the bucket is read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or asked for.
     Blobs(blobs::Options),
     #[command(flatten)]
     Operator(operator::Command),
 }
 
-/// What may be chosen for each host.
+/// The options that `init` and `join` share.
 #[derive(Debug, clap::Args)]
 struct HostOptions {
     /// The host's id, of a to z and 0 to 9; the machine's name if it is left out.
@@ -137,7 +137,7 @@ struct HostOptions {
     /// The failure domain this host stands in.
     #[arg(long)]
     zone: Option<String>,
-    /// What runs its jobs; `runc` if it is left out and works here, else `process`.
+    /// The runtime of its jobs; `runc` if it is left out and works here, else `process`.
     #[arg(long, value_enum)]
     runtime: Option<Runtime>,
     /// Where users' jobs are reached: `host` for ports of its address, `own` for an address each, which keeps apps apart. The
@@ -228,7 +228,7 @@ fn with_store(data_dir: &Path) -> String {
     }
 }
 
-/// Did the cell refuse, because of who asks?
+/// Did the cell refuse because the caller lacks a right?
 pub(crate) fn is_refusal(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         let answer: Option<&ClientError> = match cause.downcast_ref() {
@@ -262,53 +262,16 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
             let cell = Cell::new(cell, store);
             let settings = host.settings(id, addr, cell);
             let settings = found(data_dir, settings, password.as_ref())?;
-            is_set_up(data_dir, &settings);
+            say_is_set_up(data_dir, &settings);
         }
         Command::Join {
             via,
             token,
             host,
             addr,
-        } => {
-            let id = host.id()?;
-            // It was interrupted after it had done everything.
-            if let (Ok(known), Ok(own)) = (
-                Settings::load(data_dir),
-                settings::read_certificate(data_dir),
-            ) && known.id == id
-                && token.ends_with(&format!(".{}", own.authority()))
-            {
-                let client = Client::new(vec![format!(
-                    "https://{}",
-                    settings::at(via, DISCOVERY_PORT)
-                )])?;
-                let client = client
-                    .with_credentials(own, Identity::HOST)
-                    .with_noun("host");
-                let admitted = client.get::<IgnoredAny>("/raft/peers").await;
-                admitted.with_context(|| {
-                    format!(
-                        "{} is of a host that had joined: if it was removed since, delete the directory and type this again",
-                        data_dir.display()
-                    )
-                })?;
-                is_set_up(data_dir, &known);
-                return Ok(ExitCode::SUCCESS);
-            }
-            // Before the token is used.
-            settings::ensure_free(data_dir)?;
-            let addr = match addr {
-                Some(addr) => addr,
-                None => own_addr(via)?,
-            };
-            let joined = identity::ask(via, &id, &token, addr, data_dir).await;
-            let (certificate, cell, password) = joined.context("this host could not join")?;
-            let settings = host.settings(id, addr, cell);
-            settings.create(data_dir, &certificate, None, password.as_ref())?;
-            is_set_up(data_dir, &settings);
-        }
+        } => join(data_dir, via, &token, host, addr).await?,
         Command::Token { worker } => {
-            let (operator, settings) = new_cell(data_dir).await?;
+            let (operator, settings) = wait_for_daemon(data_dir).await?;
             ensure!(
                 !worker || settings.store.is_none(),
                 "hosts reach the store of this cell with its password, which shows them everything: leave out --worker"
@@ -323,7 +286,7 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
         }
         Command::Upgrade => upgrade::run(data_dir, &with_daemon(data_dir)?).await?,
         Command::Bootstrap(options) => {
-            let (operator, settings) = new_cell(data_dir).await?;
+            let (operator, settings) = wait_for_daemon(data_dir).await?;
             bootstrap::run(operator, &settings, options).await?;
         }
         Command::Invite { name } => bootstrap::invite_admin(&with_daemon(data_dir)?, name).await?,
@@ -331,32 +294,14 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
             backup::backup(&with_daemon(data_dir)?, &options, format).await?;
         }
         Command::Restore(options) => {
-            let (operator, _) = new_cell(data_dir).await?;
+            let (operator, _) = wait_for_daemon(data_dir).await?;
             backup::restore(&operator, &options, format).await?;
         }
         Command::Blobs(options) => {
             let cell = settings::read_certificate(data_dir)?.authority();
             blobs::keep_in_bucket(&with_daemon(data_dir)?, &cell.to_string(), options).await?;
         }
-        Command::Operator(command @ operator::Command::List) => {
-            let operator = with_daemon(data_dir)?;
-            let listed = command.run(|| Ok(operator), &mut [], format).await;
-            let settings = Settings::load(data_dir)?;
-            if let Err(error) = listed {
-                let silent = silent(&settings.voters).filter(|_| !is_refusal(&error));
-                return Err(match silent {
-                    Some(silent) => anyhow::anyhow!("{error:#}. {silent}"),
-                    None => error,
-                });
-            }
-            let operator = self::operator(data_dir, &settings)?;
-            let state = operator.state().await?;
-            for host in identity::never_ran(&**operator.backend(), &state).await? {
-                note(&format!(
-                    "Host {host} was admitted, and never ran: start its daemon, or take it out with `flynn-host remove {host}`."
-                ));
-            }
-        }
+        Command::Operator(operator::Command::List) => return list(data_dir, format).await,
         Command::Operator(operator::Command::Remove { host, force }) => {
             return remove(data_dir, host, force, format).await;
         }
@@ -366,6 +311,70 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
         }
         Command::Recover { yes } => daemon::recover(data_dir, yes)?,
         Command::Daemon => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Has the host at `via` admit this machine, and writes its settings. It can be repeated.
+async fn join(
+    data_dir: &Path,
+    via: IpAddr,
+    token: &str,
+    host: HostOptions,
+    addr: Option<IpAddr>,
+) -> Result<()> {
+    let id = host.id()?;
+    // An earlier attempt has done everything.
+    if let Ok(known) = Settings::load(data_dir)
+        && let Ok(own) = settings::read_certificate(data_dir)
+        && known.id == id
+        && token.ends_with(&format!(".{}", own.authority()))
+    {
+        let url = format!("https://{}", settings::at(via, DISCOVERY_PORT));
+        let client = Client::new(vec![url])?.with_credentials(own, Identity::HOST);
+        let admitted = client
+            .with_noun("host")
+            .get::<IgnoredAny>("/raft/peers")
+            .await;
+        admitted.with_context(|| {
+            format!(
+                "{} belongs to a host that has joined before: if that host was removed, delete the directory and type this again",
+                data_dir.display()
+            )
+        })?;
+        say_is_set_up(data_dir, &known);
+        return Ok(());
+    }
+    // Before the token is used.
+    settings::ensure_free(data_dir)?;
+    let addr = addr.map_or_else(|| own_addr(via), Ok)?;
+    let joined = identity::ask(via, &id, token, addr, data_dir).await;
+    let (certificate, cell, password) = joined.context("this host could not join")?;
+    let settings = host.settings(id, addr, cell);
+    settings.create(data_dir, &certificate, None, password.as_ref())?;
+    say_is_set_up(data_dir, &settings);
+    Ok(())
+}
+
+/// Lists the hosts, also those that were admitted and never ran. If the store does not answer, it names the silent voters.
+async fn list(data_dir: &Path, format: Format) -> Result<ExitCode> {
+    let operator = with_daemon(data_dir)?;
+    let command = operator::Command::List;
+    let listed = command.run(|| Ok(operator), &mut [], format).await;
+    let settings = Settings::load(data_dir)?;
+    if let Err(error) = listed {
+        let silent = silent(&settings.voters).filter(|_| !is_refusal(&error));
+        return Err(match silent {
+            Some(silent) => anyhow::anyhow!("{error:#}. {silent}"),
+            None => error,
+        });
+    }
+    let operator = self::operator(data_dir, &settings)?;
+    let state = operator.state().await?;
+    for host in identity::never_ran(&**operator.backend(), &state).await? {
+        note(&format!(
+            "Host {host} was admitted, and never ran: start its daemon, or take it out with `flynn-host remove {host}`."
+        ));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -390,7 +399,7 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
         {
             return Err(error.into());
         }
-        // First of all: it would write its record anew.
+        // Before its record is removed: otherwise the host would write it again.
         was_admitted = identity::expel(store, &host).await?;
     }
     let command = operator::Command::Remove {
@@ -436,16 +445,16 @@ fn found(data_dir: &Path, mut settings: Settings, password: Option<&Secret>) -> 
     Ok(settings)
 }
 
-fn is_set_up(data_dir: &Path, settings: &Settings) {
+fn say_is_set_up(data_dir: &Path, settings: &Settings) {
     let (id, dir) = (&settings.id, data_dir.display());
-    let start = start(data_dir);
+    let start = start_command(data_dir);
     note(&format!(
         "Host {id} is set up in {dir}; start it with `{start}`."
     ));
 }
 
 /// The command that starts a host's daemon: the package has a unit for the usual directory.
-fn start(data_dir: &Path) -> String {
+fn start_command(data_dir: &Path) -> String {
     let has_unit = Path::new("/usr/lib/systemd/system/flynn-host.service").exists();
     match has_unit && data_dir == Path::new("/var/lib/flynn") {
         true => "systemctl enable --now flynn-host".to_owned(),
@@ -469,8 +478,8 @@ fn own_addr(via: IpAddr) -> Result<IpAddr> {
     Ok(own.ip())
 }
 
-/// The cell, when a daemon runs: it may have been started just now.
-async fn new_cell(data_dir: &Path) -> Result<(Operator, Settings)> {
+/// Connects to the cell, and gives a daemon that was just started two seconds to listen.
+async fn wait_for_daemon(data_dir: &Path) -> Result<(Operator, Settings)> {
     let settings = Settings::load(data_dir)?;
     let operator = operator(data_dir, &settings)?;
     let started = async {
@@ -484,7 +493,7 @@ async fn new_cell(data_dir: &Path) -> Result<(Operator, Settings)> {
     Ok((operator, settings))
 }
 
-/// The cell, if a daemon runs.
+/// Connects to the cell, or fails if no daemon runs.
 fn with_daemon(data_dir: &Path) -> Result<Operator> {
     let settings = Settings::load(data_dir)?;
     ensure!(settings.has_daemon(), no_daemon(data_dir));
@@ -493,7 +502,10 @@ fn with_daemon(data_dir: &Path) -> Result<Operator> {
 
 /// What to do when a command needs a daemon.
 fn no_daemon(data_dir: &Path) -> String {
-    format!("no daemon runs here; start it with `{}`", start(data_dir))
+    format!(
+        "no daemon runs here; start it with `{}`",
+        start_command(data_dir)
+    )
 }
 
 /// The cell, as this host reaches it.

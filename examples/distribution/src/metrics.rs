@@ -6,14 +6,13 @@ use anyhow::Result;
 use flynn_discovery::{
     Identity,
     credentials::Certificate,
-    http::{Client, Keys, RaftInfo, Right, Routes, metrics::Metrics, serve_as},
+    http::{Client, RaftInfo, Right, Routes, metrics::Metrics, serve_as},
 };
 use flynn_host::{HostHandle, host::Meter, log::LogDrains};
-use flynn_sched::remote::DiscoveryCluster;
 use http::Method;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::{access::Roles, components::job_env::JobEnv};
+use crate::components::job_env::JobEnv;
 
 /// The metrics of a daemon: its machine, its jobs, its drains, and its member of the store.
 pub(crate) fn of_daemon(
@@ -51,8 +50,7 @@ pub(crate) async fn serve(
     let listener = job.listen(port, "API for metrics").await?;
     let read = move || std::future::ready(read());
     let api = Routes::default().on(Right::Observe, Method::GET, "/metrics", read);
-    let roles = Roles::new(DiscoveryCluster::clone(&job.cluster()));
-    let api = api.guarded(Keys::default().with_policy(roles));
+    let api = api.guarded(job.keys());
     let serving = serve_as(listener, job.certificate.clone().into(), api, pending());
     Ok(Some(AbortOnDropHandle::new(tokio::spawn(serving))))
 }

@@ -313,7 +313,7 @@ pub fn read_certificate(data_dir: &Path) -> Result<Certificate> {
 ///
 /// As [`read_certificate`].
 pub fn read_operator(data_dir: &Path) -> Result<Certificate> {
-    match for_everything(data_dir) {
+    match operator_certificate(data_dir) {
         Some(certificate) => Ok(certificate),
         None => read_certificate(data_dir),
     }
@@ -321,11 +321,11 @@ pub fn read_operator(data_dir: &Path) -> Result<Certificate> {
 
 /// Has this host the certificate for everything?
 pub(crate) fn may_command(data_dir: &Path) -> bool {
-    for_everything(data_dir).is_some()
+    operator_certificate(data_dir).is_some()
 }
 
 /// A damaged one is none: the daemon makes another.
-fn for_everything(data_dir: &Path) -> Option<Certificate> {
+fn operator_certificate(data_dir: &Path) -> Option<Certificate> {
     let pem = read_secret(data_dir, OPERATOR).ok()??;
     Certificate::from_pem(&pem).ok()
 }
@@ -351,7 +351,11 @@ pub(crate) fn write_operator(
 
 /// Lets the operator of a host only look, from now on.
 pub(crate) fn remove_operator(data_dir: &Path) -> Result<()> {
-    let file = data_dir.join(OPERATOR);
+    remove(data_dir, OPERATOR)
+}
+
+fn remove(data_dir: &Path, name: &str) -> Result<()> {
+    let file = data_dir.join(name);
     fs::remove_file(&file).with_context(|| format!("{} cannot be removed", file.display()))
 }
 
@@ -369,8 +373,7 @@ pub(crate) fn read_authority(data_dir: &Path) -> Result<Option<Secret>> {
 }
 
 pub(crate) fn remove_authority(data_dir: &Path) -> Result<()> {
-    let file = data_dir.join(AUTHORITY);
-    fs::remove_file(&file).with_context(|| format!("{} cannot be removed", file.display()))
+    remove(data_dir, AUTHORITY)
 }
 
 /// The password for the store, if there is one.
@@ -394,6 +397,10 @@ fn read_secret(data_dir: &Path, name: &str) -> Result<Option<Secret>> {
 const CERTIFICATE: &str = "certificate.pem";
 const OPERATOR: &str = "operator.pem";
 const AUTHORITY: &str = "authority.pem";
+const STORE_PASSWORD: &str = "store-password";
+const VOTERS: &str = "voters";
+const SETTINGS: &str = "host.toml";
+
 /// Writes down where the voters are, so that a host finds the cell after all hosts were restarted.
 pub(crate) fn write_voters(data_dir: &Path, voters: &[String]) -> Result<()> {
     replace(data_dir, VOTERS, voters.join("\n").as_bytes(), 0o600)
@@ -408,16 +415,11 @@ pub(crate) fn read_voters(data_dir: &Path) -> Result<Vec<String>> {
     }
 }
 
-const VOTERS: &str = "voters";
-const STORE_PASSWORD: &str = "store-password";
-
 /// Where the settings are.
 #[must_use]
 pub fn settings_path(data_dir: &Path) -> PathBuf {
     data_dir.join(SETTINGS)
 }
-
-const SETTINGS: &str = "host.toml";
 
 fn write_new(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     let write = || -> std::io::Result<()> {

@@ -18,7 +18,7 @@ use super::{Form, Page, page};
 use crate::{
     Site,
     person::{Session, part},
-    problem::{Answer, Problem},
+    problem::Answer,
 };
 
 #[derive(Template)]
@@ -59,13 +59,11 @@ pub(super) async fn with_token(
 ) -> Answer<Response> {
     let token = Secret::new(pasted.token.trim());
     let client = Client::over(part(&site, "controller", &headers).with_key(token.clone()));
-    match client.rights().await {
-        Ok(_) => Ok(enter(&Session {
-            token,
-            is_login: false,
-        })),
-        Err(error) => Err(Problem::from(error)),
-    }
+    client.rights().await?;
+    Ok(enter(&Session {
+        token,
+        is_login: false,
+    }))
 }
 
 pub(super) async fn sign_out(

@@ -40,6 +40,18 @@ const ROLES: [&str; 7] = [
     "worker",
 ];
 
+fn identity(role: &str, host: &str) -> Identity {
+    Identity {
+        role: role.to_owned(),
+        host: host.to_owned(),
+        admission: 1,
+    }
+}
+
+fn roles_of_empty_cell() -> Roles {
+    Roles::new(DiscoveryCluster::new(Arc::new(MemoryBackend::new())))
+}
+
 /// A guarded API, and its routes.
 type Api = (axum::Router, Vec<(Method, String, Right)>);
 
@@ -57,11 +69,7 @@ async fn apis(dir: &std::path::Path, roles: &Roles) -> (flynn_host::Host, Vec<Ap
     let api = flynn_host::http::router(host.handle().clone());
     let api = api.merge(flynn_host::operator::cell_router(Arc::new(cell)));
     let authority = Authority::generate();
-    let own = authority.issue(&Identity {
-        role: Identity::HOST.to_owned(),
-        host: "host1".to_owned(),
-        admission: 1,
-    });
+    let own = authority.issue(&identity(Identity::HOST, "host1"));
     let addr = Settings::of_test().addr;
     let floating = Floating::new(addr, own.unwrap(), None, watch::Sender::default());
     let drains = flynn_host::log::LogDrains::new(flynn_host::log::FileLogs::new(dir), dir);
@@ -91,18 +99,14 @@ async fn apis(dir: &std::path::Path, roles: &Roles) -> (flynn_host::Host, Vec<Ap
 #[tokio::test]
 async fn each_route_is_refused_to_every_role_that_is_not_listed_beside_it() {
     let dir = tempfile::tempdir().unwrap();
-    let roles = Roles::new(DiscoveryCluster::new(Arc::new(MemoryBackend::new())));
+    let roles = roles_of_empty_cell();
     let (host, apis) = apis(dir.path(), &roles).await;
     let mut table = BTreeMap::new();
     for (router, routes) in apis {
         for (method, path, right) in routes {
             let mut allowed = Vec::new();
             for role in ROLES {
-                let caller = Identity {
-                    role: role.to_owned(),
-                    host: "host1".to_owned(),
-                    admission: 1,
-                };
+                let caller = identity(role, "host1");
                 if roles.may(&caller, right) {
                     allowed.push(role);
                     continue;
@@ -170,11 +174,7 @@ async fn a_host_registers_itself_and_the_services_of_its_jobs() {
     let _joined = start_on_host1(&cell, spec).await;
     let roles = Roles::new(cell);
     let may = |host: &str, key: &str| {
-        let host = Identity {
-            role: Identity::HOST.to_owned(),
-            host: host.to_owned(),
-            admission: 1,
-        };
+        let host = identity(Identity::HOST, host);
         roles.may_touch(&host, Access::Write, key)
     };
     while roles.state().is_none() {
@@ -215,15 +215,13 @@ async fn a_worker_gives_addresses_to_its_own_jobs_in_their_own_networks() {
     };
     let _joined = start_on_host1(&cell, spec).await;
     let roles = Roles::new(cell);
-    let of = |role: &str, host: &str| Identity {
-        role: role.to_owned(),
-        host: host.to_owned(),
-        admission: 1,
-    };
     while roles.state().is_none() {
         sleep(Duration::from_millis(1)).await;
     }
-    let (own, other) = (of(Identity::WORKER, "host1"), of(Identity::WORKER, "work2"));
+    let (own, other) = (
+        identity(Identity::WORKER, "host1"),
+        identity(Identity::WORKER, "work2"),
+    );
     let shop = "network/namespaces/shop/jobs/10.213.5.2";
     let blog = "network/namespaces/blog/jobs/10.213.5.2";
     let subnet = "network/subnets/10.213.5.0";
@@ -242,7 +240,7 @@ async fn a_worker_gives_addresses_to_its_own_jobs_in_their_own_networks() {
         assert!(!roles.may_touch(&own, Access::Write, key), "{key}");
     }
     let links = delete("network/namespaces/shop/links/blog");
-    let claim = roles.claim(&of("controller", "host1"), &links);
+    let claim = roles.claim(&identity("controller", "host1"), &links);
     assert_eq!(claim, Claim::Nothing);
 }
 
@@ -255,11 +253,7 @@ async fn a_worker_registers_only_what_is_at_its_own_addresses() {
         sleep(Duration::from_millis(1)).await;
     }
     let at = |role: &str, addr: &str| {
-        let caller = Identity {
-            role: role.to_owned(),
-            host: "host1".to_owned(),
-            admission: 1,
-        };
+        let caller = identity(role, "host1");
         let instance = Instance::new("job1-0", addr, "http").unwrap();
         let key = Key::parse("services/shop-web/instances/job1-0").unwrap();
         roles.claim(
@@ -276,11 +270,7 @@ async fn a_worker_registers_only_what_is_at_its_own_addresses() {
     let instance = Instance::new("host1", "10.0.0.1:1113", "http").unwrap();
     let instance = instance.with_attribute(Servers::ATTRIBUTE, "");
     let key = Key::parse("services/flynn-host/instances/host1").unwrap();
-    let caller = Identity {
-        role: Identity::WORKER.to_owned(),
-        host: "host1".to_owned(),
-        admission: 1,
-    };
+    let caller = identity(Identity::WORKER, "host1");
     let serves_blobs = Op::put(key, serde_json::to_vec(&instance).unwrap());
     assert_eq!(roles.claim(&caller, &serves_blobs), Claim::Other);
     for others in [
@@ -297,13 +287,9 @@ async fn a_worker_registers_only_what_is_at_its_own_addresses() {
 
 #[test]
 fn a_host_keeps_one_short_status_of_each_of_its_jobs() {
-    let roles = Roles::new(DiscoveryCluster::new(Arc::new(MemoryBackend::new())));
+    let roles = roles_of_empty_cell();
     let write = |role: &str, length: usize| {
-        let caller = Identity {
-            role: role.to_owned(),
-            host: "host1".to_owned(),
-            admission: 1,
-        };
+        let caller = identity(role, "host1");
         let key = Key::parse("cell/status/host1/job1").unwrap();
         roles.claim(&caller, &Op::put(key, vec![b' '; length]))
     };
@@ -317,13 +303,9 @@ fn a_host_keeps_one_short_status_of_each_of_its_jobs() {
 
 #[test]
 fn a_lease_is_ended_by_its_host_and_by_operators() {
-    let roles = Roles::new(DiscoveryCluster::new(Arc::new(MemoryBackend::new())));
+    let roles = roles_of_empty_cell();
     let may = |role: &str, lease_of| {
-        let caller = Identity {
-            role: role.to_owned(),
-            host: "host1".to_owned(),
-            admission: 1,
-        };
+        let caller = identity(role, "host1");
         roles.may_end(&caller, lease_of)
     };
     for role in ROLES {
@@ -336,12 +318,8 @@ fn a_lease_is_ended_by_its_host_and_by_operators() {
 
 #[tokio::test]
 async fn a_worker_reads_what_its_own_jobs_need() {
-    let roles = Roles::new(DiscoveryCluster::new(Arc::new(MemoryBackend::new())));
-    let worker = Identity {
-        role: Identity::WORKER.to_owned(),
-        host: "work1".to_owned(),
-        admission: 1,
-    };
+    let roles = roles_of_empty_cell();
+    let worker = identity(Identity::WORKER, "work1");
     let may = |access, keys| roles.may_touch(&worker, access, keys);
     for own in [
         "cell/hosts/work1",
@@ -391,12 +369,8 @@ async fn a_worker_reads_what_its_own_jobs_need() {
 
 #[tokio::test]
 async fn a_host_writes_its_own_status_and_no_others() {
-    let roles = Roles::new(DiscoveryCluster::new(Arc::new(MemoryBackend::new())));
-    let host = Identity {
-        role: Identity::HOST.to_owned(),
-        host: "host1".to_owned(),
-        admission: 1,
-    };
+    let roles = roles_of_empty_cell();
+    let host = identity(Identity::HOST, "host1");
     let may = |access, keys| roles.may_touch(&host, access, keys);
     for own in ["cell/hosts/host1", "cell/status/host1/job"] {
         assert!(may(Access::Write, own), "{own}");
@@ -426,13 +400,9 @@ async fn a_host_writes_its_own_status_and_no_others() {
 
 #[tokio::test]
 async fn only_controllers_have_the_account_with_an_authority() {
-    let roles = Roles::new(DiscoveryCluster::new(Arc::new(MemoryBackend::new())));
+    let roles = roles_of_empty_cell();
     for role in ROLES {
-        let caller = Identity {
-            role: role.to_owned(),
-            host: "host1".to_owned(),
-            admission: 1,
-        };
+        let caller = identity(role, "host1");
         let may = |key| roles.may_touch(&caller, Access::Read, key);
         assert_eq!(may("router/acme/account"), role == "controller", "{role}");
         let answers = ["controller", "router"].contains(&role);

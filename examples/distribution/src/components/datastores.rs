@@ -15,23 +15,20 @@ use flynn_discovery::{
     Backend,
     backend::{Entry, Prefix, list_all},
     cli::program,
-    http::{Failure, Json, Keys, Right, Routes, Secret, serve_as},
+    http::{Failure, Json, Right, Routes, Secret, serve_as},
 };
 use flynn_host::blob::BlobStore;
-use flynn_sched::remote::DiscoveryCluster;
 use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use http::Method;
 use sha2::Sha256;
 use tokio::{sync::Mutex, time::sleep};
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::cluster::Cluster;
 use crate::{
-    access::Roles,
     blobs,
     components::job_env::{self, JobEnv},
-    identity,
 };
 
 /// The servers of one kind of database as a job of the platform. The kind is the only argument.
@@ -51,8 +48,7 @@ pub async fn main() -> Result<()> {
         shared::mongod(&job, &data_dir, &secret)?;
     }
     let listener = job.listen("PORT", "provider of databases").await?;
-    let following = identity::follow(Arc::clone(&job.backend), job.certificate.clone());
-    let _following = AbortOnDropHandle::new(tokio::spawn(following));
+    let _following = job.follow_admissions();
 
     // The job that this one replaces uses the data until it ends. It is stopped as soon as this one listens.
     let stopping = CancellationToken::new();
@@ -94,8 +90,7 @@ pub async fn main() -> Result<()> {
         blobs,
         restoring: Arc::default(),
     };
-    let roles = Roles::new(DiscoveryCluster::clone(&job.cluster()));
-    let api = routes(provider).guarded(Keys::default().with_policy(roles));
+    let api = routes(provider).guarded(job.keys());
     tracing::info!(?kind, "serving databases");
     let stopped = stopping.cancelled_owned();
     serve_as(listener, job.certificate.into(), api, stopped).await?;

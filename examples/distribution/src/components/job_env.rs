@@ -4,13 +4,14 @@ use std::{env, net::IpAddr, sync::Arc};
 
 use anyhow::{Context as _, Result};
 use flynn_discovery::{
-    Backend, Registry, Secret, backend::RemoteBackend, credentials::Certificate,
+    Backend, Registry, Secret, backend::RemoteBackend, credentials::Certificate, http::Keys,
 };
 use flynn_sched::remote::DiscoveryCluster;
 use http::Uri;
 use tokio::net::TcpListener;
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::identity;
+use crate::{access::Roles, identity};
 
 /// The environment a host gives to the platform's jobs.
 #[derive(Debug)]
@@ -76,9 +77,20 @@ impl JobEnv {
     }
 
     /// The cell.
-    #[must_use]
     pub(crate) fn cluster(&self) -> Arc<DiscoveryCluster> {
         Arc::new(DiscoveryCluster::new(Arc::clone(&self.backend)))
+    }
+
+    /// The guard of this job's API: callers have the rights of their roles.
+    pub(crate) fn keys(&self) -> Keys {
+        let cell = DiscoveryCluster::new(Arc::clone(&self.backend));
+        Keys::default().with_policy(Roles::new(cell))
+    }
+
+    /// Refuses hosts that are removed from the cell, until the result is dropped.
+    pub(crate) fn follow_admissions(&self) -> AbortOnDropHandle<()> {
+        let following = identity::follow(Arc::clone(&self.backend), self.certificate.clone());
+        AbortOnDropHandle::new(tokio::spawn(following))
     }
 }
 

@@ -18,7 +18,7 @@ use flynn_controller::http::Client as Controller;
 use flynn_discovery::{
     backend::{Entry, Prefix, list_all},
     cli::program,
-    http::{Client as Http, Keys, Secret, serve, serve_as},
+    http::{Client as Http, Secret, serve, serve_as},
 };
 use flynn_receive::{
     Receiver, StaticServer,
@@ -30,7 +30,7 @@ use flynn_receive::{
 };
 use flynn_sched::{
     HostId,
-    remote::{DiscoveryCluster, network::NetworkKey, worker_key},
+    remote::{network::NetworkKey, worker_key},
 };
 use serde_json::Value;
 use tokio::time::sleep;
@@ -38,10 +38,9 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::metrics::CountedBuilds;
 use crate::{
-    access::Roles,
     blobs::{self, make_capability_key},
     components::job_env::{self, JobEnv},
-    identity, listen,
+    listen,
 };
 
 /// `flynn-receive serve` serves; `flynn-receive build` is what a build job runs; `flynn-receive serve-static DIR` is what a
@@ -83,11 +82,9 @@ async fn receive(has_blob_port: bool) -> Result<()> {
 
     let blobs: Arc<dyn BlobStore> = Arc::new(blobs::of_part(&job)?);
     let capabilities = make_capability_key(&*job.backend).await?;
-    let following = identity::follow(Arc::clone(&job.backend), job.certificate.clone());
-    let _following = AbortOnDropHandle::new(tokio::spawn(following));
+    let _following = job.follow_admissions();
     let _former = former.map(|listener| {
-        let roles = Roles::new(DiscoveryCluster::clone(&job.cluster()));
-        let server = BlobServer::new(Arc::clone(&blobs), Keys::default().with_policy(roles));
+        let server = BlobServer::new(Arc::clone(&blobs), job.keys());
         let certificate = job.certificate.clone().into();
         let serving = serve_as(listener, certificate, server.router(), pending());
         AbortOnDropHandle::new(tokio::spawn(serving))

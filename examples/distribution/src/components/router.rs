@@ -16,17 +16,12 @@ use anyhow::{Context as _, Result};
 use flynn_controller::platform::is_route_port;
 use flynn_discovery::{
     cli::program,
-    http::{Health, Keys, serve, serve_as, status_route},
+    http::{Health, serve, serve_as, status_route},
 };
 use flynn_router::{DiscoveryRouteStore, Domain, Network, Router, api, listen_shared};
-use flynn_sched::remote::DiscoveryCluster;
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::sync::CancellationToken;
 
-use crate::{
-    access::Roles,
-    components::job_env::{self, JobEnv},
-    identity,
-};
+use crate::components::job_env::{self, JobEnv};
 
 /// The router as a job of the platform.
 ///
@@ -68,9 +63,8 @@ pub async fn main() -> Result<()> {
         Some(_) => Some(job.listen("PORT_3", "router's API").await?),
         None => None,
     };
-    let cell = DiscoveryCluster::clone(&job.cluster());
-    let following = identity::follow(Arc::clone(&job.backend), job.certificate.clone());
-    let _following = AbortOnDropHandle::new(tokio::spawn(following));
+    let keys = job.keys();
+    let _following = job.follow_admissions();
     let routes = Arc::new(DiscoveryRouteStore::new(Arc::clone(&job.backend)));
     let trusted = env::var("TRUSTED_PROXIES").unwrap_or_default();
     let trusted = trusted
@@ -93,7 +87,7 @@ pub async fn main() -> Result<()> {
     }
     let router = router.build()?;
     let monitor = router.monitor();
-    let api = api::routes(monitor.clone()).guarded(Keys::default().with_policy(Roles::new(cell)));
+    let api = api::routes(monitor.clone()).guarded(keys);
     let status = status_route(env!("CARGO_PKG_VERSION"), move || {
         let is_ready = monitor.is_ready();
         async move {

@@ -12,9 +12,7 @@ use flynn_sched::{
     spec::Partition,
 };
 
-use tokio_util::task::AbortOnDropHandle;
-
-use crate::{components::job_env::JobEnv, identity, metrics};
+use crate::{components::job_env::JobEnv, metrics};
 
 /// The scheduler as a job of the platform. Several may run: the first that is up schedules, and the others stand by.
 ///
@@ -25,8 +23,7 @@ pub async fn main() -> Result<()> {
     let stop = program::shutdown()?;
     let env = JobEnv::from_env()?;
     tracing::info!(host = %env.host, "scheduling");
-    let following = identity::follow(Arc::clone(&env.backend), env.certificate.clone());
-    let _following = AbortOnDropHandle::new(tokio::spawn(following));
+    let _following = env.follow_admissions();
     let driver = driver(env.cluster(), own_job());
     let counters = driver.counters();
     let _metrics = metrics::serve(&env, "PORT", move || read(&counters)).await?;
@@ -65,13 +62,9 @@ fn own_job() -> Option<JobId> {
     JobId::parse(job).ok()
 }
 
-/// Schedules until `shutdown`: as this job of the platform, or as none, while the platform has no scheduler that is up.
-pub async fn run(
-    cluster: Arc<DiscoveryCluster>,
-    job: Option<JobId>,
-    shutdown: impl Future<Output = ()> + Send,
-) {
-    driver(cluster, job).run(shutdown).await;
+/// Schedules for a host's daemon until `shutdown`, while the platform has no scheduler that is up.
+pub async fn run(cluster: Arc<DiscoveryCluster>, shutdown: impl Future<Output = ()> + Send) {
+    driver(cluster, None).run(shutdown).await;
 }
 
 fn driver(cluster: Arc<DiscoveryCluster>, job: Option<JobId>) -> Driver {

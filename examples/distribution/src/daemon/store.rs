@@ -112,7 +112,7 @@ impl Store {
                 match Lock::acquire(Arc::clone(&backend), "scheduling", SCHEDULING_TTL).await {
                     Ok(lock) => {
                         let cluster = Arc::new(DiscoveryCluster::new(Arc::clone(&backend)));
-                        scheduler::run(cluster, None, lock.lost()).await;
+                        scheduler::run(cluster, lock.lost()).await;
                     }
                     Err(error) => {
                         tracing::debug!(%error, "this host cannot schedule yet");

@@ -246,8 +246,7 @@ fn is_settled(cluster: &Cluster, wanted: &BTreeMap<String, usize>) -> Result<()>
     ensure!(hosts.len() == 3 && hosts.iter().all(is_well), "{hosts:?}");
     let told = jobs(cluster, 0)?;
     ensure!(told == *wanted, "{told:?}, not {wanted:?}");
-    let dirs = cluster.bed.hosts().iter().map(|host| host.data_dir.clone());
-    let dirs: Vec<PathBuf> = dirs.collect();
+    let dirs = cluster.bed.data_dirs();
     let job = |pid: i32| {
         let environ = fs::read(format!("/proc/{pid}/environ")).ok()?;
         let mut variables = environ.split(|byte| *byte == 0);

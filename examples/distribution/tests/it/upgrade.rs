@@ -153,15 +153,12 @@ const RESTART: &str = "Restart this host's daemon";
 
 /// Every daemon, and every part of the platform, runs the programs that were installed last.
 fn all_are_new(cluster: &Cluster, programs: &Path) -> Result<()> {
-    let data_dirs: Vec<PathBuf> = (cluster.bed.hosts().iter())
-        .map(|host| host.data_dir.clone())
-        .collect();
     let mut found = BTreeMap::new();
     for name in ["host", "controller", "scheduler", "router", "receive"] {
         let name = format!("flynn-{name}");
         found.insert(fs::metadata(programs.join(&name))?.ino(), (name, 0));
     }
-    for process in processes_of(&data_dirs) {
+    for process in processes_of(&cluster.bed.data_dirs()) {
         let exe = PathBuf::from(format!("/proc/{process}/exe"));
         let (Ok(file), Ok(path)) = (fs::metadata(&exe), fs::read_link(&exe)) else {
             continue;

@@ -144,8 +144,12 @@ impl Embedded {
         settings::at(self.addr, DISCOVERY_PORT)
     }
 
-    fn urls(&self, apis: &[String]) -> Vec<String> {
-        apis.iter().map(|api| format!("https://{api}")).collect()
+    /// The store, through these discovery APIs.
+    fn remote(&self, apis: &[String]) -> Result<RemoteBackend> {
+        Ok(RemoteBackend::new(
+            urls(apis),
+            Some(self.certificate.clone().into()),
+        )?)
     }
 
     fn others(&self, apis: impl IntoIterator<Item = String>) -> Vec<String> {
@@ -154,7 +158,7 @@ impl Embedded {
     }
 
     fn client(&self, apis: Vec<String>) -> Result<Client> {
-        let client = Client::new(self.urls(&apis))?;
+        let client = Client::new(urls(&apis))?;
         let client = client.with_credentials(self.certificate.clone(), Identity::HOST);
         Ok(client.with_noun("cell's store").with_timeout(CALL_TIMEOUT))
     }
@@ -197,7 +201,7 @@ impl Embedded {
 
     /// Is a client of these voters from now on.
     fn follow(&self, voters: Vec<String>, leader: Option<String>) -> Result<()> {
-        let remote = RemoteBackend::new(self.urls(&voters), Some(self.certificate.clone().into()))?;
+        let remote = self.remote(&voters)?;
         self.remember(voters.clone())?;
         self.backend.switch(Arc::new(remote));
         self.role.send_replace(Role::Client { voters, leader });
@@ -390,8 +394,7 @@ impl Embedded {
         let Ok(known) = settings::read_voters(&self.data_dir) else {
             return false;
         };
-        let urls = self.urls(&self.others(known));
-        let Ok(others) = RemoteBackend::new(urls, Some(self.certificate.clone().into())) else {
+        let Ok(others) = self.remote(&self.others(known)) else {
             return false;
         };
         let before = raft.status().term;
@@ -532,6 +535,10 @@ async fn catch_up(raft: &RaftBackend) -> Result<()> {
         sleep(Duration::from_millis(10)).await;
     }
     Ok(())
+}
+
+fn urls(apis: &[String]) -> Vec<String> {
+    apis.iter().map(|api| format!("https://{api}")).collect()
 }
 
 /// The discovery API of the host whose member of the store is at `addr`.

@@ -79,7 +79,7 @@ impl Recovery {
             let wanted = group.count.map_or(had, |count| had.min(count as usize));
             let is_harmed = |job: &Job| self.harmed.iter().any(|it| is_same_process(it, job));
             let has = cell.up_in(id).filter(|job| !is_harmed(job)).count();
-            // Nothing replaces the job that a lost host had of a group that runs on every host.
+            // In a group that runs on every host, the job of a lost host is not replaced.
             let is_capacity = group.count.is_some() || self.fault == Fault::Monkey;
             (has < wanted).then_some((&*group.name, is_capacity))
         })

@@ -122,6 +122,6 @@ pub(super) async fn kill_a_host(
     Ok(shortfalls)
 }
 
-/// What the issue of this demo promises; a run that misses one of them fails with `--once`.
+/// The goals; a run that misses one fails.
 const SLOWEST_LIMIT: Duration = Duration::from_secs(2);
 const RECOVERY_LIMIT_S: f64 = 10.0;

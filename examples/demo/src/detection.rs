@@ -1,4 +1,4 @@
-//! How soon every host tells that instances are gone.
+//! Measures how soon every host reports that instances are gone.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

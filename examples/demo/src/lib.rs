@@ -71,13 +71,13 @@ pub struct Options {
     /// The store of a new cluster, if not the embedded one.
     #[arg(long, value_enum)]
     store: Option<StoreKind>,
-    /// What new hosts are.
+    /// Where the hosts of a new cluster live.
     #[arg(long, value_enum, default_value = "loopback")]
     hosts: Hosts,
     /// The port on each host that apps are pushed to.
     #[arg(long, default_value_t = 2222)]
     ssh_port: u16,
-    /// What is shown.
+    /// Which demo to run.
     #[arg(long, value_enum, default_value = "samples")]
     topology: Topology,
 }
@@ -118,10 +118,10 @@ const APPS: [(&str, &str); 4] = [
 const COPIES: usize = 3;
 /// A file in the directory of a cluster whose first run has not ended well yet: nobody has apps there.
 const UNFINISHED: &str = "unfinished";
-/// What the issue of this demo promises; a run that misses it fails with `--once`.
+/// The goal; a run that misses it fails.
 const FIRST_ANSWER_LIMIT_S: f64 = 10.0;
 
-/// How a shortfall begins that is only a time, which depends on the machine.
+/// The prefix of a shortfall that is only a missed time limit, and so depends on the machine.
 pub const SLOW: &str = "slow";
 
 /// Runs the demo; `false` if something failed or fell short, which was said.

@@ -1,4 +1,4 @@
-//! How the cluster is, as its own commands tell it.
+//! The cluster's state, as `flynn` and `flynn-host` print it.
 
 use std::collections::BTreeMap;
 

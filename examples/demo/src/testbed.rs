@@ -92,7 +92,7 @@ impl Testbed {
     /// The routers' HTTPS port on each host.
     pub const HTTPS_PORT: u16 = 8443;
 
-    /// Writes the settings of hosts on loopback addresses, or opens a testbed made earlier in the same directory. Starts nothing.
+    /// Writes the settings of new hosts, or opens a testbed made earlier in the same directory. Starts nothing.
     ///
     /// # Errors
     ///

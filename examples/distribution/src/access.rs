@@ -1,4 +1,4 @@
-//! Who may do what on the hosts' internal APIs. What is not here is refused.
+//! The rights of each role on the internal APIs and in the store. Everything else is refused.
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -32,7 +32,7 @@ pub(crate) struct Roles {
     cell: DiscoveryCluster,
     /// The cell as it was last seen. It is followed from the first question on: most hosts are never asked.
     seen: Arc<OnceLock<watch::Receiver<Option<Arc<ClusterState>>>>>,
-    /// What all jobs' own addresses are from, where there are any.
+    /// The range of jobs' own addresses, if jobs have any.
     range: Arc<OnceLock<AddressRange>>,
 }
 
@@ -44,7 +44,7 @@ impl fmt::Debug for Roles {
 }
 
 /// What a role may do, and the keys of the store that it may read and write. `{host}` is the host it is on. `{hash}` is one key that
-/// the caller must name: only the records that it may read tell the hashes of what belongs to them.
+/// the caller must name: it cannot list them, and learns a hash only from a record that it may read.
 struct Role {
     rights: &'static [Right],
     reads: &'static [&'static str],
@@ -121,7 +121,7 @@ fn role(name: &str) -> Role {
         },
         "router" => Role {
             rights: &[Right::Discover, Right::Store],
-            // Not `router/acme/`: the account with an authority, and what only those need who obtain certificates.
+            // Not `router/acme/`: only controllers need the ACME account and its orders.
             reads: &[
                 "identity/hosts/",
                 "router/challenges/",
@@ -138,7 +138,7 @@ fn role(name: &str) -> Role {
                 Right::ReadBlobs,
                 Right::WriteBlobs,
             ],
-            // `receive/` is for those of the release before.
+            // `receive/` is for receivers of the previous release.
             reads: &[
                 "blobs/capabilities",
                 "cell/workers/",
@@ -214,7 +214,7 @@ impl Roles {
         seen.borrow().clone()
     }
 
-    /// The jobs that the host has, as far as this host has heard: whoever is refused something for a new job asks again.
+    /// The jobs on a host. Our copy of the cell may lag: a caller that is refused for a new job retries.
     fn jobs_on(&self, host: &str) -> Vec<Arc<Job>> {
         let (Ok(host), Some(state)) = (HostId::parse(host), self.state()) else {
             return Vec::new();
@@ -226,7 +226,7 @@ impl Roles {
     /// [claim](Policy::claim), its own registration, and those of its jobs?
     fn is_of_host(&self, host: &str, access: Access, key: &str) -> bool {
         match Key::parse(key).ok().as_ref().and_then(NetworkKey::parse) {
-            // Other hosts send there what is for any address of the subnet, also if the key names another one than the first.
+            // Only a subnet's first address: with any other, a host could take a second key for another host's subnet.
             Some(NetworkKey::Subnet(addr)) => addr == first_of_subnet(addr),
             // It deletes an address after the job is gone.
             Some(NetworkKey::Job(..)) if access == Access::Delete => true,
@@ -279,7 +279,7 @@ impl Roles {
     }
 
     /// May a worker register this instance? Only at its own address or in its subnet: routers ask whatever is registered, and reach
-    /// what nobody else is to reach.
+    /// addresses that workers must not reach.
     fn is_at(&self, worker: &str, instance: &[u8]) -> Claim {
         let instance: Option<Instance> = serde_json::from_slice(instance).ok();
         // Servers would wait for it to take their blobs.

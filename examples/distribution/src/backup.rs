@@ -75,7 +75,7 @@ struct Summary {
     databases: usize,
     bytes: u64,
     seconds: f64,
-    /// What the file lacks.
+    /// Databases that the file lacks, or has only in an older copy.
     #[serde(skip)]
     problems: Vec<String>,
 }
@@ -194,7 +194,9 @@ async fn write<W: Write + Send>(
         match blobs.get(&BlobName::parse(&*name)?).await {
             Ok(blob) => file.add(&format!("{BLOBS}{name}"), blob.body).await?,
             Err(error @ blob::Error::NotFound { .. }) => {
-                note(&format!("A release lacks its slug, here too: {error}."));
+                note(&format!(
+                    "The slug of a release is missing, so the backup lacks it too: {error}."
+                ));
                 continue;
             }
             Err(error) => return Err(error.into()),
@@ -238,7 +240,7 @@ async fn write<W: Write + Send>(
     Ok((file.finish()?, summary))
 }
 
-/// The transactions that make a store's keys. Keys were made together, and before others, as they are here: lists show the newest first.
+/// The transactions that recreate a store's keys, in the order of their creation: the API sorts its lists by that order.
 type Store = Vec<Vec<Op>>;
 
 /// The store's keys that belong into a backup, all as of one moment.
@@ -326,7 +328,7 @@ fn blobs_of(releases: &[Release], artifacts: &[Artifact]) -> BTreeSet<String> {
     names.map(str::to_owned).collect()
 }
 
-/// What `flynn-host run` keeps up. The groups of apps are made of their formations.
+/// The services of `flynn-host run`. The groups of apps are left out: the controller makes them from formations.
 fn services(state: &ClusterState) -> Vec<Arc<Group>> {
     let is_service = |group: &&Arc<Group>| {
         group.owner == OWNER && matches!(group.kind, GroupKind::Service { .. })

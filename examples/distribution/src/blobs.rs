@@ -56,7 +56,7 @@ pub async fn keep_in_bucket(operator: &Operator, cell: &str, options: Options) -
     let (key, backend) = (Key::parse(BUCKET)?, operator.backend());
     if let Some(present) = backend.get(&key).await? {
         let present: Bucket = serde_json::from_slice(&present.value)?;
-        // What is uploaded while some hosts have not heard of the change would stay in the old one.
+        // Hosts that have not seen the change yet would go on uploading to the old bucket.
         ensure!(
             present.name == bucket.name,
             "the blobs are in bucket {} for good: only the key to it can be changed",
@@ -81,7 +81,7 @@ pub async fn keep_in_bucket(operator: &Operator, cell: &str, options: Options) -
     Ok(())
 }
 
-/// Writes whose the bucket is, and reads it again: the collector of another cell would delete what this one needs.
+/// Marks the bucket as this cell's, and reads the mark back. Two cells in one bucket would collect each other's blobs.
 async fn claim(store: &S3BlobStore, cell: &str) -> Result<()> {
     let owner = BlobName::parse("cell")?;
     let digest = Digest::of(cell.as_bytes());
@@ -148,7 +148,7 @@ pub(crate) async fn make_capability_key(store: &dyn Backend) -> Result<Capabilit
     Ok(CapabilityKey::derive(&stored.value))
 }
 
-/// What hosts need to know of the cell's blobs. Workers cannot read it.
+/// The prefix of the blob store's settings. Workers cannot read it.
 pub(crate) const SETTINGS: &str = "blobs/";
 pub(crate) const CAPABILITIES: &str = "blobs/capabilities";
 pub(crate) const BUCKET: &str = "blobs/bucket";

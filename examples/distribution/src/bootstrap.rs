@@ -65,10 +65,10 @@ pub struct Options {
     /// Do not add the cluster to this user's configuration (`~/.flynnrc` or FLYNNRC); print the command that does.
     #[arg(long)]
     no_config: bool,
-    /// Make a new key for users, because theirs is lost or others know it: nobody is let in with the one before.
+    /// Replace the users' key, because it is lost or has leaked. The old key stops working.
     #[arg(long)]
     new_key: bool,
-    /// What to deploy, instead of the built-in manifest.
+    /// The manifest to carry out, instead of the built-in one.
     manifest: Option<PathBuf>,
 }
 
@@ -144,7 +144,7 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
     let has_users = steps.iter().any(|step| step.id() == USERS_KEY);
     let key = values.get(USERS_KEY);
     let cluster = cluster(&operator, settings.addr, &options, key).await?;
-    // Whatever happens next: nobody can ask for the key again.
+    // Before the waits, which may fail: the key cannot be read again.
     if key.is_some() {
         tell_users(&cluster, &options)?;
     }
@@ -171,7 +171,7 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
     Ok(())
 }
 
-/// Makes a person an admin of the cluster, and prints their invitation. Whoever has the store needs no other right.
+/// Makes a person an admin of the cluster, and prints their invitation. Access to the store is the only right needed.
 pub(crate) async fn invite_admin(operator: &Operator, name: String) -> Result<()> {
     let platform = Platform::new(
         Arc::clone(operator.backend()),
@@ -213,7 +213,7 @@ pub(crate) async fn invite_admin(operator: &Operator, name: String) -> Result<()
 async fn tell_errors(operator: &Operator) -> Infallible {
     let mut told = BTreeSet::new();
     loop {
-        // A start may meet what passes by itself.
+        // Not at once: many errors of a start pass by themselves.
         sleep(Duration::from_secs(3)).await;
         for job in operator.jobs(false).await.unwrap_or_default() {
             if let Some(error) = job.error {
@@ -229,9 +229,9 @@ async fn tell_errors(operator: &Operator) -> Infallible {
 /// The step that makes the key for users.
 const USERS_KEY: &str = "controller-key";
 
-/// What the manifest's steps may use, and nobody else knows.
+/// New secrets for the manifest's `${name}`s.
 pub(crate) fn secrets(domain: &str) -> Result<BTreeMap<String, String>> {
-    // Apps are shown with it too until they have their own, or the operator has one from an authority for all.
+    // Routers also serve apps with this certificate, until these get one from an authority.
     let names = [domain.to_owned(), format!("*.{domain}")];
     let own = rcgen::generate_simple_self_signed(names)?;
     let secret = || hex::encode(rand::random::<[u8; 32]>());
@@ -248,7 +248,7 @@ pub(crate) fn secrets(domain: &str) -> Result<BTreeMap<String, String>> {
     Ok(values.map(|(name, value)| (name.to_owned(), value)).into())
 }
 
-/// What the manifest's steps are told of the options.
+/// The options, as values for the manifest's `${name}`s.
 fn choices(options: &Options) -> BTreeMap<String, String> {
     let floating = options.floating_address.map(|addr| addr.to_string());
     let values = [
@@ -269,7 +269,7 @@ async fn three_hosts_vote(operator: &Operator, limit: Duration) -> Result<()> {
         let hosts = operator.hosts().await?;
         let votes = |host: &&HostSummary| matches!(host.raft, "leader" | "follower");
         let voters = hosts.iter().filter(votes).count();
-        // None where the cell's data is in a store of somebody else's.
+        // With etcd or ZooKeeper, no host votes.
         if voters == 0 || voters >= 3 {
             return Ok(());
         }
@@ -298,7 +298,7 @@ async fn cluster(
     for host in state.hosts().filter(has_router) {
         addresses.push(settings::at(host.host.addr.parse()?, options.http_port));
     }
-    // It outlives every one of them.
+    // The floating address comes first: it outlives any one host.
     let floating = options.floating_address;
     addresses.splice(
         ..0,

@@ -1,4 +1,4 @@
-//! The platform's parts, each a job of its own: what they are told, and how they are put together.
+//! The platform's parts, each a job of its own: their settings, and how each is built from the crates.
 
 pub mod controller;
 pub mod datastores;

@@ -111,7 +111,7 @@ pub async fn run_on(backend: Arc<dyn Backend>, data_dir: &Path, bin_dir: &Path) 
         .await
 }
 
-/// What a host has before it has a store.
+/// A host before it has a store: its settings, its lock and its listeners.
 struct Home {
     settings: Settings,
     certificate: Certificate,
@@ -246,7 +246,7 @@ impl Home {
         }
         let following = identity::follow(Arc::clone(&backend), self.certificate.clone());
         let _following = AbortOnDropHandle::new(tokio::spawn(following));
-        // What is being uploaded when the host stops is copied to the others first.
+        // The blob store outlives the host API, so that uploads under way are still replicated.
         let blobs_stop = CancellationToken::new();
         let api_ended = blobs_stop.clone().drop_guard();
         let mut open = axum::Router::new();
@@ -327,7 +327,7 @@ async fn wait_for_hosts(
     Failure::unavailable(why).into_response()
 }
 
-/// A host without a member of the store sends those who ask for it to one that has: the rights of a caller are known there.
+/// A host without a member of the store redirects callers to one that has. As a proxy it would hide who calls.
 async fn redirect(State(info): State<Arc<dyn RaftInfo>>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
     let is_for_this = path == "/ping" || path.starts_with("/raft/");

@@ -1,4 +1,4 @@
-//! Who belongs to the cell: its authority, the hosts that were admitted, and the certificates of the platform's parts.
+//! Membership of the cell: its authority, the hosts that were admitted, and the certificates of the platform's parts.
 //!
 //! | key | value |
 //! |---|---|
@@ -43,10 +43,10 @@ pub(crate) use self::{
 };
 use crate::settings::{self, DISCOVERY_PORT, Settings};
 
-/// The role of whoever may do everything.
+/// The role that has all rights.
 pub(crate) const OPERATOR: &str = "operator";
 
-/// The cell's authority, as a host has it that reads the store by itself.
+/// Admits hosts and certifies the platform's parts, with the authority in the store.
 pub(crate) struct Admissions {
     backend: Arc<dyn Backend>,
     cluster: DiscoveryCluster,
@@ -175,7 +175,7 @@ impl Admissions {
         self.authority.get_or_try_init(read).await
     }
 
-    /// What a host is told that joins.
+    /// The settings that a joining host is sent.
     fn cell(&self) -> Cell {
         let mut cell = self.cell.clone();
         cell.voters = settings::read_voters(&self.data_dir).unwrap_or_default();
@@ -191,7 +191,7 @@ impl Admissions {
         let is_own = id.parse().is_ok_and(|id: MemberId| id.is_on(&host.host));
         let state = self.cluster.snapshot().await;
         let state = state.map_err(|error| Failure::unavailable(error.to_string()))?;
-        // A worker may say of itself what it likes.
+        // Ignore workers: one could claim a server's address to block it.
         let mut servers = state.hosts().filter(|it| !it.host.is_worker);
         let is_taken = servers.any(|it| it.host.addr == addr && it.host.id.as_str() != host.host);
         if !is_own || is_taken {
@@ -219,7 +219,7 @@ async fn add_member(
 /// Refuses a host, and all that runs on it, from now on. Says whether it was let in before.
 pub(crate) async fn expel(store: &dyn Backend, host: &HostId) -> Result<bool> {
     let was_admitted = store.get(&host_key(host)).await?.is_some();
-    // First and alone: whoever broke into the host may have written as much of the rest as he could.
+    // In a commit of its own, and first: an intruder may have written so many other keys that their removal is slow or fails.
     let refuse = vec![Op::delete(host_key(host))];
     store.commit(Vec::new(), refuse).await?;
     let mut keys = vec![Key::parse(format!("cell/hosts/{host}"))?];

@@ -5,7 +5,7 @@
 //! | [`cli`], [`daemon`], [`bootstrap`], [`backup`], [`blobs`] | `flynn-host` |
 //! | `identity`, `access` | who is in the cell, and who may do what: joining, certificates, rights |
 //! | [`settings`], `upgrade` | what a host has in its data directory, and how it takes a new release |
-//! | [`components`] | controller, scheduler, router and receiver, as jobs of the platform |
+//! | [`components`] | controller, scheduler, router, receiver and databases, as jobs of the platform |
 
 mod access;
 pub mod backup;
@@ -24,7 +24,7 @@ use std::{io::ErrorKind, net::IpAddr};
 use anyhow::Result;
 use tokio::net::TcpListener;
 
-/// Where a program of the platform accepts connections.
+/// Binds a port. The error names `what` was to listen, and the likely cause.
 async fn listen(addr: IpAddr, port: u16, what: &str) -> Result<TcpListener> {
     let listener = TcpListener::bind((addr, port)).await;
     listener.map_err(|error| {

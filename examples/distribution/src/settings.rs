@@ -1,4 +1,4 @@
-//! What a host is told about itself and its cluster: `host.toml` in its data directory, written by `flynn-host init`.
+//! The files that describe a host: `host.toml`, its certificates and the last known voters. `flynn-host init` or `join` writes them.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +29,7 @@ pub const DISCOVERY_PORT: u16 = 1111;
 pub const RAFT_PORT: u16 = 1112;
 /// The port of the host API, the same on all hosts.
 pub const HOST_PORT: u16 = 1113;
-/// The port that programs ask for names, wherever they are.
+/// The port of the hosts' name servers.
 pub const DNS_PORT: u16 = 53;
 
 /// A host's settings.
@@ -58,7 +58,7 @@ pub struct Settings {
     /// The failure domain it stands in.
     #[serde(default)]
     pub zone: Option<String>,
-    /// What runs its jobs.
+    /// The runtime of its jobs.
     #[serde(default)]
     pub runtime: Runtime,
     /// Where users' jobs are reached.
@@ -306,7 +306,7 @@ pub fn read_certificate(data_dir: &Path) -> Result<Certificate> {
     Ok(Certificate::from_pem(&pem)?)
 }
 
-/// What an operator on this host shows to the hosts: a certificate for everything where the host has the store, and else the
+/// The certificate for an operator's commands: one with all rights if this host has the store, and else the
 /// host's own.
 ///
 /// # Errors
@@ -319,18 +319,18 @@ pub fn read_operator(data_dir: &Path) -> Result<Certificate> {
     }
 }
 
-/// Has this host the certificate for everything?
+/// Does this host have the operator's certificate, which has all rights?
 pub(crate) fn may_command(data_dir: &Path) -> bool {
     operator_certificate(data_dir).is_some()
 }
 
-/// A damaged one is none: the daemon makes another.
+/// A damaged file counts as absent, so the daemon writes a new one.
 fn operator_certificate(data_dir: &Path) -> Option<Certificate> {
     let pem = read_secret(data_dir, OPERATOR).ok()??;
     Certificate::from_pem(&pem).ok()
 }
 
-/// Whoever gives commands on this host.
+/// The identity of the operator of this host.
 fn operator(host: &Identity) -> Identity {
     Identity {
         role: identity::OPERATOR.to_owned(),

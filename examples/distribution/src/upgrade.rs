@@ -1,7 +1,7 @@
 //! `flynn-host upgrade`: one host after the other runs the release that was installed on it, and then the platform's apps are
-//! what that release describes.
+//! updated to that release's manifest.
 //!
-//! Nothing is written down about how far an upgrade is: each step looks at what runs. So one that was interrupted goes on when the
+//! An upgrade keeps no record of its progress: each step looks at what runs. So an interrupted upgrade goes on when the
 //! command is typed again.
 
 use std::{
@@ -219,7 +219,7 @@ async fn renew_platform(operator: &Operator) -> Result<()> {
     let mut renewing = Bootstrap::start(
         Arc::clone(operator.backend()),
         Arc::clone(operator.cluster()) as _,
-        // People may have changed what they were.
+        // No options: the operator may have changed them since the bootstrap.
         BTreeMap::new(),
         made,
         1,

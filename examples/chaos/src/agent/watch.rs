@@ -1,4 +1,4 @@
-//! The agent that harms nothing, and tells how the cell is.
+//! The agent that harms nothing, and reports the cell's state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

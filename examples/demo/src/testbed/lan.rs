@@ -28,13 +28,13 @@ pub struct Lan {
     network: [u8; 3],
 }
 
-/// What gets lost on the way to a machine or from it.
+/// Which packets of a machine are dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Cut {
-    /// What it is told.
+    /// All that come in.
     Incoming,
-    /// What it and the other machines say to each other. Users on this machine still reach it.
+    /// All between it and the other machines. Users on this machine still reach it.
     Others,
 }
 

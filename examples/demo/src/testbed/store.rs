@@ -1,4 +1,4 @@
-//! A store that other people wrote, in place of the embedded one.
+//! etcd or ZooKeeper, in place of the embedded store.
 
 use std::{
     fs::{self, File},

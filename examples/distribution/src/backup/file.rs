@@ -1,5 +1,5 @@
-//! The file: a tar archive, encrypted as by `age --passphrase`. What is larger than [`PART`] goes on under the same name with
-//! `.000001`, `.000002`, … behind it, because nobody knows its size when it begins.
+//! The file: a tar archive, encrypted as by `age --passphrase`. An item larger than [`PART`] continues under the same name with
+//! `.000001`, `.000002`, … behind it, because tar needs a size first, and a stream has none.
 
 use std::{
     io::{self, BufReader, Read, Write},
@@ -84,7 +84,7 @@ impl<W: Write + Send> Writer<W> {
         }
     }
 
-    /// Without this, nobody takes the file for a whole one.
+    /// Ends the file. Without this, a restore refuses it as cut off.
     pub(super) fn finish(self) -> io::Result<W> {
         block_in_place(|| self.archive.into_inner()?.finish())
     }
@@ -145,7 +145,7 @@ impl Reader {
         }
     }
 
-    /// What is wrong with the file, when an item could not be read to its end.
+    /// The file's damage, if any. Call it when an item could not be read to its end.
     pub(super) async fn fault(&mut self) -> Option<anyhow::Error> {
         self.items.close();
         let read = self.reading.take()?.await.map_err(io::Error::other);

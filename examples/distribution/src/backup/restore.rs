@@ -200,7 +200,7 @@ fn place_volumes(store: &mut Store, state: &ClusterState) -> Result<BTreeMap<Str
     Ok(placed)
 }
 
-/// What is written at once, and what makes jobs of users' apps start.
+/// Splits the store into the keys that are written first, and those that start users' apps.
 fn in_turn(store: Store, apps: &[App]) -> (Store, Store) {
     // Databases start last: their servers restore from the blobs.
     let is_of_platform = |op: &Op| {
@@ -215,7 +215,7 @@ fn in_turn(store: Store, apps: &[App]) -> (Store, Store) {
         .unzip()
 }
 
-/// Removes what an interrupted restore has written beyond these.
+/// Deletes the keys of an interrupted restore that are not in `wanted`.
 async fn remove_others(operator: &Operator, wanted: &Store) -> Result<()> {
     let wanted: BTreeSet<&Key> = wanted.iter().flatten().map(Op::key).collect();
     let present = list_all(&**operator.backend(), &Prefix::root()).await?;
@@ -282,7 +282,7 @@ async fn restore_contents(
             }
         };
         if let Err(error) = restored {
-            // That the file is damaged outweighs what came of it.
+            // A damaged file is the cause, so report that instead.
             let error = file.fault().await.unwrap_or(error);
             return Err(error.context(name));
         }
@@ -325,7 +325,7 @@ async fn restore_image(
 
 async fn restore_blob(blobs: &HttpBlobStore, item: Item, summary: &mut Summary) -> Result<()> {
     let name = item.name.strip_prefix(BLOBS);
-    let name = name.context("this version does not know what it is")?;
+    let name = name.context("this version does not know this kind of item")?;
     let failed = |error: io::Error| blob::Error::Upstream {
         what: "the backup cannot be read".to_owned(),
         source: Some(error.into()),

@@ -1,4 +1,4 @@
-//! The controller: its API, and what makes the cell follow it.
+//! The controller: its API, and the loop that turns apps into jobs.
 
 mod host_streams;
 
@@ -61,11 +61,11 @@ pub async fn main() -> Result<()> {
     Ok(())
 }
 
-/// Who gives certificates: the operator chooses with `flynn -a controller env set`.
+/// The ACME client, if any. The operator configures it with `flynn -a controller env set`.
 ///
 /// - `ACME_CONTACT`: the operator's address. Without it, there are no certificates; with it, the authority's terms are accepted.
 /// - `ACME_DIRECTORY`: another authority than Let's Encrypt, by its URL.
-/// - `ACME_ROOT`: whom to trust about that authority, as a certificate in PEM.
+/// - `ACME_ROOT`: the root certificate of that URL, in PEM.
 /// - `ACME_DNS_COMMAND`: a program that sets DNS records, for wildcards.
 fn authority(store: &Arc<dyn Backend>, address: &Domain) -> Result<Option<Acme>> {
     let choice = |name| env::var(name).ok().filter(|choice| !choice.is_empty());

@@ -1,4 +1,4 @@
-//! The cell's own databases: the servers of one kind on this host, and what controllers ask for databases of apps.
+//! The cell's own databases: the servers of one kind on this host, and the API by which controllers manage apps' databases.
 
 mod cluster;
 mod redis;
@@ -162,13 +162,13 @@ pub(crate) trait Databases: fmt::Debug + Send + Sync + 'static {
     /// Deletes a database. It may be gone.
     async fn remove(&self, name: &str) -> Result<(), Failure>;
 
-    /// Who restores the backups of a cluster on this host.
+    /// The server that restores a cluster's backups on this host.
     fn backups(&self, cluster: &Cluster) -> flynn_appliance::Result<Arc<dyn Backups>>;
 }
 
 type Variables = BTreeMap<&'static str, String>;
 
-/// What controllers ask.
+/// The state of the API that controllers call.
 #[derive(Debug, Clone)]
 pub(crate) struct Provider {
     kind: Kind,
@@ -253,7 +253,7 @@ fn name_of(which: DatabaseId) -> Result<String, Failure> {
     }
 }
 
-/// The name of the database with this key. Whoever asks again means the same one.
+/// The name of the database with this key, so that a repeated request finds the same database.
 fn name(key: &str) -> Result<String, Failure> {
     let name: String = key.chars().filter(char::is_ascii_alphanumeric).collect();
     match name.len() {
@@ -265,12 +265,12 @@ fn name(key: &str) -> Result<String, Failure> {
     }
 }
 
-/// The password of a database after so many rotations. Whoever asks again gets the same: the first answer may come late.
+/// The password of a database after so many rotations. It is derived, so that a repeated request gets the same one.
 fn password(secret: &Secret, name: &str, rotations: u32) -> String {
     derived(secret, &format!("password {rotations} of {name}"))
 }
 
-/// The password for `what`, which nobody knows who has not the secret.
+/// A password for `what`, derived from the secret.
 fn derived(secret: &Secret, what: &str) -> String {
     let mut password = Hmac::<Sha256>::new_from_slice(secret.expose().as_bytes())
         .expect("HMAC takes a key of any length");

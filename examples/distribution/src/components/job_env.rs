@@ -1,4 +1,4 @@
-//! What a job of the platform is told by its host, and the store it reaches with it.
+//! The variables that a host gives to a job of the platform, and the job's connection to the store.
 
 use std::{env, net::IpAddr, sync::Arc};
 
@@ -18,11 +18,11 @@ use crate::{access::Roles, identity};
 pub(crate) struct JobEnv {
     /// The address to listen on and to be reached at by others of the cell.
     pub(crate) addr: IpAddr,
-    /// The host's address, where users come. Between machines, what is sent to it is not encrypted.
+    /// The host's address, which users connect to. Traffic to it from other machines is not encrypted.
     pub(crate) host_addr: IpAddr,
     /// The host's id.
     pub(crate) host: String,
-    /// Who it is.
+    /// This job's role and host.
     pub(crate) certificate: Certificate,
     /// The hosts of the store, as they stand in URLs; this one first.
     pub(crate) hosts: Vec<String>,

@@ -134,7 +134,7 @@ async fn receive(has_blob_port: bool) -> Result<()> {
     Ok(())
 }
 
-/// Gives the hosts what a receiver of the release before has kept in `dir`. Pushes wait for it.
+/// Copies the blobs that a receiver of the previous release kept in `dir` to the hosts. Pushes wait for it.
 async fn hand_over(dir: PathBuf, blobs: Arc<dyn BlobStore>) -> Result<AbortOnDropHandle<()>> {
     let former = FsBlobStore::open(dir).await?;
     let copied = copy_newer(&former, &*blobs).await;
@@ -158,9 +158,9 @@ async fn controller(job: &JobEnv) -> Result<Http> {
     let domain = job_env::variable("DOMAIN")?;
     let mut hosts = job.hosts.clone();
     if job.addr != job.host_addr {
-        // Other machines' routers, where what is sent to them is encrypted.
+        // Reach other machines' routers at their subnets' gateways, because that traffic is encrypted.
         let subnets = list_all(&*job.backend, &NetworkKey::subnets()).await?;
-        // They have no router, and are not to be shown the key.
+        // Workers have no router, and must not see the key.
         let workers = list_all(&*job.backend, &Prefix::parse("cell/workers/")?).await?;
         let is_worker = |subnet: &Entry| {
             let holder: Value = serde_json::from_slice(&subnet.value).unwrap_or_default();

@@ -55,7 +55,7 @@ pub async fn main() -> Result<()> {
         }
         Err(error) => return Err(error),
     };
-    // Whoever has no certificate of his own is served with the platform's.
+    // Routes without a certificate are served with the platform's.
     let own_name = Domain::parse(format!("controller.{}", job_env::variable("DOMAIN")?))?;
     let status_listener = job.listen("PORT_1", "router's status").await?;
     // A cluster that was bootstrapped by an earlier release gives it no port.

@@ -11,7 +11,7 @@
 //!     │ no majority for 400 ms: takes it away, before anybody else can have one
 //! ```
 //!
-//! A voter that starts votes for nobody for 500 ms, since it does not know whom it had promised what.
+//! After its start, a voter gives no vote for 500 ms: it has forgotten its last promise.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,7 +42,7 @@ use crate::settings::{self, DISCOVERY_PORT, HOST_PORT};
 pub(crate) struct Floating {
     addr: IpAddr,
     own: Certificate,
-    /// `None` where the cell's data is in a store of somebody else's: nobody votes there.
+    /// `None` with etcd or ZooKeeper, where no host votes.
     store: Option<Arc<dyn RaftInfo>>,
     routers: watch::Sender<Routers>,
     vote: watch::Sender<Vote>,
@@ -93,7 +93,7 @@ impl Floating {
                     sleep(Duration::from_secs(60)).await;
                 }
             }
-            // Two candidates that were in each other's way are not to meet again.
+            // Random, so that two candidates that split the votes do not do so again.
             sleep(STEP.mul_f32(rand::random())).await;
         }
     }
@@ -116,7 +116,7 @@ impl Floating {
             let Some(rank) = rank.filter(|_| self.wanted() == Some(addr)) else {
                 return false;
             };
-            // One after the other, so that they do not share the votes.
+            // One after the other, so that they do not split the votes.
             let steps = STEP * u32::try_from(rank).unwrap_or_default();
             let turn = vote.borrow_and_update().until + steps;
             tokio::select! {
@@ -287,7 +287,7 @@ impl Vote {
 struct Votes {
     /// By voter: when the last vote that it gave was asked for.
     given: BTreeMap<IpAddr, Instant>,
-    /// Who has not answered yet.
+    /// The voters that have not answered yet.
     asked: BTreeSet<IpAddr>,
 }
 

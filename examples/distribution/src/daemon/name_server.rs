@@ -20,7 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::routers::Routers;
 use crate::settings::DNS_PORT;
 
-/// The name server. It answers from the start, since jobs of an earlier life of the daemon ask it for names of others.
+/// The name server. It answers before the store is ready: jobs that outlived the last daemon look up outside names here.
 #[derive(Debug)]
 pub(super) struct NameServer {
     registry: watch::Sender<Option<Registry>>,
@@ -58,12 +58,12 @@ impl NameServer {
         })
     }
 
-    /// Tells where services are from now on.
+    /// Answers for the services of this registry from now on.
     pub(super) fn know(&self, registry: Registry) {
         self.registry.send_replace(Some(registry));
     }
 
-    /// Tells who asks from a job.
+    /// Treats clients in this range as jobs, which may look up more than the platform's domain.
     pub(super) fn know_jobs(&self, range: AddressRange) {
         self.jobs.send_replace(Some(range));
     }

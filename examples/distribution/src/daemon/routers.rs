@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::identity::role_of;
 
-/// The cell's routers, and what their release says of the names that lead to them.
+/// The cell's routers, with the domain and the floating address from their release's variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Routers {
     /// The platform's domain.
@@ -98,7 +98,7 @@ pub(super) async fn follow(cell: Arc<dyn Cluster>, told: watch::Sender<Routers>)
     }
 }
 
-/// Passes on what the state says, and returns where routers should answer.
+/// Publishes the routers' settings in `told`, and returns the addresses at which routers should answer.
 fn told_by(state: &ClusterState, told: &watch::Sender<Routers>) -> BTreeSet<SocketAddr> {
     let is_router = |job: &&Arc<Job>| role_of(&job.spec) == Some("router") && !job.is_stopping;
     let jobs: Vec<&Arc<Job>> = state.jobs().filter(is_router).collect();
@@ -124,12 +124,12 @@ fn told_by(state: &ClusterState, told: &watch::Sender<Routers>) -> BTreeSet<Sock
 
 /// Does a router answer there?
 async fn probe(addr: SocketAddr) -> (SocketAddr, bool) {
-    // One that ends refuses what its successor would have taken.
+    // Twice: a router that is stopping may reset a connection while its successor already serves.
     let answers = async { hangs_up(addr).await.is_ok() || hangs_up(addr).await.is_ok() };
     (addr, timeout(PATIENCE, answers).await.unwrap_or_default())
 }
 
-/// A router that runs closes a connection over which nothing will be asked. If it is stopped, its kernel only opens it.
+/// A live router closes a connection that sends nothing. For a frozen one, the kernel only accepts it.
 async fn hangs_up(addr: SocketAddr) -> std::io::Result<usize> {
     let mut stream = TcpStream::connect(addr).await?;
     stream.shutdown().await?;

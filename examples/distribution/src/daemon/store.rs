@@ -26,7 +26,7 @@ pub(super) enum Store {
     /// The embedded one, in which this host's part may change.
     Embedded {
         embedded: Arc<Embedded>,
-        /// Why it can have no part any more.
+        /// Why this host's member stopped for good.
         failure: watch::Receiver<Option<String>>,
         _tending: AbortOnDropHandle<()>,
     },
@@ -104,7 +104,7 @@ impl Store {
         let (backend, info) = (self.backend(), self.info());
         async move {
             loop {
-                // Whoever reads the whole cell over the network would be slow, and a worker may not.
+                // Only hosts with a member schedule: reading the whole cell over the network is slow, and a worker may not.
                 if info.as_ref().is_some_and(|info| info.elsewhere().is_some()) {
                     tokio::time::sleep(Duration::from_secs(1)).await;
                     continue;

@@ -153,7 +153,7 @@ fn daemon(is_worker: bool) -> &'static str {
     }
 }
 
-/// What is kept of a token.
+/// The token's record in the store.
 fn token_value(secret: &str, holder: &str, role: &str, public_key: &str) -> Bytes {
     format!("{secret} {holder} {role} {public_key}").into()
 }

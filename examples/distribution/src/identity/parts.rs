@@ -91,7 +91,7 @@ pub(crate) fn role_of(spec: &JobSpec) -> Option<&str> {
         .then_some(role)
 }
 
-/// What a host tells the parts of the platform: where the cell is, and who they are.
+/// The variables that a host gives the parts of the platform: the store's addresses, and a certificate.
 pub(crate) struct PartsEnv {
     pub(crate) own: Certificate,
     pub(crate) hosts: Vec<String>,

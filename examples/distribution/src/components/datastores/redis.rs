@@ -83,7 +83,7 @@ impl Wanted {
         })
     }
 
-    /// Changes it, unless `change` has nothing to do. It is asked again if somebody else was faster.
+    /// Applies `change` and stores the result, if it differs. After a conflict, `change` is called again.
     async fn change<T>(
         &self,
         change: impl Fn(&mut Ports) -> Result<T, Failure>,
@@ -295,7 +295,7 @@ impl Servers {
         if let Some(running) = self.running.remove(name) {
             running.member.shutdown().await;
         }
-        // Whoever ends last leaves nothing.
+        // Each host clears the shared state, so nothing is left after the last one.
         let Cluster {
             service, archive, ..
         } = Cluster::of(Kind::Redis, name, &self.secret, &self.blobs)?;

@@ -74,7 +74,7 @@ enum Role {
 }
 
 impl Embedded {
-    /// Finds out what this host is. The first of the voters in its settings founds the cell, once.
+    /// Starts this host's member if it has a store or founds the cell. Otherwise it asks the known voters, and becomes their client.
     pub(super) async fn open(
         settings: &Settings,
         data_dir: &Path,
@@ -184,7 +184,7 @@ impl Embedded {
         self.role.send_replace(Role::Member(members));
     }
 
-    /// Writes down who has the store, before those who had it earlier, so that this host finds the cell after all were restarted.
+    /// Saves the hosts that have the store, ahead of the former ones, so that this host finds the cell after a restart of all.
     fn remember(&self, apis: Vec<String>) -> Result<()> {
         let before = settings::read_voters(&self.data_dir)?;
         let mut known = Vec::new();
@@ -199,7 +199,7 @@ impl Embedded {
         settings::write_voters(&self.data_dir, &known)
     }
 
-    /// Is a client of these voters from now on.
+    /// Makes this host a client of these voters.
     fn follow(&self, voters: Vec<String>, leader: Option<String>) -> Result<()> {
         let remote = self.remote(&voters)?;
         self.remember(voters.clone())?;
@@ -236,7 +236,7 @@ impl Embedded {
         }
     }
 
-    /// Keeps this host's part in the store as it should be, until it can have none any more: the error says why.
+    /// Joins and leaves the store as the leader asks, and chooses the voters while this host leads. Returns when its member fails.
     pub(super) async fn tend(&self) -> anyhow::Error {
         let cluster = DiscoveryCluster::new(Arc::clone(&self.backend) as Arc<dyn Backend>);
         let (mut unknown, mut invited) = (BTreeMap::new(), BTreeMap::new());
@@ -276,7 +276,7 @@ impl Embedded {
                 }
             };
             if let Err(error) = tended {
-                tracing::warn!(error = %format!("{error:#}"), "this host's part in the store is to change, and cannot yet");
+                tracing::warn!(error = %format!("{error:#}"), "the store's members cannot be changed yet; trying again");
             }
         }
     }
@@ -364,7 +364,7 @@ impl Embedded {
         let members = self.start_member(false).await?;
         let joined = timeout(JOIN_TIMEOUT, self.add(&members.raft, voters)).await;
         match joined.context("it took too long").flatten() {
-            // The others count on a member that they have told of the rest, whatever became of the answer.
+            // A member that knows its peers was added, even if the answer was lost. Only one that knows none is discarded.
             Err(error) if members.peers().is_empty() => {
                 let _ = members.raft.shutdown().await;
                 fs::remove_dir_all(self.store_dir())?;
@@ -389,7 +389,7 @@ impl Embedded {
         catch_up(raft).await
     }
 
-    /// Have the others a majority without this host? One that has answers, and does not need this host's vote for that.
+    /// Do the others have a majority without this host? Then they answer a read while this member has no leader.
     async fn others_go_on(&self, raft: &RaftBackend) -> bool {
         let Ok(known) = settings::read_voters(&self.data_dir) else {
             return false;
@@ -408,7 +408,7 @@ impl Embedded {
         now.leader.is_none() && now.term == before
     }
 
-    /// Is a client again.
+    /// Stops this host's member, and makes the host a client again.
     async fn leave(&self, members: &RaftMembers) -> Result<()> {
         let known = settings::read_voters(&self.data_dir)?;
         let voters = self.others(members.peers().into_iter().chain(known));
@@ -519,12 +519,12 @@ impl RaftInfo for Embedded {
     }
 }
 
-/// Waits until a new member has what there is.
+/// Waits until a new member has caught up with the leader.
 async fn catch_up(raft: &RaftBackend) -> Result<()> {
-    // Whoever has added it speaks to it at once, and then the copy may take long.
+    // The leader contacts a new member at once, but the copy may take long.
     let added = raft.wait_for_leader(ADD_TIMEOUT).await;
     added.context("none of the others has added it")?;
-    // Answered when this member has what was there when it was asked.
+    // A read is answered only when this member has applied all earlier writes.
     let any = Key::parse("joined").expect("it is a key");
     while let Err(error) = raft.get(&any).await {
         ensure!(
@@ -568,7 +568,7 @@ const QUESTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a new member may take to catch up.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long a new member waits for a word of those who have added it.
+/// How long a new member waits for the leader's first message.
 const ADD_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use flynn_discovery::{
 use futures::{StreamExt as _, stream::BoxStream};
 use tokio::sync::watch;
 
-/// A backend that can be exchanged for another one over the same store. Whoever watches is told of a `Reset` then.
+/// A backend that can be exchanged for another one over the same store. Watches get a `Reset` then.
 #[derive(Debug)]
 pub(super) struct SwitchBackend(watch::Sender<Arc<dyn Backend>>);
 

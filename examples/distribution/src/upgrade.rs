@@ -189,8 +189,20 @@ fn runs_this_program(data_dir: &Path) -> Result<bool> {
 
 /// The process that holds the lock on the host's settings.
 fn daemon(data_dir: &Path) -> Result<Option<u32>> {
-    let settings = fs::metadata(settings::settings_path(data_dir))?.ino();
     let locks = fs::read_to_string("/proc/locks").context("/proc/locks cannot be read")?;
+    lock_holder(&settings::settings_path(data_dir), &locks)
+}
+
+/// The process that has locked a file, according to `locks`, the text of `/proc/locks`.
+fn lock_holder(path: &Path, locks: &str) -> Result<Option<u32>> {
+    let settings = fs::metadata(path)?;
+    // Files on other disks have the same inodes, and on btrfs the device in the list is not the file's. So ask the process.
+    let is_open_in = |process: &u32| {
+        let open = fs::read_dir(format!("/proc/{process}/fd"));
+        let open = open.into_iter().flatten().flatten();
+        open.filter_map(|it| fs::metadata(it.path()).ok())
+            .any(|it| (it.dev(), it.ino()) == (settings.dev(), settings.ino()))
+    };
     // `1: FLOCK  ADVISORY  WRITE 4711 fe:01:1234 0 EOF`
     let holder = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -198,9 +210,9 @@ fn daemon(data_dir: &Path) -> Result<Option<u32>> {
             return None;
         };
         let (_, file) = file.rsplit_once(':')?;
-        (file.parse() == Ok(settings)).then(|| process.parse().ok())?
+        (file.parse() == Ok(settings.ino())).then(|| process.parse().ok())?
     };
-    Ok(locks.lines().find_map(holder))
+    Ok(locks.lines().filter_map(holder).find(is_open_in))
 }
 
 /// Has the platform be as this release describes it: each of its apps in turn is deployed anew, or at least started anew.
@@ -335,3 +347,19 @@ const PATIENCE: Duration = Duration::from_secs(180);
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long the next host waits if the command on this one was killed.
 const TURN_LEASE: Duration = Duration::from_secs(15);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_on_the_same_inode_of_another_disk_is_not_the_daemons() {
+        let settings = tempfile::NamedTempFile::new().unwrap();
+        let inode = settings.as_file().metadata().unwrap().ino();
+        let (other, own) = (std::os::unix::process::parent_id(), std::process::id());
+        let lock =
+            |process, disk| format!("1: FLOCK  ADVISORY  WRITE {process} {disk}:{inode} 0 EOF\n");
+        let locks = lock(other, "07:01") + &lock(own, "fe:01");
+        assert_eq!(lock_holder(settings.path(), &locks).unwrap(), Some(own));
+    }
+}

@@ -4,9 +4,9 @@
 mod acme;
 mod databases;
 mod dead_host;
-mod looking;
-mod noticing;
-mod pushing;
+mod detection;
+mod git_push;
+mod status;
 mod table;
 pub mod testbed;
 
@@ -27,9 +27,9 @@ use tokio::{
 
 use self::{
     dead_host::kill_a_host,
-    looking::{flynn_json, hosts_up, inventory},
-    noticing::crash,
-    pushing::{create, make_ssh_key, push},
+    detection::crash,
+    git_push::{create, make_ssh_key, push},
+    status::{flynn_json, hosts_up, inventory},
     table::Table,
     testbed::{StoreKind, Testbed, TestbedOptions, disks, eventually, lan::Lan, load},
 };
@@ -71,13 +71,13 @@ pub struct Options {
     /// The store of a new cluster, if not the embedded one.
     #[arg(long, value_enum)]
     store: Option<StoreKind>,
-    /// What new hosts are.
+    /// Where the hosts of a new cluster live.
     #[arg(long, value_enum, default_value = "loopback")]
     hosts: Hosts,
     /// The port on each host that apps are pushed to.
     #[arg(long, default_value_t = 2222)]
     ssh_port: u16,
-    /// What is shown.
+    /// Which demo to run.
     #[arg(long, value_enum, default_value = "samples")]
     topology: Topology,
 }
@@ -118,10 +118,10 @@ const APPS: [(&str, &str); 4] = [
 const COPIES: usize = 3;
 /// A file in the directory of a cluster whose first run has not ended well yet: nobody has apps there.
 const UNFINISHED: &str = "unfinished";
-/// What the issue of this demo promises; a run that misses it fails with `--once`.
+/// The goal; a run that misses it fails.
 const FIRST_ANSWER_LIMIT_S: f64 = 10.0;
 
-/// How a shortfall begins that is only a time, which depends on the machine.
+/// The prefix of a shortfall that is only a missed time limit, and so depends on the machine.
 pub const SLOW: &str = "slow";
 
 /// Runs the demo; `false` if something failed or fell short, which was said.
@@ -275,12 +275,7 @@ fn is_in_lan(dir: &Path) -> bool {
 /// Starts the hosts of an earlier run that do not run, and waits for the platform.
 async fn start_again(bed: &mut Testbed, options: &Options) -> Result<()> {
     say("starting the cluster of an earlier run; `make demo NEW=1` deletes it and begins anew");
-    let dirs: Vec<PathBuf> = bed
-        .hosts()
-        .iter()
-        .map(|host| host.data_dir.clone())
-        .collect();
-    if testbed::processes_of(&dirs).is_empty() {
+    if testbed::processes_of(&bed.data_dirs()).is_empty() {
         ports_are_free(bed, options).await?;
     }
     for n in 0..bed.hosts().len() {
@@ -333,7 +328,7 @@ fn controller_answers(bed: &Testbed) -> impl Future<Output = Result<()>> + use<>
 }
 
 async fn show(bed: &mut Testbed, options: &Options) -> Result<Vec<String>> {
-    let mut table = Table::new();
+    let mut table = Table::default();
     let mut shortfalls = Vec::new();
     table.seconds("build_s", "build", build_seconds());
 
@@ -466,12 +461,10 @@ async fn show(bed: &mut Testbed, options: &Options) -> Result<Vec<String>> {
         seconds(started),
     );
 
-    let dirs: Vec<PathBuf> = bed
-        .hosts()
-        .iter()
-        .map(|host| host.data_dir.clone())
-        .collect();
-    table.memory(&testbed::rss_by_program(&dirs), bed.hosts().len());
+    table.memory(
+        &testbed::rss_by_program(&bed.data_dirs()),
+        bed.hosts().len(),
+    );
 
     // A database outlives each host.
     databases::show(bed, options, &key, &mut table).await?;

@@ -1,8 +1,8 @@
 //! The daemon of a host: a member of the cell's store, the discovery API over it, and the host that runs jobs.
 
 mod blobs;
-pub(crate) mod floating;
-mod names;
+pub(crate) mod floating_address;
+mod name_server;
 mod recover;
 mod routers;
 mod secrets;
@@ -50,8 +50,8 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 pub use self::recover::recover;
 use self::{
     blobs::Blobs,
-    floating::Floating,
-    names::Names,
+    floating_address::Floating,
+    name_server::NameServer,
     routers::{Routers, Senders},
     store::Store,
 };
@@ -111,7 +111,7 @@ pub async fn run_on(backend: Arc<dyn Backend>, data_dir: &Path, bin_dir: &Path) 
         .await
 }
 
-/// What a host has before it has a store.
+/// A host before it has a store: its settings, its lock and its listeners.
 struct Home {
     settings: Settings,
     certificate: Certificate,
@@ -121,7 +121,7 @@ struct Home {
     discovery: TcpListener,
     api: TcpListener,
     /// `None` if it does not answer DNS.
-    names: Option<Names>,
+    names: Option<NameServer>,
     routers: watch::Sender<Routers>,
     /// Locked as long as the daemon runs: `make clean` looks.
     _settings: File,
@@ -144,7 +144,7 @@ impl Home {
         let routers = watch::Sender::default();
         let names = match settings.no_dns {
             true => None,
-            false => Names::serve(settings.addr, routers.subscribe()).await,
+            false => NameServer::serve(settings.addr, routers.subscribe()).await,
         };
         Ok(Self {
             names,
@@ -246,7 +246,7 @@ impl Home {
         }
         let following = identity::follow(Arc::clone(&backend), self.certificate.clone());
         let _following = AbortOnDropHandle::new(tokio::spawn(following));
-        // What is being uploaded when the host stops is copied to the others first.
+        // The blob store outlives the host API, so that uploads under way are still replicated.
         let blobs_stop = CancellationToken::new();
         let api_ended = blobs_stop.clone().drop_guard();
         let mut open = axum::Router::new();
@@ -327,7 +327,7 @@ async fn wait_for_hosts(
     Failure::unavailable(why).into_response()
 }
 
-/// A host without a member of the store sends those who ask for it to one that has: the rights of a caller are known there.
+/// A host without a member of the store redirects callers to one that has. As a proxy it would hide who calls.
 async fn redirect(State(info): State<Arc<dyn RaftInfo>>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
     let is_for_this = path == "/ping" || path.starts_with("/raft/");
@@ -345,7 +345,7 @@ async fn start_host(
     parts: PartsEnv,
     backend: Arc<dyn Backend>,
     roles: &Roles,
-    names: Option<&Names>,
+    names: Option<&NameServer>,
     blobs: Blobs,
 ) -> Result<Host> {
     let program = |name: &str| {

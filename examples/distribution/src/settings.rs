@@ -1,4 +1,4 @@
-//! What a host is told about itself and its cluster: `host.toml` in its data directory, written by `flynn-host init`.
+//! The files that describe a host: `host.toml`, its certificates and the last known voters. `flynn-host init` or `join` writes them.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +29,7 @@ pub const DISCOVERY_PORT: u16 = 1111;
 pub const RAFT_PORT: u16 = 1112;
 /// The port of the host API, the same on all hosts.
 pub const HOST_PORT: u16 = 1113;
-/// The port that programs ask for names, wherever they are.
+/// The port of the hosts' name servers.
 pub const DNS_PORT: u16 = 53;
 
 /// A host's settings.
@@ -58,7 +58,7 @@ pub struct Settings {
     /// The failure domain it stands in.
     #[serde(default)]
     pub zone: Option<String>,
-    /// What runs its jobs.
+    /// The runtime of its jobs.
     #[serde(default)]
     pub runtime: Runtime,
     /// Where users' jobs are reached.
@@ -306,31 +306,31 @@ pub fn read_certificate(data_dir: &Path) -> Result<Certificate> {
     Ok(Certificate::from_pem(&pem)?)
 }
 
-/// What an operator on this host shows to the hosts: a certificate for everything where the host has the store, and else the
+/// The certificate for an operator's commands: one with all rights if this host has the store, and else the
 /// host's own.
 ///
 /// # Errors
 ///
 /// As [`read_certificate`].
 pub fn read_operator(data_dir: &Path) -> Result<Certificate> {
-    match for_everything(data_dir) {
+    match operator_certificate(data_dir) {
         Some(certificate) => Ok(certificate),
         None => read_certificate(data_dir),
     }
 }
 
-/// Has this host the certificate for everything?
+/// Does this host have the operator's certificate, which has all rights?
 pub(crate) fn may_command(data_dir: &Path) -> bool {
-    for_everything(data_dir).is_some()
+    operator_certificate(data_dir).is_some()
 }
 
-/// A damaged one is none: the daemon makes another.
-fn for_everything(data_dir: &Path) -> Option<Certificate> {
+/// A damaged file counts as absent, so the daemon writes a new one.
+fn operator_certificate(data_dir: &Path) -> Option<Certificate> {
     let pem = read_secret(data_dir, OPERATOR).ok()??;
     Certificate::from_pem(&pem).ok()
 }
 
-/// Whoever gives commands on this host.
+/// The identity of the operator of this host.
 fn operator(host: &Identity) -> Identity {
     Identity {
         role: identity::OPERATOR.to_owned(),
@@ -351,7 +351,11 @@ pub(crate) fn write_operator(
 
 /// Lets the operator of a host only look, from now on.
 pub(crate) fn remove_operator(data_dir: &Path) -> Result<()> {
-    let file = data_dir.join(OPERATOR);
+    remove(data_dir, OPERATOR)
+}
+
+fn remove(data_dir: &Path, name: &str) -> Result<()> {
+    let file = data_dir.join(name);
     fs::remove_file(&file).with_context(|| format!("{} cannot be removed", file.display()))
 }
 
@@ -369,8 +373,7 @@ pub(crate) fn read_authority(data_dir: &Path) -> Result<Option<Secret>> {
 }
 
 pub(crate) fn remove_authority(data_dir: &Path) -> Result<()> {
-    let file = data_dir.join(AUTHORITY);
-    fs::remove_file(&file).with_context(|| format!("{} cannot be removed", file.display()))
+    remove(data_dir, AUTHORITY)
 }
 
 /// The password for the store, if there is one.
@@ -394,6 +397,10 @@ fn read_secret(data_dir: &Path, name: &str) -> Result<Option<Secret>> {
 const CERTIFICATE: &str = "certificate.pem";
 const OPERATOR: &str = "operator.pem";
 const AUTHORITY: &str = "authority.pem";
+const STORE_PASSWORD: &str = "store-password";
+const VOTERS: &str = "voters";
+const SETTINGS: &str = "host.toml";
+
 /// Writes down where the voters are, so that a host finds the cell after all hosts were restarted.
 pub(crate) fn write_voters(data_dir: &Path, voters: &[String]) -> Result<()> {
     replace(data_dir, VOTERS, voters.join("\n").as_bytes(), 0o600)
@@ -408,16 +415,11 @@ pub(crate) fn read_voters(data_dir: &Path) -> Result<Vec<String>> {
     }
 }
 
-const VOTERS: &str = "voters";
-const STORE_PASSWORD: &str = "store-password";
-
 /// Where the settings are.
 #[must_use]
 pub fn settings_path(data_dir: &Path) -> PathBuf {
     data_dir.join(SETTINGS)
 }
-
-const SETTINGS: &str = "host.toml";
 
 fn write_new(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     let write = || -> std::io::Result<()> {

@@ -1,4 +1,4 @@
-//! The cell's own databases: the servers of one kind on this host, and what controllers ask for databases of apps.
+//! The cell's own databases: the servers of one kind on this host, and the API by which controllers manage apps' databases.
 
 mod cluster;
 mod redis;
@@ -15,22 +15,20 @@ use flynn_discovery::{
     Backend,
     backend::{Entry, Prefix, list_all},
     cli::program,
-    http::{Failure, Json, Keys, Right, Routes, Secret, serve_as},
+    http::{Failure, Json, Right, Routes, Secret, serve_as},
 };
 use flynn_host::blob::BlobStore;
-use flynn_sched::remote::DiscoveryCluster;
 use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use http::Method;
 use sha2::Sha256;
 use tokio::{sync::Mutex, time::sleep};
-use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::cluster::Cluster;
 use crate::{
-    access::Roles,
-    blobs, identity,
-    member::{self, Member},
+    blobs,
+    components::job_env::{self, JobEnv},
 };
 
 /// The servers of one kind of database as a job of the platform. The kind is the only argument.
@@ -42,16 +40,15 @@ pub async fn main() -> Result<()> {
     let stop = program::shutdown()?;
     let kind = env::args().nth(1).and_then(|name| Kind::named(&name));
     let kind = kind.context("name a kind of database: postgres, mariadb, mongodb or redis")?;
-    let member = Member::from_env()?;
-    let data_dir = PathBuf::from(member::variable("FLYNN_VOLUME_DATA")?);
-    let secret = Secret::new(member::variable(SECRET)?);
+    let job = JobEnv::from_env()?;
+    let data_dir = PathBuf::from(job_env::variable("FLYNN_VOLUME_DATA")?);
+    let secret = Secret::new(job_env::variable(SECRET)?);
     if matches!(kind, Kind::Mongodb) {
         // Before we listen, so that a wrong path neither replaces a server that runs nor is taken for a provider.
-        shared::mongod(&member, &data_dir, &secret)?;
+        shared::mongod(&job, &data_dir, &secret)?;
     }
-    let listener = member.listen("PORT", "provider of databases").await?;
-    let following = identity::follow(Arc::clone(&member.backend), member.certificate.clone());
-    let _following = AbortOnDropHandle::new(tokio::spawn(following));
+    let listener = job.listen("PORT", "provider of databases").await?;
+    let _following = job.follow_admissions();
 
     // The job that this one replaces uses the data until it ends. It is stopped as soon as this one listens.
     let stopping = CancellationToken::new();
@@ -69,11 +66,11 @@ pub async fn main() -> Result<()> {
     }
     // The server is another user, who may not see our directory.
     env::set_current_dir("/")?;
-    let blobs: Arc<dyn BlobStore> = Arc::new(blobs::of_part(&member)?);
+    let blobs: Arc<dyn BlobStore> = Arc::new(blobs::of_part(&job)?);
     let place = Place {
         blobs: Arc::clone(&blobs),
-        is_alone: servers(&*member.backend).await? == 1,
-        member: &member,
+        is_alone: servers(&*job.backend).await? == 1,
+        job: &job,
         data_dir,
         secret: secret.clone(),
         stopping: stopping.clone(),
@@ -89,15 +86,14 @@ pub async fn main() -> Result<()> {
         kind,
         databases,
         secret,
-        store: Arc::clone(&member.backend),
+        store: Arc::clone(&job.backend),
         blobs,
         restoring: Arc::default(),
     };
-    let roles = Roles::new(DiscoveryCluster::clone(&member.cluster()));
-    let api = routes(provider).guarded(Keys::default().with_policy(roles));
+    let api = routes(provider).guarded(job.keys());
     tracing::info!(?kind, "serving databases");
     let stopped = stopping.cancelled_owned();
-    serve_as(listener, member.certificate.into(), api, stopped).await?;
+    serve_as(listener, job.certificate.into(), api, stopped).await?;
     running.await?;
     Ok(())
 }
@@ -116,7 +112,7 @@ async fn servers(store: &dyn Backend) -> Result<usize> {
 
 /// Where servers run, and for how long.
 struct Place<'m> {
-    member: &'m Member,
+    job: &'m JobEnv,
     blobs: Arc<dyn BlobStore>,
     data_dir: PathBuf,
     secret: Secret,
@@ -166,13 +162,13 @@ pub(crate) trait Databases: fmt::Debug + Send + Sync + 'static {
     /// Deletes a database. It may be gone.
     async fn remove(&self, name: &str) -> Result<(), Failure>;
 
-    /// Who restores the backups of a cluster on this host.
+    /// The server that restores a cluster's backups on this host.
     fn backups(&self, cluster: &Cluster) -> flynn_appliance::Result<Arc<dyn Backups>>;
 }
 
 type Variables = BTreeMap<&'static str, String>;
 
-/// What controllers ask.
+/// The state of the API that controllers call.
 #[derive(Debug, Clone)]
 pub(crate) struct Provider {
     kind: Kind,
@@ -257,7 +253,7 @@ fn name_of(which: DatabaseId) -> Result<String, Failure> {
     }
 }
 
-/// The name of the database with this key. Whoever asks again means the same one.
+/// The name of the database with this key, so that a repeated request finds the same database.
 fn name(key: &str) -> Result<String, Failure> {
     let name: String = key.chars().filter(char::is_ascii_alphanumeric).collect();
     match name.len() {
@@ -269,12 +265,12 @@ fn name(key: &str) -> Result<String, Failure> {
     }
 }
 
-/// The password of a database after so many rotations. Whoever asks again gets the same: the first answer may come late.
+/// The password of a database after so many rotations. It is derived, so that a repeated request gets the same one.
 fn password(secret: &Secret, name: &str, rotations: u32) -> String {
     derived(secret, &format!("password {rotations} of {name}"))
 }
 
-/// The password for `what`, which nobody knows who has not the secret.
+/// A password for `what`, derived from the secret.
 fn derived(secret: &Secret, what: &str) -> String {
     let mut password = Hmac::<Sha256>::new_from_slice(secret.expose().as_bytes())
         .expect("HMAC takes a key of any length");

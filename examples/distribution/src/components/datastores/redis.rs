@@ -28,16 +28,16 @@ use super::{
     Cluster, Databases, Kind, PATIENCE, Place, RETRY, Started, Variables, cluster::Running,
     password,
 };
-use crate::member::variable;
+use crate::components::job_env::variable;
 
 pub(super) fn redis(place: Place<'_>) -> Result<Started> {
     let restores = place.data_dir.join("restore");
-    let databases = Clusters::new(&place.member.backend, place.secret.clone(), restores);
+    let databases = Clusters::new(&place.job.backend, place.secret.clone(), restores);
     let servers = Servers {
         wanted: databases.wanted.clone(),
         blobs: place.blobs,
-        registry: place.member.registry.clone(),
-        addr: place.member.addr,
+        registry: place.job.registry.clone(),
+        addr: place.job.addr,
         dir: place.data_dir.join("databases"),
         secret: place.secret,
         memory: variable("MAXMEMORY")?,
@@ -83,7 +83,7 @@ impl Wanted {
         })
     }
 
-    /// Changes it, unless `change` has nothing to do. It is asked again if somebody else was faster.
+    /// Applies `change` and stores the result, if it differs. After a conflict, `change` is called again.
     async fn change<T>(
         &self,
         change: impl Fn(&mut Ports) -> Result<T, Failure>,
@@ -295,7 +295,7 @@ impl Servers {
         if let Some(running) = self.running.remove(name) {
             running.member.shutdown().await;
         }
-        // Whoever ends last leaves nothing.
+        // Each host clears the shared state, so nothing is left after the last one.
         let Cluster {
             service, archive, ..
         } = Cluster::of(Kind::Redis, name, &self.secret, &self.blobs)?;

@@ -20,15 +20,15 @@ use tokio_util::task::AbortOnDropHandle;
 use super::routers::Routers;
 use crate::settings::DNS_PORT;
 
-/// The name server. It answers from the start, since jobs of an earlier life of the daemon ask it for names of others.
+/// The name server. It answers before the store is ready: jobs that outlived the last daemon look up outside names here.
 #[derive(Debug)]
-pub(super) struct Names {
+pub(super) struct NameServer {
     registry: watch::Sender<Option<Registry>>,
     jobs: watch::Sender<Option<AddressRange>>,
     _server: AbortOnDropHandle<()>,
 }
 
-impl Names {
+impl NameServer {
     /// Answers on port 53 of `addr`. A host that cannot do so does everything else.
     pub(super) async fn serve(addr: IpAddr, routers: watch::Receiver<Routers>) -> Option<Self> {
         let addr = SocketAddr::new(addr, DNS_PORT);
@@ -58,12 +58,12 @@ impl Names {
         })
     }
 
-    /// Tells where services are from now on.
+    /// Answers for the services of this registry from now on.
     pub(super) fn know(&self, registry: Registry) {
         self.registry.send_replace(Some(registry));
     }
 
-    /// Tells who asks from a job.
+    /// Treats clients in this range as jobs, which may look up more than the platform's domain.
     pub(super) fn know_jobs(&self, range: AddressRange) {
         self.jobs.send_replace(Some(range));
     }

@@ -1,45 +1,42 @@
-//! What a job of the platform is told by its host, and the store it reaches with it.
+//! The variables that a host gives to a job of the platform, and the job's connection to the store.
 
 use std::{env, net::IpAddr, sync::Arc};
 
 use anyhow::{Context as _, Result};
 use flynn_discovery::{
-    Backend, Registry, Secret, backend::RemoteBackend, credentials::Certificate,
+    Backend, Registry, Secret, backend::RemoteBackend, credentials::Certificate, http::Keys,
 };
 use flynn_sched::remote::DiscoveryCluster;
 use http::Uri;
 use tokio::net::TcpListener;
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::identity;
+use crate::{access::Roles, identity};
 
 /// The environment a host gives to the platform's jobs.
 #[derive(Debug)]
-pub struct Member {
+pub(crate) struct JobEnv {
     /// The address to listen on and to be reached at by others of the cell.
-    pub addr: IpAddr,
-    /// The host's address, where users come. Between machines, what is sent to it is not encrypted.
-    pub host_addr: IpAddr,
+    pub(crate) addr: IpAddr,
+    /// The host's address, which users connect to. Traffic to it from other machines is not encrypted.
+    pub(crate) host_addr: IpAddr,
     /// The host's id.
-    pub host: String,
-    /// Who it is.
-    pub certificate: Certificate,
+    pub(crate) host: String,
+    /// This job's role and host.
+    pub(crate) certificate: Certificate,
     /// The hosts of the store, as they stand in URLs; this one first.
-    pub hosts: Vec<String>,
+    pub(crate) hosts: Vec<String>,
     /// Their discovery APIs.
-    pub urls: Vec<String>,
+    pub(crate) urls: Vec<String>,
     /// The store.
-    pub backend: Arc<dyn Backend>,
+    pub(crate) backend: Arc<dyn Backend>,
     /// Services in it.
-    pub registry: Registry,
+    pub(crate) registry: Registry,
 }
 
-impl Member {
+impl JobEnv {
     /// Reads `DISCOVERD`, `FLYNN_CREDENTIALS`, `EXTERNAL_IP` and `HOST_IP`.
-    ///
-    /// # Errors
-    ///
-    /// When one is missing: the program was not started by a host.
-    pub fn from_env() -> Result<Self> {
+    pub(crate) fn from_env() -> Result<Self> {
         let addr = |name| -> Result<IpAddr> {
             let addr = variable(name)?;
             let parsed = addr.parse();
@@ -75,38 +72,37 @@ impl Member {
     }
 
     /// Listens on this host's address, at the port in this variable.
-    ///
-    /// # Errors
-    ///
-    /// When there is none, or it is taken.
-    pub async fn listen(&self, port: &str, what: &str) -> Result<TcpListener> {
+    pub(crate) async fn listen(&self, port: &str, what: &str) -> Result<TcpListener> {
         crate::listen(self.addr, self::port(port, 0)?, what).await
     }
 
     /// The cell.
-    #[must_use]
-    pub fn cluster(&self) -> Arc<DiscoveryCluster> {
+    pub(crate) fn cluster(&self) -> Arc<DiscoveryCluster> {
         Arc::new(DiscoveryCluster::new(Arc::clone(&self.backend)))
+    }
+
+    /// The guard of this job's API: callers have the rights of their roles.
+    pub(crate) fn keys(&self) -> Keys {
+        let cell = DiscoveryCluster::new(Arc::clone(&self.backend));
+        Keys::default().with_policy(Roles::new(cell))
+    }
+
+    /// Refuses hosts that are removed from the cell, until the result is dropped.
+    pub(crate) fn follow_admissions(&self) -> AbortOnDropHandle<()> {
+        let following = identity::follow(Arc::clone(&self.backend), self.certificate.clone());
+        AbortOnDropHandle::new(tokio::spawn(following))
     }
 }
 
 /// A variable that must be there.
-///
-/// # Errors
-///
-/// When it is not.
-pub fn variable(name: &str) -> Result<String> {
+pub(crate) fn variable(name: &str) -> Result<String> {
     env::var(name).with_context(|| {
         format!("{name} is not set: this program is started by a host, as a job of the platform")
     })
 }
 
 /// A port number in a variable, or a default.
-///
-/// # Errors
-///
-/// When it is set and not a port.
-pub fn port(name: &str, default: u16) -> Result<u16> {
+pub(crate) fn port(name: &str, default: u16) -> Result<u16> {
     match env::var(name) {
         Ok(text) => text
             .parse()

@@ -78,7 +78,7 @@ impl Supervisor {
             Event::Attached(id) => self.update(&id, None, now, out, JobState::attached),
             Event::Prepared(id, run, endpoint) => {
                 self.update(&id, Some(run), now, out, |job, cx| {
-                    job.prepared(endpoint, cx)
+                    job.prepared(endpoint, cx);
                 });
             }
             Event::Created(id, run) => self.update(&id, Some(run), now, out, JobState::created),
@@ -93,7 +93,7 @@ impl Supervisor {
             }
             Event::Unhealthy(id, run, port, why) => {
                 self.update(&id, Some(run), now, out, |job, cx| {
-                    job.unhealthy(port, &why, cx)
+                    job.unhealthy(port, &why, cx);
                 });
             }
             Event::Exited(id, run, exit) => {
@@ -110,7 +110,7 @@ impl Supervisor {
                 self.update(&id, Some(run), now, out, |job, cx| job.deregistered(cx));
             }
             Event::Deleted(id, run) => {
-                self.update(&id, Some(run), now, out, |job, _| job.deleted())
+                self.update(&id, Some(run), now, out, |job, _| job.deleted());
             }
         }
         self.start_queued(now, out);

@@ -92,7 +92,7 @@ pub(super) async fn deploy_image(
     });
     let is_operator = rights.role_in(&Place::CLUSTER) >= Some(Role::Operator);
     let pipeline = Arc::clone(&api.pushes.pipeline);
-    answer(&api, |console, gone| async move {
+    answer(&api, move |console, gone| async move {
         let turn = pipeline.turn(&app, &pusher).await?;
         let image = match own {
             Some(own) => registry.own_image(&pusher, &own, &wanted.image).await?,

@@ -3,7 +3,7 @@
 //! `skopeo` cannot do this: it follows redirects, token URLs and layer URLs to any address, and bypasses a proxy for loopback addresses.
 //! So `curl` makes one request at a time, to the addresses that [`address_filter::check`] has allowed.
 
-use std::{collections::BTreeMap, io, path::PathBuf, process::Stdio};
+use std::{collections::BTreeMap, path::PathBuf, process::Stdio};
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -181,7 +181,7 @@ impl Remote<'_> {
             // If curl has ended already, its output says why.
             let _ = stdin.write_all(headers.as_bytes()).await;
             drop(stdin);
-            io::Result::Ok(curl.wait_with_output().await?)
+            curl.wait_with_output().await
         };
         let output = ran.await.map_err(Error::storage("run curl"))?;
         let printed = String::from_utf8_lossy(&output.stdout);

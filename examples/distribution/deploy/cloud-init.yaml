@@ -9,7 +9,7 @@ packages: [curl]
 runcmd:
   - |
     set -eu
-    curl -fsSLo /tmp/flynn.deb https://packages.example.test/flynn_0.1.0_amd64.deb
+    curl -fsSLo /tmp/flynn.deb https://packages.example.test/flynn_0.2.0_amd64.deb
     apt-get install -y /tmp/flynn.deb
     flynn-host init --addr "$(hostname -I | cut -d ' ' -f 1)"
     systemctl enable --now flynn-host

@@ -18,9 +18,7 @@ use rocksdb::{
     WriteBatch, WriteOptions,
 };
 
-use super::{
-    Batch, HardState, Identity, LogEntry, LogError, LogStore, Position, Recovered, StateChange,
-};
+use super::{Batch, LogEntry, LogError, LogStore, Position, Recovered, StateChange};
 use crate::backend::raft::{machine::encode, wire::WEntry};
 
 /// A log store in a directory of its own.

@@ -69,11 +69,7 @@ fn bracketed(host: &str) -> String {
 }
 
 /// The address of a network interface: the first IPv4 address, else the first IPv6 address that others can use.
-///
-/// # Errors
-///
-/// [`Error::NoAddress`].
-pub fn interface_address(name: &str) -> Result<IpAddr> {
+fn interface_address(name: &str) -> Result<IpAddr> {
     let no_address = |why: &str| Error::NoAddress {
         interface: name.to_owned(),
         why: why.to_owned(),

@@ -5,7 +5,6 @@ use flynn_discovery::Registry;
 use crate::{
     Announcement, Error, Program, Result, Signals,
     announce::Announced,
-    process::Process,
     signals::{comes_from_terminal, is_end},
 };
 
@@ -47,17 +46,13 @@ pub async fn exec(
                     tracing::warn!("{error}");
                 }
                 error => {
-                    return stop(process, announced.take(), error).await;
+                    end(announced).await;
+                    process.stop().await?;
+                    return Err(error);
                 }
             },
         }
     }
-}
-
-async fn stop(process: Process, announced: Option<Announced>, error: Error) -> Result<u8> {
-    end(announced).await;
-    process.stop(crate::expose::STOP_GRACE).await?;
-    Err(error)
 }
 
 async fn end(announced: Option<Announced>) {

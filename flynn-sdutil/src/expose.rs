@@ -1,6 +1,6 @@
 //! Runs a program that knows the leaders of other services, while they have one.
 
-use std::{collections::BTreeMap, str::FromStr, time::Duration};
+use std::{collections::BTreeMap, str::FromStr};
 
 use flynn_discovery::{Registry, ServiceEvent, ServiceName};
 use futures::{
@@ -71,7 +71,7 @@ pub async fn expose(
                 tracing::warn!(
                     "a service has lost its leader; stopping the program until there is one"
                 );
-                process.stop(STOP_GRACE).await?;
+                process.stop().await?;
             }
         }
     }
@@ -170,9 +170,6 @@ impl Leaders {
         Ok(())
     }
 }
-
-/// How long a program may take to end when it is asked to.
-pub(crate) const STOP_GRACE: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {

@@ -12,7 +12,7 @@ mod services;
 mod signals;
 mod target;
 
-pub use address::{Address, interface_address};
+pub use address::Address;
 pub use announce::{Announcement, register};
 pub use check::CheckSpec;
 pub use error::{Error, Result};

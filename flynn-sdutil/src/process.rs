@@ -81,10 +81,11 @@ impl Process {
         }
     }
 
-    /// Asks it to end, and kills it if it does not within `grace`.
-    pub(crate) async fn stop(mut self, grace: Duration) -> Result<u8> {
+    /// Asks it to end, and kills it if it does not within five seconds.
+    pub(crate) async fn stop(mut self) -> Result<u8> {
+        const GRACE: Duration = Duration::from_secs(5);
         self.signal(Signal::SIGTERM);
-        if let Ok(status) = tokio::time::timeout(grace, self.exited()).await {
+        if let Ok(status) = tokio::time::timeout(GRACE, self.exited()).await {
             return status;
         }
         self.signal(Signal::SIGKILL);

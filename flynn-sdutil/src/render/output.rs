@@ -6,7 +6,7 @@ use std::{
     io::{self, Write as _},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown},
     path::{Path, PathBuf},
-    process::{ExitStatus, Stdio},
+    process::Stdio,
     time::Duration,
 };
 
@@ -49,20 +49,16 @@ impl Output {
     /// Writes the new text, lets `check` judge it, and replaces the file with it.
     pub(crate) async fn install(&self, text: &str, check: Option<&str>) -> Result<()> {
         self.write(text).map_err(system("write the new file"))?;
-        if let Some(check) = check {
-            let status = run(check, &self.new).await;
-            let why = match status.map_err(system("run the check"))? {
-                Some(status) if status.success() => None,
-                Some(status) => Some(status.to_string()),
-                None => Some(overdue()),
-            };
-            if let Some(why) = why {
-                return Err(Error::Refused {
-                    output: self.path.clone(),
-                    new: self.new.clone(),
-                    why,
-                });
-            }
+        if let Some(check) = check
+            && let Err(why) = run(check, &self.new)
+                .await
+                .map_err(system("run the check"))?
+        {
+            return Err(Error::Refused {
+                output: self.path.clone(),
+                new: self.new.clone(),
+                why,
+            });
         }
         let replace = || {
             fs::rename(&self.new, &self.path)?;
@@ -75,13 +71,9 @@ impl Output {
 
     /// Runs the command that makes a program read the file.
     pub(crate) async fn reload(&self, command: &str) -> Result<()> {
-        let status = run(command, &self.path).await;
-        let why = match status.map_err(system("run the reload"))? {
-            Some(status) if status.success() => return Ok(()),
-            Some(status) => status.to_string(),
-            None => overdue(),
-        };
-        Err(Error::Reload {
+        let ended = run(command, &self.path).await;
+        let ended = ended.map_err(system("run the reload"))?;
+        ended.map_err(|why| Error::Reload {
             output: self.path.clone(),
             why,
         })
@@ -113,28 +105,27 @@ impl Output {
     }
 }
 
-/// Runs a shell command that finds `file` in `$FILE`; `None` when it did not end in time.
-async fn run(command: &str, file: &Path) -> io::Result<Option<ExitStatus>> {
+/// Runs a shell command that finds `file` in `$FILE`; the inner error says how it failed.
+async fn run(command: &str, file: &Path) -> io::Result<Result<(), String>> {
     let mut child = Command::new("/bin/sh")
         .args(["-c", command])
         .env("FILE", file)
         .stdin(Stdio::null())
         .spawn()?;
     match timeout(LIMIT, child.wait()).await {
-        Ok(status) => status.map(Some),
+        Ok(status) => match status? {
+            status if status.success() => Ok(Ok(())),
+            status => Ok(Err(status.to_string())),
+        },
         Err(_) => {
             child.kill().await?;
-            Ok(None)
+            Ok(Err(format!("no end within {} s", LIMIT.as_secs())))
         }
     }
 }
 
 /// How long a command may take.
 const LIMIT: Duration = Duration::from_secs(30);
-
-fn overdue() -> String {
-    format!("no end within {} s", LIMIT.as_secs())
-}
 
 fn system(operation: &'static str) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::System { operation, source }

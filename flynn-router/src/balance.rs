@@ -1,12 +1,13 @@
 //! Which endpoint gets the next request.
 
-mod least_loaded;
-mod random;
-mod round_robin;
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
 
-use std::{fmt, sync::Arc};
-
-pub use self::{least_loaded::LeastLoaded, random::Random, round_robin::RoundRobin};
 use crate::endpoint::Endpoint;
 
 /// Chooses among endpoints.
@@ -24,6 +25,90 @@ pub trait Pick: fmt::Debug + Send + Sync + 'static {
     ///
     /// `random` is all the randomness there is: the same number and the same loads give the same choice.
     fn pick(&self, random: u64, eligible: &dyn Fn(&Endpoint) -> bool) -> Option<&Arc<Endpoint>>;
+}
+
+/// Takes two endpoints at random and of these the one with fewer requests in flight. The default.
+///
+/// Nearly as even as asking all of them, and unlike that it does not send everybody to the same one at once.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct LeastLoaded;
+
+impl Balancer for LeastLoaded {
+    fn rebuild(&self, endpoints: &[Arc<Endpoint>]) -> Arc<dyn Pick> {
+        Arc::new(BestOfTwo(endpoints.to_vec()))
+    }
+}
+
+#[derive(Debug)]
+struct BestOfTwo(Vec<Arc<Endpoint>>);
+
+impl Pick for BestOfTwo {
+    fn pick(&self, random: u64, eligible: &dyn Fn(&Endpoint) -> bool) -> Option<&Arc<Endpoint>> {
+        let (high, low) = halves(random);
+        let len = self.0.len();
+        let first = position(high, len);
+        let one = first_from(&self.0, first, eligible)?;
+        // Any but the first.
+        let second = (first + 1 + position(low, len - 1)) % len;
+        let other = first_from(&self.0, second, eligible)?;
+        Some(if other.in_flight() < one.in_flight() {
+            other
+        } else {
+            one
+        })
+    }
+}
+
+/// Takes any endpoint, each as likely as the others.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct Random;
+
+impl Balancer for Random {
+    fn rebuild(&self, endpoints: &[Arc<Endpoint>]) -> Arc<dyn Pick> {
+        Arc::new(AnyOf(endpoints.to_vec()))
+    }
+}
+
+#[derive(Debug)]
+struct AnyOf(Vec<Arc<Endpoint>>);
+
+impl Pick for AnyOf {
+    fn pick(&self, random: u64, eligible: &dyn Fn(&Endpoint) -> bool) -> Option<&Arc<Endpoint>> {
+        let from = position(halves(random).0, self.0.len());
+        first_from(&self.0, from, eligible)
+    }
+}
+
+/// Takes one endpoint after the other.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct RoundRobin;
+
+impl Balancer for RoundRobin {
+    fn rebuild(&self, endpoints: &[Arc<Endpoint>]) -> Arc<dyn Pick> {
+        Arc::new(Round {
+            endpoints: endpoints.to_vec(),
+            next: AtomicUsize::new(0),
+        })
+    }
+}
+
+#[derive(Debug)]
+struct Round {
+    endpoints: Vec<Arc<Endpoint>>,
+    next: AtomicUsize,
+}
+
+impl Pick for Round {
+    fn pick(&self, _random: u64, eligible: &dyn Fn(&Endpoint) -> bool) -> Option<&Arc<Endpoint>> {
+        if self.endpoints.is_empty() {
+            return None;
+        }
+        let turn = self.next.fetch_add(1, Ordering::Relaxed);
+        first_from(&self.endpoints, turn % self.endpoints.len(), eligible)
+    }
 }
 
 /// The first eligible endpoint at or after position `from`, going round once.

@@ -5,9 +5,10 @@ use http::HeaderName;
 use crate::head::Role;
 
 /// How the length of a body is told.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Framing {
-    /// There is none.
+    /// There is no body.
+    #[default]
     None,
     /// So many bytes.
     Length(u64),

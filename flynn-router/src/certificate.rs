@@ -87,11 +87,7 @@ impl Certificate {
     /// Do clients accept it for this name?
     #[must_use]
     pub fn is_for(&self, domain: &Domain) -> bool {
-        // A certificate for a wildcard is one for any name below it.
-        let name = match domain.wildcard() {
-            Some(parent) => format!("any.{parent}"),
-            None => domain.to_string(),
-        };
+        let name = domain.sample_host();
         let Ok(chain) = self.read() else {
             return false;
         };
@@ -169,8 +165,5 @@ impl fmt::Debug for Certificate {
 }
 
 fn invalid(why: impl Into<String>) -> Error {
-    Error::Invalid {
-        what: "certificate".to_owned(),
-        why: why.into(),
-    }
+    crate::error::invalid("certificate", why)
 }

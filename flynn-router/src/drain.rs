@@ -1,7 +1,7 @@
 //! Telling connections that the router is stopping.
 
 use std::{
-    future::Future as _,
+    future::Future,
     pin::Pin,
     sync::{
         Arc,
@@ -50,8 +50,10 @@ pub(crate) struct Draining {
     is_registered: bool,
 }
 
-impl Draining {
-    pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+impl Future for Draining {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         if !self.is_registered {
             if self.notified.as_mut().poll(context).is_ready() {
                 return Poll::Ready(());

@@ -11,7 +11,7 @@ use std::{
 };
 
 use flynn_discovery::InstanceId;
-use tokio::{net::TcpStream, time::Instant};
+use tokio::time::Instant;
 
 pub(crate) use self::health::{Health, outliers};
 use crate::{pool::Pool, proxy::http2::Shared};
@@ -118,24 +118,14 @@ impl Endpoint {
         self.health.refused(now)
     }
 
-    /// A connection that waits for use, if there is one. `may_repeat`: it may be lost with the request that it is for.
-    pub(crate) fn take_idle(&self, now: Instant, may_repeat: bool) -> Option<TcpStream> {
-        self.pool.take(now, may_repeat)
+    /// Its idle HTTP/1 connections.
+    pub(crate) fn pool(&self) -> &Pool {
+        &self.pool
     }
 
     /// The connections that requests share, if it speaks HTTP/2.
     pub(crate) fn shared(&self) -> Option<&Shared> {
         self.shared.as_ref()
-    }
-
-    /// Keeps a connection for the next request.
-    pub(crate) fn keep_idle(&self, stream: TcpStream, now: Instant) {
-        self.pool.put(stream, now);
-    }
-
-    /// Closes connections that have waited too long.
-    pub(crate) fn sweep(&self, now: Instant) {
-        self.pool.sweep(now);
     }
 
     /// Closes the idle connections: one of them was dead, and the others are as old.

@@ -63,6 +63,13 @@ impl Error {
     }
 }
 
+pub(crate) fn invalid(what: impl Into<String>, why: impl Into<String>) -> Error {
+    Error::Invalid {
+        what: what.into(),
+        why: why.into(),
+    }
+}
+
 /// Names what failed when discovery's error is the cause.
 pub(crate) fn while_(operation: &'static str) -> impl FnOnce(flynn_discovery::Error) -> Error {
     move |source| Error::Discovery { operation, source }

@@ -24,11 +24,7 @@ pub async fn dns_problem(domain: &Domain, address: &Domain) -> Option<String> {
 
 /// Where `domain` leads, and what to do about it.
 pub(crate) async fn look_up(domain: &Domain, address: &Domain) -> (Lead, Option<String>) {
-    // Whoever has set a wildcard's record has set it for any name.
-    let name = match domain.wildcard() {
-        Some(parent) => format!("any.{parent}"),
-        None => domain.to_string(),
-    };
+    let name = domain.sample_host();
     let (there, here) = tokio::join!(addresses(&name), addresses(address.as_str()));
     let lead = compare(&there, &here);
     let problem = problem(domain, address, &lead, &here);

@@ -4,14 +4,14 @@ use std::{
     collections::HashMap,
     fmt::Write as _,
     net::SocketAddr,
-    sync::{Arc, OnceLock, atomic::Ordering},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use flynn_discovery::{InstanceId, ServiceName};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use tokio::{sync::watch, time::Instant};
+use tokio::time::Instant;
 
 use crate::{
     Stats, Traffic,
@@ -25,7 +25,6 @@ use crate::{
 #[derive(Debug, Clone)]
 pub struct Monitor {
     pub(crate) proxy: Arc<Proxy>,
-    pub(crate) is_ready: watch::Receiver<bool>,
 }
 
 /// A route that is in use, and what the router has seen of it. Services that share a route have one each.
@@ -76,14 +75,12 @@ impl Monitor {
     /// Does the router know its routes, and for each the endpoints?
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.proxy.has_table.load(Ordering::Acquire)
+        *self.proxy.is_ready.borrow()
     }
 
     /// Waits until the router knows its routes. Never ends if the router ends before.
     pub async fn ready(&mut self) {
-        if self.is_ready.wait_for(|ready| *ready).await.is_err() {
-            std::future::pending::<()>().await;
-        }
+        self.proxy.ready().await;
     }
 
     /// The routes that are in use. If services share one, its own comes before the others.

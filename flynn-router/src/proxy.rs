@@ -11,7 +11,6 @@
 //!
 //! One task carries a request from the client to the backend and the answer back: no channel, no lock, no other task.
 
-mod access;
 mod answer;
 mod arrival;
 mod connect;
@@ -26,16 +25,10 @@ pub(crate) mod udp;
 mod upgrade;
 mod upstream;
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use crate::{
     Network,
@@ -55,8 +48,8 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Proxy {
     pub(crate) table: ArcSwap<RouteTable<Arc<HttpTarget>>>,
-    /// Is the table there? Before, nothing is known to have no route.
-    pub(crate) has_table: AtomicBool,
+    /// True once the first routes are in use. Until then, an unknown host gets 503, not 404.
+    pub(crate) is_ready: watch::Sender<bool>,
     pub(crate) limits: Limits,
     pub(crate) counters: Arc<Counters>,
     /// All routes, for those who ask about them.
@@ -87,7 +80,7 @@ impl Proxy {
         Self {
             room: Arc::new(Semaphore::new(limits.max_connections)),
             table: ArcSwap::default(),
-            has_table: AtomicBool::new(false),
+            is_ready: watch::Sender::new(false),
             limits,
             counters: Arc::default(),
             routes: ArcSwap::default(),
@@ -111,9 +104,10 @@ impl Proxy {
         }
     }
 
-    pub(crate) fn replace_table(&self, table: RouteTable<Arc<HttpTarget>>) {
-        self.table.store(Arc::new(table));
-        self.has_table.store(true, Ordering::Release);
+    /// Waits until the first routes are in use.
+    pub(crate) async fn ready(&self) {
+        // This cannot fail: `self` holds the sender.
+        let _ = self.is_ready.subscribe().wait_for(|ready| *ready).await;
     }
 }
 

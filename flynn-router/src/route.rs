@@ -18,7 +18,7 @@ pub use self::{
     names::{Domain, PathPrefix, RouteId},
     policy::{Delay, HttpPolicy, RateLimit, RedirectTo, Split},
 };
-use crate::{Certificate, Error, Result};
+use crate::{Certificate, Result, error::invalid};
 
 /// Sends the traffic that fits [`rule`](Self::rule) to the instances of a service.
 ///
@@ -55,7 +55,7 @@ impl Route {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] for port 0.
+    /// [`Error::Invalid`](crate::Error::Invalid) for port 0.
     pub fn udp(port: u16, service: ServiceName) -> Result<Self> {
         if port == 0 {
             return Err(invalid("UDP route", "name a port from 1 to 65535"));
@@ -78,7 +78,7 @@ impl Route {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] for port 0.
+    /// [`Error::Invalid`](crate::Error::Invalid) for port 0.
     pub fn tcp(port: u16, service: ServiceName) -> Result<Self> {
         if port == 0 {
             return Err(invalid("TCP route", "name a port from 1 to 65535"));
@@ -338,13 +338,6 @@ impl RouteKind {
 impl fmt::Display for RouteKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
-    }
-}
-
-fn invalid(what: impl Into<String>, why: impl Into<String>) -> Error {
-    Error::Invalid {
-        what: what.into(),
-        why: why.into(),
     }
 }
 

@@ -1,23 +1,16 @@
 //! The router: follows routes and services, accepts connections, and drains when it stops.
 
+mod accept;
 mod listen;
 mod ports;
 mod routes;
 
-use std::{
-    collections::BTreeSet,
-    future::Future,
-    io,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, future::pending, io, net::IpAddr, sync::Arc, time::Duration};
 
 use flynn_discovery::Source;
-use rustix::net::sockopt;
 use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch},
+    net::TcpListener,
+    sync::Semaphore,
     task::JoinSet,
     time::{interval, sleep, timeout},
 };
@@ -29,6 +22,7 @@ use crate::{
     access_log::AccessLog,
     answers::Answers,
     balance::{Balancer, LeastLoaded},
+    error::invalid,
     proxy::{Proxy, http},
     service::CookieKey,
     store::RouteStore,
@@ -40,7 +34,6 @@ use crate::{
 pub struct Router {
     parts: Builder,
     proxy: Arc<Proxy>,
-    is_ready: Arc<watch::Sender<bool>>,
 }
 
 /// What a router is built from.
@@ -106,7 +99,6 @@ impl Router {
     pub fn monitor(&self) -> Monitor {
         Monitor {
             proxy: Arc::clone(&self.proxy),
-            is_ready: self.is_ready.subscribe(),
         }
     }
 
@@ -121,56 +113,39 @@ impl Router {
         listeners: Vec<TcpListener>,
         shutdown: impl Future<Output = ()> + Send + 'static,
     ) {
-        let Self {
-            mut parts,
-            proxy,
-            is_ready,
-        } = self;
-        let drain_timeout = parts.limits.drain_timeout;
-        let mut acceptors = JoinSet::new();
-        let encrypted = parts.https.as_mut().map(|https| {
-            let acceptor = tls::acceptor(Arc::clone(&https.certificates));
-            (acceptor, std::mem::take(&mut https.listeners))
-        });
-        let encrypted = encrypted.into_iter().flat_map(|(acceptor, listeners)| {
-            let with_acceptor = move |listener| (listener, Some(acceptor.clone()));
-            listeners.into_iter().map(with_acceptor)
-        });
-        let plain = listeners.into_iter().map(|listener| (listener, None));
-        let listeners: Vec<_> = plain.chain(encrypted).collect();
-        let mut open = Vec::with_capacity(listeners.len());
+        let Self { mut parts, proxy } = self;
+        let mut listeners: Vec<_> = listeners.into_iter().map(|plain| (plain, None)).collect();
+        if let Some(https) = &mut parts.https {
+            let tls = tls::acceptor(Arc::clone(&https.certificates));
+            let with_tls = |listener| (listener, Some(tls.clone()));
+            listeners.extend(https.listeners.drain(..).map(with_tls));
+        }
         // If that fails, so will accepting.
         let addrs = listeners.iter().filter_map(|(l, _)| l.local_addr().ok());
         let own_ports: BTreeSet<u16> = addrs.map(|addr| addr.port()).collect();
+        let mut acceptors = JoinSet::new();
         for (listener, tls) in listeners {
-            let (sender, is_closed) = oneshot::channel();
-            open.push(sender);
-            let acceptor = Acceptor {
-                listener,
-                proxy: Arc::clone(&proxy),
-                is_closed,
-            };
+            let proxy = Arc::clone(&proxy);
             let serve = move |proxy, stream, peer, local| {
                 http::serve(proxy, tls.clone(), stream, peer, local)
             };
-            let first = first_table(Arc::clone(&proxy), is_ready.subscribe());
             acceptors.spawn(async move {
-                first.await;
-                acceptor.run(serve).await;
+                first_routes(&proxy).await;
+                accept::run(listener, proxy, pending(), serve).await;
             });
         }
         #[cfg(feature = "acme")]
         if let Some(store) = parts.answer_store.take() {
             let following = crate::acme::follow_answers(store, Arc::clone(&proxy.answers));
-            let mut draining = proxy.drain.listen();
+            let draining = proxy.drain.listen();
             acceptors.spawn(async move {
                 tokio::select! {
                     () = following => {}
-                    () = std::future::poll_fn(|context| draining.poll(context)) => {}
+                    () = draining => {}
                 }
             });
         }
-        let follower = Follower::new(parts, Arc::clone(&proxy), own_ports, is_ready);
+        let follower = Follower::new(parts, Arc::clone(&proxy), own_ports);
         acceptors.spawn(follower.run());
         tokio::select! {
             () = shutdown => {}
@@ -178,7 +153,7 @@ impl Router {
         }
         proxy.drain.begin();
         let all = async { while acceptors.join_next().await.is_some() {} };
-        if timeout(drain_timeout, all).await.is_err() {
+        if timeout(proxy.limits.drain_timeout, all).await.is_err() {
             let open = proxy.counters.read().open_connections;
             tracing::warn!(
                 open,
@@ -292,17 +267,11 @@ impl Builder {
     /// [`Error::Invalid`](crate::Error::Invalid) names the setting that cannot be.
     pub fn build(mut self) -> Result<Router> {
         let limits = &self.limits;
-        let invalid = |what: &str, why: &str| {
-            Err(crate::Error::Invalid {
-                what: what.to_owned(),
-                why: why.to_owned(),
-            })
-        };
         if limits.max_connections == 0 || limits.max_connections > Semaphore::MAX_PERMITS {
-            return invalid("limit max_connections", "it must be at least 1");
+            return Err(invalid("limit max_connections", "it must be at least 1"));
         }
         if limits.max_head_bytes < 1024 {
-            return invalid("limit max_head_bytes", "it must be at least 1024");
+            return Err(invalid("limit max_head_bytes", "it must be at least 1024"));
         }
         let times = [
             limits.head_timeout,
@@ -312,7 +281,10 @@ impl Builder {
             limits.idle_timeout,
         ];
         if times.contains(&Duration::ZERO) {
-            return invalid("limits", "a timeout of zero leaves no time for anything");
+            return Err(invalid(
+                "limits",
+                "a timeout of zero leaves no time for anything",
+            ));
         }
         Ok(Router {
             proxy: Arc::new(Proxy::new(
@@ -323,7 +295,6 @@ impl Builder {
                 self.log.take(),
             )),
             parts: self,
-            is_ready: Arc::new(watch::Sender::new(false)),
         })
     }
 }
@@ -344,130 +315,13 @@ async fn watch_traffic(proxy: &Proxy) {
     }
 }
 
-/// Waits until the routes are known, but not for long: clients wait in the listener's queue meanwhile, instead of being told by a
-/// router that has just started what the next one would have served.
-async fn first_table(proxy: Arc<Proxy>, mut is_ready: watch::Receiver<bool>) {
-    /// Then they are told that there are no routes yet.
-    const PATIENCE: Duration = Duration::from_secs(5);
-    let mut draining = proxy.drain.listen();
+/// Waits for the first routes, but not for long. Clients wait in the listener's queue meanwhile, instead of getting 503 from a router
+/// that has just started.
+async fn first_routes(proxy: &Proxy) {
+    const MAX_WAIT: Duration = Duration::from_secs(5);
     tokio::select! {
-        _ = is_ready.wait_for(|ready| *ready) => {}
-        () = std::future::poll_fn(|context| draining.poll(context)) => {}
-        () = sleep(PATIENCE) => {}
-    }
-}
-
-/// Accepts connections of one listener and owns the tasks that serve them.
-pub(crate) struct Acceptor {
-    pub(crate) listener: TcpListener,
-    pub(crate) proxy: Arc<Proxy>,
-    /// Ready when its other end is dropped: nothing more is to be accepted.
-    pub(crate) is_closed: oneshot::Receiver<()>,
-}
-
-impl Acceptor {
-    /// Accepts until it is closed or the drain begins, then waits for the connections to end. Dropping it ends them.
-    pub(crate) async fn run<F, S>(mut self, serve: S)
-    where
-        F: Future<Output = ()> + Send + 'static,
-        S: Fn(Arc<Proxy>, TcpStream, SocketAddr, SocketAddr) -> F + Send,
-    {
-        let mut connections = JoinSet::new();
-        let mut draining = self.proxy.drain.listen();
-        let proxy = Arc::clone(&self.proxy);
-        let carry = move |connections: &mut JoinSet<()>, (stream, peer, local, room): Accepted| {
-            let proxy = Arc::clone(&proxy);
-            proxy.counters.connections.add();
-            let open = Open::new(&proxy);
-            let serving = serve(proxy, stream, peer, local);
-            connections.spawn(async move {
-                serving.await;
-                drop((open, room));
-            });
-        };
-        loop {
-            tokio::select! {
-                accepted = accept(&self.listener, &self.proxy.room) => {
-                    if let Some(accepted) = accepted {
-                        carry(&mut connections, accepted);
-                    }
-                }
-                _ = &mut self.is_closed => break,
-                _ = connections.join_next(), if !connections.is_empty() => {}
-                () = std::future::poll_fn(|context| draining.poll(context)) => break,
-            }
-        }
-        // Whoever is in the queue takes the connection for established, and closing the listener resets it.
-        for accepted in queued(self.listener, &self.proxy.room) {
-            carry(&mut connections, accepted);
-        }
-        while connections.join_next().await.is_some() {}
-    }
-}
-
-/// A connection, with its place among those that the router may have.
-async fn accept(listener: &TcpListener, room: &Arc<Semaphore>) -> Option<Accepted> {
-    /// Out of file descriptors: some will be free again soon.
-    const PAUSE: Duration = Duration::from_millis(50);
-    let room = Arc::clone(room).acquire_owned().await.ok()?;
-    match listener.accept().await {
-        Ok((stream, peer)) => admit(stream, peer, room).ok(),
-        Err(error) if is_of_the_connection(&error) => None,
-        Err(error) => {
-            tracing::warn!(%error, "connections cannot be accepted");
-            sleep(PAUSE).await;
-            None
-        }
-    }
-}
-
-/// The connections that wait in the queue of a listener, which is closed after them; at most as many as there is room for.
-///
-/// The system is asked, not the runtime, which may not have heard of the last ones yet.
-fn queued(listener: TcpListener, room: &Arc<Semaphore>) -> impl Iterator<Item = Accepted> {
-    let listener = listener.into_std().ok();
-    std::iter::from_fn(move || {
-        let room = Arc::clone(room).try_acquire_owned().ok()?;
-        let (stream, peer) = listener.as_ref()?.accept().ok()?;
-        stream.set_nonblocking(true).ok()?;
-        admit(TcpStream::from_std(stream).ok()?, peer, room).ok()
-    })
-}
-
-fn admit(stream: TcpStream, peer: SocketAddr, room: OwnedSemaphorePermit) -> io::Result<Accepted> {
-    let local = stream.local_addr()?;
-    // A client that is gone without a word must not stay for ever, whatever it was waiting for.
-    sockopt::set_socket_keepalive(&stream, true)?;
-    sockopt::set_tcp_keepidle(&stream, CLIENT_KEEPALIVE)?;
-    Ok((stream, peer, local, room))
-}
-
-/// After so much silence the system asks whether a client is still there.
-const CLIENT_KEEPALIVE: Duration = Duration::from_secs(60);
-
-type Accepted = (TcpStream, SocketAddr, SocketAddr, OwnedSemaphorePermit);
-
-/// Was it only this connection that failed before it was accepted?
-fn is_of_the_connection(error: &io::Error) -> bool {
-    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
-    matches!(
-        error.kind(),
-        ConnectionAborted | ConnectionRefused | ConnectionReset
-    )
-}
-
-/// Counts an open connection, however its task ends.
-struct Open(Arc<Proxy>);
-
-impl Open {
-    fn new(proxy: &Arc<Proxy>) -> Self {
-        proxy.counters.open_connections.add();
-        Self(Arc::clone(proxy))
-    }
-}
-
-impl Drop for Open {
-    fn drop(&mut self) {
-        self.0.counters.open_connections.subtract();
+        () = proxy.ready() => {}
+        () = proxy.drain.listen() => {}
+        () = sleep(MAX_WAIT) => {}
     }
 }

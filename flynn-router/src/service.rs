@@ -283,7 +283,7 @@ impl Follower {
                 now = sweep.tick() => {
                     self.state.budget.age();
                     self.state.eject_outliers(now);
-                    self.state.view.load().endpoints.iter().for_each(|e| e.sweep(now));
+                    self.state.view.load().endpoints.iter().for_each(|e| e.pool().sweep(now));
                     self.state.leaving.lock().retain(|e| e.requests() > 0);
                 }
             }

@@ -13,7 +13,9 @@ pub use self::{
     discovery::{DiscoveryRouteStore, RouteChange},
     memory::MemoryRouteStore,
 };
-use crate::{Certificate, Error, PrivateKey, Result, Route, RouteId, Rule};
+#[cfg(doc)]
+use crate::Error;
+use crate::{Certificate, PrivateKey, Result, Route, RouteId, Rule, error::invalid};
 
 /// A consistent set of routes, no two of which take the same traffic.
 ///
@@ -103,10 +105,7 @@ impl KeyChange {
         match new.take_key() {
             Some(key) => Ok(Self::Put(key)),
             None if present == Some(&*new) => Ok(Self::Keep),
-            None => Err(Error::Invalid {
-                what: "certificate".to_owned(),
-                why: "its private key is missing".to_owned(),
-            }),
+            None => Err(invalid("certificate", "its private key is missing")),
         }
     }
 }

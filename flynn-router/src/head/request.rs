@@ -6,7 +6,7 @@ use super::{Fields, MAX_FIELDS, Refusal, Role, Span, content_length, fields::spa
 use crate::body::Framing;
 
 /// The head of a request, as places in the buffer it was read into.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RequestHead {
     /// How many bytes of the buffer it takes.
     pub(crate) len: usize,
@@ -16,19 +16,6 @@ pub(crate) struct RequestHead {
     pub(crate) is_http_10: bool,
     pub(crate) fields: Fields,
     pub(crate) framing: Framing,
-}
-
-impl Default for RequestHead {
-    fn default() -> Self {
-        Self {
-            len: 0,
-            method: 0..0,
-            target: 0..0,
-            is_http_10: false,
-            fields: Fields::default(),
-            framing: Framing::None,
-        }
-    }
 }
 
 /// What a request target says.
@@ -127,7 +114,6 @@ impl RequestHead {
                 "the request has both Content-Length and Transfer-Encoding: send one of them",
             )),
             (Some(length), None) => match content_length(&buffer[length.value.clone()]) {
-                Some(0) => Ok(Framing::Length(0)),
                 Some(n) => Ok(Framing::Length(n)),
                 None => Err(Refusal::new(400, "the Content-Length is not a number")),
             },

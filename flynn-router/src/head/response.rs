@@ -6,7 +6,7 @@ use super::{BadResponse, Fields, MAX_FIELDS, Role, Span, content_length, fields:
 use crate::body::Framing;
 
 /// The head of a response, as places in the buffer it was read into.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ResponseHead {
     /// How many bytes of the buffer it takes.
     pub(crate) len: usize,
@@ -15,19 +15,6 @@ pub(crate) struct ResponseHead {
     is_http_10: bool,
     pub(crate) fields: Fields,
     pub(crate) framing: Framing,
-}
-
-impl Default for ResponseHead {
-    fn default() -> Self {
-        Self {
-            len: 0,
-            status: 0,
-            reason: 0..0,
-            is_http_10: false,
-            fields: Fields::default(),
-            framing: Framing::None,
-        }
-    }
 }
 
 impl ResponseHead {

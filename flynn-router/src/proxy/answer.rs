@@ -70,9 +70,7 @@ impl Answer<'_> {
             out.extend_from_slice(body.as_bytes());
         }
     }
-}
 
-impl Answer<'_> {
     /// The ids of requests have no characters that HTML would read.
     fn page(&self) -> String {
         let request_id = self.request_id;

@@ -20,10 +20,10 @@ use tokio::time::Instant;
 
 use self::{receiving::Receiving, request::Request, sending::Sending};
 use super::{
-    HttpTarget, Proxy, access::Access, downstream::Downstream, origin::Origin, upgrade,
-    upstream::Upstream,
+    HttpTarget, Proxy, downstream::Downstream, origin::Origin, upgrade, upstream::Upstream,
 };
 use crate::{
+    HttpAnswer,
     access_log::{Facts, Record},
     buffer::Buffer,
     endpoint::Endpoint,
@@ -112,6 +112,27 @@ struct Progress {
     was_answered: AtomicBool,
 }
 
+/// The facts of a request for the access log and the metrics.
+#[derive(Debug)]
+struct Access {
+    started: Instant,
+    status: u16,
+    /// Of the response's body, as it went to the client.
+    bytes: u64,
+    backend: Option<Arc<Endpoint>>,
+}
+
+impl Access {
+    fn new(started: Instant) -> Self {
+        Self {
+            started,
+            status: 0,
+            bytes: 0,
+            backend: None,
+        }
+    }
+}
+
 impl Exchange {
     pub(super) fn new(proxy: Arc<Proxy>, origin: Arc<Origin>) -> Self {
         Self {
@@ -156,34 +177,33 @@ impl Exchange {
         let trace = forward::trace_id(&self.head.fields, self.down.bytes());
         self.trace.push_str(trace.unwrap_or_default());
         let path = self.head.path(self.down.bytes());
-        let answer = self.proxy.answers.by_http(path);
+        let challenge = self.proxy.answers.by_http(path);
         let target = self.proxy.table.load().lookup(&self.host, path).cloned();
         let mut counts = target.as_ref().map(|target| &*target.own.counts);
-        let next = match (answer, &target) {
-            (Some(answer), _) => self.prove(client, &answer, &mut access).await,
-            (None, Some(target)) => {
-                let answer = match &target.filters {
-                    None => None,
-                    Some(filters) => {
-                        let now = access.started.into_std();
-                        filters.check(&self.request(), now).await
-                    }
-                };
-                match answer {
-                    Some(answer) => self.answer_for(client, &answer, &mut access).await,
-                    None => match self.prepare(target) {
-                        Ok(request) => {
-                            let side = target.side(request.sticky.as_deref());
-                            counts = Some(&side.counts);
-                            let service = &side.service;
-                            self.forward(client, target, service, &request, &mut access)
-                                .await
-                        }
-                        Err(fault) => self.client_fault(client, fault, &mut access, false).await,
-                    },
+        let routed = match (challenge, target.as_deref()) {
+            (Some(proof), _) => Err(HttpAnswer::new(200, &*proof)),
+            (None, None) => Err(self.no_route()),
+            (None, Some(target)) => match &target.filters {
+                None => Ok(target),
+                Some(filters) => {
+                    let now = access.started.into_std();
+                    let answer = filters.check(&self.request(), now).await;
+                    answer.map_or(Ok(target), Err)
                 }
-            }
-            (None, None) => self.no_route(client, &mut access).await,
+            },
+        };
+        let next = match routed {
+            Err(answer) => self.answer_unforwarded(client, &mut access, &answer).await,
+            Ok(target) => match self.prepare(target) {
+                Ok(request) => {
+                    let side = target.side(request.sticky.as_deref());
+                    counts = Some(&side.counts);
+                    let service = &side.service;
+                    self.forward(client, target, service, &request, &mut access)
+                        .await
+                }
+                Err(fault) => self.client_fault(client, fault, &mut access, false).await,
+            },
         };
         self.log(&access, counts, target.as_ref().map_or("", |it| &it.parent));
         next
@@ -205,8 +225,8 @@ impl Exchange {
         self.head.method = 0..0;
         self.head.is_http_10 = false;
         let mut access = Access::new(Instant::now());
-        let answer = self.answer(client, &mut access, refusal.status, refusal.why, false);
-        let next = answer.await;
+        let answer = HttpAnswer::new(refusal.status, refusal.why);
+        let next = self.answer(client, &mut access, &answer, false).await;
         self.log(&access, None, "");
         next
     }
@@ -394,20 +414,10 @@ impl Exchange {
             progress,
             access,
         };
-        let outcome = tokio::select! {
+        tokio::select! {
             biased;
             fault = sending.run() => Outcome::Client(fault),
             outcome = receiving.run() => outcome,
-        };
-        match outcome {
-            Outcome::Done {
-                backend_stays,
-                client_stays,
-            } => Outcome::Done {
-                backend_stays: backend_stays && self.up.is_empty(),
-                client_stays,
-            },
-            other => other,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{future::poll_fn, io::Cursor, sync::Arc, task::Poll, time::Duration};
 
+use futures::FutureExt as _;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     time::Instant,
@@ -142,7 +143,7 @@ impl Connection {
             if let Poll::Ready(read) = down.poll_fill(context, stream) {
                 return Poll::Ready(Some(read.is_ok_and(|n| n > 0)));
             }
-            draining.poll(context).map(|()| None)
+            draining.poll_unpin(context).map(|()| None)
         });
         match self.exchange.timer.limit(limit, first_bytes).await {
             Ok(Some(is_there)) => is_there,

@@ -157,7 +157,7 @@ impl Streams {
                     Some(Ok((request, respond))) => self.begin(request, respond),
                     Some(Err(_)) | None => break,
                 },
-                () = poll_fn(|context| draining.poll(context)), if !is_draining => {
+                () = &mut draining, if !is_draining => {
                     connection.graceful_shutdown();
                     is_draining = true;
                 }

@@ -56,7 +56,7 @@ impl Upstream {
             let opened = timeout(proxy.limits.connect_timeout * 2, opening).await;
             return opened?.map(|backend| (Self::H2(backend), may_reuse));
         }
-        let take = || endpoint.take_idle(now, may_repeat);
+        let take = || endpoint.pool().take(now, may_repeat);
         let idle = may_reuse.then(take).flatten();
         match idle {
             Some(stream) => Ok((Self::H1(stream), true)),
@@ -67,7 +67,7 @@ impl Upstream {
     /// Keeps the connection for the next request.
     pub(super) fn keep(self, endpoint: &Endpoint) {
         match self {
-            Self::H1(stream) => endpoint.keep_idle(stream, Instant::now()),
+            Self::H1(stream) => endpoint.pool().put(stream, Instant::now()),
             // Others use it anyway.
             Self::H2(_) => {}
         }

@@ -111,6 +111,14 @@ impl Domain {
         &self.0
     }
 
+    /// A host that this domain answers for: the name itself, or a made-up one below a wildcard.
+    pub(crate) fn sample_host(&self) -> String {
+        match self.wildcard() {
+            Some(parent) => format!("any.{parent}"),
+            None => self.to_string(),
+        }
+    }
+
     /// The name below which every host fits: `Some("")` for `*`, `None` if this is one host.
     #[must_use]
     pub fn wildcard(&self) -> Option<&str> {

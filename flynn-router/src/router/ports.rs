@@ -11,7 +11,7 @@ use arc_swap::ArcSwap;
 use tokio::{sync::oneshot, task::JoinSet};
 
 use super::{
-    Acceptor, PortAddrs,
+    PortAddrs, accept,
     listen::{bind_shared, listen_shared},
 };
 use crate::proxy::{Proxy, RawTarget, tcp, udp};
@@ -110,30 +110,27 @@ impl Ports {
             return Err(io::Error::other("the port is not one for routes"));
         }
         let target = Arc::new(ArcSwap::from_pointee(target.clone()));
-        let (open, is_closed) = oneshot::channel();
+        let (open, dropped) = oneshot::channel();
+        let closed = async { _ = dropped.await };
         let proxy = Arc::clone(&self.proxy);
         let current = Arc::clone(&target);
         match id {
             PortId::Tcp(_) => {
-                let acceptor = Acceptor {
-                    listener: listen_shared(addr)?,
-                    proxy,
-                    is_closed,
-                };
                 let serve = move |proxy, stream, peer, local| {
                     let target = RawTarget::clone(&current.load());
                     tcp::serve(proxy, target, stream, peer, local)
                 };
-                self.acceptors.spawn(acceptor.run(serve));
+                let accepting = accept::run(listen_shared(addr)?, proxy, closed, serve);
+                self.acceptors.spawn(accepting);
             }
             PortId::Udp(_) => {
                 let socket = bind_shared(addr)?;
-                let mut draining = proxy.drain.listen();
+                let draining = proxy.drain.listen();
                 self.acceptors.spawn(async move {
                     tokio::select! {
                         () = udp::serve(proxy, current, socket) => {}
-                        _ = is_closed => {}
-                        () = std::future::poll_fn(|context| draining.poll(context)) => {}
+                        () = closed => {}
+                        () = draining => {}
                     }
                 });
             }

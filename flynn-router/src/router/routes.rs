@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
-    future::poll_fn,
     sync::Arc,
     time::Duration,
 };
@@ -10,10 +9,7 @@ use std::{
 use flynn_discovery::{Backoff, ServiceName};
 use futures::{StreamExt as _, future::join_all, stream};
 use rustls::sign::CertifiedKey;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Builder,
@@ -37,7 +33,6 @@ pub(super) struct Follower {
     certified: HashMap<RouteId, Certified>,
     /// Of the routes that have any. What they remember of clients outlives changes of other routes.
     filters: HashMap<RouteId, Arc<RouteFilters>>,
-    is_ready: Arc<watch::Sender<bool>>,
 }
 
 /// A certificate with its key, as it was read last.
@@ -47,12 +42,7 @@ struct Certified {
 }
 
 impl Follower {
-    pub(super) fn new(
-        parts: Builder,
-        proxy: Arc<Proxy>,
-        own_ports: BTreeSet<u16>,
-        is_ready: Arc<watch::Sender<bool>>,
-    ) -> Self {
+    pub(super) fn new(parts: Builder, proxy: Arc<Proxy>, own_ports: BTreeSet<u16>) -> Self {
         let ports = parts
             .tcp
             .map(|addrs| Ports::new(addrs, Arc::clone(&proxy), own_ports));
@@ -63,15 +53,13 @@ impl Follower {
             ports,
             certified: HashMap::new(),
             filters: HashMap::new(),
-            is_ready,
         }
     }
 
     /// Follows the routes until the drain begins, then waits for the connections of TCP routes to end.
     pub(super) async fn run(mut self) {
-        let mut draining = self.proxy.drain.listen();
         tokio::select! {
-            () = poll_fn(|context| draining.poll(context)) => {}
+            () = self.proxy.drain.listen() => {}
             () = self.follow() => {}
         }
         if let Some(ports) = self.ports {
@@ -161,7 +149,7 @@ impl Follower {
         }
         self.proxy.tls.store(tls.map(Arc::new));
         self.proxy.routes.store(Arc::new(known));
-        self.proxy.replace_table(http);
+        self.proxy.table.store(Arc::new(http));
         tracing::info!(routes = count, "routes are in use");
         match &mut self.ports {
             Some(open) => open.apply(ports),
@@ -171,7 +159,7 @@ impl Follower {
                 "TCP and UDP routes are not served by this router"
             ),
         }
-        self.is_ready.send_replace(true);
+        self.proxy.is_ready.send_replace(true);
         begin.elapsed()
     }
 

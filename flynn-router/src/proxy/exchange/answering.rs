@@ -1,14 +1,11 @@
 //! Answers that come from the router itself.
 
-use std::sync::atomic::Ordering;
-
 use jiff::Timestamp;
 
-use super::{ClientFault, Exchange, Next};
+use super::{Access, ClientFault, Exchange, Next};
 use crate::{
     filter::{HttpAnswer, HttpRequest},
     proxy::{
-        access::Access,
         answer::{Answer, accepts_html},
         downstream::Downstream,
     },
@@ -17,30 +14,12 @@ use crate::{
 };
 
 impl Exchange {
-    pub(super) async fn no_route(
-        &mut self,
-        client: &mut Downstream<'_>,
-        access: &mut Access,
-    ) -> Next {
-        let is_read = self.take_head();
+    pub(super) fn no_route(&self) -> HttpAnswer {
         self.proxy.counters.no_route.add();
-        let sentence = format!("there is nothing at {}", self.host);
-        let (status, sentence) = match self.proxy.has_table.load(Ordering::Acquire) {
-            true => (404, sentence.as_str()),
-            false => (503, "the router does not know its routes yet"),
-        };
-        self.answer(client, access, status, sentence, is_read).await
-    }
-
-    /// Answers an authority that asks whether the host leads here.
-    pub(super) async fn prove(
-        &mut self,
-        client: &mut Downstream<'_>,
-        answer: &str,
-        access: &mut Access,
-    ) -> Next {
-        let is_read = self.take_head();
-        self.answer(client, access, 200, answer, is_read).await
+        match *self.proxy.is_ready.borrow() {
+            true => HttpAnswer::new(404, format!("there is nothing at {}", self.host)),
+            false => HttpAnswer::new(503, "the router does not know its routes yet"),
+        }
     }
 
     /// The request as filters see it.
@@ -58,30 +37,19 @@ impl Exchange {
         }
     }
 
-    /// Passes on what a filter answers.
-    pub(super) async fn answer_for(
+    /// Answers a request that no backend gets, and whose head is still in `down`.
+    pub(super) async fn answer_unforwarded(
         &mut self,
         client: &mut Downstream<'_>,
-        answer: &HttpAnswer,
         access: &mut Access,
+        answer: &HttpAnswer,
     ) -> Next {
-        let is_read = self.take_head();
-        let HttpAnswer {
-            status,
-            sentence,
-            headers,
-        } = answer;
-        self.answer_with(client, access, (*status, sentence), headers, is_read)
-            .await
-    }
-
-    /// Moves the head of a request that no backend gets to `out`, for the log. Was that all of the request?
-    fn take_head(&mut self) -> bool {
         self.out.clear();
         let head = self.head.method.start..self.head.len;
         self.out.extend_from_slice(&self.down.bytes()[head]);
         self.down.consume(self.head.len);
-        self.head.framing.is_empty()
+        let is_read = self.head.framing.is_empty();
+        self.answer(client, access, answer, is_read).await
     }
 
     pub(super) async fn failed(
@@ -105,9 +73,8 @@ impl Exchange {
             _ => counters.timeouts.add(),
         }
         let name = public_name(&self.host, service.name().as_str());
-        let sentence = format!("{name} {what}");
-        self.answer(client, access, status, &sentence, is_read)
-            .await
+        let answer = HttpAnswer::new(status, format!("{name} {what}"));
+        self.answer(client, access, &answer, is_read).await
     }
 
     pub(super) async fn client_fault(
@@ -134,7 +101,8 @@ impl Exchange {
         if was_answered {
             return Next::Abort;
         }
-        self.answer(client, access, status, sentence, false).await
+        let answer = HttpAnswer::new(status, sentence);
+        self.answer(client, access, &answer, false).await
     }
 
     /// Answers in the router's own name. `out` has the head of the request; `is_read`: there is no more of it to come.
@@ -142,29 +110,16 @@ impl Exchange {
         &mut self,
         client: &mut Downstream<'_>,
         access: &mut Access,
-        status: u16,
-        sentence: &str,
-        is_read: bool,
-    ) -> Next {
-        self.answer_with(client, access, (status, sentence), &[], is_read)
-            .await
-    }
-
-    async fn answer_with(
-        &mut self,
-        client: &mut Downstream<'_>,
-        access: &mut Access,
-        (status, sentence): (u16, &str),
-        headers: &[(&'static str, String)],
+        answer: &HttpAnswer,
         is_read: bool,
     ) -> Next {
         let close = !is_read || !self.head.keeps_alive() || self.proxy.drain.has_begun();
-        access.status = status;
+        access.status = answer.status;
         self.reply.clear();
         Answer {
-            status,
-            sentence,
-            headers,
+            status: answer.status,
+            sentence: &answer.sentence,
+            headers: &answer.headers,
             request_id: &self.id,
             close,
             is_http_10: self.head.is_http_10,

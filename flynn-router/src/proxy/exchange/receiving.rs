@@ -1,9 +1,6 @@
 //! The answer, on its way to the client.
 
-mod in_frames;
-
 use std::{
-    fmt::Write as _,
     future::{Future as _, poll_fn},
     io,
     pin::pin,
@@ -13,14 +10,19 @@ use std::{
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use super::{COOKIE, ClientFault, Outcome, Progress, request::Request};
+use super::{Access, COOKIE, ClientFault, Outcome, Progress, request::Request};
 use crate::{
     body::{Body, Framing, Part},
     buffer::Buffer,
     endpoint::Endpoint,
     forward::{self, ResponseFacts, frames},
     head::{BadResponse, ResponseHead, may_be_complete},
-    proxy::{Proxy, access::Access, downstream::ToClient, upstream::FromBackend},
+    proxy::{
+        Proxy,
+        downstream::ToClient,
+        http2::{Outgoing, Unsent},
+        upstream::FromBackend,
+    },
     retry::Failure,
     timer::Timer,
 };
@@ -180,6 +182,7 @@ impl Receiving<'_> {
             Ok(()) => Outcome::Done {
                 client_stays,
                 backend_stays: self.response.keeps_alive()
+                    && self.up.is_empty()
                     && self.progress.is_sent.load(Ordering::Relaxed),
             },
             Err(outcome) => outcome,
@@ -224,6 +227,35 @@ impl Receiving<'_> {
             let fill = self.up.fill_after(&mut self.from, last);
             match self.timer.limit(idle_timeout, fill).await {
                 Ok(Ok(0)) if matches!(body, Body::UntilClose) => return Ok(()),
+                Ok(Ok(0) | Err(_)) | Err(_) => return Err(Outcome::Broken),
+                Ok(Ok(n)) => last = n,
+            }
+        }
+    }
+
+    /// Passes on what is in the body, as the client makes room for it, and then its trailers.
+    async fn pass_on_frames(&mut self, answer: &Outgoing, body: &mut Body) -> Result<(), Outcome> {
+        let idle_timeout = self.proxy.limits.idle_timeout;
+        let gone = || Outcome::Client(ClientFault::Gone);
+        let mut framing = Vec::new();
+        let mut last = self.up.len();
+        loop {
+            let passing = answer.pass_on(body, self.up.bytes(), &mut framing);
+            let (taken, sent) = match self.timer.limit(idle_timeout, passing).await {
+                Ok(Ok(passed)) => passed,
+                Ok(Err(Unsent::BadChunk)) => return Err(Outcome::Broken),
+                Ok(Err(Unsent::Refused)) | Err(_) => return Err(gone()),
+            };
+            self.up.consume(taken);
+            self.access.bytes += sent;
+            if body.is_done() {
+                return Ok(());
+            }
+            let fill = self.up.fill_after(&mut self.from, last);
+            match self.timer.limit(idle_timeout, fill).await {
+                Ok(Ok(0)) if matches!(body, Body::UntilClose) => {
+                    return answer.end(http::HeaderMap::new()).map_err(|_| gone());
+                }
                 Ok(Ok(0) | Err(_)) | Err(_) => return Err(Outcome::Broken),
                 Ok(Ok(n)) => last = n,
             }
@@ -275,11 +307,6 @@ impl Receiving<'_> {
     fn cookie(&self) -> Option<String> {
         let given = self.request.sticky.as_ref()?;
         let value = self.endpoint.cookie();
-        (given != value).then(|| {
-            let mut cookie = String::new();
-            // Writing to a string cannot fail.
-            let _ = write!(cookie, "{COOKIE}={value}; Path=/; HttpOnly; SameSite=Lax");
-            cookie
-        })
+        (given != value).then(|| format!("{COOKIE}={value}; Path=/; HttpOnly; SameSite=Lax"))
     }
 }

@@ -36,9 +36,9 @@
 //! # }
 //! ```
 
-mod agenda;
 mod failure;
 mod order;
+mod schedule;
 mod store;
 mod worker;
 
@@ -51,7 +51,7 @@ use rustls::{
     pki_types::{CertificateDer, pem::PemObject as _},
 };
 
-pub(crate) use self::store::follow_answers;
+pub(crate) use self::store::follow_challenges;
 use self::{store::Store, worker::Worker};
 use crate::{Domain, Error, Result, RouteStore};
 

@@ -14,7 +14,7 @@ use flynn_discovery::InstanceId;
 use tokio::time::Instant;
 
 pub(crate) use self::health::{Health, outliers};
-use crate::{pool::Pool, proxy::http2::Shared};
+use crate::{pool::Pool, proxy::http2::Http2Pool};
 
 /// What an instance says that speaks HTTP/2 without encryption.
 const HTTP2: &str = "h2c";
@@ -27,7 +27,7 @@ pub struct Endpoint {
     health: Health,
     pool: Pool,
     /// If it speaks HTTP/2.
-    shared: Option<Shared>,
+    http2_pool: Option<Http2Pool>,
     cookie: Box<str>,
     /// It is in the router's zone.
     is_near: bool,
@@ -44,7 +44,7 @@ impl Endpoint {
             addr,
             health: Health::new(),
             pool: Pool::default(),
-            shared: (proto == HTTP2).then(Shared::default),
+            http2_pool: (proto == HTTP2).then(Http2Pool::default),
             cookie: cookie.into(),
             is_near: false,
             trial_percent: None,
@@ -124,20 +124,20 @@ impl Endpoint {
     }
 
     /// The connections that requests share, if it speaks HTTP/2.
-    pub(crate) fn shared(&self) -> Option<&Shared> {
-        self.shared.as_ref()
+    pub(crate) fn http2_pool(&self) -> Option<&Http2Pool> {
+        self.http2_pool.as_ref()
     }
 
     /// Closes the idle connections: one of them was dead, and the others are as old.
     pub(crate) fn distrust_idle(&self) {
         self.pool.clear();
-        self.shared.iter().for_each(Shared::clear);
+        self.http2_pool.iter().for_each(Http2Pool::clear);
     }
 
     /// It is no longer of the service: what is in flight goes on, nothing else is kept.
     pub(crate) fn retire(&self) {
         self.pool.close();
-        self.shared.iter().for_each(Shared::clear);
+        self.http2_pool.iter().for_each(Http2Pool::clear);
     }
 
     /// Counts one request as in flight until the guard is dropped.

@@ -71,6 +71,8 @@ pub(crate) fn invalid(what: impl Into<String>, why: impl Into<String>) -> Error 
 }
 
 /// Names what failed when discovery's error is the cause.
-pub(crate) fn while_(operation: &'static str) -> impl FnOnce(flynn_discovery::Error) -> Error {
+pub(crate) fn discovery_error(
+    operation: &'static str,
+) -> impl FnOnce(flynn_discovery::Error) -> Error {
     move |source| Error::Discovery { operation, source }
 }

@@ -3,7 +3,7 @@
 //! Method, path and query go on byte for byte. Header lines keep their order and case, except those for this connection only
 //! (RFC 9110, 7.6.1) and those that the router itself answers for.
 
-pub(crate) mod frames;
+pub(crate) mod translate;
 
 use std::io::Write as _;
 

@@ -3,20 +3,20 @@
 mod access_log;
 #[cfg(feature = "acme")]
 pub mod acme;
-mod answers;
 #[cfg(feature = "api")]
 pub mod api;
 mod balance;
 mod body;
 mod buffer;
 mod certificate;
+mod challenges;
+mod dns_check;
 mod drain;
 mod endpoint;
 mod error;
 mod filter;
 mod forward;
 mod head;
-mod lead;
 mod limits;
 mod monitor;
 mod network;
@@ -37,10 +37,10 @@ mod traffic;
 pub use access_log::access_log_marker;
 pub use balance::{Balancer, LeastLoaded, Pick, Random, RoundRobin};
 pub use certificate::{Certificate, PrivateKey};
+pub use dns_check::dns_problem;
 pub use endpoint::Endpoint;
 pub use error::{Error, Result};
 pub use filter::{HttpAnswer, HttpFilter, HttpRequest};
-pub use lead::dns_problem;
 pub use limits::Limits;
 pub use monitor::{BackendStatus, Monitor, RouteStatus};
 pub use network::Network;

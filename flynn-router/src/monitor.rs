@@ -88,16 +88,16 @@ impl Monitor {
     pub fn routes(&self) -> Vec<RouteStatus> {
         let now = Instant::now();
         let status = |route: &KnownRoute| {
-            let view = route.side.service.view();
+            let view = route.via.service.view();
             let endpoints = view.endpoints();
             RouteStatus {
                 id: route.id,
                 rule: route.rule.to_string(),
-                service: route.side.service.name().clone(),
+                service: route.via.service.name().clone(),
                 backends: endpoints.len(),
                 backends_up: endpoints.iter().filter(|e| !e.is_ejected(now)).count(),
                 traffic: route
-                    .side
+                    .via
                     .counts
                     .seen()
                     .map(Counts::traffic)
@@ -112,7 +112,7 @@ impl Monitor {
     pub fn backends(&self) -> Vec<BackendStatus> {
         let now = Instant::now();
         let routes = self.proxy.routes.load();
-        let mut services: Vec<_> = routes.iter().map(|route| &route.side.service).collect();
+        let mut services: Vec<_> = routes.iter().map(|route| &route.via.service).collect();
         services.sort_by_key(|service| service.name());
         services.dedup_by_key(|service| service.name());
         let mut all = Vec::new();
@@ -138,7 +138,7 @@ impl Monitor {
     pub fn uses(&self, service: &ServiceName, id: &InstanceId) -> bool {
         let routes = self.proxy.routes.load();
         let mut routes = routes.iter().filter(|route| route.drains);
-        routes.any(|route| route.side.service.name() == service && route.side.service.uses(id))
+        routes.any(|route| route.via.service.name() == service && route.via.service.uses(id))
     }
 
     /// All numbers in the text format of Prometheus. At most [`MAX_SERIES`](Self::MAX_SERIES) routes have numbers of their own.
@@ -157,9 +157,9 @@ impl Monitor {
         let routes = self.proxy.routes.load();
         let listed = routes.iter().filter(|route| route.is_listed());
         let listed = listed.map(|route| {
-            let (rule, service) = (&route.rule, route.side.service.name().as_str());
+            let (rule, service) = (&route.rule, route.via.service.name().as_str());
             let labels = format!("id=\"{}\",route={rule:?},service={service:?}", route.id);
-            (labels, route.side.counts.own())
+            (labels, route.via.counts.own())
         });
         let rest = (
             "id=\"other\",route=\"other\",service=\"other\"".to_owned(),
@@ -224,12 +224,12 @@ pub(crate) struct KnownRoute {
     id: RouteId,
     rule: Box<str>,
     drains: bool,
-    pub(crate) side: Side,
+    pub(crate) via: RouteService,
 }
 
 /// A service that gets traffic of a route, and what was counted of that.
 #[derive(Debug, Clone)]
-pub(crate) struct Side {
+pub(crate) struct RouteService {
     pub(crate) service: Arc<Service>,
     pub(crate) counts: Arc<RouteCounts>,
 }
@@ -263,11 +263,11 @@ impl RouteCounts {
 
 impl KnownRoute {
     fn is_listed(&self) -> bool {
-        self.id.kind == RouteKind::Http && self.side.counts.rest.is_none()
+        self.id.kind == RouteKind::Http && self.via.counts.rest.is_none()
     }
 
     fn key(&self) -> (RouteId, &ServiceName) {
-        (self.id, self.side.service.name())
+        (self.id, self.via.service.name())
     }
 
     /// The routes, once for each of [their services](Route::services), with the counts that they had among `old`.
@@ -286,7 +286,7 @@ impl KnownRoute {
         let mut listed = still.filter(|known| known.is_listed()).count();
         let known = |(route, name): (&Route, &ServiceName)| {
             let counts = match old.get(&(route.id, name)) {
-                Some(known) => Arc::clone(&known.side.counts),
+                Some(known) => Arc::clone(&known.via.counts),
                 None => {
                     let rest = (listed >= Monitor::MAX_SERIES).then(|| Arc::clone(rest));
                     listed += usize::from(rest.is_none());
@@ -300,7 +300,7 @@ impl KnownRoute {
                 id: route.id,
                 rule: route.rule.to_string().into(),
                 drains: route.drain_backends,
-                side: Side {
+                via: RouteService {
                     service: service(name),
                     counts,
                 },

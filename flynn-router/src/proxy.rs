@@ -12,7 +12,6 @@
 //! One task carries a request from the client to the backend and the answer back: no channel, no lock, no other task.
 
 mod answer;
-mod arrival;
 mod connect;
 mod downstream;
 mod exchange;
@@ -20,6 +19,7 @@ pub(crate) mod http;
 mod http1;
 pub(crate) mod http2;
 mod origin;
+mod preamble;
 pub(crate) mod tcp;
 pub(crate) mod udp;
 mod upgrade;
@@ -33,11 +33,11 @@ use tokio::sync::{Semaphore, watch};
 use crate::{
     Network,
     access_log::AccessLog,
-    answers::Answers,
+    challenges::Challenges,
     drain::Drain,
     filter::RouteFilters,
     limits::Limits,
-    monitor::{KnownRoute, Side},
+    monitor::{KnownRoute, RouteService},
     service::Service,
     stats::Counters,
     table::RouteTable,
@@ -59,8 +59,8 @@ pub(crate) struct Proxy {
     pub(crate) log: Option<AccessLog>,
     pub(crate) drain: Arc<Drain>,
     /// For as many connections, and requests beyond the first of a connection, as there may be.
-    pub(crate) room: Arc<Semaphore>,
-    pub(crate) answers: Arc<Answers>,
+    pub(crate) permits: Arc<Semaphore>,
+    pub(crate) challenges: Arc<Challenges>,
     /// Those who are believed whom they forward requests for.
     pub(crate) trusted: Vec<Network>,
     /// They say so at the beginning of each connection, by the PROXY protocol.
@@ -72,13 +72,13 @@ pub(crate) struct Proxy {
 impl Proxy {
     pub(crate) fn new(
         limits: Limits,
-        answers: Arc<Answers>,
+        challenges: Arc<Challenges>,
         trusted: Vec<Network>,
         has_proxy_protocol: bool,
         log: Option<AccessLog>,
     ) -> Self {
         Self {
-            room: Arc::new(Semaphore::new(limits.max_connections)),
+            permits: Arc::new(Semaphore::new(limits.max_connections)),
             table: ArcSwap::default(),
             is_ready: watch::Sender::new(false),
             limits,
@@ -87,7 +87,7 @@ impl Proxy {
             rest: Arc::default(),
             log,
             drain: Arc::default(),
-            answers,
+            challenges,
             trusted,
             has_proxy_protocol,
             tls: ArcSwapOption::empty(),
@@ -97,7 +97,7 @@ impl Proxy {
     /// How long a connection may wait for its next request.
     pub(crate) fn keep_alive(&self) -> Duration {
         const CROWDED: Duration = Duration::from_secs(5);
-        let is_crowded = self.room.available_permits() < self.limits.max_connections / 2;
+        let is_crowded = self.permits.available_permits() < self.limits.max_connections / 2;
         match is_crowded {
             true => CROWDED.min(self.limits.keep_alive_timeout),
             false => self.limits.keep_alive_timeout,
@@ -114,7 +114,7 @@ impl Proxy {
 /// Where an HTTP route leads.
 #[derive(Debug)]
 pub(crate) struct HttpTarget {
-    pub(crate) own: Side,
+    pub(crate) own: RouteService,
     /// The `parent_ref` of the route, for the access log.
     pub(crate) parent: String,
     pub(crate) leader: bool,
@@ -132,7 +132,7 @@ pub(crate) struct HttpTarget {
 /// What one of several services gets that share a route.
 #[derive(Debug)]
 pub(crate) struct Share {
-    pub(crate) side: Side,
+    pub(crate) via: RouteService,
     pub(crate) percent: u8,
     /// What the cookies of its clients begin with.
     pub(crate) cookie: String,
@@ -141,7 +141,7 @@ pub(crate) struct Share {
 impl HttpTarget {
     /// Which service answers: that of the client's cookie, else one by its share. One without endpoints leaves its share to the
     /// route's own.
-    pub(crate) fn side(&self, cookie: Option<&str>) -> &Side {
+    pub(crate) fn choose(&self, cookie: Option<&str>) -> &RouteService {
         if self.shares.is_empty() {
             return &self.own;
         }
@@ -157,8 +157,8 @@ impl HttpTarget {
                 is_it
             })
         };
-        let side = of_cookie.or_else(by_share).map(|share| &share.side);
-        side.filter(|side| !side.service.view().is_empty())
+        let via = of_cookie.or_else(by_share).map(|share| &share.via);
+        via.filter(|via| !via.service.view().is_empty())
             .unwrap_or(&self.own)
     }
 }

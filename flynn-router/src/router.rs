@@ -20,8 +20,8 @@ use self::routes::Follower;
 use crate::{
     Domain, HttpFilter, Limits, Monitor, Network, Result,
     access_log::AccessLog,
-    answers::Answers,
     balance::{Balancer, LeastLoaded},
+    challenges::Challenges,
     error::invalid,
     proxy::{Proxy, http},
     service::CookieKey,
@@ -49,11 +49,11 @@ pub struct Builder {
     filters: Vec<Arc<dyn HttpFilter>>,
     trusted: Vec<Network>,
     has_proxy_protocol: bool,
-    answers: Arc<Answers>,
+    challenges: Arc<Challenges>,
     zone: Option<Arc<str>>,
     log: Option<AccessLog>,
     #[cfg(feature = "acme")]
-    answer_store: Option<Arc<dyn flynn_discovery::Backend>>,
+    challenge_store: Option<Arc<dyn flynn_discovery::Backend>>,
 }
 
 /// Where HTTPS is served.
@@ -86,11 +86,11 @@ impl Router {
             filters: Vec::new(),
             trusted: Vec::new(),
             has_proxy_protocol: false,
-            answers: Arc::default(),
+            challenges: Arc::default(),
             zone: None,
             log: None,
             #[cfg(feature = "acme")]
-            answer_store: None,
+            challenge_store: None,
         }
     }
 
@@ -135,8 +135,8 @@ impl Router {
             });
         }
         #[cfg(feature = "acme")]
-        if let Some(store) = parts.answer_store.take() {
-            let following = crate::acme::follow_answers(store, Arc::clone(&proxy.answers));
+        if let Some(store) = parts.challenge_store.take() {
+            let following = crate::acme::follow_challenges(store, Arc::clone(&proxy.challenges));
             let draining = proxy.drain.listen();
             acceptors.spawn(async move {
                 tokio::select! {
@@ -149,7 +149,7 @@ impl Router {
         acceptors.spawn(follower.run());
         tokio::select! {
             () = shutdown => {}
-            () = watch_traffic(&proxy) => {}
+            () = sample_traffic(&proxy) => {}
         }
         proxy.drain.begin();
         let all = async { while acceptors.join_next().await.is_some() {} };
@@ -194,7 +194,7 @@ impl Builder {
     /// are shown that of `fallback`. Default: only HTTP is served.
     #[must_use]
     pub fn with_https(mut self, listeners: Vec<TcpListener>, fallback: Domain) -> Self {
-        let certificates = Certificates::new(fallback, Arc::clone(&self.answers));
+        let certificates = Certificates::new(fallback, Arc::clone(&self.challenges));
         let first = listeners.first();
         self.https = Some(Https {
             port: first.and_then(|first| Some(first.local_addr().ok()?.port())),
@@ -225,7 +225,7 @@ impl Builder {
     #[cfg(feature = "acme")]
     #[must_use]
     pub fn with_acme(mut self, store: Arc<dyn flynn_discovery::Backend>) -> Self {
-        self.answer_store = Some(store);
+        self.challenge_store = Some(store);
         self
     }
 
@@ -289,7 +289,7 @@ impl Builder {
         Ok(Router {
             proxy: Arc::new(Proxy::new(
                 self.limits.clone(),
-                Arc::clone(&self.answers),
+                Arc::clone(&self.challenges),
                 self.trusted.clone(),
                 self.has_proxy_protocol,
                 self.log.take(),
@@ -300,15 +300,15 @@ impl Builder {
 }
 
 /// Looks at the counts of all routes every few seconds, so that there is something to tell about the last ones.
-async fn watch_traffic(proxy: &Proxy) {
+async fn sample_traffic(proxy: &Proxy) {
     const INTERVAL: Duration = Duration::from_secs(5);
-    let mut looks = interval(INTERVAL);
-    let mut last = looks.tick().await;
+    let mut ticks = interval(INTERVAL);
+    let mut last = ticks.tick().await;
     loop {
-        let now = looks.tick().await;
+        let now = ticks.tick().await;
         for route in proxy.routes.load().iter() {
-            if let Some(counts) = route.side.counts.seen() {
-                counts.look(now - last);
+            if let Some(counts) = route.via.counts.seen() {
+                counts.sample(now - last);
             }
         }
         last = now;

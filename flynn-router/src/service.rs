@@ -31,7 +31,7 @@ pub(crate) struct Service {
 
 /// What all services of a router share.
 #[derive(Debug, Clone)]
-pub(crate) struct Surroundings {
+pub(crate) struct ServiceContext {
     pub(crate) source: Arc<dyn Source>,
     pub(crate) balancer: Arc<dyn Balancer>,
     pub(crate) key: CookieKey,
@@ -54,18 +54,18 @@ struct State {
 
 impl Service {
     /// Follows `name`.
-    pub(crate) fn start(name: ServiceName, around: Surroundings) -> Self {
-        let view = View::build(&[], None, &*around.balancer);
+    pub(crate) fn start(name: ServiceName, context: ServiceContext) -> Self {
+        let view = View::build(&[], None, &*context.balancer);
         let state = Arc::new(State {
             name,
             view: ArcSwap::from_pointee(view),
             leaving: Mutex::default(),
             budget: Budget::default(),
-            counters: Arc::clone(&around.counters),
+            counters: Arc::clone(&context.counters),
             is_known: watch::Sender::new(false),
         });
         let follower = Follower {
-            around,
+            context,
             state: Arc::clone(&state),
         };
         let follower = tokio::spawn(follower.run());
@@ -144,7 +144,7 @@ pub(crate) struct View {
 
 /// What a request wants of its endpoint.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Wish<'w> {
+pub(crate) struct Criteria<'w> {
     pub(crate) leader: bool,
     /// What the client's cookie says.
     pub(crate) sticky: Option<&'w str>,
@@ -228,25 +228,27 @@ impl View {
 
     /// The endpoint for the next attempt: one that was not tried and is not ejected, else one that was not tried, else
     /// one that at least accepted a connection before.
-    pub(crate) fn choose(&self, wish: Wish<'_>, tried: &Tried) -> Option<Arc<Endpoint>> {
-        if wish.leader {
+    pub(crate) fn choose(&self, criteria: Criteria<'_>, tried: &Tried) -> Option<Arc<Endpoint>> {
+        if criteria.leader {
             return self.leader.clone().filter(|leader| !tried.refused(leader));
         }
-        let is_good = |e: &Endpoint| !tried.contains(e) && !e.is_ejected(wish.now);
-        if let Some(endpoint) = wish.sticky.and_then(|cookie| self.by_cookie.get(cookie))
+        let is_good = |e: &Endpoint| !tried.contains(e) && !e.is_ejected(criteria.now);
+        if let Some(endpoint) = criteria
+            .sticky
+            .and_then(|cookie| self.by_cookie.get(cookie))
             && !tried.contains(endpoint)
-            && endpoint.health().keeps_sessions(wish.now)
+            && endpoint.health().keeps_sessions(criteria.now)
         {
             return Some(Arc::clone(endpoint));
         }
-        let is_for_trial = wish.random % 100 < u64::from(self.trial_percent);
+        let is_for_trial = criteria.random % 100 < u64::from(self.trial_percent);
         let is_due = |e: &Endpoint| e.trial_percent().is_some() == is_for_trial && is_good(e);
         let chosen = self
-            .near(wish.random, &is_due)
-            .or_else(|| self.pick.pick(wish.random, &is_due))
-            .or_else(|| self.pick.pick(wish.random, &is_good))
-            .or_else(|| self.pick.pick(wish.random, &|e| !tried.contains(e)))
-            .or_else(|| self.pick.pick(wish.random, &|e| !tried.refused(e)));
+            .near(criteria.random, &is_due)
+            .or_else(|| self.pick.pick(criteria.random, &is_due))
+            .or_else(|| self.pick.pick(criteria.random, &is_good))
+            .or_else(|| self.pick.pick(criteria.random, &|e| !tried.contains(e)))
+            .or_else(|| self.pick.pick(criteria.random, &|e| !tried.refused(e)));
         chosen.cloned()
     }
 
@@ -267,7 +269,7 @@ impl View {
 
 /// Keeps the view of one service up to date.
 struct Follower {
-    around: Surroundings,
+    context: ServiceContext,
     state: Arc<State>,
 }
 
@@ -276,7 +278,7 @@ impl Follower {
         const SWEEP: Duration = Duration::from_secs(2);
         let mut sweep = interval(SWEEP);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut sets = follow_always(Arc::clone(&self.around.source), &self.state.name);
+        let mut sets = follow_always(Arc::clone(&self.context.source), &self.state.name);
         loop {
             tokio::select! {
                 Some(set) = sets.next() => self.apply(set).await,
@@ -307,7 +309,7 @@ impl Follower {
         let gone: Vec<_> = old.endpoints.iter().filter(is_gone).cloned().collect();
         // Before the view: who asks in between must not take them for gone.
         self.state.leaving.lock().extend(gone.iter().cloned());
-        let view = View::build(&endpoints, set.leader.as_ref(), &*self.around.balancer);
+        let view = View::build(&endpoints, set.leader.as_ref(), &*self.context.balancer);
         self.state.view.store(Arc::new(view));
         self.state.is_known.send_replace(true);
         gone.iter().for_each(|e| e.retire());
@@ -317,7 +319,7 @@ impl Follower {
     fn endpoint(&self, old: &View, instance: &Instance, addr: SocketAddr) -> Arc<Endpoint> {
         let id = &instance.id;
         let zone = instance.attributes.get("zone");
-        let is_near = zone.is_some() && zone.map(|zone| &**zone) == self.around.zone.as_deref();
+        let is_near = zone.is_some() && zone.map(|zone| &**zone) == self.context.zone.as_deref();
         let trial = instance.attributes.get("trial_percent");
         let trial = trial.and_then(|percent| percent.parse().ok());
         let same = |e: &&Arc<Endpoint>| {
@@ -326,7 +328,7 @@ impl Follower {
         match old.endpoints.iter().find(same) {
             Some(endpoint) => Arc::clone(endpoint),
             None => {
-                let cookie = self.around.key.cookie(&self.state.name, id);
+                let cookie = self.context.key.cookie(&self.state.name, id);
                 let endpoint = Endpoint::new(id.clone(), addr, cookie, &instance.proto);
                 Arc::new(endpoint.with_near(is_near).with_trial(trial))
             }

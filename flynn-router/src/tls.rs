@@ -16,7 +16,7 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
-use crate::{Domain, answers::Answers, stream::Stream, table::RouteTable};
+use crate::{Domain, challenges::Challenges, stream::Stream, table::RouteTable};
 
 /// Not the process's default one: a program that embeds this may have chosen another, or two.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
@@ -30,7 +30,7 @@ pub(crate) struct Certificates {
     table: ArcSwap<RouteTable<Arc<CertifiedKey>>>,
     /// Whoever names no host, or one without a certificate, is shown the certificate of this name.
     fallback: Domain,
-    answers: Arc<Answers>,
+    challenges: Arc<Challenges>,
 }
 
 impl fmt::Debug for Certificates {
@@ -40,12 +40,12 @@ impl fmt::Debug for Certificates {
 }
 
 impl Certificates {
-    pub(crate) fn new(fallback: Domain, answers: Arc<Answers>) -> Arc<Self> {
+    pub(crate) fn new(fallback: Domain, challenges: Arc<Challenges>) -> Arc<Self> {
         let table = ArcSwap::default();
         Arc::new(Self {
             table,
             fallback,
-            answers,
+            challenges,
         })
     }
 
@@ -60,7 +60,7 @@ impl ResolvesServerCert for Certificates {
         let name = hello.server_name().unwrap_or_default().to_ascii_lowercase();
         // An authority asks for this protocol alone, and wants no other certificate.
         if hello.alpn().is_some_and(|asked| asked.eq([ACME_TLS])) {
-            return self.answers.by_tls(&name);
+            return self.challenges.by_tls(&name);
         }
         let found = table.lookup(&name, "/");
         found

@@ -60,7 +60,7 @@ impl Traffic {
 const FIRST_MICROS: f64 = 128.0;
 
 /// How many classes there are; the last but one ends at two minutes.
-pub(crate) const CLASSES: usize = 22;
+pub(crate) const BUCKETS: usize = 22;
 
 /// All that was counted of a route.
 #[derive(Debug, Default)]
@@ -69,15 +69,15 @@ pub(crate) struct Counts {
     pub(crate) statuses: [Counter; 5],
     pub(crate) bytes: Counter,
     pub(crate) micros: Counter,
-    pub(crate) durations: [Counter; CLASSES],
-    lately: Mutex<Lately>,
+    pub(crate) durations: [Counter; BUCKETS],
+    last_sample: Mutex<LastSample>,
 }
 
 /// The numbers at the last look, and what has changed until then.
 #[derive(Debug, Default)]
-struct Lately {
+struct LastSample {
     errors: u64,
-    durations: [u64; CLASSES],
+    durations: [u64; BUCKETS],
     traffic: Traffic,
 }
 
@@ -88,48 +88,48 @@ impl Counts {
         // How long a WebSocket was open says nothing about the app.
         if status != 101 {
             let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-            self.durations[class(micros)].add();
+            self.durations[bucket(micros)].add();
             self.micros.add_many(micros);
         }
     }
 
-    /// The traffic up to the last [`look`](Self::look).
+    /// The traffic up to the last [`sample`](Self::sample).
     pub(crate) fn traffic(&self) -> Traffic {
-        self.lately.lock().traffic.clone()
+        self.last_sample.lock().traffic.clone()
     }
 
     /// Notes what has changed since the last look, so long ago.
-    pub(crate) fn look(&self, elapsed: Duration) {
-        let mut lately = self.lately.lock();
-        let now: [u64; CLASSES] = array::from_fn(|class| self.durations[class].read());
+    pub(crate) fn sample(&self, elapsed: Duration) {
+        let mut last_sample = self.last_sample.lock();
+        let now: [u64; BUCKETS] = array::from_fn(|bucket| self.durations[bucket].read());
         let errors = self.statuses[4].read();
-        if now == lately.durations && lately.traffic.requests == 0.0 {
+        if now == last_sample.durations && last_sample.traffic.requests == 0.0 {
             return;
         }
         #[expect(clippy::cast_precision_loss, reason = "it is an estimate")]
         let rate = |now: u64, then: u64| (now - then) as f64 / elapsed.as_secs_f64();
-        let durations = now.iter().zip(lately.durations);
+        let durations = now.iter().zip(last_sample.durations);
         let durations: Vec<f64> = durations.map(|(now, then)| rate(*now, then)).collect();
-        lately.traffic = Traffic {
+        last_sample.traffic = Traffic {
             requests: durations.iter().sum(),
-            errors: rate(errors, lately.errors),
+            errors: rate(errors, last_sample.errors),
             durations,
         };
-        (lately.errors, lately.durations) = (errors, now);
+        (last_sample.errors, last_sample.durations) = (errors, now);
     }
 }
 
 /// The first class whose upper end is not below `micros`.
-fn class(micros: u64) -> usize {
+fn bucket(micros: u64) -> usize {
     let above = u64::BITS - (micros.saturating_sub(1) >> 7).leading_zeros();
-    (above as usize).min(CLASSES - 1)
+    (above as usize).min(BUCKETS - 1)
 }
 
 /// The upper end of a class, in seconds; `None` for the last.
-pub(crate) fn upper_end(class: usize) -> Option<f64> {
+pub(crate) fn upper_end(bucket: usize) -> Option<f64> {
     #[expect(clippy::cast_precision_loss, reason = "powers of two are exact")]
-    let factor = (1_u64 << class) as f64;
-    (class + 1 < CLASSES).then(|| FIRST_MICROS * factor / 1e6)
+    let factor = (1_u64 << bucket) as f64;
+    (bucket + 1 < BUCKETS).then(|| FIRST_MICROS * factor / 1e6)
 }
 
 #[cfg(test)]
@@ -142,8 +142,8 @@ mod tests {
         #[test]
         fn a_duration_is_in_the_first_class_that_reaches_it(micros in 0_u64..1 << 30) {
             let seconds = micros as f64 / 1e6;
-            let reaches = |class: &usize| upper_end(*class).is_none_or(|end| seconds <= end);
-            prop_assert_eq!(Some(class(micros)), (0..CLASSES).find(reaches));
+            let reaches = |bucket: &usize| upper_end(*bucket).is_none_or(|end| seconds <= end);
+            prop_assert_eq!(Some(bucket(micros)), (0..BUCKETS).find(reaches));
         }
 
         /// An estimate is wrong by the width of a class at most.
@@ -153,7 +153,7 @@ mod tests {
             for each in &micros {
                 counts.add(200, 1, Duration::from_micros(*each));
             }
-            counts.look(Duration::from_secs(1));
+            counts.sample(Duration::from_secs(1));
             micros.sort_unstable();
             for share in [0.5, 0.99] {
                 let slower = |at: &usize| (*at + 1) as f64 >= micros.len() as f64 * share;
@@ -170,13 +170,13 @@ mod tests {
         let counts = Counts::default();
         counts.add(200, 5, Duration::from_millis(1));
         counts.add(502, 5, Duration::from_millis(1));
-        counts.look(Duration::from_secs(2));
+        counts.sample(Duration::from_secs(2));
         let mut sum = Traffic::default();
         assert_eq!(sum.quantile(0.5), None);
         sum.add(&counts.traffic());
         sum.add(&counts.traffic());
         assert_eq!((sum.requests, sum.errors), (2.0, 1.0));
-        counts.look(Duration::from_secs(2));
+        counts.sample(Duration::from_secs(2));
         assert_eq!(counts.traffic().requests, 0.0);
     }
 }

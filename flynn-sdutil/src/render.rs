@@ -1,9 +1,9 @@
 //! Keeps a configuration file up to date with discovery.
 
-mod answers;
 mod output;
 mod plan;
 mod template;
+mod watches;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep_until};
 
 pub use self::template::Template;
 use self::{
-    answers::Answers,
     output::Output,
     plan::{Action, Plan},
+    watches::Watches,
 };
 use crate::{Error, Result, Signals};
 
@@ -119,7 +119,7 @@ async fn run(registry: &Registry, rendering: Rendering, once: bool) -> Result<()
     }
     let start = Instant::now();
     let mut plan = Plan::new(template, every, output.text(), once);
-    let mut answers = Answers::new(registry);
+    let mut watches = Watches::new(registry);
     loop {
         let outcome = match plan.next(start.elapsed()) {
             Ok(Action::Install(text)) => {
@@ -136,7 +136,7 @@ async fn run(registry: &Registry, rendering: Rendering, once: bool) -> Result<()
             Ok(Action::Rest) if once => return Ok(()),
             Ok(Action::Rest) => Ok(()),
             Ok(Action::Wait(until)) => {
-                answers.follow(plan.asked());
+                watches.follow(plan.asked());
                 let wake = async {
                     match until {
                         Some(until) => sleep_until(start + until).await,
@@ -144,7 +144,7 @@ async fn run(registry: &Registry, rendering: Rendering, once: bool) -> Result<()
                     }
                 };
                 let (topic, answer) = tokio::select! {
-                    answer = answers.next() => answer,
+                    answer = watches.next() => answer,
                     () = wake => continue,
                 };
                 match answer {

@@ -2,7 +2,7 @@
 
 use instant_acme::{Error as AcmeError, Problem};
 
-use super::agenda::Fault;
+use super::schedule::Fault;
 
 /// Why there is no certificate.
 #[derive(Debug)]

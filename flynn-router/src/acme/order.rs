@@ -17,8 +17,8 @@ use tokio::{
 };
 
 use super::{
-    agenda::{PresentOrder, Record, Renewal},
     failure::{Failure, kind},
+    schedule::{PresentOrder, Record, Renewal},
     store::{Answer, StoredAccount},
     worker::Worker,
 };

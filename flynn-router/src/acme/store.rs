@@ -14,11 +14,11 @@ use rustls::{pki_types::PrivatePkcs8KeyDer, sign::CertifiedKey};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
 
-use super::agenda::Record;
+use super::schedule::Record;
 use crate::{
     Result, RouteId,
-    answers::{Answers, Known},
-    error::while_,
+    challenges::{Challenges, Responses},
+    error::discovery_error,
     tls::provider,
 };
 
@@ -54,7 +54,7 @@ impl Store {
         /// A worker that died is replaced after this time.
         const TTL: Duration = Duration::from_secs(10);
         let lock = Lock::acquire(Arc::clone(&self.0), "acme", TTL).await;
-        lock.map_err(while_("waiting to obtain certificates"))
+        lock.map_err(discovery_error("waiting to obtain certificates"))
     }
 
     pub(super) async fn account(&self) -> Result<Option<StoredAccount>> {
@@ -115,12 +115,12 @@ impl Store {
 
     async fn list(&self, keys: &Prefix) -> Result<Vec<Entry>> {
         let entries = list_all(&*self.0, keys).await;
-        entries.map_err(while_("listing what is known of certificates"))
+        entries.map_err(discovery_error("listing what is known of certificates"))
     }
 
     async fn read<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>> {
         let entry = self.0.get(key).await;
-        let entry = entry.map_err(while_("reading what is known of certificates"))?;
+        let entry = entry.map_err(discovery_error("reading what is known of certificates"))?;
         // What cannot be read is made anew, as if it had never been there.
         Ok(entry.and_then(|entry| serde_json::from_slice(&entry.value).ok()))
     }
@@ -128,13 +128,13 @@ impl Store {
     /// Writes as long as the lock is ours: another worker may have gone on.
     async fn write(&self, lock: &Lock, ops: Vec<Op>) -> Result<()> {
         let written = self.0.commit(vec![lock.held()], ops).await;
-        let written = written.map_err(while_("writing what is known of certificates"));
+        let written = written.map_err(discovery_error("writing what is known of certificates"));
         written.map(drop)
     }
 }
 
 /// Keeps the answers of a router as they are in the store, for ever.
-pub(crate) async fn follow_answers(backend: Arc<dyn Backend>, answers: Arc<Answers>) {
+pub(crate) async fn follow_challenges(backend: Arc<dyn Backend>, challenges: Arc<Challenges>) {
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
     let keys = prefix("router/challenges/");
     loop {
@@ -161,15 +161,15 @@ pub(crate) async fn follow_answers(backend: Arc<dyn Backend>, answers: Arc<Answe
                 }
                 _ => {}
             }
-            answers.replace(read_answers(&keys, present.values()));
+            challenges.replace(read_challenges(&keys, present.values()));
         }
         tracing::debug!("answers to authorities are not known to be current");
         backoff.wait().await;
     }
 }
 
-fn read_answers<'e>(keys: &Prefix, entries: impl Iterator<Item = &'e Entry>) -> Known {
-    let mut known = Known::default();
+fn read_challenges<'e>(keys: &Prefix, entries: impl Iterator<Item = &'e Entry>) -> Responses {
+    let mut known = Responses::default();
     for entry in entries {
         let answer: Result<Answer, _> = serde_json::from_slice(&entry.value);
         let (Some(token), Ok(answer)) = (keys.strip(&entry.key), answer) else {
@@ -218,5 +218,5 @@ fn record_key(id: &RouteId) -> Key {
 /// Tokens come from the authority.
 fn answer_key(token: &str) -> Result<Key> {
     let key = prefix("challenges/").key(token);
-    key.map_err(while_("answering an authority"))
+    key.map_err(discovery_error("answering an authority"))
 }

@@ -17,13 +17,13 @@ use tokio::{
 
 use super::{
     Acme,
-    agenda::{Record, Renewal, Step, ways},
     failure::Failure,
     order::Wanted,
+    schedule::{Record, Renewal, Step, ways},
 };
 use crate::{
     Certificate, Domain, Error, HttpRule, PathPrefix, Result, Route, RouteId, Rule, StoredRoute,
-    lead::{Lead, look_up},
+    dns_check::{DnsTarget, look_up},
 };
 
 /// Obtains certificates, as long as it holds the lock.
@@ -153,11 +153,11 @@ impl<'a> Worker<'a> {
             self.tell(id, NO_WILDCARDS).await?;
             return Ok(LOOK_EVERY);
         };
-        let (lead, dns_problem) = match &self.acme.address {
+        let (target, dns_problem) = match &self.acme.address {
             Some(address) if way != ChallengeType::Dns01 => look_up(domain, address).await,
-            _ => (Lead::Here, None),
+            _ => (DnsTarget::Here, None),
         };
-        if !record.may_ask(now, &lead, stored.route.updated_at) {
+        if !record.may_ask(now, &target, stored.route.updated_at) {
             if let Some(problem) = dns_problem {
                 self.tell(id, &problem).await?;
             }
@@ -188,7 +188,7 @@ impl<'a> Worker<'a> {
             }
             Err(Failure { fault, why }) => {
                 tracing::warn!(%domain, why, "a certificate could not be obtained");
-                record.failed(Timestamp::now(), fault, &lead, ways.len());
+                record.failed(Timestamp::now(), fault, &target, ways.len());
                 self.tell(id, dns_problem.as_ref().unwrap_or(&why)).await?;
             }
         }

@@ -17,7 +17,7 @@ use crate::BasicAuth;
 /// What is stored of a password takes long to compare with, by design. So the first who is right is remembered, and from then on
 /// comparing is quick; until then, comparing is [`learn`](Self::learn)ing, which goes on beside the requests.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct PasswordCheck {
     auth: BasicAuth,
     /// The SHA-256 of what clients show who are right.
     right: OnceLock<[u8; 32]>,
@@ -27,7 +27,7 @@ pub(super) struct Gate {
     turn: Semaphore,
 }
 
-impl Gate {
+impl PasswordCheck {
     pub(super) fn new(auth: BasicAuth) -> Self {
         const ERRORS: &str = "10/m,20";
         Self {
@@ -65,7 +65,7 @@ impl Gate {
     }
 }
 
-impl HttpFilter for Gate {
+impl HttpFilter for PasswordCheck {
     fn check(&self, request: &HttpRequest<'_>, now: Instant) -> Option<HttpAnswer> {
         let challenge = || {
             let value = format!("Basic realm=\"{}\", charset=\"UTF-8\"", request.host);
@@ -104,11 +104,11 @@ mod tests {
     #[tokio::test]
     async fn who_guesses_at_one_password_does_not_hold_up_those_of_other_routes() {
         let [guessed, other] =
-            [(); 2].map(|()| Gate::new(BasicAuth::new("anna", "secret").unwrap()));
+            [(); 2].map(|()| PasswordCheck::new(BasicAuth::new("anna", "secret").unwrap()));
         let now = tokio::time::Instant::now().into_std();
-        let learn = async |gate: &Gate, shown: &str| {
+        let learn = async |password: &PasswordCheck, shown: &str| {
             let headers = format!("Authorization: Basic {}\r\n", STANDARD.encode(shown));
-            gate.learn(&request(&headers, 1), now).await;
+            password.learn(&request(&headers, 1), now).await;
         };
         let guesses = async {
             tokio::join!(
@@ -138,13 +138,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_is_wrong_too_often_has_to_wait_also_with_the_right_password() {
-        let gate = Gate::new(BasicAuth::new("anna", "secret").unwrap());
+        let password = PasswordCheck::new(BasicAuth::new("anna", "secret").unwrap());
         let now = tokio::time::Instant::now().into_std();
         let status = async |shown: &str, client: u8, now| {
             let headers = format!("Authorization: Basic {}\r\n", STANDARD.encode(shown));
             let request = request(&headers, client);
-            gate.learn(&request, now).await;
-            gate.check(&request, now)
+            password.learn(&request, now).await;
+            password
+                .check(&request, now)
                 .map_or(200, |answer| answer.status)
         };
         assert_eq!(status("anna:wrong", 1, now).await, 401);

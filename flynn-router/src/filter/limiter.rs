@@ -48,13 +48,13 @@ impl Limiter {
     pub(super) fn take(&self, client: IpAddr, now: Instant) -> Result<(), Duration> {
         let mut clients = self.clients.lock();
         let whole = self.next(&clients, client, now)?;
-        clients.insert(customer(client), whole);
+        clients.insert(client_key(client), whole);
         Ok(())
     }
 
     /// When the client will have all its turns again if it takes one now.
     fn next(&self, clients: &Clients, client: IpAddr, now: Instant) -> Result<Instant, Duration> {
-        let client = customer(client);
+        let client = client_key(client);
         let known = clients
             .new
             .get(&client)
@@ -91,7 +91,7 @@ pub(super) fn too_many(wait: Duration) -> HttpAnswer {
 }
 
 /// Who has this address: with IPv6, whoever has one has all of its network.
-pub(crate) fn customer(client: IpAddr) -> IpAddr {
+pub(crate) fn client_key(client: IpAddr) -> IpAddr {
     match client {
         IpAddr::V4(_) => client,
         IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),

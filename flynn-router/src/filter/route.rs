@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Instant};
 
-use super::{HttpAnswer, HttpFilter, HttpRequest, basic_auth::Gate, limiter::Limiter};
+use super::{HttpAnswer, HttpFilter, HttpRequest, basic_auth::PasswordCheck, limiter::Limiter};
 use crate::{HttpPolicy, HttpRule, RedirectTo};
 
 /// The filters of one route, with what they remember of clients.
@@ -11,7 +11,7 @@ pub(crate) struct RouteFilters {
     policy: Box<HttpPolicy>,
     redirect_http: bool,
     filters: Vec<Arc<dyn HttpFilter>>,
-    gate: Option<Gate>,
+    password: Option<PasswordCheck>,
 }
 
 impl RouteFilters {
@@ -35,12 +35,12 @@ impl RouteFilters {
         if let Some(sentence) = &policy.maintenance {
             filters.push(Arc::new(Maintenance(sentence.clone())));
         }
-        let gate = policy.basic_auth.clone().map(Gate::new);
-        (!filters.is_empty() || gate.is_some() || policy.delay.is_some()).then(|| Self {
+        let password = policy.basic_auth.clone().map(PasswordCheck::new);
+        (!filters.is_empty() || password.is_some() || policy.delay.is_some()).then(|| Self {
             policy: policy.clone(),
             redirect_http: rule.redirect_http,
             filters,
-            gate,
+            password,
         })
     }
 
@@ -57,10 +57,10 @@ impl RouteFilters {
     ) -> Option<HttpAnswer> {
         let mut filters = self.filters.iter();
         let answer = filters.find_map(|filter| filter.check(request, now));
-        let answer = match &self.gate {
-            Some(gate) if answer.is_none() => {
-                gate.learn(request, now).await;
-                gate.check(request, now)
+        let answer = match &self.password {
+            Some(password) if answer.is_none() => {
+                password.learn(request, now).await;
+                password.check(request, now)
             }
             _ => answer,
         };

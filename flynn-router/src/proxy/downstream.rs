@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 use super::http2;
 use crate::{
-    forward::{ResponseFacts, frames},
+    forward::{ResponseFacts, translate},
     head::{BadResponse, ResponseHead},
     stream::{Reader, Stream, Writer},
 };
@@ -90,7 +90,7 @@ impl ToClient<'_> {
             now: Timestamp::now(),
         };
         let body = &text[head.len..];
-        answer.send_head(frames::response(&head, text, &facts), body.is_empty())?;
+        answer.send_head(translate::response(&head, text, &facts), body.is_empty())?;
         answer.send(body, true).await
     }
 }

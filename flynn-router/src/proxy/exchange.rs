@@ -31,7 +31,7 @@ use crate::{
     head::{Refusal, RequestHead, ResponseHead},
     monitor::RouteCounts,
     retry::{Failure, History, may_repeat},
-    service::{HowTried, Service, Tried, Wish},
+    service::{Criteria, HowTried, Service, Tried},
     timer::Timer,
 };
 
@@ -177,7 +177,7 @@ impl Exchange {
         let trace = forward::trace_id(&self.head.fields, self.down.bytes());
         self.trace.push_str(trace.unwrap_or_default());
         let path = self.head.path(self.down.bytes());
-        let challenge = self.proxy.answers.by_http(path);
+        let challenge = self.proxy.challenges.by_http(path);
         let target = self.proxy.table.load().lookup(&self.host, path).cloned();
         let mut counts = target.as_ref().map(|target| &*target.own.counts);
         let routed = match (challenge, target.as_deref()) {
@@ -196,9 +196,9 @@ impl Exchange {
             Err(answer) => self.answer_unforwarded(client, &mut access, &answer).await,
             Ok(target) => match self.prepare(target) {
                 Ok(request) => {
-                    let side = target.side(request.sticky.as_deref());
-                    counts = Some(&side.counts);
-                    let service = &side.service;
+                    let via = target.choose(request.sticky.as_deref());
+                    counts = Some(&via.counts);
+                    let service = &via.service;
                     self.forward(client, target, service, &request, &mut access)
                         .await
                 }
@@ -290,13 +290,13 @@ impl Exchange {
         loop {
             let now = Instant::now();
             let view = service.view();
-            let wish = Wish {
+            let criteria = Criteria {
                 leader: target.leader,
                 sticky: request.sticky.as_deref(),
                 random: rand::random(),
                 now,
             };
-            let Some(endpoint) = view.choose(wish, &tried) else {
+            let Some(endpoint) = view.choose(criteria, &tried) else {
                 return self.failed(client, service, last, access, is_read).await;
             };
             if history.attempts > 0 {
@@ -397,7 +397,7 @@ impl Exchange {
             down: &mut self.down,
             head: &self.out,
             body: request.streamed.clone(),
-            room: request.room,
+            max_body: request.max_body,
             idle_timeout: self.proxy.limits.idle_timeout,
             progress,
         };

@@ -6,9 +6,9 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::{
-    Proxy, arrival, http1, http2,
+    Proxy, http1, http2,
     origin::{Origin, is_in},
-    tcp,
+    preamble, tcp,
 };
 use crate::{stream::Stream, tls};
 
@@ -26,7 +26,7 @@ pub(crate) async fn serve(
     }
     let patience = proxy.limits.head_timeout;
     if proxy.has_proxy_protocol && is_in(&proxy.trusted, peer.ip().to_canonical()) {
-        match timeout(patience, arrival::proxied(&mut stream)).await {
+        match timeout(patience, preamble::proxied(&mut stream)).await {
             Ok(Ok(Some(addrs))) => (peer, local) = addrs,
             Ok(Ok(None)) => {}
             Ok(Err(_)) | Err(_) => {
@@ -38,7 +38,7 @@ pub(crate) async fn serve(
     if acceptor.is_some()
         && let Some(table) = proxy.tls.load_full()
     {
-        let Ok(Ok(name)) = timeout(patience, arrival::server_name(&stream)).await else {
+        let Ok(Ok(name)) = timeout(patience, preamble::server_name(&stream)).await else {
             return;
         };
         if let Some(target) = table.lookup(&name, "/").cloned() {

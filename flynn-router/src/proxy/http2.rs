@@ -3,7 +3,7 @@
 mod backend;
 mod body;
 mod client;
-mod gathered;
+mod write_batch;
 
 use std::{
     future::{Future, pending, poll_fn},
@@ -26,8 +26,8 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-pub(crate) use self::backend::Shared;
-use self::gathered::Gathered;
+pub(crate) use self::backend::Http2Pool;
+use self::write_batch::WriteBatch;
 pub(super) use self::{
     backend::Backend,
     body::{Outgoing, Unsent},
@@ -39,7 +39,7 @@ use super::{
     exchange::{Exchange, Next},
     origin::Origin,
 };
-use crate::{body::Framing, forward::frames, limits::Limits};
+use crate::{body::Framing, forward::translate, limits::Limits};
 
 /// What a client sends first that speaks HTTP/2 without having agreed on it.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -49,7 +49,7 @@ const MAX_STREAMS: u32 = 128;
 
 /// How many requests a client may take back, beyond those it let be answered, before it is taken for an attacker: taking back is
 /// cheap for it, and has cost a backend a connection.
-const MAX_TAKEN_BACK: u32 = 100;
+const MAX_RESETS: u32 = 100;
 
 /// Serves a client until it leaves, or the router stops.
 pub(super) async fn serve(
@@ -57,7 +57,7 @@ pub(super) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     origin: Arc<Origin>,
 ) {
-    let stream = Gathered::new(stream);
+    let stream = WriteBatch::new(stream);
     let handshake = settings(&proxy.limits).handshake(stream.clone());
     let handshake = sending(&stream, handshake);
     let Ok(Some(Ok(connection))) = timeout(proxy.limits.head_timeout, handshake).await else {
@@ -66,7 +66,7 @@ pub(super) async fn serve(
     let streams = Streams {
         exchanges: FuturesUnordered::new(),
         spare: Vec::new(),
-        taken_back: 0,
+        resets: 0,
         proxy,
         origin,
     };
@@ -75,7 +75,7 @@ pub(super) async fn serve(
 
 /// Carries `work` on, and sends what it wrote whenever it has to wait. `None`: that failed.
 async fn sending<T: AsyncWrite + Unpin, R>(
-    stream: &Gathered<T>,
+    stream: &WriteBatch<T>,
     work: impl Future<Output = R>,
 ) -> Option<R> {
     let mut work = pin!(work);
@@ -115,7 +115,7 @@ struct Streams {
     exchanges: FuturesUnordered<BoxFuture<'static, (bool, Exchange)>>,
     /// Of requests that have ended, for the next ones.
     spare: Vec<Exchange>,
-    taken_back: u32,
+    resets: u32,
     proxy: Arc<Proxy>,
     origin: Arc<Origin>,
 }
@@ -123,8 +123,8 @@ struct Streams {
 impl Streams {
     async fn run<T: AsyncRead + AsyncWrite + Unpin>(
         mut self,
-        mut connection: Connection<Gathered<T>, Bytes>,
-        stream: Gathered<T>,
+        mut connection: Connection<WriteBatch<T>, Bytes>,
+        stream: WriteBatch<T>,
     ) {
         /// How long a client may take to hear that the connection ends.
         const LAST: Duration = Duration::from_secs(2);
@@ -191,19 +191,19 @@ impl Streams {
 
     /// Counts a request that has ended.
     fn is_abused(&mut self, was_answered: bool) -> bool {
-        self.taken_back = match was_answered {
-            true => self.taken_back.saturating_sub(1),
-            false => self.taken_back + 1,
+        self.resets = match was_answered {
+            true => self.resets.saturating_sub(1),
+            false => self.resets + 1,
         };
-        self.taken_back > MAX_TAKEN_BACK
+        self.resets > MAX_RESETS
     }
 
     /// Serves a request, if there is room: one of a connection has that of the connection itself.
     fn begin(&mut self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
-        let room = match self.exchanges.is_empty() {
+        let permit = match self.exchanges.is_empty() {
             true => None,
-            false => match Arc::clone(&self.proxy.room).try_acquire_owned() {
-                Ok(room) => Some(room),
+            false => match Arc::clone(&self.proxy.permits).try_acquire_owned() {
+                Ok(permit) => Some(permit),
                 // It was not looked at: the client may send it again.
                 Err(_) => return respond.send_reset(Reason::REFUSED_STREAM),
             },
@@ -212,7 +212,7 @@ impl Streams {
         let mut exchange = self.spare.pop().unwrap_or_else(new);
         self.exchanges.push(Box::pin(async move {
             let was_answered = serve_stream(&mut exchange, request, respond).await;
-            drop(room);
+            drop(permit);
             (was_answered, exchange)
         }));
     }
@@ -229,7 +229,7 @@ async fn serve_stream(
     let is_upgrade = head.extensions.get::<Protocol>().is_some();
     let has_body = !body.is_end_stream() && !is_upgrade;
     let down = &mut exchange.down;
-    down.write(|text| frames::write_request(text, &head, has_body));
+    down.write(|text| translate::write_request(text, &head, has_body));
     let parsed = exchange.head.parse(down.bytes(), &mut exchange.host);
     let is_chunked = exchange.head.framing == Framing::Chunked;
     let mut client = Client::new(body, is_chunked, respond);

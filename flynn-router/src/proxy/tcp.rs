@@ -4,11 +4,11 @@ use std::{net::SocketAddr, sync::Arc};
 
 use tokio::{io::copy_bidirectional_with_sizes, net::TcpStream, time::Instant};
 
-use super::{Proxy, RawTarget, arrival, connect::connect};
+use super::{Proxy, RawTarget, connect::connect, preamble};
 use crate::{
     buffer::Buffer,
     retry::MAX_ATTEMPTS,
-    service::{HowTried, Tried, Wish},
+    service::{Criteria, HowTried, Tried},
 };
 
 /// Carries one connection until both sides have ended.
@@ -29,13 +29,13 @@ pub(crate) async fn serve(
     let view = target.service.view();
     let mut tried = Tried::default();
     for attempt in 0..MAX_ATTEMPTS {
-        let wish = Wish {
+        let criteria = Criteria {
             leader: target.leader,
             sticky: None,
             random: rand::random(),
             now: Instant::now(),
         };
-        let Some(endpoint) = view.choose(wish, &tried) else {
+        let Some(endpoint) = view.choose(criteria, &tried) else {
             break;
         };
         if attempt > 0 {
@@ -46,7 +46,7 @@ pub(crate) async fn serve(
             tried.push(endpoint, HowTried::Refused);
             continue;
         };
-        if target.proxy_protocol && arrival::announce(&mut backend, peer, local).await.is_err() {
+        if target.proxy_protocol && preamble::announce(&mut backend, peer, local).await.is_err() {
             tried.push(endpoint, HowTried::Lost);
             continue;
         }

@@ -20,24 +20,24 @@ use tokio::{
 use super::{Proxy, RawTarget};
 use crate::{
     endpoint::Endpoint,
-    filter::customer,
-    service::{Tried, Wish},
+    filter::client_key,
+    service::{Criteria, Tried},
 };
 
 /// A client belongs to its backend until both were silent for so long.
 const SILENCE: Duration = Duration::from_secs(30);
 
 /// How many sessions a port has at a time. Addresses are easily forged, so the datagrams of others are lost then.
-const MOST_SESSIONS: usize = 4096;
+const MAX_SESSIONS: usize = 4096;
 
 /// How many of them one customer has. A new one then takes the place of the one that was silent longest.
-const MOST_OF_ONE: usize = 256;
+const MAX_SESSIONS_PER_CLIENT: usize = 256;
 
 /// How many datagrams of a client wait for its backend; more are lost, as on any network.
-const MOST_WAITING: usize = 64;
+const MAX_QUEUED: usize = 64;
 
 /// The longest datagram.
-const LONGEST: usize = 64 * 1024;
+const MAX_DATAGRAM: usize = 64 * 1024;
 
 /// A client, by its address and port, and its backend.
 struct Session {
@@ -52,8 +52,8 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
     let socket = Arc::new(socket);
     let mut clients: HashMap<IpAddr, HashMap<SocketAddr, Session>> = HashMap::new();
     let mut sessions = JoinSet::new();
-    let mut buffer = vec![0; LONGEST];
-    let answers = Arc::new(Mutex::new(vec![0; LONGEST]));
+    let mut buffer = vec![0; MAX_DATAGRAM];
+    let answers = Arc::new(Mutex::new(vec![0; MAX_DATAGRAM]));
     loop {
         tokio::select! {
             received = socket.recv_from(&mut buffer) => {
@@ -62,8 +62,8 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
                 let datagram = buffer[..n].to_vec();
                 let now = Instant::now();
                 let (view, leader) = (target.load().service.view(), target.load().leader);
-                let customer = customer(client.ip());
-                let known = clients.get_mut(&customer);
+                let client_key = client_key(client.ip());
+                let known = clients.get_mut(&client_key);
                 // A client that never pauses must not keep a backend that has left the service.
                 if let Some(session) = known.and_then(|known| known.get_mut(&client))
                     && view.has(&session.endpoint, leader)
@@ -72,24 +72,24 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
                     let _ = session.datagrams.try_send(datagram);
                     continue;
                 }
-                let wish = Wish {
+                let criteria = Criteria {
                     leader,
                     sticky: None,
                     random: rand::random(),
                     now,
                 };
-                let Some(endpoint) = view.choose(wish, &Tried::default()) else {
+                let Some(endpoint) = view.choose(criteria, &Tried::default()) else {
                     proxy.counters.no_backend.add();
                     continue;
                 };
-                let room = Arc::clone(&proxy.room).try_acquire_owned();
-                let (Ok(room), true) = (room, sessions.len() < MOST_SESSIONS) else {
+                let permit = Arc::clone(&proxy.permits).try_acquire_owned();
+                let (Ok(permit), true) = (permit, sessions.len() < MAX_SESSIONS) else {
                     continue;
                 };
-                let (sender, datagrams) = mpsc::channel(MOST_WAITING);
+                let (sender, datagrams) = mpsc::channel(MAX_QUEUED);
                 let _ = sender.try_send(datagram);
-                let known = clients.entry(customer).or_default();
-                if known.len() >= MOST_OF_ONE {
+                let known = clients.entry(client_key).or_default();
+                if known.len() >= MAX_SESSIONS_PER_CLIENT {
                     let oldest = known.iter().min_by_key(|(_, session)| session.last_used);
                     let oldest = oldest.map(|(client, _)| *client);
                     oldest.and_then(|client| known.remove(&client));
@@ -108,16 +108,16 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
                         tracing::debug!(%id, %addr, %error, "a backend takes no datagrams");
                         endpoint.refused(Instant::now());
                     }
-                    drop(room);
-                    customer
+                    drop(permit);
+                    client_key
                 });
             }
-            Some(Ok(customer)) = sessions.join_next() => {
-                if let Some(known) = clients.get_mut(&customer) {
+            Some(Ok(client_key)) = sessions.join_next() => {
+                if let Some(known) = clients.get_mut(&client_key) {
                     // The client may have another session by now.
                     known.retain(|_, session| !session.datagrams.is_closed());
                     if known.is_empty() {
-                        clients.remove(&customer);
+                        clients.remove(&client_key);
                     }
                 }
             }

@@ -49,9 +49,10 @@ impl Upstream {
         may_repeat: bool,
         now: Instant,
     ) -> io::Result<(Self, bool)> {
-        if let Some(shared) = endpoint.shared() {
+        if let Some(http2_pool) = endpoint.http2_pool() {
             let connect = connect(proxy, endpoint);
-            let opening = http2::Backend::open(shared, endpoint.in_flight(), may_reuse, connect);
+            let opening =
+                http2::Backend::open(http2_pool, endpoint.in_flight(), may_reuse, connect);
             // It may accept connections and say nothing.
             let opened = timeout(proxy.limits.connect_timeout * 2, opening).await;
             return opened?.map(|backend| (Self::H2(backend), may_reuse));

@@ -24,18 +24,18 @@ pub(super) async fn run<F>(
 {
     let mut connections = JoinSet::new();
     let (mut closed, mut draining) = (pin!(closed), proxy.drain.listen());
-    let spawn = |connections: &mut JoinSet<()>, (stream, peer, local, room): Accepted| {
+    let spawn = |connections: &mut JoinSet<()>, (stream, peer, local, permit): Accepted| {
         proxy.counters.connections.add();
         let open = Open::new(&proxy);
         let serving = serve(Arc::clone(&proxy), stream, peer, local);
         connections.spawn(async move {
             serving.await;
-            drop((open, room));
+            drop((open, permit));
         });
     };
     loop {
         tokio::select! {
-            accepted = accept(&listener, &proxy.room) => {
+            accepted = accept(&listener, &proxy.permits) => {
                 if let Some(accepted) = accepted {
                     spawn(&mut connections, accepted);
                 }
@@ -46,20 +46,20 @@ pub(super) async fn run<F>(
         }
     }
     // Serve the backlog: its clients are connected already, and closing the listener would reset them.
-    for accepted in queued(listener, &proxy.room) {
+    for accepted in queued(listener, &proxy.permits) {
         spawn(&mut connections, accepted);
     }
     while connections.join_next().await.is_some() {}
 }
 
 /// A connection, with its place among those that the router may have.
-async fn accept(listener: &TcpListener, room: &Arc<Semaphore>) -> Option<Accepted> {
+async fn accept(listener: &TcpListener, permits: &Arc<Semaphore>) -> Option<Accepted> {
     /// Out of file descriptors: some will be free again soon.
     const PAUSE: Duration = Duration::from_millis(50);
-    let room = Arc::clone(room).acquire_owned().await.ok()?;
+    let permit = Arc::clone(permits).acquire_owned().await.ok()?;
     match listener.accept().await {
-        Ok((stream, peer)) => admit(stream, peer, room).ok(),
-        Err(error) if is_of_the_connection(&error) => None,
+        Ok((stream, peer)) => admit(stream, peer, permit).ok(),
+        Err(error) if is_connection_error(&error) => None,
         Err(error) => {
             tracing::warn!(%error, "connections cannot be accepted");
             sleep(PAUSE).await;
@@ -71,22 +71,26 @@ async fn accept(listener: &TcpListener, room: &Arc<Semaphore>) -> Option<Accepte
 /// The connections that wait in the queue of a listener, which is closed after them; at most as many as there is room for.
 ///
 /// The system is asked, not the runtime, which may not have heard of the last ones yet.
-fn queued(listener: TcpListener, room: &Arc<Semaphore>) -> impl Iterator<Item = Accepted> {
+fn queued(listener: TcpListener, permits: &Arc<Semaphore>) -> impl Iterator<Item = Accepted> {
     let listener = listener.into_std().ok();
     std::iter::from_fn(move || {
-        let room = Arc::clone(room).try_acquire_owned().ok()?;
+        let permit = Arc::clone(permits).try_acquire_owned().ok()?;
         let (stream, peer) = listener.as_ref()?.accept().ok()?;
         stream.set_nonblocking(true).ok()?;
-        admit(TcpStream::from_std(stream).ok()?, peer, room).ok()
+        admit(TcpStream::from_std(stream).ok()?, peer, permit).ok()
     })
 }
 
-fn admit(stream: TcpStream, peer: SocketAddr, room: OwnedSemaphorePermit) -> io::Result<Accepted> {
+fn admit(
+    stream: TcpStream,
+    peer: SocketAddr,
+    permit: OwnedSemaphorePermit,
+) -> io::Result<Accepted> {
     let local = stream.local_addr()?;
     // A client that is gone without a word must not stay for ever, whatever it was waiting for.
     sockopt::set_socket_keepalive(&stream, true)?;
     sockopt::set_tcp_keepidle(&stream, CLIENT_KEEPALIVE)?;
-    Ok((stream, peer, local, room))
+    Ok((stream, peer, local, permit))
 }
 
 /// After so much silence the system asks whether a client is still there.
@@ -95,7 +99,7 @@ const CLIENT_KEEPALIVE: Duration = Duration::from_secs(60);
 type Accepted = (TcpStream, SocketAddr, SocketAddr, OwnedSemaphorePermit);
 
 /// Was it only this connection that failed before it was accepted?
-fn is_of_the_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(
         error.kind(),

@@ -20,7 +20,7 @@ use crate::{
     filter::RouteFilters,
     monitor::KnownRoute,
     proxy::{HttpTarget, Proxy, RawTarget, Share},
-    service::{Service, Surroundings},
+    service::{Service, ServiceContext},
     table::RouteTable,
 };
 
@@ -121,8 +121,8 @@ impl Follower {
         let mut next = &known[..];
         // Each route gives its memory to the target of the next one.
         for route in routes {
-            let sides;
-            (sides, next) = next.split_at(route.services().count());
+            let services;
+            (services, next) = next.split_at(route.services().count());
             let target = |proxy_protocol| RawTarget {
                 service: service(&route),
                 leader: route.leader,
@@ -130,7 +130,7 @@ impl Follower {
             };
             match &route.rule {
                 Rule::Http(rule) => {
-                    let target = self.http_target(&route, rule, sides);
+                    let target = self.http_target(&route, rule, services);
                     http.insert(&rule.domain, &rule.path, Arc::new(target));
                 }
                 Rule::Tcp {
@@ -163,36 +163,36 @@ impl Follower {
         begin.elapsed()
     }
 
-    /// Where a route leads; `sides` are its services.
-    fn http_target(&self, route: &Route, rule: &HttpRule, sides: &[KnownRoute]) -> HttpTarget {
+    /// Where a route leads; `known` are its services.
+    fn http_target(&self, route: &Route, rule: &HttpRule, known: &[KnownRoute]) -> HttpTarget {
         let timeout = rule.policy.timeout_ms;
         let timeout = timeout.map(|ms| Duration::from_millis(ms.get()));
         HttpTarget {
-            own: sides[0].side.clone(),
+            own: known[0].via.clone(),
             parent: route.parent_ref.clone(),
             leader: route.leader,
             sticky: rule.sticky,
             disable_keep_alives: rule.disable_keep_alives,
             hsts: rule.hsts,
             filters: self.filters.get(&route.id).cloned(),
-            shares: self.shares(route, rule, sides),
+            shares: self.shares(route, rule, known),
             max_body: rule.policy.max_body_bytes.unwrap_or(u64::MAX),
             response_timeout: timeout.unwrap_or(self.parts.limits.response_timeout),
         }
     }
 
     /// What each service of a route gets, if there are several.
-    fn shares(&self, route: &Route, rule: &HttpRule, sides: &[KnownRoute]) -> Vec<Share> {
+    fn shares(&self, route: &Route, rule: &HttpRule, known: &[KnownRoute]) -> Vec<Share> {
         let Some(split) = &rule.policy.split else {
             return Vec::new();
         };
         let rest = split.iter().fold(100, |rest, (_, percent)| rest - percent);
         let all = split.iter().chain([(&route.service, rest)]);
         let share = |(name, percent)| {
-            let mut sides = sides.iter().map(|known| &known.side);
-            let side = sides.find(|side| side.service.name() == name);
+            let mut all = known.iter().map(|known| &known.via);
+            let via = all.find(|via| via.service.name() == name);
             Share {
-                side: side.expect("a side for each service").clone(),
+                via: via.expect("each service of the route is known").clone(),
                 percent,
                 cookie: self.parts.cookie_key.service(name),
             }
@@ -273,7 +273,7 @@ impl Follower {
     async fn follow_services(&mut self, routes: &[Route]) {
         /// A new route must not be answered with 503 only because its endpoints were not looked up yet.
         const LOOK_UP: Duration = Duration::from_secs(2);
-        let around = Surroundings {
+        let context = ServiceContext {
             source: Arc::clone(&self.parts.endpoints),
             balancer: Arc::clone(&self.parts.balancer),
             key: self.parts.cookie_key.clone(),
@@ -284,7 +284,7 @@ impl Follower {
         let named: HashSet<&ServiceName> = routes.iter().flat_map(Route::services).collect();
         for &name in &named {
             if !self.services.contains_key(name) {
-                let service = Arc::new(Service::start(name.clone(), around.clone()));
+                let service = Arc::new(Service::start(name.clone(), context.clone()));
                 new.push(Arc::clone(&service));
                 self.services.insert(name.clone(), service);
             }

@@ -13,8 +13,8 @@ fn endpoint(i: u16) -> Arc<Endpoint> {
     Arc::new(Endpoint::new(id, addr, cookie, "http"))
 }
 
-fn wish(now: Instant) -> Wish<'static> {
-    Wish {
+fn criteria(now: Instant) -> Criteria<'static> {
+    Criteria {
         leader: false,
         sticky: None,
         random: 3,
@@ -22,8 +22,8 @@ fn wish(now: Instant) -> Wish<'static> {
     }
 }
 
-fn chosen(view: &View, wish: Wish<'_>, tried: &Tried) -> Option<u16> {
-    view.choose(wish, tried).map(|e| e.addr().port())
+fn chosen(view: &View, criteria: Criteria<'_>, tried: &Tried) -> Option<u16> {
+    view.choose(criteria, tried).map(|e| e.addr().port())
 }
 
 #[tokio::test]
@@ -33,13 +33,13 @@ async fn an_ejected_endpoint_is_the_last_resort() {
     let now = Instant::now();
     endpoints[0].refused(now);
     for _ in 0..4 {
-        assert_eq!(chosen(&view, wish(now), &Tried::default()), Some(2));
+        assert_eq!(chosen(&view, criteria(now), &Tried::default()), Some(2));
     }
     let mut tried = Tried::default();
     tried.push(Arc::clone(&endpoints[1]), HowTried::Refused);
-    assert_eq!(chosen(&view, wish(now), &tried), Some(1));
+    assert_eq!(chosen(&view, criteria(now), &tried), Some(1));
     tried.push(Arc::clone(&endpoints[0]), HowTried::Refused);
-    assert_eq!(chosen(&view, wish(now), &tried), None);
+    assert_eq!(chosen(&view, criteria(now), &tried), None);
 }
 
 #[tokio::test]
@@ -49,25 +49,25 @@ async fn an_endpoint_that_lost_a_connection_is_tried_again_when_there_is_no_othe
     let now = Instant::now();
     let mut tried = Tried::default();
     tried.push(Arc::clone(&endpoints[0]), HowTried::Lost);
-    assert_eq!(chosen(&view, wish(now), &tried), Some(2));
+    assert_eq!(chosen(&view, criteria(now), &tried), Some(2));
     tried.push(Arc::clone(&endpoints[1]), HowTried::Refused);
-    assert_eq!(chosen(&view, wish(now), &tried), Some(1));
+    assert_eq!(chosen(&view, criteria(now), &tried), Some(1));
 }
 
 #[tokio::test]
 async fn a_leader_route_goes_to_the_leader_or_nowhere() {
     let endpoints = [endpoint(1), endpoint(2), endpoint(3)];
     let view = View::build(&endpoints, Some(endpoints[2].id()), &LeastLoaded);
-    let wish = Wish {
+    let criteria = Criteria {
         leader: true,
-        ..wish(Instant::now())
+        ..criteria(Instant::now())
     };
     let mut tried = Tried::default();
-    assert_eq!(chosen(&view, wish, &tried), Some(3));
+    assert_eq!(chosen(&view, criteria, &tried), Some(3));
     tried.push(Arc::clone(&endpoints[2]), HowTried::Refused);
-    assert_eq!(chosen(&view, wish, &tried), None);
+    assert_eq!(chosen(&view, criteria, &tried), None);
     let headless = View::build(&endpoints, None, &LeastLoaded);
-    assert_eq!(chosen(&headless, wish, &Tried::default()), None);
+    assert_eq!(chosen(&headless, criteria, &Tried::default()), None);
 }
 
 #[tokio::test]
@@ -77,11 +77,11 @@ async fn an_endpoint_on_trial_gets_its_share_and_no_more() {
     let view = View::build(&endpoints, None, &LeastLoaded);
     let now = Instant::now();
     let count = |tried: &Tried| {
-        let wishes = (0..1000).map(|random| Wish {
+        let all = (0..1000).map(|random| Criteria {
             random,
-            ..wish(now)
+            ..criteria(now)
         });
-        let chosen = wishes.map(|wish| chosen(&view, wish, tried));
+        let chosen = all.map(|criteria| chosen(&view, criteria, tried));
         chosen.filter(|port| *port == Some(3)).count()
     };
     assert_eq!(count(&Tried::default()), 100);
@@ -105,9 +105,9 @@ async fn a_cookie_leads_back_to_its_endpoint_while_that_is_well() {
         assert_eq!(
             chosen(
                 &view,
-                Wish {
+                Criteria {
                     sticky,
-                    ..wish(now)
+                    ..criteria(now)
                 },
                 &Tried::default()
             ),
@@ -118,17 +118,17 @@ async fn a_cookie_leads_back_to_its_endpoint_while_that_is_well() {
     assert_ne!(
         chosen(
             &view,
-            Wish {
+            Criteria {
                 sticky,
-                ..wish(now)
+                ..criteria(now)
             },
             &Tried::default()
         ),
         Some(2)
     );
-    let forged = Wish {
+    let forged = Criteria {
         sticky: Some("00"),
-        ..wish(now)
+        ..criteria(now)
     };
     assert!(chosen(&view, forged, &Tried::default()).is_some());
 }
@@ -169,14 +169,14 @@ impl Source for Lost {
 #[tokio::test(start_paused = true)]
 async fn what_is_known_stays_when_the_source_is_lost() {
     let source = Arc::new(Lost(false.into()));
-    let around = Surroundings {
+    let context = ServiceContext {
         source,
         balancer: Arc::new(LeastLoaded),
         key: CookieKey::new([0; 32]),
         zone: None,
         counters: Arc::default(),
     };
-    let service = Service::start(name(), around);
+    let service = Service::start(name(), context);
     service.known().await;
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(service.view().endpoints.len(), 1);

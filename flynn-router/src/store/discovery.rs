@@ -11,7 +11,9 @@ use flynn_discovery::{
 use futures::{StreamExt as _, stream::BoxStream};
 
 use super::{KeyChange, RouteStore, StoredRoute, certificate};
-use crate::{Error, PrivateKey, Result, Route, RouteId, Rule, error::while_, route::escape};
+use crate::{
+    Error, PrivateKey, Result, Route, RouteId, Rule, error::discovery_error, route::escape,
+};
 
 /// Routes in discovery's store: a typed view over a [`Backend`].
 ///
@@ -63,12 +65,12 @@ impl DiscoveryRouteStore {
             Rule::Udp { port } => self.names.key(format_args!("udp/{port}")),
             Rule::Tls { domain, .. } => self.names.key(format_args!("tls/{domain}")),
         };
-        key.map_err(while_("naming a route"))
+        key.map_err(discovery_error("naming a route"))
     }
 
     async fn read(&self, id: &RouteId) -> Result<Option<(Entry, StoredRoute)>> {
         let entry = self.backend.get(&self.route_key(id)).await;
-        match entry.map_err(while_("reading a route"))? {
+        match entry.map_err(discovery_error("reading a route"))? {
             Some(entry) => {
                 let stored = decode(&entry)?;
                 Ok(Some((entry, stored)))
@@ -80,7 +82,7 @@ impl DiscoveryRouteStore {
     /// The route that holds `name`, if it still does.
     async fn holder(&self, name: &Key) -> Result<Option<Route>> {
         let entry = self.backend.get(name).await;
-        let Some(entry) = entry.map_err(while_("reading a route's name"))? else {
+        let Some(entry) = entry.map_err(discovery_error("reading a route's name"))? else {
             return Ok(None);
         };
         let id = std::str::from_utf8(&entry.value).unwrap_or_default();
@@ -196,7 +198,7 @@ pub struct RouteChange {
 impl RouteStore for DiscoveryRouteStore {
     async fn list(&self) -> Result<Vec<StoredRoute>> {
         let entries = list_all(&*self.backend, &self.routes).await;
-        let mut entries = entries.map_err(while_("listing routes"))?;
+        let mut entries = entries.map_err(discovery_error("listing routes"))?;
         entries.sort_by_key(|e| e.created);
         Ok(readable(&entries).collect())
     }
@@ -207,7 +209,7 @@ impl RouteStore for DiscoveryRouteStore {
 
     async fn key(&self, id: &RouteId) -> Result<Option<PrivateKey>> {
         let entry = self.backend.get(&self.secret_key(id)).await;
-        let entry = entry.map_err(while_("reading the key of a certificate"))?;
+        let entry = entry.map_err(discovery_error("reading the key of a certificate"))?;
         Ok(entry.map(|entry| PrivateKey::new(String::from_utf8_lossy(&entry.value))))
     }
 

@@ -15,7 +15,7 @@ use crate::{
     body::{Body, Framing, Part},
     buffer::Buffer,
     endpoint::Endpoint,
-    forward::{self, ResponseFacts, frames},
+    forward::{self, ResponseFacts, translate},
     head::{BadResponse, ResponseHead, may_be_complete},
     proxy::{
         Proxy,
@@ -297,7 +297,7 @@ impl Receiving<'_> {
                 Ok(())
             }
             ToClient::H2(answer) => answer.send_head(
-                frames::response(head, buffer, &facts),
+                translate::response(head, buffer, &facts),
                 head.framing.is_empty() && head.status != 101,
             ),
         }

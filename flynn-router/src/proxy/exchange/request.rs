@@ -20,7 +20,7 @@ pub(super) struct Request {
     /// The body, if it was not there as a whole.
     pub(super) streamed: Option<Body>,
     /// How large a body in chunks may be.
-    pub(super) room: u64,
+    pub(super) max_body: u64,
     pub(super) response_timeout: Duration,
     /// What the client's cookie says, on a sticky route.
     pub(super) sticky: Option<String>,
@@ -44,7 +44,7 @@ impl Exchange {
             wants_upgrade: head.upgrade(bytes).is_some(),
             is_idempotent: is_idempotent(method),
             streamed: None,
-            room: match head.framing {
+            max_body: match head.framing {
                 Framing::Chunked => target.max_body,
                 _ => u64::MAX,
             },
@@ -67,7 +67,7 @@ impl Exchange {
         let body = Body::new(head.framing);
         let is_large = match head.framing {
             Framing::Length(length) => length > target.max_body,
-            _ => request.room < u64::MAX && body.data_in(rest)? > request.room,
+            _ => request.max_body < u64::MAX && body.data_in(rest)? > request.max_body,
         };
         if is_large {
             return Err(ClientFault::LargeBody);

@@ -20,7 +20,7 @@ pub(super) struct Sending<'a> {
     pub(super) head: &'a [u8],
     pub(super) body: Option<Body>,
     /// How much of it may still come.
-    pub(super) room: u64,
+    pub(super) max_body: u64,
     pub(super) idle_timeout: Duration,
     pub(super) progress: &'a Progress,
 }
@@ -88,12 +88,12 @@ impl Sending<'_> {
                 }
             }
             let bytes = self.down.bytes();
-            let before = (self.room < u64::MAX).then(|| body.clone());
+            let before = (self.max_body < u64::MAX).then(|| body.clone());
             if let Some(body) = &before
                 && body
                     .data_in(bytes)
                     .map_err(|_| Some(ClientFault::BadBody))?
-                    > self.room
+                    > self.max_body
             {
                 return Err(Some(ClientFault::LargeBody));
             }
@@ -108,7 +108,7 @@ impl Sending<'_> {
             match sent {
                 Ok(n) => {
                     let passed = before.and_then(|body| body.data_in(&bytes[..n]).ok());
-                    self.room -= passed.unwrap_or(0);
+                    self.max_body -= passed.unwrap_or(0);
                     self.down.consume(n);
                 }
                 Err(Unsent::BadChunk) => return Err(Some(ClientFault::BadBody)),

@@ -20,13 +20,13 @@ use tokio::{
 };
 
 use super::body::{Incoming, Outgoing, Stage, Unsent};
-use crate::{body::Body, forward::frames};
+use crate::{body::Body, forward::translate};
 
 /// The connections to one backend.
 #[derive(Debug, Default)]
-pub(crate) struct Shared(Mutex<Vec<SendRequest<Bytes>>>);
+pub(crate) struct Http2Pool(Mutex<Vec<SendRequest<Bytes>>>);
 
-impl Shared {
+impl Http2Pool {
     /// The most connections; more requests wait for others to end.
     const MAX: usize = 16;
     /// So many requests at a time have a connection; most servers allow no more.
@@ -75,12 +75,12 @@ enum Answer {
 impl Backend {
     /// On a connection that is there, if one may be reused, or else a new one that `connect` makes.
     pub(crate) async fn open(
-        shared: &Shared,
+        http2_pool: &Http2Pool,
         in_flight: usize,
         may_reuse: bool,
         connect: impl Future<Output = io::Result<TcpStream>>,
     ) -> io::Result<Self> {
-        let found = may_reuse.then(|| shared.find(in_flight)).flatten();
+        let found = may_reuse.then(|| http2_pool.find(in_flight)).flatten();
         let connection = match found {
             Some(connection) => connection,
             None => {
@@ -94,7 +94,7 @@ impl Backend {
                         tracing::debug!(%error, "a connection to a backend has ended");
                     }
                 });
-                shared.keep(connection.clone());
+                http2_pool.keep(connection.clone());
                 connection
             }
         };
@@ -108,7 +108,7 @@ impl Backend {
     /// Sends the head of a request, which is in `text` in the form of HTTP/1, with its body if that is there `as_a_whole`.
     pub(crate) async fn ask(&self, text: &[u8], as_a_whole: bool) -> Result<(), Unsent> {
         let asked = async {
-            let (head, framing, len) = frames::request(text)?;
+            let (head, framing, len) = translate::request(text)?;
             let mut connection = self.connection.clone().ready().await.ok()?;
             let (answer, body) = connection.send_request(head, framing.is_empty()).ok()?;
             Some((answer, body, framing, len))
@@ -158,7 +158,7 @@ impl AsyncRead for &Backend {
             {
                 let (informed, ()) = informed.map_err(io::Error::other)?.into_parts();
                 let mut text = Vec::new();
-                frames::write_response(&mut text, &informed, false);
+                translate::write_response(&mut text, &informed, false);
                 *word = text.into();
             }
             if !word.is_empty() {
@@ -176,7 +176,7 @@ impl AsyncRead for &Backend {
             })?;
             let (head, body) = response.into_parts();
             let mut text = Vec::new();
-            let is_chunked = frames::write_response(&mut text, &head, !body.is_end_stream());
+            let is_chunked = translate::write_response(&mut text, &head, !body.is_end_stream());
             *answer = Answer::Body(Incoming::new(body, is_chunked, Some(text.into())));
         }
         match &mut *answer {

@@ -15,7 +15,7 @@ use tokio::io::ReadBuf;
 
 use crate::{
     body::{BadChunk, Body, Part},
-    forward::frames,
+    forward::translate,
 };
 
 /// A body that arrives.
@@ -86,7 +86,7 @@ impl Incoming {
         }
         let trailers = ready!(self.frames.poll_trailers(context)).map_err(io::Error::other)?;
         if self.is_chunked {
-            self.text.push_back(frames::last_chunk(trailers).into());
+            self.text.push_back(translate::last_chunk(trailers).into());
         }
         self.has_ended = true;
         Poll::Ready(Ok(()))
@@ -188,7 +188,7 @@ impl Outgoing {
             }
         }
         if matches!(body, Body::Chunked(_)) && body.is_done() {
-            self.end(frames::trailers(framing))?;
+            self.end(translate::trailers(framing))?;
         }
         Ok((taken, sent))
     }

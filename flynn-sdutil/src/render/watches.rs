@@ -15,12 +15,12 @@ use super::template::{self, Topic};
 use crate::Result;
 
 /// The answers to questions, as they change.
-pub(crate) struct Answers {
+pub(crate) struct Watches {
     registry: Registry,
     followed: StreamMap<Topic, BoxStream<'static, Result<Value>>>,
 }
 
-impl Answers {
+impl Watches {
     pub(crate) fn new(registry: &Registry) -> Self {
         Self {
             registry: registry.clone(),

@@ -6,7 +6,7 @@ use instant_acme::ChallengeType;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::{PrivateKey, lead::Lead};
+use crate::{PrivateKey, dns_check::DnsTarget};
 
 /// What is known of a route's certificate beside the route. It is in the store, where the next worker finds it.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -94,15 +94,15 @@ impl Record {
     pub(super) fn may_ask(
         &self,
         now: Timestamp,
-        lead: &Lead,
+        target: &DnsTarget,
         changed_at: Option<Timestamp>,
     ) -> bool {
         let is_changed = self.failed_at.is_some_and(|at| changed_at > Some(at));
         let has_waited = is_changed || self.retry_at.is_none_or(|at| at <= now);
-        match lead {
-            Lead::Here => has_waited || self.led_elsewhere,
-            Lead::Elsewhere(_) => has_waited,
-            Lead::Nowhere => false,
+        match target {
+            DnsTarget::Here => has_waited || self.led_elsewhere,
+            DnsTarget::Elsewhere(_) => has_waited,
+            DnsTarget::Nowhere => false,
         }
     }
 
@@ -126,7 +126,7 @@ impl Record {
     }
 
     /// Notes a failure, after which there are `ways` to try in turn.
-    pub(super) fn failed(&mut self, now: Timestamp, fault: Fault, lead: &Lead, ways: usize) {
+    pub(super) fn failed(&mut self, now: Timestamp, fault: Fault, target: &DnsTarget, ways: usize) {
         /// An authority that is well known refuses a name after five failures in an hour.
         const FIRST: Duration = Duration::from_secs(30 * 60);
         const LONGEST: Duration = Duration::from_secs(12 * 3600);
@@ -154,7 +154,7 @@ impl Record {
         };
         self.retry_at = Some(now + wait);
         self.failed_at = Some(now);
-        self.led_elsewhere = *lead != Lead::Here;
+        self.led_elsewhere = *target != DnsTarget::Here;
     }
 }
 
@@ -213,8 +213,8 @@ mod tests {
         let past = (at(-100 * 24 * HOUR), at(-10 * 24 * HOUR));
         assert_eq!(record.next(at(0), Some(past)), Step::Obtain);
         // Authorities that are well known give five for one name in a week.
-        assert!(!record.may_ask(at(24 * HOUR), &Lead::Here, None));
-        assert!(record.may_ask(at(60 * 24 * HOUR), &Lead::Here, None));
+        assert!(!record.may_ask(at(24 * HOUR), &DnsTarget::Here, None));
+        assert!(record.may_ask(at(60 * 24 * HOUR), &DnsTarget::Here, None));
     }
 
     #[test]
@@ -228,8 +228,8 @@ mod tests {
                 now.as_second() - at(0).as_second(),
                 record.way(both).unwrap(),
             ));
-            record.failed(now, Fault::Refused, &Lead::Here, both.len());
-            assert!(record.may_ask(record.retry_at.unwrap(), &Lead::Here, None));
+            record.failed(now, Fault::Refused, &DnsTarget::Here, both.len());
+            assert!(record.may_ask(record.retry_at.unwrap(), &DnsTarget::Here, None));
             now = record.retry_at.unwrap();
         }
         // Never more than four in an hour, and still twice a day in the end.
@@ -244,24 +244,24 @@ mod tests {
 
     #[test]
     fn a_name_that_begins_to_lead_here_is_tried_at_once_and_only_once() {
-        let elsewhere = Lead::Elsewhere("192.0.2.1".to_owned());
+        let elsewhere = DnsTarget::Elsewhere("192.0.2.1".to_owned());
         let mut record = Record::default();
-        assert!(!record.may_ask(at(0), &Lead::Nowhere, None));
+        assert!(!record.may_ask(at(0), &DnsTarget::Nowhere, None));
         assert!(record.may_ask(at(0), &elsewhere, None));
         record.failed(at(0), Fault::Refused, &elsewhere, 1);
         assert!(!record.may_ask(at(60), &elsewhere, None));
-        assert!(record.may_ask(at(60), &Lead::Here, None));
-        record.failed(at(60), Fault::Refused, &Lead::Here, 1);
-        assert!(!record.may_ask(at(120), &Lead::Here, None));
+        assert!(record.may_ask(at(60), &DnsTarget::Here, None));
+        record.failed(at(60), Fault::Refused, &DnsTarget::Here, 1);
+        assert!(!record.may_ask(at(120), &DnsTarget::Here, None));
     }
 
     #[test]
     fn whoever_changes_the_route_does_not_wait() {
         let mut record = Record::default();
         for _ in 0..2 {
-            record.failed(at(10), Fault::Refused, &Lead::Here, 2);
+            record.failed(at(10), Fault::Refused, &DnsTarget::Here, 2);
         }
-        let may_ask = |changed_at| record.may_ask(at(60), &Lead::Here, changed_at);
+        let may_ask = |changed_at| record.may_ask(at(60), &DnsTarget::Here, changed_at);
         assert!(!may_ask(None) && !may_ask(Some(at(9))) && may_ask(Some(at(20))));
     }
 
@@ -275,11 +275,11 @@ mod tests {
             order: Some(order),
             ..Record::default()
         };
-        record.failed(at(0), Fault::Unreachable, &Lead::Here, 1);
+        record.failed(at(0), Fault::Unreachable, &DnsTarget::Here, 1);
         assert!(record.order.is_some() && record.failures == 0);
-        assert!(!record.may_ask(at(0), &Lead::Here, None));
-        record.failed(at(0), Fault::TooOften, &Lead::Here, 1);
-        assert!(record.order.is_none() && !record.may_ask(at(2 * HOUR), &Lead::Here, None));
+        assert!(!record.may_ask(at(0), &DnsTarget::Here, None));
+        record.failed(at(0), Fault::TooOften, &DnsTarget::Here, 1);
+        assert!(record.order.is_none() && !record.may_ask(at(2 * HOUR), &DnsTarget::Here, None));
     }
 
     #[test]

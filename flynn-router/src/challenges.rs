@@ -7,19 +7,19 @@ use rustls::sign::CertifiedKey;
 
 /// The present answers: none, but while a certificate is being obtained.
 #[derive(Default)]
-pub(crate) struct Answers(ArcSwap<Known>);
+pub(crate) struct Challenges(ArcSwap<Responses>);
 
 #[derive(Default)]
-pub(crate) struct Known {
+pub(crate) struct Responses {
     /// By the token that is asked for.
     pub(crate) texts: HashMap<String, Arc<str>>,
     /// By the name that is asked for.
     pub(crate) certificates: HashMap<String, Arc<CertifiedKey>>,
 }
 
-impl Answers {
+impl Challenges {
     #[cfg(feature = "acme")]
-    pub(crate) fn replace(&self, known: Known) {
+    pub(crate) fn replace(&self, known: Responses) {
         self.0.store(Arc::new(known));
     }
 
@@ -35,8 +35,8 @@ impl Answers {
     }
 }
 
-impl fmt::Debug for Answers {
+impl fmt::Debug for Challenges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Answers")
+        f.write_str("Challenges")
     }
 }

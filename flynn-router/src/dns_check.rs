@@ -8,7 +8,7 @@ use crate::Domain;
 
 /// Where a name leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Lead {
+pub(crate) enum DnsTarget {
     /// Here, or nobody can say.
     Here,
     /// To these addresses. What answers there may still pass requests on to here.
@@ -23,12 +23,12 @@ pub async fn dns_problem(domain: &Domain, address: &Domain) -> Option<String> {
 }
 
 /// Where `domain` leads, and what to do about it.
-pub(crate) async fn look_up(domain: &Domain, address: &Domain) -> (Lead, Option<String>) {
+pub(crate) async fn look_up(domain: &Domain, address: &Domain) -> (DnsTarget, Option<String>) {
     let name = domain.sample_host();
     let (there, here) = tokio::join!(addresses(&name), addresses(address.as_str()));
-    let lead = compare(&there, &here);
-    let problem = problem(domain, address, &lead, &here);
-    (lead, problem)
+    let target = compare(&there, &here);
+    let problem = problem(domain, address, &target, &here);
+    (target, problem)
 }
 
 async fn addresses(name: &str) -> BTreeSet<IpAddr> {
@@ -39,26 +39,26 @@ async fn addresses(name: &str) -> BTreeSet<IpAddr> {
     found.map(|addr| addr.ip()).collect()
 }
 
-fn compare(there: &BTreeSet<IpAddr>, here: &BTreeSet<IpAddr>) -> Lead {
+fn compare(there: &BTreeSet<IpAddr>, here: &BTreeSet<IpAddr>) -> DnsTarget {
     if here.is_empty() || !there.is_disjoint(here) {
-        Lead::Here
+        DnsTarget::Here
     } else if there.is_empty() {
-        Lead::Nowhere
+        DnsTarget::Nowhere
     } else {
-        Lead::Elsewhere(list(there))
+        DnsTarget::Elsewhere(list(there))
     }
 }
 
 fn problem(
     domain: &Domain,
     address: &Domain,
-    lead: &Lead,
+    target: &DnsTarget,
     here: &BTreeSet<IpAddr>,
 ) -> Option<String> {
-    let state = match lead {
-        Lead::Here => return None,
-        Lead::Elsewhere(there) => format!("leads to {there}, not here"),
-        Lead::Nowhere => "leads nowhere yet".to_owned(),
+    let state = match target {
+        DnsTarget::Here => return None,
+        DnsTarget::Elsewhere(there) => format!("leads to {there}, not here"),
+        DnsTarget::Nowhere => "leads nowhere yet".to_owned(),
     };
     // The root of a zone can have no CNAME.
     let here = list(here);
@@ -92,6 +92,6 @@ mod tests {
         let elsewhere = format!("www.a.test leads to 192.0.2.9, not here: {set}");
         assert_eq!(say(&["192.0.2.9"]), Some(elsewhere));
         // Without an address of our own there is nothing to compare with.
-        assert_eq!(compare(&addrs(&[]), &addrs(&[])), Lead::Here);
+        assert_eq!(compare(&addrs(&[]), &addrs(&[])), DnsTarget::Here);
     }
 }

@@ -16,7 +16,7 @@ use crate::buffer::Buffer;
 ///
 /// HTTP/2 is written frame by frame, and the answers to several requests are often ready at the same time. Clones are for whoever
 /// writes the frames and whoever knows that they are all there; both are one task, so nobody waits for the lock.
-pub(super) struct Gathered<T>(Arc<Mutex<State<T>>>);
+pub(super) struct WriteBatch<T>(Arc<Mutex<State<T>>>);
 
 struct State<T> {
     stream: T,
@@ -26,7 +26,7 @@ struct State<T> {
 /// More than this does not wait for more.
 const MOST: usize = 48 * 1024;
 
-impl<T: AsyncWrite + Unpin> Gathered<T> {
+impl<T: AsyncWrite + Unpin> WriteBatch<T> {
     pub(super) fn new(stream: T) -> Self {
         let unsent = Buffer::default();
         Self(Arc::new(Mutex::new(State { stream, unsent })))
@@ -38,7 +38,7 @@ impl<T: AsyncWrite + Unpin> Gathered<T> {
     }
 }
 
-impl<T> Clone for Gathered<T> {
+impl<T> Clone for WriteBatch<T> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
@@ -58,7 +58,7 @@ impl<T: AsyncWrite + Unpin> State<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Gathered<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for WriteBatch<T> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -68,7 +68,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Gathered<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Gathered<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for WriteBatch<T> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,

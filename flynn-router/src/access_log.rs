@@ -1,4 +1,4 @@
-//! The access log. A request leaves its facts in a queue; one thread makes lines of them and writes many at a time.
+//! The access log. Requests put records into a bounded queue; one thread formats them and writes them in batches.
 //!
 //! A log that cannot be written costs lines, never requests.
 
@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use parking_lot::{Condvar, Mutex};
 use tokio::{sync::Notify, time::timeout};
 
-/// What is known of a request when it has ended.
+/// One finished request.
 #[derive(Debug)]
 pub(crate) struct Record<'r> {
     pub(crate) id: &'r str,
@@ -46,9 +46,9 @@ pub(crate) struct AccessLog(Arc<Shared>);
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
-    /// Told when the queue is no longer empty, and when it is closed.
+    /// Signalled when the queue gets its first line, and when it is closed.
     is_filled: Condvar,
-    /// Told when the thread has written all and ended.
+    /// Signalled when the thread has written everything and ended.
     is_written: Notify,
 }
 
@@ -67,13 +67,13 @@ struct Line {
     lengths: [usize; 7],
 }
 
-/// More lines than this do not wait.
+/// The length of the queue; further lines are dropped.
 const MAX_LINES: usize = 4096;
 
-/// What is behind this in a path is left out.
+/// Longer paths are cut.
 const MAX_PATH: usize = 1024;
 
-/// What is behind this in a method is left out. Anybody may make up some.
+/// Longer methods are cut. Clients may send any token as a method.
 const MAX_METHOD: usize = 32;
 
 /// How long lines are collected before they are written.
@@ -124,11 +124,11 @@ impl AccessLog {
         true
     }
 
-    /// Writes what is left, if somebody takes it soon. Nothing can be added any more.
+    /// Closes the log, and waits a moment for the remaining lines to be written.
     pub(crate) async fn finish(&self) {
         const PATIENCE: Duration = Duration::from_secs(1);
         self.close();
-        // What is not written then would not be written later.
+        // An output that is still blocked then would block the shutdown for ever.
         let _ = timeout(PATIENCE, self.0.is_written.notified()).await;
     }
 
@@ -156,7 +156,7 @@ impl Shared {
         while self.take(&mut batch) {
             text.clear();
             batch.write(&mut text);
-            // Whoever closed the log does not want to be told.
+            // There is nowhere to report that the log cannot be written.
             let _ = output.write_all(&text).and_then(|()| output.flush());
             if !batch.is_closed {
                 thread::sleep(PAUSE);
@@ -164,7 +164,7 @@ impl Shared {
         }
     }
 
-    /// Waits for lines and exchanges them for the empty `batch`; `false`: there will be none.
+    /// Waits for lines and swaps them into `batch`. Returns `false` when the log is closed and empty.
     fn take(&self, batch: &mut Queue) -> bool {
         batch.lines.clear();
         batch.text.clear();
@@ -231,7 +231,7 @@ pub fn access_log_marker(parent_ref: &str) -> String {
     format!("parent={parent_ref:?}")
 }
 
-/// The same moment by the time of day, and by the clock of durations.
+/// The current time on the wall clock and on the monotonic clock.
 #[expect(clippy::disallowed_methods, reason = "a log tells the time of day")]
 fn now() -> (Timestamp, Instant) {
     let now = Timestamp::try_from(SystemTime::now()).unwrap_or_default();

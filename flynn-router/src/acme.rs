@@ -1,4 +1,4 @@
-//! Certificates that are obtained and renewed by themselves, from an authority that speaks ACME (RFC 8555).
+//! Obtains and renews certificates automatically, from an authority that speaks ACME (RFC 8555).
 //!
 //! ```text
 //! Acme ── order ──▶ authority           one process at a time works: it holds a lock in the store
@@ -19,7 +19,7 @@
 //! use flynn_discovery::{Backend, Registry, backend::{Condition, MemoryBackend}};
 //! use flynn_router::{DiscoveryRouteStore, Domain, Route, RouteStore, Router, acme::Acme};
 //!
-//! // For earnest use, a store that outlives the process: authorities give few certificates for one name in a week.
+//! // In production, use a store that outlives the process: authorities issue few certificates per name and week.
 //! let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
 //! let routes = Arc::new(DiscoveryRouteStore::new(Arc::clone(&store)));
 //! let route = Route::http(Domain::parse("www.example.test")?, "www".parse().expect("a name"));
@@ -57,8 +57,8 @@ use crate::{Domain, Error, Result, RouteStore};
 
 /// Obtains a certificate for every route that asks for one, and renews it at two thirds of its life, or when the authority says.
 ///
-/// Any number may run over one store: one of them works, and when it dies, another goes on with its orders. Routers answer the
-/// authority with [`Builder::with_acme`](crate::Builder::with_acme).
+/// Several may run over one store. The one that holds the lock works; when it dies, another continues its orders. Routers answer the
+/// authority's challenges with [`Builder::with_acme`](crate::Builder::with_acme).
 #[derive(Debug)]
 pub struct Acme {
     routes: Arc<dyn RouteStore>,
@@ -74,7 +74,7 @@ impl Acme {
     /// The directory of Let's Encrypt.
     pub const LETS_ENCRYPT: &'static str = LetsEncrypt::Production.url();
 
-    /// Certificates from the authority with this `directory` (a URL), whose terms are accepted hereby.
+    /// Uses the authority with this `directory` URL, and accepts its terms of service.
     ///
     /// The keys below `router/acme/` of `store` are secrets that nobody else needs. Routers read those below
     /// `router/challenges/`.
@@ -95,14 +95,14 @@ impl Acme {
         }
     }
 
-    /// Whom the authority may write to, such as `mailto:you@example.com`. Default: nobody.
+    /// Adds a contact to the account, such as `mailto:you@example.com`. Default: none.
     #[must_use]
     pub fn with_contact(mut self, contact: impl Into<String>) -> Self {
         self.contact.push(contact.into());
         self
     }
 
-    /// Trusts an authority whose own HTTPS is certified by `root`, in PEM. Default: whom the system trusts.
+    /// Trusts `root`, in PEM, when connecting to the authority. Default: the roots of the system.
     ///
     /// # Errors
     ///
@@ -121,29 +121,29 @@ impl Acme {
         Ok(self)
     }
 
-    /// Compares where names lead with where `address` leads, which is here: who has to set a DNS record is told which one, and the
-    /// authority is not asked in vain. Default: the authority finds out.
+    /// Checks before each order that the domain resolves to the routers' `address`. If it does not, the route says which DNS record
+    /// to set. Default: no check.
     #[must_use]
     pub fn with_address(mut self, address: Domain) -> Self {
         self.address = Some(address);
         self
     }
 
-    /// Sets the DNS records that prove wildcards with a command for `sh`.
+    /// Sets the shell command that publishes DNS challenges, which wildcard certificates need.
     ///
-    /// It gets three arguments more: `set` or `delete`, the name of a TXT record, and its value. It ends when the name's servers have
-    /// the record. Default: there are no certificates for wildcards.
+    /// The command gets three more arguments: `set` or `delete`, the name of a TXT record, and its value. It must not end before the
+    /// name servers have the record. Default: wildcards get no certificates.
     #[must_use]
     pub fn with_dns_command(mut self, command: impl Into<String>) -> Self {
         self.dns_command = Some(command.into());
         self
     }
 
-    /// Works for ever, whenever no other does.
+    /// Runs for ever, and works whenever it holds the lock.
     ///
     /// # Cancel safety
     ///
-    /// When it is dropped, another goes on where it was.
+    /// When this future is dropped, another `Acme` continues its orders.
     pub async fn run(self) {
         let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
         loop {

@@ -1,4 +1,4 @@
-//! The router's own HTTP API: what it knows, for operators and for programs. Serve it where only they come.
+//! The router's status API, for operators and programs. Serve it at a private address, or guard it.
 //!
 //! | path | answer |
 //! |---|---|
@@ -61,7 +61,7 @@ async fn metrics(State(monitor): State<Monitor>) -> Response {
 }
 
 async fn changes(State(monitor): State<Monitor>) -> Response {
-    /// Between two looks.
+    /// How often the state is compared with the previous one.
     const INTERVAL: Duration = Duration::from_millis(500);
     let mut looks = interval(INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -111,7 +111,7 @@ fn seen(monitor: &Monitor) -> BTreeMap<Key, Seen> {
     routes.chain(backends).map(with_key).collect()
 }
 
-/// First what is gone, then what is new or has changed.
+/// The removals, then the additions and changes.
 fn differences(before: &BTreeMap<Key, Seen>, now: &BTreeMap<Key, Seen>) -> Vec<Seen> {
     let gone = before.iter().filter(|(key, _)| !now.contains_key(*key));
     let gone = gone.map(|(_, seen)| Seen {

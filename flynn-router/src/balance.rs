@@ -15,7 +15,7 @@ use crate::endpoint::Endpoint;
 /// A [`Pick`] is built once for each set of endpoints and shared by all requests, so that the request path takes no
 /// lock.
 pub trait Balancer: fmt::Debug + Send + Sync + 'static {
-    /// The choice among `endpoints`.
+    /// Builds the [`Pick`] for a new set of endpoints.
     fn rebuild(&self, endpoints: &[Arc<Endpoint>]) -> Arc<dyn Pick>;
 }
 
@@ -23,13 +23,13 @@ pub trait Balancer: fmt::Debug + Send + Sync + 'static {
 pub trait Pick: fmt::Debug + Send + Sync + 'static {
     /// One of the endpoints that are `eligible`; `None` only if none is.
     ///
-    /// `random` is all the randomness there is: the same number and the same loads give the same choice.
+    /// `random` is the only source of randomness: the same number and the same loads give the same choice.
     fn pick(&self, random: u64, eligible: &dyn Fn(&Endpoint) -> bool) -> Option<&Arc<Endpoint>>;
 }
 
 /// Takes two endpoints at random and of these the one with fewer requests in flight. The default.
 ///
-/// Nearly as even as asking all of them, and unlike that it does not send everybody to the same one at once.
+/// This balances nearly as well as comparing all endpoints, and does not send a burst of requests to the same one.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct LeastLoaded;

@@ -4,13 +4,13 @@ use http::HeaderName;
 
 use crate::head::Role;
 
-/// How the length of a body is told.
+/// How a message states the length of its body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Framing {
     /// There is no body.
     #[default]
     None,
-    /// So many bytes.
+    /// `Content-Length`.
     Length(u64),
     /// In chunks, each with its length.
     Chunked,
@@ -67,7 +67,7 @@ impl Body {
         }
     }
 
-    /// What the next of `bytes` are. There must be at least one, or the body be done.
+    /// Classifies the start of `bytes`, which must not be empty unless the body is done.
     pub(crate) fn next(&mut self, bytes: &[u8]) -> Result<Part, BadChunk> {
         if self.is_done() {
             return Ok(Part::End);
@@ -115,11 +115,11 @@ impl Body {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Chunks {
     state: State,
-    /// Of the chunk: read while in `Size`, left while in `Data`.
+    /// The chunk's size while in `Size`; its remaining bytes while in `Data`.
     size: u64,
     /// How many bytes of extensions, or of trailers, there have been.
     spent: usize,
-    /// The present trailer, as far as it is read.
+    /// The trailer line that is being read.
     trailer: Vec<u8>,
 }
 
@@ -187,7 +187,7 @@ impl Chunks {
                 State::ExtensionFirst
             }
             (State::Size | State::Extension, b'\r') => State::SizeEnd,
-            // Node.js never answers a request for an upgrade with an extension that has no name.
+            // An extension must have a name: Node.js hangs on an upgrade request that has one without.
             (State::ExtensionFirst, b' ' | b'\t') => self.extend(byte, State::ExtensionFirst)?,
             (State::ExtensionFirst, b) if is_token(b) => self.extend(b, State::Extension)?,
             (State::Extension, b';') => self.extend(byte, State::ExtensionFirst)?,
@@ -242,8 +242,8 @@ fn is_token(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
-/// Is this a header line that may follow a body? What it says about the length, the connection or the client would come too late,
-/// and a backend that adds it to its headers might believe it.
+/// Is this line allowed as a trailer? Fields about the length, the connection or the client are not: a backend might merge them into
+/// the headers and believe them.
 fn is_trailer(line: &[u8]) -> bool {
     let name = line.split(|b| *b == b':').next().unwrap_or_default();
     let is_line = name.len() < line.len() && HeaderName::from_bytes(name).is_ok();

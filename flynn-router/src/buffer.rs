@@ -23,9 +23,9 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
-    /// What a connection begins with: most heads and small bodies.
+    /// The initial size: enough for most heads and small bodies.
     pub(crate) const SMALL: usize = 16 * 1024;
-    /// What the copy of a large body uses: as much as the system gives at a time, and a head.
+    /// The size for copying large bodies: 64 KiB and a head.
     pub(crate) const LARGE: usize = 68 * 1024;
 
     pub(crate) fn bytes(&self) -> &[u8] {
@@ -40,7 +40,7 @@ impl Buffer {
         self.len() == 0
     }
 
-    /// Writes into it. It must be empty.
+    /// Lets `write` fill the buffer, which must be empty.
     pub(crate) fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         debug_assert!(self.is_empty());
         self.make_room(Self::SMALL, Self::SMALL);
@@ -72,8 +72,7 @@ impl Buffer {
         }
     }
 
-    /// Reads once, into memory that grows to at most `max` bytes; 0 is the end of the stream. There must be less than
-    /// `max` in it.
+    /// Reads once, and grows to at most `max` bytes. Returns 0 at the end of the stream. The buffer must hold less than `max`.
     ///
     /// # Cancel safety
     ///
@@ -87,7 +86,7 @@ impl Buffer {
         self.read(io).await
     }
 
-    /// As [`fill`](Self::fill) for the beginning of a message whose body is wanted too: at once into [`LARGE`](Self::LARGE).
+    /// As [`fill`](Self::fill), but starts with [`LARGE`](Self::LARGE), so that one read can take a head and its body.
     pub(crate) async fn fill_large(
         &mut self,
         io: &mut (impl AsyncRead + Unpin),
@@ -97,8 +96,8 @@ impl Buffer {
         self.read(io).await
     }
 
-    /// As [`fill`](Self::fill) for the copy of a body: at most [`LARGE`](Self::LARGE), and at once if the last read was
-    /// `n` bytes and filled what there was.
+    /// As [`fill`](Self::fill), for copying a body. Switches to [`LARGE`](Self::LARGE) if the previous read, of `n` bytes, was
+    /// large.
     pub(crate) async fn fill_after(
         &mut self,
         io: &mut (impl AsyncRead + Unpin),
@@ -121,7 +120,7 @@ impl Buffer {
     ) -> Poll<io::Result<usize>> {
         ready!(stream.poll_read_ready(context))?;
         self.make_room(Self::SMALL, Self::SMALL);
-        // A read that takes less than it could also tells the runtime that nothing more is there: that saves asking.
+        // A short read tells tokio that the socket is empty, which saves a system call.
         let filled = pin!(self.read(stream)).poll(context);
         if filled.is_pending() {
             self.release();
@@ -185,7 +184,7 @@ fn recycle(mut data: Vec<u8>) {
         _ => return,
     };
     data.clear();
-    // A thread that is ending has no shelf any more.
+    // The thread-local pool is gone while a thread ends.
     let _ = shelf.try_with(|shelf| {
         let mut shelf = shelf.borrow_mut();
         if shelf.len() < KEPT {

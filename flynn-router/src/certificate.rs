@@ -16,12 +16,12 @@ use zeroize::Zeroizing;
 
 use crate::{Domain, Error, Result, tls::provider};
 
-/// The certificate of a route, with those that lead from it to an authority.
+/// The certificate of a route, with its chain of intermediates.
 ///
 /// Stores keep the private key apart from the route: a route that was read has a certificate without it.
 #[derive(Clone)]
 pub struct Certificate {
-    /// In PEM, that of the route first.
+    /// In PEM, the leaf first.
     chain: Arc<str>,
     key: Option<PrivateKey>,
 }
@@ -31,7 +31,7 @@ impl Certificate {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] when one of them is not what it should be, or they do not belong together.
+    /// [`Error::Invalid`] when one of them is not valid PEM, or the key belongs to another certificate.
     pub fn new(chain: &str, key: PrivateKey) -> Result<Self> {
         let certificate = Self::without_key(chain)?;
         certificate.certify(&key)?;
@@ -41,7 +41,7 @@ impl Certificate {
         })
     }
 
-    /// For the contract of stores, which do not look into it.
+    /// For the conformance suite: stores do not parse certificates.
     #[cfg(feature = "conformance")]
     pub(crate) fn unchecked(chain: &str, key: &str) -> Self {
         let key = Some(PrivateKey::new(key));
@@ -53,10 +53,10 @@ impl Certificate {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] when it is something else.
+    /// [`Error::Invalid`] when `chain` holds no certificate in PEM.
     pub fn without_key(chain: &str) -> Result<Self> {
         let chain = chain.trim();
-        // Routes are read often: that the rest is right was found out when the key came with it.
+        // A cheap check, because routes are read often. The chain was parsed when it was stored with its key.
         if !chain.contains("-----BEGIN CERTIFICATE-----") {
             return Err(invalid("it is not one in PEM"));
         }
@@ -64,7 +64,7 @@ impl Certificate {
         Ok(Self { chain, key })
     }
 
-    /// The certificate and those that lead from it to an authority, in PEM.
+    /// The certificate and its intermediates, in PEM.
     #[must_use]
     pub fn chain(&self) -> &str {
         &self.chain
@@ -78,7 +78,7 @@ impl Certificate {
         hash.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// From when to when it is valid, if it can be read.
+    /// The start and end of its validity; `None` if the certificate cannot be parsed.
     #[must_use]
     pub fn validity(&self) -> Option<(Timestamp, Timestamp)> {
         validity::of(self.read().ok()?.first()?)
@@ -103,7 +103,7 @@ impl Certificate {
         self.key.take()
     }
 
-    /// What a TLS server needs.
+    /// Combines it with its key, for rustls.
     pub(crate) fn certify(&self, key: &PrivateKey) -> Result<CertifiedKey> {
         let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes())
             .map_err(|_| invalid("the private key is not one in PEM"))?;
@@ -130,7 +130,7 @@ impl Certificate {
 pub struct PrivateKey(Arc<Zeroizing<String>>);
 
 impl PrivateKey {
-    /// Takes a key as it is: [`Certificate::new`] finds out whether it is one.
+    /// Wraps a key without checking it: [`Certificate::new`] does that.
     #[must_use]
     pub fn new(pem: impl Into<String>) -> Self {
         Self(Arc::new(Zeroizing::new(pem.into())))
@@ -149,7 +149,7 @@ impl fmt::Debug for PrivateKey {
     }
 }
 
-/// The private key belongs to the certificate, so there is nothing about it to compare.
+/// Compares the chains only: a chain determines its key.
 impl PartialEq for Certificate {
     fn eq(&self, other: &Self) -> bool {
         self.chain == other.chain

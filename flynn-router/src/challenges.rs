@@ -1,19 +1,19 @@
-//! What the router answers to an authority that asks whether a name leads here (RFC 8555, 8.3; RFC 8737).
+//! The ACME challenges that the router answers, by HTTP (RFC 8555, 8.3) and by TLS (RFC 8737).
 
 use std::{collections::HashMap, fmt, sync::Arc};
 
 use arc_swap::ArcSwap;
 use rustls::sign::CertifiedKey;
 
-/// The present answers: none, but while a certificate is being obtained.
+/// The open challenges. Empty, except while a certificate is being obtained.
 #[derive(Default)]
 pub(crate) struct Challenges(ArcSwap<Responses>);
 
 #[derive(Default)]
 pub(crate) struct Responses {
-    /// By the token that is asked for.
+    /// HTTP responses by token.
     pub(crate) texts: HashMap<String, Arc<str>>,
-    /// By the name that is asked for.
+    /// TLS certificates by server name.
     pub(crate) certificates: HashMap<String, Arc<CertifiedKey>>,
 }
 
@@ -23,13 +23,13 @@ impl Challenges {
         self.0.store(Arc::new(known));
     }
 
-    /// The answer to a request for this path, if it is for the router.
+    /// The response for this path, if the path is that of an open challenge.
     pub(crate) fn by_http(&self, path: &str) -> Option<Arc<str>> {
         let token = path.strip_prefix("/.well-known/acme-challenge/")?;
         self.0.load().texts.get(token).cloned()
     }
 
-    /// The certificate that answers for this name.
+    /// The challenge certificate for this server name.
     pub(crate) fn by_tls(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         self.0.load().certificates.get(name).cloned()
     }

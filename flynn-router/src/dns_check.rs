@@ -1,4 +1,4 @@
-//! Where names lead, and which DNS record makes them lead here.
+//! Checks that a domain resolves to the routers, and says which DNS record to set if not.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -6,23 +6,23 @@ use tokio::{net::lookup_host, time::timeout};
 
 use crate::Domain;
 
-/// Where a name leads.
+/// Where a domain resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DnsTarget {
-    /// Here, or nobody can say.
+    /// To the routers, or their address is unknown.
     Here,
-    /// To these addresses. What answers there may still pass requests on to here.
+    /// To these other addresses, which may still be a proxy in front of the routers.
     Elsewhere(String),
     Nowhere,
 }
 
-/// Which DNS record has to be set so that `domain` leads to where `address` leads; `None` if it does, or if nobody can say.
+/// Says which DNS record to set so that `domain` resolves like `address`. `None` if it does already, or `address` does not resolve.
 pub async fn dns_problem(domain: &Domain, address: &Domain) -> Option<String> {
     let (_, problem) = look_up(domain, address).await;
     problem
 }
 
-/// Where `domain` leads, and what to do about it.
+/// Resolves `domain`, and returns the advice of [`dns_problem`] too.
 pub(crate) async fn look_up(domain: &Domain, address: &Domain) -> (DnsTarget, Option<String>) {
     let name = domain.sample_host();
     let (there, here) = tokio::join!(addresses(&name), addresses(address.as_str()));
@@ -32,7 +32,7 @@ pub(crate) async fn look_up(domain: &Domain, address: &Domain) -> (DnsTarget, Op
 }
 
 async fn addresses(name: &str) -> BTreeSet<IpAddr> {
-    /// People wait for the answer.
+    /// Short, because a user waits for the result.
     const PATIENCE: Duration = Duration::from_secs(5);
     let found = timeout(PATIENCE, lookup_host((name, 443))).await;
     let found = found.into_iter().flatten().flatten();
@@ -60,7 +60,7 @@ fn problem(
         DnsTarget::Elsewhere(there) => format!("leads to {there}, not here"),
         DnsTarget::Nowhere => "leads nowhere yet".to_owned(),
     };
-    // The root of a zone can have no CNAME.
+    // Also offer the addresses: the apex of a zone cannot have a CNAME.
     let here = list(here);
     Some(format!(
         "{domain} {state}: set the DNS record \"{domain} CNAME {address}\", or one with the address {here}"

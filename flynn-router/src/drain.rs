@@ -12,7 +12,7 @@ use std::{
 
 use tokio::sync::{Notify, futures::OwnedNotified};
 
-/// Told once that the router is stopping.
+/// The signal that the router is stopping.
 #[derive(Debug, Default)]
 pub(crate) struct Drain {
     has_begun: AtomicBool,
@@ -29,7 +29,7 @@ impl Drain {
         self.has_begun.load(Ordering::Relaxed)
     }
 
-    /// For one task.
+    /// A future that is ready once the drain has begun.
     pub(crate) fn listen(self: &Arc<Self>) -> Draining {
         Draining {
             drain: Arc::clone(self),
@@ -39,10 +39,9 @@ impl Drain {
     }
 }
 
-/// What one task hears of the drain.
+/// Ready once the drain has begun.
 ///
-/// It takes a lock the first time it is polled and never again: a task is woken where it registered, however often it
-/// waits for something else in between. So it must be polled by one task only.
+/// It registers its waker only on the first poll, so later polls take no lock. Therefore only one task may poll it.
 #[derive(Debug)]
 pub(crate) struct Draining {
     drain: Arc<Drain>,

@@ -16,24 +16,24 @@ use tokio::time::Instant;
 pub(crate) use self::health::{Health, outliers};
 use crate::{pool::Pool, proxy::http2::Http2Pool};
 
-/// What an instance says that speaks HTTP/2 without encryption.
+/// The `proto` of an instance that speaks HTTP/2 without TLS.
 const HTTP2: &str = "h2c";
 
-/// An instance that traffic is sent to, with what the router has seen of it.
+/// An instance of a service, with its connections and its health.
 #[derive(Debug)]
 pub struct Endpoint {
     id: InstanceId,
     addr: SocketAddr,
     health: Health,
     pool: Pool,
-    /// If it speaks HTTP/2.
+    /// Set if the instance speaks HTTP/2.
     http2_pool: Option<Http2Pool>,
     cookie: Box<str>,
     /// It is in the router's zone.
     is_near: bool,
     /// The share of the requests that it gets, if it is on trial.
     trial_percent: Option<u8>,
-    /// Connections that it has and that are no requests.
+    /// The part of `in_flight` that is TCP, UDP or upgraded connections.
     tunnels: AtomicUsize,
 }
 
@@ -52,7 +52,7 @@ impl Endpoint {
         }
     }
 
-    /// The same, in the router's zone or not.
+    /// Sets whether it is in the router's zone.
     pub(crate) fn with_near(mut self, is_near: bool) -> Self {
         self.is_near = is_near;
         self
@@ -62,7 +62,7 @@ impl Endpoint {
         self.is_near
     }
 
-    /// The same, on trial with this share of the requests, or like all others.
+    /// Sets its share of the requests while on trial.
     pub(crate) fn with_trial(mut self, percent: Option<u8>) -> Self {
         self.trial_percent = percent;
         self
@@ -72,7 +72,7 @@ impl Endpoint {
         self.trial_percent
     }
 
-    /// The instance.
+    /// The id of the instance.
     #[must_use]
     pub fn id(&self) -> &InstanceId {
         &self.id
@@ -84,19 +84,19 @@ impl Endpoint {
         self.addr
     }
 
-    /// Requests and connections that are with it now.
+    /// The number of its requests and connections in flight.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.health.in_flight.load(Ordering::Relaxed)
     }
 
-    /// Requests that it has yet to answer. Connections that only end when it does are none.
+    /// Its requests in flight. Tunnels do not count, because they may never end.
     pub(crate) fn requests(&self) -> usize {
         self.in_flight()
             .saturating_sub(self.tunnels.load(Ordering::Relaxed))
     }
 
-    /// Is it left alone for now, because it refused connections, failed or did not answer?
+    /// Is it ejected, because it refused connections, failed or did not answer?
     #[must_use]
     pub fn is_ejected(&self, now: Instant) -> bool {
         self.health.ejected_for(now).is_some()
@@ -107,12 +107,12 @@ impl Endpoint {
         &self.health
     }
 
-    /// What a client's sticky cookie says if it belongs here.
+    /// The value of the sticky cookie that leads to this endpoint.
     pub(crate) fn cookie(&self) -> &str {
         &self.cookie
     }
 
-    /// It did not accept a connection. Is it left alone from now on?
+    /// Records a failed connection attempt. Returns whether that ejected the endpoint.
     pub(crate) fn refused(&self, now: Instant) -> bool {
         self.pool.clear();
         self.health.refused(now)
@@ -128,13 +128,13 @@ impl Endpoint {
         self.http2_pool.as_ref()
     }
 
-    /// Closes the idle connections: one of them was dead, and the others are as old.
+    /// Drops the pooled connections: one was dead, so the others probably are too.
     pub(crate) fn distrust_idle(&self) {
         self.pool.clear();
         self.http2_pool.iter().for_each(Http2Pool::clear);
     }
 
-    /// It is no longer of the service: what is in flight goes on, nothing else is kept.
+    /// The instance has left the service. Requests in flight continue; pooled connections are closed.
     pub(crate) fn retire(&self) {
         self.pool.close();
         self.http2_pool.iter().for_each(Http2Pool::clear);
@@ -150,7 +150,7 @@ impl Endpoint {
     }
 }
 
-/// A request or connection that is with an endpoint.
+/// Counts as in flight at an endpoint until it is dropped.
 #[derive(Debug)]
 pub(crate) struct InFlight {
     endpoint: Arc<Endpoint>,
@@ -158,7 +158,7 @@ pub(crate) struct InFlight {
 }
 
 impl InFlight {
-    /// It is a connection, which ends when the client or the endpoint does.
+    /// Marks this as a long-lived connection instead of a request.
     pub(crate) fn into_tunnel(mut self) -> Self {
         self.is_tunnel = true;
         self.endpoint.tunnels.fetch_add(1, Ordering::Relaxed);

@@ -70,7 +70,7 @@ pub(crate) fn invalid(what: impl Into<String>, why: impl Into<String>) -> Error 
     }
 }
 
-/// Names what failed when discovery's error is the cause.
+/// Wraps an error of discovery with the operation that failed.
 pub(crate) fn discovery_error(
     operation: &'static str,
 ) -> impl FnOnce(flynn_discovery::Error) -> Error {

@@ -1,4 +1,4 @@
-//! What looks at a request before it is passed on.
+//! Filters: checks that may answer a request before it reaches a backend.
 
 mod basic_auth;
 mod limiter;
@@ -10,7 +10,7 @@ pub(crate) use self::{limiter::client_key, route::RouteFilters};
 
 /// Looks at the head of each request before it is passed on, and may answer it in the router's name.
 ///
-/// It works while the client waits, so it must not block. It is told the time, so that tests need not wait.
+/// A filter runs on the request path, so it must not block. It gets the time as an argument, so that tests need not wait.
 pub trait HttpFilter: fmt::Debug + Send + Sync + 'static {
     /// The answer that the client gets; `None` passes the request on.
     fn check(&self, request: &HttpRequest<'_>, now: Instant) -> Option<HttpAnswer>;
@@ -25,12 +25,12 @@ pub struct HttpRequest<'r> {
     pub scheme: &'r str,
     /// The host in lower case, without a port.
     pub host: &'r str,
-    /// The path with its query, as the client wrote it: most apps take `/%61dmin` and `//admin` for `/admin`. So a filter that guards
-    /// something had better go by the host.
+    /// The path and query as the client sent them, not normalised: most apps read `/%61dmin` and `//admin` as `/admin`. So base
+    /// access rules on the host, not on the path.
     pub path: &'r str,
     /// The header lines as they came; [`header`](Self::header) finds one.
     pub headers: &'r [u8],
-    /// The client's address; that which a trusted proxy names, if it came through one.
+    /// The client's address. Behind a trusted proxy, this is the address that the proxy reports.
     pub client: IpAddr,
 }
 
@@ -48,7 +48,7 @@ impl<'r> HttpRequest<'r> {
     }
 }
 
-/// Header lines have passwords.
+/// Leaves out the headers, which may hold passwords.
 impl fmt::Debug for HttpRequest<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
@@ -81,7 +81,7 @@ impl HttpAnswer {
         }
     }
 
-    /// This answer with one more header line. It is left out if it has a character that headers cannot have.
+    /// Adds a header line. A value with characters that headers cannot hold is left out.
     #[must_use]
     pub fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.headers.push((name, value.into()));

@@ -1,7 +1,7 @@
-//! What a message looks like on the other side: pure header rules.
+//! Rewrites the heads of requests and responses for the next hop. Pure.
 //!
-//! Method, path and query go on byte for byte. Header lines keep their order and case, except those for this connection only
-//! (RFC 9110, 7.6.1) and those that the router itself answers for.
+//! Method, path and query pass byte for byte. Header lines keep their order and case, except hop-by-hop ones (RFC 9110, 7.6.1) and
+//! those that the router sets itself.
 
 pub(crate) mod translate;
 
@@ -50,13 +50,12 @@ pub(crate) fn write_request(
     }
     let upgrade = head.upgrade(buffer);
     if head.fields.with(Role::Host).next().is_none() {
-        // A client of HTTP/1.0 may name none, but HTTP/1.1 has one.
+        // An HTTP/1.0 request may lack a Host, but the backend gets HTTP/1.1.
         line(out, b"Host", head.authority(buffer).unwrap_or(b"localhost"));
     }
     for field in head.fields.iter() {
         match field.role {
-            // The router records no spans, so the apps' parent in a trace is the client, and who has none decides for itself whether to
-            // record.
+            // `traceparent` passes unchanged, because the router records no spans of its own.
             Role::EndToEnd
             | Role::Host
             | Role::Cookie
@@ -102,7 +101,7 @@ pub(crate) fn write_request(
     append("X-Forwarded-For", Role::ForwardedFor, facts.client);
     append("X-Forwarded-Proto", Role::ForwardedProto, facts.scheme);
     append("X-Forwarded-Port", Role::ForwardedPort, facts.port);
-    // Not appended to and not believed: frameworks build links from it.
+    // Replace the client's value: frameworks build links from this header.
     if let Some(host) = head.fields.with(Role::Host).next() {
         line(out, b"X-Forwarded-Host", piece(&host.value));
     }
@@ -138,7 +137,7 @@ pub(crate) fn write_response(
     out.extend_from_slice(piece(&head.reason));
     out.extend_from_slice(b"\r\n");
     for field in kept(head) {
-        // A response to HEAD tells how GET would be answered.
+        // HTTP/1.0 has no Transfer-Encoding, not even in a response to HEAD.
         if !(field.role == Role::TransferEncoding && facts.is_http_10) {
             line(out, piece(&field.name), piece(&field.value));
         }
@@ -160,22 +159,22 @@ pub(crate) fn write_response(
     out.extend_from_slice(b"\r\n");
 }
 
-/// The lines of a response that are for the client too.
+/// The header lines of a response that are passed on.
 fn kept(head: &ResponseHead) -> impl Iterator<Item = &Field> {
     let mut has_length = false;
-    // These have no body, and there is none that they could describe.
+    // These responses must not have a length.
     let is_bare = matches!(head.status, 100..200 | 204);
     head.fields.iter().filter(move |field| match field.role {
         Role::HopByHop | Role::Connection => false,
         Role::Upgrade => head.status == 101,
         Role::ContentLength | Role::TransferEncoding if is_bare => false,
-        // Two of the same value are one too many.
+        // Keep only the first of several equal lengths.
         Role::ContentLength => !std::mem::replace(&mut has_length, true),
         _ => true,
     })
 }
 
-/// What the router says where the backend does not.
+/// The headers that the router adds if the backend did not send them.
 fn missing(
     head: &ResponseHead,
     buffer: &[u8],
@@ -186,7 +185,7 @@ fn missing(
         fields.any(|field| buffer[field.name.clone()].eq_ignore_ascii_case(name.as_bytes()))
     };
     let hsts = (facts.hsts && !is_said(HSTS)).then(|| (HSTS, "max-age=31536000".to_owned()));
-    // RFC 9110, 6.6.1. It was made now, as far as anyone can tell.
+    // A proxy must add a missing Date (RFC 9110, 6.6.1).
     let is_dated = head.status < 200 || is_said("date");
     let date = (!is_dated).then(|| ("Date", date(facts.now)));
     hsts.into_iter().chain(date)

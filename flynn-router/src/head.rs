@@ -1,7 +1,7 @@
-//! The head of a message: parsed where it was read, and refused where two readers could understand it differently.
+//! Parses message heads in place, and refuses those that two parsers could read differently.
 //!
-//! What a proxy and a backend disagree about is what an attacker smuggles a request through. So everything about the
-//! length of a message has one reading here, or the message is refused.
+//! Request smuggling exploits disagreements between a proxy and a backend. So the length of a message has exactly one reading here,
+//! or the message is refused.
 
 mod fields;
 mod request;
@@ -16,7 +16,7 @@ pub(crate) use self::{
 /// The most header lines of a message.
 pub(crate) const MAX_FIELDS: usize = 100;
 
-/// Why a request is not passed on: the status and one sentence for whoever sent it.
+/// Why a request is refused: the status, and one sentence for the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Refusal {
     pub(crate) status: u16,
@@ -29,7 +29,7 @@ impl Refusal {
     }
 }
 
-/// What a backend sent is not a response that can be passed on.
+/// Why a backend's response cannot be passed on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BadResponse(pub(crate) &'static str);
 
@@ -42,7 +42,7 @@ pub(crate) fn may_be_complete(bytes: &[u8], seen: usize) -> bool {
         || bytes[from..].windows(3).any(|w| w == b"\n\r\n")
 }
 
-/// A `Content-Length` by the letter: digits, no sign, no list.
+/// Parses a `Content-Length` strictly: digits only, no sign, no list.
 fn content_length(value: &[u8]) -> Option<u64> {
     let is_number = !value.is_empty() && value.iter().all(u8::is_ascii_digit);
     let text = std::str::from_utf8(value).ok()?;

@@ -20,18 +20,18 @@ pub struct Limits {
     pub max_head_bytes: usize,
     /// From the first byte of a request's head to its last. Default 30 s.
     pub head_timeout: Duration,
-    /// How long a client connection may wait for its next request. Default 5 min; 5 s while more than half of all connections are in
-    /// use, so that nobody keeps others out by saying nothing.
+    /// How long a client connection may wait for its next request. Default 5 min. While more than half of `max_connections` are in
+    /// use it is 5 s, so that idle clients cannot lock others out.
     pub keep_alive_timeout: Duration,
-    /// How long connecting to a backend may take before the next one is tried. Default 750 ms: two backends that are
-    /// gone without a word still leave time for an answer within two seconds.
+    /// How long connecting to a backend may take before the next one is tried. Default 750 ms, so that a request is answered within
+    /// two seconds even if two backends are unreachable.
     pub connect_timeout: Duration,
     /// From the last byte of a request to the head of its response. Default 10 min.
     pub response_timeout: Duration,
     /// How long nothing may move in a body, or on a connection that changed its protocol, such as a WebSocket. Default
     /// 5 min.
     pub idle_timeout: Duration,
-    /// How long what is in flight may take when the router stops. Default 30 s.
+    /// How long requests in flight may take when the router stops. Default 30 s.
     pub drain_timeout: Duration,
 }
 

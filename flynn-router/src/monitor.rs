@@ -1,4 +1,4 @@
-//! What can be asked of a running router.
+//! The status and metrics of a running router.
 
 use std::{
     collections::HashMap,
@@ -21,13 +21,13 @@ use crate::{
     traffic::{self, Counts},
 };
 
-/// What can be asked of a running router.
+/// A handle that reports the status and metrics of a running router.
 #[derive(Debug, Clone)]
 pub struct Monitor {
     pub(crate) proxy: Arc<Proxy>,
 }
 
-/// A route that is in use, and what the router has seen of it. Services that share a route have one each.
+/// A route in use, with its traffic. A route that is split between services has one status for each.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RouteStatus {
@@ -37,11 +37,11 @@ pub struct RouteStatus {
     pub rule: String,
     /// The service that answers.
     pub service: ServiceName,
-    /// How many instances that has.
+    /// The number of the service's instances.
     pub backends: usize,
-    /// How many of them are not left alone.
+    /// The number of instances that are not ejected.
     pub backends_up: usize,
-    /// Its requests; those of TCP routes are not known.
+    /// The route's HTTP traffic; empty for other kinds of routes.
     pub traffic: Traffic,
 }
 
@@ -55,18 +55,18 @@ pub struct BackendStatus {
     pub id: InstanceId,
     /// Its address.
     pub addr: SocketAddr,
-    /// Requests and connections that are with it now.
+    /// Its requests and connections in flight.
     pub in_flight: usize,
-    /// Until when it is left alone, because it refused connections, failed or did not answer.
+    /// The end of its ejection, if it refused connections, failed or did not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ejected_until: Option<Timestamp>,
-    /// It is left alone for its answers, which were errors or did not come, while others of its service do well.
+    /// It is ejected for errors or silence, not for refusing connections.
     #[serde(default)]
     pub is_failing: bool,
 }
 
 impl Monitor {
-    /// What was counted so far.
+    /// The counters since the router was built.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.proxy.counters.read()
@@ -83,7 +83,7 @@ impl Monitor {
         self.proxy.ready().await;
     }
 
-    /// The routes that are in use. If services share one, its own comes before the others.
+    /// The routes in use. For a split route, its own service comes first.
     #[must_use]
     pub fn routes(&self) -> Vec<RouteStatus> {
         let now = Instant::now();
@@ -132,8 +132,8 @@ impl Monitor {
         all
     }
 
-    /// Do requests go to this instance, or has it some to answer from routes that [drain](Route::drain_backends)? Whoever stops it
-    /// waits for that to end after it has left its service.
+    /// Does a route that [drains](Route::drain_backends) still use this instance, for new requests or for requests in flight? To
+    /// stop an instance safely, deregister it and wait until this is `false`.
     #[must_use]
     pub fn uses(&self, service: &ServiceName, id: &InstanceId) -> bool {
         let routes = self.proxy.routes.load();
@@ -141,7 +141,7 @@ impl Monitor {
         routes.any(|route| route.via.service.name() == service && route.via.service.uses(id))
     }
 
-    /// All numbers in the text format of Prometheus. At most [`MAX_SERIES`](Self::MAX_SERIES) routes have numbers of their own.
+    /// The metrics in the text format of Prometheus. At most [`MAX_SERIES`](Self::MAX_SERIES) routes have series of their own.
     #[must_use]
     pub fn metrics(&self) -> String {
         let mut out = String::new();
@@ -214,7 +214,7 @@ impl Monitor {
         out
     }
 
-    /// How many routes have numbers of their own in [`metrics`](Self::metrics). Those of the others are added up.
+    /// How many routes have series of their own in [`metrics`](Self::metrics). The others are summed up as `other`.
     pub const MAX_SERIES: usize = 1000;
 }
 
@@ -227,19 +227,19 @@ pub(crate) struct KnownRoute {
     pub(crate) via: RouteService,
 }
 
-/// A service that gets traffic of a route, and what was counted of that.
+/// One service of a route, with the counters of the route's requests to it.
 #[derive(Debug, Clone)]
 pub(crate) struct RouteService {
     pub(crate) service: Arc<Service>,
     pub(crate) counts: Arc<RouteCounts>,
 }
 
-/// What was counted of the requests of a route that one service got.
+/// The counters of a route's requests to one service.
 #[derive(Debug, Default)]
 pub(crate) struct RouteCounts {
-    /// Most of many routes never see a request, and need no room to count any.
+    /// Allocated on first use: in a large table, most routes never get a request.
     own: OnceLock<Box<Counts>>,
-    /// Where they are counted too, if the route has no numbers of its own in the metrics.
+    /// The shared `other` series, if the route has no series of its own.
     rest: Option<Arc<Counts>>,
 }
 
@@ -248,7 +248,7 @@ impl RouteCounts {
         self.own.get_or_init(Box::default)
     }
 
-    /// The same, if something was counted.
+    /// The counters, if they were allocated.
     pub(crate) fn seen(&self) -> Option<&Counts> {
         self.own.get().map(|counts| &**counts)
     }
@@ -270,7 +270,7 @@ impl KnownRoute {
         (self.id, self.via.service.name())
     }
 
-    /// The routes, once for each of [their services](Route::services), with the counts that they had among `old`.
+    /// One entry for each route and [service](Route::services). Entries that are in `old` keep their counters.
     pub(crate) fn all(
         routes: &[Route],
         old: &[Self],

@@ -1,4 +1,4 @@
-//! Connections to one backend that wait for the next request.
+//! The idle HTTP/1 connections to one backend.
 
 use std::{
     io,
@@ -12,8 +12,7 @@ use tokio::{io::Interest, net::TcpStream, time::Instant};
 
 /// Idle connections, the latest used first.
 ///
-/// The request path waits for no lock: it tries the shards one after the other, its thread's own first, and goes without
-/// where all are busy.
+/// The request path never waits for a lock. It tries each shard, starting with its thread's own, and skips those that are locked.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     shards: [Mutex<Vec<Idle>>; SHARDS],
@@ -35,7 +34,8 @@ pub(crate) const MAX_IDLE: usize = 256;
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 
 impl Pool {
-    /// A connection that is still open, as far as is known here. `may_repeat`: it may be lost with the request that it is for.
+    /// Takes a connection that seems open. With `may_repeat` the check is cheaper and less certain, because the request can be
+    /// retried.
     pub(crate) fn take(&self, now: Instant, may_repeat: bool) -> Option<TcpStream> {
         self.shards().find_map(|shard| {
             let mut shard = shard.try_lock()?;
@@ -58,7 +58,7 @@ impl Pool {
             let Some(mut shard) = shard.try_lock() else {
                 continue;
             };
-            // Under the lock, so that a pool that is being closed is not filled behind the closer's back.
+            // Checked under the lock, so that nothing is added after `close` has cleared the shard.
             if self.is_closed.load(Ordering::Acquire) {
                 return;
             }
@@ -110,15 +110,15 @@ impl Idle {
         now.saturating_duration_since(self.since) < IDLE_TIMEOUT
     }
 
-    /// Nothing has arrived, not even the end. A backend that speaks unasked cannot be trusted with a request.
+    /// Is there nothing to read, not even the end of the stream? A backend that sent something unasked gets no request.
     ///
-    /// The system is asked: what the runtime was told may be a moment old, and a request sent to a connection that has
-    /// ended may not be sent again.
+    /// This asks the kernel. Tokio's readiness may be stale, and a request that is lost on a closed connection cannot always be
+    /// retried.
     fn is_open(&self) -> bool {
         is_nothing(&self.peek())
     }
 
-    /// The same, but the system is asked only if the runtime was told of something. That costs nothing.
+    /// As `is_open`, but makes a system call only if tokio has seen the socket become readable.
     fn seems_open(&self) -> bool {
         is_nothing(&self.stream.try_io(Interest::READABLE, || self.peek()))
     }

@@ -1,4 +1,4 @@
-//! What all connections share, and the connections.
+//! The data path: serving connections, and the state that they share.
 //!
 //! ```text
 //! client ── head ── parse ── route ── choose ── connect or reuse ──▶ backend     head.rs, table.rs, service.rs, pool.rs
@@ -9,7 +9,7 @@
 //!    └── next request                            back to the pool ◀─────┘
 //! ```
 //!
-//! One task carries a request from the client to the backend and the answer back: no channel, no lock, no other task.
+//! One task carries a request from the client to the backend and the answer back. Only an HTTP/2 backend has a task of its own.
 
 mod answer;
 mod connect;
@@ -52,20 +52,20 @@ pub(crate) struct Proxy {
     pub(crate) is_ready: watch::Sender<bool>,
     pub(crate) limits: Limits,
     pub(crate) counters: Arc<Counters>,
-    /// All routes, for those who ask about them.
+    /// All routes, for the [`Monitor`](crate::Monitor).
     pub(crate) routes: ArcSwap<Vec<KnownRoute>>,
-    /// The requests of routes that have no numbers of their own in the metrics.
+    /// The counters of the routes that have no series of their own in the metrics.
     pub(crate) rest: Arc<Counts>,
     pub(crate) log: Option<AccessLog>,
     pub(crate) drain: Arc<Drain>,
-    /// For as many connections, and requests beyond the first of a connection, as there may be.
+    /// One permit for each client connection, UDP session, and HTTP/2 stream beyond the first of its connection.
     pub(crate) permits: Arc<Semaphore>,
     pub(crate) challenges: Arc<Challenges>,
-    /// Those who are believed whom they forward requests for.
+    /// The networks of proxies whose `X-Forwarded-*` headers are believed.
     pub(crate) trusted: Vec<Network>,
-    /// They say so at the beginning of each connection, by the PROXY protocol.
+    /// Trusted proxies begin each connection with a PROXY protocol header.
     pub(crate) has_proxy_protocol: bool,
-    /// Connections that are not decrypted here, if there are any.
+    /// The TLS passthrough routes, if there are any.
     pub(crate) tls: ArcSwapOption<RouteTable<RawTarget>>,
 }
 
@@ -121,26 +121,26 @@ pub(crate) struct HttpTarget {
     pub(crate) sticky: bool,
     pub(crate) disable_keep_alives: bool,
     pub(crate) hsts: bool,
-    /// If it has any.
+    /// `None` if the route has no filters.
     pub(crate) filters: Option<Arc<RouteFilters>>,
-    /// What each service gets, if there are several.
+    /// Empty unless the route is split between services.
     pub(crate) shares: Vec<Share>,
     pub(crate) max_body: u64,
     pub(crate) response_timeout: Duration,
 }
 
-/// What one of several services gets that share a route.
+/// One service's share of a split route.
 #[derive(Debug)]
 pub(crate) struct Share {
     pub(crate) via: RouteService,
     pub(crate) percent: u8,
-    /// What the cookies of its clients begin with.
+    /// The prefix of this service's sticky cookies.
     pub(crate) cookie: String,
 }
 
 impl HttpTarget {
-    /// Which service answers: that of the client's cookie, else one by its share. One without endpoints leaves its share to the
-    /// route's own.
+    /// Chooses the service: by the sticky cookie, or else at random by the shares. A service without endpoints leaves its share to
+    /// the route's own service.
     pub(crate) fn choose(&self, cookie: Option<&str>) -> &RouteService {
         if self.shares.is_empty() {
             return &self.own;
@@ -163,11 +163,11 @@ impl HttpTarget {
     }
 }
 
-/// Where a route leads whose traffic is not looked into.
+/// Where a TCP, UDP or TLS passthrough route leads.
 #[derive(Debug, Clone)]
 pub(crate) struct RawTarget {
     pub(crate) service: Arc<Service>,
     pub(crate) leader: bool,
-    /// The backend is told who the client is.
+    /// The backend gets a PROXY protocol header.
     pub(crate) proxy_protocol: bool,
 }

@@ -15,7 +15,7 @@ pub(crate) enum Failure {
     Connect,
     /// The connection ended before the head of a response was complete.
     Closed {
-        /// The system took some bytes of the request.
+        /// The kernel has accepted some bytes of the request.
         was_sent: bool,
     },
     /// The backend did not answer in time.
@@ -34,9 +34,9 @@ pub(crate) struct History {
     pub(crate) was_answered: bool,
     /// Attempts so far.
     pub(crate) attempts: u32,
-    /// Those of them in which something was sent.
+    /// Attempts in which something was sent.
     pub(crate) sent: u32,
-    /// Since the request was there.
+    /// The time since the request arrived.
     pub(crate) spent: Duration,
 }
 
@@ -60,21 +60,20 @@ pub(crate) fn may_repeat(failure: Failure, history: &History) -> bool {
         Failure::Closed { was_sent: true } => {
             history.is_idempotent && history.is_replayable && history.sent < MAX_SENT
         }
-        // It may still be at work on it, and waiting as long again helps nobody.
+        // The backend may still be working on the request, and a second wait as long would not help the client.
         Failure::TimedOut => false,
         Failure::BadResponse => false,
     }
 }
 
-/// How many of a service's requests may be sent again: a share of those that came lately, so that a service which is dying
-/// does not get several times its usual traffic.
+/// The retry budget of a service: a share of its recent requests. It keeps retries from multiplying the load on a failing service.
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
     requests: AtomicU64,
     repeats: AtomicU64,
 }
 
-/// One in so many requests may be sent again, and a few beside them.
+/// One retry is allowed for this many requests, plus a few free ones.
 const REQUESTS_FOR_A_REPEAT: u64 = 5;
 const FREE_REPEATS: u64 = 10;
 
@@ -84,7 +83,7 @@ impl Budget {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a request that is to be sent again; `false`: it must not be.
+    /// Takes one retry from the budget; `false` if none is left.
     pub(crate) fn spend(&self) -> bool {
         let most = self.requests.load(Ordering::Relaxed) / REQUESTS_FOR_A_REPEAT + FREE_REPEATS;
         let spend = |repeats| (repeats < most).then_some(repeats + 1);
@@ -94,7 +93,7 @@ impl Budget {
         spent.is_ok()
     }
 
-    /// Halves what was counted, so that what is long ago counts little. To be called every few seconds.
+    /// Halves the counts, so that old traffic fades. Call this every few seconds.
     pub(crate) fn age(&self) {
         for count in [&self.requests, &self.repeats] {
             count.fetch_sub(count.load(Ordering::Relaxed).div_ceil(2), Ordering::Relaxed);

@@ -28,19 +28,19 @@ use crate::{Certificate, Result, error::invalid};
 pub struct Route {
     /// Its identity. JSON without an id makes a new one.
     pub id: RouteId,
-    /// Who owns it, for example `controller/apps/<id>`; empty if nobody does.
+    /// Its owner, for example `controller/apps/<id>`; empty if it has none.
     pub parent_ref: String,
     /// The service whose instances answer.
     pub service: ServiceName,
     /// Only the service's leader answers.
     pub leader: bool,
-    /// Whoever stops a backend is told to wait for its requests: see [`Monitor::uses`](crate::Monitor::uses).
+    /// A backend should finish this route's requests before it is stopped: see [`Monitor::uses`](crate::Monitor::uses).
     pub drain_backends: bool,
     /// Which traffic.
     pub rule: Rule,
-    /// When it was made, if whoever made it said so.
+    /// When the route was created, if its writer set this.
     pub created_at: Option<Timestamp>,
-    /// When it was last changed, if whoever changed it said so.
+    /// When the route was last changed, if its writer set this.
     pub updated_at: Option<Timestamp>,
 }
 
@@ -104,7 +104,7 @@ impl Route {
         }
     }
 
-    /// This route for the paths under `path` only. A TCP route has no paths and stays as it is.
+    /// Limits an HTTP route to the paths under `prefix`. Other routes stay as they are.
     #[must_use]
     pub fn with_path(mut self, prefix: PathPrefix) -> Self {
         if let Rule::Http(rule) = &mut self.rule {
@@ -113,7 +113,7 @@ impl Route {
         self
     }
 
-    /// This route, keeping each client on one backend. A TCP route stays as it is.
+    /// Keeps each client of an HTTP route on one backend. Other routes stay as they are.
     #[must_use]
     pub fn with_sticky(mut self) -> Self {
         if let Rule::Http(rule) = &mut self.rule {
@@ -122,7 +122,7 @@ impl Route {
         self
     }
 
-    /// This route, whose domain has a certificate. A TCP route stays as it is.
+    /// Sets the certificate of an HTTP route. Other routes stay as they are.
     #[must_use]
     pub fn with_certificate(mut self, certificate: Certificate) -> Self {
         if let Rule::Http(rule) = &mut self.rule {
@@ -131,7 +131,7 @@ impl Route {
         self
     }
 
-    /// This route, whose domain gets a certificate by itself. A TCP route stays as it is.
+    /// Has the certificate of an HTTP route obtained automatically. Other routes stay as they are.
     #[must_use]
     pub fn with_auto_tls(mut self) -> Self {
         if let Rule::Http(rule) = &mut self.rule {
@@ -140,7 +140,7 @@ impl Route {
         self
     }
 
-    /// This route, with what else is done with its requests. A TCP route stays as it is.
+    /// Sets the policy of an HTTP route. Other routes stay as they are.
     #[must_use]
     pub fn with_policy(mut self, policy: HttpPolicy) -> Self {
         if let Rule::Http(rule) = &mut self.rule {
@@ -149,7 +149,7 @@ impl Route {
         self
     }
 
-    /// What others may see of this route: without the hash of its password.
+    /// Removes the hash of the route's password, so that the route can be shown to users.
     #[must_use]
     pub fn without_password(mut self) -> Self {
         if let Rule::Http(rule) = &mut self.rule {
@@ -158,8 +158,7 @@ impl Route {
         self
     }
 
-    /// This route, which tells its backends by the PROXY protocol who the client is. Other routes than those for TCP and TLS stay as
-    /// they are: HTTP has headers for that.
+    /// Sends a PROXY protocol header to the backends of a TCP or TLS route. Other routes stay as they are.
     #[must_use]
     pub fn with_proxy_protocol(mut self) -> Self {
         if let Rule::Tcp { proxy_protocol, .. } | Rule::Tls { proxy_protocol, .. } = &mut self.rule
@@ -169,14 +168,14 @@ impl Route {
         self
     }
 
-    /// This route, to the service's leader only.
+    /// Sends the traffic to the service's leader only.
     #[must_use]
     pub fn with_leader(mut self) -> Self {
         self.leader = true;
         self
     }
 
-    /// This route, owned by `parent_ref`.
+    /// Sets the route's owner.
     #[must_use]
     pub fn with_parent_ref(mut self, parent_ref: impl Into<String>) -> Self {
         self.parent_ref = parent_ref.into();
@@ -203,7 +202,7 @@ pub enum Rule {
     Tcp {
         /// The port.
         port: u16,
-        /// Tell the backend by the PROXY protocol who the client is.
+        /// Send the client's address to the backend in a PROXY protocol header.
         proxy_protocol: bool,
     },
     /// Datagrams to a port of the router.
@@ -215,7 +214,7 @@ pub enum Rule {
     Tls {
         /// The host.
         domain: Domain,
-        /// Tell the backend by the PROXY protocol who the client is.
+        /// Send the client's address to the backend in a PROXY protocol header.
         proxy_protocol: bool,
     },
 }
@@ -274,17 +273,17 @@ pub struct HttpRule {
     pub sticky: bool,
     /// Use a new backend connection for each request.
     pub disable_keep_alives: bool,
-    /// What clients of the domain are shown that come by HTTPS. That of the route for all its paths counts.
+    /// The certificate for HTTPS. A domain uses the certificate of its route for `/`.
     pub certificate: Option<Certificate>,
     /// Obtain the certificate from an authority, and renew it: see the module `acme` (feature `acme`).
     pub auto_tls: bool,
-    /// Why that did not succeed last time, and what to do about it.
+    /// Why the last attempt to obtain a certificate failed, and what to do about it.
     pub tls_problem: Option<String>,
     /// Send clients that come by HTTP to HTTPS.
     pub redirect_http: bool,
     /// Tell clients that come by HTTPS to use nothing else for a year.
     pub hsts: bool,
-    /// What else is done with them.
+    /// Redirects, limits and other rules.
     pub policy: Box<HttpPolicy>,
 }
 
@@ -307,7 +306,7 @@ impl HttpRule {
     }
 }
 
-/// HTTP or TCP.
+/// The kind of traffic that a route takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]

@@ -60,7 +60,7 @@ pub struct Builder {
 #[derive(Debug)]
 struct Https {
     listeners: Vec<TcpListener>,
-    /// Where clients are sent that should use HTTPS.
+    /// The port in redirects to HTTPS.
     port: Option<u16>,
     certificates: Arc<Certificates>,
 }
@@ -73,7 +73,7 @@ struct PortAddrs {
 }
 
 impl Router {
-    /// Begins with the two things a router cannot do without.
+    /// Starts to build a router from its routes and its source of endpoints.
     pub fn builder(routes: Arc<dyn RouteStore>, endpoints: Arc<dyn Source>) -> Builder {
         Builder {
             routes,
@@ -94,7 +94,7 @@ impl Router {
         }
     }
 
-    /// What can be asked of the router while it runs.
+    /// A handle for the router's status and metrics.
     #[must_use]
     pub fn monitor(&self) -> Monitor {
         Monitor {
@@ -104,10 +104,9 @@ impl Router {
 
     /// Serves HTTP on `listeners`, and TCP routes on their ports, until `shutdown` is ready.
     ///
-    /// Then it accepts nobody but those who are in the queue already, ends idle connections, and gives what is in flight
-    /// [`Limits::drain_timeout`] to end. Several routers may serve one port, see [`listen_shared`].
-    /// While discovery cannot be reached, it keeps to the routes and endpoints it knows. Clients that come before it knows any
-    /// wait for them a moment.
+    /// Then it serves the listeners' backlog, closes idle connections, and gives requests in flight [`Limits::drain_timeout`] to
+    /// end. Several routers may serve one port, see [`listen_shared`]. While discovery cannot be reached, the last known routes and
+    /// endpoints stay in use. Clients that connect before the first routes are known wait for up to five seconds.
     pub async fn run(
         self,
         listeners: Vec<TcpListener>,
@@ -175,23 +174,23 @@ impl Builder {
         self
     }
 
-    /// Other bounds than the default ones.
+    /// Replaces the default [`Limits`].
     #[must_use]
     pub fn with_limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
         self
     }
 
-    /// Serves TCP and UDP routes, each on its port of `ip`, and leaves out those whose port `may_bind` refuses: others may
-    /// listen there later. Default: they are not served.
+    /// Serves TCP and UDP routes, each on its port of `ip`. Routes whose port `may_bind` refuses are left out, so that other
+    /// programs can use those ports. Default: these routes are not served.
     #[must_use]
     pub fn with_tcp_routes(mut self, ip: IpAddr, may_bind: fn(u16) -> bool) -> Self {
         self.tcp = Some(PortAddrs { ip, may_bind });
         self
     }
 
-    /// Serves HTTPS on `listeners`, with the certificates of the routes. Clients that name no host, or one without a certificate,
-    /// are shown that of `fallback`. Default: only HTTP is served.
+    /// Serves HTTPS on `listeners`, with the certificates of the routes. A client that names no host, or a host without a
+    /// certificate, gets the certificate of `fallback`. Default: only HTTP is served.
     #[must_use]
     pub fn with_https(mut self, listeners: Vec<TcpListener>, fallback: Domain) -> Self {
         let certificates = Certificates::new(fallback, Arc::clone(&self.challenges));
@@ -211,17 +210,17 @@ impl Builder {
         self
     }
 
-    /// Writes a line for each HTTP request. If `output` takes none, requests go on and lines are dropped. Default: no lines.
+    /// Writes a line for each HTTP request. If `output` blocks, lines are dropped and requests go on. Default: no access log.
     ///
     /// # Errors
     ///
-    /// The system has no thread for it.
+    /// The thread that writes the log cannot be started.
     pub fn with_access_log(mut self, output: impl io::Write + Send + 'static) -> io::Result<Self> {
         self.log = Some(AccessLog::start(output)?);
         Ok(self)
     }
 
-    /// Answers authorities that ask whether a name leads here, for the [`Acme`](crate::acme::Acme) that works with this store.
+    /// Answers the challenges that an [`Acme`](crate::acme::Acme) publishes in this store.
     #[cfg(feature = "acme")]
     #[must_use]
     pub fn with_acme(mut self, store: Arc<dyn flynn_discovery::Backend>) -> Self {
@@ -236,24 +235,23 @@ impl Builder {
         self
     }
 
-    /// Believes proxies in these networks for whom they forward requests: what they say in `X-Forwarded-For`, `-Proto` and `-Port`
-    /// counts for filters, redirects and the log. Default: nobody is believed.
+    /// Trusts the proxies in these networks: their `X-Forwarded-For`, `-Proto` and `-Port` headers count for filters, redirects and
+    /// the log. Default: no proxy is trusted.
     #[must_use]
     pub fn with_trusted_proxies(mut self, networks: Vec<Network>) -> Self {
         self.trusted = networks;
         self
     }
 
-    /// Expects the trusted proxies to say by the PROXY protocol, at the beginning of each HTTP and HTTPS connection, for whom they
-    /// connect. Default: they speak HTTP or TLS at once.
+    /// Expects trusted proxies to begin each HTTP and HTTPS connection with a PROXY protocol header. Default: no header.
     #[must_use]
     pub fn with_proxy_protocol(mut self) -> Self {
         self.has_proxy_protocol = true;
         self
     }
 
-    /// A secret for the cookies of sticky routes, so that nobody can tell from them what instances are called. Routers that share
-    /// their clients must have the same. Default: none; then all routers agree on cookies.
+    /// Sets the key for sticky cookies, so that clients cannot derive instance ids from them. Routers that share clients need the
+    /// same key. Default: a fixed, public key.
     #[must_use]
     pub fn with_cookie_key(mut self, key: [u8; 32]) -> Self {
         self.cookie_key = CookieKey::new(key);
@@ -264,7 +262,7 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`](crate::Error::Invalid) names the setting that cannot be.
+    /// [`Error::Invalid`](crate::Error::Invalid) names the invalid setting.
     pub fn build(mut self) -> Result<Router> {
         let limits = &self.limits;
         if limits.max_connections == 0 || limits.max_connections > Semaphore::MAX_PERMITS {
@@ -299,7 +297,7 @@ impl Builder {
     }
 }
 
-/// Looks at the counts of all routes every few seconds, so that there is something to tell about the last ones.
+/// Samples the counters of all routes every few seconds, for [`RouteStatus::traffic`](crate::RouteStatus::traffic).
 async fn sample_traffic(proxy: &Proxy) {
     const INTERVAL: Duration = Duration::from_secs(5);
     let mut ticks = interval(INTERVAL);

@@ -35,7 +35,7 @@ pub(crate) struct ServiceContext {
     pub(crate) source: Arc<dyn Source>,
     pub(crate) balancer: Arc<dyn Balancer>,
     pub(crate) key: CookieKey,
-    /// Where the router is.
+    /// The router's zone.
     pub(crate) zone: Option<Arc<str>>,
     pub(crate) counters: Arc<Counters>,
 }
@@ -48,7 +48,7 @@ struct State {
     leaving: Mutex<Vec<Arc<Endpoint>>>,
     budget: Budget,
     counters: Arc<Counters>,
-    /// Has the source said anything yet?
+    /// Has the first set of instances arrived?
     is_known: watch::Sender<bool>,
 }
 
@@ -92,7 +92,7 @@ impl Service {
         self.state.view.load_full()
     }
 
-    /// Do requests go to this instance, or has it some to answer?
+    /// Is this instance in the service, or has it left with requests still in flight?
     pub(crate) fn uses(&self, id: &InstanceId) -> bool {
         let leaving = self.state.leaving.lock();
         let is_left = leaving.iter().any(|e| e.id() == id && e.requests() > 0);
@@ -108,7 +108,7 @@ impl Service {
 }
 
 impl State {
-    /// Leaves those endpoints alone that do worse than others.
+    /// Ejects the endpoints that fail while others are healthy.
     fn eject_outliers(&self, now: Instant) {
         let view = self.view.load();
         for (i, fault) in outliers(view.endpoints.iter().map(|e| e.health()), now) {
@@ -116,7 +116,7 @@ impl State {
             endpoint.health().eject(fault, now);
             self.counters.ejections.add();
             let (service, id, addr) = (&self.name, endpoint.id(), endpoint.addr());
-            tracing::warn!(%service, %id, %addr, ?fault, "a backend is left alone for a while");
+            tracing::warn!(%service, %id, %addr, ?fault, "a backend is ejected for a while");
         }
     }
 }
@@ -142,7 +142,7 @@ pub(crate) struct View {
     trial_percent: u8,
 }
 
-/// What a request wants of its endpoint.
+/// The inputs for choosing an endpoint.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Criteria<'w> {
     pub(crate) leader: bool,
@@ -152,15 +152,15 @@ pub(crate) struct Criteria<'w> {
     pub(crate) now: Instant,
 }
 
-/// The endpoints a request was at already.
+/// The endpoints that a request has tried already.
 #[derive(Debug, Default)]
 pub(crate) struct Tried(SmallVec<[(Arc<Endpoint>, HowTried); 2]>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HowTried {
-    /// It did not accept a connection.
+    /// Connecting failed.
     Refused,
-    /// It had one and lost it.
+    /// The connection broke.
     Lost,
 }
 
@@ -252,9 +252,9 @@ impl View {
         chosen.cloned()
     }
 
-    /// One in the router's zone, as long as those there keep up: the others are farther, and traffic between zones costs.
+    /// An endpoint in the router's zone, unless it is overloaded. Other zones are slower to reach, and their traffic costs money.
     fn near(&self, random: u64, is_good: &dyn Fn(&Endpoint) -> bool) -> Option<&Arc<Endpoint>> {
-        /// One that has more in flight than this, and twice as much as another one, has enough.
+        /// A near endpoint is overloaded with more than this in flight, if that is also over twice the load of another.
         const FEW: usize = 4;
         if !self.has_choice_of_zones {
             return None;
@@ -307,7 +307,7 @@ impl Follower {
         }
         let is_gone = |e: &&Arc<Endpoint>| !endpoints.iter().any(|new| Arc::ptr_eq(new, e));
         let gone: Vec<_> = old.endpoints.iter().filter(is_gone).cloned().collect();
-        // Before the view: who asks in between must not take them for gone.
+        // Before the view is replaced, so that `uses` never misses these endpoints.
         self.state.leaving.lock().extend(gone.iter().cloned());
         let view = View::build(&endpoints, set.leader.as_ref(), &*self.context.balancer);
         self.state.view.store(Arc::new(view));

@@ -12,7 +12,7 @@ macro_rules! counters {
         }
 
         impl Stats {
-            /// Each number with its name, what it says, and its kind in Prometheus.
+            /// The name, help text, Prometheus type and value of each counter.
             pub(crate) fn all(&self) -> impl Iterator<Item = (&'static str, &'static str, &'static str, u64)> {
                 [$((stringify!($name), $doc, stringify!($kind), self.$name),)*].into_iter()
             }
@@ -56,15 +56,15 @@ counters! {
     client_gone: counter,
     /// Connections joined after an upgrade.
     upgrades: counter,
-    /// TCP routes whose port could not be bound.
+    /// TCP and UDP routes whose port could not be bound.
     unbound_routes: gauge,
-    /// Times that a backend was left alone for a while, because it failed or did not answer.
+    /// Ejections of backends that refused connections, failed or did not answer.
     ejections: counter,
-    /// Lines that the access log lacks, since they were written faster than read.
+    /// Lines of the access log that were dropped because its output was too slow.
     dropped_lines: counter,
 }
 
-/// A number that requests change at the same time.
+/// An atomic counter.
 #[derive(Debug, Default)]
 pub(crate) struct Counter(AtomicU64);
 

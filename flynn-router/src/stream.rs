@@ -35,7 +35,7 @@ impl Stream {
         }
     }
 
-    /// Makes the end of the connection a reset, so that nobody takes what was sent for the whole.
+    /// Makes the connection end with a reset, so that the client does not take a partial answer for a complete one.
     pub(crate) fn reset_when_dropped(&self) {
         // If that fails, the connection is gone already.
         let _ = match self {
@@ -44,7 +44,7 @@ impl Stream {
         };
     }
 
-    /// Was that agreed on?
+    /// Did ALPN choose HTTP/2?
     pub(crate) fn is_for_http2(&self) -> bool {
         match self {
             Self::Tcp(_) => false,
@@ -52,7 +52,7 @@ impl Stream {
         }
     }
 
-    /// Is there anything to read, as far as that is known without memory to read into?
+    /// Ready when there may be something to read. For TLS that is always, because rustls may hold decrypted bytes.
     pub(crate) fn poll_read_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Self::Tcp(stream) => stream.poll_read_ready(context),

@@ -80,7 +80,7 @@ impl<T> RouteTable<T> {
 /// The routes of one host. Most hosts have one.
 #[derive(Debug, Clone)]
 struct Paths<T> {
-    /// Sorted by prefix, without the slash at its end; every path is the empty one.
+    /// Sorted by prefix. Prefixes have no trailing slash, so the root is empty.
     by_prefix: SmallVec<[(Box<[u8]>, T); 1]>,
     /// The most segments of any prefix: a lookup tries no more than that.
     deepest: usize,
@@ -138,7 +138,7 @@ fn slashes(path: &[u8]) -> impl DoubleEndedIterator<Item = usize> {
 fn plain(path: &str) -> Cow<'_, [u8]> {
     let bytes = path.as_bytes();
     if !bytes.starts_with(b"/") {
-        // What is no path, such as the `*` of OPTIONS, is under the root only.
+        // A target that is no path, such as the `*` of OPTIONS, matches only the root.
         return Cow::Borrowed(b"");
     }
     let is_odd = |pair: &[u8]| pair[0] == b'%' || matches!(pair, b"//" | b"/.");

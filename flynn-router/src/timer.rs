@@ -1,4 +1,4 @@
-//! Time limits that cost next to nothing when they are kept.
+//! Timeouts that are cheap when they do not expire.
 
 use std::{
     future::{Future, poll_fn},
@@ -15,8 +15,8 @@ pub(crate) struct Elapsed;
 
 /// One timer for all the limits of a connection, one after the other.
 ///
-/// A connection waits several times for each request, nearly always for less than the limit. So the timer stays armed
-/// for some earlier limit and looks, when it fires, how much of the present one is left.
+/// A connection waits several times for each request, and nearly always for less than the limit. So the timer is only ever moved
+/// earlier. If it fires before the current deadline, it is set again.
 #[derive(Debug)]
 pub(crate) struct Timer {
     sleep: Pin<Box<Sleep>>,

@@ -1,4 +1,4 @@
-//! TLS: which certificate a client is shown, and its connection once that is agreed on.
+//! TLS termination: the choice of certificate, and the handshake.
 
 use std::{
     fmt, io,
@@ -25,10 +25,10 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::clone(&PROVIDER)
 }
 
-/// The certificates by name. A name has that of the route which answers for it.
+/// The certificates by host name, matched like routes.
 pub(crate) struct Certificates {
     table: ArcSwap<RouteTable<Arc<CertifiedKey>>>,
-    /// Whoever names no host, or one without a certificate, is shown the certificate of this name.
+    /// A client that names no host, or a host without a certificate, gets the certificate of this name.
     fallback: Domain,
     challenges: Arc<Challenges>,
 }
@@ -58,7 +58,7 @@ impl ResolvesServerCert for Certificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let table = self.table.load();
         let name = hello.server_name().unwrap_or_default().to_ascii_lowercase();
-        // An authority asks for this protocol alone, and wants no other certificate.
+        // An ACME challenge offers only this protocol, and must get the challenge certificate.
         if hello.alpn().is_some_and(|asked| asked.eq([ACME_TLS])) {
             return self.challenges.by_tls(&name);
         }
@@ -69,10 +69,10 @@ impl ResolvesServerCert for Certificates {
     }
 }
 
-/// The protocol in which authorities ask for an answer (RFC 8737).
+/// The ALPN protocol of ACME challenges (RFC 8737).
 const ACME_TLS: &[u8] = b"acme-tls/1";
 
-/// Begins conversations in TLS 1.2 and 1.3.
+/// An acceptor for TLS 1.2 and 1.3.
 pub(crate) fn acceptor(certificates: Arc<Certificates>) -> TlsAcceptor {
     let config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -81,17 +81,17 @@ pub(crate) fn acceptor(certificates: Arc<Certificates>) -> TlsAcceptor {
         .with_no_client_auth()
         .with_cert_resolver(certificates);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), ACME_TLS.to_vec()];
-    // Without them clients that come back shake hands anew, which is slower, but works.
+    // Without session tickets, returning clients need a full handshake: slower, but correct.
     if let Ok(tickets) = aws_lc_rs::Ticketer::new() {
         config.ticketer = tickets;
     }
     TlsAcceptor::from(Arc::new(config))
 }
 
-/// An encrypted connection. One task uses both directions at the same time, so each takes the lock for a moment, and never waits.
+/// A TLS connection. Both directions are polled by one task, so the lock is never contended.
 pub(crate) type TlsStream = Mutex<tokio_rustls::server::TlsStream<TcpStream>>;
 
-/// Agrees with a client on how to encrypt.
+/// Runs the TLS handshake.
 pub(crate) async fn accept(acceptor: &TlsAcceptor, stream: TcpStream) -> io::Result<Stream> {
     let stream = acceptor.accept(stream).await?;
     Ok(Stream::Tls(Box::new(Mutex::new(stream))))

@@ -1,4 +1,4 @@
-//! What was seen of each route: counters that requests add to when they end.
+//! The request counters and the latency histogram of a route.
 
 use std::{array, time::Duration};
 
@@ -11,16 +11,16 @@ use crate::stats::Counter;
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Traffic {
-    /// Requests that ended.
+    /// Finished requests.
     pub requests: f64,
-    /// Those of them that were answered with 5xx.
+    /// Requests that were answered with 5xx.
     pub errors: f64,
-    /// Those that took up to 128 µs, up to twice as long, and so on; the last number is of all that took longer.
+    /// A histogram: the first bucket ends at 128 µs, each further one at twice the previous, and the last holds the rest.
     pub durations: Vec<f64>,
 }
 
 impl Traffic {
-    /// With what another router saw of the same route.
+    /// Adds another router's traffic of the same route.
     pub fn add(&mut self, other: &Self) {
         self.requests += other.requests;
         self.errors += other.errors;
@@ -31,7 +31,7 @@ impl Traffic {
         }
     }
 
-    /// How long the fastest requests took, as many as this share of all; estimated, and `None` without requests.
+    /// Estimates a quantile of the durations, such as 0.5 for the median. `None` without requests.
     ///
     /// ```
     /// # let traffic = flynn_router::Traffic::default();
@@ -56,13 +56,13 @@ impl Traffic {
     }
 }
 
-/// The upper end of the first class of durations.
+/// The upper end of the first bucket.
 const FIRST_MICROS: f64 = 128.0;
 
-/// How many classes there are; the last but one ends at two minutes.
+/// The number of buckets; the last but one ends at two minutes.
 pub(crate) const BUCKETS: usize = 22;
 
-/// All that was counted of a route.
+/// The counters of a route.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     /// By the first digit of the status, from 1 to 5.
@@ -73,7 +73,7 @@ pub(crate) struct Counts {
     last_sample: Mutex<LastSample>,
 }
 
-/// The numbers at the last look, and what has changed until then.
+/// The counters at the last sample, and the rates that were computed then.
 #[derive(Debug, Default)]
 struct LastSample {
     errors: u64,
@@ -98,7 +98,7 @@ impl Counts {
         self.last_sample.lock().traffic.clone()
     }
 
-    /// Notes what has changed since the last look, so long ago.
+    /// Computes the rates since the last sample, which was `elapsed` ago.
     pub(crate) fn sample(&self, elapsed: Duration) {
         let mut last_sample = self.last_sample.lock();
         let now: [u64; BUCKETS] = array::from_fn(|bucket| self.durations[bucket].read());
@@ -119,13 +119,13 @@ impl Counts {
     }
 }
 
-/// The first class whose upper end is not below `micros`.
+/// The first bucket whose upper end is not below `micros`.
 fn bucket(micros: u64) -> usize {
     let above = u64::BITS - (micros.saturating_sub(1) >> 7).leading_zeros();
     (above as usize).min(BUCKETS - 1)
 }
 
-/// The upper end of a class, in seconds; `None` for the last.
+/// The upper end of a bucket, in seconds; `None` for the last.
 pub(crate) fn upper_end(bucket: usize) -> Option<f64> {
     #[expect(clippy::cast_precision_loss, reason = "powers of two are exact")]
     let factor = (1_u64 << bucket) as f64;

@@ -1,4 +1,4 @@
-//! Under which address others reach this host.
+//! Finds the address to register for this host.
 
 use std::net::{IpAddr, UdpSocket};
 
@@ -100,7 +100,7 @@ fn interface_address(name: &str) -> Result<IpAddr> {
     })
 }
 
-/// Our side of the way to `peer`. Connecting a datagram socket sends nothing.
+/// The local address of the route to `peer`. Connecting a UDP socket sends nothing.
 fn local_address(peer: &str) -> Result<IpAddr> {
     let find = || {
         let unspecified: &[std::net::SocketAddr] = &[

@@ -12,7 +12,7 @@ use tokio::{sync::watch, task::JoinSet};
 
 use crate::{CheckSpec, Error, Result, Signals, Target};
 
-/// What is registered: some services at one host.
+/// The services to register, all at one host.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Announcement {
@@ -37,7 +37,7 @@ impl Announcement {
         }
     }
 
-    /// With attributes.
+    /// Adds attributes.
     #[must_use]
     pub fn with_attributes(
         mut self,
@@ -47,14 +47,14 @@ impl Announcement {
         self
     }
 
-    /// With a check.
+    /// Sets the health check.
     #[must_use]
     pub fn with_check(mut self, check: Option<CheckSpec>) -> Self {
         self.check = check;
         self
     }
 
-    /// Checks everything, so that nothing is left to go wrong but discovery itself.
+    /// Validates the announcement, so that mistakes show before a program is started.
     pub(crate) fn prepare(&self, registry: &Registry) -> Result<Prepared> {
         let mut keepers = Vec::with_capacity(self.targets.len());
         for target in &self.targets {
@@ -83,7 +83,7 @@ impl Announcement {
     }
 }
 
-/// What can be announced at any time.
+/// A validated announcement.
 pub(crate) struct Prepared {
     keepers: Vec<Keeper>,
 }
@@ -120,7 +120,7 @@ pub async fn register(
     outcome
 }
 
-/// What is announced. Dropping it stops; the instances are taken out in the background.
+/// The running registrations. Dropping this aborts them.
 #[derive(Debug)]
 pub(crate) struct Announced {
     stop: watch::Sender<bool>,
@@ -145,7 +145,7 @@ impl Announced {
         }
     }
 
-    /// Takes all instances out, as far as that is possible soon. What is left goes with its lease.
+    /// Deregisters all instances, with a time limit. Any that remain expire with their lease.
     pub(crate) async fn end(mut self) {
         self.stop.send_replace(true);
         let all = async { while self.tasks.join_next().await.is_some() {} };
@@ -224,7 +224,7 @@ impl Keeper {
 }
 
 async fn wait(stopped: &mut watch::Receiver<bool>) {
-    // An error means that the owner is gone, which is the same.
+    // An error means that the owner was dropped, which also means stop.
     _ = stopped.wait_for(|stopped| *stopped).await;
 }
 
@@ -241,7 +241,7 @@ enum Change {
 }
 
 impl Presence {
-    /// Waits for something to happen to it by itself. Cancel safe.
+    /// Waits until the registration completes or is replaced. Cancel safe.
     async fn changed(&mut self) -> Change {
         match self {
             Self::None => std::future::pending().await,
@@ -262,7 +262,7 @@ impl Presence {
     async fn end(&mut self) {
         let registration = match std::mem::replace(self, Self::None) {
             Self::None => None,
-            // What has been sent may arrive: given a moment, it can be taken back.
+            // The request may have arrived already. Wait briefly for its result, so that it can be undone.
             Self::Coming(registering) => tokio::time::timeout(TAKE_BACK, registering)
                 .await
                 .ok()
@@ -280,8 +280,8 @@ impl Presence {
 /// sdutil does not know what a port speaks.
 const PROTO: &str = "tcp";
 
-/// How long the end waits for a registration that is under way.
+/// How long deregistering waits for a registration that is under way.
 const TAKE_BACK: Duration = Duration::from_secs(1);
 
-/// How long taking instances out may hold up our end.
+/// How long deregistering may delay the exit.
 const END_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! What can go wrong, with the exit status scripts have always seen for it.
+//! Errors, and their exit statuses, which are those of the original sdutil.
 
 use std::{ffi::OsString, io, path::PathBuf};
 
@@ -9,7 +9,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The command line says something that cannot be.
+    /// The command line is invalid.
     #[error("{what}: {why}")]
     Usage {
         /// What was given.

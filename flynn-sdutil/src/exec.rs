@@ -10,8 +10,8 @@ use crate::{
 
 /// Runs `program` and registers `announcement` while it runs; gives the exit status to end with.
 ///
-/// The program has our input and output, and gets the signals we get. Its end, however it comes, takes the instances out
-/// at once. A signal that asks it to end takes them out first, so that no new work arrives while it finishes.
+/// The program inherits our input and output, and gets our signals. When it ends, the instances are deregistered at once. On TERM or
+/// INT they are deregistered first, so that no new work arrives while the program finishes.
 ///
 /// # Errors
 ///
@@ -42,7 +42,7 @@ pub async fn exec(
             }
             error = failed(announced.as_mut()) => match error {
                 Error::Replaced { .. } => {
-                    // The program still serves whom it serves.
+                    // Let the program run: it may still have clients.
                     tracing::warn!("{error}");
                 }
                 error => {

@@ -155,7 +155,7 @@ impl Leaders {
 
     async fn change(&mut self) -> Result<()> {
         let Some((service, event)) = self.changes.next().await else {
-            // Every watch ended in order, which none does while its backend lives.
+            // Watches end only when their backend is closed.
             return Err(flynn_discovery::Error::Closed {
                 backend: "discovery",
             }

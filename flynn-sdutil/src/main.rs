@@ -167,7 +167,7 @@ async fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // Help is not a mistake; for the rest the original's status is 1.
+            // Exit with 0 for help, and with 1 for a mistake, as the original does.
             _ = error.print();
             return ExitCode::from(u8::from(error.use_stderr()));
         }

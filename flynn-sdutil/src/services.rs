@@ -23,7 +23,7 @@ pub struct Query {
 }
 
 impl Query {
-    /// How long is waited, if nothing else is said.
+    /// The default [`timeout`](Self::timeout).
     pub const TIMEOUT: Duration = Duration::from_secs(10);
 
     /// All instances of `service`.

@@ -35,14 +35,14 @@ pub(crate) async fn open(path: &'static str) -> Result<Arc<dyn Backend>> {
 
 async fn save(store: &dyn Backend, path: &str) -> Result<()> {
     let entries = list_all(store, &Prefix::root()).await?;
-    // What has a lease belongs to this process, not to the next.
+    // Leased keys belong to this process, so they are not saved.
     let lasting = entries.iter().filter(|entry| entry.lease.is_none());
     let entries: BTreeMap<&Key, _> = lasting
         .map(|entry| (&entry.key, String::from_utf8_lossy(&entry.value)))
         .collect();
     let new = format!("{path}.new");
     let mut options = fs::OpenOptions::new();
-    // There are private keys in it.
+    // The file holds private keys.
     let file = options.write(true).create(true).truncate(true).mode(0o600);
     let written = file.open(&new).and_then(|mut file| {
         file.write_all(&serde_json::to_vec(&entries)?)?;

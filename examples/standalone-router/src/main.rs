@@ -26,20 +26,20 @@ struct Options {
     /// Listen for HTTP here, such as 127.0.0.1:8080
     #[arg(value_name = "ADDR:PORT")]
     listen: SocketAddr,
-    /// What leads where: DOMAIN[/PATH]=ADDR:PORT[,…] for HTTP, :PORT=ADDR:PORT[,…] for TCP
+    /// Routes: DOMAIN[/PATH]=ADDR:PORT[,…] for HTTP, :PORT=ADDR:PORT[,…] for TCP
     #[arg(value_name = "ROUTE", required = true, value_parser = route)]
     routes: Vec<(Route, Vec<String>)>,
-    /// Tell here about routes, backends and, at /metrics, numbers for Prometheus; whoever reaches the address may ask
+    /// Serve the status API and /metrics at this address, without authentication
     #[arg(long, value_name = "ADDR:PORT")]
     api: Option<SocketAddr>,
-    /// Serve HTTPS, too, with certificates that are obtained for each domain and kept in standalone-router.json; you accept the
-    /// authority's terms by that
+    /// Serve HTTPS too. This accepts the terms of the certificate authority, obtains a certificate for each domain, and keeps them
+    /// in standalone-router.json
     #[arg(long, value_name = "YOU@EXAMPLE.COM")]
     acme_contact: Option<String>,
-    /// Ask another authority than Let's Encrypt
+    /// Use another certificate authority than Let's Encrypt
     #[arg(long, value_name = "URL", default_value = Acme::LETS_ENCRYPT, hide_default_value = true)]
     acme_directory: String,
-    /// Trust this certificate about the authority (PEM)
+    /// Trust this root certificate (PEM) when connecting to the authority
     #[arg(long, value_name = "FILE")]
     acme_root: Option<PathBuf>,
     /// Listen for HTTPS on this port
@@ -75,7 +75,7 @@ async fn serve(options: Options) -> Result<()> {
         endpoints = endpoints.with(route.service.clone(), addrs);
         let same = |old: &StoredRoute| old.route.rule.collides(&route.rule);
         if let Some(old) = known.iter().position(same) {
-            // With its certificate.
+            // Keep the stored certificate.
             let old = known.remove(old).route;
             (route.id, route.rule) = (old.id, old.rule);
         }
@@ -132,15 +132,15 @@ async fn serve_https(
     }
     tokio::spawn(acme.with_contact(format!("mailto:{contact}")).run());
     eprintln!("listening on https://{}", listener.local_addr()?);
-    // Whoever names no domain gets no certificate.
+    // A client that sends no server name gets no certificate.
     let builder = builder.with_https(vec![listener], Domain::any());
     Ok(builder.with_acme(store))
 }
 
-/// A route, and where it leads.
+/// Parses a route and its backend addresses.
 fn route(text: &str) -> Result<(Route, Vec<String>)> {
     let (from, to) = text.split_once('=').context("there is no =")?;
-    // Each gets a service of its own later.
+    // A placeholder: `serve` gives each route a service of its own.
     let service = ServiceName::parse("service")?;
     let route = match from.strip_prefix(':') {
         Some(port) => Route::tcp(port.parse().context("the port is not a number")?, service)?,

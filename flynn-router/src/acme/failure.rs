@@ -8,12 +8,12 @@ use super::schedule::Fault;
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) fault: Fault,
-    /// For whoever wants the certificate.
+    /// The message for the owner of the route.
     pub(super) why: String,
 }
 
 impl Failure {
-    /// Something on this side, which does not count with the authority.
+    /// A failure on our side. It does not count against the authority's rate limits.
     pub(super) fn own(why: impl Into<String>) -> Self {
         let fault = Fault::Unreachable;
         let why = why.into();
@@ -78,7 +78,7 @@ impl From<AcmeError> for Failure {
     }
 }
 
-/// Our own store cannot be reached, or another worker goes on.
+/// The store cannot be reached, or another worker has taken the lock.
 impl From<crate::Error> for Failure {
     fn from(error: crate::Error) -> Self {
         Self::own(format!("{error}; it is tried again in a few minutes"))
@@ -91,7 +91,7 @@ pub(super) fn kind(problem: &Problem) -> &str {
     kind.rsplit(':').next().unwrap_or_default()
 }
 
-/// Words of others, fit for a terminal.
+/// Makes foreign text safe to print: no control characters, and a bounded length.
 fn tame(text: &str) -> String {
     const MOST: usize = 300;
     text.chars()

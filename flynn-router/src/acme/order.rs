@@ -1,4 +1,4 @@
-//! One order: from the question to the certificate.
+//! One ACME order, from its creation to the certificate.
 
 use std::{io, process::Stdio, sync::Arc, time::Duration};
 
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{Certificate, Domain, PrivateKey, RouteId, tls::provider};
 
-/// What was published to prove that a name is ours, to be taken back when the authority has seen it.
+/// A published challenge response. It is removed when the attempt ends.
 #[derive(Debug)]
 pub(super) enum Proof {
     Answer { token: String },
@@ -41,8 +41,8 @@ pub(super) struct Wanted<'a> {
 }
 
 impl Worker<'_> {
-    /// Obtains a certificate, or goes on with that where the last worker stopped; returns it with the length of its life. What was
-    /// published is in `proofs` then.
+    /// Obtains a certificate, or continues the order of the previous worker. Returns the certificate and its lifetime. Published
+    /// challenge responses are added to `proofs`, also on failure.
     pub(super) async fn obtain(
         &self,
         wanted: Wanted<'_>,
@@ -78,7 +78,7 @@ impl Worker<'_> {
                         return Ok((order, key));
                     }
                 }
-                // It has expired, or it was that of another authority.
+                // The order has expired, or belongs to another authority.
                 Err(AcmeError::Api(_)) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -88,7 +88,7 @@ impl Worker<'_> {
         let mut new = NewOrder::new(&names);
         let chain = wanted.old.and_then(|old| old.read().ok());
         let old = chain.as_ref().and_then(|chain| chain.first());
-        // Authorities that plan renewals do not count them with new certificates. In doubt it is a new one.
+        // Authorities with renewal information exempt replacements from their rate limits. After a failure, order a new certificate.
         if record.renewal.at.is_some()
             && record.failures == 0
             && let Some(Ok(old)) = old.map(CertificateIdentifier::try_from)
@@ -121,7 +121,7 @@ impl Worker<'_> {
         way: ChallengeType,
         proofs: &mut Vec<Proof>,
     ) -> Result<(), Failure> {
-        /// Until then all routers have heard of an answer.
+        /// The time that routers get to learn of a new challenge.
         const SPREAD: Duration = Duration::from_secs(1);
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
@@ -136,7 +136,7 @@ impl Worker<'_> {
             if way == ChallengeType::Dns01 {
                 let parent = domain.wildcard().unwrap_or(domain.as_str());
                 let (name, value) = (format!("_acme-challenge.{parent}"), answer.dns_value());
-                // Also when it fails halfway.
+                // Noted first, so that a record is also deleted when the command fails halfway.
                 proofs.push(Proof::Dns {
                     name: name.clone(),
                     value: value.clone(),
@@ -164,7 +164,7 @@ impl Worker<'_> {
         }
     }
 
-    /// Takes back what was published. What is left over, the next worker deletes.
+    /// Removes the published challenge responses. The next worker deletes leftovers in the store.
     pub(super) async fn retract(&self, proofs: Vec<Proof>) {
         for proof in proofs {
             let retracted = match &proof {
@@ -217,7 +217,7 @@ impl Worker<'_> {
         let (info, wait) = account.renewal_info(&id).await?;
         let window = info.suggested_window;
         let (begin, end) = (window.start.unix_timestamp(), window.end.unix_timestamp());
-        // Spread, so that not all renew at once. What was chosen stays as long as it is in the window.
+        // Pick a random time in the window, so that renewals spread out. An earlier pick stays while it is in the window.
         let chosen = present.at.map(Timestamp::as_second);
         let chosen = chosen.filter(|at| (begin..=end).contains(at));
         let at = chosen.unwrap_or_else(|| rand::random_range(begin..=end.max(begin)));
@@ -308,7 +308,7 @@ async fn refusal(order: &mut Order) -> Failure {
     AcmeError::Str("the order was refused without a reason").into()
 }
 
-/// Asks for a certificate of this name with this key.
+/// Makes a certificate signing request.
 fn request(domain: &Domain, key: &PrivateKey) -> Result<Vec<u8>, Failure> {
     let make = || {
         let mut params = CertificateParams::new([domain.to_string()])?;

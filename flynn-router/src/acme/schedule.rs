@@ -1,4 +1,4 @@
-//! What is to be done about a certificate, and when: no clock, no store, no network.
+//! When to obtain, renew or retry a certificate. Pure: no clock, no store, no network.
 
 use std::time::Duration;
 
@@ -8,22 +8,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::{PrivateKey, dns_check::DnsTarget};
 
-/// What is known of a route's certificate beside the route. It is in the store, where the next worker finds it.
+/// The ACME state of one route. It is stored, so that the next worker can continue.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
     /// The id of the certificate that was obtained last. The route may have had another one before.
     pub(super) certificate: Option<String>,
     pub(super) order: Option<PresentOrder>,
-    /// How often the authority refused since.
+    /// Refusals since the last certificate was obtained.
     pub(super) failures: u32,
-    /// Before, the authority is not asked again: it counts what it refuses, and shuts out who asks too often.
+    /// No attempt is made before this time: the authority locks out accounts that fail too often.
     pub(super) retry_at: Option<Timestamp>,
     /// When the authority refused last.
     pub(super) failed_at: Option<Timestamp>,
-    /// Which authority that was.
+    /// The directory URL of the authority that this record is about.
     pub(super) directory: String,
-    /// At the last failure, the name did not lead here: that explains it.
+    /// At the last failure, the domain did not resolve to the routers.
     pub(super) led_elsewhere: bool,
     pub(super) renewal: Renewal,
 }
@@ -32,7 +32,7 @@ pub(super) struct Record {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct PresentOrder {
     pub(super) url: String,
-    /// That of the certificate to be.
+    /// The private key of the ordered certificate.
     #[serde(with = "pem")]
     pub(super) key: PrivateKey,
 }
@@ -41,14 +41,14 @@ pub(super) struct PresentOrder {
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Renewal {
-    /// When it wants that, if it says so.
+    /// The time to renew, if the authority suggests one.
     pub(super) at: Option<Timestamp>,
-    /// When to ask it again.
+    /// When to ask for renewal information again.
     pub(super) ask_at: Option<Timestamp>,
 }
 
 impl Renewal {
-    /// An authority that has to take certificates back says so here.
+    /// Ask this often: an authority that must revoke certificates announces that through renewal information.
     pub(super) const ASK_EVERY: Duration = Duration::from_secs(6 * 3600);
 }
 
@@ -59,21 +59,21 @@ pub(super) enum Step {
     Obtain,
 }
 
-/// Whose fault a failure is.
+/// The kind of a failure, which decides the wait before the next attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// The authority refused, and counts that.
+    /// The authority refused the order, and counts that against its limits.
     Refused,
-    /// The authority was asked too often.
+    /// A rate limit of the authority was hit.
     TooOften,
     /// The authority did not answer.
     Unreachable,
-    /// The authority wants to be asked the same again.
+    /// The authority rejected the nonce, and expects a prompt retry.
     Hurried,
 }
 
 impl Record {
-    /// What is due; `validity` is that of the certificate that was obtained, if the route still has it.
+    /// The next step. `validity` belongs to the certificate that was obtained, if the route still has it.
     pub(super) fn next(&self, now: Timestamp, validity: Option<(Timestamp, Timestamp)>) -> Step {
         let Some((begin, end)) = validity else {
             return Step::Obtain;
@@ -90,7 +90,7 @@ impl Record {
         }
     }
 
-    /// May the authority be asked now? Whoever changed the route since the last failure has mended it, he thinks.
+    /// May an attempt be made now? A change of the route since the last failure ends the wait: the owner may have fixed the cause.
     pub(super) fn may_ask(
         &self,
         now: Timestamp,
@@ -106,7 +106,7 @@ impl Record {
         }
     }
 
-    /// How to prove that the name is ours: another way after each failure, as a port may be closed.
+    /// The challenge type to use. It changes after each failure, because one port may be closed.
     pub(super) fn way(&self, ways: &[ChallengeType]) -> Option<ChallengeType> {
         let turn = usize::try_from(self.failures)
             .ok()?
@@ -114,9 +114,9 @@ impl Record {
         ways.get(turn).cloned()
     }
 
-    /// What is known after a certificate with this id and life was obtained.
+    /// The record after a certificate with this id and lifetime was obtained.
     ///
-    /// Whatever happens, the next one has to wait: with a wrong clock, each would seem to be at its end.
+    /// The next order always has to wait: with a wrong clock, every new certificate would look expired.
     pub(super) fn obtained(now: Timestamp, id: String, life: SignedDuration) -> Self {
         Self {
             certificate: Some(id),
@@ -125,9 +125,9 @@ impl Record {
         }
     }
 
-    /// Notes a failure, after which there are `ways` to try in turn.
+    /// Records a failure. `ways` is the number of challenge types that are tried in turn.
     pub(super) fn failed(&mut self, now: Timestamp, fault: Fault, target: &DnsTarget, ways: usize) {
-        /// An authority that is well known refuses a name after five failures in an hour.
+        /// Let's Encrypt blocks a name after five failures in an hour.
         const FIRST: Duration = Duration::from_secs(30 * 60);
         const LONGEST: Duration = Duration::from_secs(12 * 3600);
         const UNREACHABLE: Duration = Duration::from_secs(60);
@@ -158,7 +158,7 @@ impl Record {
     }
 }
 
-/// The ways to prove that a name is ours. For a wildcard there is but one, which takes a command of the operator's.
+/// The challenge types to try. A wildcard needs the DNS challenge, and so the operator's DNS command.
 pub(super) fn ways(is_wildcard: bool, has_dns: bool) -> &'static [ChallengeType] {
     match (is_wildcard, has_dns) {
         (false, _) => &[ChallengeType::Http01, ChallengeType::TlsAlpn01],

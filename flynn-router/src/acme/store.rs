@@ -1,4 +1,4 @@
-//! What the worker keeps below `router/`, and what routers read of it.
+//! The keys of ACME below `router/`: the worker writes them, and routers follow the challenges.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -37,7 +37,7 @@ pub(super) struct StoredAccount {
     pub(super) credentials: AccountCredentials,
 }
 
-/// What an authority is answered that asks for this token, or for a certificate of this name.
+/// The response to a challenge: by HTTP for its token, or by TLS for `name`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Answer {
     pub(super) name: String,
@@ -49,7 +49,7 @@ impl Store {
         Self(Arc::new(PrefixedBackend::new(backend, prefix("router/"))))
     }
 
-    /// Waits until nobody else works.
+    /// Waits for the lock that allows only one worker.
     pub(super) async fn lock(&self) -> Result<Lock> {
         /// A worker that died is replaced after this time.
         const TTL: Duration = Duration::from_secs(10);
@@ -88,7 +88,7 @@ impl Store {
         self.write(lock, vec![Op::delete(record_key(id))]).await
     }
 
-    /// The routes that there are records of.
+    /// The routes that have a record.
     pub(super) async fn recorded(&self) -> Result<Vec<RouteId>> {
         let orders = prefix("acme/orders/");
         let entries = self.list(&orders).await?;
@@ -105,7 +105,7 @@ impl Store {
         self.write(lock, vec![Op::delete(answer_key(token)?)]).await
     }
 
-    /// Deletes what a worker that died left.
+    /// Deletes the challenges that a previous worker left behind.
     pub(super) async fn delete_answers(&self, lock: &Lock) -> Result<()> {
         for entry in self.list(&prefix("challenges/")).await? {
             self.write(lock, vec![Op::delete(entry.key)]).await?;
@@ -121,11 +121,11 @@ impl Store {
     async fn read<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>> {
         let entry = self.0.get(key).await;
         let entry = entry.map_err(discovery_error("reading what is known of certificates"))?;
-        // What cannot be read is made anew, as if it had never been there.
+        // A damaged value counts as absent, and is made anew.
         Ok(entry.and_then(|entry| serde_json::from_slice(&entry.value).ok()))
     }
 
-    /// Writes as long as the lock is ours: another worker may have gone on.
+    /// Writes only while the lock is still ours.
     async fn write(&self, lock: &Lock, ops: Vec<Op>) -> Result<()> {
         let written = self.0.commit(vec![lock.held()], ops).await;
         let written = written.map_err(discovery_error("writing what is known of certificates"));
@@ -133,7 +133,7 @@ impl Store {
     }
 }
 
-/// Keeps the answers of a router as they are in the store, for ever.
+/// Copies the challenges in the store to a router, for ever.
 pub(crate) async fn follow_challenges(backend: Arc<dyn Backend>, challenges: Arc<Challenges>) {
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
     let keys = prefix("router/challenges/");
@@ -185,7 +185,7 @@ fn read_challenges<'e>(keys: &Prefix, entries: impl Iterator<Item = &'e Entry>) 
     known
 }
 
-/// The certificate by which a name proves that it leads here (RFC 8737, 3).
+/// The self-signed certificate that answers a TLS-ALPN challenge (RFC 8737, 3).
 fn certificate_of(answer: &Answer) -> Option<CertifiedKey> {
     let digest = Sha256::digest(&answer.text);
     let mut params = CertificateParams::new([answer.name.clone()]).ok()?;
@@ -194,7 +194,7 @@ fn certificate_of(answer: &Answer) -> Option<CertifiedKey> {
     let made = params.self_signed(&key).ok()?;
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());
     let key = provider().key_provider.load_private_key(key.into()).ok()?;
-    // Without the check whether they belong together, which refuses all extensions that it does not know.
+    // Skips the check that key and certificate match: that check rejects the unknown critical extension.
     Some(CertifiedKey::new(vec![made.der().clone()], key))
 }
 
@@ -215,7 +215,7 @@ fn record_key(id: &RouteId) -> Key {
     key.expect("a route id fits into a key")
 }
 
-/// Tokens come from the authority.
+/// This can fail, because tokens come from the authority.
 fn answer_key(token: &str) -> Result<Key> {
     let key = prefix("challenges/").key(token);
     key.map_err(discovery_error("answering an authority"))

@@ -1,4 +1,4 @@
-//! The loop of the one that works: which routes ask for a certificate, and what becomes of each.
+//! The loop that holds the lock: it follows the routes that ask for a certificate, and advances each.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -37,10 +37,10 @@ pub(super) struct Worker<'a> {
 /// How many certificates are obtained at a time.
 const AT_ONCE: usize = 8;
 
-/// How often a name is looked up that does not lead here yet, and how soon to look again when the store fails.
+/// The wait before checking DNS again, and before retrying after a failure of the store.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
 
-/// How long a certificate is left alone at most. Its owner may have replaced it.
+/// Each route is checked at least this often: its owner may have replaced the certificate.
 const LOOK_EVERY: Duration = Duration::from_secs(3600);
 
 /// How long one attempt may take.
@@ -61,7 +61,7 @@ impl<'a> Worker<'a> {
         store.delete_answers(self.lock).await?;
         let mut lists = self.acme.routes.watch();
         let mut recorded: HashSet<RouteId> = store.recorded().await?.into_iter().collect();
-        // When to look after a route; `None`: that is being done.
+        // When each route is due; `None` while it is being worked on.
         let mut agenda: HashMap<RouteId, Option<Instant>> = HashMap::new();
         let mut at_work = FuturesUnordered::new();
         loop {
@@ -125,7 +125,7 @@ impl<'a> Worker<'a> {
         let domain = &rule.domain;
         let mut record = store.record(id).await?;
         if record.directory != self.acme.directory {
-            // What another authority said does not count with this one.
+            // Orders and failures of another authority do not apply to this one.
             record = Record {
                 certificate: record.certificate,
                 directory: self.acme.directory.clone(),
@@ -179,7 +179,7 @@ impl<'a> Worker<'a> {
                     directory: record.directory,
                     ..Record::obtained(Timestamp::now(), certificate.id(), life)
                 };
-                // In this order: without the route, the order would be forgotten, and the certificate with it.
+                // Write the route before the record. The other way round, a crash would lose both the order and the certificate.
                 self.change(id, |rule| {
                     rule.certificate = Some(certificate.clone());
                     rule.tls_problem = None;
@@ -203,7 +203,7 @@ impl<'a> Worker<'a> {
         };
         match timeout(ATTEMPT, asked).await {
             Ok(Ok(renewal)) => renewal,
-            // Not all authorities plan renewals.
+            // Not all authorities offer renewal information.
             Ok(Err(_)) | Err(_) => Renewal {
                 ask_at: Some(Timestamp::now() + Renewal::ASK_EVERY),
                 ..present.clone()
@@ -244,7 +244,7 @@ impl<'a> Worker<'a> {
     }
 }
 
-/// The rule of a route that asks for a certificate. Those for a path use that of the whole domain.
+/// The rule of a route that asks for a certificate. Routes with a path use the certificate of the domain's root route.
 fn asks(route: &Route) -> Option<&HttpRule> {
     let rule = route.rule.as_http()?;
     (rule.auto_tls && rule.path == PathPrefix::root()).then_some(rule)

@@ -1,4 +1,4 @@
-//! From when to when a certificate is valid: the one thing that is read of it without a parser for the rest.
+//! Reads the validity of a certificate, without a full X.509 parser.
 
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 
@@ -19,7 +19,7 @@ pub(super) fn of(certificate: &[u8]) -> Option<(Timestamp, Timestamp)> {
     Some((time(begin_tag, begin)?, time(end_tag, end)?))
 }
 
-/// The first value: its tag, its content, and what comes after it.
+/// Splits off the first DER value: its tag, its content, and the bytes after it.
 fn value(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&[tag, first], rest) = der.split_first_chunk()?;
     let (len, rest) = match first {

@@ -1,4 +1,4 @@
-//! Leaving alone, for a growing time, what refuses connections, fails or does not answer. Pure: the caller tells the time.
+//! Passive health checks: an endpoint that refuses, fails or hangs is ejected for a growing time. The caller passes the time.
 
 use std::{
     sync::atomic::{AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering::Relaxed},
@@ -7,25 +7,25 @@ use std::{
 
 use tokio::time::Instant;
 
-/// What the router has learnt about an endpoint by using it.
+/// The health of an endpoint, as seen from its traffic.
 #[derive(Debug)]
 pub(crate) struct Health {
     born: Instant,
-    /// Requests and connections that are with it now.
+    /// Its requests and connections in flight.
     pub(super) in_flight: AtomicUsize,
     /// Times that it was ejected, since it answered last.
     ejections: AtomicU32,
-    /// Milliseconds after `born`, as all times here.
+    /// In milliseconds after `born`, like all times here.
     ejected_until: AtomicU64,
     /// Why it was ejected last: a [`Fault`].
     fault: AtomicU8,
     /// Requests in a row that it answered with 5xx, or not at all.
     failures: AtomicU32,
-    /// Requests that it has as a whole and has not begun to answer.
+    /// Requests that were sent completely and wait for the head of their response.
     waiting: AtomicUsize,
-    /// Since when somebody waits and it has answered nobody, and 1 more; 0 if nobody waits.
+    /// When the current silence began, plus 1; 0 if no request waits.
     silent_since: AtomicU64,
-    /// For how long others had waited before, since it answered last.
+    /// The sum of earlier silences since its last response.
     silent_before: AtomicU64,
 }
 
@@ -37,7 +37,7 @@ impl Drop for Awaited<'_> {
     fn drop(&mut self) {
         let health = self.0;
         if health.waiting.fetch_sub(1, Relaxed) == 1 && health.silent_since.load(Relaxed) > 0 {
-            // The client left early, and the time until the next one comes does not count.
+            // The last client left early. Pause the silence until the next request waits.
             let silence = health.silence(Instant::now());
             health.silent_since.store(0, Relaxed);
             health.silent_before.store(silence, Relaxed);
@@ -56,12 +56,12 @@ pub(crate) enum Fault {
     IsSilent,
 }
 
-/// So many failures in a row are no accident.
+/// This many failures in a row make an endpoint an outlier.
 const FAILURES: u32 = 3;
-/// An endpoint that says nothing for so long may hang.
+/// This long a silence makes an endpoint an outlier.
 const SILENCE: Duration = Duration::from_secs(5);
-/// Clients with a cookie stay with an endpoint that fails or is silent until it was ejected so often in a row: it has their sessions, and a
-/// page that always fails or a long poll do not mean that they are lost.
+/// Sticky clients stay with a failing or silent endpoint until it was ejected this many times in a row. It holds their sessions, and
+/// one broken page or a long poll does not mean that those are lost.
 const PATIENCE: u32 = 3;
 
 impl Health {
@@ -79,20 +79,20 @@ impl Health {
         }
     }
 
-    /// For how much longer it is left alone.
+    /// The remaining time of its ejection.
     pub(crate) fn ejected_for(&self, now: Instant) -> Option<Duration> {
         let until = self.ejected_until.load(Relaxed);
         let left = until.saturating_sub(self.millis(now));
         (left > 0).then(|| Duration::from_millis(left))
     }
 
-    /// Should clients that have their sessions there stay?
+    /// Should sticky clients stay with it?
     pub(crate) fn keeps_sessions(&self, now: Instant) -> bool {
         let is_there = !self.refuses() && self.ejections.load(Relaxed) < PATIENCE;
         self.ejected_for(now).is_none() || is_there
     }
 
-    /// A request is sent to its end, and waits for the answer to begin until what this returns is dropped.
+    /// Records that a request was sent completely. It counts as waiting until the guard is dropped.
     pub(crate) fn asked(&self, now: Instant) -> Awaited<'_> {
         self.waiting.fetch_add(1, Relaxed);
         if self.silent_since.load(Relaxed) == 0 {
@@ -101,7 +101,7 @@ impl Health {
         Awaited(self)
     }
 
-    /// For how many milliseconds clients have waited and none was answered.
+    /// For how many milliseconds requests have waited without any response.
     fn silence(&self, now: Instant) -> u64 {
         let present = match self.silent_since.load(Relaxed) {
             0 => 0,
@@ -123,7 +123,7 @@ impl Health {
             return self.failed();
         }
         self.end_silence();
-        // Most of the time there is nothing to forget, and other processors read these.
+        // Read before writing: usually there is nothing to reset, and a write would invalidate the cache line of other cores.
         if self.failures.load(Relaxed) > 0 || self.ejections.load(Relaxed) > 0 {
             self.failures.store(0, Relaxed);
             self.forgive();
@@ -136,7 +136,7 @@ impl Health {
         self.failures.fetch_add(1, Relaxed);
     }
 
-    /// It accepted a connection. That tells nothing of one that was ejected for its answers.
+    /// Records an accepted connection. That ends only an ejection for refusing connections.
     pub(crate) fn accepted(&self) {
         if self.refuses() && self.ejections.load(Relaxed) > 0 {
             self.forgive();
@@ -153,10 +153,10 @@ impl Health {
         self.ejected_until.store(0, Relaxed);
     }
 
-    /// It did not accept a connection. Is it ejected for that?
+    /// Records a failed connection attempt. Returns whether that ejected the endpoint.
     pub(super) fn refused(&self, now: Instant) -> bool {
-        // Many requests meet the same outage at once: it counts once for each time it was let in again. One that only failed until now
-        // still had its sessions.
+        // Many requests meet the same outage, so count it once per ejection. An ejection for another fault is replaced, so that
+        // sticky clients move away.
         let is_new = self.ejected_for(now).is_none() || !self.refuses();
         if is_new {
             self.eject(Fault::Refuses, now);
@@ -176,7 +176,7 @@ impl Health {
         }
     }
 
-    /// Leaves it alone for a while. Then it has to fail anew.
+    /// Ejects the endpoint, and resets its failures and its silence.
     pub(crate) fn eject(&self, fault: Fault, now: Instant) {
         let before = self.ejections.fetch_add(1, Relaxed);
         let until = self.millis(now) + millis(ejection(fault, before));
@@ -191,8 +191,8 @@ impl Health {
     }
 }
 
-/// Those of a service's endpoints that are to be ejected, with the reason: they fail or are silent, and another one is well. Never
-/// are more than half of them left alone for that: the others would have to carry all.
+/// The endpoints to eject, by index: those that fail or are silent while another one is healthy. At most half of all endpoints are
+/// ejected, so that the rest is not overloaded.
 pub(crate) fn outliers<'h>(
     all: impl Iterator<Item = &'h Health> + Clone,
     now: Instant,
@@ -215,10 +215,10 @@ pub(crate) fn outliers<'h>(
         .take(most)
 }
 
-/// How long an endpoint is left alone that was ejected `before` this time.
+/// The length of an ejection that follows `before` earlier ones.
 fn ejection(fault: Fault, before: u32) -> Duration {
     let (first, longest) = match fault {
-        // Nothing is lost by trying.
+        // Short, because a refused request is always retried.
         Fault::Refuses => (Duration::from_millis(500), Duration::from_secs(10)),
         Fault::Fails | Fault::IsSilent => (Duration::from_secs(5), Duration::from_secs(60)),
     };

@@ -1,4 +1,4 @@
-//! Lets only those pass who know the password.
+//! The filter for HTTP basic authentication.
 
 use std::{sync::OnceLock, time::Instant};
 
@@ -12,18 +12,18 @@ use super::{
 };
 use crate::BasicAuth;
 
-/// Lets only those pass who know the password.
+/// Lets a request pass only with the route's user name and password.
 ///
-/// What is stored of a password takes long to compare with, by design. So the first who is right is remembered, and from then on
-/// comparing is quick; until then, comparing is [`learn`](Self::learn)ing, which goes on beside the requests.
+/// The stored hash is slow to verify, by design. So [`learn`](Self::learn) verifies it on a blocking thread until one client is
+/// right. From then on, a SHA-256 of those credentials is compared.
 #[derive(Debug)]
 pub(super) struct PasswordCheck {
     auth: BasicAuth,
-    /// The SHA-256 of what clients show who are right.
+    /// The SHA-256 of the correct credentials.
     right: OnceLock<[u8; 32]>,
     /// How often each client may be wrong.
     errors: Limiter,
-    /// Who learns about this password: one client after the other.
+    /// Allows one slow verification at a time for this route.
     turn: Semaphore,
 }
 
@@ -38,12 +38,12 @@ impl PasswordCheck {
         }
     }
 
-    /// Finds out whether a client is right, if nobody was yet.
+    /// Verifies the client's credentials against the slow hash, unless the correct ones are known already.
     pub(super) async fn learn(&self, request: &HttpRequest<'_>, now: Instant) {
-        /// All routes share one processor.
+        /// Allows one slow verification at a time for all routes.
         static PROCESSOR: Semaphore = Semaphore::const_new(1);
-        /// After an error, others wait so many times longer than it took: guessing at one password takes a quarter of the processor at
-        /// most, and leaves the rest to those of other routes.
+        /// After a wrong guess, the route pauses for this multiple of the time taken. So guessing uses at most a quarter of a core,
+        /// and other routes get their turn.
         const REST: u32 = 3;
         if self.right.get().is_some() {
             return;
@@ -75,7 +75,7 @@ impl HttpFilter for PasswordCheck {
         let Some(shown) = shown(request) else {
             return Some(challenge());
         };
-        // Before it is compared: else guessing would go on at full speed, as the right guess would pass.
+        // Check the limit first: otherwise a right guess would pass, and guessing could go on at full speed.
         if let Err(wait) = self.errors.peek(request.client, now) {
             return Some(too_many(wait));
         }

@@ -1,4 +1,4 @@
-//! How often each client may do something.
+//! Rate limits per client.
 
 use std::{
     collections::HashMap,
@@ -11,23 +11,23 @@ use parking_lot::Mutex;
 use super::{HttpAnswer, HttpFilter, HttpRequest};
 use crate::RateLimit;
 
-/// Counts what clients do, each by its address; those of IPv6 by their network of 64 bits, which is one customer's.
+/// A token bucket for each [`client_key`].
 #[derive(Debug)]
 pub(super) struct Limiter {
-    /// One of a client's turns comes back after so long.
+    /// The time in which one token is refilled.
     interval: Duration,
     burst: u32,
     clients: Mutex<Clients>,
 }
 
-/// For each client, when it will have all its turns again. Of the clients that came last, at least `MOST` are known.
+/// When each client's bucket is full again. Two generations bound the memory; the last `MOST` clients are always known.
 #[derive(Debug, Default)]
 struct Clients {
     new: HashMap<IpAddr, Instant>,
     old: HashMap<IpAddr, Instant>,
 }
 
-/// Half of the clients that are remembered at a time.
+/// The size of one generation.
 const MOST: usize = 16 * 1024;
 
 impl Limiter {
@@ -39,12 +39,12 @@ impl Limiter {
         }
     }
 
-    /// Has the client a turn? `Err`: it has to wait so long.
+    /// Does the client have a token? The error is the time to wait for one.
     pub(super) fn peek(&self, client: IpAddr, now: Instant) -> Result<(), Duration> {
         self.next(&self.clients.lock(), client, now).map(drop)
     }
 
-    /// Takes one of the client's turns, if it has any.
+    /// Takes a token. The error is the time to wait for one.
     pub(super) fn take(&self, client: IpAddr, now: Instant) -> Result<(), Duration> {
         let mut clients = self.clients.lock();
         let whole = self.next(&clients, client, now)?;
@@ -52,7 +52,7 @@ impl Limiter {
         Ok(())
     }
 
-    /// When the client will have all its turns again if it takes one now.
+    /// When the client's bucket will be full again if it takes a token now.
     fn next(&self, clients: &Clients, client: IpAddr, now: Instant) -> Result<Instant, Duration> {
         let client = client_key(client);
         let known = clients
@@ -90,7 +90,7 @@ pub(super) fn too_many(wait: Duration) -> HttpAnswer {
     HttpAnswer::new(429, sentence).with_header("Retry-After", seconds.to_string())
 }
 
-/// Who has this address: with IPv6, whoever has one has all of its network.
+/// Identifies a client for limits: by its IPv4 address, or by its IPv6 /64 network, which usually belongs to one subscriber.
 pub(crate) fn client_key(client: IpAddr) -> IpAddr {
     match client {
         IpAddr::V4(_) => client,

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 use super::{HttpAnswer, HttpFilter, HttpRequest, basic_auth::PasswordCheck, limiter::Limiter};
 use crate::{HttpPolicy, HttpRule, RedirectTo};
 
-/// The filters of one route, with what they remember of clients.
+/// The filters of one route, with their state, such as rate limits.
 #[derive(Debug)]
 pub(crate) struct RouteFilters {
     policy: Box<HttpPolicy>,
@@ -15,7 +15,7 @@ pub(crate) struct RouteFilters {
 }
 
 impl RouteFilters {
-    /// Those of the embedder, then those that `rule` asks for, if there are any.
+    /// The embedder's filters, then those of `rule`; `None` if there are none.
     pub(crate) fn new(
         rule: &HttpRule,
         embedded: &[Arc<dyn HttpFilter>],
@@ -44,12 +44,12 @@ impl RouteFilters {
         })
     }
 
-    /// Are they what `rule` asks for?
+    /// Were these filters built for the same settings as `rule` has?
     pub(crate) fn fit(&self, rule: &HttpRule) -> bool {
         self.policy == rule.policy && self.redirect_http == rule.redirect_http
     }
 
-    /// The answer of the first that has one.
+    /// Runs the filters in order, until one answers.
     pub(crate) async fn check(
         &self,
         request: &HttpRequest<'_>,
@@ -92,7 +92,7 @@ impl HttpFilter for ToHttps {
 
 impl HttpFilter for RedirectTo {
     fn check(&self, request: &HttpRequest<'_>, _now: Instant) -> Option<HttpAnswer> {
-        // A route for `*.example.test` may lead to a name of its own.
+        // Avoid a loop: a route for `*.example.test` may redirect to a name that it also serves.
         let authority = request.header("host").unwrap_or(request.host);
         let is_there = self.is_at(request.scheme, authority);
         (!is_there).then(|| moved("this has moved", format!("{self}{}", request.path)))

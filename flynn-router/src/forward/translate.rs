@@ -1,4 +1,4 @@
-//! Messages of HTTP/2 in the form of HTTP/1, and back.
+//! Translates HTTP/2 messages into HTTP/1 text, and back.
 
 use h2::ext::Protocol;
 use http::{
@@ -11,7 +11,7 @@ use crate::{
     head::{Fields, RequestHead, ResponseHead, Role},
 };
 
-/// Writes the head of a request. Whoever reads it refuses what contradicts itself.
+/// Writes a request head as HTTP/1. Contradictions are left in, for the strict parser to refuse.
 pub(crate) fn write_request(out: &mut Vec<u8>, head: &request::Parts, has_body: bool) {
     let target = head
         .uri
@@ -25,7 +25,7 @@ pub(crate) fn write_request(out: &mut Vec<u8>, head: &request::Parts, has_body: 
     };
     out.extend_from_slice(method.as_bytes());
     out.extend_from_slice(b" ");
-    // CONNECT has no path, and is refused in its own words.
+    // CONNECT has no path. Write its authority, so that the parser refuses it with 405.
     let target = match target {
         "" => authority.unwrap_or("/"),
         target => target,
@@ -48,7 +48,7 @@ pub(crate) fn write_request(out: &mut Vec<u8>, head: &request::Parts, has_body: 
             line(out, name.as_str().as_bytes(), value.as_bytes());
         }
     }
-    // A client may send each on a line of its own; RFC 9113, 8.2.3 wants them together again.
+    // Join the cookie headers into one line (RFC 9113, 8.2.3).
     let mut cookies = head.headers.get_all(header::COOKIE).iter();
     if let Some(first) = cookies.next() {
         out.extend_from_slice(b"cookie: ");
@@ -65,7 +65,7 @@ pub(crate) fn write_request(out: &mut Vec<u8>, head: &request::Parts, has_body: 
     out.extend_from_slice(b"\r\n");
 }
 
-/// The request to a backend whose head is at the beginning of `text`, with how its body is written there, and where.
+/// Translates the request head at the start of `text` for an HTTP/2 backend. Also returns the body's framing and offset in `text`.
 pub(crate) fn request(text: &[u8]) -> Option<(Request<()>, Framing, usize)> {
     let (mut head, mut host) = (RequestHead::default(), String::new());
     head.parse(text, &mut host).ok().filter(|is_all| *is_all)?;
@@ -91,7 +91,7 @@ pub(crate) fn request(text: &[u8]) -> Option<(Request<()>, Framing, usize)> {
             ),
         }
     }
-    // They are passed on, and gRPC asks for them.
+    // The router passes trailers on, and gRPC requires this header.
     append(headers, b"te", b"trailers");
     Some((request, head.framing, head.len))
 }
@@ -133,7 +133,7 @@ pub(crate) fn response(
     facts: &ResponseFacts<'_>,
 ) -> Response<()> {
     let mut response = Response::new(());
-    // A change of protocol is an ordinary success here (RFC 8441, 5). The status was checked when it was read.
+    // In HTTP/2, a successful upgrade is a 200 (RFC 8441, 5). The status was validated when it was parsed.
     let status = if head.status == 101 { 200 } else { head.status };
     *response.status_mut() = http::StatusCode::from_u16(status).unwrap_or_default();
     let headers = response.headers_mut();
@@ -154,7 +154,7 @@ pub(crate) fn response(
     response
 }
 
-/// The trailers in `text`, which is all of a body in chunks that follows its last byte.
+/// Parses the trailers of a chunked body. `text` is everything after the last byte of data.
 pub(crate) fn trailers(text: &[u8]) -> HeaderMap {
     let mut trailers = HeaderMap::new();
     let text = text.strip_prefix(b"\r\n").unwrap_or(text);
@@ -178,7 +178,7 @@ pub(crate) fn trailers(text: &[u8]) -> HeaderMap {
     trailers
 }
 
-/// What is allowed in HTTP/1 is allowed here.
+/// Cannot drop a header in practice: whatever the HTTP/1 parser accepts is valid here.
 fn append(headers: &mut HeaderMap, name: &[u8], value: &[u8]) {
     if let (Ok(name), Ok(value)) = (HeaderName::from_bytes(name), HeaderValue::from_bytes(value)) {
         headers.append(name, value);

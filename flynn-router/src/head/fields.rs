@@ -19,13 +19,12 @@ pub(crate) struct Field {
     pub(crate) role: Role,
 }
 
-/// What a header line is to a proxy.
+/// How the router treats a header line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     /// Passed on as it is.
     EndToEnd,
-    /// Stays here. It is for this connection only, by its name or because `Connection` names it, or a backend would take it for
-    /// the router's word.
+    /// Not passed on: a hop-by-hop header, one that `Connection` names, or one that a backend would trust as coming from the router.
     HopByHop,
     Connection,
     ContentLength,
@@ -78,7 +77,7 @@ impl Role {
         }
     }
 
-    /// Naming it in `Connection` must not remove it: the length of the message and its host are not the sender's to hide.
+    /// Naming this header in `Connection` must not remove it: a sender must not hide a message's length or host.
     fn is_protected(self) -> bool {
         matches!(
             self,

@@ -39,11 +39,11 @@ impl<'t> Target<'t> {
             return None;
         }
         let (authority, path_and_query) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        // A query without a path is a part of the authority here, which is refused for that.
+        // In `http://host?query`, the query lands in the authority, which is then refused as a host name.
         Some(Self {
             authority: Some(authority),
             path_and_query: match (path_and_query, method) {
-                // This is how `*` is written there (RFC 9112, 3.2.4).
+                // The absolute form of `OPTIONS *` (RFC 9112, 3.2.4).
                 ("", b"OPTIONS") => "*",
                 ("", _) => "/",
                 _ => path_and_query,
@@ -89,7 +89,7 @@ impl RequestHead {
 
     /// The protocol that the client wants to change to; a body goes before the change (RFC 9110, 7.8).
     ///
-    /// `h2c` is not passed on: what came after it would be requests that nobody here has seen.
+    /// An upgrade to `h2c` is ignored: later requests on that connection would bypass the router.
     pub(crate) fn upgrade(&self, buffer: &[u8]) -> Option<Span> {
         let is_asked = self.fields.upgrade && !self.is_http_10;
         let line = self.fields.single(Role::Upgrade).ok()??;
@@ -130,7 +130,7 @@ impl RequestHead {
                         501,
                         "the only Transfer-Encoding known here is chunked",
                     )),
-                    // Nobody knows where it ends.
+                    // The end of the body is unknown.
                     (false, _) => Err(Refusal::new(400, "the Transfer-Encoding is not chunked")),
                 }
             }
@@ -188,7 +188,7 @@ impl RequestHead {
         Ok(())
     }
 
-    /// What follows the host in the URL of the request: its target, as a server is told that (RFC 9112, 3.2.1).
+    /// The request target in origin form, as the backend gets it (RFC 9112, 3.2.1).
     pub(crate) fn path_and_query<'b>(&self, buffer: &'b [u8]) -> &'b str {
         self.target(buffer)
             .map_or("", |target| target.path_and_query)
@@ -241,7 +241,7 @@ fn is_chunked(coding: &[u8]) -> bool {
     coding.trim_ascii().eq_ignore_ascii_case(b"chunked")
 }
 
-/// The same head in HTTP/1.1, if it is in a later HTTP/1: that is how it is to be read (RFC 9110, 2.5).
+/// Rewrites HTTP/1.2 to HTTP/1.9 as HTTP/1.1, which is how they must be read (RFC 9110, 2.5).
 fn with_known_version(buffer: &[u8]) -> Result<Vec<u8>, Refusal> {
     let start = buffer.iter().position(|b| !b.is_ascii_whitespace());
     let start = start.unwrap_or_default();

@@ -23,7 +23,7 @@ impl ResponseHead {
         let mut headers = [const { MaybeUninit::uninit() }; MAX_FIELDS];
         let mut response = httparse::Response::new(&mut []);
         let mut config = httparse::ParserConfig::default();
-        // They stay here (RFC 9112, 5.1).
+        // A proxy must remove such spaces (RFC 9112, 5.1), and writing the head anew does that.
         config.allow_spaces_after_header_name_in_responses(true);
         match config.parse_response_with_uninit_headers(&mut response, buffer, &mut headers) {
             Ok(httparse::Status::Complete(len)) => self.len = len,
@@ -38,7 +38,7 @@ impl ResponseHead {
             return Err(BadResponse("a status that is not one"));
         }
         let reason = response.reason.unwrap_or_default();
-        // httparse gives a reason that is missing as a literal of its own.
+        // For a missing reason, httparse returns a string outside the buffer.
         self.reason = if reason.is_empty() {
             0..0
         } else {
@@ -59,7 +59,7 @@ impl ResponseHead {
         is_asked && self.framing != Framing::UntilClose
     }
 
-    /// Is this not yet the answer, but word about it (`100 Continue`, `103 Early Hints`)?
+    /// Is this an interim response, such as `100 Continue` or `103 Early Hints`?
     pub(crate) fn is_interim(&self) -> bool {
         (100..200).contains(&self.status) && self.status != 101
     }

@@ -1,4 +1,4 @@
-//! Answers of the router itself.
+//! Formats the responses that the router makes itself.
 
 use std::io::Write as _;
 
@@ -36,7 +36,7 @@ pub(super) fn accepts_html(head: &[u8]) -> bool {
 impl Answer<'_> {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         let (kind, body) = match self.is_page {
-            // The one thing that programs ask the router for: they want nothing beside it.
+            // An ACME challenge: the body must be exactly the response.
             _ if self.status == 200 => ("plain", self.sentence.to_owned()),
             true => ("html", self.page()),
             false => (
@@ -71,7 +71,7 @@ impl Answer<'_> {
         }
     }
 
-    /// The ids of requests have no characters that HTML would read.
+    /// The request id needs no escaping: it was validated.
     fn page(&self) -> String {
         let request_id = self.request_id;
         let sentence = self.sentence.replace('&', "&amp;").replace('<', "&lt;");

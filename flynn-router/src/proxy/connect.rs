@@ -10,7 +10,7 @@ use tokio::{
 
 use crate::{endpoint::Endpoint, proxy::Proxy};
 
-/// Connects, and notes how it went.
+/// Connects, and records the result in the endpoint's health.
 pub(super) async fn connect(proxy: &Proxy, endpoint: &Endpoint) -> io::Result<TcpStream> {
     let connecting = timeout(proxy.limits.connect_timeout, open(endpoint.addr()));
     let result = match connecting.await {
@@ -36,7 +36,7 @@ pub(super) async fn connect(proxy: &Proxy, endpoint: &Endpoint) -> io::Result<Tc
 async fn open(addr: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(addr).await?;
     stream.set_nodelay(true)?;
-    // A host that is gone without a word says nothing to a connection that waits for it: probes find out.
+    // Keep-alive probes detect a host that died while a request waits for its response.
     sockopt::set_socket_keepalive(&stream, true)?;
     sockopt::set_tcp_keepidle(&stream, KEEPALIVE_AFTER)?;
     sockopt::set_tcp_keepintvl(&stream, KEEPALIVE_EVERY)?;

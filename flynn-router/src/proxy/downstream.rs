@@ -54,7 +54,7 @@ impl Downstream<'_> {
 }
 
 impl ToClient<'_> {
-    /// Sends a head or a piece of a body that is in `bytes` as the client understands it.
+    /// Sends a head or a piece of a body.
     pub(super) async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
             Self::H1(stream) => stream.send(bytes).await,

@@ -38,7 +38,7 @@ use crate::{
 /// The cookie of sticky routes.
 const COOKIE: &str = "_backend";
 
-/// Everything that one request needs after the other.
+/// The state and buffers of a request. They are reused for the next request of the connection.
 #[derive(Debug)]
 pub(super) struct Exchange {
     pub(super) proxy: Arc<Proxy>,
@@ -58,9 +58,9 @@ pub(super) struct Exchange {
     id: String,
     /// The id of its trace, if the client has one.
     trace: String,
-    /// Who is at the other end of the connection.
+    /// The other end of the connection.
     peer: Arc<Origin>,
-    /// Who sent the present request: the peer, or somebody whom a trusted proxy names.
+    /// The sender of the current request: the peer, or the client that a trusted proxy reports.
     origin: Arc<Origin>,
     pub(super) timer: Timer,
 }
@@ -72,7 +72,7 @@ pub(super) enum Next {
     Request,
     /// It ends, and the client is given time to read to the end.
     Close,
-    /// It is cut, so that nobody takes what was sent for the whole.
+    /// It is reset, so that the client does not take a partial answer for a complete one.
     Abort,
 }
 
@@ -101,10 +101,10 @@ enum ClientFault {
     SlowBody,
 }
 
-/// What the two directions of an exchange tell each other.
+/// The state that the sending and the receiving half of an attempt share.
 #[derive(Default)]
 struct Progress {
-    /// The system took some bytes of the request.
+    /// The kernel has accepted some bytes of the request.
     was_sent: AtomicBool,
     /// The whole request is sent.
     is_sent: AtomicBool,
@@ -117,7 +117,7 @@ struct Progress {
 struct Access {
     started: Instant,
     status: u16,
-    /// Of the response's body, as it went to the client.
+    /// The length of the response body that went to the client.
     bytes: u64,
     backend: Option<Arc<Endpoint>>,
 }
@@ -209,7 +209,7 @@ impl Exchange {
         next
     }
 
-    /// Answers a request that was not understood. What follows it cannot be understood either.
+    /// Answers a request that cannot be parsed. The connection ends, because the start of the next request is unknown.
     pub(super) async fn refuse(&mut self, client: &mut Downstream<'_>, refusal: Refusal) -> Next {
         self.proxy.counters.requests.add();
         self.proxy.counters.refused.add();
@@ -217,7 +217,7 @@ impl Exchange {
         self.trace.clear();
         self.new_id();
         self.origin = Arc::clone(&self.peer);
-        // What there is of it is only good for the log.
+        // Keep the first bytes for the access log.
         self.out.clear();
         let known = self.down.bytes();
         self.out.extend_from_slice(&known[..known.len().min(256)]);
@@ -305,7 +305,7 @@ impl Exchange {
             history.attempts += 1;
             access.backend = Some(Arc::clone(&endpoint));
             let in_flight = endpoint.begin();
-            // After one dead connection the others of the pool are not trusted with this request.
+            // A retry uses a new connection: the other pooled ones may be dead too.
             let may_reuse = !target.disable_keep_alives && tried.is_empty();
             let is_repeatable = history.is_idempotent && history.is_replayable;
             let opened =
@@ -387,7 +387,7 @@ impl Exchange {
         progress: &Progress,
         access: &mut Access,
     ) -> Outcome {
-        // What another connection said too much is no answer to this request.
+        // Discard bytes left over from the previous backend.
         self.up.consume(self.up.len());
         let (from_client, to_client) = client.split();
         let (from_backend, to_backend) = backend.split();

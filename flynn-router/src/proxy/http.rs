@@ -1,4 +1,4 @@
-//! A client's connection, from its first byte.
+//! A new connection to an HTTP or HTTPS port: PROXY protocol, TLS, and the choice of HTTP version.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{stream::Stream, tls};
 
-/// Serves a client until it leaves, or the router stops. With an `acceptor` it has to encrypt.
+/// Serves a client until it leaves or the router stops. With an `acceptor`, the client must use TLS.
 pub(crate) async fn serve(
     proxy: Arc<Proxy>,
     acceptor: Option<TlsAcceptor>,

@@ -54,7 +54,7 @@ enum Received {
 }
 
 impl Connection {
-    /// Returns the connection, with what was read of it, if it is for HTTP/2.
+    /// Serves requests. If the client sends the HTTP/2 preface, returns the connection and the bytes read so far.
     async fn run(mut self) -> Option<(Buffer, Stream)> {
         loop {
             let head = self.read_head().await;
@@ -134,7 +134,7 @@ impl Connection {
         }
     }
 
-    /// Waits, without memory, for the first bytes of a request; `false` if there will be none.
+    /// Waits for the first bytes of a request, without holding a buffer. Returns `false` if none come.
     async fn wait(&mut self, limit: Duration) -> bool {
         self.exchange.release();
         let (stream, draining) = (&mut self.stream, &mut self.draining);
@@ -147,7 +147,7 @@ impl Connection {
         });
         match self.exchange.timer.limit(limit, first_bytes).await {
             Ok(Some(is_there)) => is_there,
-            // It may be about to ask, or have asked already: then the answer says that the connection ends.
+            // The drain has begun. A request may be on its way, so wait briefly; its answer closes the connection.
             Ok(None) => {
                 let first_bytes = poll_fn(|context| down.poll_fill(context, stream));
                 let limit = limit.min(LAST_REQUEST);
@@ -157,8 +157,8 @@ impl Connection {
         }
     }
 
-    /// Ends the connection so that the client can read the answer first: a system that gets bytes after the end would
-    /// answer them with a reset, and that may overtake the answer.
+    /// Closes our side, then reads until the client closes too. Otherwise more bytes from the client would cause a reset, which may
+    /// destroy the answer before the client reads it.
     async fn linger(&mut self) {
         let (stream, down) = (&mut self.stream, &mut self.exchange.down);
         let drain = async {
@@ -172,12 +172,12 @@ impl Connection {
                 }
             }
         };
-        // Whoever has not finished by then has had time enough.
+        // After the time limit, close anyway.
         let _ = self.exchange.timer.limit(LINGER, drain).await;
     }
 }
 
-/// How long a client may go on sending after its answer, so that it can read that.
+/// How long the router discards a client's bytes after its answer, so that the client can read the answer.
 pub(super) const LINGER: Duration = Duration::from_secs(2);
 
 /// How long a client may take for one more request when the router has begun to stop.

@@ -41,14 +41,14 @@ use super::{
 };
 use crate::{body::Framing, forward::translate, limits::Limits};
 
-/// What a client sends first that speaks HTTP/2 without having agreed on it.
+/// The first bytes of an HTTP/2 client.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The most requests of a connection at a time.
 const MAX_STREAMS: u32 = 128;
 
-/// How many requests a client may take back, beyond those it let be answered, before it is taken for an attacker: taking back is
-/// cheap for it, and has cost a backend a connection.
+/// How far a client's reset streams may outnumber its answered ones before the connection is closed. This stops the "rapid reset"
+/// attack: a reset is cheap for the client, and costs a backend connection.
 const MAX_RESETS: u32 = 100;
 
 /// Serves a client until it leaves, or the router stops.
@@ -73,7 +73,7 @@ pub(super) async fn serve(
     streams.run(connection, stream).await;
 }
 
-/// Carries `work` on, and sends what it wrote whenever it has to wait. `None`: that failed.
+/// Polls `work`, and sends the batched writes whenever `work` has to wait. Returns `None` if sending fails.
 async fn sending<T: AsyncWrite + Unpin, R>(
     stream: &WriteBatch<T>,
     work: impl Future<Output = R>,
@@ -90,11 +90,11 @@ async fn sending<T: AsyncWrite + Unpin, R>(
 }
 
 fn settings(limits: &Limits) -> server::Builder {
-    /// What a client may send ahead of one stream, and of all.
+    /// The flow control windows of a stream and of the connection.
     const WINDOWS: (u32, u32) = (256 * 1024, 1024 * 1024);
-    /// The longest head: a few bytes can stand for all of it, and there may be one for each stream.
+    /// The longest head. It is lower than for HTTP/1, because HPACK expands a few bytes into a whole head, for each stream.
     const HEAD: u32 = 32 * 1024;
-    /// What waits in memory for a client that reads slowly, for each stream.
+    /// The send buffer of each stream.
     const UNSENT: usize = 64 * 1024;
     let mut builder = server::Builder::new();
     builder
@@ -109,11 +109,11 @@ fn settings(limits: &Limits) -> server::Builder {
     builder
 }
 
-/// The streams of one connection. They are one task with it, so that answers that are ready together leave together.
+/// The streams of one connection. They run in the connection's task, so that answers that are ready together share a write.
 struct Streams {
-    /// Each says whether the client let its request be answered.
+    /// Each returns `false` if the client reset the stream, and its exchange for reuse.
     exchanges: FuturesUnordered<BoxFuture<'static, (bool, Exchange)>>,
-    /// Of requests that have ended, for the next ones.
+    /// Exchanges of finished requests, for reuse.
     spare: Vec<Exchange>,
     resets: u32,
     proxy: Arc<Proxy>,
@@ -126,7 +126,7 @@ impl Streams {
         mut connection: Connection<WriteBatch<T>, Bytes>,
         stream: WriteBatch<T>,
     ) {
-        /// How long a client may take to hear that the connection ends.
+        /// How long closing the connection may take.
         const LAST: Duration = Duration::from_secs(2);
         let mut draining = self.proxy.drain.listen();
         let (mut is_draining, mut is_ending) = (false, false);
@@ -171,12 +171,12 @@ impl Streams {
             }
         }
         drop((connection, stream));
-        // What was asked for hears that the client is gone, and says so in the log.
+        // Let the open requests notice that the client is gone, so that they are logged.
         let all = async { while self.exchanges.next().await.is_some() {} };
         let _ = timeout(LAST, all).await;
     }
 
-    /// Keeps what a request needed for the next one, but little of it while nobody asks for anything.
+    /// Keeps an exchange for reuse. An idle connection keeps only one.
     fn keep(&mut self, mut exchange: Exchange) {
         const MOST: usize = 16;
         exchange.down.consume(exchange.down.len());
@@ -189,7 +189,7 @@ impl Streams {
         }
     }
 
-    /// Counts a request that has ended.
+    /// Counts a finished request. Has the client reset too many?
     fn is_abused(&mut self, was_answered: bool) -> bool {
         self.resets = match was_answered {
             true => self.resets.saturating_sub(1),
@@ -198,13 +198,13 @@ impl Streams {
         self.resets > MAX_RESETS
     }
 
-    /// Serves a request, if there is room: one of a connection has that of the connection itself.
+    /// Starts to serve a request. The first stream uses the connection's permit; each further one needs its own.
     fn begin(&mut self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
         let permit = match self.exchanges.is_empty() {
             true => None,
             false => match Arc::clone(&self.proxy.permits).try_acquire_owned() {
                 Ok(permit) => Some(permit),
-                // It was not looked at: the client may send it again.
+                // The request was not processed, so the client may retry it.
                 Err(_) => return respond.send_reset(Reason::REFUSED_STREAM),
             },
         };
@@ -218,14 +218,14 @@ impl Streams {
     }
 }
 
-/// Answers one request; `false`: the client has taken it back.
+/// Serves one request. Returns `false` if the client reset the stream.
 async fn serve_stream(
     exchange: &mut Exchange,
     request: Request<RecvStream>,
     respond: SendResponse<Bytes>,
 ) -> bool {
     let (head, body) = request.into_parts();
-    // What follows a request for another protocol is in that protocol.
+    // The data of an extended CONNECT belongs to the new protocol, and is no request body.
     let is_upgrade = head.extensions.get::<Protocol>().is_some();
     let has_body = !body.is_end_stream() && !is_upgrade;
     let down = &mut exchange.down;

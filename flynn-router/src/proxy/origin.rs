@@ -7,17 +7,17 @@ use crate::{
     head::{Fields, Role},
 };
 
-/// Where requests come from.
+/// The address, port and scheme of a client.
 #[derive(Debug)]
 pub(super) struct Origin {
     pub(super) addr: IpAddr,
-    /// The same as text.
+    /// `addr` as text.
     pub(super) client: String,
     /// The port that the client used.
     pub(super) port: String,
     /// `http` or `https`.
     pub(super) scheme: &'static str,
-    /// It is a proxy that is believed whom it forwards requests for.
+    /// The peer is a trusted proxy.
     pub(super) is_trusted: bool,
 }
 
@@ -33,10 +33,10 @@ impl Origin {
         }
     }
 
-    /// Whom this trusted proxy forwards a request for.
+    /// The client that this trusted proxy reports in `X-Forwarded-*`.
     ///
-    /// Each proxy adds the address it was reached from at the end. So the last one that is not a proxy of ours is the client: what
-    /// stands before that, the client may have made up.
+    /// Each proxy appends the address of its own peer. So the client is the last address that is not a trusted proxy. The client may
+    /// have forged any address before that.
     pub(super) fn behind(&self, fields: &Fields, bytes: &[u8], trusted: &[Network]) -> Self {
         let said = |role| -> Vec<&str> {
             let lines = fields.with(role);

@@ -1,4 +1,4 @@
-//! What a connection begins with, before TLS and HTTP.
+//! The first bytes of a connection: the PROXY protocol header, and the server name in a TLS hello.
 
 use std::{
     io,
@@ -13,8 +13,8 @@ use tokio::{
     time::sleep,
 };
 
-/// For whom a proxy connects, and where that client connected to, as the proxy says by the PROXY protocol. `None`: it connects for
-/// itself. What it said is taken off the connection.
+/// Reads and removes the PROXY protocol header. Returns the client's address and the address that it connected to, or `None` if the
+/// proxy connects for itself.
 pub(super) async fn proxied(
     stream: &mut TcpStream,
 ) -> io::Result<Option<(SocketAddr, SocketAddr)>> {
@@ -63,7 +63,7 @@ pub(super) async fn proxied(
     Ok(addrs)
 }
 
-/// Tells a backend for whom this connection is, by the PROXY protocol.
+/// Sends a PROXY protocol header to a backend.
 pub(super) async fn announce(
     backend: &mut TcpStream,
     client: SocketAddr,
@@ -76,7 +76,7 @@ pub(super) async fn announce(
     backend.write_all(&header).await
 }
 
-/// The host that a client of TLS names, or nothing. All that it said stays on the connection.
+/// The server name in the client's TLS hello; empty if there is none. The bytes stay on the connection.
 pub(super) async fn server_name(stream: &TcpStream) -> io::Result<String> {
     peek(stream, |mut bytes| {
         let mut acceptor = rustls::server::Acceptor::default();
@@ -89,7 +89,7 @@ pub(super) async fn server_name(stream: &TcpStream) -> io::Result<String> {
                     let name = hello.server_name().unwrap_or_default();
                     return Ok(Some(name.to_ascii_lowercase()));
                 }
-                // Whoever answers says why.
+                // Leave the error to the TLS handshake, which sends an alert.
                 Err(_) => return Ok(Some(String::new())),
             }
         }
@@ -98,13 +98,13 @@ pub(super) async fn server_name(stream: &TcpStream) -> io::Result<String> {
     .await
 }
 
-/// Looks at what has come until `read` makes something of it.
+/// Peeks at the received bytes until `read` returns a value.
 async fn peek<T>(
     stream: &TcpStream,
     mut read: impl FnMut(&[u8]) -> io::Result<Option<T>>,
 ) -> io::Result<T> {
     const MOST: usize = 16 * 1024;
-    /// The system does not say when more has come than was looked at. A client that stops in between costs little.
+    /// Polls with a growing pause, because the socket stays readable while peeked bytes are in it.
     const PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(200)];
     let [mut pause, longest] = PAUSES;
     let mut bytes = vec![0; MOST];

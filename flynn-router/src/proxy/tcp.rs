@@ -21,7 +21,7 @@ pub(crate) async fn serve(
     peer: SocketAddr,
     local: SocketAddr,
 ) {
-    // What this says about latency is the embedder's: without it small answers wait for others to join them.
+    // Without this, small writes would be delayed.
     if client.set_nodelay(true).is_err() {
         return;
     }
@@ -70,6 +70,6 @@ pub(crate) async fn serve(
     proxy.counters.no_backend.add();
     let service = target.service.name();
     tracing::info!(target: "flynn_router::access", %service, client = %peer, "connection without a backend");
-    // No protocol, no sentence: a reset at least says that nothing was served. If it fails the connection just ends.
+    // TCP has no error message, but a reset tells the client that nothing was served.
     let _ = client.set_zero_linger();
 }

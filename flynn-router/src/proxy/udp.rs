@@ -27,13 +27,13 @@ use crate::{
 /// A client belongs to its backend until both were silent for so long.
 const SILENCE: Duration = Duration::from_secs(30);
 
-/// How many sessions a port has at a time. Addresses are easily forged, so the datagrams of others are lost then.
+/// The most sessions of a port. Source addresses are easily forged, so datagrams that need a further session are dropped.
 const MAX_SESSIONS: usize = 4096;
 
-/// How many of them one customer has. A new one then takes the place of the one that was silent longest.
+/// The most sessions of one [`client_key`]. A further one replaces the session that was idle longest.
 const MAX_SESSIONS_PER_CLIENT: usize = 256;
 
-/// How many datagrams of a client wait for its backend; more are lost, as on any network.
+/// The most datagrams that wait in a session; further ones are dropped.
 const MAX_QUEUED: usize = 64;
 
 /// The longest datagram.
@@ -57,7 +57,7 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
     loop {
         tokio::select! {
             received = socket.recv_from(&mut buffer) => {
-                // An error is that of an earlier datagram, whose client is gone.
+                // An error here is about an earlier datagram to a client that is gone.
                 let Ok((n, client)) = received else { continue };
                 let datagram = buffer[..n].to_vec();
                 let now = Instant::now();
@@ -135,8 +135,9 @@ async fn carry(
 ) -> io::Result<()> {
     let _in_flight = endpoint.begin().into_tunnel();
     let to = endpoint.addr();
-    // A server that listens on all addresses answers from 127.0.0.1, whichever loopback address it was asked at. So its answers are
-    // told by their port, on a socket that only this machine reaches. Nothing says there that nobody listens.
+    // A server that listens on all addresses answers from 127.0.0.1, whichever loopback address it was sent to. A connected socket
+    // would drop those answers. So use an unconnected socket on loopback, and match answers by port. Such a socket gets no error
+    // when nothing listens.
     let is_loose = to.is_ipv4() && to.ip().is_loopback() && to.ip() != Ipv4Addr::LOCALHOST;
     let from = match to.ip() {
         _ if is_loose => IpAddr::from(Ipv4Addr::LOCALHOST),
@@ -176,7 +177,7 @@ async fn carry(
     }
 }
 
-/// Waits for a datagram from this port, without memory: all sessions read into the same `buffer`.
+/// Receives a datagram that comes from `port`. All sessions share `buffer`, so a waiting session holds none.
 async fn receive(socket: &UdpSocket, port: u16, buffer: &Mutex<Vec<u8>>) -> io::Result<Vec<u8>> {
     loop {
         socket.readable().await?;

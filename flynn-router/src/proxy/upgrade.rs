@@ -17,8 +17,8 @@ use tokio::{
 use super::{downstream::Downstream, upstream::Upstream};
 use crate::buffer::Buffer;
 
-/// Carries bytes both ways until both sides have ended, one maybe before the other, or nothing has moved for `idle_timeout` (at
-/// most twice that time). First goes what was read ahead of each.
+/// Copies bytes both ways, starting with those already buffered. Ends when both sides have closed, or after no bytes have moved for
+/// between one and two `idle_timeout`s.
 pub(super) async fn join(
     client: &mut Downstream<'_>,
     backend: &mut Upstream,
@@ -27,7 +27,7 @@ pub(super) async fn join(
     idle_timeout: Duration,
 ) -> io::Result<()> {
     let Upstream::H1(backend) = backend else {
-        // Nobody asked for it: what was asked in HTTP/2 has no such header.
+        // An HTTP/2 backend is never asked to upgrade.
         return Err(io::ErrorKind::InvalidInput.into());
     };
     let has_moved = &AtomicBool::new(true);

@@ -40,8 +40,8 @@ pub(super) enum ToBackend<'b> {
 }
 
 impl Upstream {
-    /// On a connection that is there, if one may be reused, or else on a new one. Tells whether it may be an old one, which the
-    /// backend closes when it likes; `may_repeat`: the request may then be sent again.
+    /// Takes a pooled connection if `may_reuse` allows it, or else connects. Also returns whether the connection may be a reused
+    /// one, which the backend can close at any time. `may_repeat`: the request can be retried in that case.
     pub(super) async fn open(
         proxy: &Proxy,
         endpoint: &Endpoint,
@@ -53,7 +53,7 @@ impl Upstream {
             let connect = connect(proxy, endpoint);
             let opening =
                 http2::Backend::open(http2_pool, endpoint.in_flight(), may_reuse, connect);
-            // It may accept connections and say nothing.
+            // The backend may accept the connection and never complete the handshake.
             let opened = timeout(proxy.limits.connect_timeout * 2, opening).await;
             return opened?.map(|backend| (Self::H2(backend), may_reuse));
         }
@@ -69,7 +69,7 @@ impl Upstream {
     pub(super) fn keep(self, endpoint: &Endpoint) {
         match self {
             Self::H1(stream) => endpoint.pool().put(stream, Instant::now()),
-            // Others use it anyway.
+            // The connection never left its pool.
             Self::H2(_) => {}
         }
     }
@@ -87,7 +87,7 @@ impl Upstream {
 }
 
 impl FromBackend<'_> {
-    /// Waits until there is something to read, as far as that is known without memory to read into.
+    /// Waits until there may be something to read.
     pub(super) async fn ready(&self) -> io::Result<()> {
         match self {
             Self::H1(stream) => stream.readable().await,

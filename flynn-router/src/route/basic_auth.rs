@@ -11,8 +11,8 @@ use crate::{Error, Result};
 
 /// The user name and the password that a route asks for.
 ///
-/// Of the password only a salted hash is kept, which takes long to compute. APIs may leave that out, too, see
-/// [`without_hash`](Self::without_hash); nobody passes then.
+/// Only a salted, slow hash of the password is kept. APIs remove even that with [`without_hash`](Self::without_hash); a value
+/// without a hash lets no client pass.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Unchecked")]
 pub struct BasicAuth {
@@ -64,7 +64,7 @@ impl BasicAuth {
         self.hash.is_some()
     }
 
-    /// What others may see of it.
+    /// Removes the hash, so that the value can be shown to users.
     #[must_use]
     pub fn without_hash(self) -> Self {
         Self { hash: None, ..self }
@@ -104,7 +104,7 @@ fn parse(text: &str) -> Option<(NonZeroU32, Vec<u8>, Vec<u8>)> {
     let iterations: NonZeroU32 = parts.next()?.parse().ok()?;
     let salt = STANDARD_NO_PAD.decode(parts.next()?).ok()?;
     let hash = STANDARD_NO_PAD.decode(parts.next()?).ok()?;
-    // More would keep the router busy, less would not keep anybody busy who has stolen it.
+    // More iterations would overload the router; fewer would make a stolen hash easy to crack.
     let is_good = (100_000..=2_000_000).contains(&iterations.get());
     let is_long = salt.len() >= 8 && hash.len() == 32 && parts.next().is_none();
     (is_good && is_long).then_some((iterations, salt, hash))

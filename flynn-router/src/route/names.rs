@@ -12,7 +12,7 @@ use crate::{Error, Result};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RouteId {
-    /// What the route routes.
+    /// The kind of the route.
     pub kind: RouteKind,
     /// The part that is unique.
     pub uuid: Uuid,
@@ -119,7 +119,7 @@ impl Domain {
         }
     }
 
-    /// The name below which every host fits: `Some("")` for `*`, `None` if this is one host.
+    /// The parent of a wildcard: `Some("a.b")` for `*.a.b`, `Some("")` for `*`, and `None` for a single host.
     #[must_use]
     pub fn wildcard(&self) -> Option<&str> {
         match self.0.strip_prefix('*') {

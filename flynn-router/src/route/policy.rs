@@ -41,7 +41,7 @@ pub struct HttpPolicy {
     pub delay: Option<Delay>,
 }
 
-/// How long requests are held back. It ends by itself, so that an experiment that is forgotten slows nobody for ever.
+/// An artificial delay of requests. It has an end, so that a forgotten experiment does not slow the route for ever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delay {
     /// The time that each request waits; at most two seconds count.
@@ -57,7 +57,7 @@ impl Delay {
     pub fn current(&self) -> Option<Duration> {
         let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         let left = Duration::from_millis(self.until_ms).checked_sub(since_epoch.ok()?)?;
-        // A request that waits keeps its connection, also when the client has gone.
+        // Bounded, because a delayed request keeps its connection even after the client has gone.
         (left <= Duration::from_secs(3600)).then(|| Duration::from_millis(self.ms.min(2000).into()))
     }
 }
@@ -67,7 +67,7 @@ impl Delay {
 #[serde(try_from = "String", into = "String")]
 pub struct RedirectTo {
     url: String,
-    /// The same with lower case and port, to be compared.
+    /// The URL in lower case and with its port, for comparisons.
     place: String,
 }
 
@@ -135,7 +135,7 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
-    /// One request comes after another so much later.
+    /// The average time between two allowed requests.
     pub(crate) fn interval(&self) -> Duration {
         let seconds = match self.unit {
             's' => 1,

@@ -50,7 +50,7 @@ pub(super) struct Wire {
     certificate: Option<WireCertificate>,
     #[serde(flatten)]
     policy: Box<HttpPolicy>,
-    /// As the first clients sent it.
+    /// The old form of `certificate`; only read.
     #[serde(default, skip_serializing)]
     tls_cert: Option<String>,
     #[serde(default, skip_serializing)]

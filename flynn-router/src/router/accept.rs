@@ -52,7 +52,7 @@ pub(super) async fn run<F>(
     while connections.join_next().await.is_some() {}
 }
 
-/// A connection, with its place among those that the router may have.
+/// Waits for a permit, then accepts a connection.
 async fn accept(listener: &TcpListener, permits: &Arc<Semaphore>) -> Option<Accepted> {
     /// Out of file descriptors: some will be free again soon.
     const PAUSE: Duration = Duration::from_millis(50);
@@ -68,9 +68,9 @@ async fn accept(listener: &TcpListener, permits: &Arc<Semaphore>) -> Option<Acce
     }
 }
 
-/// The connections that wait in the queue of a listener, which is closed after them; at most as many as there is room for.
+/// Accepts the listener's backlog, as far as there are permits, and then closes the listener.
 ///
-/// The system is asked, not the runtime, which may not have heard of the last ones yet.
+/// This asks the kernel directly, because tokio may not have seen the newest connections yet.
 fn queued(listener: TcpListener, permits: &Arc<Semaphore>) -> impl Iterator<Item = Accepted> {
     let listener = listener.into_std().ok();
     std::iter::from_fn(move || {
@@ -87,18 +87,18 @@ fn admit(
     permit: OwnedSemaphorePermit,
 ) -> io::Result<Accepted> {
     let local = stream.local_addr()?;
-    // A client that is gone without a word must not stay for ever, whatever it was waiting for.
+    // Keep-alive probes detect a client that vanished without closing.
     sockopt::set_socket_keepalive(&stream, true)?;
     sockopt::set_tcp_keepidle(&stream, CLIENT_KEEPALIVE)?;
     Ok((stream, peer, local, permit))
 }
 
-/// After so much silence the system asks whether a client is still there.
+/// The idle time before the first keep-alive probe.
 const CLIENT_KEEPALIVE: Duration = Duration::from_secs(60);
 
 type Accepted = (TcpStream, SocketAddr, SocketAddr, OwnedSemaphorePermit);
 
-/// Was it only this connection that failed before it was accepted?
+/// Does this error concern only one connection, and not the listener?
 fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(

@@ -4,16 +4,14 @@ use std::{io, net::SocketAddr};
 
 use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 
-/// Listens on `addr` with `SO_REUSEPORT`: other routers of the same user that listen with it too may have the same
-/// address, and the kernel spreads new connections over them. That is how a host runs several, and how one replaces another
-/// without a moment in which nobody listens.
+/// Listens on `addr` with `SO_REUSEPORT`. Routers of the same user can then share the address, and the kernel spreads new
+/// connections over them. So a host can run several routers, and replace one without a gap.
 ///
-/// Among others that share their ports it also takes away the error that says that a port is taken; who needs that listens
-/// with [`TcpListener::bind`].
+/// There is no error if another program shares the port in the same way. Use [`TcpListener::bind`] to detect that.
 ///
 /// # Errors
 ///
-/// Those of the system, such as [`io::ErrorKind::AddrInUse`] when somebody has the port and does not share it.
+/// The errors of the system, such as [`io::ErrorKind::AddrInUse`] when another program has the port and does not share it.
 ///
 /// # Panics
 ///
@@ -29,7 +27,7 @@ pub fn listen_shared(addr: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// The same for datagrams: those of one client go to one router.
+/// Binds a UDP socket with `SO_REUSEPORT`. All datagrams of one client go to the same router.
 pub(super) fn bind_shared(addr: SocketAddr) -> io::Result<UdpSocket> {
     use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
     let family = match addr {

@@ -27,10 +27,10 @@ pub(super) enum PortId {
 pub(super) struct Ports {
     addrs: PortAddrs,
     proxy: Arc<Proxy>,
-    /// Where this router itself listens. Since ports are shared with other routers, the system would not refuse them.
+    /// The router's HTTP and HTTPS ports. Routes must not take them, and with `SO_REUSEPORT` the kernel would allow it.
     own: BTreeSet<u16>,
     open: HashMap<PortId, Port>,
-    /// Routes whose port is another's.
+    /// Routes whose port could not be bound yet.
     waiting: HashMap<PortId, RawTarget>,
     /// One for each open port, and for each closed one that still has connections.
     acceptors: JoinSet<()>,

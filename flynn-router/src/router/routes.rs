@@ -31,7 +31,7 @@ pub(super) struct Follower {
     services: HashMap<ServiceName, Arc<Service>>,
     ports: Option<Ports>,
     certified: HashMap<RouteId, Certified>,
-    /// Of the routes that have any. What they remember of clients outlives changes of other routes.
+    /// Kept across updates, so that a change of one route does not reset the rate limits of others.
     filters: HashMap<RouteId, Arc<RouteFilters>>,
 }
 
@@ -70,7 +70,7 @@ impl Follower {
     async fn follow(&mut self) {
         /// A port that another process has may be free later.
         const TRY_PORTS_AGAIN: Duration = Duration::from_secs(1);
-        /// Where changes never end, tables are built in one tenth of the time, and requests have the rest.
+        /// After building a table, pause for this multiple of the time it took. So constant changes use a tenth of a thread.
         const REST: u32 = 9;
         const MOST_REST: Duration = Duration::from_secs(1);
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
@@ -107,7 +107,7 @@ impl Follower {
         }
     }
 
-    /// Makes `routes` those in use; returns how long that took beside waiting.
+    /// Puts `routes` into use. Returns the time that building the tables took.
     async fn apply(&mut self, routes: Vec<Route>) -> Duration {
         self.follow_services(&routes).await;
         let begin = Instant::now();
@@ -119,7 +119,7 @@ impl Follower {
         let (mut http, mut tls) = (RouteTable::default(), None);
         let (mut ports, count) = (HashMap::new(), routes.len());
         let mut next = &known[..];
-        // Each route gives its memory to the target of the next one.
+        // Consuming the routes one by one keeps the peak memory low.
         for route in routes {
             let services;
             (services, next) = next.split_at(route.services().count());
@@ -214,7 +214,7 @@ impl Follower {
         }
     }
 
-    /// Reads the keys of new certificates; `false`: not all could be read, and those who have to wait keep their old certificate.
+    /// Reads the keys of new certificates. Returns `false` if some could not be read; those routes keep their old certificate.
     async fn follow_certificates(&mut self, routes: &[Route]) -> bool {
         /// How many keys are read at a time.
         const AT_ONCE: usize = 16;
@@ -241,7 +241,7 @@ impl Follower {
         for (id, certificate, key) in read {
             let certified = match key {
                 Ok(Some(key)) => certificate.certify(&key),
-                // It was changed since, and the next list says so.
+                // The route has changed again, and the next list will show that.
                 Ok(None) => continue,
                 Err(error) => {
                     has_all = false;
@@ -269,7 +269,7 @@ impl Follower {
         has_all
     }
 
-    /// Starts to follow what is new and ends following what is gone.
+    /// Starts to follow newly named services, and stops following those that no route names.
     async fn follow_services(&mut self, routes: &[Route]) {
         /// A new route must not be answered with 503 only because its endpoints were not looked up yet.
         const LOOK_UP: Duration = Duration::from_secs(2);
@@ -290,7 +290,7 @@ impl Follower {
             }
         }
         self.services.retain(|name, _| named.contains(name));
-        // Past that time they are used as they become known.
+        // After the time limit, the routes go into use without waiting for their endpoints.
         let _ = timeout(LOOK_UP, join_all(new.iter().map(|s| s.known()))).await;
     }
 }

@@ -17,9 +17,9 @@ use crate::{
 
 /// Routes in discovery's store: a typed view over a [`Backend`].
 ///
-/// A route is the key `router/routes/<type>/<uuid>`. The traffic it takes is a second key below `router/names/` that
-/// holds its id; both are written in one transaction, so two routes for the same traffic cannot both be created.
-/// So is the private key of its certificate, below `router/keys/`, which only routers and those who write routes need to read.
+/// A route is the key `router/routes/<type>/<uuid>`. A second key below `router/names/` claims its traffic, so that two routes
+/// cannot take the same. The private key of its certificate is below `router/keys/`, which only routers and writers of routes need
+/// to read. All three are written in one transaction.
 #[derive(Debug, Clone)]
 pub struct DiscoveryRouteStore {
     backend: Arc<dyn Backend>,
@@ -89,8 +89,8 @@ impl DiscoveryRouteStore {
         Ok(self.read(&RouteId::parse(id)?).await?.map(|(_, s)| s.route))
     }
 
-    /// What [`put`](RouteStore::put) writes: for whoever writes more than the route, in the same transaction of the same
-    /// backend. When that meets a conflict, the route has to be planned again.
+    /// Plans the transaction of [`put`](RouteStore::put), so that the caller can commit it together with other changes. After a
+    /// conflict, plan again.
     ///
     /// # Errors
     ///
@@ -130,7 +130,7 @@ impl DiscoveryRouteStore {
         Ok(change)
     }
 
-    /// What [`remove`](RouteStore::remove) writes, see [`plan`](Self::plan).
+    /// Plans the transaction of [`remove`](RouteStore::remove), see [`plan`](Self::plan).
     ///
     /// # Errors
     ///
@@ -160,7 +160,7 @@ impl DiscoveryRouteStore {
         }
     }
 
-    /// A change of nothing yet, for which the route must still be as it was read.
+    /// An empty change that requires the route to be as it was read.
     fn unchanged(&self, id: &RouteId, current: Option<&(Entry, StoredRoute)>) -> RouteChange {
         let condition = match current {
             Some((entry, _)) => Condition::Version(entry.version),
@@ -172,7 +172,7 @@ impl DiscoveryRouteStore {
         }
     }
 
-    /// Makes a change. `None`: something moved meanwhile, plan it again.
+    /// Commits a change. Returns `None` after a conflict: plan it again.
     async fn commit(&self, change: RouteChange) -> Result<Option<Revision>> {
         match self.backend.commit(change.compares, change.ops).await {
             Ok(revision) => Ok(Some(revision)),
@@ -188,9 +188,9 @@ impl DiscoveryRouteStore {
 /// A change of a route, as a part of a transaction.
 #[derive(Debug, Clone)]
 pub struct RouteChange {
-    /// What must hold for it.
+    /// The conditions of the transaction.
     pub compares: Vec<Compare>,
-    /// What it writes.
+    /// Its writes.
     pub ops: Vec<Op>,
 }
 

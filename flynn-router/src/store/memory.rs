@@ -78,7 +78,7 @@ impl RouteStore for MemoryRouteStore {
 struct Routes {
     /// By id: creation, last write, route.
     by_id: BTreeMap<RouteId, (Revision, Revision, Route)>,
-    /// Of their certificates.
+    /// The private keys of the routes' certificates.
     keys: BTreeMap<RouteId, PrivateKey>,
     revision: Revision,
 }

@@ -1,4 +1,4 @@
-//! What to do next about a file that follows discovery.
+//! Decides when to render, install and reload the file. Pure.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::Result;
 pub(crate) struct Plan {
     template: Template,
     every: Duration,
-    /// The questions of the last rendering.
+    /// The topics that the last rendering used.
     asked: BTreeSet<Topic>,
     /// Answers to `asked`.
     known: Known,
@@ -22,7 +22,7 @@ pub(crate) struct Plan {
     is_loaded: bool,
     /// When to look again; `None`: when something changes.
     due: Option<Duration>,
-    /// No change is looked at earlier: what installs and reloads is paced by this.
+    /// Changes wait until this time, which limits the rate of reloads.
     not_before: Duration,
 }
 

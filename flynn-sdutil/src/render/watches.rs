@@ -1,4 +1,4 @@
-//! Follows what a template asks about.
+//! Watches the topics that a template uses.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -14,7 +14,7 @@ use tokio_stream::StreamMap;
 use super::template::{self, Topic};
 use crate::Result;
 
-/// The answers to questions, as they change.
+/// One watch for each topic.
 pub(crate) struct Watches {
     registry: Registry,
     followed: StreamMap<Topic, BoxStream<'static, Result<Value>>>,
@@ -53,7 +53,7 @@ impl Watches {
     }
 }
 
-/// Answers that go on after an error.
+/// A watch that starts again after an error.
 fn persistent(registry: Registry, topic: Topic) -> BoxStream<'static, Result<Value>> {
     let backoff = Backoff::default();
     let answers = answers(&registry, &topic);

@@ -105,7 +105,7 @@ impl Exchange {
         self.answer(client, access, &answer, false).await
     }
 
-    /// Answers in the router's own name. `out` has the head of the request; `is_read`: there is no more of it to come.
+    /// Sends an answer of the router itself. `out` must hold the request's head. `is_read`: the whole request was read.
     pub(super) async fn answer(
         &mut self,
         client: &mut Downstream<'_>,
@@ -139,7 +139,7 @@ impl Exchange {
     }
 }
 
-/// What visitors know a service by: the first label of the host if the service is named after it, as an app's is; else the host.
+/// The name of a service in error pages: the first label of the host if the service is named after it, or else the whole host.
 fn public_name<'h>(host: &'h str, service: &str) -> &'h str {
     let label = host.split('.').next().unwrap_or_default();
     match service.strip_prefix(label) {

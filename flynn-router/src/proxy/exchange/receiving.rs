@@ -85,7 +85,7 @@ impl Receiving<'_> {
             }
             let was_complete = is_sent.load(Ordering::Relaxed);
             let (up, from) = (&mut *self.up, &mut self.from);
-            // Backends may take long: whoever waits for them holds no memory.
+            // Take a buffer only when there is something to read: backends may take long.
             let mut fill = pin!(async {
                 from.ready().await?;
                 up.fill_large(from, limits.max_head_bytes).await
@@ -108,7 +108,7 @@ impl Receiving<'_> {
                     return Err(Failure::Closed { was_sent });
                 }
                 Ok(Ok(_)) => {}
-                // The time for the answer begins with the end of the request, which may have come at any moment of this wait.
+                // The response timeout starts at the end of the request, which may have come at any moment of this wait.
                 Err(_) if !was_complete => {}
                 Err(_) => return Err(Failure::TimedOut),
             }
@@ -121,7 +121,7 @@ impl Receiving<'_> {
         Failure::BadResponse
     }
 
-    /// `100 Continue` and the like, for clients that know them.
+    /// Passes on an interim response, such as `100 Continue`. HTTP/1.0 clients get none.
     async fn pass_on_interim(&mut self) -> io::Result<()> {
         if !self.request.is_http_10 {
             self.progress.was_answered.store(true, Ordering::Relaxed);
@@ -156,10 +156,10 @@ impl Receiving<'_> {
             && matches!(self.to, ToClient::H2(_))
             && self.response.status < 300
         {
-            // There, this would say that the protocol has changed.
+            // In HTTP/2, any 2xx would tell the client that the upgrade succeeded.
             return Outcome::Failed(self.bad_response("no change of protocol"));
         }
-        // An HTTP/1.0 client knows no chunks: it gets what is in them, to the end of the connection.
+        // An HTTP/1.0 client knows no chunks: it gets the bare data, and then the connection ends.
         let unwraps = framing == Framing::Chunked && self.request.is_http_10;
         let client_stays = self.request.keeps_alive
             && !unwraps
@@ -189,9 +189,9 @@ impl Receiving<'_> {
         }
     }
 
-    /// Passes on the head, which is in `reply`, with what is there of the body, and then the rest as it comes.
+    /// Sends the head in `reply` to an HTTP/1 client, together with the buffered part of the body, then streams the rest.
     async fn pass_on_body(&mut self, body: &mut Body, unwraps: bool) -> Result<(), Outcome> {
-        /// Up to so much of a body is copied behind the head, which is cheaper than sending it as a second piece.
+        /// A body up to this size is copied behind the head, which is cheaper than a vectored write.
         const TOGETHER: usize = 4 * 1024;
         let idle_timeout = self.proxy.limits.idle_timeout;
         let mut last = self.up.len();
@@ -233,7 +233,7 @@ impl Receiving<'_> {
         }
     }
 
-    /// Passes on what is in the body, as the client makes room for it, and then its trailers.
+    /// Streams the body and its trailers to an HTTP/2 client, within its flow control.
     async fn pass_on_frames(&mut self, answer: &Outgoing, body: &mut Body) -> Result<(), Outcome> {
         let idle_timeout = self.proxy.limits.idle_timeout;
         let gone = || Outcome::Client(ClientFault::Gone);
@@ -262,7 +262,7 @@ impl Receiving<'_> {
         }
     }
 
-    /// Moves what is in the chunks from `up` to `reply`; returns how much of `up` that was.
+    /// Appends the data of the chunks in `up` to `reply`. Returns how many bytes of `up` were used.
     fn unwrap_chunks(&mut self, body: &mut Body) -> Result<usize, Outcome> {
         let bytes = self.up.bytes();
         let mut taken = 0;
@@ -280,7 +280,7 @@ impl Receiving<'_> {
         Ok(taken)
     }
 
-    /// Writes the head into `reply`, or sends it if that is all there is to it.
+    /// For an HTTP/1 client, writes the head into `reply`. For an HTTP/2 client, sends it and leaves `reply` empty.
     fn write_head(&mut self, close: bool, cookie: Option<&str>) -> io::Result<()> {
         let facts = ResponseFacts {
             close,
@@ -303,7 +303,7 @@ impl Receiving<'_> {
         }
     }
 
-    /// The cookie that leads the client back here, if it has another or none.
+    /// The sticky cookie to set, unless the client has the right one already.
     fn cookie(&self) -> Option<String> {
         let given = self.request.sticky.as_ref()?;
         let value = self.endpoint.cookie();

@@ -10,16 +10,16 @@ use crate::{
     retry::is_idempotent,
 };
 
-/// What is known of a request once its head is written for the backend.
+/// The facts about a request that are needed after its head was rewritten.
 pub(super) struct Request {
     pub(super) is_head: bool,
     pub(super) is_http_10: bool,
     pub(super) keeps_alive: bool,
     pub(super) wants_upgrade: bool,
     pub(super) is_idempotent: bool,
-    /// The body, if it was not there as a whole.
+    /// The body, if it has to be streamed because it had not arrived completely.
     pub(super) streamed: Option<Body>,
-    /// How large a body in chunks may be.
+    /// The limit for a chunked body. Other bodies were checked by their length.
     pub(super) max_body: u64,
     pub(super) response_timeout: Duration,
     /// What the client's cookie says, on a sticky route.

@@ -19,15 +19,15 @@ pub(super) struct Sending<'a> {
     pub(super) down: &'a mut Buffer,
     pub(super) head: &'a [u8],
     pub(super) body: Option<Body>,
-    /// How much of it may still come.
+    /// How many more bytes of the body are allowed.
     pub(super) max_body: u64,
     pub(super) idle_timeout: Duration,
     pub(super) progress: &'a Progress,
 }
 
 impl Sending<'_> {
-    /// Sends all of the request, then watches the client. Ends only with a fault of the client: what goes wrong with the
-    /// backend is seen, with an answer that may have come before, by whoever reads from it.
+    /// Sends the request, then watches for the client to leave. Returns only for a fault of the client. Failures of the backend are
+    /// left to the receiving half, because the backend may have answered before it failed.
     pub(super) async fn run(&mut self) -> ClientFault {
         /// How much of the next request is read while this one is answered.
         const AHEAD: usize = Buffer::SMALL;
@@ -55,7 +55,7 @@ impl Sending<'_> {
         let to = match &mut self.to {
             ToBackend::H1(to) => to,
             ToBackend::H2(backend) => {
-                // If that is not true, whoever reads the answer is told.
+                // If sending fails, the receiving half gets an error that says that nothing was sent.
                 self.progress.was_sent.store(true, Ordering::Relaxed);
                 let asked = backend.ask(self.head, self.body.is_none()).await;
                 return asked.map_err(|_| io::ErrorKind::BrokenPipe.into());

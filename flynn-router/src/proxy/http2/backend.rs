@@ -22,17 +22,17 @@ use tokio::{
 use super::body::{Incoming, Outgoing, Stage, Unsent};
 use crate::{body::Body, forward::translate};
 
-/// The connections to one backend.
+/// The HTTP/2 connections to one backend.
 #[derive(Debug, Default)]
 pub(crate) struct Http2Pool(Mutex<Vec<SendRequest<Bytes>>>);
 
 impl Http2Pool {
     /// The most connections; more requests wait for others to end.
     const MAX: usize = 16;
-    /// So many requests at a time have a connection; most servers allow no more.
+    /// The requests that share a connection; most servers allow no more streams.
     const STREAMS: usize = 100;
 
-    /// A connection with room for another request, where there are `in_flight`.
+    /// The connection to use while the backend has `in_flight` requests; `None` if it has to be opened.
     fn find(&self, in_flight: usize) -> Option<SendRequest<Bytes>> {
         let connections = self.0.lock();
         let wanted = (in_flight / Self::STREAMS).min(Self::MAX - 1);
@@ -47,13 +47,13 @@ impl Http2Pool {
         connections.push(connection);
     }
 
-    /// Forgets them: they end when their last request has.
+    /// Drops the connections from the pool. Each ends with its last request.
     pub(crate) fn clear(&self) {
         self.0.lock().clear();
     }
 }
 
-/// A request, and the way for its answer.
+/// One request to an HTTP/2 backend, and its answer.
 #[derive(Debug)]
 pub(crate) struct Backend {
     connection: SendRequest<Bytes>,
@@ -65,7 +65,7 @@ pub(crate) struct Backend {
 enum Answer {
     /// The request is not sent yet.
     None,
-    /// Word about the answer comes first, such as `100 Continue`, with what is not read of it yet.
+    /// Waiting for the final head, with the unread text of an interim response.
     Head(ResponseFuture, Bytes),
     Body(Incoming),
     /// The request could not be sent.
@@ -73,7 +73,7 @@ enum Answer {
 }
 
 impl Backend {
-    /// On a connection that is there, if one may be reused, or else a new one that `connect` makes.
+    /// Takes a pooled connection if `may_reuse` allows it, or else makes one with `connect`.
     pub(crate) async fn open(
         http2_pool: &Http2Pool,
         in_flight: usize,
@@ -88,7 +88,7 @@ impl Backend {
                     .enable_push(false)
                     .handshake(connect.await?);
                 let (connection, driver) = handshake.await.map_err(io::Error::other)?;
-                // It ends with the last request that uses it, once it was forgotten.
+                // The task ends when the connection has left the pool and its last request has ended.
                 tokio::spawn(async move {
                     if let Err(error) = driver.await {
                         tracing::debug!(%error, "a connection to a backend has ended");
@@ -105,7 +105,7 @@ impl Backend {
         })
     }
 
-    /// Sends the head of a request, which is in `text` in the form of HTTP/1, with its body if that is there `as_a_whole`.
+    /// Sends the request whose HTTP/1 head is in `text`. With `as_a_whole`, the complete body follows in `text` and is sent too.
     pub(crate) async fn ask(&self, text: &[u8], as_a_whole: bool) -> Result<(), Unsent> {
         let asked = async {
             let (head, framing, len) = translate::request(text)?;
@@ -130,7 +130,7 @@ impl Backend {
         Ok(())
     }
 
-    /// Sends what `text` has of the body; returns how much of the text that was.
+    /// Sends the part of the body that is in `text`. Returns how many bytes of `text` were used.
     pub(crate) async fn pass_on(
         &self,
         body: &mut Body,
@@ -143,8 +143,8 @@ impl Backend {
     }
 }
 
-/// The answer in the form of HTTP/1. `NotConnected` means that the connection had ended before the request, and
-/// `ConnectionRefused` that the backend has not looked at it.
+/// Reads the answer as HTTP/1 text. `NotConnected` means that the connection had ended before the request was sent, and
+/// `ConnectionRefused` that the backend did not process the request.
 impl AsyncRead for &Backend {
     fn poll_read(
         self: Pin<&mut Self>,
@@ -180,7 +180,7 @@ impl AsyncRead for &Backend {
             *answer = Answer::Body(Incoming::new(body, is_chunked, Some(text.into())));
         }
         match &mut *answer {
-            // The same task sends the request, and looks here again when it has.
+            // No waker is needed: the same task sends the request, and polls here afterwards.
             Answer::None | Answer::Head(..) => Poll::Pending,
             Answer::Body(body) => body.poll_read(context, buffer).map_ok(drop),
             Answer::Unsent => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),

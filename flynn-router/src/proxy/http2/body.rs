@@ -1,4 +1,4 @@
-//! Bodies in frames: read as HTTP/1 would write them, and sent as the other side makes room.
+//! HTTP/2 bodies: received frames are read as HTTP/1 text, and HTTP/1 text is sent as frames.
 
 use std::{
     collections::VecDeque,
@@ -39,7 +39,7 @@ impl Incoming {
         }
     }
 
-    /// Reads something; `false`: there is no more.
+    /// Reads some text. Returns `false` at the end of the body.
     pub(super) fn poll_read(
         &mut self,
         context: &mut Context<'_>,
@@ -63,16 +63,16 @@ impl Incoming {
         Poll::Ready(Ok(true))
     }
 
-    /// Takes what still comes, without asking for more, until that ends.
+    /// Discards the rest of the body, without opening the flow control window.
     pub(super) async fn discard(&mut self) {
         while let Some(Ok(_)) = poll_fn(|context| self.frames.poll_data(context)).await {}
     }
 
-    /// Makes text of the next frame.
+    /// Appends the next frame to `text`.
     fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Some(data) = ready!(self.frames.poll_data(context)) {
             let data = data.map_err(io::Error::other)?;
-            // At most this frame is in memory beyond the window of the other side.
+            // The window opens before the frame is passed on, so memory holds at most the window and one frame.
             let released = self.frames.flow_control().release_capacity(data.len());
             released.map_err(io::Error::other)?;
             if self.is_chunked && !data.is_empty() {
@@ -93,7 +93,7 @@ impl Incoming {
     }
 }
 
-/// What goes out on a stream. Both directions of an exchange are one task, so nobody waits for the lock.
+/// The sending side of a stream. Both halves of an exchange run in one task, so the lock is never contended.
 #[derive(Debug)]
 pub(crate) struct Outgoing(Mutex<Stage>);
 
@@ -161,9 +161,9 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Sends what `text` has of a body in the form of HTTP/1; returns how much of the text that was, and of the body.
+    /// Sends the part of a body that is in `text`, in HTTP/1 form. Returns the bytes used of `text`, and the bytes of data sent.
     ///
-    /// `framing` is what the text had of the framing since the last byte of the body: in the end, the trailers are in it.
+    /// `framing` collects the chunk framing since the last byte of data. At the end it holds the trailers.
     pub(crate) async fn pass_on(
         &self,
         body: &mut Body,
@@ -205,7 +205,7 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Sends what there is room for of `bytes`; returns how much that was.
+    /// Sends as much of `bytes` as flow control allows, and returns that length.
     pub(super) fn poll_write(
         &self,
         context: &mut Context<'_>,

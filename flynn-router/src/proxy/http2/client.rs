@@ -1,4 +1,4 @@
-//! One stream of a client: a request, and the way for its answer.
+//! One HTTP/2 stream of a client.
 
 use std::{
     future::poll_fn,
@@ -39,14 +39,14 @@ impl Client {
         (FromClient { body, answer }, answer)
     }
 
-    /// Has the client taken its request back?
+    /// Has the client reset the stream?
     pub(super) async fn is_gone(&self) -> bool {
         poll_fn(|context| Poll::Ready(self.answer.poll_gone(context).is_ready())).await
     }
 
-    /// Keeps the stream open until the client has read its answer: many forget it when they are told to stop sending.
+    /// Keeps the stream open until the client has finished sending: many clients drop the answer when the stream is reset.
     pub(super) async fn linger(&mut self) {
-        // Whoever has not finished by then has had time enough.
+        // After the time limit, close anyway.
         let _ = timeout(LINGER, self.body.discard()).await;
     }
 
@@ -55,7 +55,7 @@ impl Client {
     }
 }
 
-/// Once the protocol has changed, a stream is read and written as a connection is.
+/// After an upgrade, the stream is read and written like a connection.
 impl AsyncRead for Client {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -84,7 +84,7 @@ impl AsyncWrite for Client {
     }
 }
 
-/// What comes from a client. After the request that is nothing, until the client takes it back: then it is an error.
+/// Reads the request body. After its end, reading waits until the client resets the stream, and then fails.
 #[derive(Debug)]
 pub(crate) struct FromClient<'c> {
     body: &'c mut Incoming,

@@ -1,4 +1,4 @@
-//! Many frames in one write.
+//! Batches many HTTP/2 frames into one write.
 
 use std::{
     io::{self, IoSlice},
@@ -14,8 +14,8 @@ use crate::buffer::Buffer;
 
 /// A connection that keeps what is written until [`poll_send`](Self::poll_send).
 ///
-/// HTTP/2 is written frame by frame, and the answers to several requests are often ready at the same time. Clones are for whoever
-/// writes the frames and whoever knows that they are all there; both are one task, so nobody waits for the lock.
+/// `h2` flushes frame by frame, but the answers to several requests are often ready together. `h2` writes to one clone, and the
+/// connection's loop sends through another. Both run in one task, so the lock is never contended.
 pub(super) struct WriteBatch<T>(Arc<Mutex<State<T>>>);
 
 struct State<T> {
@@ -23,7 +23,7 @@ struct State<T> {
     unsent: Buffer,
 }
 
-/// More than this does not wait for more.
+/// A batch of this size is sent before more is accepted.
 const MOST: usize = 48 * 1024;
 
 impl<T: AsyncWrite + Unpin> WriteBatch<T> {
@@ -94,7 +94,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for WriteBatch<T> {
         true
     }
 
-    /// Not yet: more may come.
+    /// Does nothing: `poll_send` flushes.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -81,12 +81,15 @@ struct ToHttps {
 
 impl HttpFilter for ToHttps {
     fn check(&self, request: &HttpRequest<'_>, _now: Instant) -> Option<HttpAnswer> {
+        if request.scheme != "http" {
+            return None;
+        }
         let port = match self.port {
             443 => String::new(),
             port => format!(":{port}"),
         };
         let url = format!("https://{}{port}{}", request.host, request.path);
-        (request.scheme == "http").then(|| moved("this is at HTTPS only", url))
+        Some(moved("this is at HTTPS only", url))
     }
 }
 

@@ -137,6 +137,7 @@ pub(crate) fn response(
     let status = if head.status == 101 { 200 } else { head.status };
     *response.status_mut() = http::StatusCode::from_u16(status).unwrap_or_default();
     let headers = response.headers_mut();
+    headers.reserve(head.fields.iter().len());
     let is_of_http1 = |role| matches!(role, Role::TransferEncoding | Role::Upgrade);
     for field in kept(head).filter(|field| !is_of_http1(field.role)) {
         append(

@@ -8,7 +8,6 @@ mod request;
 mod sending;
 
 use std::{
-    fmt::Write as _,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -260,9 +259,10 @@ impl Exchange {
     }
 
     fn new_id(&mut self) {
-        let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
-        // Writing to a string cannot fail.
-        let _ = write!(self.id, "{}", id.as_hyphenated());
+        let random = rand::random::<u128>().to_ne_bytes();
+        let id = uuid::Builder::from_random_bytes(random).into_uuid();
+        let mut text = uuid::Uuid::encode_buffer();
+        self.id.push_str(id.as_hyphenated().encode_lower(&mut text));
     }
 
     /// Passes the request on and the answer back, to one backend after the other where that is safe.

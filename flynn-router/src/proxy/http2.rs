@@ -23,7 +23,7 @@ use h2::{
 use http::Request;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    time::{Instant, sleep_until, timeout},
+    time::{Instant, timeout},
 };
 
 pub(crate) use self::backend::Http2Pool;
@@ -39,7 +39,7 @@ use super::{
     exchange::{Exchange, Next},
     origin::Origin,
 };
-use crate::{body::Framing, forward::translate, limits::Limits};
+use crate::{body::Framing, forward::translate, limits::Limits, timer::Timer};
 
 /// The first bytes of an HTTP/2 client.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -128,20 +128,27 @@ impl Streams {
     ) {
         /// How long closing the connection may take.
         const LAST: Duration = Duration::from_secs(2);
+        /// How long an idle connection keeps more than one spare exchange. A busy client is often idle for a moment, between two
+        /// batches of requests.
+        const SPARE_TIME: Duration = Duration::from_secs(1);
+        let mut timer = Timer::new();
         let mut draining = self.proxy.drain.listen();
         let (mut is_draining, mut is_ending) = (false, false);
         let mut idle_since = Instant::now();
         loop {
+            let has_spares = !is_ending && self.spare.len() > 1;
             let most = match (is_ending, self.exchanges.is_empty()) {
                 (true, _) => Some(LAST),
+                (false, true) if has_spares => Some(SPARE_TIME.min(self.proxy.keep_alive())),
                 (false, true) => Some(self.proxy.keep_alive()),
                 (false, false) => None,
             };
             let idle = async {
-                match most {
-                    Some(most) => sleep_until(idle_since + most).await,
-                    None => pending().await,
-                }
+                let Some(most) = most else {
+                    return pending().await;
+                };
+                let left = most.saturating_sub(idle_since.elapsed());
+                timer.limit(left, pending::<()>()).await
             };
             tokio::select! {
                 biased;
@@ -161,9 +168,14 @@ impl Streams {
                     connection.graceful_shutdown();
                     is_draining = true;
                 }
-                () = idle => {
+                _ = idle => {
                     if is_ending {
                         break;
+                    }
+                    if has_spares {
+                        self.spare.truncate(1);
+                        self.spare.shrink_to_fit();
+                        continue;
                     }
                     connection.abrupt_shutdown(Reason::NO_ERROR);
                     (is_ending, idle_since) = (true, Instant::now());
@@ -176,14 +188,11 @@ impl Streams {
         let _ = timeout(LAST, all).await;
     }
 
-    /// Keeps an exchange for reuse. An idle connection keeps only one.
+    /// Keeps an exchange for reuse.
     fn keep(&mut self, mut exchange: Exchange) {
         const MOST: usize = 16;
         exchange.down.consume(exchange.down.len());
         exchange.release();
-        if self.exchanges.is_empty() {
-            self.spare.clear();
-        }
         if self.spare.len() < MOST {
             self.spare.push(exchange);
         }

@@ -42,6 +42,12 @@ impl Sending<'_> {
             }
         }
         self.progress.is_sent.store(true, Ordering::Relaxed);
+        if let FromClient::H2(client) = &self.from {
+            // No further request follows on a stream, so waiting needs no buffer.
+            self.down.release();
+            client.gone().await;
+            return ClientFault::Gone;
+        }
         while self.down.len() < AHEAD {
             match self.down.fill(&mut self.from, AHEAD).await {
                 Ok(0) | Err(_) => return ClientFault::Gone,

@@ -25,7 +25,7 @@ pub(super) struct Incoming {
     is_chunked: bool,
     /// What was received and not read yet, with the framing of HTTP/1 around it.
     text: VecDeque<Bytes>,
-    has_ended: bool,
+    pub(super) has_ended: bool,
 }
 
 impl Incoming {
@@ -241,8 +241,9 @@ impl Outgoing {
             return Poll::Ready(Err(io::ErrorKind::InvalidInput.into()));
         };
         body.reserve_capacity(wanted);
-        if body.capacity() > 0 {
-            return Poll::Ready(Ok(body.capacity()));
+        let room = body.capacity();
+        if room > 0 {
+            return Poll::Ready(Ok(room));
         }
         match ready!(body.poll_capacity(context)) {
             Some(room) => Poll::Ready(room.map_err(io::Error::other)),

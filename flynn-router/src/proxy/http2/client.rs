@@ -46,6 +46,9 @@ impl Client {
 
     /// Keeps the stream open until the client has finished sending: many clients drop the answer when the stream is reset.
     pub(super) async fn linger(&mut self) {
+        if self.body.has_ended {
+            return;
+        }
         // After the time limit, close anyway.
         let _ = timeout(LINGER, self.body.discard()).await;
     }
@@ -89,6 +92,13 @@ impl AsyncWrite for Client {
 pub(crate) struct FromClient<'c> {
     body: &'c mut Incoming,
     answer: &'c Outgoing,
+}
+
+impl FromClient<'_> {
+    /// Waits until the client resets the stream, or its connection ends.
+    pub(crate) async fn gone(&self) {
+        poll_fn(|context| self.answer.poll_gone(context)).await;
+    }
 }
 
 impl AsyncRead for FromClient<'_> {

@@ -40,6 +40,11 @@ impl Buffer {
         self.len() == 0
     }
 
+    #[cfg(test)]
+    pub(crate) fn capacity(&self) -> usize {
+        self.data.capacity()
+    }
+
     /// Lets `write` fill the buffer, which must be empty.
     pub(crate) fn write(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         debug_assert!(self.is_empty());
@@ -51,6 +56,10 @@ impl Buffer {
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         if self.is_empty() {
             self.make_room(Self::LARGE, Self::LARGE);
+        } else if self.data.len() + bytes.len() > self.data.capacity() {
+            // Reuse the consumed front before growing: the buffer may never become empty.
+            self.data.drain(..self.start);
+            self.start = 0;
         }
         self.data.extend_from_slice(bytes);
     }

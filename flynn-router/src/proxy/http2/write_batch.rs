@@ -105,3 +105,39 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for WriteBatch<T> {
         Pin::new(&mut state.stream).poll_shutdown(context)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
+    use super::*;
+
+    #[test]
+    fn a_long_download_by_a_slow_client_takes_bounded_memory() {
+        const FRAME: usize = 16 * 1024;
+        let (socket, mut client) = duplex(FRAME);
+        let mut batch = WriteBatch::new(socket);
+        let (mut written, mut read) = (0_u8, 0_u8);
+        let mut frame = [0; FRAME];
+        while read < 200 {
+            // As the connection does: write until that blocks, then send.
+            while batch.write_all(&[written; FRAME]).now_or_never().is_some() {
+                written += 1;
+            }
+            std::future::poll_fn(|context| batch.poll_send(context)).now_or_never();
+            client
+                .read_exact(&mut frame)
+                .now_or_never()
+                .unwrap()
+                .unwrap();
+            assert!(frame == [read; FRAME], "frame {read} is damaged");
+            read += 1;
+            let held = batch.0.lock().unsent.capacity();
+            assert!(
+                held <= 2 * Buffer::LARGE,
+                "{held} bytes after {read} frames"
+            );
+        }
+    }
+}

@@ -105,6 +105,8 @@ enum ClientFault {
 struct Progress {
     /// The kernel has accepted some bytes of the request.
     was_sent: AtomicBool,
+    /// A piece of a streamed body was read or sent since the receiving half last cleared this.
+    has_moved: AtomicBool,
     /// The whole request is sent.
     is_sent: AtomicBool,
     /// Something of an answer went to the client.

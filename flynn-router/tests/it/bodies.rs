@@ -41,6 +41,35 @@ async fn the_time_for_an_answer_begins_with_the_end_of_the_request() {
 }
 
 #[tokio::test]
+async fn a_backend_that_stops_reading_a_body_times_out() {
+    let backend = Backend::start(|mut conn| async move {
+        conn.head().await;
+        std::future::pending::<()>().await;
+    })
+    .await;
+    let limited = |limits: &mut flynn_router::Limits| limits.idle_timeout = Duration::from_secs(1);
+    let stage = Stage::limited(&[backend.addr], limited).await;
+    let mut client = stage.connect().await;
+    let head = format!(
+        "PUT / HTTP/1.1\r\nHost: test\r\nContent-Length: {}\r\n\r\n",
+        512 * MIB
+    );
+    client.send(head).await;
+    let (mut read, mut write) = client.stream.split();
+    let upload = async {
+        let piece = vec![0; MIB];
+        while write.write_all(&piece).await.is_ok() {}
+        std::future::pending().await
+    };
+    let mut status = [0; 12];
+    tokio::select! {
+        read = within("the answer", read.read_exact(&mut status)) => assert!(read.is_ok()),
+        () = upload => {}
+    }
+    assert_eq!(&status, b"HTTP/1.1 504");
+}
+
+#[tokio::test]
 async fn bodies_of_all_sizes_and_codings_arrive_whole() {
     let backend = Backend::start(|mut conn| async move {
         while let Some(request) = conn.request().await {

@@ -5,6 +5,7 @@ use std::{
     io,
     pin::pin,
     sync::atomic::Ordering,
+    time::Duration,
 };
 
 use jiff::Timestamp;
@@ -67,6 +68,7 @@ impl Receiving<'_> {
         let (health, is_sent) = (self.endpoint.health(), &self.progress.is_sent);
         let mut awaited = None;
         let mut seen = 0;
+        let mut stalled = Duration::ZERO;
         loop {
             let bytes = self.up.bytes();
             if !bytes.is_empty() && may_be_complete(bytes, seen) {
@@ -96,7 +98,11 @@ impl Receiving<'_> {
                 }
                 fill.as_mut().poll(context)
             });
-            match self.timer.limit(self.request.response_timeout, fill).await {
+            let limit = match was_complete {
+                true => self.request.response_timeout,
+                false => self.request.response_timeout.min(limits.idle_timeout),
+            };
+            match self.timer.limit(limit, fill).await {
                 Ok(Err(error)) if error.kind() == io::ErrorKind::NotConnected => {
                     return Err(Failure::Connect);
                 }
@@ -108,9 +114,19 @@ impl Receiving<'_> {
                     return Err(Failure::Closed { was_sent });
                 }
                 Ok(Ok(_)) => {}
+                Err(_) if was_complete => return Err(Failure::TimedOut),
                 // The response timeout starts at the end of the request, which may have come at any moment of this wait.
-                Err(_) if !was_complete => {}
-                Err(_) => return Err(Failure::TimedOut),
+                Err(_) if is_sent.load(Ordering::Relaxed) => {}
+                Err(_) if self.progress.has_moved.swap(false, Ordering::Relaxed) => {
+                    stalled = Duration::ZERO;
+                }
+                // The backend takes no more of the request. For a slow client, the sending half would have timed out first.
+                Err(_) => {
+                    stalled += limit;
+                    if stalled >= limits.idle_timeout {
+                        return Err(Failure::TimedOut);
+                    }
+                }
             }
         }
     }

@@ -85,6 +85,7 @@ impl Sending<'_> {
         let mut framing = Vec::new();
         let mut last = 0;
         while !body.is_done() {
+            self.progress.has_moved.store(true, Ordering::Relaxed);
             if self.down.is_empty() {
                 let fill = self.down.fill_after(&mut self.from, last);
                 match timer.limit(self.idle_timeout, fill).await {
@@ -93,6 +94,7 @@ impl Sending<'_> {
                     Err(_) => return Err(Some(ClientFault::SlowBody)),
                 }
             }
+            self.progress.has_moved.store(true, Ordering::Relaxed);
             let bytes = self.down.bytes();
             let before = (self.max_body < u64::MAX).then(|| body.clone());
             if let Some(body) = &before

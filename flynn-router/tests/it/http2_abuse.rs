@@ -65,6 +65,35 @@ async fn a_client_that_does_not_read_holds_the_backend_back() {
     assert_eq!(stage.monitor.stats().open_connections, 1);
 }
 
+/// Heads have no flow control in HTTP/2, so each one that is passed on may wait in the router's memory.
+#[tokio::test]
+async fn a_flood_of_interim_responses_is_not_passed_on() {
+    let backend = Backend::start(|mut conn| async move {
+        conn.request().await;
+        let hints = "HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n";
+        conn.client.send(hints.repeat(90)).await;
+        conn.respond("at last").await;
+    })
+    .await;
+    let stage = Stage::simple(&[backend.addr]).await;
+    let mut client = Client::connect(stage.addr).await;
+    let request = Request::get("http://test/").body(()).unwrap();
+    let send = client.ready().await.unwrap();
+    let (mut response, _) = send.send_request(request, true).unwrap();
+    let mut hints = 0;
+    while let Some(hint) = within(
+        "a head",
+        poll_fn(|context| response.poll_informational(context)),
+    )
+    .await
+    {
+        assert_eq!(hint.unwrap().status(), 103);
+        hints += 1;
+    }
+    assert!((1..=64).contains(&hints), "{hints}");
+    assert_eq!(read(response).await.unwrap().1, "at last");
+}
+
 #[tokio::test]
 async fn a_client_that_takes_back_what_it_asks_for_is_sent_away() {
     let backend =

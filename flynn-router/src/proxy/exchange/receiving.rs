@@ -45,6 +45,10 @@ pub(super) struct Receiving<'a> {
 
 impl Receiving<'_> {
     pub(super) async fn run(&mut self) -> Outcome {
+        /// The most interim responses for an HTTP/2 client. Heads have no flow control there, so a backend could fill the memory with
+        /// them. Further ones are dropped, and so are those beyond the size of one head in total.
+        const MAX_INTERIM: usize = 64;
+        let (mut count, mut size) = (0, 0);
         loop {
             if let Err(failure) = self.read_head().await {
                 return Outcome::Failed(failure);
@@ -52,9 +56,15 @@ impl Receiving<'_> {
             if !self.response.is_interim() {
                 break;
             }
-            if self.pass_on_interim().await.is_err() {
+            (count, size) = (count + 1, size + self.response.len);
+            let is_wanted = match self.to {
+                ToClient::H1(_) => !self.request.is_http_10,
+                ToClient::H2(_) => count <= MAX_INTERIM && size <= self.proxy.limits.max_head_bytes,
+            };
+            if is_wanted && self.pass_on_head().await.is_err() {
                 return Outcome::Client(ClientFault::Gone);
             }
+            self.up.consume(self.response.len);
         }
         self.access.status = self.response.status;
         if self.response.status == 101 {
@@ -137,15 +147,13 @@ impl Receiving<'_> {
         Failure::BadResponse
     }
 
-    /// Passes on an interim response, such as `100 Continue`. HTTP/1.0 clients get none.
-    async fn pass_on_interim(&mut self) -> io::Result<()> {
-        if !self.request.is_http_10 {
-            self.progress.was_answered.store(true, Ordering::Relaxed);
-            self.write_head(false, None)?;
-            self.to.send(self.reply).await?;
-        }
-        self.up.consume(self.response.len);
-        Ok(())
+    /// Passes on a head that has no body: an interim response such as `100 Continue`, or an upgrade.
+    async fn pass_on_head(&mut self) -> io::Result<()> {
+        self.progress.was_answered.store(true, Ordering::Relaxed);
+        self.write_head(false, None)?;
+        let send = self.to.send(self.reply);
+        let sent = self.timer.limit(self.proxy.limits.idle_timeout, send).await;
+        sent.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
     async fn pass_on_upgrade(&mut self) -> Outcome {
@@ -156,13 +164,11 @@ impl Receiving<'_> {
         if !self.progress.is_sent.load(Ordering::Relaxed) {
             return Outcome::Failed(self.bad_response("an upgrade before the end of the request"));
         }
-        let is_written = self.write_head(false, None);
-        self.up.consume(self.response.len);
-        self.progress.was_answered.store(true, Ordering::Relaxed);
-        match (is_written, self.to.send(self.reply).await) {
-            (Ok(()), Ok(())) => Outcome::Upgraded,
-            _ => Outcome::Client(ClientFault::Gone),
+        if self.pass_on_head().await.is_err() {
+            return Outcome::Client(ClientFault::Gone);
         }
+        self.up.consume(self.response.len);
+        Outcome::Upgraded
     }
 
     /// Passes on head and body.

@@ -19,6 +19,7 @@ use crate::{
 };
 
 /// Sends back what it gets, and the number of its connections. After a request for `/last` it lets no more come on that connection.
+/// It refuses `/refused` on its first connection.
 struct Echo {
     addr: SocketAddr,
     connections: Arc<AtomicUsize>,
@@ -35,11 +36,15 @@ impl Echo {
         server.spawn(async move {
             let mut tasks = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                count.fetch_add(1, Ordering::SeqCst);
+                let is_first = count.fetch_add(1, Ordering::SeqCst) == 0;
                 tasks.spawn(async move {
                     let mut connection = h2::server::handshake(stream).await.unwrap();
                     let mut requests = JoinSet::new();
-                    while let Some(Ok((request, respond))) = connection.accept().await {
+                    while let Some(Ok((request, mut respond))) = connection.accept().await {
+                        if is_first && request.uri().path() == "/refused" {
+                            respond.send_reset(h2::Reason::REFUSED_STREAM);
+                            continue;
+                        }
                         if request.uri().path() == "/last" {
                             connection.graceful_shutdown();
                         }
@@ -165,4 +170,13 @@ async fn a_backend_that_ends_its_connection_is_asked_on_a_new_one() {
     }
     assert!(backend.connections.load(Ordering::SeqCst) > 1);
     assert_eq!(stage.monitor.stats().bad_gateway, 0);
+}
+
+#[tokio::test]
+async fn a_request_that_the_backend_did_not_process_is_sent_again_whatever_its_method() {
+    let backend = Echo::start().await;
+    let stage = backend.stage().await;
+    let mut client = stage.connect().await;
+    assert_eq!(client.request("POST", "/refused").await.status, 200);
+    assert_eq!(stage.monitor.stats().retries, 1);
 }

@@ -153,10 +153,11 @@ impl AsyncRead for &Backend {
     ) -> Poll<io::Result<()>> {
         let mut answer = self.answer.lock();
         if let Answer::Head(head, word) = &mut *answer {
+            // An error is left for the final head below, which tells whether the request was processed.
             if word.is_empty()
-                && let Poll::Ready(Some(informed)) = head.poll_informational(context)
+                && let Poll::Ready(Some(Ok(informed))) = head.poll_informational(context)
             {
-                let (informed, ()) = informed.map_err(io::Error::other)?.into_parts();
+                let (informed, ()) = informed.into_parts();
                 let mut text = Vec::new();
                 translate::write_response(&mut text, &informed, false);
                 *word = text.into();

@@ -92,8 +92,8 @@ pub(super) fn too_many(wait: Duration) -> HttpAnswer {
 
 /// Identifies a client for limits: by its IPv4 address, or by its IPv6 /64 network, which usually belongs to one subscriber.
 pub(crate) fn client_key(client: IpAddr) -> IpAddr {
-    match client {
-        IpAddr::V4(_) => client,
+    match client.to_canonical() {
+        IpAddr::V4(addr) => addr.into(),
         IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),
     }
 }
@@ -127,6 +127,11 @@ mod tests {
         // Who waits longer has no more than the burst.
         let passed = (0..9).filter(|_| limiter.take(client, at(60_000)).is_ok());
         assert_eq!(passed.count(), 3);
+    }
+
+    #[test]
+    fn ipv4_clients_of_a_dual_stack_socket_are_not_one_client() {
+        assert_eq!(client_key(addr("::ffff:192.0.2.1")), addr("192.0.2.1"));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Routes in discovery's store.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use async_trait::async_trait;
 use flynn_discovery::{
@@ -8,7 +8,10 @@ use flynn_discovery::{
     backend::{Change, Compare, Condition, Entry, Key, Op, Prefix, Revision, WatchEvent, list_all},
     rewritten,
 };
-use futures::{StreamExt as _, stream::BoxStream};
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
 
 use super::{KeyChange, RouteStore, StoredRoute, certificate};
 use crate::{
@@ -198,9 +201,8 @@ pub struct RouteChange {
 impl RouteStore for DiscoveryRouteStore {
     async fn list(&self) -> Result<Vec<StoredRoute>> {
         let entries = list_all(&*self.backend, &self.routes).await;
-        let mut entries = entries.map_err(discovery_error("listing routes"))?;
-        entries.sort_by_key(|e| e.created);
-        Ok(readable(&entries).collect())
+        let entries = entries.map_err(discovery_error("listing routes"))?;
+        Ok(readable(entries.iter()).collect())
     }
 
     async fn get(&self, id: &RouteId) -> Result<Option<StoredRoute>> {
@@ -234,42 +236,33 @@ impl RouteStore for DiscoveryRouteStore {
     }
 
     fn watch(&self) -> BoxStream<'static, Result<Vec<Route>>> {
-        let changes = self.backend.watch(&self.routes);
-        let view = Vec::<Entry>::new();
-        futures::stream::unfold((changes, view), |(mut changes, mut view)| async move {
-            let event = match changes.next().await? {
-                Ok(event) => event,
-                Err(source) => {
-                    let operation = "watching routes";
-                    let error = Error::Discovery { operation, source };
-                    return Some((Err(error), (changes, view)));
-                }
-            };
-            match event {
-                WatchEvent::Reset { entries, .. } if entries.is_empty() && !view.is_empty() => {
-                    tracing::error!(
-                        "the store has lost all routes: restore it; the last known ones serve on"
-                    );
-                }
-                WatchEvent::Reset { entries, .. } => view = entries,
-                WatchEvent::Changes { changes, .. } => {
-                    for change in changes {
-                        apply(&mut view, change);
+        /// The most events that are applied before the routes are decoded again.
+        const BATCH: usize = 1024;
+        let mut view = BTreeMap::new();
+        let batches = self.backend.watch(&self.routes).ready_chunks(BATCH);
+        let lists = batches.flat_map(move |events| {
+            let (mut has_list, mut error) = (false, None);
+            for event in events {
+                match event {
+                    Ok(event) => {
+                        apply(&mut view, event);
+                        has_list = true;
                     }
+                    Err(source) => error = Some(Err(discovery_error("watching routes")(source))),
                 }
-                _ => {}
             }
-            view.sort_by_key(|e| e.created);
-            let routes = readable(&view).map(|stored| stored.route).collect();
-            Some((Ok(routes), (changes, view)))
-        })
-        .boxed()
+            let list = has_list.then(|| Ok(readable(view.values()).map(|it| it.route).collect()));
+            stream::iter(list.into_iter().chain(error))
+        });
+        lists.boxed()
     }
 }
 
-/// One damaged entry must not hide the others, or take them off the air.
-fn readable(entries: &[Entry]) -> impl Iterator<Item = StoredRoute> {
-    entries.iter().filter_map(|entry| match decode(entry) {
+/// The routes, oldest first. One damaged entry must not hide the others, or take them off the air.
+fn readable<'e>(entries: impl Iterator<Item = &'e Entry>) -> impl Iterator<Item = StoredRoute> {
+    let mut entries: Vec<_> = entries.collect();
+    entries.sort_by_key(|entry| entry.created);
+    entries.into_iter().filter_map(|entry| match decode(entry) {
         Ok(stored) => Some(stored),
         Err(error) => {
             tracing::error!(key = %entry.key, %error, "this route is damaged and is left out");
@@ -278,14 +271,27 @@ fn readable(entries: &[Entry]) -> impl Iterator<Item = StoredRoute> {
     })
 }
 
-fn apply(view: &mut Vec<Entry>, change: Change) {
-    let (key, entry) = match change {
-        Change::Put(entry) => (entry.key.clone(), Some(entry)),
-        Change::Delete(key) => (key, None),
-        _ => return,
-    };
-    view.retain(|e| e.key != key);
-    view.extend(entry);
+fn apply(view: &mut BTreeMap<Key, Entry>, event: WatchEvent) {
+    match event {
+        WatchEvent::Reset { entries, .. } if entries.is_empty() && !view.is_empty() => {
+            tracing::error!(
+                "the store has lost all routes: restore it; the last known ones serve on"
+            );
+        }
+        WatchEvent::Reset { entries, .. } => {
+            *view = entries.into_iter().map(|e| (e.key.clone(), e)).collect();
+        }
+        WatchEvent::Changes { changes, .. } => {
+            for change in changes {
+                match change {
+                    Change::Put(entry) => view.insert(entry.key.clone(), entry),
+                    Change::Delete(key) => view.remove(&key),
+                    _ => None,
+                };
+            }
+        }
+        _ => {}
+    }
 }
 
 fn decode(entry: &Entry) -> Result<StoredRoute> {

@@ -41,3 +41,23 @@ async fn a_damaged_entry_does_not_take_the_other_routes_off_the_air() {
     assert_eq!(list.unwrap().unwrap(), [route]);
     assert_eq!(store.list().await.unwrap().len(), 1);
 }
+
+#[tokio::test]
+async fn a_slow_reader_gets_the_latest_list_and_not_each_one() {
+    use flynn_discovery::backend::Condition::Any;
+    use futures::StreamExt as _;
+    let store = DiscoveryRouteStore::new(Arc::new(MemoryBackend::new()));
+    let mut lists = store.watch();
+    let mut next = async || {
+        crate::within("the routes", lists.next())
+            .await
+            .unwrap()
+            .unwrap()
+    };
+    assert_eq!(next().await, []);
+    let routes = ["c.com", "a.com", "b.com"].map(|domain| http(domain, "www"));
+    for route in &routes {
+        store.put(route.clone(), Any).await.unwrap();
+    }
+    assert_eq!(next().await, routes);
+}

@@ -322,11 +322,8 @@ impl Discovery {
 
 impl InstanceArgs {
     fn announcement(self, targets: Vec<Target>, endpoints: &[String]) -> Result<Announcement> {
-        let discovery = endpoints.first().map_or("", String::as_str);
-        let discovery = discovery
-            .trim_start_matches("http://")
-            .trim_end_matches('/');
-        let address = Address::choose(self.host, self.interface, self.external_ip, discovery)?;
+        let discovery = host_and_port(endpoints.first().map_or("", String::as_str));
+        let address = Address::choose(self.host, self.interface, self.external_ip, &discovery)?;
         // What a job knows about itself is an attribute of its instances, as in every Flynn client.
         let inherited = INHERITED
             .iter()
@@ -335,6 +332,18 @@ impl InstanceArgs {
             .with_attributes(inherited)
             .with_attributes(self.attributes)
             .with_check(self.check))
+    }
+}
+
+/// The `host:port` of a URL. It is only used to find a route, for which any port will do.
+fn host_and_port(url: &str) -> String {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let authority = rest
+        .split_once('/')
+        .map_or(rest, |(authority, _)| authority);
+    match authority.contains(':') && !authority.ends_with(']') {
+        true => authority.to_owned(),
+        false => format!("{authority}:80"),
     }
 }
 

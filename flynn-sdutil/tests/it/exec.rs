@@ -291,3 +291,15 @@ async fn a_server_outlives_a_discovery_service_that_is_away() {
         .await;
     assert_eq!((outcome.status, &*outcome.stdout), (0, "served\n"));
 }
+
+#[tokio::test]
+async fn the_own_address_is_found_towards_any_url_of_discovery() {
+    let discovery = Discovery::start().await;
+    for url in ["https://127.0.0.1:1", "http://127.0.0.1/", "127.0.0.1:1"] {
+        // The program is started only when the address is known.
+        let sdutil =
+            discovery.sdutil(&["--discoverd", url, "exec", "www:8080", "/no/such/program"]);
+        let ended = sdutil.outcome().await;
+        assert_eq!(ended.status, 127, "{url}: {ended:?}");
+    }
+}

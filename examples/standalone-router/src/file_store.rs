@@ -14,7 +14,9 @@ use futures::StreamExt as _;
 /// Opens the store in this file, or begins one.
 pub(crate) async fn open(path: &'static str) -> Result<Arc<dyn Backend>> {
     let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-    if let Ok(text) = fs::read(path) {
+    // A file that cannot be read must not be replaced by an empty store: its certificates would be lost.
+    if fs::exists(path)? {
+        let text = fs::read(path).with_context(|| format!("{path} could not be read"))?;
         let entries: BTreeMap<Key, String> =
             serde_json::from_slice(&text).with_context(|| format!("{path} is damaged"))?;
         for (key, value) in entries {

@@ -372,6 +372,10 @@ async fn a_backend_that_never_answers_times_out() {
     let mut client = stage.connect().await;
     let response = client.get("/").await;
     assert_eq!(response.status, 504);
+    crate::until("the backend to read the request", async || {
+        (backend.requests() > 0).then_some(())
+    })
+    .await;
     assert_eq!(backend.requests(), 1, "it is not asked again");
     assert_eq!(stage.monitor.stats().timeouts, 1);
 }

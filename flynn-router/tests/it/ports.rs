@@ -74,14 +74,17 @@ async fn datagrams_of_a_client_go_to_one_backend_until_that_is_gone() {
     for _ in 0..20 {
         let client = client().await;
         let first = until("an answer", async || ask(&client, "x").await).await;
-        assert_eq!(ask(&client, "x").await, Some(first.clone()));
+        let second = until("another answer", async || ask(&client, "x").await).await;
+        assert_eq!(second, first);
         clients.push((client, first));
     }
     let names: std::collections::BTreeSet<_> = clients.iter().map(|(_, name)| &**name).collect();
     assert_eq!(names, ["a:x", "b:x"].into());
     drop(a_server);
     for (client, _) in &clients {
-        let answer = until("the other backend", async || ask(client, "y").await).await;
+        // An answer to an "x" that was sent twice may still come.
+        let ask = async || ask(client, "y").await.filter(|text| text.ends_with('y'));
+        let answer = until("the other backend", ask).await;
         assert_eq!(answer, "b:y");
     }
     assert!(stage.monitor.stats().connections >= 20);

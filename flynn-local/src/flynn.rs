@@ -57,10 +57,10 @@ impl Flynn {
         let found = match self.client.app(app).await {
             Err(ClientError::NotFound { .. }) => self.client.create_app(&App::named(app)).await,
             found => found,
-        };
+        }?;
         let current = self.client.current_release(app).await?.unwrap_or_default();
         let mut release = Release {
-            app_id: found?.id,
+            app_id: found.id,
             env: current.env,
             processes: current.processes,
             ..Release::default()

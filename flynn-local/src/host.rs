@@ -2,8 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    env, io,
+    env,
+    fs::Permissions,
+    io,
     net::{Ipv4Addr, TcpListener},
+    os::unix::fs::PermissionsExt as _,
     sync::Arc,
     time::Duration,
 };
@@ -36,7 +39,11 @@ impl LocalHost {
     pub(crate) async fn start(id: String, backend: Arc<dyn Backend>) -> Result<Self, BoxError> {
         let ports = reserve_ports()?;
         let reserved = ports.local_addr()?.port();
-        let dir = tempfile::Builder::new().prefix("flynn-local-").tempdir()?;
+        // The host sets the mode only of a directory that it creates itself.
+        let dir = tempfile::Builder::new()
+            .prefix("flynn-local-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir()?;
         let janitor = Janitor::start(dir.path())?;
         let dir = dir.keep();
         let threads = Threads::start(&id)?;

@@ -1,6 +1,11 @@
 //! What a test can do with the platform.
 
-use std::{collections::BTreeSet, os::unix::process::CommandExt as _, process::Command};
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::{fs::MetadataExt as _, process::CommandExt as _},
+    process::Command,
+};
 
 use flynn_local::{
     Error,
@@ -89,6 +94,16 @@ async fn a_failed_deployment_says_why() {
 }
 
 #[tokio::test]
+async fn other_users_can_neither_list_nor_change_the_directory_of_a_host() {
+    let flynn = start(1).await;
+    flynn.deploy("shop", serving("$PWD")).await.unwrap();
+    let answer = flynn.get("shop", "/").await.unwrap();
+    let (dir, _) = answer.rsplit_once("/jobs/").unwrap();
+    let mode = fs::metadata(dir).unwrap().mode();
+    assert_eq!(mode & 0o066, 0, "{mode:o}");
+}
+
+#[tokio::test]
 async fn a_missing_command_fails_before_the_deployment_times_out() {
     let flynn = start(1).await;
     let error = flynn.deploy("shop", ["/no/such"]).await.unwrap_err();
@@ -128,7 +143,7 @@ async fn the_client_reads_logs_and_sets_secrets() {
 #[test]
 fn it_needs_no_root_and_none_of_our_programs() {
     let mut tests = Command::new("/proc/self/exe");
-    tests.args(["an_app_is_deployed", "nothing_is_left"]);
+    tests.args(["an_app_is_deployed", "nothing_is_left", "other_users"]);
     tests
         .env_clear()
         .env("PATH", "/usr/local/bin:/usr/bin:/bin");
@@ -138,5 +153,5 @@ fn it_needs_no_root_and_none_of_our_programs() {
     }
     let output = tests.current_dir("/").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(text.contains("ok. 4 passed"), "{output:?}");
+    assert!(text.contains("ok. 5 passed"), "{output:?}");
 }

@@ -70,7 +70,7 @@ pub fn pack(dir: &Path, to: &Path, ignore: &Ignore, limit: u64) -> Result<Packed
         limit,
     };
     let mut archive = tar::Builder::new(GzEncoder::new(counted, Compression::fast()));
-    let packed = add_dir(&mut archive, dir, Path::new(""), ignore)
+    let packed = add_tree(&mut archive, dir, ignore)
         .and_then(|()| archive.into_inner()?.finish())
         .and_then(|mut counted| {
             counted.inner.flush()?;
@@ -91,17 +91,14 @@ pub fn pack(dir: &Path, to: &Path, ignore: &Ignore, limit: u64) -> Result<Packed
     }
 }
 
-fn add_dir<W: Write>(
+/// Adds all entries below `root`, depth first and by name. It does not recurse: a pushed tree can be deep enough to overflow the stack.
+fn add_tree<W: Write>(
     archive: &mut tar::Builder<W>,
     root: &Path,
-    relative: &Path,
     ignore: &Ignore,
 ) -> io::Result<()> {
-    let mut entries = fs::read_dir(root.join(relative))?.collect::<io::Result<Vec<_>>>()?;
-    entries.sort_by_key(fs::DirEntry::file_name);
-    for entry in entries {
-        let path = relative.join(entry.file_name());
-        let kind = entry.file_type()?;
+    let mut pending = children(root, Path::new(""))?;
+    while let Some((path, kind)) = pending.pop() {
         if path == Path::new(".git") || ignore.matches(&path, kind.is_dir()) {
             continue;
         }
@@ -114,14 +111,14 @@ fn add_dir<W: Write>(
             header.set_mode(0o755);
             header.set_size(0);
             archive.append_data(&mut header, &path, io::empty())?;
-            add_dir(archive, root, &path, ignore)?;
+            pending.extend(children(root, &path)?);
         } else if kind.is_symlink() {
             header.set_entry_type(EntryType::Symlink);
             header.set_mode(0o777);
             header.set_size(0);
-            archive.append_link(&mut header, &path, fs::read_link(entry.path())?)?;
+            archive.append_link(&mut header, &path, fs::read_link(root.join(&path))?)?;
         } else if kind.is_file() {
-            let file = fs::File::open(entry.path())?;
+            let file = fs::File::open(root.join(&path))?;
             let metadata = file.metadata()?;
             let is_executable = metadata.permissions().mode() & 0o111 != 0;
             header.set_entry_type(EntryType::Regular);
@@ -132,6 +129,17 @@ fn add_dir<W: Write>(
         // Sockets, pipes and devices are no part of an app.
     }
     Ok(())
+}
+
+/// The entries of the directory `dir` below `root`, the first name last.
+fn children(root: &Path, dir: &Path) -> io::Result<Vec<(PathBuf, fs::FileType)>> {
+    let mut children = Vec::new();
+    for entry in fs::read_dir(root.join(dir))? {
+        let entry = entry?;
+        children.push((dir.join(entry.file_name()), entry.file_type()?));
+    }
+    children.sort_by(|a, b| b.0.cmp(&a.0));
+    Ok(children)
 }
 
 /// Unpacks the archive `from`, gzipped or not, into the directory `dir`, which should be empty. It blocks.

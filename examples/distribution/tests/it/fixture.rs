@@ -415,10 +415,14 @@ pub(crate) fn eventually<T>(what: &str, mut probe: impl FnMut() -> Result<T>) ->
             Err(error) if began.elapsed() >= PATIENCE => {
                 return Err(error.context(format!("waited {PATIENCE:?} for {what}")));
             }
-            Err(_) => sleep(Duration::from_millis(20) + began.elapsed() / 20),
+            Err(_) => sleep((began.elapsed() / 20).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)),
         }
     }
 }
+
+const SHORTEST_PAUSE: Duration = Duration::from_millis(20);
+/// Still short: some probes must be repeated often, because they fill a disk or draw a sample.
+const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 
 /// Whether this is root, which the scenario needs for `what`. If not, it says that the scenario is skipped.
 pub(crate) fn is_root_for(what: &str) -> Result<bool> {

@@ -121,13 +121,24 @@ impl Parts {
             Some(("zk", rest)) => (Kind::ZooKeeper, rest, 2181),
             _ => return Err(refuse("a store's URL begins with etcd:// or zk://")),
         };
+        // A password may hold a slash or a question mark, so it is looked for first.
+        let is_port = |text: &str| {
+            text.split([',', '/', '?'])
+                .next()
+                .is_some_and(|it| it.parse::<u16>().is_ok())
+        };
+        let login = rest
+            .split_once('@')
+            .and_then(|(login, _)| login.split_once(':'));
+        let has_password =
+            login.is_some_and(|(user, after)| !user.starts_with('[') && !is_port(after));
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (servers, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let (user, servers) = match servers.rsplit_once('@') {
             Some((user, servers)) => (Some(user), servers),
             None => (None, servers),
         };
-        if user.is_some_and(|user| user.contains(':')) {
+        if has_password || user.is_some_and(|user| user.contains(':')) {
             return Err(refuse(
                 "a password does not belong into a URL: give it in a file of its own",
             ));
@@ -239,6 +250,7 @@ mod tests {
             ("redis://a", "begins with etcd:// or zk://"),
             ("etcd:///x", "names no server"),
             ("etcd://a:secret@b", "password does not belong"),
+            ("etcd://a:secret/x@b", "password does not belong"),
             ("etcd://a?cert=x", "go together"),
             ("etcd://a?tls=on", "ca, cert and key"),
         ] {

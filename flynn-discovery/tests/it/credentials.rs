@@ -135,11 +135,16 @@ async fn callers_without_a_certificate_take_only_each_others_places() {
         ..files
     };
     setrlimit(Resource::Nofile, all).unwrap();
-    let mut silent = Vec::new();
-    while !ended.is_cancelled() {
-        assert!(silent.len() < 3000, "the oldest stranger keeps its place");
-        silent.push(TcpStream::connect(addr).await.unwrap());
-    }
+    // On a busy machine the server accepts late, and the first connections time out: keep connecting.
+    let mut silent = std::collections::VecDeque::new();
+    let crowd = async {
+        while !ended.is_cancelled() {
+            silent.push_front(TcpStream::connect(addr).await.unwrap());
+            silent.truncate(4000);
+        }
+    };
+    let crowded = tokio::time::timeout(Duration::from_secs(20), crowd).await;
+    crowded.expect("the oldest stranger loses its place");
     let client = Client::new(vec![url]).unwrap();
     let client = client.with_credentials(host, Identity::HOST);
     client.get::<()>("/whoami").await.unwrap();

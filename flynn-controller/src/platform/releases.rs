@@ -160,7 +160,7 @@ impl Platform {
         for (name, process) in &release.processes {
             check_size(name, &process_spec(&app, &release, &[], name, process))?;
         }
-        let json = serde_json::to_vec(&release.without_env()).expect("a release is JSON");
+        let json = serde_json::to_vec(&release.without_env()).unwrap_or_default();
         if json.len() > MAX_RELEASE_BYTES {
             let most = MAX_RELEASE_BYTES >> 10;
             let why = format!(

@@ -59,7 +59,7 @@ async fn a_backend_that_stops_reading_a_body_times_out() {
     let upload = async {
         let piece = vec![0; MIB];
         while write.write_all(&piece).await.is_ok() {}
-        std::future::pending().await
+        std::future::pending::<()>().await;
     };
     let mut status = [0; 12];
     tokio::select! {

@@ -82,7 +82,7 @@ async fn make_room(
         let worst = furthest_over(&quotas, &used, room.lacking_bytes);
         let worst = worst.or_else(|| {
             let used = measure(&quotas, &jobs_dir, &containers, FULL_SCAN);
-            let largest = || largest_writer(&quotas, &used).filter(|_| room.is_critical);
+            let largest = || largest_writer(&quotas, &used, room);
             furthest_over(&quotas, &used, 1).or_else(largest)
         });
         worst.map(|(quota, used_bytes)| (quota.job.clone(), quota.exceeded(used_bytes)))
@@ -128,10 +128,15 @@ fn furthest_over<'p>(
         .max_by_key(excess)
 }
 
-/// The job that has written most outside of volumes, with that amount, if it is much.
-fn largest_writer<'p>(quotas: &'p [Quota], used_bytes: &[u64]) -> Option<(&'p Quota, u64)> {
+/// On a critically full disk: the job that has written most outside of volumes, with that amount, if killing it ends the shortage.
+fn largest_writer<'p>(
+    quotas: &'p [Quota],
+    used_bytes: &[u64],
+    room: Room,
+) -> Option<(&'p Quota, u64)> {
+    let least = room.lacking_bytes.max(PROTECTED_BYTES);
     let held = quotas.iter().zip(used_bytes.iter().copied());
-    held.filter(|(quota, used)| quota.volume.is_none() && *used > PROTECTED_BYTES)
+    held.filter(|(quota, used)| room.is_critical && quota.volume.is_none() && *used > least)
         .max_by_key(|(_, used)| *used)
 }
 
@@ -258,5 +263,27 @@ mod tests {
         assert_eq!(chosen([99, 51, 90], 1), Some(("over", 51)));
         assert_eq!(chosen([99, 30, 90], 41), None);
         assert_eq!(chosen([100, 10, 50], 0), None);
+    }
+
+    #[test]
+    fn a_job_within_its_limit_is_chosen_only_if_that_ends_a_critical_shortage() {
+        let quotas = [Quota {
+            job: JobId::parse("large").unwrap(),
+            dirs: Vec::new(),
+            since_ms: 0,
+            limit_bytes: 1 << 50,
+            volume: None,
+        }];
+        let is_chosen = |used_mib: u64, lacking_mib: u64, is_critical| {
+            let room = Room {
+                lacking_bytes: lacking_mib << 20,
+                is_critical,
+                ..Room::default()
+            };
+            largest_writer(&quotas, &[used_mib << 20], room).is_some()
+        };
+        assert!(is_chosen(3000, 2000, true));
+        assert!(!is_chosen(3000, 2000, false));
+        assert!(!is_chosen(500, 2000, true) && !is_chosen(50, 4, true));
     }
 }

@@ -1,6 +1,6 @@
 //! `flynn deploy`: the request has an archive or names an image, and the response streams the output.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use axum::{
     Extension, Json,
@@ -11,11 +11,11 @@ use axum::{
 use bytes::Bytes;
 use flynn_controller::model::{Place, Rights, Role};
 use flynn_discovery::http::Failure;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body_util::Limited;
 use tempfile::TempDir;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::timeout};
 use tokio_util::{
     io::{StreamReader, SyncIoBridge},
     sync::CancellationToken,
@@ -145,7 +145,14 @@ where
 async fn received(api: &Api, body: Body) -> Result<TempDir> {
     let limit = usize::try_from(MAX_PUSH_BYTES).unwrap_or(usize::MAX);
     let parts = Body::new(Limited::new(body, limit)).into_data_stream();
-    let mut body = SyncIoBridge::new(StreamReader::new(parts.map_err(io::Error::other)));
+    let parts = stream::unfold(parts, async |mut parts| {
+        let part = match timeout(UPLOAD_SILENCE, parts.next()).await {
+            Ok(part) => part?.map_err(io::Error::other),
+            Err(_) => Err(io::ErrorKind::TimedOut.into()),
+        };
+        Some((part, parts))
+    });
+    let mut body = SyncIoBridge::new(StreamReader::new(parts.fuse().boxed()));
     let dir = api.pushes.repositories.scratch("source")?;
     let limits = api.pushes.source_limits;
     blocking(move || {
@@ -167,6 +174,9 @@ fn output(bytes: &[u8]) -> Bytes {
 fn exit(status: u32) -> Bytes {
     [&[EXIT], &status.to_be_bytes()[..]].concat().into()
 }
+
+/// How long an upload may pause. It holds the app's turn meanwhile.
+const UPLOAD_SILENCE: Duration = Duration::from_secs(60);
 
 const DATA: u8 = 3;
 const STDOUT: u8 = 1;

@@ -171,9 +171,11 @@ impl Rollout {
         let next = match self.wait {
             Wait::Command if plan.trial.is_some() => Some(Wait::Canary),
             Wait::Canary => Some(Wait::Trial),
-            // The new release was scaled before its deployment. Its jobs must be up before old ones stop.
+            // The new release was scaled before its deployment. Its jobs must be up before old ones stop, unless they wait for those.
             Wait::Nothing | Wait::Command | Wait::Trial
-                if has_jobs(&self.old) && has_jobs(&self.new) =>
+                if has_jobs(&self.old)
+                    && has_jobs(&self.new)
+                    && !matches!(plan.strategy, DeployStrategy::OneDownOneUp) =>
             {
                 Some(Wait::Up)
             }

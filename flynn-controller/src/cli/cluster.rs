@@ -63,6 +63,14 @@ pub(super) fn run(format: Format, command: Option<ClusterCommand>) -> Result<()>
                 git_url: String::new(),
                 addresses,
             };
+            // A cluster that only moves to HTTPS is pushed to as before.
+            let is_it = |it: &&Cluster| it.name == name && it.domain().0 == cluster.domain().0;
+            let known = config
+                .clusters
+                .iter()
+                .find(is_it)
+                .map(|it| it.git_url.clone());
+            let git_url = git_url.or_else(|| known.filter(|url| !url.is_empty()));
             cluster.git_url =
                 git_url.unwrap_or_else(|| format!("ssh://git@git.{}:2222", cluster.domain().0));
             config.add(cluster, force, default)?;

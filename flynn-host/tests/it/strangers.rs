@@ -241,10 +241,11 @@ async fn a_job_listens_on_its_own_ports_and_no_others(cell: Cell) {
     let routers = router.local_addr().unwrap().port();
     let script = format!(
         "python3 -c '
-import ctypes, socket
+import ctypes, os, socket
 mptcp, io_uring_setup = 262, 425
 ring = ctypes.CDLL(None).syscall(io_uring_setup, 1, ctypes.create_string_buffer(120))
-assert ring == -1, \"io_uring makes sockets that no filter sees\"
+has_own_kernel = lambda: os.system(\"dmesg 2>&1 | grep -q gVisor\") == 0
+assert ring == -1 or has_own_kernel(), \"io_uring makes sockets that no filter sees\"
 for port, protocol in ($PORT, 0), (0, 0), ({neighbours}, 0), ({routers}, 0), ({neighbours}, mptcp):
     try:
         s = socket.socket(socket.AF_INET, socket.SOCK_STREAM, protocol)

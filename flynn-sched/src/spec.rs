@@ -319,3 +319,19 @@ pub(crate) mod opt_millis {
         Ok(Option::<u64>::deserialize(d)?.map(Duration::from_millis))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn debug_shows_the_names_of_variables_and_not_their_values() {
+        let spec = JobSpec {
+            env: BTreeMap::from([("PASSWORD".to_owned(), "hunter2".to_owned())]),
+            ..JobSpec::default()
+        };
+        let shown = format!("{spec:?}");
+        assert!(shown.contains("PASSWORD"), "{shown}");
+        assert!(!shown.contains("hunter2"), "{shown}");
+    }
+}

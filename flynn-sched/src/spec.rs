@@ -2,15 +2,15 @@
 
 mod unread;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 pub use self::unread::Unread;
 use crate::{Constraint, HostId, Namespace, Resources, named::Named, taint::Toleration};
 
-/// What to run. All jobs of a group share one.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+/// What to run. All jobs of a group share one. Its `Debug` shows the names of variables, not their values.
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, remote = "Self")]
 pub struct JobSpec {
     /// The command and its arguments; the first is looked up in the job's `PATH` and may be relative to its directory.
@@ -96,6 +96,36 @@ impl JobSpec {
             };
             other.ports.iter().any(clashes).then_some(number)
         })
+    }
+}
+
+impl fmt::Debug for JobSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JobSpec")
+            .field("args", &self.args)
+            .field("env", &self.env.keys())
+            .field("artifacts", &self.artifacts)
+            .field("ports", &self.ports)
+            .field("request", &self.request)
+            .field("named", &self.named)
+            .field("limit", &self.limit)
+            .field("max_files", &self.max_files)
+            .field("max_processes", &self.max_processes)
+            .field("restart", &self.restart)
+            .field("stop_grace", &self.stop_grace)
+            .field("volumes", &self.volumes)
+            .field("partition", &self.partition)
+            .field("has_stdin", &self.has_stdin)
+            .field("has_tty", &self.has_tty)
+            .field("waits_for_attach", &self.waits_for_attach)
+            .field("disables_log", &self.disables_log)
+            .field("makes_containers", &self.makes_containers)
+            .field("metadata", &self.metadata)
+            .field("constraints", &self.constraints)
+            .field("tolerations", &self.tolerations)
+            .field("namespace", &self.namespace)
+            .field("unread", &self.unread)
+            .finish()
     }
 }
 

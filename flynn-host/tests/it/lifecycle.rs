@@ -8,9 +8,13 @@ use std::{
 
 use async_trait::async_trait;
 use flynn_host::{
-    host::SystemEnv,
+    host::{Shutdown, SystemEnv},
     log::{Cursor, FileLogs, LogLine, MemoryLogs},
-    runtime::{process::ProcessRuntime, recording::RecordingRuntime},
+    runtime::{
+        Signal,
+        process::ProcessRuntime,
+        recording::{Call, RecordingRuntime},
+    },
 };
 use flynn_sched::{
     Job, JobSpec, Phase, Resources,
@@ -567,6 +571,25 @@ async fn a_slow_follower_gets_the_last_lines_of_a_job_that_has_ended() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(read.join(" "), "0 1 2 3 4 5 6 7 8 9 stopped");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_that_stops_its_jobs_waits_for_a_grace_longer_than_its_own() {
+    let runtime = RecordingRuntime::new();
+    runtime.ignore(Signal::TERM);
+    let mut cell = Cell::without_host();
+    let builder = cell.builder_for(runtime.clone(), cell.dir.path());
+    cell.go(builder.with_logs(MemoryLogs::new(100))).await;
+    let spec = JobSpec {
+        stop_grace: Some(Duration::from_secs(60)),
+        ..sh("true")
+    };
+    let id = cell.place(spec).await;
+    cell.until_phase(&id, Phase::Up).await;
+    let host = cell.host.take().unwrap();
+    host.shutdown(Shutdown::StopJobs).await;
+    let calls = runtime.calls();
+    assert!(calls.contains(&Call::Kill(id, Signal::KILL)), "{calls:?}");
 }
 
 /// Keeps all that is logged, at every level.

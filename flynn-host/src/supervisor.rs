@@ -134,6 +134,13 @@ impl Supervisor {
         !self.jobs.values().any(JobState::may_run)
     }
 
+    /// The longest grace of a job that may run, and at least the host's default.
+    pub(crate) fn longest_stop_grace(&self) -> Duration {
+        let running = self.jobs.values().filter(|state| state.may_run());
+        let graces = running.filter_map(|state| state.job.spec.stop_grace);
+        graces.fold(self.options.stop_grace, Duration::max)
+    }
+
     fn ids(&self) -> Vec<JobId> {
         self.jobs.keys().cloned().collect()
     }

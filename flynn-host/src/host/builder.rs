@@ -363,11 +363,7 @@ impl HostBuilder {
         ));
         let shell = Shell {
             supervisor: Supervisor::new(self.options.clone()),
-            // Long enough for the last of them to be killed after its grace.
-            stop_timeout: self.options.stop_grace
-                + self.options.drain_delay
-                + self.options.leave_timeout
-                + STOP_SLACK,
+            stop_margin: self.options.drain_delay + self.options.leave_timeout + STOP_SLACK,
             link: tokio::spawn(stay),
             leave: Some(leave),
             failure: failed,

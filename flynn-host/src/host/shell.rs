@@ -42,7 +42,8 @@ pub(super) struct Shell {
     pub(super) link: JoinHandle<Result<(), Error>>,
     pub(super) leave: Option<oneshot::Sender<bool>>,
     pub(super) failure: watch::Sender<Option<Arc<Error>>>,
-    pub(super) stop_timeout: Duration,
+    /// How long stopping all jobs may take beyond the longest grace.
+    pub(super) stop_margin: Duration,
     /// Lines for jobs' logs, in order.
     pub(super) notes: mpsc::Sender<Note>,
     pub(super) registrars: HashMap<JobId, Registrar>,
@@ -71,7 +72,8 @@ impl Shell {
                 () = sleep_until(wake.unwrap_or(self.began)), if wake.is_some() => Event::Woken,
                 shutdown = self.shutdown.recv() => match shutdown {
                     Some(Shutdown::StopJobs) => {
-                        stopping = Some(Instant::now() + self.stop_timeout);
+                        let grace = self.supervisor.longest_stop_grace();
+                        stopping = Some(Instant::now() + grace + self.stop_margin);
                         Event::StopAll
                     }
                     Some(Shutdown::LeaveJobs) | None => {

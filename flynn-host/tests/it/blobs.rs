@@ -649,13 +649,7 @@ async fn a_lonely_replica_is_a_majority_of_itself() {
 async fn a_frozen_replica_holds_up_no_renewal_and_no_delete() {
     let (local, _dir) = disk().await;
     put(&local, "a", "x").await;
-    // The kernel accepts its connections, and nobody answers.
-    let frozen = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", frozen.local_addr().unwrap());
-    let peer = Peer {
-        id: "frozen".to_owned(),
-        store: Arc::new(HttpBlobStore::new(vec![url]).unwrap()),
-    };
+    let (peer, _listener) = frozen_peer().await;
     let store = ReplicatedBlobStore::new(local, Arc::new(StaticPeers(vec![peer])))
         .with_put_deadline(Duration::from_millis(100));
     let changes = async {
@@ -665,4 +659,52 @@ async fn a_frozen_replica_holds_up_no_renewal_and_no_delete() {
     };
     let changed = tokio::time::timeout(crate::fixture::DEADLINE, changes).await;
     changed.expect("the frozen replica is not waited for");
+}
+
+/// A replica that never answers while the listener lives: only the kernel accepts its connections.
+async fn frozen_peer() -> (Peer, TcpListener) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let peer = Peer {
+        id: "frozen".to_owned(),
+        store: Arc::new(HttpBlobStore::new(vec![url]).unwrap()),
+    };
+    (peer, listener)
+}
+
+#[tokio::test]
+async fn a_frozen_replica_holds_up_no_get_of_a_blob_that_another_has() {
+    let (local, _dir) = disk().await;
+    let (other, _other_dir) = disk().await;
+    put(&other, "a", "x").await;
+    let (frozen, _listener) = frozen_peer().await;
+    let sound = Peer {
+        id: "sound".to_owned(),
+        store: Arc::new(other),
+    };
+    let store = ReplicatedBlobStore::new(local, Arc::new(StaticPeers(vec![frozen, sound])));
+    let got = tokio::time::timeout(crate::fixture::DEADLINE, read(&store, "a")).await;
+    let got = got.expect("the frozen replica is not waited for");
+    assert_eq!(got.unwrap(), "x");
+}
+
+/// Peers that are live only when they are first asked for.
+#[derive(Debug)]
+struct LeavingPeers(Mutex<Vec<Peer>>);
+
+#[async_trait]
+impl Peers for LeavingPeers {
+    async fn peers(&self) -> Result<Vec<Peer>> {
+        Ok(std::mem::take(&mut *self.0.lock()))
+    }
+}
+
+#[tokio::test]
+async fn a_put_waits_for_a_frozen_replica_only_while_that_counts_as_live() {
+    let (local, _dir) = disk().await;
+    let (frozen, _listener) = frozen_peer().await;
+    let peers = LeavingPeers(Mutex::new(vec![frozen]));
+    let store = ReplicatedBlobStore::new(local, Arc::new(peers));
+    let done = tokio::time::timeout(crate::fixture::DEADLINE, put(&store, "a", "x")).await;
+    done.expect("the frozen replica is not waited for");
 }

@@ -49,7 +49,7 @@ impl ReplicatedBlobStore {
         }
     }
 
-    /// How long a put tries to reach a majority, and a delete or renewal waits for peers; default [`PUT_DEADLINE`].
+    /// How long a put tries to reach a majority, and a get, delete or renewal waits for a peer's answer; default [`PUT_DEADLINE`].
     #[must_use]
     pub const fn with_put_deadline(mut self, deadline: Duration) -> Self {
         self.put_deadline = deadline;
@@ -162,17 +162,38 @@ impl ReplicatedBlobStore {
                     .spawn(async move { closing.run_until_cancelled_owned(copy).await })
             })
             .collect();
-        while let Some(copied) = copies.next().await {
+        let mut awaited: BTreeSet<String> = peers.iter().map(|peer| peer.id.clone()).collect();
+        awaited.retain(|id| !have.contains(id));
+        loop {
+            // No deadline: a large blob may take long. A frozen replica loses its registration instead.
+            let copied = tokio::select! {
+                copied = copies.next() => copied,
+                () = self.until_gone(&awaited) => None,
+            };
+            let Some(copied) = copied else { return };
             match copied {
                 Ok(Some((Ok(()), id))) => {
+                    awaited.remove(&id);
                     have.insert(id);
                 }
                 Ok(Some((Err(error), id))) => {
+                    awaited.remove(&id);
                     warn!(peer = id, blob = %info.name, %error, "could not copy a blob");
                 }
                 Ok(None) | Err(_) => {}
             }
             if have.len() + 1 >= majority {
+                return;
+            }
+        }
+    }
+
+    /// Waits until none of these peers is live.
+    async fn until_gone(&self, ids: &BTreeSet<String>) {
+        loop {
+            tokio::time::sleep(LIVENESS_INTERVAL).await;
+            let live = self.peers.peers().await;
+            if live.is_ok_and(|live| live.iter().all(|peer| !ids.contains(&peer.id))) {
                 return;
             }
         }
@@ -206,8 +227,20 @@ impl ReplicatedBlobStore {
             Some(info) if info.deleted => Some(info.version),
             _ => None,
         };
+        // All peers are asked at once, so that a frozen one does not hide the others.
+        let mut heads = FuturesUnordered::new();
         for peer in self.peers.peers().await? {
-            match peer.store.head(name).await {
+            heads.push(async move {
+                let head = timeout(self.put_deadline, peer.store.head(name)).await;
+                (peer, head)
+            });
+        }
+        while let Some((peer, head)) = heads.next().await {
+            let Ok(head) = head else {
+                debug!(peer = peer.id, "no answer in time");
+                continue;
+            };
+            match head {
                 Ok(theirs) if deleted.is_none_or(|version| theirs.version > version) => {}
                 Ok(_) => continue,
                 Err(error) => {
@@ -295,6 +328,9 @@ pub const PUT_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Between two attempts to reach a majority.
 const PUT_RETRY: Duration = Duration::from_millis(250);
+
+/// How often a put that waits for peers checks that they are still live.
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Between two comparisons with the peers.
 pub const SYNC_INTERVAL: Duration = Duration::from_secs(60);

@@ -170,7 +170,7 @@ impl Oci {
             view,
             program: self.program.clone(),
             flags: self.kind.flags.iter().map(|&f| f.to_owned()).collect(),
-            hides_unified: self.kind.refuses_hybrid && Path::new(UNIFIED).exists(),
+            hides_unified: self.kind.refuses_hybrid && is_mount_point(Path::new(UNIFIED)),
             group: user
                 .filter(|_| self.kind.is_root && !has_image)
                 .map(|user| user + 1),
@@ -206,6 +206,11 @@ fn installed(runtime: &str, program: &str, package: &str) -> Result<PathBuf> {
     let missing = || format!("{program} is missing: install the package {package}");
     let found = places.find(|path| path.is_file());
     found.ok_or_else(|| invalid(runtime, missing()))
+}
+
+/// Is another file system mounted at `dir`?
+fn is_mount_point(dir: &Path) -> bool {
+    dir.exists()
 }
 
 /// How a program with runc's command line differs from runc.
@@ -248,3 +253,18 @@ const PROGRAMS: [Program; 3] = [
         is_root: true,
     },
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plain_directory_is_no_mount_to_hide() {
+        let dir = tempfile::tempdir().unwrap();
+        let unified = dir.path().join("unified");
+        assert!(!is_mount_point(&unified));
+        fs::create_dir(&unified).unwrap();
+        assert!(!is_mount_point(&unified));
+        assert!(is_mount_point(Path::new("/proc")));
+    }
+}

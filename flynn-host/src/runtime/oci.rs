@@ -18,6 +18,7 @@ mod view;
 
 use std::{
     fs, io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -210,7 +211,8 @@ fn installed(runtime: &str, program: &str, package: &str) -> Result<PathBuf> {
 
 /// Is another file system mounted at `dir`?
 fn is_mount_point(dir: &Path) -> bool {
-    dir.exists()
+    let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
+    device(dir).is_some_and(|own| device(&dir.join("..")) != Some(own))
 }
 
 /// How a program with runc's command line differs from runc.

@@ -111,4 +111,20 @@ mod tests {
 ";
         assert_eq!(String::from_utf8(all).unwrap(), expected);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_build_ends_although_its_client_reads_nothing() {
+        let (console, _unread) = Console::new();
+        let work = async |console: Console| {
+            for _ in 0..2000 {
+                console.line("compiling").await;
+            }
+        };
+        let push = async {
+            with_progress(&console, work).await;
+            console.line("-----> Creating release...").await;
+        };
+        let ended = timeout(Duration::from_secs(100), push).await;
+        ended.expect("the client is not waited for");
+    }
 }

@@ -15,7 +15,7 @@ pub(crate) async fn with_progress<T, F: Future<Output = T>>(
     console: &Console,
     work: impl FnOnce(Console) -> F,
 ) -> T {
-    let (inner, written) = Console::new();
+    let (inner, written) = Console::lossless();
     let (result, ()) = tokio::join!(work(inner), pass_on(written, console));
     result
 }

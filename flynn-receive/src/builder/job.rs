@@ -72,7 +72,7 @@ pub(crate) const JOB_ORDER_VARIABLE: &str = "FLYNN_BUILD";
 ///
 /// Writes what happens to standard output. A stopped job (`SIGTERM`) stops the programs it runs.
 pub async fn main_in_job(dir: &Path, vars: BTreeMap<String, String>) -> ExitCode {
-    let (console, mut written) = Console::new();
+    let (console, mut written) = Console::lossless();
     let printing = async {
         let mut stdout = tokio::io::stdout();
         while let Some(bytes) = written.recv().await {

@@ -61,3 +61,21 @@ async fn a_slow_reader_gets_the_latest_list_and_not_each_one() {
     }
     assert_eq!(next().await, routes);
 }
+
+#[tokio::test]
+async fn a_damaged_route_is_removed_with_its_name_and_its_key() {
+    use flynn_discovery::backend::{Condition::Any, Key};
+    let backend = Arc::new(MemoryBackend::new());
+    let store = DiscoveryRouteStore::new(Arc::clone(&backend) as Arc<_>);
+    store.put(http("b.com", "www"), Any).await.unwrap();
+    let root = Prefix::root();
+    let others = list_all(&*backend, &root).await.unwrap();
+    let route = http("a.com", "www");
+    store.put(route.clone(), Any).await.unwrap();
+    for kind in ["routes", "keys"] {
+        let key = Key::parse(format!("router/{kind}/{}", route.id)).unwrap();
+        backend.put(&key, "not JSON".into(), Any).await.unwrap();
+    }
+    store.remove(&route.id, Any).await.unwrap();
+    assert_eq!(list_all(&*backend, &root).await.unwrap(), others);
+}

@@ -109,7 +109,7 @@ impl DiscoveryRouteStore {
             Some((entry, _)) => rewritten::<Route>(&entry.value, value),
             None => value,
         };
-        let mut change = self.unchanged(&id, current.as_ref());
+        let mut change = self.unchanged(&id, current.as_ref().map(|(entry, _)| entry));
         change.ops.push(Op::put(self.route_key(&id), value));
         match key_change {
             KeyChange::Keep => {}
@@ -139,14 +139,29 @@ impl DiscoveryRouteStore {
     ///
     /// As [`remove`](RouteStore::remove).
     pub async fn plan_removal(&self, id: &RouteId, condition: Condition) -> Result<RouteChange> {
-        let current = self.current(id, condition).await?;
-        let mut change = self.unchanged(id, current.as_ref());
-        if let Some((_, old)) = current {
-            change.ops.push(Op::delete(self.route_key(id)));
+        let entry = self.backend.get(&self.route_key(id)).await;
+        let entry = entry.map_err(discovery_error("reading a route"))?;
+        if !condition.holds(entry.as_ref()) {
+            return Err(Error::Conflict { id: *id });
+        }
+        let mut change = self.unchanged(id, entry.as_ref());
+        let Some(entry) = entry else {
+            return Ok(change);
+        };
+        change.ops.push(Op::delete(self.route_key(id)));
+        if let Ok(old) = decode(&entry) {
             change.ops.push(Op::delete(self.name(&old.route.rule)?));
             if certificate(&old.route).is_some() {
                 change.ops.push(Op::delete(self.secret_key(id)));
             }
+        } else {
+            // A damaged record tells neither its name nor whether it has a private key.
+            let names = list_all(&*self.backend, &self.names).await;
+            let names = names.map_err(discovery_error("listing the names of routes"))?;
+            let holder = id.to_string();
+            let held = names.into_iter().filter(|name| name.value == holder);
+            change.ops.extend(held.map(|name| Op::delete(name.key)));
+            change.ops.push(Op::delete(self.secret_key(id)));
         }
         Ok(change)
     }
@@ -164,9 +179,9 @@ impl DiscoveryRouteStore {
     }
 
     /// An empty change that requires the route to be as it was read.
-    fn unchanged(&self, id: &RouteId, current: Option<&(Entry, StoredRoute)>) -> RouteChange {
+    fn unchanged(&self, id: &RouteId, current: Option<&Entry>) -> RouteChange {
         let condition = match current {
-            Some((entry, _)) => Condition::Version(entry.version),
+            Some(entry) => Condition::Version(entry.version),
             None => Condition::Absent,
         };
         RouteChange {

@@ -255,6 +255,22 @@ async fn a_waiting_connection_is_closed_after_its_time() {
 }
 
 #[tokio::test]
+async fn the_longest_duration_works_as_a_timeout() {
+    let (backend, _) = recorder().await;
+    let stage = Stage::limited(&[backend.addr], |limits| {
+        limits.head_timeout = Duration::MAX;
+        limits.keep_alive_timeout = Duration::MAX;
+        limits.connect_timeout = Duration::MAX;
+        limits.response_timeout = Duration::MAX;
+        limits.idle_timeout = Duration::MAX;
+    })
+    .await;
+    let mut client = stage.connect().await;
+    assert_eq!(client.get("/").await.status, 200);
+    assert_eq!(client.get("/").await.status, 200);
+}
+
+#[tokio::test]
 async fn more_connections_than_allowed_wait_for_their_turn() {
     let (backend, _) = recorder().await;
     let stage = Stage::limited(&[backend.addr], |limits| limits.max_connections = 2).await;

@@ -35,6 +35,11 @@ pub struct Limits {
     pub drain_timeout: Duration,
 }
 
+impl Limits {
+    /// Longer timeouts are cut to this, a year, so that adding one to the present cannot overflow.
+    pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+}
+
 impl Default for Limits {
     fn default() -> Self {
         const MOST: usize = 16 * 1024;

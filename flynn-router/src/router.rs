@@ -264,7 +264,7 @@ impl Builder {
     ///
     /// [`Error::Invalid`](crate::Error::Invalid) names the invalid setting.
     pub fn build(mut self) -> Result<Router> {
-        let limits = &self.limits;
+        let limits = &mut self.limits;
         if limits.max_connections == 0 || limits.max_connections > Semaphore::MAX_PERMITS {
             return Err(invalid("limit max_connections", "it must be at least 1"));
         }
@@ -272,17 +272,20 @@ impl Builder {
             return Err(invalid("limit max_head_bytes", "it must be at least 1024"));
         }
         let times = [
-            limits.head_timeout,
-            limits.keep_alive_timeout,
-            limits.connect_timeout,
-            limits.response_timeout,
-            limits.idle_timeout,
+            &mut limits.head_timeout,
+            &mut limits.keep_alive_timeout,
+            &mut limits.connect_timeout,
+            &mut limits.response_timeout,
+            &mut limits.idle_timeout,
         ];
-        if times.contains(&Duration::ZERO) {
-            return Err(invalid(
-                "limits",
-                "a timeout of zero leaves no time for anything",
-            ));
+        for time in times {
+            if time.is_zero() {
+                return Err(invalid(
+                    "limits",
+                    "a timeout of zero leaves no time for anything",
+                ));
+            }
+            *time = Limits::MAX_TIMEOUT.min(*time);
         }
         Ok(Router {
             proxy: Arc::new(Proxy::new(

@@ -12,7 +12,7 @@ use flynn_discovery::{
         WatchEvent,
     },
     conformance::{Harness, Skip},
-    http::{Keys, Secret, kv_router, serve as serve_http},
+    http::{Client, Keys, Secret, kv_router, serve as serve_http},
 };
 use futures::{StreamExt, future::join_all};
 
@@ -320,5 +320,18 @@ async fn keys_of_any_allowed_character_arrive_as_they_are() {
     assert_eq!(found, store.get(&odd).await.unwrap().unwrap());
     let conflict = remote.put(&odd, Bytes::new(), Condition::Absent).await;
     assert!(matches!(conflict, Err(Error::Conflict { key }) if key == odd));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_request_with_too_many_commits_is_refused_whole() {
+    let store = Arc::new(MemoryBackend::new());
+    let server = serve(&store).await;
+    let client = Client::new(vec![server.url()]).unwrap();
+    let commit = serde_json::json!({"ops": [{"delete": {"key": "a"}}]});
+    let commits = vec![commit; 5000];
+    let answer: Result<serde_json::Value, _> = client.post("/kv/commit", &commits).await;
+    let error = answer.map(drop).unwrap_err().to_string();
+    assert!(error.contains("5000 transactions"), "{error}");
     server.stop().await;
 }

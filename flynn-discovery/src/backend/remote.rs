@@ -24,7 +24,7 @@ use crate::{
     http::{
         Client, ClientError,
         kv::{
-            WATCH_KEEP_ALIVE, errors,
+            MAX_BATCH_COMMITS, WATCH_KEEP_ALIVE, errors,
             wire::{Commit, Grant},
         },
         segment,
@@ -111,7 +111,8 @@ impl Store {
             bytes += weight(commit);
             bytes <= MAX_BATCH_BYTES
         });
-        let count = fitting.count().max(1).min(waiting.len());
+        let count = fitting.take(MAX_BATCH_COMMITS).count();
+        let count = count.max(1).min(waiting.len());
         (count > 0).then(|| waiting.drain(..count).collect())
     }
 

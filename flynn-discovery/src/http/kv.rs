@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `GET /kv/get?key=` | → `{"key","value","version","created","lease"}` or `null` |
 //! | `GET /kv/list?prefix=&after=&limit=` | → `{"entries","revision","more"}` |
-//! | `POST /kv/commit` | `{"compares":[{"key","condition"}],"ops":[{"put":{"key","value","lease"}} \| {"delete":{"key"}}]}` → `{"committed":revision}`; an array of these → an array of `{"Ok":revision}` and `{"Err":…}`, each carried out or refused for itself |
+//! | `POST /kv/commit` | `{"compares":[{"key","condition"}],"ops":[{"put":{"key","value","lease"}} \| {"delete":{"key"}}]}` → `{"committed":revision}`; an array of up to 4096 of these → an array of `{"Ok":revision}` and `{"Err":…}`, each carried out or refused for itself |
 //! | `POST /kv/leases` | `{"ttl_ms"}` → `{"granted":{"id","ttl_ms"}}`: the time may be another than was asked for |
 //! | `POST /kv/leases/{lease}` | renews it → nothing |
 //! | `DELETE /kv/leases/{lease}` | → nothing |
@@ -38,6 +38,9 @@ use crate::{
 
 /// The largest transaction that is accepted, as JSON.
 pub const MAX_COMMIT_BYTES: usize = 32 * 1024 * 1024;
+
+/// The most transactions in one request.
+pub(crate) const MAX_BATCH_COMMITS: usize = 4096;
 
 /// The interval of a watch's keep-alive lines. [`RemoteBackend`](crate::backend::RemoteBackend) reconnects when they
 /// stop.
@@ -114,6 +117,13 @@ async fn commit(Store(store): Store, request: Request) -> Answer<Response> {
     let invalid = |e| Failure::validation("", &format!("the transaction is not valid: {e}"));
     if body.trim_ascii_start().starts_with(b"[") {
         let commits: Vec<Commit> = serde_json::from_slice(&body).map_err(invalid)?;
+        let count = commits.len();
+        if count > MAX_BATCH_COMMITS {
+            let why = format!(
+                "the request has {count} transactions: send at most {MAX_BATCH_COMMITS} at a time"
+            );
+            return Err(Failure::validation("", &why));
+        }
         let commits = commits
             .into_iter()
             .map(|Commit { compares, ops }| store.commit(compares, ops));

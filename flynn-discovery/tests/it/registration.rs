@@ -205,3 +205,13 @@ async fn what_we_wrote_ourselves_is_not_taken_for_somebody_elses_when_the_store_
     assert_eq!(registration.status(), RegistrationStatus::Registered);
     assert!(fixture.instance().await.is_some());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_registration_whose_id_is_taken_notices_without_an_update() {
+    let fixture = Fixture::new();
+    let first = fixture.register(":1").await;
+    let second = fixture.register(":2").await;
+    until(&first, RegistrationStatus::Replaced).await;
+    assert_eq!(second.status(), RegistrationStatus::Registered);
+    assert_eq!(fixture.instance().await.unwrap().addr, ":2");
+}

@@ -88,6 +88,7 @@ impl Registration {
             lease,
             earlier: VecDeque::new(),
             is_written: true,
+            checked: Instant::now(),
             status: told,
         };
         if let Err(error) = keeper.write(Condition::Any).await {
@@ -218,6 +219,8 @@ struct Keeper {
     earlier: VecDeque<LeaseId>,
     /// Is the instance written with `lease`, as far as we know? It is not between a new lease and its first write.
     is_written: bool,
+    /// When the entry was last read, to see whether another registration has taken it.
+    checked: Instant,
     status: watch::Sender<RegistrationStatus>,
 }
 
@@ -236,6 +239,7 @@ impl Keeper {
                 let wait = match self.renew().await {
                     Ok(()) => {
                         backoff.reset();
+                        self.check_owner().await;
                         self.renewal_interval()
                     }
                     Err(error) => {
@@ -319,6 +323,23 @@ impl Keeper {
         }
         self.tell(RegistrationStatus::Registered);
         Ok(())
+    }
+
+    /// Reads the entry once per time to live: the lease lives on when another registration takes the id.
+    async fn check_owner(&mut self) {
+        if self.is_replaced() || self.checked.elapsed() < self.ttl {
+            return;
+        }
+        self.checked = Instant::now();
+        // A slow read must not make the next renewal late.
+        let read = timeout(self.ttl / 10, self.backend.get(&self.key)).await;
+        let Ok(Ok(Some(entry))) = read else {
+            return;
+        };
+        let is_ours = |lease: LeaseId| lease == self.lease || self.earlier.contains(&lease);
+        if !entry.lease.is_some_and(is_ours) {
+            self.replaced().await;
+        }
     }
 
     async fn update(&mut self, attributes: BTreeMap<String, String>) -> Result<()> {

@@ -243,3 +243,16 @@ const NAMESPACES: &str = "/run/netns";
 const FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 const TIMEOUT: Duration = Duration::from_secs(20);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_banner_of_wireguard_go_is_not_the_cause_of_its_failure() {
+        let script = "printf '┌──┐\\n│ Running wireguard-go is not required │\\n└──┘\\n' >&2
+            echo 'ERROR: Failed to create TUN device'; exit 1";
+        let error = run("sh", &[], script).await.unwrap_err().to_string();
+        assert!(error.contains("Failed to create TUN device"), "{error}");
+    }
+}

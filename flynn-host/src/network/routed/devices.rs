@@ -233,7 +233,11 @@ pub(super) async fn run(program: &'static str, args: &[&str], script: &str) -> R
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    let first = said.lines().find(|line| !line.trim().is_empty());
+    // `wireguard-go` draws a banner in a box on standard error, and writes its errors to standard output.
+    let printed = String::from_utf8_lossy(&output.stdout);
+    let errors = printed.lines().filter(|line| line.starts_with("ERROR"));
+    let mut lines = said.lines().chain(errors);
+    let first = lines.find(|line| !line.trim().is_empty() && !line.starts_with(['┌', '│', '└']));
     let first = first.unwrap_or("it failed and said nothing").trim();
     Err(failed(format!("{program}: {first}")))
 }

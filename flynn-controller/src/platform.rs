@@ -7,15 +7,18 @@
 #[cfg(feature = "http")]
 mod alerts;
 mod apps;
+mod artifacts;
 mod auto_tls;
 mod autoscale;
 #[cfg(feature = "http")]
 mod canaries;
 mod crons;
 mod deleted;
+mod deployments;
 #[cfg(feature = "http")]
 mod drains;
 mod events;
+mod formations;
 mod jobs;
 mod limits;
 #[cfg(feature = "http")]

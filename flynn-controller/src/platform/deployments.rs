@@ -1,0 +1,94 @@
+//! Deployments: creating, pausing and cancelling them. The leading controller takes their steps.
+
+use super::{Platform, share::Demand};
+use crate::{
+    Error, Result,
+    model::{Deployment, NewDeployment, Role},
+    store::check_base,
+};
+
+impl Platform {
+    /// The deployments of an app, newest first; those that ended long ago are forgotten.
+    pub async fn deployments(&self, app: &str) -> Result<Vec<Deployment>> {
+        let app = self.app(app).await?;
+        self.store.deployments(&app.id).await
+    }
+
+    /// One deployment.
+    pub async fn deployment(&self, id: &str) -> Result<Deployment> {
+        self.deployment_for(Role::Viewer, id).await
+    }
+
+    async fn deployment_for(&self, role: Role, id: &str) -> Result<Deployment> {
+        let missing = || Error::missing(format_args!("deployment {id}"));
+        let record = self.store.deployment(id).await?.ok_or_else(missing)?;
+        match self.app_for(role, &record.deployment.app).await {
+            Err(Error::NotFound { .. }) => Err(missing()),
+            app => app.map(|_| record.deployment),
+        }
+    }
+
+    /// Deploys a release with the scale of the one before. When there is nothing to start it is complete at once.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for an unknown release or while another deployment of the app is running.
+    pub async fn deploy(&self, app: &str, release: &str) -> Result<Deployment> {
+        self.create_deployment(app, NewDeployment::of(release))
+            .await
+    }
+
+    /// As [`deploy`](Self::deploy), with first counts and the release that must be the current one.
+    ///
+    /// # Errors
+    ///
+    /// As [`deploy`](Self::deploy); see also [`Store::create_deployment`](crate::Store::create_deployment).
+    pub async fn create_deployment(&self, app: &str, new: NewDeployment) -> Result<Deployment> {
+        let app = self.app_for(Role::Developer, app).await?;
+        let release = self.chosen_release(&app, &new.release).await?;
+        check_base(&app, &new, &release)?;
+        let current = app.release.as_deref().unwrap_or_default();
+        let admission = self.lock_quota(&app).await?;
+        let mut wanted = self.store.next_formation(&app).await?;
+        wanted.processes.retain(|name, _| release.has_scaled(name));
+        // A release that has served may always come back with the present counts.
+        let is_back = release.served_at.is_some() && !wanted.processes.is_empty();
+        if wanted.processes.is_empty() {
+            wanted.processes.clone_from(&new.processes);
+        }
+        let state = self.cluster.snapshot().await?;
+        let demand = Demand::of_formation(&state, &app, &release, &wanted.processes);
+        let replaced = [&*release.id, current];
+        if !is_back {
+            self.check_share(&state, &app, demand, &replaced).await?;
+        }
+        self.check_quota(&admission, &app, demand.into(), &replaced)
+            .await?;
+        self.make_named_volumes(&app, &release, &wanted).await?;
+        let new = NewDeployment {
+            release: release.id,
+            ..new
+        };
+        self.store.create_deployment(&app.id, &new).await
+    }
+
+    /// Ends a deployment that is under way; the old release stays. One that is over stays as it is.
+    pub async fn cancel_deployment(&self, id: &str) -> Result<Deployment> {
+        self.deployment_for(Role::Developer, id).await?;
+        self.store
+            .fail_deployment(None, id, Deployment::CANCELLED, &[])
+            .await
+    }
+
+    /// Lets a deployment stay as it is until it is [resumed](Self::resume_deployment) or cancelled, however long that takes.
+    pub async fn pause_deployment(&self, id: &str) -> Result<Deployment> {
+        self.deployment_for(Role::Developer, id).await?;
+        self.store.pause_deployment(id, true).await
+    }
+
+    /// Lets a paused deployment go on.
+    pub async fn resume_deployment(&self, id: &str) -> Result<Deployment> {
+        self.deployment_for(Role::Developer, id).await?;
+        self.store.pause_deployment(id, false).await
+    }
+}

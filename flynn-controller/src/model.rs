@@ -147,6 +147,16 @@ pub fn new_id() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
+/// A whole command: `entrypoint`, or `args` if there is none, and then `cmd`.
+fn full_args(args: &[String], entrypoint: &[String], cmd: &[String]) -> Vec<String> {
+    let command = if entrypoint.is_empty() {
+        args
+    } else {
+        entrypoint
+    };
+    [command, cmd].concat()
+}
+
 /// Reads `null` as the default: Go clients send it for an empty map, list or string.
 fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
     deserializer: D,
@@ -162,6 +172,14 @@ fn empty_is_none<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<St
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
 fn is_false(b: &bool) -> bool {
     !*b
+}
+
+fn is_zero<N: Default + PartialEq>(number: &N) -> bool {
+    *number == N::default()
+}
+
+fn is_empty(env: &Env) -> bool {
+    env.is_empty()
 }
 
 #[cfg(test)]

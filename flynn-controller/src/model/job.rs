@@ -6,7 +6,10 @@ use flynn_sched::JobUsage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Env, ProcessResources, Time, empty_is_none, is_false, nullable, time};
+use super::{
+    Env, ProcessResources, Time, empty_is_none, full_args, is_empty, is_false, is_zero, nullable,
+    time,
+};
 
 /// A job as clients see it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -271,12 +274,7 @@ impl NewJob {
     /// comes behind.
     #[must_use]
     pub fn full_args(&self) -> Vec<String> {
-        let command = if self.entrypoint.is_empty() {
-            &self.args
-        } else {
-            &self.entrypoint
-        };
-        command.iter().chain(&self.cmd).cloned().collect()
+        full_args(&self.args, &self.entrypoint, &self.cmd)
     }
 }
 
@@ -307,15 +305,6 @@ pub struct NewExec {
         skip_serializing_if = "is_zero"
     )]
     pub lines: u16,
-}
-
-fn is_empty(env: &Env) -> bool {
-    env.is_empty()
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
-fn is_zero(n: &u16) -> bool {
-    *n == 0
 }
 
 /// A line that a job wrote.

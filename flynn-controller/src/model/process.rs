@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Env, is_false, nullable};
+use super::{Env, full_args, is_empty, is_false, nullable};
 
 /// What one kind of job of a release is.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -99,12 +99,7 @@ impl ProcessType {
     /// comes behind.
     #[must_use]
     pub fn full_args(&self) -> Vec<String> {
-        let command = if self.entrypoint.is_empty() {
-            &self.args
-        } else {
-            &self.entrypoint
-        };
-        command.iter().chain(&self.cmd).cloned().collect()
+        full_args(&self.args, &self.entrypoint, &self.cmd)
     }
 }
 
@@ -270,8 +265,4 @@ pub struct Limits {
     pub request: Option<i64>,
     /// The most that may be used.
     pub limit: Option<i64>,
-}
-
-fn is_empty(env: &Env) -> bool {
-    env.is_empty()
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Env, ProcessType, Time, check_type, empty_is_none, nullable, time};
+use super::{Env, ProcessType, Time, check_type, empty_is_none, is_empty, nullable, time};
 use crate::{Error, Result};
 
 /// What an app is at one point of its history; immutable, but for whether it has served.
@@ -183,8 +183,4 @@ pub(crate) fn check_env(field: &'static str, env: &Env) -> Result<()> {
         }
     }
     Ok(())
-}
-
-fn is_empty(env: &Env) -> bool {
-    env.is_empty()
 }

@@ -6,7 +6,7 @@ use flynn_router::{HttpPolicy, Route};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{is_false, nullable};
+use super::{is_false, is_zero, nullable};
 
 /// A route to be made.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -193,9 +193,4 @@ impl NewRoute {
             ..Self::default()
         }
     }
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
-fn is_zero(n: &i64) -> bool {
-    *n == 0
 }

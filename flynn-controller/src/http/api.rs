@@ -10,10 +10,10 @@ use http::Method;
 
 use super::{
     Client,
-    client::{Answer as Answered, path},
+    client::{Answer, path},
     openapi::{Declared, schema_of},
     server::{
-        For, Object, Problem, Server, apps, callers, events, formations, jobs, keys, logs, metrics,
+        For, Object, Server, apps, callers, events, formations, jobs, keys, logs, metrics,
         releases, routes, sinks, volumes,
     },
 };
@@ -82,7 +82,7 @@ macro_rules! operations {
                     async |For(platform): For, Path(names): Path<Vec<(String, String)>> $(, Object(body): Object<$body>)?| {
                         let [$($param),*] = in_order(names);
                         let done = platform.$name($(&$param,)* $({ let body: $body = body; body })?).await;
-                        done.map(answer!($($answer)?)).map_err(Problem)
+                        done.map(answer!($($answer)?))
                     },
                 )))*
                 $(.route($own_path, on(MethodFilter::$own_method, $($handler)::+)))*
@@ -96,7 +96,7 @@ macro_rules! operations {
         impl Client {
             $(
                 $(#[doc = $doc])+
-                pub async fn $name(&self $(, $param: &str)* $(, body: &$body)?) -> Answered<($($answer)?)> {
+                pub async fn $name(&self $(, $param: &str)* $(, body: &$body)?) -> Answer<($($answer)?)> {
                     let path = path($path, &[$($param),*]);
                     self.request(Method::$method, &path, sent!($(body, $body)?)).await
                 }

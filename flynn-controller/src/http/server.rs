@@ -30,10 +30,7 @@ use http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header, request::Part
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-pub(super) use self::{
-    answer::{Answer, Problem},
-    body::Object,
-};
+pub(super) use self::body::Object;
 use super::{api, openapi};
 use crate::{Platform, auth::Authenticator};
 

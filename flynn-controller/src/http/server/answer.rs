@@ -7,28 +7,15 @@ use http::StatusCode;
 use super::unsupported::BACKUP;
 use crate::Error;
 
-/// An error on its way to the client.
-#[derive(Debug)]
-pub(in crate::http) struct Problem(pub(in crate::http) Error);
-
-/// What a handler gives.
-pub(in crate::http) type Answer<T> = Result<T, Problem>;
-
-impl<E: Into<Error>> From<E> for Problem {
-    fn from(error: E) -> Self {
-        Self(error.into())
-    }
-}
-
-impl IntoResponse for Problem {
+impl IntoResponse for Error {
     fn into_response(self) -> Response {
-        match self.0 {
+        match self {
             // The original's `flynn cluster backup` saves this app's database, and would only say that something is not found.
-            Error::NotFound { what } if what == "app postgres" => {
+            Self::NotFound { what } if what == "app postgres" => {
                 Failure::not_found(format!("{what} does not exist; {BACKUP}")).into_response()
             }
             // Existing clients take a bare 404 for "does not exist" and one with an envelope for something else.
-            Error::NotFound { .. } => StatusCode::NOT_FOUND.into_response(),
+            Self::NotFound { .. } => StatusCode::NOT_FOUND.into_response(),
             error => failure(error).into_response(),
         }
     }

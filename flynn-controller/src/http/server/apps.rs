@@ -5,8 +5,11 @@ use flynn_discovery::http::Json;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{Answer, For, Object};
-use crate::model::{App, AppUpdate};
+use super::{For, Object};
+use crate::{
+    Result,
+    model::{App, AppUpdate},
+};
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -20,7 +23,7 @@ pub(in crate::http) struct Which {
 pub(in crate::http) async fn all(
     For(platform): For,
     Query(which): Query<Which>,
-) -> Answer<Json<Vec<App>>> {
+) -> Result<Json<Vec<App>>> {
     Ok(Json(match which.count {
         Some(count) => platform.apps_by_name(count, which.after.as_deref()).await?,
         None => platform.apps().await?,
@@ -32,7 +35,7 @@ pub(in crate::http) async fn set_meta(
     For(platform): For,
     Path(app): Path<String>,
     Object(sent): Object<AppUpdate>,
-) -> Answer<Json<App>> {
+) -> Result<Json<App>> {
     let update = AppUpdate {
         meta: sent.meta,
         ..AppUpdate::default()

@@ -18,7 +18,7 @@ use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{For, Object, Problem, Server};
+use super::{For, Object, Server};
 use crate::{
     Result,
     auth::Caller,
@@ -50,7 +50,7 @@ pub(super) async fn authenticate(
     let caller = match caller(&server, request.headers()).await {
         Ok(Some(caller)) => caller,
         Ok(None) => return StatusCode::UNAUTHORIZED.into_response(),
-        Err(error) => return Problem(error).into_response(),
+        Err(error) => return error.into_response(),
     };
     let mut platform = server.platform.for_caller(caller.clone());
     let is_change = !request.method().is_safe();
@@ -141,7 +141,7 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
             failures.take((Some(&name), None::<IpAddr>), 10 * MAX_FAILURES);
         }
     }
-    issued.map(Json).map_err(Problem).into_response()
+    issued.map(Json).into_response()
 }
 
 fn too_many(why: String) -> Response {

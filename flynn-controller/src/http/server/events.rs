@@ -10,9 +10,9 @@ use http::{HeaderMap, header};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{Answer, For, accepts_events, answer::failure, header_text};
+use super::{For, accepts_events, answer::failure, header_text};
 use crate::{
-    Error,
+    Error, Result,
     model::{AuditQuery, Event, EventKind},
     store::EventFilter,
 };
@@ -40,7 +40,7 @@ pub(in crate::http) async fn all(
     For(platform): For,
     Query(which): Query<Which>,
     headers: HeaderMap,
-) -> Answer<Response> {
+) -> Result<Response> {
     let filter = filter(&which);
     if header_text(&headers, header::ACCEPT) == "application/json" {
         return Ok(Json(platform.events(filter).await?).into_response());
@@ -87,7 +87,7 @@ fn filter(which: &Which) -> EventFilter {
 pub(in crate::http) async fn one(
     For(platform): For,
     Path(id): Path<String>,
-) -> Answer<Json<Event>> {
+) -> Result<Json<Event>> {
     let number = id.parse();
     let number = number.map_err(|_| Error::missing(format_args!("event {id}")))?;
     Ok(Json(platform.event(number).await?))
@@ -97,7 +97,7 @@ pub(in crate::http) async fn audit(
     For(platform): For,
     Query(query): Query<AuditQuery>,
     headers: HeaderMap,
-) -> Answer<Response> {
+) -> Result<Response> {
     if !accepts_events(&headers) {
         return Ok(Json(platform.audit(query).await?).into_response());
     }
@@ -106,7 +106,7 @@ pub(in crate::http) async fn audit(
 }
 
 /// The last event that a client has seen before its connection broke.
-fn last_seen(headers: &HeaderMap) -> Result<Option<i64>, Error> {
+fn last_seen(headers: &HeaderMap) -> Result<Option<i64>> {
     let Some(id) = headers.get("last-event-id").filter(|id| !id.is_empty()) else {
         return Ok(None);
     };

@@ -12,9 +12,9 @@ use http::HeaderMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, For, Object, accepts_events, answer::failure};
+use super::{For, Object, accepts_events, answer::failure};
 use crate::{
-    Error, Platform,
+    Error, Platform, Result,
     model::{ExpandedFormation, Formation, ScaleRequest, Time},
     store::Catalog,
 };
@@ -35,7 +35,7 @@ pub(in crate::http) async fn all(
     For(platform): For,
     Query(which): Query<Which>,
     headers: HeaderMap,
-) -> Answer<Response> {
+) -> Result<Response> {
     if accepts_events(&headers) {
         return Ok(follow(
             &platform,
@@ -43,7 +43,9 @@ pub(in crate::http) async fn all(
         ));
     }
     if !which.active {
-        return Err(Error::refused("ask for ?active=true, or accept text/event-stream").into());
+        return Err(Error::refused(
+            "ask for ?active=true, or accept text/event-stream",
+        ));
     }
     let catalog = platform.store().watch().next().await;
     let catalog = catalog.unwrap_or_else(|| {
@@ -118,7 +120,7 @@ pub(in crate::http) async fn one(
     For(platform): For,
     Path((app, release)): Path<(String, String)>,
     Query(which): Query<Which>,
-) -> Answer<Json<Asked>> {
+) -> Result<Json<Asked>> {
     Ok(Json(match which.expand {
         true => Asked::Expanded(Box::new(platform.expanded_formation(&app, &release).await?)),
         false => Asked::Plain(platform.formation(&app, &release).await?),
@@ -136,7 +138,7 @@ pub(in crate::http) async fn replace(
     For(platform): For,
     Path((app, release)): Path<(String, String)>,
     Object(mut formation): Object<Formation>,
-) -> Answer<Json<Formation>> {
+) -> Result<Json<Formation>> {
     formation.app = app;
     formation.release = release;
     Ok(Json(platform.put_formation(formation).await?))
@@ -146,7 +148,7 @@ pub(in crate::http) async fn scale(
     For(platform): For,
     Path((app, release)): Path<(String, String)>,
     Object(mut request): Object<ScaleRequest>,
-) -> Answer<Json<ScaleRequest>> {
+) -> Result<Json<ScaleRequest>> {
     request.app = app;
     request.release = release;
     Ok(Json(platform.scale(request).await?))

@@ -12,9 +12,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::io::{AsyncWriteExt as _, copy, split};
 
-use super::{Answer, For, Object, Problem, Server};
+use super::{For, Object, Server};
 use crate::{
-    Platform,
+    Platform, Result,
     http::ATTACH_PROTOCOL,
     model::{Job, NewExec, NewJob},
     streams::ByteStream,
@@ -31,7 +31,7 @@ pub(in crate::http) async fn of_app(
     For(platform): For,
     Path(app): Path<String>,
     Query(query): Query<Which>,
-) -> Answer<Json<Vec<Job>>> {
+) -> Result<Json<Vec<Job>>> {
     Ok(Json(match query.usage {
         true => platform.jobs_with_usage(&app).await?,
         false => platform.jobs(&app).await?,
@@ -47,10 +47,7 @@ pub(in crate::http) async fn run(
 ) -> Response {
     if !request.headers().contains_key(header::UPGRADE) {
         return match Object::<NewJob>::from_request(request, &()).await {
-            Ok(Object(job)) => match platform.run(&app, &job).await {
-                Ok(job) => Json(job).into_response(),
-                Err(error) => Problem(error).into_response(),
-            },
+            Ok(Object(job)) => platform.run(&app, &job).await.map(Json).into_response(),
             Err(failure) => failure.into_response(),
         };
     }
@@ -105,7 +102,7 @@ impl<T: DeserializeOwned> Attach<T> {
         self,
         server: &Server,
         platform: Platform,
-        attached: crate::Result<Box<dyn ByteStream>>,
+        attached: Result<Box<dyn ByteStream>>,
     ) -> Response {
         match attached {
             Ok(attached) => {
@@ -120,7 +117,7 @@ impl<T: DeserializeOwned> Attach<T> {
                 });
                 self.response
             }
-            Err(error) => Problem(error).into_response(),
+            Err(error) => error.into_response(),
         }
     }
 }

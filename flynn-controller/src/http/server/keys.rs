@@ -3,16 +3,16 @@
 use axum::extract::Path;
 use flynn_discovery::http::Json;
 
-use super::{Answer, For, Object};
-use crate::model::Key;
+use super::{For, Object};
+use crate::{Result, model::Key};
 
 pub(in crate::http) async fn add(
     For(platform): For,
     Object(key): Object<Key>,
-) -> Answer<Json<Key>> {
+) -> Result<Json<Key>> {
     Ok(Json(platform.add_key(&key.key).await?))
 }
 
-pub(in crate::http) async fn one(For(platform): For, Path(id): Path<String>) -> Answer<Json<Key>> {
+pub(in crate::http) async fn one(For(platform): For, Path(id): Path<String>) -> Result<Json<Key>> {
     Ok(Json(platform.key(&id).await?))
 }

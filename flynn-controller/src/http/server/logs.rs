@@ -10,9 +10,9 @@ use http::{HeaderMap, HeaderValue, header};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, For, accepts_events, answer::failure};
+use super::{For, accepts_events, answer::failure};
 use crate::{
-    Error,
+    Error, Result,
     model::{LogLine, Time},
     streams::LogQuery,
 };
@@ -55,9 +55,12 @@ pub(in crate::http) async fn log(
     Path(app): Path<String>,
     Query(which): Query<Which>,
     headers: HeaderMap,
-) -> Answer<Response> {
+) -> Result<Response> {
     if which.lines.is_some_and(|lines| lines > MAX_LINES) {
-        return Err(Error::invalid("lines", format!("must be at most {MAX_LINES}")).into());
+        return Err(Error::invalid(
+            "lines",
+            format!("must be at most {MAX_LINES}"),
+        ));
     }
     let streams = which.stream_types.unwrap_or_default();
     let query = LogQuery {

@@ -4,20 +4,20 @@ use axum::extract::{Path, Query};
 use flynn_discovery::http::{Json, metrics::Metrics};
 use http::{HeaderMap, header};
 
-use super::{Answer, For};
+use super::For;
 use crate::{
-    Error,
+    Error, Result,
     model::{History, HistoryQuery, ScrapeTarget},
 };
 
-pub(in crate::http) async fn own(For(platform): For) -> Answer<Metrics> {
-    Ok(platform.metrics().await?)
+pub(in crate::http) async fn own(For(platform): For) -> Result<Metrics> {
+    platform.metrics().await
 }
 
 pub(in crate::http) async fn targets(
     For(platform): For,
     headers: HeaderMap,
-) -> Answer<Json<Vec<ScrapeTarget>>> {
+) -> Result<Json<Vec<ScrapeTarget>>> {
     let address = headers.get(header::HOST).and_then(|it| it.to_str().ok());
     let address = address.ok_or_else(|| Error::refused("the request needs a Host header"))?;
     Ok(Json(platform.scrape_targets(address).await?))
@@ -26,15 +26,15 @@ pub(in crate::http) async fn targets(
 pub(in crate::http) async fn of_component(
     For(platform): For,
     Path((component, instance)): Path<(String, String)>,
-) -> Answer<Metrics> {
-    Ok(platform.component_metrics(&component, &instance).await?)
+) -> Result<Metrics> {
+    platform.component_metrics(&component, &instance).await
 }
 
 pub(in crate::http) async fn of_app(
     For(platform): For,
     Path(app): Path<String>,
     Query(query): Query<HistoryQuery>,
-) -> Answer<Json<History>> {
+) -> Result<Json<History>> {
     Ok(Json(platform.app_history(&app, query).await?))
 }
 
@@ -42,6 +42,6 @@ pub(in crate::http) async fn of_host(
     For(platform): For,
     Path(host): Path<String>,
     Query(query): Query<HistoryQuery>,
-) -> Answer<Json<History>> {
+) -> Result<Json<History>> {
     Ok(Json(platform.host_history(&host, query).await?))
 }

@@ -5,8 +5,8 @@ use flynn_discovery::http::Json;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{Answer, For, Object};
-use crate::{Error, model::Release};
+use super::{For, Object};
+use crate::{Error, Result, model::Release};
 
 /// The id or name of a release to choose.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
@@ -26,7 +26,7 @@ pub(in crate::http) async fn create(
     For(platform): For,
     Query(maker): Query<Maker>,
     Object(release): Object<Release>,
-) -> Answer<Json<Release>> {
+) -> Result<Json<Release>> {
     let platform = match maker.created_by {
         Some(maker) => platform.speaking_for(&maker)?,
         None => platform,
@@ -37,7 +37,7 @@ pub(in crate::http) async fn create(
 pub(in crate::http) async fn current(
     For(platform): For,
     Path(app): Path<String>,
-) -> Answer<Json<Release>> {
+) -> Result<Json<Release>> {
     let release = platform.current_release(&app).await?;
     Ok(Json(
         release.ok_or_else(|| Error::missing("a current release"))?,
@@ -48,6 +48,6 @@ pub(in crate::http) async fn set_current(
     For(platform): For,
     Path(app): Path<String>,
     Object(chosen): Object<Chosen>,
-) -> Answer<Json<Release>> {
+) -> Result<Json<Release>> {
     Ok(Json(platform.set_release(&app, &chosen.id).await?))
 }

@@ -9,13 +9,13 @@ use flynn_router::{Route, RouteId};
 use http::{HeaderMap, header};
 use tokio::sync::Semaphore;
 
-use super::{Answer, For, Object, Server, header_text};
-use crate::{Error, model::NewRoute};
+use super::{For, Object, Server, header_text};
+use crate::{Error, Result, model::NewRoute};
 
 pub(in crate::http) async fn one(
     For(platform): For,
     Path((app, kind, id)): Path<(String, String, String)>,
-) -> Answer<Json<Route>> {
+) -> Result<Json<Route>> {
     Ok(Json(platform.route(&app, &route_id(&kind, &id)?).await?))
 }
 
@@ -23,7 +23,7 @@ pub(in crate::http) async fn update(
     For(platform): For,
     Path((app, kind, id)): Path<(String, String, String)>,
     Object(route): Object<NewRoute>,
-) -> Answer<Json<Route>> {
+) -> Result<Json<Route>> {
     let id = route_id(&kind, &id)?;
     Ok(Json(platform.update_route(&app, &id, &route).await?))
 }
@@ -31,15 +31,15 @@ pub(in crate::http) async fn update(
 pub(in crate::http) async fn delete(
     For(platform): For,
     Path((app, kind, id)): Path<(String, String, String)>,
-) -> Answer<()> {
-    Ok(platform.delete_route(&app, &route_id(&kind, &id)?).await?)
+) -> Result<()> {
+    platform.delete_route(&app, &route_id(&kind, &id)?).await
 }
 
 /// The certificates that are shown to whoever comes by this name. Clients that know no other authority trust these.
 pub(super) async fn authority(
     State(server): State<Server>,
     headers: HeaderMap,
-) -> Answer<impl IntoResponse> {
+) -> Result<impl IntoResponse> {
     let _turn = ANONYMOUS_READS.acquire().await;
     let name = header_text(&headers, header::HOST).split(':').next();
     let routes = server.platform.routes_unfiltered().await?;
@@ -55,7 +55,7 @@ pub(super) async fn authority(
 static ANONYMOUS_READS: Semaphore = Semaphore::const_new(1);
 
 /// A malformed id is "not found".
-fn route_id(kind: &str, id: &str) -> Result<RouteId, Error> {
+fn route_id(kind: &str, id: &str) -> Result<RouteId> {
     RouteId::parse(&format!("{kind}/{id}"))
         .map_err(|_| Error::missing(format_args!("route {kind}/{id}")))
 }

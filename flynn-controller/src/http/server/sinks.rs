@@ -6,9 +6,9 @@ use flynn_sched::remote::log_drain::{LogDrain, Target};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, For, Object};
+use super::{For, Object};
 use crate::{
-    Error,
+    Error, Result,
     model::{NewDrain, Place, Role, Time},
     store::drains::DrainScope,
 };
@@ -59,7 +59,7 @@ impl From<LogDrain> for Sink {
     }
 }
 
-pub(in crate::http) async fn all(For(platform): For) -> Answer<Json<Vec<Sink>>> {
+pub(in crate::http) async fn all(For(platform): For) -> Result<Json<Vec<Sink>>> {
     platform.require(Role::Admin, &Place::CLUSTER)?;
     let drains = platform
         .store()
@@ -70,7 +70,7 @@ pub(in crate::http) async fn all(For(platform): For) -> Answer<Json<Vec<Sink>>> 
     Ok(Json(sinks.map(Sink::from).collect()))
 }
 
-pub(in crate::http) async fn one(platform: For, Path(id): Path<String>) -> Answer<Json<Sink>> {
+pub(in crate::http) async fn one(platform: For, Path(id): Path<String>) -> Result<Json<Sink>> {
     let Json(sinks) = all(platform).await?;
     let sink = sinks.into_iter().find(|sink| sink.id == id);
     Ok(Json(sink.ok_or_else(|| Error::missing("the sink"))?))
@@ -79,7 +79,7 @@ pub(in crate::http) async fn one(platform: For, Path(id): Path<String>) -> Answe
 pub(in crate::http) async fn add(
     For(platform): For,
     Object(Sink { kind, config, .. }): Object<Sink>,
-) -> Answer<Json<Sink>> {
+) -> Result<Json<Sink>> {
     platform.require(Role::Admin, &Place::CLUSTER)?;
     let refusals = [
         (
@@ -100,7 +100,7 @@ pub(in crate::http) async fn add(
         ),
     ];
     if let Some((_, why)) = refusals.into_iter().find(|(applies, _)| *applies) {
-        return Err(Error::refused(why).into());
+        return Err(Error::refused(why));
     }
     let new = NewDrain {
         url: config.url,
@@ -116,7 +116,7 @@ pub(in crate::http) async fn add(
     ))
 }
 
-pub(in crate::http) async fn remove(For(platform): For, id: Path<String>) -> Answer<Json<Sink>> {
+pub(in crate::http) async fn remove(For(platform): For, id: Path<String>) -> Result<Json<Sink>> {
     let Json(sink) = one(For(platform.clone()), id).await?;
     platform.remove_cluster_drain(&sink.id).await?;
     Ok(Json(sink))

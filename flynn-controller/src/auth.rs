@@ -215,22 +215,13 @@ impl StaticKeys {
         Ok(Self { digests })
     }
 
-    /// Accepts the keys with these names and hex SHA-256 digests, so that the keys themselves need not be stored anywhere.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] for what is not such a digest.
-    pub fn from_digests<N: Into<String>, D: AsRef<str>>(
-        digests: impl IntoIterator<Item = (N, D)>,
-    ) -> Result<Self> {
-        let mut parsed = Vec::new();
-        for (name, text) in digests {
-            let bytes = hex::decode(text.as_ref()).unwrap_or_default();
-            let digest = <[u8; 32]>::try_from(bytes)
-                .map_err(|_| Error::invalid("digest", "must be 64 hexadecimal digits"))?;
-            parsed.push((name.into(), digest));
-        }
-        Ok(Self { digests: parsed })
+    /// Accepts one more key, by its hex SHA-256 digest.
+    fn add_digest(&mut self, name: &str, text: &str) -> Result<()> {
+        let bytes = hex::decode(text).unwrap_or_default();
+        let digest = <[u8; 32]>::try_from(bytes)
+            .map_err(|_| Error::invalid("digest", "must be 64 hexadecimal digits"))?;
+        self.digests.push((name.into(), digest));
+        Ok(())
     }
 
     /// The hex SHA-256 digest of a key.
@@ -274,11 +265,13 @@ mod tests {
     #[tokio::test]
     async fn only_the_given_keys_are_let_in_and_their_names_are_known() {
         let named = [("ci", "one"), ("admin", "two")];
-        let digests = named.map(|(name, key)| (name, StaticKeys::digest_of(key)));
-        for keys in [
-            StaticKeys::new(named).unwrap(),
-            StaticKeys::from_digests(digests).unwrap(),
-        ] {
+        let mut by_digest = StaticKeys::default();
+        for (name, key) in named {
+            by_digest
+                .add_digest(name, &StaticKeys::digest_of(key))
+                .unwrap();
+        }
+        for keys in [StaticKeys::new(named).unwrap(), by_digest] {
             for (key, expected) in [
                 ("one", Some("ci")),
                 ("two", Some("admin")),
@@ -298,6 +291,6 @@ mod tests {
     #[test]
     fn an_empty_key_and_a_short_digest_are_refused() {
         assert!(StaticKeys::new([("ci", "")]).is_err());
-        assert!(StaticKeys::from_digests([("ci", "abcd")]).is_err());
+        assert!(StaticKeys::default().add_digest("ci", "abcd").is_err());
     }
 }

@@ -110,12 +110,9 @@ fn name_of(entry: &Entry) -> &str {
 fn keys_in(entries: &[Entry]) -> StaticKeys {
     let mut keys = StaticKeys::default();
     for entry in entries {
-        let digest = (name_of(entry), String::from_utf8_lossy(&entry.value));
-        match StaticKeys::from_digests([digest]) {
-            Ok(key) => keys.digests.extend(key.digests),
-            Err(error) => {
-                tracing::error!(key = %entry.key, %error, "this API key is damaged and lets nobody in: delete it from the store");
-            }
+        let digest = String::from_utf8_lossy(&entry.value);
+        if let Err(error) = keys.add_digest(name_of(entry), &digest) {
+            tracing::error!(key = %entry.key, %error, "this API key is damaged and lets nobody in: delete it from the store");
         }
     }
     keys

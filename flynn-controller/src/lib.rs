@@ -19,6 +19,7 @@ pub mod deploy;
 mod error;
 #[cfg(feature = "http")]
 pub mod http;
+mod job_view;
 #[cfg(feature = "http")]
 pub mod metrics;
 pub mod model;
@@ -28,7 +29,6 @@ pub mod reconcile;
 pub mod secret;
 pub mod store;
 pub mod streams;
-mod track;
 
 pub use controller::{Controller, Running};
 pub use error::{Error, Result};

@@ -8,10 +8,10 @@ use super::leader::Leader;
 use crate::{
     Error, Result,
     deploy::{Action, DEFAULT_TIMEOUT, DeployStrategy, Plan, Rollout, Wait, has_jobs, observe},
+    job_view::is_settled,
     model::{Deployment, DeploymentEvent, DeploymentStatus, JobState, ProcessType, Time},
     reconcile::group_id,
     store::{Catalog, DeploymentRecord},
-    track::is_settled,
 };
 
 impl Leader {

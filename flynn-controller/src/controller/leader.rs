@@ -10,11 +10,11 @@ use super::{
 use crate::{
     Result,
     deploy::Wait,
+    job_view::{is_settled, news},
     model::{Job, Time, new_id},
     platform::jobs_of,
     reconcile::{META_APP, RUN_OWNER, Reconciler},
     store::{Catalog, Claim, Deletion, DeploymentRecord},
-    track::{is_settled, news},
 };
 
 /// How often the leader wakes without a change, for work that depends on time.

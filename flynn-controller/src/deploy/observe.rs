@@ -8,9 +8,9 @@ use flynn_sched::{
 };
 
 use crate::{
+    job_view::{is_lost, last_error},
     model::Release,
     reconcile::group_id,
-    track::{is_lost, last_error},
 };
 
 /// How long a job without a health check must run before it counts as up. A job with one counts at once.

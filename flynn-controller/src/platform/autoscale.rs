@@ -9,11 +9,11 @@ use crate::{
     Error, Result,
     auth::Caller,
     autoscale::Scaler,
+    job_view,
     model::{
         App, Autoscale, Counts, Job, JobState, ProcessType, Release, Role, ScaleRequest, Time,
     },
     store::Catalog,
-    track,
 };
 
 /// What [`Platform::autoscale`] remembers, by app and process type.
@@ -88,7 +88,7 @@ impl Platform {
         let apps = catalog.apps.values();
         let apps: Vec<_> = apps.filter(|app| !app.autoscale.is_empty()).collect();
         let ids: BTreeSet<&str> = apps.iter().map(|app| &*app.id).collect();
-        let mut jobs: Vec<Job> = track::jobs(state)
+        let mut jobs: Vec<Job> = job_view::jobs(state)
             .filter(|job| job.state == JobState::Up && ids.contains(&*job.app))
             .collect();
         self.measure(state, &mut jobs).await;

@@ -13,13 +13,13 @@ use tokio::{runtime::Handle, time::timeout};
 use super::{Platform, share::Demand};
 use crate::{
     Error, Result,
+    job_view::{self, describe},
     model::{
         App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Place, Release, Role, Time,
         new_id,
     },
     reconcile::{META_APP, RUN_OWNER, launched, one_off_spec, priority, volumes_of},
     streams::{AttachOptions, ByteStream},
-    track::{self, describe},
 };
 
 /// How long a one-off job may wait for a host.
@@ -41,7 +41,7 @@ impl Platform {
         let state = self.cluster.snapshot().await?;
         let recorded = self.store.jobs(Some(&app.id)).await?.into_iter();
         let mut recorded: BTreeMap<_, _> = recorded.map(|job| (job.uuid.clone(), job)).collect();
-        let mut jobs: Vec<Job> = track::jobs(&state)
+        let mut jobs: Vec<Job> = job_view::jobs(&state)
             .filter(|job| job.app == app.id)
             .collect();
         for job in &mut jobs {
@@ -121,7 +121,7 @@ impl Platform {
         let state = self.cluster.snapshot().await?;
         let roles = self.roles().await?;
         let is_shown = |job: &Job| job.is_active() && roles.of(&job.app).is_some();
-        let mut jobs: Vec<Job> = track::jobs(&state).filter(is_shown).collect();
+        let mut jobs: Vec<Job> = job_view::jobs(&state).filter(is_shown).collect();
         let recorded = self.store.jobs(None).await?;
         let mut names: BTreeMap<String, String> = recorded
             .into_iter()

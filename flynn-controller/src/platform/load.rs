@@ -6,9 +6,8 @@ use flynn_router::{RouteKind, RouteStatus};
 
 use super::{Platform, app_of};
 use crate::{
-    Result,
+    Result, job_view,
     model::{App, AppLoad, Job, RouteLoad},
-    track,
 };
 
 impl Platform {
@@ -30,7 +29,7 @@ impl Platform {
         let loads = apps.iter().map(|app| (app.id.clone(), load(app)));
         let mut loads: BTreeMap<String, AppLoad> = loads.collect();
         let state = self.cluster.snapshot().await?;
-        let mut jobs: Vec<Job> = track::jobs(&state)
+        let mut jobs: Vec<Job> = job_view::jobs(&state)
             .filter(|job| job.is_active() && loads.contains_key(&job.app))
             .collect();
         let seen = async {

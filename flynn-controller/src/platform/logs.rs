@@ -17,9 +17,9 @@ use tokio::time::timeout;
 use super::{Platform, jobs::jobs_of, parent_ref};
 use crate::{
     Error, Result,
+    job_view::describe,
     model::{App, Job, LogLine, Place, Role, Time},
     streams::{JobStreams, LogOptions, LogQuery, LogSearch, OutputLine},
-    track::describe,
 };
 
 /// The most jobs of which one request reads the output.

@@ -12,7 +12,7 @@ use super::{
     metrics::{AT_ONCE, HOST, ROUTER, Target},
 };
 use crate::{
-    Error, Result,
+    Error, Result, job_view,
     metrics::{
         files::{Batch, READ_PATH, Rings, Selection, WRITE_PATH},
         recorder::{Look, PROCESS, REQUEST_COLUMNS, REQUESTS, Recorder, USAGE_COLUMNS},
@@ -20,7 +20,6 @@ use crate::{
     },
     model::{App, History, HistoryQuery, Place, Role, Series, Time},
     store::Catalog,
-    track,
 };
 
 /// How long a server may take for a week of an app, and for a glance at the last hour.
@@ -110,7 +109,7 @@ impl Platform {
             apps: apps
                 .map(|it| (it.first_name().to_owned(), it.id.clone()))
                 .collect(),
-            jobs: track::jobs(state)
+            jobs: job_view::jobs(state)
                 .filter(|job| job.is_active() && catalog.apps.contains_key(&job.app))
                 .collect(),
             hosts,

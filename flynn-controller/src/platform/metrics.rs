@@ -19,10 +19,10 @@ use crate::{
     Error, Result,
     alert::rules,
     http::Routers,
+    job_view,
     model::{DeploymentStatus, JobState, Place, Role, ScrapeTarget, Time},
     provider,
     reconcile::{META_APP_NAME, META_TYPE},
-    track,
 };
 
 /// A component with `GET /metrics`.
@@ -271,7 +271,7 @@ fn add_jobs(metrics: &mut Metrics, state: &ClusterState) {
         let jobs = || {
             state
                 .jobs_of(&group.id)
-                .filter_map(|job| track::describe(state, job))
+                .filter_map(|job| job_view::describe(state, job))
         };
         let wanted = match group.kind {
             GroupKind::Service { count } => count as usize,

@@ -16,10 +16,10 @@ use crate::{
         Target,
         rules::{self, BACKUP_AGE, DatabaseFacts, Facts, Findings, HostFacts},
     },
+    job_view,
     model::Time,
     platform::resources::builtin_kind,
     store::{Catalog, alerts::Receiver},
-    track,
 };
 
 /// How long a host may take to answer, and how long all providers together.
@@ -155,7 +155,7 @@ impl Platform {
         );
         let facts = Facts {
             catalog,
-            jobs: track::jobs(state).collect(),
+            jobs: job_view::jobs(state).collect(),
             routes: self.all_routes().await?,
             hosts,
             voters,

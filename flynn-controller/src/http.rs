@@ -2,7 +2,6 @@
 
 mod api;
 pub mod attach;
-mod change;
 mod client;
 mod follow;
 mod openapi;

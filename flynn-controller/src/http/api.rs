@@ -13,8 +13,8 @@ use super::{
     client::{Answer, path},
     openapi::{Declared, schema_of},
     server::{
-        For, Object, Server, apps, callers, events, formations, jobs, keys, logs, metrics,
-        releases, routes, sinks, volumes,
+        For, Object, Server, apps, auth, events, formations, jobs, logs, metrics, releases, routes,
+        sinks, ssh_keys, volumes,
     },
 };
 use crate::model::{
@@ -412,11 +412,11 @@ operations! {
     /// The audit log, newest first; new records as they come, for a client that accepts `text/event-stream`.
     GET "/audit" events::audit [AuditQuery] -> Vec<AuditRecord>;
     /// Gives a token for a password or an invitation. It needs no key.
-    POST "/login" callers::login {Login} -> Issued;
+    POST "/login" auth::login {Login} -> Issued;
     /// Adds an SSH key: only `key` counts, one line of a `.pub` file.
-    POST "/keys" keys::add {Key} -> Key;
+    POST "/keys" ssh_keys::add {Key} -> Key;
     /// One SSH key, by id or fingerprint.
-    GET "/keys/{key}" keys::one -> Key;
+    GET "/keys/{key}" ssh_keys::one -> Key;
 }
 
 /// The names in a path, in their order.

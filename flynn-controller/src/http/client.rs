@@ -1,5 +1,7 @@
 //! The client of the controller's API.
 
+mod releases;
+
 use std::{collections::BTreeMap, fmt};
 
 use flynn_discovery::http::{Client as Http, ClientError, Secret, Upgraded, segment};

@@ -1,18 +1,18 @@
 //! The server of the controller's API: thin handlers over a [`Platform`].
 
-mod answer;
 pub(super) mod apps;
+pub(super) mod auth;
 mod body;
-pub(super) mod callers;
+mod error;
 pub(super) mod events;
 pub(super) mod formations;
 pub(super) mod jobs;
-pub(super) mod keys;
 pub(super) mod logs;
 pub(super) mod metrics;
 pub(super) mod releases;
 pub(super) mod routes;
 pub(super) mod sinks;
+pub(super) mod ssh_keys;
 mod unsupported;
 pub(super) mod volumes;
 
@@ -47,9 +47,9 @@ pub struct Server {
     /// Attached connections; they end with the server.
     attached: Arc<Mutex<JoinSet<()>>>,
     /// How many changes each account has asked for.
-    changes: Arc<callers::Throttle>,
+    changes: Arc<auth::Throttle>,
     /// How many logins have failed.
-    failures: Arc<callers::Throttle>,
+    failures: Arc<auth::Throttle>,
     /// The secret that only the dashboard has.
     dashboard: Option<super::Secret>,
 }
@@ -71,8 +71,8 @@ impl Server {
             platform,
             authenticator,
             attached: Arc::default(),
-            changes: Arc::new(callers::Throttle::of_changes()),
-            failures: Arc::new(callers::Throttle::of_failures()),
+            changes: Arc::new(auth::Throttle::of_changes()),
+            failures: Arc::new(auth::Throttle::of_failures()),
             dashboard: None,
         }
     }
@@ -105,7 +105,7 @@ impl Server {
             .with_state(self.clone())
             .merge(status)
             .layer(middleware::map_response(in_envelope))
-            .layer(middleware::from_fn_with_state(self, callers::authenticate))
+            .layer(middleware::from_fn_with_state(self, auth::authenticate))
     }
 }
 

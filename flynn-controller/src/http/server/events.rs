@@ -10,7 +10,7 @@ use http::{HeaderMap, header};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{For, accepts_events, answer::failure, header_text};
+use super::{For, accepts_events, error::failure, header_text};
 use crate::{
     Error, Result,
     model::{AuditQuery, Event, EventKind},

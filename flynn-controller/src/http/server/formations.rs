@@ -12,7 +12,7 @@ use http::HeaderMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{For, Object, accepts_events, answer::failure};
+use super::{For, Object, accepts_events, error::failure};
 use crate::{
     Error, Platform, Result,
     model::{ExpandedFormation, Formation, ScaleRequest, Time},

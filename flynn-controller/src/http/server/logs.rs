@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, header};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{For, accepts_events, answer::failure};
+use super::{For, accepts_events, error::failure};
 use crate::{
     Error, Result,
     model::{LogLine, Time},

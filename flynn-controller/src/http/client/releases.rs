@@ -2,7 +2,7 @@
 
 use flynn_discovery::http::ClientError;
 
-use super::{Client, client::Answer};
+use super::{Answer, Client};
 use crate::model::{App, Deployment, NewDeployment, Release, Resource};
 
 impl Client {

@@ -5,6 +5,7 @@
 
 mod alert;
 mod app;
+mod app_load;
 mod artifact;
 mod audit;
 mod cron;
@@ -17,7 +18,6 @@ mod formation;
 mod host;
 mod job;
 mod key;
-mod load;
 mod metrics;
 mod people;
 mod process;
@@ -31,6 +31,7 @@ mod volume;
 
 pub use alert::{Alert, AlertKind, AlertReceiver, Alerts, NewAlertReceiver};
 pub use app::{App, AppUpdate, Autoscale, Share};
+pub use app_load::{AppLoad, RouteLoad};
 pub use artifact::Artifact;
 pub(crate) use audit::cut;
 pub use audit::{AuditQuery, AuditRecord, Change, Push};
@@ -49,7 +50,6 @@ pub use formation::{Counts, ExpandedFormation, Formation, ScaleRequest, ScaleSta
 pub use host::HostSummary;
 pub use job::{Job, JobState, LogLine, NewExec, NewJob};
 pub use key::Key;
-pub use load::{AppLoad, RouteLoad};
 pub use metrics::{History, HistoryQuery, MetricsExport, NewMetricsExport, ScrapeTarget, Series};
 pub use people::{Account, Grant, Issued, Login, NewAccount, Place, Rights, Role, Team, Token};
 pub use process::{

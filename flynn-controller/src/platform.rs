@@ -6,6 +6,9 @@
 
 #[cfg(feature = "http")]
 mod alerts;
+#[cfg(feature = "http")]
+mod app_load;
+mod app_share;
 mod apps;
 mod artifacts;
 mod auto_tls;
@@ -21,8 +24,6 @@ mod events;
 mod formations;
 mod jobs;
 mod limits;
-#[cfg(feature = "http")]
-mod load;
 mod logs;
 #[cfg(feature = "http")]
 mod metric_history;
@@ -32,16 +33,15 @@ mod metrics;
 mod otlp;
 mod people;
 mod quotas;
+#[cfg(feature = "http")]
+mod receiver_url;
 mod releases;
 #[cfg(feature = "http")]
 mod resources;
 mod rights;
 mod routes;
 mod secrets;
-mod share;
 mod tokens;
-#[cfg(feature = "http")]
-mod url;
 mod volumes;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};

@@ -54,7 +54,6 @@ pub(crate) mod drains;
 mod events;
 mod formations;
 mod jobs;
-mod keys;
 mod links;
 pub(crate) mod otlp;
 mod people;
@@ -64,6 +63,7 @@ mod resources;
 mod routes;
 mod secrets;
 mod services;
+mod ssh_keys;
 mod txn;
 
 mod volumes;

@@ -9,7 +9,7 @@ use futures::future::join_all;
 
 use super::{
     Platform,
-    url::{MAX_AUTHORITY_BYTES, MAX_URL_BYTES},
+    receiver_url::{MAX_AUTHORITY_BYTES, MAX_URL_BYTES},
 };
 use crate::{
     Error, Result,

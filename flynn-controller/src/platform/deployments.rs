@@ -1,6 +1,6 @@
 //! Deployments: creating, pausing and cancelling them. The leading controller takes their steps.
 
-use super::{Platform, share::Demand};
+use super::{Platform, app_share::Demand};
 use crate::{
     Error, Result,
     model::{Deployment, NewDeployment, Role},

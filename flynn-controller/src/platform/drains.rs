@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::{
     Platform,
-    url::{MAX_AUTHORITY_BYTES, MAX_URL_BYTES},
+    receiver_url::{MAX_AUTHORITY_BYTES, MAX_URL_BYTES},
 };
 use crate::{
     Error, Result,

@@ -1,6 +1,6 @@
 //! Formations: how many jobs of each process type a release runs, and requests to scale them.
 
-use super::{Platform, apps::check_service, autoscale::check_bounds, share::Demand};
+use super::{Platform, app_share::Demand, apps::check_service, autoscale::check_bounds};
 use crate::{
     Error, Result,
     model::{

@@ -10,7 +10,7 @@ use flynn_sched::{
 use futures::StreamExt as _;
 use tokio::{runtime::Handle, time::timeout};
 
-use super::{Platform, share::Demand};
+use super::{Platform, app_share::Demand};
 use crate::{
     Error, Result,
     job_view::{self, describe},

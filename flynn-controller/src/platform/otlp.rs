@@ -8,7 +8,7 @@ use http::{HeaderName, HeaderValue};
 use super::{
     Platform,
     metrics::Target,
-    url::{ReceiverUrl, invalid},
+    receiver_url::{ReceiverUrl, invalid},
 };
 use crate::{
     Error, Result,

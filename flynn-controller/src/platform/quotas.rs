@@ -11,9 +11,9 @@ use tokio::{runtime::Handle, time::Instant};
 
 use super::{
     Platform,
+    app_share::{Demand, batch_demand},
     crons::most_runs,
     jobs_of,
-    share::{Demand, batch_demand},
 };
 use crate::{
     Error, Result,

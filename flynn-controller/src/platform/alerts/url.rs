@@ -3,7 +3,7 @@
 use crate::{
     Result,
     alert::Target,
-    platform::url::{ReceiverUrl, invalid},
+    platform::receiver_url::{ReceiverUrl, invalid},
 };
 
 /// Returns the target, and the URL as people may see it.

@@ -4,7 +4,7 @@ use flynn_sched::remote::log_drain::Target;
 
 use crate::{
     Result,
-    platform::url::{ReceiverUrl, invalid},
+    platform::receiver_url::{ReceiverUrl, invalid},
 };
 
 /// Returns the target, and the URL as people may see it.

@@ -1,4 +1,4 @@
-//! How much one app may ask for, so that it leaves room for the others.
+//! How much one app may ask for, so that it leaves room for the others. The limits of a whole team are in `quotas`.
 
 use flynn_sched::{ClusterState, Group, GroupKind, JobSpec, Resources};
 

@@ -101,8 +101,9 @@ impl Shipping {
 
     /// A job that writes the next `count` numbers whenever it is told to.
     async fn counter(&self, app: &str, process_type: &str, count: u64) -> Counter {
+        // The signal also ends `sleep`, and the shell may say so after the last number.
         let script = format!(
-            "n=0; trap 'seq $((n+1)) $((n+{count})); n=$((n+{count}))' USR1; echo ready; while :; do sleep 1 & wait $!; done"
+            "exec 2>/dev/null; n=0; trap 'seq $((n+1)) $((n+{count})); n=$((n+{count}))' USR1; echo ready; while :; do sleep 1 & wait $!; done"
         );
         let job = self.cell.place(spec(app, process_type, &script)).await;
         self.cell.until_logged(&job, "ready").await;

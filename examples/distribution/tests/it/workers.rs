@@ -215,14 +215,15 @@ fn leads_nobody_elsewhere(cluster: &Cluster, store: &RemoteBackend) -> Result<()
     let own = Key::parse("cell/hosts/work1")?;
     let server = &cluster.bed.hosts()[0];
     let api = |addr| format!("https://{}", settings::at(addr, HOST_PORT));
-    changed(&own, "api_url", &api(server.addr))??;
-    let mut drain = cluster.command("flynn-host");
-    let drain = drain.args(["drain", WORKER, "--data-dir"]);
-    let drained = drain.arg(&server.data_dir).output()?;
-    ensure!(!drained.status.success(), "{drained:?}");
     let other = format!(".{}.host", server.id);
-    let why = String::from_utf8_lossy(&drained.stderr);
-    says(&why, &["invalid peer certificate", &other])?;
+    // The worker may write its true record again at any moment.
+    eventually("a request to the worker to refuse another host", || {
+        changed(&own, "api_url", &api(server.addr))??;
+        let asked = cluster.flynn_host(0, &["undrain", WORKER]).output()?;
+        ensure!(!asked.status.success(), "{asked:?}");
+        let why = String::from_utf8_lossy(&asked.stderr);
+        says(&why, &["invalid peer certificate", &other])
+    })?;
 
     let instances = Prefix::parse("services/hello-web/instances/")?;
     let instances = run.block_on(list_all(store, &instances))?;

@@ -25,7 +25,8 @@
 #   make sim HOURS=50    members of the store on an invented network, under faults, for that many hours of its time; SEED= chooses
 #                        where to begin; writes target/sim.json
 #   make mutants         plant mistakes in the Raft and lease core, one at a time, and see that the tests notice; half an hour
-#   make check           formatting, lints, documentation, import directions, dependencies (deny.toml), packages
+#   make check           formatting, lints, import directions, dependencies (deny.toml)
+#   make publishable     before a release: the crates as packages, each feature alone, documentation; CI does not run it
 #   make semver          find changes of the libraries' API since 0.1 that the version does not allow; needs cargo-semver-checks;
 #                        CRATE=flynn-sched for one
 #   make bench           run the benches side by side with their peers (BENCH=router for one); writes target/bench/*.json
@@ -42,9 +43,10 @@ export CARGO_TARGET_DIR
 ROCKSDB = export ROCKSDB_LIB_DIR="$${ROCKSDB_LIB_DIR:-$$(.ci/rocksdb '$(CACHE)/rocksdb')}" ROCKSDB_STATIC=1
 # The platform, its dashboard, the command flynn, flynn-chaos, sdutil, the jobs' shim and flynn-discoverd.
 BUILD = cargo build --locked -p flynn-distribution -p flynn-dashboard -p flynn-chaos -p flynn-controller -p flynn-sdutil -p flynn-host -p flynn-discovery --features flynn-controller/cli,flynn-host/docker,flynn-discovery/discoverd
+TEST = cargo test --locked --workspace --all-features
 STARTED = export FLYNN_BUILD_STARTED=$$(date +%s.%N)
 
-.PHONY: help demo stop test upgrade-test soak sim mutants check semver bench build package clean
+.PHONY: help demo stop test upgrade-test soak sim mutants check publishable semver bench build package clean
 help:
 	@sed -n 's/^#   //p' Makefile
 
@@ -72,16 +74,16 @@ stop:
 test:
 	@.ci/setup build demo netns chaos containers crun runsc docker etcd zookeeper test package
 	@$(ROCKSDB); \
-	echo "test: compiling"; cargo test --locked --workspace --exclude flynn-benches --all-features --no-run; \
+	echo "test: compiling"; $(TEST) --no-run; \
 	echo "test: running"; PATH="$$PATH:$(CACHE)/seaweedfs/bin" FLYNN_TEST_REQUIRE=$${FLYNN_TEST_REQUIRE:-redis,nginx,git,ssh,python,node,runc,crun,runsc,docker,etcd,zookeeper,avahi,wireguard} \
-	    cargo test --locked --workspace --exclude flynn-benches --all-features --no-fail-fast
+	    $(TEST) --no-fail-fast
 
 # As in `make test`, so that nothing is compiled twice.
 upgrade-test:
 	@.ci/setup build containers test
-	@$(ROCKSDB); echo "upgrade-test: compiling"; cargo test --locked --workspace --exclude flynn-benches --all-features --no-run; \
+	@$(ROCKSDB); echo "upgrade-test: compiling"; $(TEST) --no-run; \
 	FLYNN_PREVIOUS=$$(.ci/previous-release '$(CACHE)/previous'); export FLYNN_PREVIOUS; \
-	cargo test --locked --workspace --exclude flynn-benches --all-features --test it -- upgrade::
+	$(TEST) --test it -- upgrade::
 
 # One name at a time: the distribution's tests take a single filter.
 soak:
@@ -90,7 +92,7 @@ soak:
 	cargo test --locked -p flynn-host --all-features --test it churn -- --nocapture; \
 	cargo test --locked -p flynn-discovery --all-features --test it faults -- --nocapture; \
 	for name in in_a_row a_power_cut_of_all_hosts whatever_befalls stood_still; do \
-	    cargo test --locked --workspace --exclude flynn-benches --all-features --test it -- --nocapture $$name; \
+	    $(TEST) --test it -- --nocapture $$name; \
 	done
 
 sim:
@@ -105,7 +107,12 @@ mutants:
 
 check:
 	@.ci/setup build check
-	@$(ROCKSDB); .ci/check
+	@.ci/check
+	@$(ROCKSDB); echo "check: lints"; cargo clippy -q --locked --workspace --all-features --all-targets -- -D warnings
+
+publishable:
+	@.ci/setup build
+	@$(ROCKSDB); .ci/publishable
 
 # The commit of the tag v0.1.0, so that a clone needs no tags; and the crates that it had.
 V0_1 = 617fbab23ddd9d4096dd5ec537f67a76de55955c

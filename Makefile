@@ -126,7 +126,7 @@ semver:
 RUNS_PROGRAMS = $(filter databases push,$(or $(BENCH),push))
 bench:
 	@.ci/setup build demo containers crun runsc bench
-	@$(ROCKSDB); $(if $(RUNS_PROGRAMS),$(BUILD) -p flynn-appliance --features flynn-appliance/cli --profile bench;) \
+	@$(ROCKSDB); $(if $(RUNS_PROGRAMS),$(BUILD) -p flynn-appliance --features flynn-appliance/cli --release;) \
 	cargo bench --locked -p flynn-benches $(if $(RUNS_PROGRAMS),--features programs) $(if $(BENCH),--bench $(BENCH))
 
 # Each daemon holds a lock on its settings.

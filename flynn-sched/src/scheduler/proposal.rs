@@ -108,6 +108,28 @@ impl<'a> Proposal<'a> {
         started
     }
 
+    /// As [`start`](Self::start), for jobs that need each other: all of them start, or none. Returns whether they do.
+    pub fn start_all(&mut self, group: &Group, count: usize, placer: &Placer) -> bool {
+        let need = Need::of(group);
+        let hosts = (0..count).map_while(|_| placer.place(&need, &mut self.board));
+        let hosts: Vec<HostId> = hosts.collect();
+        let has_room = hosts.len() == count;
+        let mut status = GroupStatus::default();
+        if has_room {
+            let start = |host| Change::Start(Arc::new(self.new_job(group, host)));
+            let starts: Vec<Change> = hosts.into_iter().map(start).collect();
+            self.together(&group.id, starts);
+        } else {
+            status.missing = u32::try_from(count).unwrap_or(u32::MAX);
+            status.blocked = Some(self.why_not(group, placer));
+            for host in &hosts {
+                self.board.release(host, &group.id, &group.spec);
+            }
+        }
+        self.note(group, status);
+        has_room
+    }
+
     /// Places and starts one job of the group, as this attempt of a batch; `None` if there is no room.
     pub(super) fn start_one(
         &mut self,

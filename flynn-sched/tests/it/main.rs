@@ -11,6 +11,7 @@ mod cron;
 mod draining;
 mod drivers;
 mod fixture;
+mod gangs;
 mod leaving;
 mod multitudes;
 mod placement;

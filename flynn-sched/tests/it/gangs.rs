@@ -1,0 +1,57 @@
+//! Jobs that start all together, or not at all.
+
+use std::time::Duration;
+
+use flynn_sched::{
+    ClusterState, Group, GroupKind, Host, JobSpec, Placer, Proposal, Resources, Scheduler,
+    SimCluster, sim::Behaviour,
+};
+
+use crate::fixture::{group_id, host_id};
+
+#[derive(Debug, Default)]
+struct Gangs(Placer);
+
+impl Scheduler for Gangs {
+    fn name(&self) -> &'static str {
+        "gangs"
+    }
+
+    fn schedule(&mut self, cell: &ClusterState, proposal: &mut Proposal<'_>) {
+        for group in proposal.groups() {
+            if let GroupKind::Batch { count, .. } = group.kind
+                && cell.jobs_of(&group.id).next().is_none()
+            {
+                proposal.start_all(&group, count as usize, &self.0);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_gang_without_room_takes_none_and_starts_when_there_is_some() {
+    let cores = |count: u32| Resources {
+        cpu_millis: (1000 * count).into(),
+        ..Resources::default()
+    };
+    let cell = SimCluster::new(1);
+    cell.join(Host::new(host_id("h1"), cores(4))).unwrap();
+    for (name, count) in [("a", 3), ("b", 3), ("c", 1)] {
+        let spec = JobSpec {
+            request: cores(1),
+            ..JobSpec::default()
+        };
+        let kind = GroupKind::Batch { count, retries: 0 };
+        cell.put_group(Group {
+            scheduler: Some("gangs".into()),
+            ..Group::new(group_id(name), kind, spec)
+        });
+        let completes = Behaviour::Completes(Duration::from_secs(10));
+        cell.behave(group_id(name), completes);
+    }
+    let mut gangs = Gangs::default();
+    cell.run(&mut [&mut gangs], Duration::from_secs(5));
+    assert_eq!(cell.counters().started, 4, "{}", cell.log());
+    cell.run(&mut [&mut gangs], Duration::from_secs(10));
+    assert_eq!(cell.counters().started, 7, "{}", cell.log());
+}

@@ -333,6 +333,18 @@ impl Repository {
         command
     }
 
+    /// Is `ancestor` known to be in the history of `commit`? `quarantine` says where git has put what was just pushed.
+    pub(crate) async fn is_ancestor(
+        &self,
+        ancestor: &str,
+        commit: &str,
+        quarantine: &[(String, String)],
+    ) -> bool {
+        let mut git = self.git(["merge-base", "--is-ancestor", "--", ancestor, commit]);
+        git.envs(quarantine.iter().cloned());
+        self.owner.output(git).await.is_ok()
+    }
+
     /// Writes the files of `commit` into the directory `to`. `quarantine` says where git has put what was just pushed.
     pub(crate) async fn checkout(
         &self,

@@ -239,6 +239,17 @@ impl Pushes {
         let Some(Update { new: commit, .. }) = update else {
             return Ok(());
         };
+        // Only a warning: git does not tell the server whether a push was forced.
+        if let Some(deployed) = self.pipeline.deployed(&turn.app).await?
+            && !repository
+                .is_ancestor(&deployed, commit, &pushed.quarantine)
+                .await
+        {
+            let warning = format!(
+                "-----> Warning: this push does not contain the deployed commit {deployed}. If that is a mistake, press Ctrl-C, or type `flynn rollback` afterwards"
+            );
+            console.line(warning).await;
+        }
         let source = self.repositories.scratch("source")?;
         repository
             .checkout(commit, &pushed.quarantine, source.path(), self.source_limits)

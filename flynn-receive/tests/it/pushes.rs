@@ -263,6 +263,22 @@ async fn a_receiver_that_has_never_seen_the_app_takes_its_push() {
     second.shut_down().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_that_lacks_the_deployed_commit_is_warned() {
+    let warning = "does not contain the deployed commit";
+    let mut tiny = Tiny::live().await;
+    let said = tiny.push_with(&[("version", "2")]).await;
+    assert!(!said.ok().remote().concat().contains(warning));
+    let deployed = tiny.checkout.git_ok(&["rev-parse", "HEAD"]).await;
+    tiny.checkout.git_ok(&["reset", "--hard", "HEAD~"]).await;
+    // It has no branch, so git itself refuses nothing.
+    let second = tiny.town.second_receiver(|builder| builder).await;
+    tiny.checkout.at(second.addr);
+    let said = tiny.push_with(&[("version", "3")]).await;
+    said.ok().shows(&format!("{warning} {}", deployed.trim()));
+    second.shut_down().await;
+}
+
 /// An archive ends with zeros. Git dies if nobody reads them, and whether that happens is a race for most sizes; here more
 /// zeros follow than a pipe holds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

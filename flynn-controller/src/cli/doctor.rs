@@ -309,6 +309,15 @@ async fn diagnose(cluster: &Cluster, error: &ClientError) -> Problem {
     let look = "This, typed on a server, shows whether the platform runs there:";
     let host = cluster.controller_host().split(':').next();
     match error {
+        ClientError::Refused { why, .. } if why.starts_with("invalid peer certificate") => {
+            let cause = format!(
+                "The controller at {url} answers, but has an {why}. If it is from an authority of your own, put the path of that authority's certificate into SSL_CERT_FILE. Otherwise this, typed on a server, gives it another:"
+            );
+            let host = host.unwrap_or_default();
+            Problem::new(cause).try_command(format!(
+                "flynn -a controller route update {host} --tls-cert FILE --tls-key FILE"
+            ))
+        }
         ClientError::Refused { .. }
             if cluster.addresses.is_empty()
                 && lookup_host((host.unwrap_or_default(), 80)).await.is_err() =>

@@ -38,6 +38,13 @@ async fn the_command_speaks_https_and_checks_the_certificate() {
         let errors = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.success(), is_trusted, "{domain}: {errors}");
         assert_eq!(errors.contains("certificate"), !is_trusted, "{errors}");
+        assert!(!errors.contains("is it running"), "{errors}");
+        if domain == "example.org" {
+            let mut doctor = user.command(env!("CARGO_BIN_EXE_flynn"));
+            doctor.arg("doctor").env("SSL_CERT_FILE", authorities);
+            let said = String::from_utf8(doctor.output().await.unwrap().stdout).unwrap();
+            assert!(said.contains("SSL_CERT_FILE"), "{said}");
+        }
     }
 }
 

@@ -9,10 +9,8 @@ use serde_json::Value;
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// No endpoint took a connection: the request was certainly not carried out.
-    #[error(
-        "cannot reach the {noun} at {endpoint}: {why}; is it running, and is the address right?"
-    )]
+    /// No endpoint took a connection, or its certificate was refused: the request was certainly not carried out.
+    #[error("cannot reach the {noun} at {endpoint}: {why}; {}", remedy(why))]
     Refused {
         /// What was called, for example `controller`.
         noun: String,
@@ -146,4 +144,14 @@ pub(crate) fn root_cause(error: &(dyn StdError + 'static)) -> String {
     let text = cause.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     text.to_lowercase()
+}
+
+fn remedy(why: &str) -> &'static str {
+    // These are the words of rustls.
+    match why.starts_with("invalid peer certificate") {
+        true => {
+            "it needs a certificate that is for this name, has not expired, and is signed by an authority that you trust"
+        }
+        false => "is it running, and is the address right?",
+    }
 }

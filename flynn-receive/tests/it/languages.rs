@@ -283,6 +283,17 @@ async fn a_version_that_this_host_lacks_is_named_with_those_that_are_there() {
 }
 
 #[tokio::test]
+async fn herokus_server_for_php_is_refused_with_what_to_do() {
+    let mut workshop = Workshop::new();
+    workshop
+        .file("index.php", "")
+        .file("Procfile", "web: vendor/bin/heroku-php-apache2 web/\n");
+    workshop.refusal().await;
+    let output = &workshop.output;
+    assert!(output.contains("delete its line `web:`"), "{output}");
+}
+
+#[tokio::test]
 async fn a_language_that_is_not_built_is_named_with_what_to_do() {
     let procfile = ("Procfile", "web: ./target/release/shop\n");
     for (language, files) in [

@@ -632,3 +632,11 @@ proptest! {
         prop_assert!(now_ms <= 120_000 * u64::from(total + 1));
     }
 }
+
+#[test]
+fn a_batch_may_be_as_large_as_an_app_likes() {
+    let goal = counts(&[("web", 2)]);
+    let one = counts(&[("web", 1)]);
+    let step = InBatches(u32::MAX).next(&goal, &one, &one).unwrap();
+    assert_eq!(step.new, goal);
+}

@@ -1,10 +1,11 @@
 //! What attackers did to similar platforms, tried by people with few rights. And what ends when somebody loses theirs.
 
 use flynn_controller::{
-    http::{Client, EventQuery, LogQuery},
+    http::{Client, EventQuery, LogQuery, Secret},
     model::{App, AuditQuery, Grant, Login, NewExec, Place, Role, Time, Token},
     store::AUDIT_KEPT,
 };
+use flynn_discovery::backend::{Condition, Key};
 use futures::{Stream, StreamExt as _};
 use tokio::{io::AsyncReadExt as _, time::timeout};
 
@@ -308,4 +309,59 @@ async fn the_audit_log_has_the_address_that_the_router_tells_and_whole_commands(
     scene.world.platform.create_app(controller).await.unwrap();
     let log = scene.send(people.token("cluster operator"), "GET /apps/controller/log");
     assert_eq!(log.await.0, 403);
+}
+
+#[tokio::test]
+async fn strangers_do_not_lock_a_person_out_at_the_address_of_an_earlier_login() {
+    let mut world = crate::world::World::with_hosts(0).await;
+    let url = world.serve(world.platform.clone()).await;
+    let at = |number: u8| {
+        let http = flynn_discovery::http::Client::new(vec![url.clone()]).unwrap();
+        let address = format!("203.0.113.{number}").parse().unwrap();
+        let http = http.with_header("x-forwarded-for".parse().unwrap(), address);
+        Client::over(http.with_key(Secret::new(KEY)))
+    };
+    let login = |password: &str| Login {
+        name: "bob".to_owned(),
+        password: password.to_owned(),
+        new_password: None,
+    };
+    person(&at(1), "bob", Role::Viewer, Place::CLUSTER).await;
+    for guess in 0..100 {
+        at(100 + guess).login(&login("guess")).await.unwrap_err();
+    }
+    let elsewhere = at(2).login(&login(PASSWORD)).await.unwrap_err();
+    assert!(elsewhere.to_string().contains("15 minutes"), "{elsewhere}");
+    at(1).login(&login(PASSWORD)).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_team_pushes_no_other_teams_records_out_of_the_audit_log() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let admin = scene.client(KEY);
+    let before = admin.audit(&AuditQuery::default()).await.unwrap();
+    for _ in 0..40 {
+        let changed = scene.send(people.token("anybody"), "POST /apps/own {}");
+        assert_eq!(changed.await.0, 200);
+    }
+    let store = scene.world.store();
+    store.purge_audit(Time::now(), 40).await.unwrap();
+    let after = admin.audit(&AuditQuery::default()).await.unwrap();
+    assert_eq!(after.len(), 40);
+    assert!(after.ends_with(&before));
+}
+
+#[tokio::test]
+async fn only_an_admin_of_the_cluster_removes_a_damaged_route() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let key = Key::parse(format!("router/routes/http/{}", scene.names["route"])).unwrap();
+    let damage = scene.world.backend.put(&key, "{".into(), Condition::Any);
+    damage.await.unwrap();
+    let remove = "DELETE /apps/{app}/routes/http/{route}";
+    assert_eq!(scene.send(people.token("admin"), remove).await.0, 403);
+    assert_eq!(scene.send(KEY, remove).await.0, 200);
+    let again = r#"POST /apps/{app}/routes {"type":"http","domain":"*.crimson.test","service":"crimson-shop-web","drain_backends":true}"#;
+    assert_eq!(scene.send(KEY, again).await.0, 200);
 }

@@ -294,3 +294,40 @@ async fn commands_that_would_fill_the_store_are_refused() {
         assert!(refused.to_string().contains(" KiB"), "{refused}");
     }
 }
+
+/// Events repeat them, too.
+#[tokio::test]
+async fn tags_keys_and_crons_that_would_fill_the_store_are_refused() {
+    let world = World::with_hosts(0).await;
+    let platform = &world.platform;
+    let (_, release) = of_red(platform, "shop").await;
+    let long = "x".repeat(100 << 10);
+    let tagged = ScaleRequest {
+        new_tags: Some([("web".to_owned(), [("a".to_owned(), long.clone())].into())].into()),
+        ..scale_to(&release, 0)
+    };
+    let restarted = ScaleRequest {
+        restart: vec!["web".to_owned(); 30_000],
+        ..scale_to(&release, 0)
+    };
+    let key = format!("{} {long}", crate::rights::SSH_KEY);
+    let mut crons = Ok(());
+    for number in 0..8 {
+        let cron = Cron {
+            name: format!("cron{number}"),
+            schedule: "@daily".to_owned(),
+            args: vec!["x".repeat(15 << 10)],
+            ..Cron::default()
+        };
+        crons = platform.put_cron("shop", cron).await.map(drop);
+    }
+    for (what, result) in [
+        ("tags", platform.scale(tagged).await.map(drop)),
+        ("restart", platform.scale(restarted).await.map(drop)),
+        ("key", platform.add_key(&key).await.map(drop)),
+        ("crons", crons),
+    ] {
+        let refused = result.expect_err(what).to_string();
+        assert!(refused.contains(" KiB"), "{refused}");
+    }
+}

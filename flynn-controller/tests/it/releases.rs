@@ -1,10 +1,10 @@
 //! Platforms that other releases wrote.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use flynn_controller::{
     Catalog, Store,
-    model::{App, AppUpdate, Cron, NewJob},
+    model::{App, AppUpdate, Cron, Job, JobState, NewJob},
     reconcile::reconcile,
 };
 use flynn_discovery::{
@@ -16,7 +16,7 @@ use flynn_sched::{Cluster as _, Group, transaction::Change};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 
-use crate::world::{World, event_where, is_scaled, release_of, scale_to};
+use crate::world::{DEADLINE, World, event_where, is_scaled, job_of, release_of, scale_to};
 
 /// As the release before this one wrote it: the app `router` with its release, and two routes.
 const BEFORE: &str = include_str!("../testdata/platform-0.json");
@@ -195,4 +195,43 @@ async fn what_a_later_release_says_is_still_there_when_this_one_has_changed_the_
         (&route["leader"], &route["mood"]),
         (&json!(true), &json!("good"))
     );
+}
+
+/// The app `blog`, whose record cannot be read, and the app `shop`.
+async fn with_a_damaged_app(world: &World) -> (App, App) {
+    let blog = world.platform.create_app(App::named("blog")).await.unwrap();
+    let shop = world.platform.create_app(App::named("shop")).await.unwrap();
+    let key = Key::parse(format!("controller/state/apps/{}", blog.id)).unwrap();
+    let damage = world.backend.put(&key, "{".into(), Condition::Any);
+    damage.await.unwrap();
+    (blog, shop)
+}
+
+#[tokio::test]
+async fn an_app_that_cannot_be_read_hides_no_other_on_its_page() {
+    let world = World::with_hosts(0).await;
+    let (_, shop) = with_a_damaged_app(&world).await;
+    assert_eq!(world.platform.apps_by_name(10, None).await.unwrap(), [shop]);
+}
+
+#[tokio::test]
+async fn the_build_of_an_app_that_cannot_be_read_keeps_no_job_from_being_recorded() {
+    let world = World::with_hosts(0).await;
+    let (blog, shop) = with_a_damaged_app(&world).await;
+    // Their host has gone.
+    let builds = [blog, shop].map(|app| Job {
+        uuid: app.name,
+        app: app.id,
+        state: JobState::Up,
+        meta: [(NewJob::BUILD_META.to_owned(), "1".to_owned())].into(),
+        ..Job::default()
+    });
+    let (store, known) = (world.store(), BTreeSet::new());
+    store.record_jobs(builds.into(), &known).await.unwrap();
+    let mut events = store.watch_events(Some(0));
+    let _controller = world.controller();
+    let ended = event_where(&mut events, "the build of shop has ended", |event| {
+        job_of(event).is_some_and(|(state, job)| state == JobState::Down && job.uuid == "shop")
+    });
+    tokio::time::timeout(DEADLINE / 2, ended).await.unwrap();
 }

@@ -174,7 +174,7 @@ fn count_job(
         status.phase,
         Phase::Crashed | Phase::Failed | Phase::Restarting
     );
-    let crashes = status.restarts + u32::from(has_ended);
+    let crashes = status.restarts.saturating_add(has_ended.into());
     if crashes > 0 || status.error.is_some() {
         seen.failures.push(JobFailure {
             job: job.id.to_string(),

@@ -107,7 +107,7 @@ fn in_batches(goal: &Counts, old: &Counts, new: &Counts, batch: u32) -> Option<S
         if has_new < wanted {
             return Some(Step {
                 old: old.clone(),
-                new: with(new, name, wanted.min(has_new + batch)),
+                new: with(new, name, wanted.min(has_new.saturating_add(batch))),
                 wait: Wait::Up,
             });
         }

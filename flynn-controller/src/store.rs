@@ -172,7 +172,14 @@ impl Store {
             let page = self.backend.list(names, options).await?;
             after = page.entries.last().map(|entry| entry.key.clone());
             let reads = page.entries.iter().map(|entry| async move {
-                let app = self.app(&Stored::<String>::parse(entry)?.value).await?;
+                let read = async { self.app(&Stored::<String>::parse(entry)?.value).await };
+                let app = match read.await {
+                    Err(error @ Error::Damaged { .. }) => {
+                        tracing::error!(%error, "a record is left out");
+                        None
+                    }
+                    read => read?,
+                };
                 // A renamed one is found by its first name, too.
                 let name = names.strip(&entry.key);
                 Ok::<_, Error>(app.filter(|app| Some(&*app.name) == name))

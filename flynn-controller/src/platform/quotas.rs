@@ -200,31 +200,35 @@ impl Platform {
     /// Adds the builds among these jobs that have ended to the minutes of their teams.
     pub(crate) async fn count_builds(&self, jobs: &[Job]) -> Result<()> {
         for job in jobs.iter().filter(|job| is_build(job) && !job.is_active()) {
-            let Some(team) = self.store.app(&job.app).await?.and_then(|app| app.team) else {
-                continue;
-            };
-            let (month, took_ms) = (month(), age_ms(job, job.updated_at));
-            let count = |record: &mut QuotaRecord| {
-                if record.counted_builds.contains(&job.uuid) {
-                    return;
-                }
-                if record.month != month {
-                    record.month.clone_from(&month);
-                    record.build_ms = 0;
-                }
-                record.build_ms = record.build_ms.saturating_add(took_ms);
-                record.counted_builds.insert(0, job.uuid.clone());
-                record.counted_builds.truncate(MAX_COUNTED_BUILDS);
-            };
-            match self.store.change_quota(&team, &count).await {
-                // A damaged record of one team must not keep the jobs of all apps from being recorded.
+            match self.count_build(job).await {
+                // A damaged record of one app or team must not keep the jobs of all apps from being recorded.
                 Err(error) if !error.is_transient() => {
-                    tracing::error!(%team, %error, "a build is not counted");
+                    tracing::error!(app = %job.app, %error, "a build is not counted");
                 }
                 other => other?,
             }
         }
         Ok(())
+    }
+
+    async fn count_build(&self, job: &Job) -> Result<()> {
+        let Some(team) = self.store.app(&job.app).await?.and_then(|app| app.team) else {
+            return Ok(());
+        };
+        let (month, took_ms) = (month(), age_ms(job, job.updated_at));
+        let count = |record: &mut QuotaRecord| {
+            if record.counted_builds.contains(&job.uuid) {
+                return;
+            }
+            if record.month != month {
+                record.month.clone_from(&month);
+                record.build_ms = 0;
+            }
+            record.build_ms = record.build_ms.saturating_add(took_ms);
+            record.counted_builds.insert(0, job.uuid.clone());
+            record.counted_builds.truncate(MAX_COUNTED_BUILDS);
+        };
+        self.store.change_quota(&team, &count).await
     }
 
     /// Waits until no other request changes what the app's team uses. Teams without limits need no lock.

@@ -13,6 +13,9 @@ const MAX_CRONS: usize = 100;
 
 const MAX_NAME_LEN: usize = 50;
 
+/// How large the crons of an app may be together. Every event of the app carries them.
+const MAX_CRONS_BYTES: usize = 64 << 10;
+
 /// How many runs of a cron may be active at once.
 pub(super) fn most_runs(cron: &Cron) -> u64 {
     match cron.overlap {
@@ -97,6 +100,12 @@ impl Platform {
                     )));
                 }
                 app.crons.push(new.clone());
+                if serde_json::to_vec(&app.crons).unwrap_or_default().len() > MAX_CRONS_BYTES {
+                    return Err(Error::refused(format!(
+                        "the crons of an app may take {} KiB together: move long commands into scripts",
+                        MAX_CRONS_BYTES >> 10
+                    )));
+                }
                 let runs: u64 = app.crons.iter().map(most_runs).sum();
                 let most = app.share().jobs;
                 if runs > most {

@@ -5,7 +5,7 @@ use crate::{
     Error, Result,
     model::{
         App, Artifact, Counts, ExpandedFormation, Formation, Release, Role, ScaleRequest,
-        ScaleState, check_id, new_id,
+        ScaleState, check_id, check_text, new_id,
     },
     reconcile::services,
     store::Catalog,
@@ -73,6 +73,10 @@ impl Platform {
             ..
         } = present.unwrap_or_default();
         tags.extend(request.new_tags.clone().unwrap_or_default());
+        if request.new_tags.is_some() {
+            check_text("new_tags", tags.values().flatten().flat_map(<[_; 2]>::from))?;
+        }
+        check_text("restart", &request.restart)?;
         let mut wanted = present.clone();
         wanted.extend(request.new_processes.clone().unwrap_or_default());
         check_bounds(&app, &present, &wanted)?;

@@ -12,7 +12,7 @@ use super::Platform;
 use crate::{
     Error, Result,
     auth::{Caller, StaticKeys},
-    model::{Grant, Issued, Key, Login, Place, Rights, Role, Time, Token},
+    model::{Grant, Issued, Key, Login, Place, Rights, Role, Time, Token, check_text},
     store::{AccountRecord, TokenRecord},
 };
 
@@ -331,6 +331,7 @@ impl Platform {
     /// [`Error::Invalid`] says what such a line looks like; [`Error::Conflict`] when it is somebody else's.
     pub async fn add_key(&self, line: &str) -> Result<Key> {
         let mut key = Key::parse(line)?;
+        check_text("key", [&key.key, &key.comment])?;
         key.created_at = Some(Time::now());
         if self.caller.token().is_none() {
             self.require(Role::Admin, &Place::CLUSTER)?;

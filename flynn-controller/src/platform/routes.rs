@@ -283,14 +283,21 @@ impl Platform {
             .await
     }
 
-    /// Deletes a route.
+    /// Deletes a route. An admin of the cluster can delete a damaged one, through any app.
     ///
     /// # Errors
     ///
     /// [`Error::NotFound`]; [`Error::Invalid`] for the root of a domain that has routes below it.
     pub async fn delete_route(&self, app: &str, id: &RouteId) -> Result<()> {
         let app = self.app_for(Role::Developer, app).await?;
-        let route = self.route(&app.id, id).await?;
+        let route = match self.route(&app.id, id).await {
+            // The record is damaged, and does not tell whose route it is.
+            Err(Error::Invalid { .. }) => {
+                self.require_for("the route is damaged", Role::Admin, &Place::CLUSTER)?;
+                return Ok(self.store.routes().remove(id, Condition::Any).await?);
+            }
+            found => found?,
+        };
         if let Some(rule) = route
             .rule
             .as_http()

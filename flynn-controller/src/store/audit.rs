@@ -1,8 +1,8 @@
 //! The audit log. A record is written in the same transaction as its change, and nothing but time and their number removes one.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use flynn_discovery::backend::{Key, ListOptions};
+use flynn_discovery::backend::{Entry, Key, ListOptions};
 use parking_lot::Mutex;
 
 use super::{Store, Stored, Txn, key, prefix};
@@ -130,55 +130,66 @@ impl Store {
         count: usize,
         fits: &(dyn Fn(&AuditRecord) -> bool + Sync),
     ) -> Result<Vec<AuditRecord>> {
-        let mut options = ListOptions {
-            after: before.map(record_key).transpose()?,
-            ..ListOptions::default()
-        };
-        let mut found = Vec::new();
+        let (mut after, mut found) = (before.map(record_key).transpose()?, Vec::new());
         loop {
-            let page = self
-                .backend
-                .list(&prefix("audit")?, options.clone())
-                .await?;
-            let records = page.entries.iter().flat_map(Stored::<AuditRecord>::parse);
+            let entries = self.next_audit_page(&mut after).await?;
+            let records = entries.iter().flat_map(Stored::<AuditRecord>::parse);
             found.extend(records.map(|it| it.value).filter(fits));
-            if !page.more || found.len() >= count {
+            if after.is_none() || found.len() >= count {
                 found.truncate(count);
                 return Ok(found);
             }
-            options.after = page.entries.last().map(|entry| entry.key.clone());
         }
     }
 
-    /// Deletes the records that are older than [`AUDIT_KEPT`], and all but the newest `most`.
+    /// Deletes the records that are older than [`AUDIT_KEPT`], and keeps no more than `most`. The team with the most records loses
+    /// its oldest, so that it cannot push out those of others. Records without a team count as one more team.
     pub async fn purge_audit(&self, now: Time, most: usize) -> Result<()> {
         let kept_ms = u64::try_from(AUDIT_KEPT.as_millis()).unwrap_or(u64::MAX);
         let horizon = Time::from_millis(now.as_millis().saturating_sub(kept_ms));
         let horizon = record_key(&id_at(horizon))?;
-        let (mut options, mut seen) = (ListOptions::default(), 0);
+        let mut by_team: BTreeMap<Option<String>, Vec<Key>> = BTreeMap::new();
+        let (mut after, mut surplus) = (None, Vec::new());
         loop {
-            let page = self
-                .backend
-                .list(&prefix("audit")?, options.clone())
-                .await?;
-            let mut txn = Txn::default();
-            for entry in &page.entries {
-                seen += 1;
-                if seen > most || entry.key > horizon {
-                    txn.delete(entry.key.clone());
-                }
-                if txn.is_full(&self.backend.limits()) {
-                    self.commit(&std::mem::take(&mut txn)).await?;
+            for entry in self.next_audit_page(&mut after).await? {
+                let record = Stored::<AuditRecord>::parse(&entry).ok();
+                let team = record.and_then(|it| it.value.place.team);
+                match entry.key > horizon {
+                    true => surplus.push(entry.key),
+                    false => by_team.entry(team).or_default().push(entry.key),
                 }
             }
-            if !txn.is_empty() {
-                self.commit(&txn).await?;
+            if after.is_none() {
+                break;
             }
-            if !page.more {
-                return Ok(());
-            }
-            options.after = page.entries.last().map(|entry| entry.key.clone());
         }
+        let kept: usize = by_team.values().map(Vec::len).sum();
+        for _ in most..kept {
+            let largest = by_team.values_mut().max_by_key(|keys| keys.len());
+            surplus.extend(largest.and_then(Vec::pop));
+        }
+        let mut txn = Txn::default();
+        for key in surplus {
+            if txn.delete(key).is_full(&self.backend.limits()) {
+                self.commit(&std::mem::take(&mut txn)).await?;
+            }
+        }
+        if !txn.is_empty() {
+            self.commit(&txn).await?;
+        }
+        Ok(())
+    }
+
+    /// The page of records after a key, newest first. `after` moves to its end, or becomes `None` if it is the last page.
+    async fn next_audit_page(&self, after: &mut Option<Key>) -> Result<Vec<Entry>> {
+        let options = ListOptions {
+            after: after.take(),
+            ..ListOptions::default()
+        };
+        let page = self.backend.list(&prefix("audit")?, options).await?;
+        let last = page.entries.last().filter(|_| page.more);
+        *after = last.map(|entry| entry.key.clone());
+        Ok(page.entries)
     }
 }
 

@@ -248,7 +248,10 @@ async fn the_audit_log_keeps_the_newest_records_for_their_time() {
     let records = async || admin.audit(&AuditQuery::default()).await.unwrap();
     let all = records().await;
     store.purge_audit(Time::now(), 3).await.unwrap();
-    assert_eq!(records().await, all[..3]);
+    // The team keeps its two newest, and the cluster its only one.
+    let kept = records().await;
+    assert_eq!((kept.len(), &kept[..2]), (3, &all[..2]));
+    assert_eq!(kept[2].place, Place::CLUSTER);
     let later = Time::now().as_millis() + u64::try_from(AUDIT_KEPT.as_millis()).unwrap();
     store
         .purge_audit(Time::from_millis(later + 1000), 3)

@@ -2,7 +2,7 @@
 //!
 //! A token's secret is `flynn_<account>_<64 hex digits>`. The store has its digest only.
 
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 
 use argon2::{Argon2, PasswordHasher as _, PasswordVerifier as _};
 use subtle::ConstantTimeEq as _;
@@ -95,13 +95,20 @@ impl Platform {
         Ok(record.map(|record| Caller::with_ssh_key(&key, Some(&record.account))))
     }
 
-    /// Gives a person a token for their password or their invitation. It asks nothing of the caller.
+    /// Has the account a login that was made from this address?
+    pub(crate) async fn has_login_from(&self, account: &str, from: Option<IpAddr>) -> Result<bool> {
+        let record = self.store.account(account).await?.unwrap_or_default();
+        Ok(from.is_some() && record.tokens.iter().any(|it| it.from == from))
+    }
+
+    /// Gives a person a token for their password or their invitation, and notes the client's address with it. It asks nothing of
+    /// the caller.
     ///
     /// # Errors
     ///
     /// [`Error::Forbidden`] when the name or the password is wrong, and never says which; [`Error::Invalid`] for a new password
     /// that is too short.
-    pub async fn login(&self, login: Login) -> Result<Issued> {
+    pub async fn login(&self, login: Login, from: Option<IpAddr>) -> Result<Issued> {
         let Login {
             name,
             password,
@@ -128,7 +135,8 @@ impl Platform {
             Some(new) => Some(hashing(move || hash(&new)).await?),
             None => None,
         };
-        let (issued, token) = issue(&name, Token::LOGIN, &name, Some(LOGIN_LASTS));
+        let (issued, mut token) = issue(&name, Token::LOGIN, &name, Some(LOGIN_LASTS));
+        token.from = from;
         let change = |record: &mut AccountRecord| {
             if (&record.password, &record.invitation) != (&known.password, &known.invitation) {
                 return Err(wrong());
@@ -378,6 +386,7 @@ fn issue(account: &str, name: &str, maker: &str, lasts: Option<Duration>) -> (Is
     let record = TokenRecord {
         token: token.clone(),
         digest: StaticKeys::digest_of(&secret),
+        from: None,
     };
     let account = account.to_owned();
     (

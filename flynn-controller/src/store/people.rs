@@ -1,6 +1,8 @@
 //! Accounts and teams. An account is one record with all its secrets' digests: one read lets somebody in, and one deletion ends
 //! all their tokens.
 
+use std::net::IpAddr;
+
 use flynn_discovery::backend::Key;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -36,6 +38,8 @@ pub(crate) struct AccountRecord {
 pub(crate) struct TokenRecord {
     pub(crate) token: Token,
     pub(crate) digest: String,
+    /// The address of the client, if the token was given for a login.
+    pub(crate) from: Option<IpAddr>,
 }
 
 impl AccountRecord {

@@ -107,10 +107,19 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
         Err(failure) => return failure.into_response(),
     };
     let (name, client) = (login.name.clone(), from.first().copied());
+    // The addresses of the name's earlier logins share a count of their own, which strangers cannot use up.
+    let is_known = match server.platform.has_login_from(&name, client).await {
+        Ok(is_known) => is_known,
+        Err(error) => return error.into_response(),
+    };
+    let of_name = Attempts::ForName {
+        name: &name,
+        is_known,
+    };
     let mut limits = vec![
-        ((None, client), 10 * MAX_FAILURES),
-        ((Some(&name), client), MAX_FAILURES),
-        ((Some(&name), None), 10 * MAX_FAILURES),
+        (Attempts::FromAddress(client), 10 * MAX_FAILURES),
+        (Attempts::ForNameAt(&name, client), MAX_FAILURES),
+        (of_name, 10 * MAX_FAILURES),
     ];
     // An invitation cannot be guessed, and must work for an account that strangers have locked out by failed logins.
     if login.password.starts_with("flynn_") && login.new_password.is_some() {
@@ -130,7 +139,7 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
     let platform = server
         .platform
         .audited("POST /login", "password".to_owned(), from);
-    let issued = platform.login(login).await;
+    let issued = platform.login(login, client).await;
     if matches!(issued, Err(crate::Error::Forbidden { .. })) {
         // Not the name: people type their passwords there.
         tracing::warn!(?client, "a login failed");
@@ -138,10 +147,22 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
         give_back();
         if issued.is_ok() {
             // It has written a record, so it counts for the name.
-            failures.take((Some(&name), None::<IpAddr>), 10 * MAX_FAILURES);
+            failures.take(of_name, 10 * MAX_FAILURES);
         }
     }
     issued.map(Json).into_response()
+}
+
+/// The counts of failed logins.
+#[derive(Clone, Copy, Hash)]
+enum Attempts<'a> {
+    FromAddress(Option<IpAddr>),
+    ForNameAt(&'a str, Option<IpAddr>),
+    /// At all addresses of its earlier logins, or at all others.
+    ForName {
+        name: &'a str,
+        is_known: bool,
+    },
 }
 
 fn too_many(why: String) -> Response {

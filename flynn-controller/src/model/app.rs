@@ -5,75 +5,48 @@ use std::{collections::BTreeMap, time::Duration};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Canary, Cron, Time, empty_is_none, nullable, time};
+use super::{Canary, Cron, Time, empty_is_none, is_empty, nullable, time};
 
 /// An app.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct App {
     /// Its identity.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub id: String,
     /// Its name, unique among the apps that are not deleted.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub name: String,
     /// The name that it was created with, if it has another one now. It is still found by it, and the names of its services and
     /// volumes have it in them: see [`App::first_name`].
-    #[serde(
-        deserialize_with = "empty_is_none",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "empty_is_none", skip_serializing_if = "is_empty")]
     pub first_name: Option<String>,
     /// The team that owns it.
-    #[serde(
-        deserialize_with = "empty_is_none",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "empty_is_none", skip_serializing_if = "is_empty")]
     pub team: Option<String>,
     /// Free-form facts; see [`App::SYSTEM`] and the other constants for those with a meaning.
     #[serde(deserialize_with = "nullable")]
     pub meta: BTreeMap<String, String>,
     /// How deployments proceed: `all-at-once`, `one-by-one`, `one-down-one-up`, `in-batches` or `canary`.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub strategy: String,
     /// The current release.
-    #[serde(
-        deserialize_with = "empty_is_none",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "empty_is_none", skip_serializing_if = "is_empty")]
     pub release: Option<String>,
     /// How long each step of a deployment may take, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deploy_timeout: Option<u32>,
     /// The commands that run by a timetable.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub crons: Vec<Cron>,
     /// The process types whose counts follow their load.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub autoscale: BTreeMap<String, Autoscale>,
     /// When it was created.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub created_at: Option<Time>,
     /// When it was last changed.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub updated_at: Option<Time>,
 }
 
@@ -190,19 +163,13 @@ pub struct Share {
 #[serde(default)]
 pub struct AppUpdate {
     /// Renames the app. It is still found by the name that it was created with.
-    #[serde(
-        deserialize_with = "empty_is_none",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "empty_is_none", skip_serializing_if = "is_empty")]
     pub name: Option<String>,
     /// Replaces all of the meta.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub meta: Option<BTreeMap<String, String>>,
     /// Replaces the strategy.
-    #[serde(
-        deserialize_with = "empty_is_none",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "empty_is_none", skip_serializing_if = "is_empty")]
     pub strategy: Option<String>,
     /// Replaces the time a step of a deployment may take, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]

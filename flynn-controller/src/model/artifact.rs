@@ -6,67 +6,46 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Time, nullable, time};
+use super::{Time, is_empty, nullable, time};
 
 /// A file tree that jobs are made of.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Artifact {
     /// Its identity.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub id: String,
     /// Its format: [`Artifact::SLUG`] or [`Artifact::FLYNN`]. Existing clients call it `type`.
     #[serde(
         rename = "type",
         deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
+        skip_serializing_if = "is_empty"
     )]
     pub kind: String,
     /// Where to get it: `blob:<path>`, in the cluster's blob store. Hosts read `http://…` and `file:///…` only if whoever
     /// embeds them allows it.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub uri: String,
     /// The id of the app that it was made for. Only its developers may use it; without one, only those of the cluster.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub app: String,
     /// Free-form facts.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub meta: BTreeMap<String, String>,
     /// The image manifest, for [`Artifact::FLYNN`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manifest: Option<Value>,
     /// Digests of the file by algorithm; `sha256` (hex) is checked by hosts.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub hashes: BTreeMap<String, String>,
     /// The size of the file in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size: Option<u64>,
     /// How to get a layer of the image: RFC 6570 with `{id}`.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub layer_url_template: String,
     /// When it was created.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub created_at: Option<Time>,
 }
 

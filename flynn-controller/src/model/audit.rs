@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Place, Time, is_false};
+use super::{Place, Time, is_empty};
 
 /// One change that somebody asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -27,7 +27,7 @@ pub struct AuditRecord {
     /// The app or team that it was about. Their admins may read the record.
     pub place: Place,
     /// The caller lacked the right, and nothing was changed.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_empty")]
     pub is_refused: bool,
     /// What was before and after. Never the values of variables.
     pub changes: Vec<Change>,

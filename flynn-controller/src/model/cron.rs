@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Time, nullable, time};
+use super::{Time, is_empty, nullable, time};
 
 /// A command of an app that runs by a timetable, each time as a one-off job of the current release.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -16,10 +16,7 @@ pub struct Cron {
     #[serde(deserialize_with = "nullable")]
     pub schedule: String,
     /// The time zone of the schedule, such as `Europe/Zurich`; UTC if it is empty.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub time_zone: String,
     /// The command and its arguments.
     #[serde(deserialize_with = "nullable")]
@@ -28,10 +25,7 @@ pub struct Cron {
     #[serde(deserialize_with = "nullable")]
     pub overlap: Overlap,
     /// When it runs next. Only told.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub next_run: Option<Time>,
     /// Why it does not run. Only told.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{App, Time, empty_is_none};
+use super::{App, Time, empty_is_none, is_empty};
 
 /// An app that was deleted and can be restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -24,10 +24,7 @@ pub struct DeletedApp {
 #[serde(default)]
 pub struct Restore {
     /// Another name for it, if its own is taken. Its services are renamed with it.
-    #[serde(
-        deserialize_with = "empty_is_none",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "empty_is_none", skip_serializing_if = "is_empty")]
     pub name: Option<String>,
 }
 

@@ -5,55 +5,34 @@ use std::{collections::BTreeMap, fmt};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Counts, JobState, Tags, Time, empty_is_none, nullable, time};
+use super::{Counts, JobState, Tags, Time, empty_is_none, is_empty, nullable, time};
 
 /// The way of an app from one release to another.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Deployment {
     /// Its identity.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub id: String,
     /// The app's identity.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub app: String,
     /// The release before; absent for the first.
-    #[serde(
-        deserialize_with = "empty_is_none",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "empty_is_none", skip_serializing_if = "is_empty")]
     pub old_release: Option<String>,
     /// The release to come.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub new_release: String,
     /// How it proceeds.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub strategy: String,
     /// How far it is.
     pub status: DeploymentStatus,
     /// The counts to reach: those of the old release when it began.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub processes: Counts,
     /// The tags of the formation.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub tags: Tags,
     /// How long each step may take, in seconds.
     #[serde(rename = "deploy_timeout", skip_serializing_if = "Option::is_none")]
@@ -65,25 +44,16 @@ pub struct Deployment {
     #[serde(rename = "deploy_canary", skip_serializing_if = "Option::is_none")]
     pub canary: Option<Canary>,
     /// When it was created.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub created_at: Option<Time>,
     /// When it ended.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub finished_at: Option<Time>,
     /// Why it failed.
-    #[serde(
-        deserialize_with = "empty_is_none",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "empty_is_none", skip_serializing_if = "is_empty")]
     pub error: Option<String>,
     /// The last lines that the job wrote which made it fail.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub last_lines: Vec<String>,
 }
 
@@ -120,7 +90,7 @@ pub struct NewDeployment {
     #[serde(
         default,
         deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
+        skip_serializing_if = "is_empty"
     )]
     pub processes: Counts,
     /// The id of the release that the new one was made from, empty if the app had none. The deployment is refused if the
@@ -190,41 +160,26 @@ impl fmt::Display for DeploymentStatus {
 #[serde(default)]
 pub struct DeploymentEvent {
     /// The app's identity.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub app: String,
     /// The deployment's identity.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub deployment: String,
     /// The release the event is about.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub release: String,
     /// How far the deployment is.
     pub status: DeploymentStatus,
     /// The process type that changed.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub job_type: String,
     /// What its job does now.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_state: Option<JobState>,
     /// Why it failed, in one sentence.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub error: String,
     /// The last lines that the job wrote which made it fail.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub last_lines: Vec<String>,
 }

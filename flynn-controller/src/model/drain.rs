@@ -5,7 +5,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Time, is_false};
+use super::{Time, is_empty};
 
 /// A drain to add. `Debug` leaves out everything: the URL may hold a password.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -55,7 +55,7 @@ pub struct Drain {
     /// How many lines were deleted from full logs before they were sent, or were refused by the receiver.
     pub dropped_lines: u64,
     /// Did the last attempt of any host fail?
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_empty")]
     pub failing: bool,
     /// The last error, with the name of its host.
     #[serde(skip_serializing_if = "String::is_empty")]

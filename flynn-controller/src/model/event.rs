@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Counts, Release, Resource, Time, nullable, time};
+use super::{Counts, Release, Resource, Time, is_empty, nullable, time};
 
 /// Something that happened. `Debug` leaves out the data.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -17,9 +17,8 @@ pub struct Event {
     /// The app it is about.
     #[serde(
         default,
-        rename = "app",
         deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
+        skip_serializing_if = "is_empty"
     )]
     pub app: String,
     /// What kind of object it is about.
@@ -35,14 +34,14 @@ pub struct Event {
     #[serde(
         default,
         deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
+        skip_serializing_if = "is_empty"
     )]
     pub caller: String,
     /// When it happened.
     #[serde(
         default,
         deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
+        skip_serializing_if = "is_empty"
     )]
     pub created_at: Option<Time>,
 }
@@ -173,19 +172,12 @@ pub struct AppRelease {
 #[serde(default)]
 pub struct Scale {
     /// The counts before.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "Counts::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub prev_processes: Counts,
     /// The counts now.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "Counts::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub processes: Counts,
     /// The release.
-    #[serde(rename = "release")]
     pub release: String,
 }
 
@@ -194,7 +186,6 @@ pub struct Scale {
 #[serde(default)]
 pub struct AppDeletion {
     /// The app's identity.
-    #[serde(rename = "app")]
     pub app: String,
     /// Its routes.
     #[serde(deserialize_with = "nullable")]
@@ -223,10 +214,8 @@ pub struct AppDeletionEvent {
 #[serde(default)]
 pub struct ReleaseDeletion {
     /// The app's identity.
-    #[serde(rename = "app")]
     pub app: String,
     /// The release's identity.
-    #[serde(rename = "release")]
     pub release: String,
     /// Other apps that still use it.
     #[serde(deserialize_with = "nullable")]

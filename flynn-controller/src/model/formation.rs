@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{App, Artifact, Release, Time, nullable, time};
+use super::{App, Artifact, Release, Time, is_empty, nullable, time};
 
 /// How many jobs of each type.
 pub type Counts = BTreeMap<String, u32>;
@@ -18,45 +18,25 @@ pub type Tags = BTreeMap<String, BTreeMap<String, String>>;
 #[serde(default)]
 pub struct Formation {
     /// The app's identity.
-    #[serde(
-        rename = "app",
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub app: String,
     /// The release's identity.
-    #[serde(
-        rename = "release",
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub release: String,
     /// The counts.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub processes: Counts,
     /// Where they may run.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub tags: Tags,
     /// When the jobs of a type were last to be replaced, by type.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub restarted: BTreeMap<String, Time>,
     /// When it was created.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub created_at: Option<Time>,
     /// When it was last changed.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub updated_at: Option<Time>,
 }
 
@@ -79,25 +59,19 @@ pub struct ExpandedFormation {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub release: Option<Release>,
     /// The release's artifacts.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub artifacts: Vec<Artifact>,
     /// The counts.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub processes: Counts,
     /// Where they may run.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub tags: Tags,
     /// When it was last changed; Go's zero time marks the end of the replay in a stream.
     #[serde(serialize_with = "zero_if_none", deserialize_with = "time::optional")]
     pub updated_at: Option<Time>,
     /// The formation was deleted.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "super::is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub deleted: bool,
     /// The scale request that is being carried out.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -132,7 +106,7 @@ pub struct ScaleRequest {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub new_tags: Option<Tags>,
     /// Types whose jobs are replaced by new ones, each when a new one is up.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub restart: Vec<String>,
     /// When it was made.
     #[serde(deserialize_with = "time::optional")]

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Time, time};
+use super::{Time, is_empty, time};
 
 /// A host of the cell.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -15,10 +15,7 @@ pub struct HostSummary {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     /// Since when it does not answer; absent while it does.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub lost_since: Option<Time>,
     /// Somebody empties it: it takes no new jobs.
     pub is_draining: bool,

@@ -6,75 +6,51 @@ use flynn_sched::JobUsage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Env, ProcessResources, Time, empty_is_none, full_args, is_empty, is_false, is_zero, nullable,
-    time,
-};
+use super::{Env, ProcessResources, Time, empty_is_none, full_args, is_empty, nullable, time};
 
 /// A job as clients see it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Job {
     /// `host-uuid`.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub id: String,
     /// Its identity in the cell.
     #[serde(deserialize_with = "nullable")]
     pub uuid: String,
     /// What people call it, such as `web.1`: its place among the jobs of its type, which its successor takes over. One-off
     /// jobs are called `run.1`, `run.2`, …. Empty until the controller has seen the job.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub name: String,
     /// The host it was placed on.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub host_id: String,
     /// The app's identity.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub app: String,
     /// The release's identity.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub release: String,
     /// Its process type; empty for a one-off job. Existing clients call it `type`.
     #[serde(
         rename = "type",
         deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
+        skip_serializing_if = "is_empty"
     )]
     pub process_type: String,
     /// Where in its life it is.
     pub state: JobState,
     /// The command and its arguments.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub args: Vec<String>,
     /// Free-form facts.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub meta: BTreeMap<String, String>,
     /// The exit status of the last run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub exit_status: Option<i32>,
     /// Why it does not run though it should.
-    #[serde(
-        deserialize_with = "empty_is_none",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "empty_is_none", skip_serializing_if = "is_empty")]
     pub host_error: Option<String>,
     /// How often it was started again.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,16 +60,10 @@ pub struct Job {
     #[schemars(with = "Option<BTreeMap<String, u64>>")]
     pub usage: Option<JobUsage>,
     /// When it was placed.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub created_at: Option<Time>,
     /// When it reached this state.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub updated_at: Option<Time>,
 }
 
@@ -188,79 +158,66 @@ impl fmt::Display for JobState {
 #[serde(default)]
 pub struct NewJob {
     /// The release whose artifacts (and variables, see [`NewJob::release_env`]) it uses.
-    #[serde(
-        rename = "release",
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub release: String,
     /// What it is made of, instead of the release's artifacts.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub artifacts: Vec<String>,
     /// Give it no artifacts at all: it runs what is installed on the hosts.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub without_artifacts: bool,
     /// Give it the release's variables.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub release_env: bool,
     /// The command and its arguments.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub args: Vec<String>,
     /// Environment variables, over those of the release.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub env: Env,
     /// Free-form facts.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub meta: BTreeMap<String, String>,
     /// Give it a terminal.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub tty: bool,
     /// The terminal's width.
     #[serde(
         rename = "tty_columns",
         deserialize_with = "nullable",
-        skip_serializing_if = "is_zero"
+        skip_serializing_if = "is_empty"
     )]
     pub columns: u16,
     /// The terminal's height.
     #[serde(
         rename = "tty_lines",
         deserialize_with = "nullable",
-        skip_serializing_if = "is_zero"
+        skip_serializing_if = "is_empty"
     )]
     pub lines: u16,
     /// Do not keep its output.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub disable_log: bool,
     /// It makes containers of its own, as whoever builds an image does.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub makes_containers: bool,
     /// What it needs and what it may use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resources: Option<ProcessResources>,
     /// Give it a directory that outlives it.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub data: bool,
     /// Let it see the volumes of this process type, on their host.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub mounts_from: String,
     /// `user` (the default) or `background`.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub partition: String,
     /// The arguments as old clients spell them.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub cmd: Vec<String>,
     /// The command as old clients spell it.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub entrypoint: Vec<String>,
 }
 
@@ -289,20 +246,20 @@ pub struct NewExec {
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub env: Env,
     /// Give it a terminal.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub tty: bool,
     /// The terminal's width.
     #[serde(
         rename = "tty_columns",
         deserialize_with = "nullable",
-        skip_serializing_if = "is_zero"
+        skip_serializing_if = "is_empty"
     )]
     pub columns: u16,
     /// The terminal's height.
     #[serde(
         rename = "tty_lines",
         deserialize_with = "nullable",
-        skip_serializing_if = "is_zero"
+        skip_serializing_if = "is_empty"
     )]
     pub lines: u16,
 }
@@ -318,19 +275,13 @@ pub struct LogLine {
     #[serde(deserialize_with = "nullable")]
     pub job_id: String,
     /// What people call the job, such as `web.1`.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub job_name: String,
     /// The line, without its end.
     #[serde(deserialize_with = "nullable")]
     pub msg: String,
     /// The job's process type; empty for a one-off job.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub process_type: String,
     /// `app`, or `router` for a router's line about a request to the app.
     #[serde(deserialize_with = "nullable")]

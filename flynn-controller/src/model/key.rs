@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{Time, nullable, time};
+use super::{Time, is_empty, nullable, time};
 use crate::{Error, Result};
 
 /// An SSH public key that may push.
@@ -13,31 +13,19 @@ use crate::{Error, Result};
 #[serde(default)]
 pub struct Key {
     /// The hex SHA-256 fingerprint of the key.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub id: String,
     /// The key as in `authorized_keys`: type and base64, without options and comment.
     #[serde(deserialize_with = "nullable")]
     pub key: String,
     /// Whose it is, for people.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub comment: String,
     /// The account whose roles it pushes with. Without one, it pushes to all apps.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub account: String,
     /// When it was added.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub created_at: Option<Time>,
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{App, Time, is_false};
+use super::{App, Time, is_empty};
 
 /// What somebody may do in a [`Place`]. Each role may do all that the ones before it may.
 #[derive(
@@ -171,10 +171,10 @@ pub struct Account {
     /// Its name, which never changes.
     pub name: String,
     /// A service account has tokens only: no password, and no SSH keys.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_empty")]
     pub is_service: bool,
     /// The person has no password yet.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_empty")]
     pub is_invited: bool,
     /// Its roles, at most one in each place.
     pub grants: Vec<Grant>,

@@ -4,51 +4,45 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Env, full_args, is_empty, is_false, nullable};
+use super::{Env, full_args, is_empty, nullable};
 
 /// What one kind of job of a release is.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ProcessType {
     /// The command and its arguments.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub args: Vec<String>,
     /// Environment variables, over those of the release.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub env: Env,
     /// The ports it listens on. A type called `web` without any is given one, announced as `<app>-web`.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub ports: Vec<Port>,
     /// Directories that outlive a job. The app is given them as [volumes](super::Volume) when the type first runs; those of an
     /// [`omni`](Self::omni) type and of the platform's apps are directories of each host.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub volumes: Vec<VolumeRequest>,
     /// Run the count on every host.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub omni: bool,
     /// The scheduler that places its jobs, one of your own that runs beside the platform's; by default the platform's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scheduler: Option<String>,
     /// Listen on the host's own addresses, at exactly the port numbers of [`ProcessType::ports`].
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub host_network: bool,
     /// Share the host's process ids.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub host_pid_namespace: bool,
     /// The service that tells when the type counts as up.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub service: String,
     /// Start it again after a restart of its host, without being told.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub resurrect: bool,
     /// What it needs and what it may use.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "ProcessResources::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub resources: ProcessResources,
     /// Kept for clients; the runtimes in this tree do not use it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -63,13 +57,13 @@ pub struct ProcessType {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allowed_devices: Option<Value>,
     /// Kept for clients; the runtimes in this tree do not use it.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub writeable_cgroups: bool,
     /// The arguments as old clients spell them, behind `entrypoint`.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub cmd: Vec<String>,
     /// The command as old clients spell it.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub entrypoint: Vec<String>,
 }
 
@@ -124,13 +118,10 @@ pub struct Port {
 #[serde(default)]
 pub struct PortService {
     /// The service's name.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub name: String,
     /// Create the service when it does not exist (always done).
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub create: bool,
     /// How to tell that it is healthy.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -145,7 +136,7 @@ pub struct HealthCheck {
     #[serde(
         rename = "type",
         deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
+        skip_serializing_if = "is_empty"
     )]
     pub kind: String,
     /// Nanoseconds between checks.
@@ -155,28 +146,22 @@ pub struct HealthCheck {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threshold: Option<u32>,
     /// Kill the job when it is down.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub kill_down: bool,
     /// Nanoseconds a start may take.
     #[serde(rename = "start_timeout", skip_serializing_if = "Option::is_none")]
     pub start_timeout_ns: Option<u64>,
     /// The path to get.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub path: String,
     /// The `Host` header to send.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub host: String,
     /// Text the answer must contain.
     #[serde(
         rename = "match",
         deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
+        skip_serializing_if = "is_empty"
     )]
     pub matches: String,
     /// The status the answer must have; 200 if absent.
@@ -189,13 +174,10 @@ pub struct HealthCheck {
 #[serde(default)]
 pub struct VolumeRequest {
     /// Where the job expects it.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub path: String,
     /// Throw it away with the job.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub delete_on_stop: bool,
 }
 
@@ -221,10 +203,6 @@ pub struct ProcessResources {
 }
 
 impl ProcessResources {
-    fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-
     /// What builds may use, unless the app has a process type [`ProcessType::BUILD`].
     #[must_use]
     pub fn of_builds() -> Self {

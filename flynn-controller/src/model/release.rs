@@ -13,61 +13,40 @@ use crate::{Error, Result};
 #[serde(default)]
 pub struct Release {
     /// Its identity.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub id: String,
     /// Its number among the releases of its app, from 1; see [`Release::name`]. The store gives it, and never again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
     /// The app it belongs to.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub app_id: String,
     /// What its jobs are made of, unpacked in order.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub artifacts: Vec<String>,
     /// Environment variables of all its jobs.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub env: Env,
     /// Free-form facts, such as `git.commit`.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub meta: BTreeMap<String, String>,
     /// Its process types.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub processes: BTreeMap<String, ProcessType>,
     /// When it was created.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub created_at: Option<Time>,
     /// When its jobs first were up as the app's; absent if it never ran.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub served_at: Option<Time>,
     /// Who made it: the name of an API key, or of the SSH key that pushed it.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub created_by: String,
     /// The first artifact, for old clients.
     #[serde(
         rename = "artifact",
         deserialize_with = "empty_is_none",
-        skip_serializing_if = "Option::is_none"
+        skip_serializing_if = "is_empty"
     )]
     pub legacy_artifact: Option<String>,
 }

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Env, Time, Volume, empty_is_none, nullable, time};
+use super::{Env, Time, Volume, empty_is_none, is_empty, nullable, time};
 use crate::{provider::Config, secret::is_sealed};
 
 /// Who makes databases of one kind.
@@ -11,10 +11,7 @@ use crate::{provider::Config, secret::is_sealed};
 #[serde(default)]
 pub struct Provider {
     /// Its identity.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub id: String,
     /// Where it is asked: `http://…`, or `discovery://datastores/KIND` for one of the cell's own. See
     /// [`provider`](crate::provider).
@@ -24,10 +21,7 @@ pub struct Provider {
     #[serde(deserialize_with = "nullable")]
     pub name: String,
     /// When it was added.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub created_at: Option<Time>,
 }
 
@@ -45,10 +39,7 @@ pub struct Resource {
     #[serde(deserialize_with = "nullable")]
     pub provider: String,
     /// What the provider knows it by; empty until the provider has made it.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub external_id: String,
     /// The variables with which apps find it; passwords are [sealed](crate::secret).
     #[serde(deserialize_with = "nullable")]
@@ -63,22 +54,13 @@ pub struct Resource {
     #[serde(deserialize_with = "nullable")]
     pub apps: Vec<String>,
     /// When it was made.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub created_at: Option<Time>,
     /// When it was removed. It can be restored for [`Volume::KEPT`].
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub removed_at: Option<Time>,
     /// When its newest backup was made that was restored on trial; only in answers about one resource.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub backup_at: Option<Time>,
 }
 
@@ -232,10 +214,7 @@ pub struct NewResource {
     #[serde(deserialize_with = "nullable")]
     pub apps: Vec<String>,
     /// What to call it; `<app>-<provider>` if nobody says, with a number if that is taken.
-    #[serde(
-        deserialize_with = "empty_is_none",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "empty_is_none", skip_serializing_if = "is_empty")]
     pub name: Option<String>,
     /// What is wanted of it.
     #[serde(deserialize_with = "nullable")]

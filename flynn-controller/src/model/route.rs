@@ -6,7 +6,7 @@ use flynn_router::{HttpPolicy, Route};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{is_false, is_zero, nullable};
+use super::{is_empty, nullable};
 
 /// A route to be made.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -16,52 +16,43 @@ pub struct NewRoute {
     #[serde(rename = "type", deserialize_with = "nullable")]
     pub kind: String,
     /// Its identity, if it is to have this one.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub id: String,
     /// The service whose instances answer.
     #[serde(deserialize_with = "nullable")]
     pub service: String,
     /// The port of a TCP or UDP route; 0 for the first that is free.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_zero")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub port: i64,
     /// The host of an HTTP or TLS route.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub domain: String,
     /// The paths of an HTTP route; all if empty.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub path: String,
     /// Only the service's leader answers.
     #[serde(deserialize_with = "nullable")]
     pub leader: bool,
     /// Keep each client on one backend.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub sticky: bool,
     /// Let requests end before a backend stops.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub drain_backends: bool,
     /// Tell the backends of a TCP or TLS route by the PROXY protocol who the client is.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub proxy_protocol: bool,
     /// Use a new backend connection for each request.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub disable_keep_alives: bool,
     /// Obtain a certificate for the domain, and renew it.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub auto_tls: bool,
     /// Send clients that come by HTTP to HTTPS.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub redirect_http: bool,
     /// Tell clients that come by HTTPS to use nothing else for a year.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_false")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub hsts: bool,
     /// What clients of the domain are shown that come by HTTPS.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -71,16 +62,10 @@ pub struct NewRoute {
     #[schemars(with = "Policy")]
     pub policy: HttpPolicy,
     /// A certificate as old clients send it.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub tls_cert: String,
     /// Its private key.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "PrivatePem::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub tls_key: PrivatePem,
 }
 
@@ -123,10 +108,7 @@ pub struct NewCertificate {
     #[serde(deserialize_with = "nullable")]
     pub cert: String,
     /// Its private key; a certificate that the route has already needs none.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "PrivatePem::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub key: PrivatePem,
 }
 
@@ -134,12 +116,6 @@ pub struct NewCertificate {
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
 pub struct PrivatePem(pub String);
-
-impl PrivatePem {
-    fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-}
 
 impl fmt::Debug for PrivatePem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

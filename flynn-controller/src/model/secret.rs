@@ -5,7 +5,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::empty_is_none;
+use super::{empty_is_none, is_empty};
 
 /// The value of a [secret variable](crate::secret), clear or sealed. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -25,9 +25,6 @@ impl fmt::Debug for SecretValue {
 #[serde(default)]
 pub struct Reveal {
     /// Among the variables of this process type, instead of those of all types.
-    #[serde(
-        deserialize_with = "empty_is_none",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "empty_is_none", skip_serializing_if = "is_empty")]
     pub process_type: Option<String>,
 }

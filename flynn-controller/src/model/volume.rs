@@ -5,7 +5,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Time, nullable, time};
+use super::{Time, is_empty, nullable, time};
 use crate::{Error, Result};
 
 /// A directory of an app on one host. All jobs of its process type share it there, whatever their release.
@@ -31,37 +31,22 @@ pub struct Volume {
     #[serde(deserialize_with = "nullable")]
     pub host_id: String,
     /// Where it was before. Each of these hosts keeps what it held there.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub former_hosts: Vec<String>,
     /// When it was made.
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub created_at: Option<Time>,
     /// When it was removed. It can be restored for [`Volume::KEPT`].
-    #[serde(
-        deserialize_with = "time::optional",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub decommissioned_at: Option<Time>,
     /// Always `created`: existing clients show it. This and the following are only in answers.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub state: String,
     /// A job that has it now, by its UUID.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub job: String,
     /// The release of that job.
-    #[serde(
-        deserialize_with = "nullable",
-        skip_serializing_if = "String::is_empty"
-    )]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub release: String,
     /// Why jobs cannot use it now.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -78,7 +78,6 @@ impl Catalog {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deletion {
     /// The app's id.
-    #[serde(rename = "app")]
     pub app: String,
     /// When it was begun.
     pub begun_at: Time,

@@ -76,7 +76,8 @@ const PURGE_MARGIN: Duration = Duration::from_secs(3600);
 ///
 /// Each operation checks the [`Role`] of its caller. What the caller may not see is [`Error::NotFound`], or left out of a list; what
 /// the caller may see and not do is [`Error::Forbidden`]. Every operation may also fail with [`Error::NotFound`] when an object
-/// that it names does not exist, and with [`Error::Store`], [`Error::Routes`] or [`Error::Cluster`] when those cannot be reached.
+/// that it names does not exist, with [`Error::Invalid`] for input that is not acceptable, with [`Error::Exists`] when a name is
+/// taken, and with [`Error::Store`], [`Error::Routes`] or [`Error::Cluster`] when those cannot be reached.
 #[derive(Debug, Clone)]
 pub struct Platform {
     caller: Caller,

@@ -23,10 +23,6 @@ impl Platform {
     ///
     /// An app with [`App::SYSTEM`] becomes part of the platform, and its jobs are given the cell's credentials. Only a part of the
     /// platform can make such apps, and choose the id of an app.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] names the field; [`Error::Exists`] when the name is taken.
     pub async fn create_app(&self, mut app: App) -> Result<App> {
         if !self.caller.is_platform() {
             if app.meta.contains_key(App::SYSTEM) {
@@ -92,10 +88,6 @@ impl Platform {
     }
 
     /// Changes what `update` names and leaves the rest. An app with a new name keeps its routes, and is given that of the name.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] names the field; [`Error::NotFound`].
     pub async fn update_app(&self, app: &str, mut update: AppUpdate) -> Result<App> {
         let before = self.app_for(Role::Developer, app).await?;
         check_settings(update.strategy.as_deref(), update.deploy_timeout)?;
@@ -191,10 +183,6 @@ impl Platform {
     }
 
     /// Ends a link, from either side. Returns the other app.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] when there is no such link.
     pub async fn unlink(&self, app: &str, other: &str) -> Result<App> {
         let app = self.app_for(Role::Developer, app).await?;
         Ok(self.shown_link(self.store.unlink(&app.id, other).await?))
@@ -204,7 +192,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`]; [`Error::Invalid`] for an app that is critical to the platform.
+    /// [`Error::Invalid`] for an app that is critical to the platform.
     pub async fn delete_app(&self, app: &str) -> Result<()> {
         let app = self.app_for(Role::Operator, app).await?;
         if app.is_critical() || app.is_system() {

@@ -14,10 +14,6 @@ const ARTIFACT_PATIENCE: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Platform {
     /// Registers an artifact; the one with this kind, URI and app is returned if there is one.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] names the field.
     pub async fn create_artifact(&self, mut artifact: Artifact) -> Result<Artifact> {
         // Its URI may name any blob of the cluster.
         self.require(Role::Operator, &Place::CLUSTER)?;

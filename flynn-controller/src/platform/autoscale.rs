@@ -22,10 +22,6 @@ pub(crate) struct Scalers(BTreeMap<(String, String), Scaler>);
 
 impl Platform {
     /// Lets the count of a process type follow its load.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app; [`Error::Invalid`] names the field.
     pub async fn put_autoscale(
         &self,
         app: &str,

@@ -43,10 +43,6 @@ impl Platform {
     }
 
     /// Lets a command run by a timetable, as one-off jobs of whatever release is current. One with the same name is replaced.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app; [`Error::Invalid`] names the field.
     pub async fn put_cron(&self, app: &str, new: Cron) -> Result<Cron> {
         let app = self.app_for(Role::Developer, app).await?;
         let mut new = Cron {

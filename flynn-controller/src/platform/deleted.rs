@@ -35,7 +35,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`]; [`Error::Conflict`] when its name is taken; [`Error::Invalid`] when its team's quota has no room.
+    /// [`Error::Conflict`] when its name is taken; [`Error::Invalid`] when its team's quota has no room.
     pub async fn restore_app(&self, app: &str, restore: Restore) -> Result<Restored> {
         let tombstone = self.tombstone(Role::Operator, app).await?;
         let mut notes = Vec::new();

@@ -49,10 +49,6 @@ impl Platform {
     }
 
     /// Sends the lines of all apps to a receiver from now on, those of the platform included.
-    ///
-    /// # Errors
-    ///
-    /// As [`add_drain`](Self::add_drain).
     pub async fn add_cluster_drain(&self, new: NewDrain) -> Result<Drain> {
         self.require(Role::Admin, &Place::CLUSTER)?;
         Ok(shown(&self.create_drain(DrainScope::Cluster, new).await?))
@@ -81,10 +77,6 @@ impl Platform {
     }
 
     /// Sends the lines of all apps of a team to a receiver from now on, also of those that come later.
-    ///
-    /// # Errors
-    ///
-    /// As [`add_drain`](Self::add_drain).
     pub async fn add_team_drain(&self, team: &str, new: NewDrain) -> Result<Drain> {
         self.team_for(Role::Operator, team).await?;
         let drain = self.create_drain(DrainScope::Team(team), new).await?;

@@ -103,20 +103,12 @@ impl Platform {
     }
 
     /// Checks that the caller may push to an app, and writes into the audit log what the receiver does for them now.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`]; [`Error::Forbidden`].
     pub async fn note_push(&self, app: &str, push: Push) -> Result<()> {
         self.app_for(Role::Developer, app).await?;
         self.store.audit("push", &push.what).await
     }
 
     /// The records of the audit log about places of which the caller is an admin, newest first.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Forbidden`] for a caller who is no admin; [`Error::NotFound`] for an unknown app or team.
     pub async fn audit(&self, query: AuditQuery) -> Result<Vec<AuditRecord>> {
         let fits = self.audit_filter(&query).await?;
         let count = query.count.unwrap_or(100).min(MAX_RECORDS);
@@ -125,10 +117,6 @@ impl Platform {
     }
 
     /// Follows the same records, each with the number of its event: those after `after`, or from now on.
-    ///
-    /// # Errors
-    ///
-    /// As [`audit`](Self::audit).
     pub async fn watch_audit(
         &self,
         query: AuditQuery,

@@ -22,7 +22,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`]; [`Error::Conflict`] while the release is part of a running deployment.
+    /// [`Error::Conflict`] while the release is part of a running deployment.
     pub async fn delete_formation(&self, app: &str, release: &str) -> Result<()> {
         let app = self.app_for(Role::Developer, app).await?;
         let Formation { app, release, .. } = self.formation(&app.id, release).await?;
@@ -104,10 +104,6 @@ impl Platform {
     }
 
     /// Sets the counts of a formation; types of the release that are not named go to zero.
-    ///
-    /// # Errors
-    ///
-    /// As [`scale`](Self::scale).
     pub async fn put_formation(&self, wanted: Formation) -> Result<Formation> {
         let app = self.app_for(Role::Developer, &wanted.app).await?;
         let release = self.release_of(&app.id, &wanted.release).await?;

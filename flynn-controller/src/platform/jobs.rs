@@ -64,10 +64,6 @@ impl Platform {
     }
 
     /// The same jobs with [`Job::usage`]. A host that does not answer soon leaves its jobs without.
-    ///
-    /// # Errors
-    ///
-    /// As [`jobs`](Self::jobs).
     pub async fn jobs_with_usage(&self, app: &str) -> Result<Vec<Job>> {
         let mut jobs = self.jobs(app).await?;
         let state = self.cluster.snapshot().await?;
@@ -212,7 +208,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`]; [`Error::Conflict`] when the job does not run, with those that do, or is a part of the platform.
+    /// [`Error::Conflict`] when the job does not run, with those that do, or is a part of the platform.
     pub async fn exec(
         &self,
         app: &str,

@@ -28,20 +28,12 @@ const GLANCE_DEADLINE: Duration = Duration::from_secs(1);
 
 impl Platform {
     /// The requests of an app, and the jobs of each of its process types, within the last seven days.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app; [`Error::Invalid`] if the start is after the end.
     pub async fn app_history(&self, app: &str, query: HistoryQuery) -> Result<History> {
         let app = self.app(app).await?;
         self.history(format!("apps/{}", app.id), query).await
     }
 
     /// The jobs, processor time, memory and disk of a host within the last seven days, also of one that is gone.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] if the start is after the end, or `host` is no id.
     pub async fn host_history(&self, host: &str, query: HistoryQuery) -> Result<History> {
         self.require(Role::Viewer, &Place::CLUSTER)?;
         let host = flynn_sched::HostId::parse(host)?;

@@ -26,21 +26,13 @@ const PUSHES: usize = 4;
 
 impl Platform {
     /// Where metrics are pushed, and how the last push ended.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] if they are not pushed.
     pub async fn metrics_export(&self) -> Result<MetricsExport> {
         self.require(Role::Admin, &Place::CLUSTER)?;
         let export = self.store.export().await?.map(|export| export.shown);
         export.ok_or_else(|| Error::missing("the export of metrics"))
     }
 
-    /// Pushes all metrics to a receiver of OTLP every minute, in place of any earlier one.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] names the field, and repeats no value.
+    /// Pushes all metrics to a receiver of OTLP every minute, in place of any earlier one. No error repeats a value.
     pub async fn set_metrics_export(&self, new: NewMetricsExport) -> Result<MetricsExport> {
         self.require(Role::Admin, &Place::CLUSTER)?;
         let headers = new.headers.iter().map(|it| it.0.len() + it.1.len() + 8);
@@ -83,10 +75,6 @@ impl Platform {
     }
 
     /// Pushes no more metrics, and forgets the receiver's secrets.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] if they are not pushed.
     pub async fn end_metrics_export(&self) -> Result<()> {
         self.metrics_export().await?;
         self.store.set_export(None).await

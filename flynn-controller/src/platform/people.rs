@@ -129,7 +129,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::Forbidden`] unless the caller is an admin of the cluster; [`Error::NotFound`].
+    /// [`Error::Forbidden`] unless the caller is an admin of the cluster.
     pub async fn reset_account(&self, name: &str) -> Result<Issued> {
         if self.administered(name).await?.account.is_service {
             return Err(Error::refused(format!(
@@ -158,10 +158,6 @@ impl Platform {
     }
 
     /// Removes an account. Its tokens, SSH keys, open streams and terminals end at once.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Forbidden`]; [`Error::NotFound`].
     pub async fn delete_account(&self, name: &str) -> Result<()> {
         self.administered(name).await?;
         self.store.delete_account(name).await
@@ -171,7 +167,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::Forbidden`] unless the caller is an admin there; [`Error::NotFound`].
+    /// [`Error::Forbidden`] unless the caller is an admin there.
     pub async fn grant(&self, account: &str, grant: Grant) -> Result<()> {
         let grant = self.checked_grant(grant).await?;
         // Only the admins of a service account may give it roles: its tokens get the role, and the role changes who administers it.
@@ -201,7 +197,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::Forbidden`] unless the caller is an admin there; [`Error::NotFound`].
+    /// [`Error::Forbidden`] unless the caller is an admin there.
     pub async fn revoke(&self, account: &str, place: Place) -> Result<()> {
         let place = self.place_for(Role::Admin, &place).await?;
         let change = |record: &mut AccountRecord| {
@@ -234,10 +230,6 @@ impl Platform {
     }
 
     /// Makes a team.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Forbidden`] unless the caller is an admin of the cluster; [`Error::Exists`].
     pub async fn create_team(&self, team: Team) -> Result<Team> {
         self.require(Role::Admin, &Place::CLUSTER)?;
         check_name(&team.name)?;
@@ -288,7 +280,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::Forbidden`] unless the caller is an admin of both teams; [`Error::NotFound`].
+    /// [`Error::Forbidden`] unless the caller is an admin of both teams.
     pub async fn move_app(&self, app: &str, team: &str) -> Result<App> {
         let app = self.app_for(Role::Admin, app).await?;
         self.require(

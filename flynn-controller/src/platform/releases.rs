@@ -105,10 +105,6 @@ impl Platform {
     }
 
     /// The release of an app with this id or [name](Release::name), such as `v12`.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`], also for a release of another app.
     pub async fn release_of(&self, app: &str, release: &str) -> Result<Release> {
         let app = self.app(app).await?;
         let found = if release.starts_with('v') {

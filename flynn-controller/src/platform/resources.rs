@@ -50,10 +50,6 @@ impl Platform {
     }
 
     /// Adds a provider; the same one may be added again.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] names the field; [`Error::Exists`] when another one has the name.
     pub async fn add_provider(&self, provider: Provider) -> Result<Provider> {
         self.require(Role::Admin, &Place::CLUSTER)?;
         check_name(&provider.name)?;
@@ -119,7 +115,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`]; [`Error::Invalid`] when the provider has nothing of that time; [`Error::Unavailable`] when
+    /// [`Error::Invalid`] when the provider has nothing of that time; [`Error::Unavailable`] when
     /// it does not answer.
     pub async fn rewind_resource(
         &self,
@@ -159,10 +155,6 @@ impl Platform {
     }
 
     /// Makes another server the primary of a database, and of all that share its servers.
-    ///
-    /// # Errors
-    ///
-    /// As [`rewind_resource`](Self::rewind_resource).
     pub async fn fail_over_resource(&self, provider: &str, resource: &str) -> Result<Primary> {
         let (provider, resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         // Other apps' databases share the servers.
@@ -172,10 +164,6 @@ impl Platform {
     }
 
     /// Converts a database to the newest major version that its servers have, with all databases that share them.
-    ///
-    /// # Errors
-    ///
-    /// As [`rewind_resource`](Self::rewind_resource).
     pub async fn upgrade_resource(&self, provider: &str, resource: &str) -> Result<Upgraded> {
         let (provider, resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         // Other apps' databases share the servers.
@@ -298,7 +286,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`]; [`Error::Conflict`] while the app is being deleted.
+    /// [`Error::Conflict`] while the app is being deleted.
     pub async fn attach_resource(
         &self,
         provider: &str,
@@ -364,7 +352,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`]; [`Error::Conflict`] while an app has it, or its variables.
+    /// [`Error::Conflict`] while an app has it, or its variables.
     pub async fn purge_resource(&self, provider: &str, resource: &str) -> Result<()> {
         let (_, resource) = self.resource_for(Role::Admin, provider, resource).await?;
         let user = self

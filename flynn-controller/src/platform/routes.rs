@@ -51,10 +51,6 @@ impl Platform {
     }
 
     /// One route of an app.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`], also for a route of another app.
     pub async fn route(&self, app: &str, id: &RouteId) -> Result<Route> {
         let stored = self.stored_route(app, id).await?;
         Ok(stored.route.without_password())
@@ -287,7 +283,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`]; [`Error::Invalid`] for the root of a domain that has routes below it.
+    /// [`Error::Invalid`] for the root of a domain that has routes below it.
     pub async fn delete_route(&self, app: &str, id: &RouteId) -> Result<()> {
         let app = self.app_for(Role::Developer, app).await?;
         let route = match self.route(&app.id, id).await {

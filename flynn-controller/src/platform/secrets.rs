@@ -15,7 +15,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`]; [`Error::Invalid`] for a value that no job could get, and for a part of the platform.
+    /// [`Error::Invalid`] for a value that no job could get, and for a part of the platform.
     pub async fn seal(&self, app: &str, secret: SecretValue) -> Result<SecretValue> {
         let app = self.app_for(Role::Developer, app).await?;
         check_takes_secrets(&app)?;

@@ -195,10 +195,6 @@ impl Platform {
     }
 
     /// Ends the caller's token.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] for a caller who has none.
     pub async fn logout(&self) -> Result<()> {
         let Some((account, token)) = self.caller.token() else {
             let why =
@@ -212,7 +208,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::Forbidden`] unless it is the caller's own, or the caller administers it; [`Error::NotFound`].
+    /// [`Error::Forbidden`] unless it is the caller's own, or the caller administers it.
     pub async fn tokens(&self, account: &str) -> Result<Vec<Token>> {
         let tokens = self.own_or_administered(account).await?.tokens.into_iter();
         Ok(tokens.rev().map(|it| it.token).collect())
@@ -270,10 +266,6 @@ impl Platform {
     }
 
     /// Ends a token of an account at once.
-    ///
-    /// # Errors
-    ///
-    /// As [`tokens`](Self::tokens).
     pub async fn delete_token(&self, account: &str, id: &str) -> Result<()> {
         self.own_or_administered(account).await?;
         self.end_token(account, id).await

@@ -62,10 +62,6 @@ impl Platform {
     }
 
     /// Gives an app the volumes that a release names for the process types that are to run by a formation.
-    ///
-    /// # Errors
-    ///
-    /// As [`add_volume`](Self::add_volume).
     pub(super) async fn make_named_volumes(
         &self,
         app: &App,
@@ -157,7 +153,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`]; [`Error::Invalid`] when the volume is on the host already or the host cannot take the jobs;
+    /// [`Error::Invalid`] when the volume is on the host already or the host cannot take the jobs;
     /// [`Error::Conflict`] while the app is being deployed.
     pub async fn move_volume(&self, app: &str, volume: &str, host: &str) -> Result<Volume> {
         let (app, volume) = self.volume_for(app, volume, true).await?;
@@ -182,7 +178,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`]; [`Error::Conflict`] while the app is being deployed.
+    /// [`Error::Conflict`] while the app is being deployed.
     pub async fn remove_volume(&self, app: &str, volume: &str) -> Result<Volume> {
         let (app, volume) = self.volume_for(app, volume, true).await?;
         self.set_removed(&app, &volume, Some(Time::now())).await
@@ -192,7 +188,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::NotFound`]; [`Error::Invalid`] when another volume has taken its place; [`Error::Conflict`] while the app is
+    /// [`Error::Invalid`] when another volume has taken its place; [`Error::Conflict`] while the app is
     /// being deployed.
     pub async fn restore_volume(&self, app: &str, volume: &str) -> Result<Volume> {
         let (app, volume) = self.volume_for(app, volume, false).await?;

@@ -43,10 +43,6 @@ impl Store {
     }
 
     /// Ends a link, from either side. Returns the other app.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] when there is no such link.
     pub async fn unlink(&self, app: &str, other: &str) -> Result<App> {
         let app = self.existing_app(app).await?.value;
         let other = self.existing_app(other).await?.value;

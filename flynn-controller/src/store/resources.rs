@@ -15,10 +15,6 @@ impl Store {
     }
 
     /// Adds a provider; the same one may be added again.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Exists`] when another one has the name.
     pub(crate) async fn add_provider(&self, provider: Provider) -> Result<Provider> {
         let path = key(format_args!("providers/{}", provider.name))?;
         self.change(&provider.name, || async {
@@ -49,10 +45,6 @@ impl Store {
 
     /// Puts a database on record before its provider is asked for it. Returns the one that was begun before for the
     /// same apps, if the provider's answer to that was lost. If `is_named` is false, a number may be added to the name.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Exists`] when another one has the name.
     pub(crate) async fn begin_resource(
         &self,
         wanted: Resource,

@@ -25,11 +25,8 @@ impl Store {
         &self,
         id: &str,
     ) -> Result<Option<Stored<DeploymentRecord>>> {
-        let Ok(index) = index_key(id) else {
-            return Ok(None);
-        };
-        match self.read::<String>(&index).await? {
-            Some(app) => self.read(&record_key(&app.value, id)?).await,
+        match self.lookup::<String>(index_key(id)).await? {
+            Some(app) => self.read(&record_key(&app, id)?).await,
             None => Ok(None),
         }
     }

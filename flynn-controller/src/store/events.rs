@@ -32,7 +32,7 @@ impl Store {
         txn.event(event);
         match self.commit(&txn).await? {
             Outcome::Done(events) => Ok(events.into_iter().next().expect("one event was written")),
-            Outcome::Stale(key) => unreachable!("nothing was expected of {key}"),
+            Outcome::Stale => unreachable!("nothing was expected of any key"),
         }
     }
 

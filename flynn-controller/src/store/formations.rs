@@ -129,14 +129,9 @@ impl Store {
         if !app.is_critical() || next.is_active() {
             return Ok(());
         }
-        let formations: Vec<Formation> = self.list_of("formations", Some(&app.id)).await?;
-        let was_active = formations
-            .iter()
-            .any(|f| f.release == release.id && f.is_active());
-        let others_are = formations
-            .iter()
-            .any(|f| f.release != release.id && f.is_active());
-        if was_active && !others_are {
+        let formations = self.formations(Some(&app.id)).await?;
+        let active = formations.iter().filter(|it| it.is_active());
+        if active.map(|it| &it.release).eq([&release.id]) {
             return Err(Error::refused(format!(
                 "app {} is critical to the platform and cannot be scaled to nothing; 1 is the least",
                 app.name

@@ -52,7 +52,7 @@ impl Store {
         }
         match self.commit(&txn).await? {
             Outcome::Done(_) => Ok(other),
-            Outcome::Stale(_) => Err(Error::missing(format_args!(
+            Outcome::Stale => Err(Error::missing(format_args!(
                 "link of {} with {}",
                 app.name, other.name
             ))),

@@ -74,11 +74,8 @@ impl Store {
     }
 
     pub(super) async fn find_release(&self, id: &str) -> Result<Option<Stored<Release>>> {
-        let Ok(index) = index_key(id) else {
-            return Ok(None);
-        };
-        match self.read::<String>(&index).await? {
-            Some(app) => self.read(&release_key(&app.value, id)?).await,
+        match self.lookup::<String>(index_key(id)).await? {
+            Some(app) => self.read(&release_key(&app, id)?).await,
             None => Ok(None),
         }
     }

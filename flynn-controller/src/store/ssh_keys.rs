@@ -49,7 +49,7 @@ impl Store {
         match self.commit(&txn).await? {
             Outcome::Done(_) => Ok(()),
             // A key is written once and removed once.
-            Outcome::Stale(_) => Err(missing()),
+            Outcome::Stale => Err(missing()),
         }
     }
 }

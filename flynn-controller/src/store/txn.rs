@@ -133,15 +133,12 @@ impl Txn {
 pub(super) enum Outcome {
     /// It was made.
     Done(Vec<Event>),
-    /// This key was not as expected; nothing was changed. Read again.
-    Stale(Key),
+    /// A key was not as expected; nothing was changed. Read again.
+    Stale,
 }
 
 /// The number of the last event as far as this process knows, and the version of the key that holds it.
-#[derive(Debug, Default)]
-pub(super) struct Sequence {
-    known: Option<(u64, Condition)>,
-}
+pub(super) type Sequence = Option<(u64, Condition)>;
 
 /// How an event is stored: with the name of the transaction that wrote it, so that a transaction whose answer was lost
 /// can be recognised.
@@ -213,7 +210,7 @@ impl Store {
         if news.is_empty() {
             return match self.backend.commit(compares.to_vec(), changes).await {
                 Ok(_) => Ok(Outcome::Done(Vec::new())),
-                Err(flynn_discovery::Error::Conflict { key }) => Ok(Outcome::Stale(key)),
+                Err(flynn_discovery::Error::Conflict { .. }) => Ok(Outcome::Stale),
                 Err(error) => Err(error.into()),
             };
         }
@@ -222,7 +219,7 @@ impl Store {
         let mut sequence = self.sequence.lock().await;
         let mut in_doubt: Option<u64> = None;
         for attempt in 0..Self::MAX_ATTEMPTS {
-            let (last, condition) = match sequence.known.take() {
+            let (last, condition) = match sequence.take() {
                 Some(known) => known,
                 None => match self.read::<u64>(&sequence_key).await? {
                     Some(stored) => (stored.value, Condition::Version(stored.version)),
@@ -260,7 +257,7 @@ impl Store {
             }
             match self.backend.commit(compares, ops).await {
                 Ok(revision) => {
-                    sequence.known = Some((next, Condition::Version(revision)));
+                    *sequence = Some((next, Condition::Version(revision)));
                     return Ok(Outcome::Done(events));
                 }
                 Err(flynn_discovery::Error::Conflict { key }) => {
@@ -271,12 +268,12 @@ impl Store {
                         return Ok(Outcome::Done(events));
                     }
                     if key != sequence_key {
-                        return Ok(Outcome::Stale(key));
+                        return Ok(Outcome::Stale);
                     }
                 }
                 Err(flynn_discovery::Error::Unknown { .. }) if in_doubt.is_none() => {
                     in_doubt = Some(last + 1);
-                    sequence.known = Some((last, condition));
+                    *sequence = Some((last, condition));
                 }
                 // An earlier attempt may have made the change.
                 Err(_) if in_doubt.is_some() => return Err(unknown()),

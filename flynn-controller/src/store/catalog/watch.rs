@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use flynn_discovery::{
     Backend,
-    backend::{Change, Entry, Key, Prefix, WatchEvent},
+    backend::{Change, Key, Prefix, WatchEvent},
 };
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use serde::de::DeserializeOwned;
@@ -41,14 +41,14 @@ fn apply(catalog: &mut Catalog, below: &Prefix, event: WatchEvent) {
         WatchEvent::Reset { entries, .. } => {
             *catalog = Catalog::default();
             for entry in entries {
-                put(catalog, below, &entry);
+                set(catalog, below, &entry.key, Some(&entry.value[..]));
             }
         }
         WatchEvent::Changes { changes, .. } => {
             for change in changes {
                 match change {
-                    Change::Put(entry) => put(catalog, below, &entry),
-                    Change::Delete(key) => delete(catalog, below, &key),
+                    Change::Put(entry) => set(catalog, below, &entry.key, Some(&entry.value[..])),
+                    Change::Delete(key) => set(catalog, below, &key, None),
                     _ => {}
                 }
             }
@@ -57,69 +57,43 @@ fn apply(catalog: &mut Catalog, below: &Prefix, event: WatchEvent) {
     }
 }
 
-fn put(catalog: &mut Catalog, below: &Prefix, entry: &Entry) {
-    let Some((kind, path)) = split(below, &entry.key) else {
+/// Takes the record that a key has now; `None` if it was deleted.
+fn set(catalog: &mut Catalog, below: &Prefix, key: &Key, json: Option<&[u8]>) {
+    let Some(record) = below.strip(key) else {
+        return;
+    };
+    let Some((kind, path)) = record.split_once('/') else {
         return;
     };
     let done = match kind {
-        "apps" => insert(&mut catalog.apps, path.to_owned(), entry),
-        "artifacts" => insert(&mut catalog.artifacts, path.to_owned(), entry),
-        "releases" => insert(&mut catalog.releases, last(path), entry),
-        "formations" => insert(&mut catalog.formations, pair(path), entry),
-        "scales" => insert(&mut catalog.scales, pair(path), entry),
-        "deployments" => insert(&mut catalog.deployments, last(path), entry),
-        "deletions" => insert(&mut catalog.deletions, path.to_owned(), entry),
-        "volumes" => insert(&mut catalog.volumes, path.to_owned(), entry),
+        "apps" => replace(&mut catalog.apps, path.to_owned(), json),
+        "artifacts" => replace(&mut catalog.artifacts, path.to_owned(), json),
+        "releases" => replace(&mut catalog.releases, last(path), json),
+        "formations" => replace(&mut catalog.formations, pair(path), json),
+        "scales" => replace(&mut catalog.scales, pair(path), json),
+        "deployments" => replace(&mut catalog.deployments, last(path), json),
+        "deletions" => replace(&mut catalog.deletions, path.to_owned(), json),
+        "volumes" => replace(&mut catalog.volumes, path.to_owned(), json),
         _ => Ok(()),
     };
-    mark(catalog, kind, path, done.is_err());
     if let Err(error) = done {
-        // One damaged record must not stop the rest of the platform. The record may hold secrets: only where it is.
-        tracing::error!(key = %entry.key, line = error.line(), column = error.column(), "a record cannot be read: a later release wrote it, or it is damaged. What depends on it stays as it is");
+        // One damaged record must not stop the rest of the platform. It may hold secrets, so only its position is logged.
+        tracing::error!(%key, line = error.line(), column = error.column(), "a record cannot be read: a later release wrote it, or it is damaged. What depends on it stays as it is");
+        Arc::make_mut(&mut catalog.unread).insert(record.to_owned());
+    } else if catalog.unread.contains(record) {
+        Arc::make_mut(&mut catalog.unread).remove(record);
     }
 }
 
-fn delete(catalog: &mut Catalog, below: &Prefix, key: &Key) {
-    let Some((kind, path)) = split(below, key) else {
-        return;
-    };
-    match kind {
-        "apps" => drop(Arc::make_mut(&mut catalog.apps).remove(path)),
-        "artifacts" => drop(Arc::make_mut(&mut catalog.artifacts).remove(path)),
-        "releases" => drop(Arc::make_mut(&mut catalog.releases).remove(&last(path))),
-        "formations" => drop(Arc::make_mut(&mut catalog.formations).remove(&pair(path))),
-        "scales" => drop(Arc::make_mut(&mut catalog.scales).remove(&pair(path))),
-        "deployments" => drop(Arc::make_mut(&mut catalog.deployments).remove(&last(path))),
-        "deletions" => drop(Arc::make_mut(&mut catalog.deletions).remove(path)),
-        "volumes" => drop(Arc::make_mut(&mut catalog.volumes).remove(path)),
-        _ => {}
-    }
-    mark(catalog, kind, path, false);
-}
-
-/// Remembers whether a record can be read.
-fn mark(catalog: &mut Catalog, kind: &str, path: &str, is_unread: bool) {
-    let record = format!("{kind}/{path}");
-    if catalog.unread.contains(&record) != is_unread {
-        let unread = Arc::make_mut(&mut catalog.unread);
-        match is_unread {
-            true => drop(unread.insert(record)),
-            false => drop(unread.remove(&record)),
-        }
-    }
-}
-
-fn split<'k>(below: &Prefix, key: &'k Key) -> Option<(&'k str, &'k str)> {
-    below.strip(key)?.split_once('/')
-}
-
-fn insert<K: Ord + Clone, T: DeserializeOwned + Clone>(
+fn replace<K: Ord + Clone, T: DeserializeOwned>(
     map: &mut Arc<BTreeMap<K, Arc<T>>>,
     key: K,
-    entry: &Entry,
+    json: Option<&[u8]>,
 ) -> Result<(), serde_json::Error> {
-    let value = serde_json::from_slice(&entry.value)?;
-    Arc::make_mut(map).insert(key, Arc::new(value));
+    match json.map(serde_json::from_slice::<T>).transpose()? {
+        Some(value) => Arc::make_mut(map).insert(key, Arc::new(value)),
+        None => Arc::make_mut(map).remove(&key),
+    };
     Ok(())
 }
 

@@ -231,17 +231,13 @@ impl Store {
 
     /// The deployments of an app, newest first; those that ended long ago are forgotten.
     pub async fn deployments(&self, app: &str) -> Result<Vec<Deployment>> {
-        let records: Vec<DeploymentRecord> = self.list_of("deployments", Some(app)).await?;
-        Ok(records
-            .into_iter()
-            .map(|record| record.deployment)
-            .collect())
+        self.deployments_of(Some(app)).await
     }
 
-    /// The deployments of all apps, newest first.
-    pub(crate) async fn all_deployments(&self) -> Result<impl Iterator<Item = Deployment>> {
-        let records: Vec<DeploymentRecord> = self.list_of("deployments", None).await?;
-        Ok(records.into_iter().map(|record| record.deployment))
+    /// The deployments of an app, or of all, newest first.
+    pub(crate) async fn deployments_of(&self, app: Option<&str>) -> Result<Vec<Deployment>> {
+        let records: Vec<DeploymentRecord> = self.list_of("deployments", app).await?;
+        Ok(records.into_iter().map(|it| it.deployment).collect())
     }
 
     /// The recorded jobs of an app, or of all. Of those that are over, the newest [`MAX_FINISHED_JOBS`] of an app

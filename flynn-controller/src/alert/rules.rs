@@ -132,13 +132,7 @@ pub(crate) fn judge(facts: &Facts, now: Time) -> Findings {
             found.add(Some(app), alert);
         }
     }
-    // A deployment that is under way or was cancelled does not end the problem.
-    let ended = catalog.deployments.values().map(|it| &it.deployment);
-    let ended = ended.filter(|it| it.status == DeploymentStatus::Complete || failure(it).is_some());
-    let mut ended: Vec<&Deployment> = ended.collect();
-    ended.sort_by_key(|it| it.created_at);
-    let newest: BTreeMap<&str, &Deployment> = ended.iter().map(|it| (&*it.app, *it)).collect();
-    for (id, deployment) in newest {
+    for (id, deployment) in last_ended(catalog.deployments.values().map(|it| &it.deployment)) {
         if let Some((app, why)) = app(id).zip(failure(deployment)) {
             let release = catalog.releases.get(&deployment.new_release);
             let release = release.map_or_else(|| "a release".to_owned(), |it| it.name());
@@ -185,6 +179,16 @@ pub(crate) fn judge(facts: &Facts, now: Time) -> Findings {
         }
     }
     found
+}
+
+/// The last deployment of each app that completed or failed. One that is under way or was cancelled ends no problem.
+pub(crate) fn last_ended<'d>(
+    all: impl Iterator<Item = &'d Deployment>,
+) -> BTreeMap<&'d str, &'d Deployment> {
+    let ended = all.filter(|it| it.status == DeploymentStatus::Complete || failure(it).is_some());
+    let mut ended: Vec<&Deployment> = ended.collect();
+    ended.sort_by_key(|it| it.created_at);
+    ended.into_iter().map(|it| (&*it.app, it)).collect()
 }
 
 /// Why a deployment failed; `None` if it did not, or if somebody cancelled it.

@@ -20,7 +20,7 @@ use crate::{
     alert::rules,
     http::Routers,
     job_view,
-    model::{DeploymentStatus, JobState, Place, Role, ScrapeTarget, Time},
+    model::{JobState, Place, Role, ScrapeTarget, Time},
     provider,
     reconcile::{META_APP_NAME, META_TYPE},
 };
@@ -112,20 +112,12 @@ impl Platform {
         let mut metrics = Metrics::default();
         add_jobs(&mut metrics, &*self.cluster.snapshot().await?);
         let apps = self.app_labels().await?;
-        let mut last = BTreeMap::new();
-        for deployment in self.store.all_deployments().await? {
-            // As for alerts, one that is under way or was cancelled does not count.
-            let has_failed = rules::failure(&deployment).is_some();
-            if let Some(app) = apps.get(&deployment.app)
-                && (has_failed || deployment.status == DeploymentStatus::Complete)
-            {
-                last.entry(app).or_insert(has_failed);
-            }
-        }
-        for (app, has_failed) in last {
+        let deployments = self.store.deployments_of(None).await?;
+        for (id, deployment) in rules::last_ended(deployments.iter()) {
+            let Some(app) = apps.get(id) else { continue };
             let help = "1 if the app's last deployment failed.";
             let family = metrics.gauge("flynn_app_deployment_failed", help);
-            family.add(&[("app", app)], has_failed.into());
+            family.add(&[("app", app)], rules::failure(deployment).is_some().into());
         }
         for route in self.routes_unfiltered().await? {
             let certificate = route.rule.as_http().and_then(|it| it.certificate.as_ref());

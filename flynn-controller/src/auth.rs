@@ -165,16 +165,6 @@ impl Caller {
     pub(crate) fn is_receiver(&self) -> bool {
         self.has_api_key() && self.name() == Self::RECEIVER
     }
-
-    /// Somebody for whom the receiver asks, such as whoever pushed. Nobody else speaks for others.
-    pub(crate) fn speaking_for(&self, other: &str) -> Result<Self> {
-        match self.is_receiver() {
-            true => Ok(Self::holder(other)),
-            false => Err(Error::refused(
-                "only the receiver says who made a release: leave out created_by",
-            )),
-        }
-    }
 }
 
 /// Knows the holders of API keys; the tokens of accounts are in the store. An implementation must not keep or show keys.

@@ -203,9 +203,14 @@ impl Platform {
         &self.cluster
     }
 
-    /// The same platform for somebody whom the caller speaks for: only the receiver may, for whoever pushed.
+    /// The same platform for whoever pushed. Only the receiver may speak for others.
     pub(crate) fn speaking_for(&self, other: &str) -> Result<Self> {
-        Ok(self.for_caller(self.caller.speaking_for(other)?))
+        match self.caller.is_receiver() {
+            true => Ok(self.for_caller(Caller::holder(other))),
+            false => Err(Error::refused(
+                "only the receiver says who made a release: leave out created_by",
+            )),
+        }
     }
 
     /// All apps, newest first.

@@ -183,10 +183,8 @@ impl Client {
     /// Asks for other counts. The jobs follow; an event of kind [`EventKind::ScaleRequest`](crate::model::EventKind::ScaleRequest) with the request's id as
     /// object and the state `complete` tells when they have.
     pub async fn scale(&self, request: &ScaleRequest) -> Answer<ScaleRequest> {
-        let path = of(
-            &request.app,
-            &format!("/scale/{}", segment(&request.release)),
-        );
+        let names = [&*request.app, &*request.release];
+        let path = path("/apps/{app}/scale/{release}", &names);
         self.http.put(&path, request).await
     }
 
@@ -214,7 +212,7 @@ impl Client {
 
     /// Runs another command in a running job, by id, UUID or name: the connection carries its standard streams in attach frames.
     pub async fn exec(&self, app: &str, job: &str, command: &NewExec) -> Answer<Upgraded> {
-        let path = of(app, &format!("/jobs/{}/exec", segment(job)));
+        let path = path("/apps/{app}/jobs/{job}/exec", &[app, job]);
         self.http
             .upgrade(Method::POST, &path, ATTACH_PROTOCOL, command)
             .await
@@ -244,9 +242,9 @@ impl Client {
     }
 
     /// Moves a volume to another host, where it begins empty, or as it was there last; if `host` is empty, to the one with the
-    /// most room. It is named by its id or path, here and below.
+    /// most room. It is named by its id or path.
     pub async fn move_volume(&self, app: &str, volume: &str, host: &str) -> Answer<Volume> {
-        let path = volume_path(app, volume, "move");
+        let path = path("/apps/{app}/volumes/{volume}/move", &[app, volume]);
         self.http.put(&path, &json!({ "host_id": host })).await
     }
 
@@ -325,10 +323,6 @@ fn of(app: &str, rest: &str) -> String {
 
 fn formation(app: &str, release: &str) -> String {
     of(app, &format!("/formations/{}", segment(release)))
-}
-
-fn volume_path(app: &str, volume: &str, action: &str) -> String {
-    of(app, &format!("/volumes/{}/{action}", segment(volume)))
 }
 
 fn route(app: &str, id: &str) -> String {

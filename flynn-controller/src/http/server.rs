@@ -71,8 +71,8 @@ impl Server {
             platform,
             authenticator,
             attached: Arc::default(),
-            changes: Arc::new(auth::Throttle::of_changes()),
-            failures: Arc::new(auth::Throttle::of_failures()),
+            changes: Arc::new(auth::Throttle::new(auth::DAY)),
+            failures: Arc::new(auth::Throttle::new(auth::FAILURES_COUNT_FOR)),
             dashboard: None,
         }
     }

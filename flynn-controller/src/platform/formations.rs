@@ -126,8 +126,7 @@ impl Platform {
             ..ScaleRequest::to(&app.id, &release.id, Default::default())
         };
         self.scale(request).await?;
-        let formation = self.store.formation(&app.id, &release.id).await?;
-        formation.ok_or_else(|| Error::missing("the formation"))
+        self.formation(&app.id, &release.id).await
     }
 
     /// A formation with everything it refers to.

@@ -145,14 +145,10 @@ impl Platform {
             Ok(())
         };
         self.store.change_account(name, &reset).await?;
-        for key in self
-            .store
-            .keys()
-            .await?
-            .iter()
-            .filter(|key| key.account == name)
-        {
-            self.store.delete_key(&key.id).await?;
+        for key in self.store.keys().await? {
+            if key.account == name {
+                self.store.delete_key(&key.id).await?;
+            }
         }
         Ok(issued)
     }
@@ -171,12 +167,8 @@ impl Platform {
     pub async fn grant(&self, account: &str, grant: Grant) -> Result<()> {
         let grant = self.checked_grant(grant).await?;
         // Only the admins of a service account may give it roles: its tokens get the role, and the role changes who administers it.
-        if self
-            .store
-            .account(account)
-            .await?
-            .is_some_and(|it| it.account.is_service)
-        {
+        let known = self.store.account(account).await?;
+        if known.is_some_and(|it| it.account.is_service) {
             self.administered(account).await?;
         }
         let change = |record: &mut AccountRecord| {

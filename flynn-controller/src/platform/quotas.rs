@@ -174,12 +174,9 @@ impl Platform {
         // In the order of their names, so that two requests do not wait for each other.
         let mut teams = std::collections::BTreeMap::new();
         for app in apps {
-            teams.extend(
-                self.store
-                    .app(app)
-                    .await?
-                    .map(|app| (app.team.clone(), app)),
-            );
+            if let Some(app) = self.store.app(app).await? {
+                teams.insert(app.team.clone(), app);
+            }
         }
         for app in present {
             if let Some(app) = self.store.app(app).await? {

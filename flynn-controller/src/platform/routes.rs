@@ -265,12 +265,8 @@ impl Platform {
         route.parent_ref.clone_from(&present.parent_ref);
         route.created_at = present.created_at;
         route.updated_at = Some(Time::now().timestamp());
-        let others: Vec<Route> = self
-            .routes_unfiltered()
-            .await?
-            .into_iter()
-            .filter(|other| other.id != route.id)
-            .collect();
+        let mut others = self.routes_unfiltered().await?;
+        others.retain(|other| other.id != route.id);
         check_against_others(&route, &others)?;
         self.check_service_name(&app, route.service.as_str())
             .await?;

@@ -47,11 +47,8 @@ impl Platform {
             return Ok(None);
         };
         let now = Time::now();
-        let Some(TokenRecord { token, .. }) = record
-            .tokens
-            .iter()
-            .find(|it| matches_secret(it, secret, now))
-        else {
+        let is_shown = |it: &&TokenRecord| matches_secret(it, secret, now);
+        let Some(TokenRecord { token, .. }) = record.tokens.iter().find(is_shown) else {
             return Ok(None);
         };
         if token
@@ -59,12 +56,9 @@ impl Platform {
             .is_none_or(|at| at.after(USE_NOTED_EVERY) < now)
         {
             let used = |record: &mut AccountRecord| {
-                for it in record
-                    .tokens
-                    .iter_mut()
-                    .filter(|it| it.token.id == token.id)
-                {
-                    it.token.last_used_at = Some(now);
+                let mut tokens = record.tokens.iter_mut();
+                if let Some(used) = tokens.find(|it| it.token.id == token.id) {
+                    used.token.last_used_at = Some(now);
                 }
                 Ok(())
             };

@@ -330,12 +330,8 @@ impl Platform {
             let mut live = state.jobs().filter(|job| !job.status.phase.is_final());
             if let Some(job) = live.find(has_it) {
                 volume.job = job.id.to_string();
-                volume.release = job
-                    .spec
-                    .metadata
-                    .get(META_RELEASE)
-                    .cloned()
-                    .unwrap_or_default();
+                let release = job.spec.metadata.get(META_RELEASE);
+                volume.release = release.cloned().unwrap_or_default();
             }
         }
         Ok(volumes)

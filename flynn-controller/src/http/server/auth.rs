@@ -28,11 +28,11 @@ use crate::{
 
 /// How many changes an account may ask one controller for in a day. More would soon push all else out of the audit log.
 const MAX_CHANGES: u32 = 10_000;
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How many logins may fail in [`FAILURES_COUNT_FOR`]: for one name from one address, and ten times as many for either alone.
 const MAX_FAILURES: u32 = 10;
-const FAILURES_COUNT_FOR: Duration = Duration::from_secs(15 * 60);
+pub(super) const FAILURES_COUNT_FOR: Duration = Duration::from_secs(15 * 60);
 
 /// How many refusals of an account one controller records in a day.
 const MAX_REFUSALS: u32 = 100;
@@ -203,15 +203,7 @@ pub(super) struct Throttle {
 impl Throttle {
     const COUNTS: u16 = 1 << 14;
 
-    pub(super) fn of_changes() -> Self {
-        Self::new(DAY)
-    }
-
-    pub(super) fn of_failures() -> Self {
-        Self::new(FAILURES_COUNT_FOR)
-    }
-
-    fn new(window: Duration) -> Self {
+    pub(super) fn new(window: Duration) -> Self {
         Self {
             window,
             hasher: RandomState::new(),

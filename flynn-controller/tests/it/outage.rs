@@ -7,14 +7,15 @@ use std::{
 
 use flynn_controller::{
     Controller, Platform, Store,
-    model::{App, new_id},
+    model::{App, NewJob, new_id},
     store::EventFilter,
 };
 use flynn_discovery::backend::MemoryBackend;
+use flynn_sched::{Cluster as _, DiscoveryCluster, GroupKind};
 
 use crate::{
     faulty::Faulty,
-    world::{World, release_of, scale_to},
+    world::{World, controller_of, event_where, job_of, release_of, scale_to},
 };
 
 #[tokio::test]
@@ -78,7 +79,7 @@ async fn a_controller_outlives_an_outage_of_its_store() {
     let faulty = Arc::new(Faulty::over(Arc::clone(&world.backend)));
     let platform = Platform::new(
         Arc::<Faulty>::clone(&faulty),
-        Arc::<flynn_sched::DiscoveryCluster>::clone(&world.cluster),
+        Arc::<DiscoveryCluster>::clone(&world.cluster),
     );
     let controller = Controller::new(platform)
         .with_claim_ttl(Duration::from_millis(600))
@@ -122,4 +123,39 @@ async fn a_controller_outlives_an_outage_of_its_store() {
         "the outage was noticed"
     );
     controller.stop().await;
+}
+
+#[tokio::test]
+async fn a_one_off_job_stays_though_the_leader_has_not_heard_of_its_app() {
+    let world = World::with_hosts(1).await;
+    let platform = &world.platform;
+    let blog = world.blog(0).await;
+    platform.scale(scale_to(&blog, 1)).await.unwrap();
+    let mut late = Faulty::over(Arc::clone(&world.backend));
+    late.lag = Duration::from_secs(1);
+    let cluster = Arc::<DiscoveryCluster>::clone(&world.cluster);
+    let _controller = controller_of(Platform::new(Arc::new(late), cluster));
+    // Now the leader has a catalog, without the next app.
+    world.until_up(&blog, "web", 1).await;
+
+    let shop = platform.create_app(App::named("shop")).await.unwrap();
+    let shop = platform.create_release(release_of(&shop, "ok")).await;
+    let mut events = world.store().watch_events(Some(0));
+    // When the second job is recorded, the leader has finished the look that recorded the first.
+    for release in [shop.unwrap(), blog] {
+        let new = NewJob {
+            release: release.id,
+            args: vec!["ok".to_owned()],
+            ..NewJob::default()
+        };
+        let run = platform.run(&release.app_id, &new).await.unwrap();
+        event_where(&mut events, "the job is recorded", |event| {
+            job_of(event).is_some_and(|(_, job)| job.uuid == run.uuid)
+        })
+        .await;
+    }
+    let state = world.cluster.snapshot().await.unwrap();
+    let kinds = state.groups().map(|group| &group.kind);
+    let runs = kinds.filter(|kind| matches!(kind, GroupKind::Batch { .. }));
+    assert_eq!(runs.count(), 2);
 }

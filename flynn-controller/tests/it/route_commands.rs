@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use flynn_controller::model::{App, Port, PortService, ProcessType, Release};
-use flynn_discovery::backend::Condition;
+use flynn_discovery::backend::{Condition, Key};
 use flynn_router::{Certificate, PrivateKey, RouteStore as _};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
@@ -206,4 +206,19 @@ async fn the_url_of_a_new_certificate_has_the_port_of_the_routers() {
     let put = store.put(route.with_certificate(certificate), Condition::Present);
     put.await.unwrap();
     assert_eq!(next().await.unwrap(), "https://127.0.0.1:8443 works.");
+}
+
+#[tokio::test]
+async fn a_damaged_route_is_removed_by_its_id() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    user.says("create shop").await;
+    let add = "-a shop route add http www.example.org";
+    user.says(add).await;
+    let id = world.platform.routes("shop").await.unwrap()[0].id;
+    let key = Key::parse(format!("router/routes/{id}")).unwrap();
+    let damage = world.backend.put(&key, "{".into(), Condition::Any);
+    damage.await.unwrap();
+    user.says(&format!("-a shop route remove {id}")).await;
+    user.says(add).await;
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Display, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use flynn_discovery::http::ClientError;
-use flynn_router::{BasicAuth, Rule, Split};
+use flynn_router::{BasicAuth, RouteId, Rule, Split};
 use flynn_sched::Bytes;
 use serde::Deserialize as _;
 
@@ -74,10 +74,12 @@ pub(super) async fn run(context: &Context, command: Option<RouteCommand>) -> Res
             context.format.print(&route, name_of)
         }
         RouteCommand::Remove { route: named } => {
-            let route = find(&client, &app.name, &named).await?;
-            client
-                .delete_route(&app.name, &route.id.to_string())
-                .await?;
+            // An id is not looked up: a damaged route is in no list.
+            let id = match RouteId::parse(&named) {
+                Ok(id) => id,
+                Err(_) => find(&client, &app.name, &named).await?.id,
+            };
+            client.delete_route(&app.name, &id.to_string()).await?;
             note(&format!("Removed the route {named}."));
             Ok(())
         }

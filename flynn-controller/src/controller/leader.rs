@@ -284,13 +284,18 @@ impl Leader {
     /// Removes one-off jobs that ended a while ago, and those of apps that are gone.
     async fn forget_runs(&self, catalog: &Catalog, state: &ClusterState) -> Result<()> {
         let (now, history) = (Time::now(), self.work.timing.run_history);
-        let runs = state.groups().filter(|group| {
-            group.owner == RUN_OWNER && matches!(group.kind, GroupKind::Batch { .. })
-        });
+        let store = self.work.platform.store();
         let mut removals = Vec::new();
-        for group in runs {
-            let app = group.spec.metadata.get(META_APP);
-            let has_app = app.is_some_and(|app| catalog.has_app(app));
+        for group in state.groups() {
+            if group.owner != RUN_OWNER || !matches!(group.kind, GroupKind::Batch { .. }) {
+                continue;
+            }
+            let has_app = match group.spec.metadata.get(META_APP) {
+                Some(app) if catalog.has_app(app) => true,
+                // The catalog may lag behind the cell: the app may be new, or restored.
+                Some(app) => store.app(app).await?.is_some() && !store.is_deleting(app).await?,
+                None => false,
+            };
             let mut jobs = state.jobs_of(&group.id).peekable();
             let has_run = jobs.peek().is_some()
                 || state

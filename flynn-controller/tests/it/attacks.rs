@@ -339,6 +339,18 @@ async fn strangers_do_not_lock_a_person_out_at_the_address_of_an_earlier_login()
 }
 
 #[tokio::test]
+async fn large_requests_use_up_the_changes_of_a_day_sooner() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let large = format!("POST /apps/own {{}}{}", " ".repeat(1_000_000));
+    for _ in 0..40 {
+        assert_eq!(scene.send(people.token("anybody"), &large).await.0, 200);
+    }
+    let (status, why) = scene.send(people.token("anybody"), &large).await;
+    assert_eq!(status, 429, "{why}");
+}
+
+#[tokio::test]
 async fn a_team_pushes_no_other_teams_records_out_of_the_audit_log() {
     let people = People::new().await;
     let scene = Scene::new(&people).await;

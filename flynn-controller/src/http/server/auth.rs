@@ -12,7 +12,7 @@ use axum::{
     middleware::Next,
     response::{IntoResponse as _, Response},
 };
-use flynn_discovery::http::{Failure, Json, presented_key};
+use flynn_discovery::http::{Failure, Json, MAX_JSON_BYTES, presented_key, read_body};
 use futures::StreamExt as _;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
@@ -28,6 +28,8 @@ use crate::{
 
 /// How many changes an account may ask one controller for in a day. More would soon push all else out of the audit log.
 const MAX_CHANGES: u32 = 10_000;
+/// A request counts as one more change for so many bytes. Otherwise one account could write 10 GiB a day into the store.
+const BYTES_OF_A_CHANGE: usize = 4 << 10;
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How many logins may fail in [`FAILURES_COUNT_FOR`]: for one name from one address, and ten times as many for either alone.
@@ -55,11 +57,11 @@ pub(super) async fn authenticate(
     let mut platform = server.platform.for_caller(caller.clone());
     let is_change = !request.method().is_safe();
     if is_change {
-        if !caller.has_api_key() && !server.changes.take(caller.name(), MAX_CHANGES) {
-            let name = caller.name();
-            return too_many(format!(
-                "{name} has asked for {MAX_CHANGES} changes within a day: try again tomorrow"
-            ));
+        if !caller.has_api_key() {
+            request = match count_change(&server, caller.name(), request).await {
+                Ok(request) => request,
+                Err(failure) => return failure.into_response(),
+            };
         }
         let action = format!("{} {path}", request.method());
         let from = addresses(&request, server.dashboard.as_ref());
@@ -81,6 +83,20 @@ pub(super) async fn authenticate(
     }
     let lost = async move { platform.rights_lost().await };
     response.map(|body| Body::from_stream(body.into_data_stream().take_until(lost)))
+}
+
+/// Counts a request among the changes that an account may ask for in a day.
+async fn count_change(server: &Server, name: &str, request: Request) -> Result<Request, Failure> {
+    let (head, body) = request.into_parts();
+    let body = read_body(body, MAX_JSON_BYTES).await?;
+    let changes = 1 + body.len() / BYTES_OF_A_CHANGE;
+    if !(0..changes).all(|_| server.changes.take(name, MAX_CHANGES)) {
+        return Err(too_many(format!(
+            "{name} has asked for {MAX_CHANGES} changes within a day, counting one more for each {} KiB: try again tomorrow",
+            BYTES_OF_A_CHANGE >> 10
+        )));
+    }
+    Ok(Request::from_parts(head, body.into()))
 }
 
 async fn caller(server: &Server, headers: &HeaderMap) -> Result<Option<Caller>> {
@@ -134,7 +150,8 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
     let give_back = || counted.iter().for_each(|key| failures.give_back(key));
     if counted.len() < limits.len() {
         give_back();
-        return too_many("too many logins have failed: try again in 15 minutes".to_owned());
+        let why = "too many logins have failed: try again in 15 minutes";
+        return too_many(why.to_owned()).into_response();
     }
     let platform = server
         .platform
@@ -165,8 +182,8 @@ enum Attempts<'a> {
     },
 }
 
-fn too_many(why: String) -> Response {
-    Failure::new(StatusCode::TOO_MANY_REQUESTS, "ratelimited", why).into_response()
+fn too_many(why: String) -> Failure {
+    Failure::new(StatusCode::TOO_MANY_REQUESTS, "ratelimited", why)
 }
 
 /// The client's address as the router tells it, then the address that the connection has. Clients write the earlier entries.

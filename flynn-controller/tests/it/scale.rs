@@ -226,3 +226,24 @@ async fn a_step_of_the_controller_that_fails_holds_up_no_other() {
     world.platform.scale(scale_to(&release, 1)).await.unwrap();
     event_where(&mut events, "it is scaled", is_scaled).await;
 }
+
+/// A deployment may end between a client's look at the app and its request.
+#[tokio::test]
+async fn a_scale_for_the_current_release_does_not_bring_a_replaced_one_back() {
+    let world = World::with_hosts(0).await;
+    let platform = &world.platform;
+    let old = world.blog(0).await;
+    let mut request = serde_json::to_value(crate::world::scale_to(&old, 5)).unwrap();
+    request["if_current"] = true.into();
+    let request = || serde_json::from_value(request.clone()).unwrap();
+
+    let app = platform.app("blog").await.unwrap();
+    let new = platform.create_release(crate::world::release_of(&app, "sleep"));
+    let new = new.await.unwrap();
+    platform.set_release("blog", &new.id).await.unwrap();
+    let refused = platform.scale(request()).await.unwrap_err();
+    assert!(refused.to_string().contains("try again"), "{refused}");
+
+    platform.set_release("blog", &old.id).await.unwrap();
+    platform.scale(request()).await.unwrap();
+}

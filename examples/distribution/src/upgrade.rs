@@ -289,7 +289,7 @@ async fn restart(platform: &Platform, operator: &Operator, app: &App) -> Result<
         counts.retain(|_, count| *count > 0);
         let restart = ScaleRequest {
             restart: counts.keys().cloned().collect(),
-            ..ScaleRequest::to(&app.id, &release.id, counts)
+            ..ScaleRequest::to(&app.id, &release.id, counts).while_current()
         };
         platform.scale(restart).await?;
     }

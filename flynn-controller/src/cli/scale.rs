@@ -53,7 +53,8 @@ pub(super) async fn run(context: &Context, args: ScaleArgs) -> Result<()> {
         .map(|arg| count_of(&release, arg))
         .collect::<Result<_>>()?;
     let started = Instant::now();
-    let request = ScaleRequest::to(&app.id, &release.id, wanted.clone());
+    let mut request = ScaleRequest::to(&app.id, &release.id, wanted.clone());
+    request.if_current = args.release.is_none();
     let done = scale(context, &client, &app, request, args.no_wait).await?;
     let mut counts = counts_with(done.old_processes.unwrap_or_default());
     counts.extend(wanted);
@@ -87,7 +88,7 @@ pub(super) async fn restart(context: &Context, process_type: Option<&str>) -> Re
     let started = Instant::now();
     let request = ScaleRequest {
         restart: counts.keys().cloned().collect(),
-        ..ScaleRequest::to(&app.id, &release.id, counts)
+        ..ScaleRequest::to(&app.id, &release.id, counts).while_current()
     };
     let done = scale(context, &client, &app, request, false).await?;
     context.format.print(&done, |_| {

@@ -207,6 +207,6 @@ async fn replace_jobs(
     }
     note(&format!("Replacing the jobs of {}", volume.job_type));
     let same = Counts::from([(volume.job_type.clone(), count)]);
-    let request = ScaleRequest::to(&app.id, &release.id, same);
+    let request = ScaleRequest::to(&app.id, &release.id, same).while_current();
     scale(context, client, app, request, false).await.map(drop)
 }

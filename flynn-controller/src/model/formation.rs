@@ -108,6 +108,9 @@ pub struct ScaleRequest {
     /// Types whose jobs are replaced by new ones, each when a new one is up.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub restart: Vec<String>,
+    /// Refuse the request unless the release is the app's current one. A deployment may have replaced it since the client looked.
+    #[serde(skip_serializing_if = "is_empty")]
+    pub if_current: bool,
     /// When it was made.
     #[serde(deserialize_with = "time::optional")]
     pub created_at: Option<Time>,
@@ -126,6 +129,13 @@ impl ScaleRequest {
             new_processes: Some(processes),
             ..Self::default()
         }
+    }
+
+    /// Sets [`if_current`](Self::if_current).
+    #[must_use]
+    pub fn while_current(mut self) -> Self {
+        self.if_current = true;
+        self
     }
 }
 

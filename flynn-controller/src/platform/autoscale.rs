@@ -163,7 +163,8 @@ impl Platform {
             return Ok(());
         }
         let platform = self.for_caller(Caller::platform("autoscaler"));
-        let scale = |counts| platform.scale(ScaleRequest::to(&app.id, &release.id, counts));
+        let scale =
+            |counts| platform.scale(ScaleRequest::to(&app.id, &release.id, counts).while_current());
         let mut scaled = scale(counts.clone()).await;
         if matches!(scaled, Err(Error::Invalid { .. })) {
             // A quota that has no room for all of them may have room for one more.

@@ -463,7 +463,7 @@ impl Platform {
             return Ok(());
         };
         let counts = [(servers.name.clone(), 1)].into();
-        let request = ScaleRequest::to(&servers.id, &release.id, counts);
+        let request = ScaleRequest::to(&servers.id, &release.id, counts).while_current();
         self.scale(request).await?;
         let deadline = Instant::now() + START_DEADLINE;
         while !is_up().await? && Instant::now() < deadline {

@@ -35,19 +35,28 @@ impl Store {
     ///
     /// [`Error::NotFound`] for an unknown app or release, [`Error::Invalid`]
     /// for process types that the release does not have, [`Error::Conflict`] while the release
-    /// is part of a running deployment.
+    /// is part of a running deployment, or is not the current one although the request asks for that.
     pub async fn scale(&self, request: ScaleRequest) -> Result<ScaleRequest> {
         self.change(&request.app, || async {
-            let app = self.existing_app(&request.app).await?.value;
+            let stored = self.existing_app(&request.app).await?;
+            let app = &stored.value;
             let release = self.release_of(&app.id, &request.release).await?;
             let mut txn = Txn::default();
-            self.expect_alive(&mut txn, &app).await?;
-            self.expect_not_deploying(&mut txn, &app, &release.value.id)
+            self.expect_alive(&mut txn, app).await?;
+            self.expect_not_deploying(&mut txn, app, &release.value.id)
                 .await?;
             txn.expect(&release.key, Condition::Present);
+            if request.if_current {
+                if app.release.as_ref() != Some(&release.value.id) {
+                    return Err(Error::Conflict {
+                        why: format!("{} has just got another release: try again", app.name),
+                    });
+                }
+                txn.unchanged(&stored);
+            }
 
             let request = self
-                .plan_scale(&mut txn, &app, &release.value, request.clone())
+                .plan_scale(&mut txn, app, &release.value, request.clone())
                 .await?;
             Ok((txn, request))
         })
@@ -75,6 +84,7 @@ impl Store {
         request.app.clone_from(&app.id);
         request.release.clone_from(&release.id);
         request.state = ScaleState::Pending;
+        request.if_current = false;
         request.old_processes = Some(formation.processes.clone());
         request.old_tags = Some(formation.tags.clone());
         request.created_at = Some(now);

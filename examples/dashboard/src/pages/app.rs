@@ -152,7 +152,7 @@ pub(super) async fn scale(
         current(&app)?,
         Counts::from([(name.clone(), count)]),
     );
-    me.client.scale(&request).await?;
+    me.client.scale(&request.while_current()).await?;
     Ok(format!("Scaling {name} to {count}."))
 }
 

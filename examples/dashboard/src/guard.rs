@@ -61,7 +61,24 @@ fn is_from_us(headers: &HeaderMap) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use axum::{Router, http::Method, middleware::from_fn, routing::get};
+    use flynn_discovery::http::{Client, serve};
+    use tokio::net::TcpListener;
+
     use super::*;
+
+    #[tokio::test]
+    async fn browsers_are_told_to_accept_no_wrong_certificate_for_this_name() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = Client::new(vec![listener.local_addr().unwrap().to_string()]).unwrap();
+        let routes = Router::new().route("/", get(|| async { "page" }));
+        let routes = routes.layer(from_fn(guard));
+        tokio::spawn(serve(listener, routes, std::future::pending()));
+        let answer = client.bytes(Method::GET, "/", HeaderMap::new(), "");
+        let answer = answer.await.unwrap();
+        let told = answer.headers().get(header::STRICT_TRANSPORT_SECURITY);
+        assert_eq!(told.unwrap(), "max-age=86400");
+    }
 
     #[test]
     fn only_the_own_origin_may_change_something() {

@@ -281,3 +281,26 @@ fn set_remote(cluster: &Cluster, app: &str, remote: &str) -> Result<()> {
     note(&format!("Added the git remote `{remote}` ({url})"));
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use flynn_router::Domain;
+
+    use super::*;
+
+    #[test]
+    fn names_that_the_platform_gives_have_its_scheme() {
+        let cluster = Cluster {
+            name: "a".to_owned(),
+            key: String::new(),
+            controller_url: "https://controller.a.test".to_owned(),
+            git_url: String::new(),
+            addresses: Vec::new(),
+        };
+        let url_of = |name: &str| url(&cluster, &HttpRule::new(Domain::parse(name).unwrap()));
+        assert_eq!(url_of("shop.a.test"), "https://shop.a.test/");
+        // The certificate for `*.a.test` is not valid for these.
+        assert_eq!(url_of("www.shop.a.test"), "http://www.shop.a.test/");
+        assert_eq!(url_of("b.test"), "http://b.test/");
+    }
+}

@@ -327,3 +327,30 @@ impl Facts<'_> {
         Some(Problem::new(cause).since(job.created_at).try_command(log))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_that_two_releases_share_is_told_once() {
+        let blocked = |release: &str| Job {
+            release: release.to_owned(),
+            state: JobState::Blocked,
+            host_error: Some("no host has room".to_owned()),
+            ..Job::default()
+        };
+        let (old, new) = (blocked("old"), blocked("new"));
+        let facts = Facts {
+            app: "blog",
+            name: "web",
+            process: &ProcessType::default(),
+            wanted: 1,
+            jobs: vec![&new, &old],
+            volumes: &[],
+            failed: None,
+            output: Vec::new(),
+        };
+        assert_eq!(facts.problems().len(), 1);
+    }
+}

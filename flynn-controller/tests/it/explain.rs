@@ -3,6 +3,7 @@
 use std::{net::TcpListener, sync::Arc};
 
 use flynn_controller::{
+    cli::config::Config,
     model::{App, Limits, ProcessType, Release},
     reconcile::group_id,
 };
@@ -122,6 +123,27 @@ async fn a_doctor_who_reaches_no_controller_says_why() {
         assert!(said.starts_with(why), "{said}");
         assert!(said.ends_with(&format!("    $ {command}\n")), "{said}");
     }
+}
+
+#[tokio::test]
+async fn a_git_url_at_which_nothing_answers_is_found() {
+    let mut world = World::with_hosts(1).await;
+    let user = world.user().await;
+    let init = user.command("git").args(["init", "-q"]).status().await;
+    assert!(init.unwrap().success());
+    let doctor = async |addr: &str| {
+        let path = user.dir.path().join("flynnrc");
+        let mut config = Config::load(&path).unwrap();
+        config.clusters[0].git_url = format!("ssh://git@{addr}");
+        config.save(&path).unwrap();
+        String::from_utf8(user.flynn("doctor").await.stdout).unwrap()
+    };
+    let receiver = TcpListener::bind("127.0.0.1:0").unwrap();
+    let said = doctor(&receiver.local_addr().unwrap().to_string()).await;
+    assert!(!said.contains("Nothing answers"), "{said}");
+    let said = doctor("127.0.0.1:1").await;
+    let why = "! Nothing answers at ssh://git@127.0.0.1:1,";
+    assert!(said.contains(why), "{said}");
 }
 
 #[tokio::test]

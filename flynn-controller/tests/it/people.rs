@@ -159,3 +159,27 @@ async fn passwords_and_tokens_are_made_listed_and_ended() {
     ann.says("token --for build remove nightly").await;
     assert!(caller().await.is_none());
 }
+
+#[tokio::test]
+async fn a_viewer_is_not_told_that_a_release_changed_nothing() {
+    let mut world = World::with_hosts(0).await;
+    let root = world.user().await;
+    root.says("create shop").await;
+    let eve = User::invited(&root.says("-a shop user invite eve viewer").await).await;
+    root.says("-a shop env set COLOUR=red").await;
+    has(&root.says("-a shop release").await, "+COLOUR");
+    has(&eve.says("-a shop release").await, "(variables are hidden)");
+}
+
+#[tokio::test]
+async fn git_is_given_the_token_of_the_environment() {
+    let ci = User {
+        dir: tempfile::tempdir().unwrap(),
+    };
+    ci.says("cluster add test example.com").await;
+    let mut helper = ci.command("sh");
+    let ask = r#"printf 'protocol=http\nhost=git.example.com\n' | "$0" git-credentials get"#;
+    helper.args(["-c", ask, FLYNN]).env("FLYNN_TOKEN", "t0ken");
+    let said = String::from_utf8(helper.output().await.unwrap().stdout).unwrap();
+    assert_eq!(said, "username=flynn\npassword=t0ken\n");
+}

@@ -126,6 +126,22 @@ async fn a_new_password_reaches_all_apps_their_own_variables_and_earlier_release
 }
 
 #[tokio::test]
+async fn an_app_that_an_interrupted_rotation_left_behind_is_explained() {
+    let mut world = world_with(&Arc::default()).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    user.says("-a shop resource add postgres").await;
+    let interrupted = world.platform.rotate_resource("postgres", "shop-postgres");
+    interrupted.await.unwrap();
+    let remedy = "-a shop resource attach shop-postgres";
+    let said = user.says("-a shop explain").await;
+    assert!(said.contains(remedy), "{said}");
+    user.says(remedy).await;
+    let said = user.says("-a shop explain").await;
+    assert!(!said.contains(remedy), "{said}");
+}
+
+#[tokio::test]
 async fn whoever_asks_again_gets_the_database_that_was_begun() {
     let databases = Arc::new(Databases::default());
     let mut world = world_with(&databases).await;

@@ -514,4 +514,10 @@ mod tests {
             assert_eq!(error, format!("flynn.toml: {why}"), "{text}");
         }
     }
+
+    #[test]
+    fn a_mistake_at_the_beginning_of_a_line_is_in_that_line() {
+        let error = Settings::parse("release = 'a'\nrelease = 'b'\n").unwrap_err();
+        assert!(error.to_string().contains("line 2: "), "{error}");
+    }
 }

@@ -1,6 +1,7 @@
 """A registry that works like Docker's: tokens, an index, and layers behind redirects.
 
-Usage: registry.py ADDRESS DIRECTORY. Prints its port, and then `PRIVATE path` for each request to a port on the loopback.
+Usage: registry.py ADDRESS DIRECTORY. Prints its port, and then `PRIVATE path` for each request to a port on the loopback,
+or to one that speaks plain HTTP.
 """
 import hashlib, http.server, json, platform, ssl, sys, threading
 
@@ -28,7 +29,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         path, login = self.path.split("?")[0], self.headers["Authorization"]
         last, inside = path.split("/")[-1], f"http://127.0.0.1:{private.server_port}/secret"
-        if self.server is private:
+        if self.server in [private, plain]:
             print("PRIVATE", path, flush=True)
             self.answer(404)
         elif self.server is cdn:
@@ -42,8 +43,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
             self.answer(401, {"WWW-Authenticate": f'Bearer realm="{realm}",service="test"'})
         elif "/manifest/" in path or "/layer/blobs/" in path:
             self.answer(307, {"Location": inside})
+        elif "/plain/" in path:
+            self.answer(307, {"Location": f"http://{sys.argv[1]}:{plain.server_port}/secret"})
         elif "/blobs/" in path:
-            self.answer(307, {"Location": f"http://{sys.argv[1]}:{cdn.server_port}/{last}"})
+            self.answer(307, {"Location": f"https://{sys.argv[1]}:{cdn.server_port}/{last}"})
         elif last in blobs:
             self.answer(200, {"Content-Type": image["mediaType"]}, blobs[last])
         else:
@@ -51,11 +54,12 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def log_message(self, *_): pass
 
-registry, cdn, private = [http.server.ThreadingHTTPServer((it, 0), Handler) for it in [sys.argv[1]] * 2 + ["127.0.0.1"]]
+registry, cdn, plain, private = [http.server.ThreadingHTTPServer((it, 0), Handler) for it in [sys.argv[1]] * 3 + ["127.0.0.1"]]
 tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 tls.load_cert_chain(sys.argv[2] + "/certificate.pem", sys.argv[2] + "/key.pem")
-registry.socket = tls.wrap_socket(registry.socket, server_side=True)
-for server in [cdn, private]:
+for server in [registry, cdn]:
+    server.socket = tls.wrap_socket(server.socket, server_side=True)
+for server in [cdn, plain, private]:
     threading.Thread(target=server.serve_forever, daemon=True).start()
 print(registry.server_port, flush=True)
 registry.serve_forever()

@@ -62,6 +62,7 @@ async fn a_registry_may_redirect_the_receiver_but_not_to_its_own_machine() {
         ("manifest/app", "pw", "own machine"),
         ("layer", "pw", "own machine"),
         ("realm/app", "pw", "own machine"),
+        ("plain/app", "pw", "without HTTPS"),
         ("good/app:1", "wrong", "--username"),
         (&other_digest, "pw", "another digest"),
         ("good/app:1", "pw", "the image is for linux/s390x"),

@@ -4,7 +4,9 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 
 use flynn_controller::{
     http::EventQuery,
-    model::{EventKind, NewDeployment, Release, ScaleRequest},
+    model::{
+        EventKind, NewCertificate, NewDeployment, NewRoute, PrivatePem, Release, ScaleRequest,
+    },
 };
 use flynn_receive::{
     Console,
@@ -70,6 +72,34 @@ async fn a_first_push_goes_live_and_says_so_as_the_original_does() {
         artifact.uri,
         format!("blob:slugs/{}.tgz", artifact.hashes["sha256"])
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_shows_https_once_the_platform_has_a_certificate_for_the_app() {
+    let tiny = Tiny::new().await;
+    let client = &tiny.town.client;
+    tiny.town.app("controller").await;
+    let route = client.routes("controller").await.unwrap().remove(0);
+    // The first lasts for centuries, like the one that the platform makes for itself.
+    for (days, url) in [
+        ("365000", "=====> http://tiny.flynn.local:8080/"),
+        ("90", "=====> https://tiny.flynn.local/"),
+    ] {
+        let certify = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=flynn -keyout key.pem -out certificate.pem -addext subjectAltName=DNS:*.flynn.local -days";
+        let mut openssl = tokio::process::Command::new("openssl");
+        openssl.args(certify.split(' ')).arg(days);
+        let made = openssl.current_dir(tiny.town.dir.path()).output().await;
+        assert!(made.unwrap().status.success());
+        let read = |name: &str| fs::read_to_string(tiny.town.dir.path().join(name)).unwrap();
+        let (cert, key) = (read("certificate.pem"), PrivatePem(read("key.pem")));
+        let changed = NewRoute {
+            certificate: Some(NewCertificate { cert, key }),
+            ..NewRoute::of(&route)
+        };
+        let updated = client.update_route("controller", &route.id, &changed);
+        updated.await.unwrap();
+        tiny.push_with(&[("version", days)]).await.ok().shows(url);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,19 @@
 //! Who may push, what may be pushed, and to what.
 
-use flynn_receive::slug::Limits;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use flynn_receive::{
+    slug::Limits,
+    ssh::{Authenticator, PushKey, Pusher},
+};
+use futures::future::join_all;
 use tokio::{io::AsyncReadExt as _, net::TcpStream};
 
 use crate::{
@@ -154,4 +167,37 @@ async fn silent_connections_do_not_keep_a_push_out() {
         silent.push(stream);
     }
     tiny.push().await.ok();
+}
+
+/// Knows no key, and takes a while to find that out.
+#[derive(Debug, Default)]
+struct SlowKeys {
+    running: AtomicUsize,
+    most: AtomicUsize,
+}
+
+#[async_trait]
+impl Authenticator for SlowKeys {
+    async fn identify(&self, _: &PushKey) -> flynn_receive::Result<Option<Pusher>> {
+        let running = self.running.fetch_add(1, SeqCst) + 1;
+        self.most.fetch_max(running, SeqCst);
+        tokio::time::sleep(Duration::from_millis(700)).await;
+        self.running.fetch_sub(1, SeqCst);
+        Ok(None)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn strangers_have_only_a_few_keys_looked_up_at_once() {
+    let mut tiny = Tiny::new().await;
+    let keys = Arc::new(SlowKeys::default());
+    let receiver = tiny
+        .town
+        .second_receiver(|it| it.with_authenticator(Arc::<SlowKeys>::clone(&keys)))
+        .await;
+    tiny.checkout.at(receiver.addr);
+    for said in join_all((0..8).map(|_| tiny.checkout.ssh(&[]))).await {
+        said.refused().shows("your key is not known here");
+    }
+    assert!(keys.most.load(SeqCst) <= 4, "{keys:?}");
 }

@@ -142,3 +142,12 @@ async fn the_page_for_what_is_missing_is_the_sites_own() {
     assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
     assert!(answer.ends_with("own page"), "{answer}");
 }
+
+#[tokio::test]
+async fn the_page_for_what_is_missing_is_no_link_to_the_outside() {
+    let site = Site::with(&[]).await;
+    fs::write(site.dir.path().join("secret"), "secret").unwrap();
+    std::os::unix::fs::symlink("../secret", site.dir.path().join("root/404.html")).unwrap();
+    let answer = site.ask("GET /none HTTP/1.1").await;
+    assert!(answer.ends_with("Not Found\n"), "{answer}");
+}

@@ -228,6 +228,8 @@ impl Facts<'_> {
     pub(super) fn problems(&self) -> Vec<Problem> {
         let blocked = self.that_are(JobState::Blocked);
         let mut problems: Vec<_> = blocked.iter().map(|job| self.blocked(job)).collect();
+        // During a deployment, both releases may wait for the same reason.
+        problems.dedup();
         problems.extend(self.crashing());
         problems.extend(self.starting());
         let wanted = usize::try_from(self.wanted).unwrap_or(usize::MAX);

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     http::Client,
-    model::{App, AppUpdate, Deployment, DeploymentStatus, ProcessType, Release, Resource},
+    model::{App, AppUpdate, Deployment, DeploymentStatus, ProcessType, Release, Resource, Role},
     secret,
 };
 
@@ -20,6 +20,10 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
         ReleaseCommand::List => {
             let releases = client.releases(&app.name).await?;
             let deployments = client.deployments(&app.name).await?;
+            let unchanged = match client.role(&app.id).await? {
+                Role::Viewer => "(variables are hidden)",
+                _ => "same files",
+            };
             context.format.print(&releases, |releases| {
                 table(
                     ["RELEASE", "SERVED", "MADE", "BY", "CHANGE"],
@@ -31,7 +35,10 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
                             served(&app, release).to_owned(),
                             ago(release.created_at),
                             shorten(&release.created_by, 18),
-                            shorten(&change(replaced, release), 28),
+                            shorten(
+                                change(replaced, release).as_deref().unwrap_or(unchanged),
+                                28,
+                            ),
                         ]
                     }),
                 )
@@ -154,8 +161,8 @@ fn replaced<'r>(
         .find(|release| Some(&release.id) == first.old_release.as_ref())
 }
 
-/// What a release changed of the one before it.
-fn change(before: Option<&Release>, release: &Release) -> String {
+/// What a release changed of the one before it; `None` if they look the same.
+fn change(before: Option<&Release>, release: &Release) -> Option<String> {
     let nothing = Release::default();
     let before = before.unwrap_or(&nothing);
     let mut changes = Vec::new();
@@ -178,10 +185,7 @@ fn change(before: Option<&Release>, release: &Release) -> String {
             changes.push(format!("-{name}"));
         }
     }
-    match changes.is_empty() {
-        true => "same files".to_owned(),
-        false => changes.join(" "),
-    }
+    (!changes.is_empty()).then(|| changes.join(" "))
 }
 
 pub(super) async fn deployments(

@@ -153,7 +153,7 @@ pub(super) fn git_credentials(operation: &str) -> Result<()> {
     let (Some(protocol), Some(name)) = (value("protocol="), value("host=")) else {
         return Ok(());
     };
-    let config = Config::load(&Config::path()?)?;
+    let config = Config::of_user()?;
     let is_it = |cluster: &&Cluster| cluster.scheme() == protocol && host(cluster) == name;
     // About others, and about what git would have kept, nothing is said.
     if let Some(cluster) = config

@@ -120,10 +120,15 @@ pub(super) async fn info(context: &Context) -> Result<()> {
 
 /// Where browsers find a route.
 fn url(cluster: &Cluster, rule: &HttpRule) -> String {
-    let (scheme, port) = match cluster.domain().1 {
+    let (domain, port) = cluster.domain();
+    // The controller's certificate for `*.DOMAIN` serves these names, too.
+    let parent = rule.domain.as_str().split_once('.');
+    let is_common = parent.is_some_and(|(_, parent)| parent == domain);
+    let (scheme, port) = match port {
         // Of the routers' ports, this one is known.
         Some(port) => (cluster.scheme(), format!(":{port}")),
         None if rule.certificate.is_some() => ("https", String::new()),
+        None if is_common => (cluster.scheme(), String::new()),
         None => ("http", String::new()),
     };
     format!("{scheme}://{}{port}{}", rule.domain, rule.path)

@@ -6,10 +6,13 @@ use anyhow::Result;
 use flynn_discovery::http::ClientError;
 use flynn_router::{Domain, Rule, dns_problem};
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
-use http::{HeaderMap, Method, header};
+use http::{HeaderMap, Method, Uri, header};
 use jiff::{SignedDuration, Timestamp, fmt::rfc2822};
 use serde::Serialize;
-use tokio::net::lookup_host;
+use tokio::{
+    net::{TcpStream, lookup_host},
+    time::timeout,
+};
 
 use super::{
     config::Cluster,
@@ -26,6 +29,9 @@ use crate::{
     },
     platform::app_of,
 };
+
+/// How long a server may take to answer.
+const PATIENCE: Duration = Duration::from_secs(5);
 
 /// What was looked at, and what is wrong with it.
 #[derive(Default, Serialize)]
@@ -251,6 +257,7 @@ impl Findings {
             let add = format!("flynn -a {name} remote add");
             self.problems.push(Problem::new(cause).try_command(add));
         }
+        self.problems.extend(check_git_url(cluster).await);
         let keys = client.keys().await?;
         if !own_keys()
             .iter()
@@ -278,7 +285,6 @@ impl Findings {
 
 /// Whether the clocks agree; an error if the controller cannot be asked.
 async fn check_controller(cluster: &Cluster, client: &Client) -> Result<Option<Problem>, Problem> {
-    const PATIENCE: Duration = Duration::from_secs(5);
     let asked = async {
         let http = http(cluster)?.with_timeout(PATIENCE);
         let answer = http.bytes(Method::GET, "/ping", HeaderMap::new(), "");
@@ -345,6 +351,26 @@ async fn diagnose(cluster: &Cluster, error: &ClientError) -> Problem {
         }
         other => Problem::new(format!("{other}. {look}")).try_command("flynn-host ps"),
     }
+}
+
+/// Does a server answer where git pushes to? The URL may name one server, which may be gone.
+async fn check_git_url(cluster: &Cluster) -> Option<Problem> {
+    let url: Uri = cluster.git_url.parse().ok()?;
+    let usual = match url.scheme_str()? {
+        "ssh" => 22,
+        "http" => 80,
+        _ => 443,
+    };
+    let server = format!("{}:{}", url.host()?, url.port_u16().unwrap_or(usual));
+    let why = match timeout(PATIENCE, TcpStream::connect(server)).await {
+        Ok(connected) => connected.err()?.to_string(),
+        Err(elapsed) => elapsed.to_string(),
+    };
+    let cause = format!(
+        "Nothing answers at {}, so `git push` fails: {why}. If that server is gone, name another one as GitURL in ~/.flynnrc. Then this mends the git remote:",
+        cluster.git_url
+    );
+    Some(Problem::new(cause).try_command("flynn -a APP remote add"))
 }
 
 /// Does this machine's clock show another time than the cluster's?

@@ -17,7 +17,7 @@ use tokio::{
 use super::{
     config::Cluster,
     context::{Context, git, git_remotes, http},
-    explain::{Facts, deployment_problem, jobs_of},
+    explain::{Facts, deployment_problem, jobs_of, old_passwords},
     output::{ago, indented},
     problem::{Problem, texts},
 };
@@ -129,6 +129,7 @@ impl Findings {
 
     async fn look_at_jobs(&mut self, client: &Client, apps: &[App]) -> Result<()> {
         let formations = client.active_formations().await?;
+        let databases = client.all_resources().await?;
         let mut jobs = client.active_jobs().await?;
         jobs.retain(|job| apps.iter().any(|app| job.app == app.id));
         for app in apps {
@@ -140,6 +141,7 @@ impl Findings {
             let Some((release, counts)) = formation else {
                 continue;
             };
+            self.add(&app.name, old_passwords(app, release, &databases));
             for (name, wanted) in counts {
                 let Some(process) = release.processes.get(name) else {
                     continue;

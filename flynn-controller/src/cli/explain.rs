@@ -13,7 +13,10 @@ use super::{
 use crate::{
     alert::rules::{failure, sentence},
     http::{Client, LogQuery},
-    model::{App, Deployment, DeploymentStatus, Job, JobState, ProcessType, Release, Time, Volume},
+    model::{
+        App, Deployment, DeploymentStatus, Job, JobState, ProcessType, Release, Resource, Time,
+        Volume,
+    },
 };
 
 /// An app, and why it is not as wanted.
@@ -59,6 +62,9 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
     if let Some(name) = process_type {
         process_of(&mut release, name)?;
     }
+    let databases = client.resources(&app.name).await?;
+    let outdated = old_passwords(&app, &release, &databases);
+    explained.problems.extend(outdated);
     let counts = match open {
         Some(deployment) => deployment.processes.clone(),
         None => {
@@ -180,6 +186,23 @@ pub(super) fn deployment_problem(
         }
         DeploymentStatus::Complete => None,
     }
+}
+
+/// A problem for each database of the app whose former password the release still has, as after an interrupted rotation.
+pub(super) fn old_passwords(app: &App, release: &Release, databases: &[Resource]) -> Vec<Problem> {
+    let is_outdated = |database: &&Resource| {
+        let mut env = release.env.clone();
+        database.update_password(&mut env);
+        database.is_of(&app.id) && env != release.env
+    };
+    let problem = |Resource { name, .. }: &Resource| {
+        let cause = format!(
+            "{} has a former password of {name}, which no longer works. This deploys the new one:",
+            release.name()
+        );
+        Problem::new(cause).try_command(format!("flynn -a {} resource attach {name}", app.name))
+    };
+    databases.iter().filter(is_outdated).map(problem).collect()
 }
 
 /// The jobs of a process type that a release has.

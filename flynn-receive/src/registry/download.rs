@@ -156,11 +156,17 @@ impl Remote<'_> {
         limit: u64,
     ) -> Result<Response> {
         let addresses = address_filter::check(url).await?;
+        // Servers inside a network speak plain HTTP, or have no certificate that curl accepts: they never see a request.
+        if !url.starts_with("https://") {
+            return Err(Error::refused(
+                "the registry leads to a server without HTTPS: ask an operator to deploy this image",
+            ));
+        }
         let head = self.body.with_file_name("head");
         let mut curl = Command::new("prlimit");
         curl.arg(format!("--fsize={limit}"))
             .args(["--", "curl", "--disable", "--silent", "--show-error"])
-            .args(["--globoff", "--proto", "=http,https", "--header", "@-"])
+            .args(["--globoff", "--proto", "=https", "--header", "@-"])
             .args(["--speed-time", "60", "--resolve", &addresses, "--url", url])
             .args(["--write-out", "%{http_code} %{redirect_url}", "--output"])
             .arg(&self.body)

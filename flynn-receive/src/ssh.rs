@@ -150,6 +150,8 @@ pub(crate) struct SshServer {
 #[derive(Debug)]
 pub(crate) struct Parts {
     pub(crate) authenticator: Arc<dyn Authenticator>,
+    /// A permit for each key that is being looked up.
+    lookups: Semaphore,
     pub(crate) pushes: Arc<Pushes>,
 }
 
@@ -177,6 +179,7 @@ impl SshServer {
             config: Arc::new(config),
             parts: Arc::new(Parts {
                 authenticator,
+                lookups: Semaphore::new(MAX_LOOKUPS),
                 pushes,
             }),
         }
@@ -335,6 +338,9 @@ async fn session(
 
 /// The most sessions at once. A further one replaces the oldest that has not logged in, or is closed.
 const MAX_SESSIONS: usize = 256;
+
+/// The most keys that are looked up at once. Anybody can offer keys, and each costs the controller a request.
+const MAX_LOOKUPS: usize = 4;
 
 /// The most keys a client may try.
 const MAX_AUTH_ATTEMPTS: usize = 30;

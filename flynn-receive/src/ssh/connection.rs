@@ -70,7 +70,13 @@ impl Connection {
         {
             return Some(pusher.clone());
         }
-        match self.parts.authenticator.identify(&key).await {
+        let found = {
+            // Leave the queue when the session ends, so that no more wait than there are sessions.
+            let turn = self.parts.lookups.acquire();
+            let _turn = self.gone.run_until_cancelled(turn).await?.ok()?;
+            self.parts.authenticator.identify(&key).await
+        };
+        match found {
             Ok(Some(pusher)) => {
                 self.known = Some((key, pusher.clone()));
                 Some(pusher)

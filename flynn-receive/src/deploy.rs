@@ -1,6 +1,7 @@
 //! Deploys a release, and shows the progress to the pusher.
 
 mod pipeline;
+mod routers;
 mod settings;
 
 use std::{collections::HashSet, time::Duration};
@@ -12,26 +13,22 @@ use flynn_controller::{
         ProcessType, Release,
     },
 };
-use flynn_router::Rule;
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::{
-    Console, Error, Result,
-    release::{first_type, service_name},
-};
+use crate::{Console, Error, Result, release::first_type};
 
 pub(crate) use pipeline::{Pipeline, Turn};
+pub(crate) use routers::Routers;
 pub(crate) use settings::Settings;
 
 /// Starts the first release of an app, and deploys the later ones.
 #[derive(Debug, Clone)]
 pub(crate) struct Deployer {
     pub(crate) controller: Client,
-    /// The router's HTTP port, for the URL that is shown.
-    pub(crate) http_port: u16,
+    pub(crate) routers: Routers,
     /// The domain in which each app has its name.
     pub(crate) domain: Option<String>,
     /// How long a push waits for a deployment that is under way.
@@ -189,7 +186,7 @@ impl Deployer {
         }
         console.line("=====> Application deployed").await;
         if deployment.processes.values().any(|count| *count > 0) {
-            self.say_where(app, release, console).await;
+            self.routers.say_where(app, release, console).await;
         } else {
             let types = release.processes.keys().map(String::as_str);
             let types: Vec<_> = types.filter(|name| ProcessType::is_scaled(name)).collect();
@@ -302,38 +299,6 @@ impl Deployer {
         let log = self.controller.log(&deployment.app, &query).await.ok()?;
         let log = timeout(LOG_TIMEOUT, log.try_collect());
         log.await.ok()?.ok()
-    }
-
-    /// Shows the app's address.
-    async fn say_where(&self, app: &App, release: &Release, console: &Console) {
-        let Ok(routes) = self.controller.routes(&app.id).await else {
-            return;
-        };
-        let web = service_name(app.first_name(), "web");
-        for route in routes {
-            match &route.rule {
-                Rule::Http(http)
-                    if route.service.as_str() == web && release.processes.contains_key("web") =>
-                {
-                    let port = match self.http_port {
-                        80 => String::new(),
-                        port => format!(":{port}"),
-                    };
-                    console
-                        .line(format!("=====> http://{}{port}{}", http.domain, http.path))
-                        .await;
-                }
-                Rule::Tcp { port, .. } => {
-                    console
-                        .line(format!(
-                            "=====> {} answers on the router's TCP port {port}",
-                            route.service
-                        ))
-                        .await;
-                }
-                _ => {}
-            }
-        }
     }
 }
 

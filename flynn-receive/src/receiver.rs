@@ -14,7 +14,7 @@ use crate::{
     Error, Result,
     blob::BlobStore,
     build::BuildRunner,
-    deploy::{Deployer, Pipeline},
+    deploy::{Deployer, Pipeline, Routers},
     git::{MAX_PUSH_BYTES, Repositories},
     http::{
         Api, router,
@@ -50,6 +50,7 @@ pub struct ReceiverBuilder {
     push_limit: u64,
     source_limits: Limits,
     http_port: u16,
+    https_port: u16,
     domain: Option<String>,
     turn_timeout: Duration,
     images: Option<(Arc<dyn BlobStore>, BTreeMap<String, String>)>,
@@ -75,6 +76,7 @@ impl Receiver {
             push_limit: MAX_PUSH_BYTES,
             source_limits: Limits::default(),
             http_port: 80,
+            https_port: 443,
             domain: None,
             turn_timeout: TURN_TIMEOUT,
             images: None,
@@ -145,6 +147,13 @@ impl ReceiverBuilder {
         self
     }
 
+    /// The router's HTTPS port, for the address of an app that has a certificate; default 443.
+    #[must_use]
+    pub const fn with_https_port(mut self, port: u16) -> Self {
+        self.https_port = port;
+        self
+    }
+
     /// The domain in which each app has its name. A `flynn.toml` cannot claim other names there.
     #[must_use]
     pub fn with_domain(mut self, domain: &str) -> Self {
@@ -189,7 +198,11 @@ impl ReceiverBuilder {
         });
         let deployer = Deployer {
             controller: controller.clone(),
-            http_port: self.http_port,
+            routers: Routers {
+                controller: controller.clone(),
+                http_port: self.http_port,
+                https_port: self.https_port,
+            },
             domain: self.domain,
             turn_timeout: self.turn_timeout,
         };

@@ -121,6 +121,7 @@ async fn receive(has_blob_port: bool) -> Result<()> {
         .with_images(Arc::clone(&blobs), env)
         .with_domain(&job_env::variable("DOMAIN")?)
         .with_http_port(job_env::port("ROUTER_PORT", 80)?)
+        .with_https_port(job_env::port("ROUTER_HTTPS_PORT", 443)?)
         .build()
         .await?;
 

@@ -137,14 +137,12 @@ async fn answer(State(server): State<StaticServer>, request: Request) -> Respons
 }
 
 async fn not_found(server: &StaticServer, method: &Method) -> Response {
-    let page = server.root.join("404.html");
-    match send(&page, method, &HeaderMap::new()).await {
-        Ok(mut response) => {
-            *response.status_mut() = StatusCode::NOT_FOUND;
-            response
-        }
-        Err(_) => (StatusCode::NOT_FOUND, "Not Found\n").into_response(),
+    if let Found::File(page) = server.find("/404.html").await
+        && let Ok(response) = send(&page, method, &HeaderMap::new()).await
+    {
+        return (StatusCode::NOT_FOUND, response).into_response();
     }
+    (StatusCode::NOT_FOUND, "Not Found\n").into_response()
 }
 
 async fn send(path: &Path, method: &Method, asked: &HeaderMap) -> io::Result<Response> {

@@ -146,7 +146,7 @@ impl Settings {
         let broken = |error: toml::de::Error| {
             let line = error
                 .span()
-                .map(|at| text[..at.start].lines().count().max(1));
+                .map(|at| text[..at.start].matches('\n').count() + 1);
             let line = line.map_or_else(String::new, |line| format!("line {line}: "));
             refused(format!("{line}{}", error.message().replace('\n', ", ")))
         };

@@ -43,6 +43,8 @@ pub(crate) async fn guard(request: Request, next: Next) -> Response {
         ("cross-origin-opener-policy", "same-origin"),
         ("cross-origin-resource-policy", "same-origin"),
         ("referrer-policy", "same-origin"),
+        // The cookie also goes to users' TCP routes at this name, so nobody may accept their certificates. A day outlasts the cookie.
+        ("strict-transport-security", "max-age=86400"),
         ("x-content-type-options", "nosniff"),
     ] {
         let header = response.headers_mut().entry(name);

@@ -14,6 +14,7 @@ mod cron;
 mod database;
 mod deleted;
 mod deploy;
+mod deployment;
 mod doctor;
 mod drain;
 mod env;
@@ -215,7 +216,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         Command::Database(command) => return database::run(&context, command).await,
         Command::Link { command } => link::run(&context, command).await,
         Command::Release { command } => release::run(&context, command).await,
-        Command::Deployment { command } => release::deployments(&context, command).await,
+        Command::Deployment { command } => deployment::run(&context, command).await,
         Command::People(command) => people::run(&context, command).await,
         Command::Cluster { command } => cluster::run(format, command),
         Command::Completions { shell } => completion::script(shell),

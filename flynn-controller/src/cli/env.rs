@@ -7,8 +7,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use super::{
     args::env::EnvCommand,
     context::{Context, about, release},
+    deployment::deploy_change,
     output::note,
-    release::{deploy_change, process_of},
+    release::process_of,
 };
 use crate::{
     model::{Env, Release, Reveal, Role, SecretValue},

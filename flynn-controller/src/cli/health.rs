@@ -4,7 +4,8 @@ use anyhow::{Result, ensure};
 
 use super::{
     context::{Context, release},
-    release::{deploy_change, process_of},
+    deployment::deploy_change,
+    release::process_of,
 };
 use crate::{
     model::{HealthCheck, Port, PortService},

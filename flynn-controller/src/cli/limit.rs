@@ -8,7 +8,8 @@ use flynn_sched::Bytes;
 use super::{
     args::LimitCommand,
     context::{Context, release},
-    release::{deploy_change, process_of},
+    deployment::deploy_change,
+    release::process_of,
 };
 use crate::model::{Limits, ProcessResources, ProcessType};
 

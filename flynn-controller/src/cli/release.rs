@@ -1,16 +1,16 @@
-//! release list, show, rollback, delete; deployment list, cancel, pause, resume, timeout, strategy, batch-size.
+//! release list, show, rollback, delete.
 
 use anyhow::{Context as _, Result, ensure};
-use futures::TryStreamExt as _;
 
 use super::{
-    args::{DeploymentCommand, ReleaseCommand},
+    args::ReleaseCommand,
     context::{Context, confirm, release},
-    output::{ago, deployment_status, note, shorten, table},
+    deployment::deploy,
+    output::{ago, note, shorten, table},
 };
 use crate::{
     http::Client,
-    model::{App, AppUpdate, Deployment, DeploymentStatus, ProcessType, Release, Resource, Role},
+    model::{App, Deployment, ProcessType, Release, Resource, Role},
     secret,
 };
 
@@ -188,147 +188,12 @@ fn change(before: Option<&Release>, release: &Release) -> Option<String> {
     (!changes.is_empty()).then(|| changes.join(" "))
 }
 
-pub(super) async fn deployments(
-    context: &Context,
-    command: Option<DeploymentCommand>,
-) -> Result<()> {
-    let (client, app) = context.on_app().await?;
-    let command = command.unwrap_or(DeploymentCommand::List);
-    let update = match command {
-        DeploymentCommand::List => {
-            let deployments = client.deployments(&app.name).await?;
-            let releases = client.releases(&app.name).await?;
-            return context.format.print(&deployments, |deployments| {
-                let rows = deployments.iter().map(|deployment| {
-                    [
-                        name_in(&releases, &deployment.new_release),
-                        deployment_status(deployment.status),
-                        ago(deployment.created_at),
-                        deployment.error.clone().unwrap_or_default(),
-                    ]
-                });
-                let table = table(["RELEASE", "STATUS", "BEGUN", "ERROR"], rows);
-                match deployments.first() {
-                    Some(newest) if !newest.last_lines.is_empty() => {
-                        format!("{table}\n\n{}", quoted(&newest.last_lines))
-                    }
-                    _ => table,
-                }
-            });
-        }
-        DeploymentCommand::Cancel | DeploymentCommand::Pause | DeploymentCommand::Resume => {
-            let deployments = client.deployments(&app.name).await?;
-            let open = deployments.iter().find(|d| !d.status.is_final());
-            let open =
-                open.with_context(|| format!("no deployment of {} is under way", app.name))?;
-            let changed = match command {
-                DeploymentCommand::Pause => client.pause_deployment(&open.id).await?,
-                DeploymentCommand::Resume => client.resume_deployment(&open.id).await?,
-                _ => client.cancel_deployment(&open.id).await?,
-            };
-            note(&outcome(&changed));
-            return Ok(());
-        }
-        DeploymentCommand::Timeout { seconds: None } => {
-            return context
-                .format
-                .print(&app.deploy_timeout.unwrap_or_default(), u32::to_string);
-        }
-        DeploymentCommand::Strategy { name: None } => {
-            return context.format.print(&app.strategy, Clone::clone);
-        }
-        DeploymentCommand::BatchSize { size: None } => {
-            let size = app.meta.get(App::BATCH_SIZE);
-            return context
-                .format
-                .print(&size, |size| size.cloned().unwrap_or_default());
-        }
-        DeploymentCommand::Canary { percent: None, .. } => {
-            return context.format.print(&app.canary(), |canary| {
-                format!("{} % for {} s", canary.percent, canary.seconds)
-            });
-        }
-        DeploymentCommand::Canary {
-            percent: Some(percent),
-            seconds,
-        } => {
-            let seconds = seconds.unwrap_or_else(|| app.canary().seconds);
-            let mut meta = app.meta;
-            meta.insert(App::CANARY_PERCENT.to_owned(), percent.to_string());
-            meta.insert(App::CANARY_SECONDS.to_owned(), seconds.to_string());
-            AppUpdate {
-                meta: Some(meta),
-                ..AppUpdate::default()
-            }
-        }
-        DeploymentCommand::Timeout { seconds } => AppUpdate {
-            deploy_timeout: seconds,
-            ..AppUpdate::default()
-        },
-        DeploymentCommand::Strategy { name } => AppUpdate {
-            strategy: name,
-            ..AppUpdate::default()
-        },
-        DeploymentCommand::BatchSize { size: Some(size) } => {
-            let mut meta = app.meta;
-            meta.insert(App::BATCH_SIZE.to_owned(), size.to_string());
-            AppUpdate {
-                meta: Some(meta),
-                ..AppUpdate::default()
-            }
-        }
-    };
-    client.update_app(&app.name, &update).await?;
-    note(&format!(
-        "The next deployment of {} will use this.",
-        app.name
-    ));
-    Ok(())
-}
-
 /// What people call the release with this id.
 pub(super) fn name_in(releases: &[Release], id: &str) -> String {
     releases
         .iter()
         .find(|release| release.id == id)
         .map_or_else(|| id.to_owned(), Release::name)
-}
-
-/// Makes a release from the current one by a change, deploys it, and says so.
-pub(super) async fn deploy_change(
-    context: &Context,
-    change: impl Fn(&mut Release) -> Result<()>,
-) -> Result<()> {
-    let (release, is_new) = deploy_changed(context, change).await?;
-    // Do not print the changed values: a terminal's scroll-back is no place for secrets.
-    let shown = serde_json::json!({ "release": release.id });
-    context.format.print(&shown, |_| match is_new {
-        true => format!("Created release {}.", release.name()),
-        false => "Nothing changes.".to_owned(),
-    })
-}
-
-/// Makes a release from the current one by a change, and deploys it. Returns the current one with `false` if nothing
-/// changes.
-pub(super) async fn deploy_changed(
-    context: &Context,
-    change: impl Fn(&mut Release) -> Result<()>,
-) -> Result<(Release, bool)> {
-    let (client, app) = context.on_app().await?;
-    deploy_changed_app(client, app, change).await
-}
-
-/// As [`deploy_changed`], for any app.
-pub(super) async fn deploy_changed_app(
-    client: Client,
-    app: App,
-    change: impl Fn(&mut Release) -> Result<()>,
-) -> Result<(Release, bool)> {
-    let (release, deployment) = client.begin_change(app, change).await?;
-    if let Some(deployment) = &deployment {
-        follow(&client, deployment).await?;
-    }
-    Ok((release, deployment.is_some()))
 }
 
 /// The release, or a new copy of it if passwords of these databases have changed since it was made.
@@ -368,102 +233,4 @@ pub(super) async fn check_type(client: &Client, app: &App, name: &str) -> Result
         process_of(&mut current.unwrap_or_default(), name)?;
     }
     Ok(())
-}
-
-/// Deploys a release and waits for the end.
-pub(super) async fn deploy(client: &Client, app: &App, release: &Release) -> Result<()> {
-    follow(client, &client.begin_deployment(app, release).await?).await
-}
-
-/// Waits for the end of a deployment; Ctrl-C cancels it.
-async fn follow(client: &Client, deployment: &Deployment) -> Result<()> {
-    if deployment.finished_at.is_some() {
-        return Ok(());
-    }
-    if let Some(canary) = &deployment.canary {
-        note(&format!(
-            "One new job is tried with {} % of the requests for {} s; then the others follow.",
-            canary.percent, canary.seconds
-        ));
-    }
-    let mut events = client.deployment_events(deployment);
-    let ended = async {
-        while let Some(event) = events.try_next().await? {
-            if !event.last_lines.is_empty() {
-                note(&quoted(&event.last_lines));
-            }
-            ensure!(event.error.is_empty(), "Deployment failed: {}", event.error);
-            if event.status == DeploymentStatus::Paused {
-                note("Paused. `flynn deployment resume` lets it go on.");
-            }
-        }
-        Ok(())
-    };
-    tokio::select! {
-        ended = ended => ended,
-        interrupted = tokio::signal::ctrl_c() => {
-            interrupted?;
-            let ended = client.cancel_deployment(&deployment.id).await?;
-            ensure!(ended.status == DeploymentStatus::Complete, outcome(&ended));
-            note(&outcome(&ended));
-            Ok(())
-        }
-    }
-}
-
-/// The last lines of the job that made a deployment fail.
-fn quoted(lines: &[String]) -> String {
-    format!("The last lines it wrote:\n  | {}", lines.join("\n  | "))
-}
-
-/// What became of a deployment that was to be changed: it may have ended just before.
-fn outcome(ended: &Deployment) -> String {
-    let why = ended.error.as_deref().unwrap_or_default();
-    match (ended.status, &ended.old_release) {
-        (DeploymentStatus::Complete, _) => {
-            "The deployment was complete already. The new release is running.".to_owned()
-        }
-        (DeploymentStatus::Paused, _) => {
-            "Deployment paused. `flynn deployment resume` lets it go on.".to_owned()
-        }
-        (DeploymentStatus::Pending | DeploymentStatus::Running, _) => {
-            "The deployment goes on.".to_owned()
-        }
-        (_, Some(_)) if why == Deployment::CANCELLED => {
-            "Deployment cancelled. The previous release is still running.".to_owned()
-        }
-        (_, None) if why == Deployment::CANCELLED => {
-            "Deployment cancelled. Nothing of the app is running.".to_owned()
-        }
-        _ => format!("The deployment had failed already: {why}"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cancelling_says_what_became_of_the_deployment() {
-        let ended = |status, error: Option<&str>| {
-            outcome(&Deployment {
-                status,
-                old_release: Some("old".to_owned()),
-                error: error.map(str::to_owned),
-                ..Deployment::default()
-            })
-        };
-        assert_eq!(
-            ended(DeploymentStatus::Complete, None),
-            "The deployment was complete already. The new release is running."
-        );
-        assert_eq!(
-            ended(DeploymentStatus::Failed, Some(Deployment::CANCELLED)),
-            "Deployment cancelled. The previous release is still running."
-        );
-        assert_eq!(
-            ended(DeploymentStatus::Failed, Some("`web` crashed.")),
-            "The deployment had failed already: `web` crashed."
-        );
-    }
 }

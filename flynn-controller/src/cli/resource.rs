@@ -9,8 +9,8 @@ use futures::future::join_all;
 use super::{
     args::database::{ProviderCommand, ResourceCommand},
     context::{Context, about, confirm, http},
+    deployment::{deploy_changed, deploy_changed_app},
     output::{ago, day, note, table},
-    release::{deploy_changed, deploy_changed_app},
 };
 use crate::{
     http::Client,

@@ -12,12 +12,10 @@ use super::{
 use crate::model::{Alert, AlertReceiver, Alerts, NewAlertReceiver};
 
 pub(super) async fn run(context: &Context, args: AlertArgs) -> Result<()> {
-    let (client, app) = match args.all_apps {
-        true => (context.client()?, None),
-        false => context
-            .on_app()
-            .await
-            .map(|(it, app)| (it, Some(app.name)))?,
+    let client = context.client()?;
+    let app = match args.all_apps {
+        true => None,
+        false => Some(context.on_app().await?.1.name),
     };
     let list = async || match &app {
         Some(app) => client.alerts(app).await,
@@ -90,13 +88,8 @@ fn report(alerts: &Alerts, command: &str) -> String {
         }
         problem
     };
-    match alerts
-        .problems
-        .iter()
-        .map(problem)
-        .collect::<Vec<_>>()
-        .as_slice()
-    {
+    let problems: Vec<_> = alerts.problems.iter().map(problem).collect();
+    match &problems[..] {
         [] => format!("{receivers}\n\nNothing is wrong now."),
         problems => format!("{receivers}\n\n{}", texts(problems)),
     }

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     fs,
-    io::{self, IsTerminal as _, Write as _},
+    io::{self, Write as _},
     path::{Path, PathBuf},
     process::{ExitCode, Stdio},
 };
@@ -20,7 +20,7 @@ use tokio_util::io::{ReaderStream, StreamReader};
 use super::{
     args::webhook::{DeployCommand, WebhookCommand},
     config::{Cluster, Config},
-    context::Context,
+    context::{Context, behind_routers, read_password},
     output::{line, note},
 };
 use crate::http::attach::{self, FromJob};
@@ -49,7 +49,7 @@ pub(super) async fn deploy(
         }
         Some(DeployCommand::Image { image, username }) => {
             let password = match &username {
-                Some(user) => Some(password_of(user)?),
+                Some(user) => Some(read_password(&format!("Password of {user}: "))?),
                 None => None,
             };
             let kind = HeaderValue::from_static("application/json");
@@ -75,16 +75,6 @@ pub(super) async fn deploy(
             None => bail!(broken),
         }
     }
-}
-
-/// From standard input; typed unseen at a terminal.
-fn password_of(user: &str) -> Result<String> {
-    if io::stdin().is_terminal() {
-        return Ok(rpassword::prompt_password(format!("Password of {user}: "))?);
-    }
-    let mut password = String::new();
-    io::stdin().read_line(&mut password)?;
-    Ok(password.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 /// Shows or changes what is deployed when somebody pushes elsewhere.
@@ -176,11 +166,7 @@ fn host(cluster: &Cluster) -> String {
 
 /// The receiver behind the cluster's routers.
 fn receiver(cluster: &Cluster) -> Result<Http> {
-    Ok(super::context::behind_routers(
-        cluster,
-        &host(cluster),
-        "receiver",
-    )?)
+    Ok(behind_routers(cluster, &host(cluster), "receiver")?)
 }
 
 /// The files of a directory that belong to the app: what git would take, or else all.

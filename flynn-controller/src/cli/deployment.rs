@@ -114,7 +114,8 @@ pub(super) async fn deploy_change(
     context: &Context,
     change: impl Fn(&mut Release) -> Result<()>,
 ) -> Result<()> {
-    let (release, is_new) = deploy_changed(context, change).await?;
+    let (client, app) = context.on_app().await?;
+    let (release, is_new) = deploy_changed(&client, app, change).await?;
     // Do not print the changed values: a terminal's scroll-back is no place for secrets.
     let shown = serde_json::json!({ "release": release.id });
     context.format.print(&shown, |_| match is_new {
@@ -126,33 +127,19 @@ pub(super) async fn deploy_change(
 /// Makes a release from the current one by a change, and deploys it. Returns the current one with `false` if nothing
 /// changes.
 pub(super) async fn deploy_changed(
-    context: &Context,
-    change: impl Fn(&mut Release) -> Result<()>,
-) -> Result<(Release, bool)> {
-    let (client, app) = context.on_app().await?;
-    deploy_changed_app(client, app, change).await
-}
-
-/// As [`deploy_changed`], for any app.
-pub(super) async fn deploy_changed_app(
-    client: Client,
+    client: &Client,
     app: App,
     change: impl Fn(&mut Release) -> Result<()>,
 ) -> Result<(Release, bool)> {
     let (release, deployment) = client.begin_change(app, change).await?;
     if let Some(deployment) = &deployment {
-        follow(&client, deployment).await?;
+        follow(client, deployment).await?;
     }
     Ok((release, deployment.is_some()))
 }
 
-/// Deploys a release and waits for the end.
-pub(super) async fn deploy(client: &Client, app: &App, release: &Release) -> Result<()> {
-    follow(client, &client.begin_deployment(app, release).await?).await
-}
-
 /// Waits for the end of a deployment; Ctrl-C cancels it.
-async fn follow(client: &Client, deployment: &Deployment) -> Result<()> {
+pub(super) async fn follow(client: &Client, deployment: &Deployment) -> Result<()> {
     if deployment.finished_at.is_some() {
         return Ok(());
     }

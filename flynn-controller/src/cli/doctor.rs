@@ -73,19 +73,20 @@ impl Findings {
     /// Looks at what the controller knows, and at this machine.
     async fn look(&mut self, context: &Context, cluster: &Cluster) -> Result<()> {
         let client = context.client()?;
-        let apps = match context.named_app()? {
+        let named = context.named_app()?;
+        let apps = match named {
             Some(_) => vec![context.on_app().await?.1],
             None => client.apps().await?,
         };
-        if context.named_app()?.is_none() {
+        if named.is_none() {
             self.look_at_hosts(&client).await?;
         }
         self.look_at_jobs(&client, &apps).await?;
         self.look_at_deployments(&client, &apps).await?;
         self.look_at_routes(&client, &apps, cluster).await?;
         if git(&["rev-parse", "--git-dir"]).is_some() {
-            let named = context.named_app()?.and_then(|_| apps.first());
-            self.look_at_git(&client, cluster, named).await?;
+            let app = named.and(apps.first());
+            self.look_at_git(&client, cluster, app).await?;
         }
         Ok(())
     }

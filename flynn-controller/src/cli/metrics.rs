@@ -7,6 +7,7 @@ use flynn_sched::Bytes;
 
 use super::{
     args::metrics::{MetricsArgs, MetricsCommand},
+    config::Cluster,
     context::Context,
     drain::read_authority,
     job::time_of,
@@ -25,7 +26,7 @@ pub(super) async fn run(context: &Context, args: MetricsArgs) -> Result<()> {
     match args.command {
         None => return history(context, args).await,
         Some(MetricsCommand::Prometheus) => {
-            line(&scrape_config(&context.cluster()?.controller_url));
+            line(&scrape_config(context.cluster()?));
         }
         Some(MetricsCommand::Rules) => line(RULES.trim_end()),
         Some(MetricsCommand::Otlp { off: true, .. }) => {
@@ -170,9 +171,11 @@ pub(super) fn sparkline(values: &[Option<f32>]) -> String {
     values.iter().map(sign).collect()
 }
 
-fn scrape_config(controller_url: &str) -> String {
-    let url = controller_url.trim_end_matches('/');
-    let scheme = url.split("://").next().unwrap_or_default();
+fn scrape_config(cluster: &Cluster) -> String {
+    let (url, scheme) = (
+        cluster.controller_url.trim_end_matches('/'),
+        cluster.scheme(),
+    );
     format!(
         "\
 # For prometheus.yml. Beside it, run:

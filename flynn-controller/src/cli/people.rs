@@ -100,13 +100,9 @@ pub(super) const USERS: &str = "`flynn user` lists the accounts and their roles"
 
 fn list(accounts: &[Account]) -> String {
     let rows = accounts.iter().map(|account| {
-        let kind = match account {
-            Account {
-                is_service: true, ..
-            } => "service",
-            Account {
-                is_invited: true, ..
-            } => "invited",
+        let kind = match (account.is_service, account.is_invited) {
+            (true, _) => "service",
+            (_, true) => "invited",
             _ => "person",
         };
         let made = account.created_by.clone();

@@ -5,12 +5,12 @@ use anyhow::{Context as _, Result, ensure};
 use super::{
     args::ReleaseCommand,
     context::{Context, confirm, release},
-    deployment::deploy,
+    deployment::follow,
     output::{ago, note, shorten, table},
 };
 use crate::{
     http::Client,
-    model::{App, Deployment, ProcessType, Release, Resource, Role},
+    model::{App, Deployment, ProcessType, Release, Role},
     secret,
 };
 
@@ -72,7 +72,7 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
             yes,
         } => {
             let current = release(&client, &app, None).await?;
-            let target = match named {
+            let old = match named {
                 Some(named) => release(&client, &app, Some(&named)).await?,
                 None => client
                     .releases(&app.name)
@@ -89,9 +89,9 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
                         )
                     })?,
             };
-            let name = target.name();
+            let name = old.name();
             ensure!(
-                target.id != current.id,
+                old.id != current.id,
                 "{name} is the current release already"
             );
             confirm(
@@ -99,8 +99,14 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
                 yes,
             )?;
             let databases = client.resources(&app.name).await?;
-            let target = with_current_passwords(&client, target, &databases).await?;
-            deploy(&client, &app, &target).await?;
+            let target = client.with_current_passwords(&old, &databases).await?;
+            if target.id != old.id {
+                note(&format!(
+                    "A database's password has changed since {name}: {} is a copy with the new one.",
+                    target.name()
+                ));
+            }
+            follow(&client, &client.begin_deployment(&app, &target).await?).await?;
             for (variable, value) in target.env.iter() {
                 let now = current.env.get(variable);
                 if now.is_some_and(|now| now != value && secret::owner(now) == Some(&app.id)) {
@@ -194,24 +200,6 @@ pub(super) fn name_in(releases: &[Release], id: &str) -> String {
         .iter()
         .find(|release| release.id == id)
         .map_or_else(|| id.to_owned(), Release::name)
-}
-
-/// The release, or a new copy of it if passwords of these databases have changed since it was made.
-async fn with_current_passwords(
-    client: &Client,
-    old: Release,
-    databases: &[Resource],
-) -> Result<Release> {
-    let new = client.with_current_passwords(&old, databases).await?;
-    if new.id == old.id {
-        return Ok(old);
-    }
-    note(&format!(
-        "A database's password has changed since {}: {} is a copy with the new one.",
-        old.name(),
-        new.name()
-    ));
-    Ok(new)
 }
 
 /// The process type of a release that is called so.

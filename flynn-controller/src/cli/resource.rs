@@ -9,7 +9,7 @@ use futures::future::join_all;
 use super::{
     args::database::{ProviderCommand, ResourceCommand},
     context::{Context, about, confirm, http},
-    deployment::{deploy_changed, deploy_changed_app},
+    deployment::deploy_changed,
     output::{ago, day, note, table},
 };
 use crate::{
@@ -20,10 +20,8 @@ use crate::{
 
 pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> Result<()> {
     let command = command.unwrap_or(ResourceCommand::List);
-    if let ResourceCommand::List = command {
-        return list(context).await;
-    }
     let role = match command {
+        ResourceCommand::List => return list(context).await,
         ResourceCommand::Remove { purge: true, .. } => Role::Admin,
         ResourceCommand::Remove { .. } => Role::Operator,
         _ => Role::Developer,
@@ -87,11 +85,11 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
         } => return purge(context, &client, &app, &resource, yes).await,
         ResourceCommand::Remove { resource, .. } => {
             let (resource, others) = choose(&client, &app, &resource).await?;
-            let left = remove(context, &client, &app, &resource, &others).await?;
+            let left = remove(&client, &app, &resource, &others).await?;
             return print_removed(context, &app, &left);
         }
     };
-    let (release, _) = deploy_changed(context, |release| {
+    let (release, _) = deploy_changed(&client, app.clone(), |release| {
         resource.add_to(&mut release.env);
         Ok(())
     })
@@ -173,7 +171,7 @@ async fn rotate(context: &Context, client: &Client, resource: &Resource) -> Resu
             "{0} has the old password (`flynn -a {0} resource attach {name}` tries again)",
             app.name
         );
-        let deployed = deploy_changed_app(client.clone(), app, |release| {
+        let deployed = deploy_changed(client, app, |release| {
             resource.update_password(&mut release.env);
             Ok(())
         });
@@ -189,13 +187,12 @@ async fn rotate(context: &Context, client: &Client, resource: &Resource) -> Resu
 
 /// Deploys the app without the database first, so that no job uses it when it is removed.
 async fn remove(
-    context: &Context,
     client: &Client,
     app: &App,
     resource: &Resource,
     others: &[Resource],
 ) -> Result<Resource> {
-    deploy_changed(context, |release| {
+    deploy_changed(client, app.clone(), |release| {
         resource.take_from(&mut release.env, others);
         Ok(())
     })
@@ -234,7 +231,7 @@ async fn purge(
         yes,
     )?;
     if resource.removed_at.is_none() {
-        remove(context, client, app, &resource, &others).await?;
+        remove(client, app, &resource, &others).await?;
     }
     patient_client(context)?
         .purge_resource(&resource.provider, &resource.id)

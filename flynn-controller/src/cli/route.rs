@@ -291,11 +291,9 @@ fn route_of(add: RouteAdd) -> Result<NewRoute> {
                 None => (domain, "/".to_owned()),
             };
             let mut route = NewRoute {
-                kind: "http".to_owned(),
-                domain,
                 path,
                 drain_backends: !no_drain_backends,
-                ..NewRoute::default()
+                ..NewRoute::http(domain, "")
             };
             serve_https(&mut route, https)?;
             change(&mut route, *policy, &Unset::default())?;
@@ -308,11 +306,9 @@ fn route_of(add: RouteAdd) -> Result<NewRoute> {
             proxy_protocol,
         } => {
             let route = NewRoute {
-                kind: "tcp".to_owned(),
-                port: port.map_or(0, i64::from),
                 drain_backends: !no_drain_backends,
                 proxy_protocol,
-                ..NewRoute::default()
+                ..NewRoute::tcp(port, "")
             };
             (route, to)
         }

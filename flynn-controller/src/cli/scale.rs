@@ -1,4 +1,4 @@
-//! scale.
+//! scale, restart, share.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -245,13 +245,12 @@ pub(super) async fn share(context: &Context, args: ShareArgs) -> Result<()> {
         (App::MAX_JOBS, args.jobs),
         (App::MAX_ROUTES, args.routes),
     ];
-    let wanted = wanted.into_iter().filter_map(|(key, n)| Some((key, n?)));
-    let wanted: Vec<_> = wanted.collect();
+    let wanted: Vec<_> = wanted
+        .into_iter()
+        .filter_map(|(key, n)| Some((key.to_owned(), n?.to_string())))
+        .collect();
     if !wanted.is_empty() {
-        let changes = wanted
-            .into_iter()
-            .map(|(key, n)| (key.to_owned(), n.to_string()));
-        app.meta.extend(changes);
+        app.meta.extend(wanted);
         client.set_meta(&app.name, &app.meta).await?;
     }
     context.format.print(&app.share(), |share| {

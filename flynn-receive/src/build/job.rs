@@ -3,7 +3,7 @@
 //! The source becomes an artifact. A job with that artifact runs [`builder`](crate::builder), and the receiver attaches to it to
 //! show its output to the pusher. The job reaches the blob store only through signed URLs.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use flynn_controller::{
@@ -44,8 +44,6 @@ pub struct JobBuildRunner {
     capabilities: CapabilityKey,
     program: Vec<String>,
     env: BTreeMap<String, String>,
-    buildpacks: Option<PathBuf>,
-    timeout: Duration,
 }
 
 impl JobBuildRunner {
@@ -68,8 +66,6 @@ impl JobBuildRunner {
             capabilities,
             program,
             env: BTreeMap::new(),
-            buildpacks: None,
-            timeout: BUILD_TIMEOUT,
         }
     }
 
@@ -85,20 +81,6 @@ impl JobBuildRunner {
     #[must_use]
     pub fn with_cell(mut self, cell: Fingerprint) -> Self {
         self.cell = Some(cell.to_string());
-        self
-    }
-
-    /// Takes the buildpacks from `dir` on the hosts instead of those of this crate.
-    #[must_use]
-    pub fn with_buildpacks(mut self, dir: impl Into<PathBuf>) -> Self {
-        self.buildpacks = Some(dir.into());
-        self
-    }
-
-    /// How long a build may take; default [`BUILD_TIMEOUT`].
-    #[must_use]
-    pub const fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
         self
     }
 
@@ -135,7 +117,7 @@ impl JobBuildRunner {
         build_id: &str,
     ) -> Result<NewJob> {
         // The capabilities end when the source is deleted after the build. The lifetime ends them if this receiver dies first.
-        let lifetime = self.timeout + SIGNATURE_SLACK;
+        let lifetime = BUILD_TIMEOUT + SIGNATURE_SLACK;
         let sign = |grant, limit| {
             let capability = self.capabilities.grant(grant, source, lifetime, limit);
             capability.to_query()
@@ -154,8 +136,7 @@ impl JobBuildRunner {
             put_cache: sign(Grant::Put(path), MAX_CACHE_BYTES),
             cache,
             app_env,
-            buildpacks: self.buildpacks.clone(),
-            timeout_ms: u64::try_from(self.timeout.as_millis()).unwrap_or(u64::MAX),
+            timeout_ms: u64::try_from(BUILD_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
             slug_limit: MAX_SLUG_BYTES,
             image: order.dockerfile.clone().map(|dockerfile| ImageOrder {
                 app_id: order.app_id.clone(),
@@ -242,11 +223,7 @@ impl JobBuildRunner {
         };
         for job in jobs {
             if is_of_build(&job, build_id) {
-                let id = if job.id.is_empty() {
-                    &job.uuid
-                } else {
-                    &job.id
-                };
+                let id = &job.uuid;
                 match self.controller.kill(app_id, id).await {
                     Ok(()) => info!(job = id, "the build job is stopped"),
                     Err(error) if error.is_not_found() => {}
@@ -302,7 +279,7 @@ impl BuildRunner for JobBuildRunner {
         let build_id = uuid::Uuid::new_v4().to_string();
         let source = self.store_source(&order, &build_id).await?;
         let job = self.job(&order, &source, &build_id)?;
-        let deadline = Instant::now() + self.timeout + SIGNATURE_SLACK;
+        let deadline = Instant::now() + BUILD_TIMEOUT + SIGNATURE_SLACK;
         let report = tokio::select! {
             report = self.attend(&order.app_id, &job, console) => report,
             () = sleep_until(deadline) => Err(Error::refused("the build did not end in time and was stopped")),

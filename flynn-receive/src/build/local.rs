@@ -1,18 +1,12 @@
 //! Builds in this process, for tests and for a receiver without a cluster.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
 use tokio_util::sync::CancellationToken;
 
 use super::{BuildOrder, BuildRunner, Product, Slug};
-use crate::{
-    Console, Error, Result,
-    blob::BlobStore,
-    builder::{BUILD_TIMEOUT, Build},
-    cache,
-    slug::temporary_dir,
-};
+use crate::{Console, Error, Result, blob::BlobStore, builder::Build, cache, slug::temporary_dir};
 
 /// Builds in this process; the programs of buildpacks are its children.
 ///
@@ -22,7 +16,6 @@ pub struct LocalBuildRunner {
     blobs: Arc<dyn BlobStore>,
     env: BTreeMap<String, String>,
     buildpacks: Option<PathBuf>,
-    timeout: Duration,
 }
 
 impl LocalBuildRunner {
@@ -34,7 +27,6 @@ impl LocalBuildRunner {
             blobs,
             env,
             buildpacks: None,
-            timeout: BUILD_TIMEOUT,
         }
     }
 
@@ -42,13 +34,6 @@ impl LocalBuildRunner {
     #[must_use]
     pub fn with_buildpacks(mut self, dir: impl Into<PathBuf>) -> Self {
         self.buildpacks = Some(dir.into());
-        self
-    }
-
-    /// How long a build may take; default [`BUILD_TIMEOUT`].
-    #[must_use]
-    pub const fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
         self
     }
 }
@@ -77,7 +62,6 @@ impl BuildRunner for LocalBuildRunner {
         let built = Build::new(&order.source, &cache_dir, scratch, self.env.clone())
             .with_buildpacks(self.buildpacks.clone())
             .with_app_env(app_env)
-            .with_timeout(self.timeout)
             .run(&slug, console, cancel)
             .await?;
         built.upload(&*self.blobs, &slug).await?;

@@ -3,13 +3,7 @@
 //! The job has the source as its directory and one environment variable with its order: what to build, and signed URLs
 //! to upload to. It holds no secret of the cluster. Its output is what the pusher sees; the last line is its report.
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-    process::ExitCode,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, path::Path, process::ExitCode, sync::Arc, time::Duration};
 
 use flynn_discovery::Credentials;
 use serde::{Deserialize, Serialize};
@@ -42,8 +36,6 @@ pub(crate) struct JobOrder {
     pub(crate) put_cache: String,
     pub(crate) cache: BlobName,
     pub(crate) app_env: BTreeMap<String, String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) buildpacks: Option<PathBuf>,
     pub(crate) timeout_ms: u64,
     pub(crate) slug_limit: u64,
     /// An image is built, and not a slug.
@@ -158,7 +150,6 @@ async fn build(
     }
     let slug = scratch.path().join("slug.tgz");
     let built = Build::new(dir, &cache_dir, scratch.path(), env)
-        .with_buildpacks(order.buildpacks.clone())
         .with_app_env(order.app_env.clone())
         .with_group(ProcessGroup::Ours)
         .with_timeout(Duration::from_millis(order.timeout_ms))

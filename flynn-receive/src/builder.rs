@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use flynn_controller::model::Env;
+use flynn_controller::model::{Env, Release};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -254,7 +254,7 @@ impl Build {
 
     /// Every process of the app begins with this script, wherever the slug is unpacked.
     fn write_runner(&self) -> Result<()> {
-        let path = self.dir.join(RUNNER);
+        let path = self.dir.join(Release::RUNNER);
         let failed = || Error::storage(format!("write {}", path.display()));
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent).map_err(failed())?;
@@ -328,7 +328,9 @@ fn own_file(dir: &Path, path: &Path) -> Result<Option<String>> {
 /// The arguments that start `command`, a command line of a Procfile, in an unpacked slug.
 #[must_use]
 pub fn process_args(command: &str) -> Vec<String> {
-    ["/bin/sh", RUNNER, command].map(str::to_owned).to_vec()
+    ["/bin/sh", Release::RUNNER, command]
+        .map(str::to_owned)
+        .to_vec()
 }
 
 /// The variables of `vars` that the programs of a build may see: where to find programs and a home, the language, and
@@ -366,9 +368,6 @@ pub(crate) fn is_variable(name: &str) -> bool {
 
 /// The directory of slugs in the blob store.
 pub(crate) const SLUGS: &str = "slugs";
-
-/// The script in a slug that becomes one of its processes.
-const RUNNER: &str = ".flynn/run";
 
 /// The platform's directory in a slug.
 const OURS: &str = ".flynn";

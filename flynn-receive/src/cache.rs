@@ -22,7 +22,20 @@ pub(crate) async fn fetch(
     dir: &Path,
     scratch: &Path,
 ) -> Option<Digest> {
-    match try_fetch(blobs, name, dir, scratch).await {
+    let fetched = async {
+        let blob = blobs.get(name).await?;
+        let digest = blob.info.sha256;
+        let (dir, file) = (dir.to_owned(), scratch.join("cache-in.tgz"));
+        download(blob, &file).await?;
+        blocking(move || {
+            let archive = fs::File::open(&file).map_err(Error::storage("read the cache"))?;
+            unpack(archive, &dir, Limits::default())?;
+            let _ = fs::remove_file(&file);
+            Ok(digest)
+        })
+        .await
+    };
+    match fetched.await {
         Ok(digest) => Some(digest),
         Err(error) => {
             if !matches!(error, Error::Blob(blob::Error::NotFound { .. })) {
@@ -35,27 +48,6 @@ pub(crate) async fn fetch(
     }
 }
 
-async fn try_fetch(
-    blobs: &dyn BlobStore,
-    name: &BlobName,
-    dir: &Path,
-    scratch: &Path,
-) -> Result<Digest> {
-    let blob = blobs.get(name).await?;
-    let digest = blob.info.sha256;
-    let file = scratch.join("cache-in.tgz");
-    download(blob, &file).await?;
-    let dir = dir.to_owned();
-    blocking(move || {
-        let archive = fs::File::open(&file).map_err(Error::storage("read the cache"))?;
-        unpack(archive, &dir, Limits::default())?;
-        let _ = fs::remove_file(&file);
-        Ok(())
-    })
-    .await?;
-    Ok(digest)
-}
-
 /// Stores `dir` as the cache `name`, unless its digest is still `was`.
 pub(crate) async fn keep(
     blobs: &dyn BlobStore,
@@ -64,25 +56,14 @@ pub(crate) async fn keep(
     scratch: &Path,
     was: Option<Digest>,
 ) {
-    if let Err(error) = try_keep(blobs, name, dir, scratch, was).await {
+    let file = scratch.join("cache-out.tgz");
+    let (dir, to) = (dir.to_owned(), file.clone());
+    let kept = match blocking(move || pack(&dir, &to, &Ignore::default(), MAX_CACHE_BYTES)).await {
+        Ok(packed) if was == Some(packed.sha256) => return,
+        Ok(packed) => upload(blobs, name, &file, packed).await,
+        Err(error) => Err(error),
+    };
+    if let Err(error) = kept {
         debug!(%error, "the cache is not kept");
     }
-}
-
-async fn try_keep(
-    blobs: &dyn BlobStore,
-    name: &BlobName,
-    dir: &Path,
-    scratch: &Path,
-    was: Option<Digest>,
-) -> Result<()> {
-    let file = scratch.join("cache-out.tgz");
-    let packed = {
-        let (dir, file) = (dir.to_owned(), file.clone());
-        blocking(move || pack(&dir, &file, &Ignore::default(), MAX_CACHE_BYTES)).await?
-    };
-    if was == Some(packed.sha256) {
-        return Ok(());
-    }
-    upload(blobs, name, &file, packed).await
 }

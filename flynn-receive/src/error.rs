@@ -104,6 +104,11 @@ impl Error {
         move |source| Self::Storage { operation, source }
     }
 
+    /// As [`upstream`](Self::upstream), without an underlying error.
+    pub(crate) const fn misbehaved(what: String) -> Self {
+        Self::Upstream { what, source: None }
+    }
+
     pub(crate) fn upstream(what: impl Into<String>, source: impl Into<BoxError>) -> Self {
         Self::Upstream {
             what: what.into(),

@@ -80,10 +80,7 @@ pub async fn collect(
                 "the current release of {} is not among its releases",
                 app.name
             );
-            return Err(Error::Upstream {
-                what: why,
-                source: None,
-            });
+            return Err(Error::misbehaved(why));
         }
         let surplus = surplus(app, &releases, &formations, horizon_ms);
         for release in &releases {
@@ -118,10 +115,9 @@ pub async fn collect(
     let known = controller.artifacts().await.map_err(failed)?.into_iter();
     let known: BTreeMap<String, Artifact> = known.map(|it| (it.id.clone(), it)).collect();
     for id in &artifacts {
-        let artifact = known.get(id).ok_or_else(|| Error::Upstream {
-            what: format!("a release has the artifact {id}, which is not among the artifacts"),
-            source: None,
-        })?;
+        let artifact = known
+            .get(id)
+            .ok_or_else(|| Error::misbehaved(format!("a release has the unknown artifact {id}")))?;
         needed.extend(artifact.uri.strip_prefix("blob:").map(str::to_owned));
         images.extend(artifact.image_digest().map(Digest::parse).transpose()?);
     }

@@ -223,13 +223,8 @@ impl Repositories {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
         let stderr = String::from_utf8_lossy(&output.stderr);
-        Err(Error::Upstream {
-            what: format!(
-                "git failed: {}",
-                stderr.lines().next().unwrap_or("no message")
-            ),
-            source: None,
-        })
+        let why = stderr.lines().next().unwrap_or("no message");
+        Err(Error::misbehaved(format!("git failed: {why}")))
     }
 }
 

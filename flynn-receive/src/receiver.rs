@@ -199,7 +199,7 @@ impl ReceiverBuilder {
         let deployer = Deployer {
             controller: controller.clone(),
             routers: Routers {
-                controller: controller.clone(),
+                controller,
                 http_port: self.http_port,
                 https_port: self.https_port,
             },
@@ -208,7 +208,7 @@ impl ReceiverBuilder {
         };
         let pushes = Arc::new(Pushes {
             repositories,
-            pipeline: Arc::new(Pipeline::new(controller, self.runner, deployer)),
+            pipeline: Arc::new(Pipeline::new(self.runner, deployer)),
             source_limits: self.source_limits,
         });
         let api = Api {

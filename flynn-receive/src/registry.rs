@@ -318,7 +318,7 @@ async fn finish(
     let size = registry.uploads.add(&upload, request).await?;
     let file = registry.uploads.take(&upload)?;
     let options = PutOptions::new().with_sha256(digest).with_size(size);
-    let body = blob::body_of_file(file.path()).await?;
+    let body = blob::body_of_file(&file).await?;
     registry.blobs.put(&part(digest)?, body, options).await?;
     Ok(created(
         &format!("/v2/{app}/blobs/{SHA256}{digest}"),

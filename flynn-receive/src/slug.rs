@@ -197,11 +197,12 @@ fn unpack_tar(from: impl Read, dir: &Path, limits: Limits) -> Result<()> {
                 limit: limits.bytes,
             });
         }
+        let outside = || {
+            let entry = format!("archive entry {}", path.display());
+            Error::invalid(entry, "its name leaves the directory")
+        };
         if !stays_inside(&path) {
-            return Err(Error::invalid(
-                format!("archive entry {}", path.display()),
-                "its name leaves the directory",
-            ));
+            return Err(outside());
         }
         if path.components().count() > MAX_DEPTH {
             let why = format!("a name has more than {MAX_DEPTH} directories");
@@ -215,10 +216,7 @@ fn unpack_tar(from: impl Read, dir: &Path, limits: Limits) -> Result<()> {
             .unpack_in(dir)
             .map_err(Error::storage(format!("unpack {}", path.display())))?;
         if !unpacked {
-            return Err(Error::invalid(
-                format!("archive entry {}", path.display()),
-                "its name leaves the directory",
-            ));
+            return Err(outside());
         }
     }
     Ok(())

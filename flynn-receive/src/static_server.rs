@@ -110,13 +110,7 @@ async fn answer(State(server): State<StaticServer>, request: Request) -> Respons
             // `//host/` would be read as another host.
             let path = path.trim_start_matches('/');
             let to = format!("/{path}/{}", query.unwrap_or_default());
-            match HeaderValue::try_from(to) {
-                Ok(to) => {
-                    return (StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, to)])
-                        .into_response();
-                }
-                Err(_) => return StatusCode::BAD_REQUEST.into_response(),
-            }
+            return (StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, to)]).into_response();
         }
         Found::Nothing => return not_found(&server, request.method()).await,
     };

@@ -197,10 +197,7 @@ impl JobBuildRunner {
                     }
                 }
                 Some(FromJob::Error(why)) => {
-                    return Err(Error::Upstream {
-                        what: format!("the build job failed: {why}"),
-                        source: None,
-                    });
+                    return Err(Error::misbehaved(format!("the build job failed: {why}")));
                 }
                 Some(_) | None => break,
             }

@@ -51,13 +51,9 @@ impl Drop for Turn {
 }
 
 impl Pipeline {
-    pub(crate) fn new(
-        controller: Client,
-        runner: Arc<dyn BuildRunner>,
-        deployer: Deployer,
-    ) -> Self {
+    pub(crate) fn new(runner: Arc<dyn BuildRunner>, deployer: Deployer) -> Self {
         Self {
-            controller,
+            controller: deployer.controller.clone(),
             runner,
             deployer,
             under_way: Arc::default(),

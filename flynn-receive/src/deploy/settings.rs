@@ -266,12 +266,8 @@ impl Settings {
         for name in &self.route {
             let (domain, path) = name.split_once('/').unwrap_or((name, ""));
             let new = NewRoute {
-                kind: "http".to_owned(),
-                service: service_name(app.first_name(), "web"),
-                domain: domain.to_owned(),
                 path: format!("/{path}"),
-                drain_backends: true,
-                ..NewRoute::default()
+                ..NewRoute::http(domain, service_name(app.first_name(), "web"))
             };
             let is_there = known
                 .iter()

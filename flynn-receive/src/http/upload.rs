@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flynn_controller::model::{Place, Rights, Role};
 use flynn_discovery::http::Failure;
 use futures::{StreamExt as _, stream};
-use http::{HeaderMap, HeaderValue, StatusCode, header};
+use http::{HeaderMap, StatusCode, header};
 use http_body_util::Limited;
 use tempfile::TempDir;
 use tokio::{sync::oneshot, time::timeout};
@@ -135,10 +135,8 @@ where
     let answer = output.chain(status).map(io::Result::Ok).inspect(move |_| {
         let _ = &attended;
     });
-    let mut response = Body::from_stream(answer).into_response();
-    let kind = HeaderValue::from_static("application/octet-stream");
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
-    response
+    let kind = [(header::CONTENT_TYPE, "application/octet-stream")];
+    (kind, Body::from_stream(answer)).into_response()
 }
 
 /// Unpacks the body. A body that is cut off anywhere is an error.

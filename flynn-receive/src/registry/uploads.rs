@@ -5,6 +5,7 @@ use std::{io, path::PathBuf};
 use axum::extract::Request;
 use futures::StreamExt as _;
 use http::header;
+use tempfile::TempPath;
 use tokio::{fs::OpenOptions, io::AsyncWriteExt as _};
 use uuid::Uuid;
 
@@ -71,27 +72,13 @@ impl Uploads {
     }
 
     /// The file of a finished upload. It is deleted when the returned value is dropped.
-    pub(super) fn take(&self, name: &str) -> Result<Finished> {
-        Ok(Finished(self.path(name)?))
+    pub(super) fn take(&self, name: &str) -> Result<TempPath> {
+        TempPath::try_from_path(self.path(name)?).map_err(Error::storage("finish an upload"))
     }
 
     fn path(&self, name: &str) -> Result<PathBuf> {
         let id = Uuid::parse_str(name).map_err(|_| unknown(name))?;
         Ok(self.dir.join(id.to_string()))
-    }
-}
-
-pub(super) struct Finished(PathBuf);
-
-impl Finished {
-    pub(super) fn path(&self) -> &std::path::Path {
-        &self.0
-    }
-}
-
-impl Drop for Finished {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.0);
     }
 }
 

@@ -104,8 +104,8 @@ pub(super) async fn remove(
     }
     let mut others = me.client.resources(&app.id).await?;
     let at = others.iter().position(|it| it.is_called(&name));
-    let it = others
-        .remove(at.ok_or_else(|| Problem::invalid(format!("the app has no database {name}")))?);
+    let at = at.ok_or_else(|| Problem::invalid(format!("the app has no database {name}")))?;
+    let it = others.remove(at);
     let what = format!("remove database {name} from {}", app.name);
     let client = me.client.clone();
     to_the_end(&me, what, async move {

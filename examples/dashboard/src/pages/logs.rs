@@ -30,17 +30,11 @@ pub(super) struct Which {
 
 pub(super) async fn show(OnApp(me, app): OnApp, Query(which): Query<Which>) -> Page {
     // An `EventSource` cannot read why it is refused, so ask here first.
-    drop(
-        me.client
-            .log(
-                &app.id,
-                &LogQuery {
-                    lines: Some(1),
-                    ..LogQuery::default()
-                },
-            )
-            .await?,
-    );
+    let query = LogQuery {
+        lines: Some(1),
+        ..LogQuery::default()
+    };
+    drop(me.client.log(&app.id, &query).await?);
     page(&Logs { me, app, which })
 }
 

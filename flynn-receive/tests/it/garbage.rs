@@ -1,15 +1,23 @@
 //! What is deleted because nobody needs it, and what never is.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    future::{pending, ready},
+    time::Duration,
+};
 
+use axum::{Json, Router, routing::get};
 use flynn_controller::{
     http::{Client, Secret},
     model::{App, Artifact, Release},
 };
+use flynn_discovery::http::serve;
 use flynn_receive::{
-    blob::{BlobName, BlobStore, Digest, ListOptions, PutOptions, body_of},
+    blob::{BlobName, BlobStore, Digest, FsBlobStore, ListOptions, PutOptions, body_of},
     garbage::collect,
 };
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
 
 use crate::town::Town;
 
@@ -91,4 +99,42 @@ async fn old_releases_go_with_their_slugs_and_what_is_needed_stays() {
     assert_eq!(round().await, 0, "a deleted app keeps its slugs");
     town.client.purge_app("hello").await.unwrap();
     assert_eq!(round().await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_record_keeps_only_what_it_may_name() {
+    let app = |current: &str| json!({"id": "a", "name": "shop", "release": current});
+    for (app, expected) in [
+        (app("whole"), &["slugs/used"][..]),
+        (app("damaged"), &["slugs/unknown", "slugs/used"][..]),
+        (app("lost"), &["slugs/unknown", "slugs/used"][..]),
+    ] {
+        let releases = json!([
+            {"id": "whole", "artifacts": ["used"]},
+            {"id": "damaged", "artifacts": ["lost"]},
+        ]);
+        let artifacts = json!([{"id": "used", "uri": "blob:slugs/used"}]);
+        let answer = |value: Value| get(move || ready(Json(value.clone())));
+        let routes = Router::new()
+            .route("/apps", answer(json!([app])))
+            .route("/apps/a/releases", answer(releases))
+            .route("/artifacts", answer(artifacts))
+            .fallback(|| ready(Json(json!([]))));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(serve(listener, routes, pending()));
+        let controller = Client::new(vec![url], Secret::new("key")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = FsBlobStore::open(dir.path().join("blobs")).await.unwrap();
+        for name in ["caches/of-no-app", "slugs/unknown", "slugs/used"] {
+            let name = BlobName::parse(name).unwrap();
+            let put = blobs.put(&name, body_of("bytes"), PutOptions::new());
+            put.await.unwrap();
+        }
+
+        collect(&controller, &blobs, Duration::ZERO).await.unwrap();
+        let left = blobs.list(ListOptions::default()).await.unwrap().blobs;
+        let left: Vec<_> = left.iter().map(|blob| blob.name.as_str()).collect();
+        assert_eq!(left, expected);
+    }
 }

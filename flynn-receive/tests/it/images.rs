@@ -4,20 +4,23 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use axum::body::Body;
-use flynn_controller::model::{Artifact, Release};
-use flynn_discovery::http::{Client as Http, ClientError, Secret};
+use flynn_controller::model::{Artifact, Release, Role};
+use flynn_discovery::http::{Client as Http, ClientError, Keys, Secret, serve};
 use flynn_receive::{
     blob::{
-        self, Blob, BlobInfo, BlobName, BlobStore, BlobStream, DeleteOptions, Digest, FsBlobStore,
-        ListOptions, Page, PutOptions, Version,
+        self, Blob, BlobInfo, BlobName, BlobServer, BlobStore, BlobStream, CapabilityKey,
+        DeleteOptions, Digest, FsBlobStore, Grant, HttpBlobStore, ListOptions, Page, PutOptions,
+        Version, body_of,
     },
     garbage::collect,
 };
 use http::{HeaderMap, Method, Response, header};
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
+use tokio::net::TcpListener;
 
 use crate::{
+    roles::person,
     tiny::Tiny,
     town::{ALICE, RunningReceiver},
 };
@@ -283,4 +286,90 @@ async fn a_malformed_image_of_one_app_does_not_stop_the_collector() {
         .await
         .unwrap();
     assert!(!registry.has(&unused).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_digest_gives_nothing_of_another_app() {
+    let mut registry = Registry::new().await;
+    let layer = registry.push("secret").await.unwrap();
+    let image = registry.tag("latest", &layer).await.unwrap();
+    registry.tiny.town.app("own").await;
+    let token = person(&mut registry.tiny, "mallory", Role::Developer, "own").await;
+    let http = Http::new(vec![format!("http://{}", registry.receiver.http)]).unwrap();
+    let mallory = http.with_key(Secret::new(token));
+    let status = async |method: Method, path: &str, body: &str| {
+        let answer = mallory.bytes(method, path, HeaderMap::new(), body.to_owned());
+        match answer.await {
+            Ok(answer) => answer.status().as_u16(),
+            Err(error) => error.status().unwrap().as_u16(),
+        }
+    };
+    let blob = format!("/v2/own/blobs/{layer}");
+    assert_eq!(status(Method::GET, &blob, "").await, 404);
+    assert_eq!(status(Method::HEAD, &blob, "").await, 404);
+    let manifest = format!("/v2/own/manifests/{image}");
+    assert_eq!(status(Method::GET, &manifest, "").await, 404);
+    let mount = format!("/v2/own/blobs/uploads/?mount={layer}&from=tiny");
+    assert_eq!(status(Method::POST, &mount, "").await, 202);
+    let naming = json!({"config": {"digest": layer}}).to_string();
+    let tag = "/v2/own/manifests/1";
+    assert_eq!(status(Method::PUT, tag, &naming).await, 404);
+
+    // A manifest that is uploaded as a blob is checked when it is deployed.
+    let hidden = format!("sha256:{}", Digest::of(naming.as_bytes()));
+    let begun = registry.ask(Method::POST, "/v2/own/blobs/uploads/", "");
+    let begun = begun.await.unwrap();
+    let upload = begun.headers()[header::LOCATION].to_str().unwrap();
+    let end = format!("{upload}?digest={hidden}");
+    assert_eq!(status(Method::PUT, &end, &naming).await, 201);
+    for digest in [&image, &hidden] {
+        let wanted = json!({"image": format!("images.a.test/own@{digest}")});
+        let mut curl = tokio::process::Command::new("curl");
+        curl.args(["-s", "-u", &format!("any:{ALICE}")])
+            .args(["-H", "Host: git.a.test"])
+            .args(["-H", "Content-Type: application/json"])
+            .args(["--data-binary", &wanted.to_string()])
+            .arg(format!("http://{}/apps/own/image", registry.receiver.http));
+        let said = curl.output().await.unwrap().stdout;
+        let said = String::from_utf8_lossy(&said);
+        assert!(said.contains("was not pushed"), "{said}");
+    }
+
+    // A developer of both apps may share a layer between them.
+    let mounted = registry.ask(Method::POST, &mount, "").await.unwrap();
+    assert_eq!(mounted.status().as_u16(), 201);
+    assert_eq!(status(Method::GET, &blob, "").await, 200);
+}
+
+/// A build job runs the pusher's code, which may get at the job's capability.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_build_reads_only_the_layers_of_its_app() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Arc::new(FsBlobStore::open(dir.path().join("blobs")).await.unwrap());
+    let digest = Digest::of(b"secret");
+    let layer = name_of(&format!("sha256:{digest}"));
+    let put = store.put(&layer, body_of("secret"), PutOptions::new());
+    put.await.unwrap();
+    let key = CapabilityKey::derive(b"secret");
+    let grant = Grant::Images("own".to_owned());
+    let capability = key.grant(grant, &layer, Duration::from_secs(60), 1 << 20);
+    let server = BlobServer::new(store, Keys::new(vec![Secret::new("key")]));
+    let routes = server.with_capabilities(key).router();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(serve(listener, routes, std::future::pending()));
+    let build = HttpBlobStore::new(vec![url]).unwrap();
+    let build = build.with_capability(&capability);
+    let put = async |name: &BlobName, text: &'static str| {
+        let options = PutOptions::new().with_size(text.len() as u64);
+        build.put(name, body_of(text), options).await
+    };
+
+    let link = BlobName::parse(format!("links/own/{digest}")).unwrap();
+    put(&link, "forged").await.unwrap_err();
+    put(&layer, "a guess").await.unwrap_err();
+    build.get(&layer).await.unwrap_err();
+    put(&layer, "secret").await.unwrap();
+    build.get(&layer).await.unwrap();
+    build.renew(&link, None).await.unwrap();
 }

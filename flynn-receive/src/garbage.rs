@@ -44,9 +44,12 @@ pub async fn run(controller: &Client, blobs: &dyn BlobStore, shutdown: impl Futu
 /// An app keeps its current release, the one that served before it, those with jobs, and of the others the newest:
 /// [`App::MAX_OLD_RELEASES`] says how many. A deleted app keeps all its files until it is purged.
 ///
+/// While an app runs a release whose record or artifact is lost, any slug or image may be in use. Then only old releases, caches and
+/// tags are deleted, and the log names the app.
+///
 /// # Errors
 ///
-/// When the controller or the store does not answer, or the answers do not fit together; no blob is deleted then.
+/// When the controller or the store does not answer; no more blobs are deleted then.
 pub async fn collect(
     controller: &Client,
     blobs: &dyn BlobStore,
@@ -68,6 +71,9 @@ pub async fn collect(
         old.any(|blob| blob.name == *tag && blob.version < steps_since)
     };
     let mut artifacts = BTreeSet::new();
+    // The artifacts of releases that are current or have jobs, with the names of their apps.
+    let mut running = BTreeMap::new();
+    let mut is_use_known = true;
     let mut needed = BTreeSet::new();
     let mut images = BTreeSet::new();
     for app in &apps {
@@ -76,11 +82,9 @@ pub async fn collect(
         if let Some(current) = &app.release
             && !releases.iter().any(|release| release.id == *current)
         {
-            let why = format!(
-                "the current release of {} is not among its releases",
-                app.name
-            );
-            return Err(Error::misbehaved(why));
+            warn!(app = app.name, "{LOST}");
+            is_use_known = false;
+            continue;
         }
         let surplus = surplus(app, &releases, &formations, horizon_ms);
         for release in &releases {
@@ -99,6 +103,9 @@ pub async fn collect(
                 }
             }
             artifacts.extend(release.artifacts.iter().cloned());
+            if is_running(app, release, &formations) {
+                running.extend(release.artifacts.iter().map(|id| (id.clone(), &app.name)));
+            }
         }
     }
     artifacts.extend(restorable.iter().flat_map(|it| it.artifacts.clone()));
@@ -115,9 +122,14 @@ pub async fn collect(
     let known = controller.artifacts().await.map_err(failed)?.into_iter();
     let known: BTreeMap<String, Artifact> = known.map(|it| (it.id.clone(), it)).collect();
     for id in &artifacts {
-        let artifact = known
-            .get(id)
-            .ok_or_else(|| Error::misbehaved(format!("a release has the unknown artifact {id}")))?;
+        let Some(artifact) = known.get(id) else {
+            // No job can be started from a lost artifact, so only jobs that exist may need its blobs.
+            if let Some(app) = running.get(id) {
+                warn!(%app, artifact = %id, "{LOST}");
+                is_use_known = false;
+            }
+            continue;
+        };
         needed.extend(artifact.uri.strip_prefix("blob:").map(str::to_owned));
         images.extend(artifact.image_digest().map(Digest::parse).transpose()?);
     }
@@ -127,7 +139,13 @@ pub async fn collect(
     }
     let mut deleted = 0;
     for blob in old {
-        if !needed.contains(blob.name.as_str()) {
+        let name = blob.name.as_str();
+        let (kind, _) = name.split_once('/').unwrap_or_default();
+        let is_needed = match kind {
+            CACHES | TAGS => needed.contains(name),
+            _ => !is_use_known || needed.contains(name),
+        };
+        if !is_needed {
             // Delete only the listed version: a push may have stored the blob again since.
             let options = DeleteOptions::default().with_version(Version(blob.version.0 + 1));
             blobs.delete(&blob.name, options).await?;
@@ -140,7 +158,7 @@ pub async fn collect(
 /// The blobs that pushes stored before `horizon_ms`.
 async fn old_blobs(blobs: &dyn BlobStore, horizon_ms: u64) -> Result<Vec<BlobInfo>> {
     let mut old = Vec::new();
-    for kind in [SLUGS, "sources", "caches", IMAGES, TAGS] {
+    for kind in [SLUGS, "sources", CACHES, IMAGES, TAGS] {
         let mut options = ListOptions::prefix(format!("{kind}/"));
         loop {
             let page = blobs.list(options.clone()).await?;
@@ -164,13 +182,9 @@ fn surplus<'r>(
 ) -> BTreeSet<&'r str> {
     let kept = app.meta.get(App::MAX_OLD_RELEASES);
     let kept = kept.and_then(|kept| kept.parse().ok()).unwrap_or(10);
-    let has_jobs = |release: &Release| {
-        let mut formations = formations.iter();
-        formations.any(|it| it.release == release.id && it.processes.values().any(|n| *n > 0))
-    };
-    let others = releases.iter().filter(|release| {
-        is_ours(release) && app.release.as_ref() != Some(&release.id) && !has_jobs(release)
-    });
+    let others = releases
+        .iter()
+        .filter(|release| is_ours(release) && !is_running(app, release, formations));
     let served = others.clone().filter(|release| release.served_at.is_some());
     let served_last = served.max_by_key(|release| release.served_at);
     let is_old = |release: &&Release| {
@@ -185,11 +199,20 @@ fn surplus<'r>(
         .collect()
 }
 
+/// Is this the app's current release, or one with jobs?
+fn is_running(app: &App, release: &Release, formations: &[Formation]) -> bool {
+    let has_jobs =
+        |it: &Formation| it.release == release.id && it.processes.values().any(|n| *n > 0);
+    app.release.as_ref() == Some(&release.id) || formations.iter().any(has_jobs)
+}
+
 /// Did a receiver make this release? Other releases are never collected.
 fn is_ours(release: &Release) -> bool {
     release.is_built() || release.meta.contains_key(IMAGE)
 }
 
+const CACHES: &str = "caches";
+const LOST: &str = "no slug or image is collected, because an app runs a release whose record or artifact is lost: deploy that app again";
 /// Between two rounds.
 const INTERVAL: Duration = Duration::from_secs(3600);
 /// A week.

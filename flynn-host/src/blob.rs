@@ -384,6 +384,20 @@ pub async fn body_of_file(path: &std::path::Path) -> Result<BlobStream> {
         .boxed())
 }
 
+/// The name of the blob whose presence permits the app with this id to use `images/<digest>`.
+///
+/// All apps share the parts of images, and a digest is no secret. So an app needs a link, which it gets by uploading the bytes.
+///
+/// # Errors
+///
+/// [`Error::Invalid`] when `app` cannot be part of a name.
+pub fn link_name(app: &str, digest: Digest) -> Result<BlobName> {
+    BlobName::parse(format!("{LINKS}/{app}/{digest}"))
+}
+
+/// The directory of the blobs that [`link_name`] names.
+pub const LINKS: &str = "links";
+
 /// The largest blob unless a put says otherwise: 4 GiB.
 pub const MAX_BLOB_BYTES: u64 = 4 << 30;
 

@@ -13,7 +13,7 @@ use tracing::{debug, info, warn};
 
 use crate::{
     Error, Result,
-    blob::{BlobInfo, BlobName, BlobStore, DeleteOptions, Digest, ListOptions, Version},
+    blob::{BlobInfo, BlobName, BlobStore, DeleteOptions, Digest, LINKS, ListOptions, Version},
     builder::SLUGS,
     cache,
     registry::{self, IMAGES, TAGS},
@@ -39,7 +39,7 @@ pub async fn run(controller: &Client, blobs: &dyn BlobStore, shutdown: impl Futu
 }
 
 /// Deletes old releases, and the slugs, sources and caches that no app needs. Nothing younger than `min_age` is touched: a push
-/// may be about to use it. Returns how many blobs were deleted.
+/// may be about to use it. Returns how many blobs were deleted, without the apps' links to them.
 ///
 /// An app keeps its current release, the one that served before it, those with jobs, and of the others the newest:
 /// [`App::MAX_OLD_RELEASES`] says how many. A deleted app keeps all its files until it is purged.
@@ -109,7 +109,9 @@ pub async fn collect(
         }
     }
     artifacts.extend(restorable.iter().flat_map(|it| it.artifacts.clone()));
+    let mut app_ids = BTreeSet::new();
     for app in apps.iter().chain(restorable.iter().map(|it| &it.app)) {
+        app_ids.insert(app.id.as_str());
         needed.insert(cache::name_of(&app.id)?.to_string());
         for (tag, image) in registry::tags(blobs, app).await? {
             if registry::is_step(&tag) && is_stale(&tag) {
@@ -133,23 +135,29 @@ pub async fn collect(
         needed.extend(artifact.uri.strip_prefix("blob:").map(str::to_owned));
         images.extend(artifact.image_digest().map(Digest::parse).transpose()?);
     }
-    needed.extend(registry::parts_of(blobs, images).await?);
+    for digest in registry::parts_of(blobs, images).await? {
+        needed.insert(registry::part(digest)?.to_string());
+    }
     if needed.is_empty() {
         return Ok(0);
     }
     let mut deleted = 0;
     for blob in old {
         let name = blob.name.as_str();
-        let (kind, _) = name.split_once('/').unwrap_or_default();
+        let (kind, rest) = name.split_once('/').unwrap_or_default();
         let is_needed = match kind {
             CACHES | TAGS => needed.contains(name),
-            _ => !is_use_known || needed.contains(name),
+            _ if !is_use_known => true,
+            LINKS => rest.split_once('/').is_some_and(|(app, digest)| {
+                app_ids.contains(app) && needed.contains(&format!("{IMAGES}/{digest}"))
+            }),
+            _ => needed.contains(name),
         };
         if !is_needed {
             // Delete only the listed version: a push may have stored the blob again since.
             let options = DeleteOptions::default().with_version(Version(blob.version.0 + 1));
             blobs.delete(&blob.name, options).await?;
-            deleted += 1;
+            deleted += usize::from(kind != LINKS);
         }
     }
     Ok(deleted)
@@ -158,7 +166,7 @@ pub async fn collect(
 /// The blobs that pushes stored before `horizon_ms`.
 async fn old_blobs(blobs: &dyn BlobStore, horizon_ms: u64) -> Result<Vec<BlobInfo>> {
     let mut old = Vec::new();
-    for kind in [SLUGS, "sources", CACHES, IMAGES, TAGS] {
+    for kind in [SLUGS, "sources", CACHES, IMAGES, LINKS, TAGS] {
         let mut options = ListOptions::prefix(format!("{kind}/"));
         loop {
             let page = blobs.list(options.clone()).await?;

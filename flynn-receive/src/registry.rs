@@ -2,6 +2,10 @@
 //!
 //! `docker push images.example.com/shop:1.4` stores an image for the app `shop`. Manifests, configurations and layers are blobs
 //! named by their digests, shared by all apps. A tag is a blob that names a manifest.
+//!
+//! A digest is no secret, so it gives nothing: an app uses only the blobs that it has a [link](link_name) to. It gets a link when the
+//! bytes are uploaded or pulled for it, when a developer of both apps mounts the blob from another, and to the images of its releases.
+//! A tag or a stored manifest proves nothing, because a build job can write them.
 
 mod base_layer;
 mod download;
@@ -43,8 +47,8 @@ use self::{
 use crate::{
     Error, Result,
     blob::{
-        self, BlobInfo, BlobName, BlobStore, DeleteOptions, Digest, ListOptions, PutOptions,
-        body_of,
+        self, BlobInfo, BlobName, BlobStore, BlobStream, DeleteOptions, Digest, ListOptions,
+        PutOptions, body_of, link_name,
     },
     error::one_line,
     procfile::ProcessTypes,
@@ -159,30 +163,101 @@ impl Registry {
     ///
     /// [`Error::Blob`]; [`Error::Refused`].
     pub(crate) async fn image(&self, app: &App, reference: &str, name: &str) -> Result<Image> {
-        let (digest, manifest) = self.find(app, reference).await?;
-        // Protect the blobs from the collector: they may have no tag and no release yet.
-        for named in manifest.parts()?.into_iter().chain([digest]) {
-            self.claim(named).await?;
-        }
-        image(&*self.blobs, digest, name).await
+        let digest = self.find(app, reference).await?;
+        image(&*self.blobs, &app.id, digest, name).await
     }
 
-    async fn find(&self, app: &App, reference: &str) -> Result<(Digest, Manifest)> {
+    /// The digest of the app's manifest with this tag or digest.
+    async fn find(&self, app: &App, reference: &str) -> Result<Digest> {
         let digest = match reference.strip_prefix(SHA256) {
             Some(digest) => Digest::parse(digest)?,
             None => match self.blobs.get(&tag(app, reference)?).await {
                 Err(blob::Error::NotFound { name }) if reference == LATEST => {
-                    self.export(app, name).await?
+                    let digest = self.export(app, name).await?;
+                    self.link_image(app, digest).await?;
+                    digest
                 }
                 tag => Digest::parse(&String::from_utf8_lossy(&tag?.bytes(64).await?))?,
             },
         };
-        Ok((digest, read(&*self.blobs, digest).await?))
+        let linked = self.blobs.head(&link_name(&app.id, digest)?).await;
+        let is_missing = matches!(linked, Err(blob::Error::NotFound { .. }));
+        if is_missing && self.is_released(app, digest).await? {
+            self.link_image(app, digest).await?;
+        } else {
+            linked?;
+        }
+        Ok(digest)
     }
 
-    /// Renews the age of a blob, so that the collector leaves it until a manifest names it.
-    async fn claim(&self, digest: Digest) -> Result<BlobInfo> {
-        Ok(self.blobs.renew(&part(digest)?, None).await?)
+    /// Does a release of the app have this image? It has no links if it came from another app, or is older than links are.
+    async fn is_released(&self, app: &App, image: Digest) -> Result<bool> {
+        let Apps::All(controller) = &self.apps else {
+            return Ok(false);
+        };
+        let failed = |e| Error::upstream("the app's releases could not be looked up", e);
+        let releases = controller.releases(&app.id).await.map_err(failed)?;
+        let artifacts = controller.artifacts().await.map_err(failed)?;
+        let image = image.to_string();
+        Ok(artifacts.iter().any(|artifact| {
+            artifact.image_digest() == Some(image.as_str())
+                && releases
+                    .iter()
+                    .any(|it| it.artifacts.contains(&artifact.id))
+        }))
+    }
+
+    /// Lets the app use all of an image.
+    async fn link_image(&self, app: &App, image: Digest) -> Result<()> {
+        let mut parts = parts_of(&*self.blobs, [image]).await?;
+        parts.remove(&image);
+        for digest in parts {
+            self.link(app, digest).await?;
+        }
+        // The manifest is last, so that the next request repeats an interrupted attempt.
+        self.link(app, image).await
+    }
+
+    /// Lets the app use a blob.
+    async fn link(&self, app: &App, digest: Digest) -> Result<()> {
+        let name = link_name(&app.id, digest)?;
+        // A build job may not write links. The blob server made this one during the upload.
+        match self.blobs.renew(&name, None).await {
+            Err(blob::Error::NotFound { .. }) => {}
+            renewed => return Ok(renewed.map(drop)?),
+        }
+        let text = body_of(digest.to_string());
+        self.blobs.put(&name, text, PutOptions::new()).await?;
+        Ok(())
+    }
+
+    /// Stores a blob for the app, if `body` has this digest.
+    async fn store(
+        &self,
+        app: &App,
+        digest: Digest,
+        body: BlobStream,
+        options: PutOptions,
+    ) -> Result<()> {
+        let options = options.with_sha256(digest);
+        self.blobs.put(&part(digest)?, body, options).await?;
+        self.link(app, digest).await
+    }
+
+    /// Lets the app use a blob of the app `from`, if the pusher is a developer of that one.
+    async fn mount(
+        &self,
+        pusher: Option<&Pusher>,
+        from: &str,
+        app: &App,
+        digest: Digest,
+    ) -> Result<(), Refusal> {
+        if let Some(pusher) = pusher {
+            pusher.check_role(from).await?;
+        }
+        let from = self.app(from).await?;
+        claim(&*self.blobs, &from.id, digest).await?;
+        Ok(self.link(app, digest).await?)
     }
 
     async fn app(&self, name: &str) -> Result<App, Refusal> {
@@ -205,16 +280,22 @@ impl Registry {
     }
 }
 
-/// The image with this digest; of an index, the one for this machine's architecture. Users see it as `name`.
+/// The image with this digest, if the app with the id `app` may use all of it; of an index, the one for this machine's architecture.
+/// Users see it as `name`.
 ///
 /// # Errors
 ///
 /// [`Error::Blob`]; [`Error::Refused`].
-pub(crate) async fn image(blobs: &dyn BlobStore, mut digest: Digest, name: &str) -> Result<Image> {
-    let mut manifest = read(blobs, digest).await?;
+pub(crate) async fn image(
+    blobs: &dyn BlobStore,
+    app: &str,
+    mut digest: Digest,
+    name: &str,
+) -> Result<Image> {
+    let mut manifest = claim_manifest(blobs, app, digest).await?;
     if manifest.config()?.is_none() {
         digest = manifest.for_this_machine()?;
-        manifest = read(blobs, digest).await?;
+        manifest = claim_manifest(blobs, app, digest).await?;
     }
     let config = manifest
         .config()?
@@ -227,6 +308,23 @@ pub(crate) async fn image(blobs: &dyn BlobStore, mut digest: Digest, name: &str)
         port: manifest::port(&config),
         processes: ProcessTypes::new(),
     })
+}
+
+/// Reads a manifest, and claims it with the blobs that it names.
+async fn claim_manifest(blobs: &dyn BlobStore, app: &str, digest: Digest) -> Result<Manifest> {
+    claim(blobs, app, digest).await?;
+    let manifest = read(blobs, digest).await?;
+    for named in manifest.parts()? {
+        claim(blobs, app, named).await?;
+    }
+    Ok(manifest)
+}
+
+/// Renews the age of a blob, so that the collector leaves it until a tag or a release names it. Fails unless the app with the id
+/// `app` may use the blob.
+async fn claim(blobs: &dyn BlobStore, app: &str, digest: Digest) -> Result<BlobInfo> {
+    blobs.renew(&link_name(app, digest)?, None).await?;
+    Ok(blobs.renew(&part(digest)?, None).await?)
 }
 
 async fn read(blobs: &dyn BlobStore, digest: Digest) -> Result<Manifest> {
@@ -274,24 +372,29 @@ async fn version() -> Response {
 struct Begin {
     /// A blob that an image of another app may have.
     mount: Option<String>,
+    /// That other app.
+    from: Option<String>,
 }
 
 async fn begin(
     State(registry): State<Registry>,
-    Path(app): Path<String>,
-    Query(Begin { mount }): Query<Begin>,
+    pusher: Option<Extension<Pusher>>,
+    Path(name): Path<String>,
+    Query(Begin { mount, from }): Query<Begin>,
 ) -> Result<Response, Refusal> {
-    registry.app(&app).await?;
+    let app = registry.app(&name).await?;
+    let (pusher, from) = (pusher.as_deref(), from.as_deref().unwrap_or(&name));
+    // When a mount fails, the client uploads the blob.
     if let Some(digest) = mount.and_then(|it| parse(&it).ok())
-        && registry.claim(digest).await.is_ok()
+        && registry.mount(pusher, from, &app, digest).await.is_ok()
     {
         return Ok(created(
-            &format!("/v2/{app}/blobs/{SHA256}{digest}"),
+            &format!("/v2/{name}/blobs/{SHA256}{digest}"),
             digest,
         ));
     }
     let upload = registry.uploads.begin().await?;
-    Ok(accepted(&app, &upload, 0))
+    Ok(accepted(&name, &upload, 0))
 }
 
 async fn more(
@@ -310,18 +413,19 @@ struct Finish {
 
 async fn finish(
     State(registry): State<Registry>,
-    Path((app, upload)): Path<(String, String)>,
+    Path((name, upload)): Path<(String, String)>,
     Query(Finish { digest }): Query<Finish>,
     request: Request,
 ) -> Result<Response, Refusal> {
+    let app = registry.app(&name).await?;
     let digest = parse(&digest)?;
     let size = registry.uploads.add(&upload, request).await?;
     let file = registry.uploads.take(&upload)?;
-    let options = PutOptions::new().with_sha256(digest).with_size(size);
+    let options = PutOptions::new().with_size(size);
     let body = blob::body_of_file(&file).await?;
-    registry.blobs.put(&part(digest)?, body, options).await?;
+    registry.store(&app, digest, body, options).await?;
     Ok(created(
-        &format!("/v2/{app}/blobs/{SHA256}{digest}"),
+        &format!("/v2/{name}/blobs/{SHA256}{digest}"),
         digest,
     ))
 }
@@ -329,18 +433,19 @@ async fn finish(
 /// A client skips the upload of a blob that exists, so the blob is renewed.
 async fn has_blob(
     State(registry): State<Registry>,
-    Path((_, digest)): Path<(String, String)>,
+    Path((app, digest)): Path<(String, String)>,
 ) -> Result<Response, Refusal> {
-    let digest = parse(&digest)?;
-    let info = registry.claim(digest).await?;
+    let (app, digest) = (registry.app(&app).await?, parse(&digest)?);
+    let info = claim(&*registry.blobs, &app.id, digest).await?;
     Ok(description(&info, digest).into_response())
 }
 
 async fn blob(
     State(registry): State<Registry>,
-    Path((_, digest)): Path<(String, String)>,
+    Path((app, digest)): Path<(String, String)>,
 ) -> Result<Response, Refusal> {
-    let digest = parse(&digest)?;
+    let (app, digest) = (registry.app(&app).await?, parse(&digest)?);
+    registry.blobs.head(&link_name(&app.id, digest)?).await?;
     let blob = registry.blobs.get(&part(digest)?).await?;
     let headers = description(&blob.info, digest);
     Ok((headers, Body::from_stream(blob.body)).into_response())
@@ -359,7 +464,8 @@ async fn manifest(
     Path((app, reference)): Path<(String, String)>,
 ) -> Result<Response, Refusal> {
     let app = registry.app(&app).await?;
-    let (digest, manifest) = registry.find(&app, &reference).await?;
+    let digest = registry.find(&app, &reference).await?;
+    let manifest = read(&*registry.blobs, digest).await?;
     let headers = [
         (header::CONTENT_TYPE, manifest.media_type().to_owned()),
         (DIGEST, format!("{SHA256}{digest}")),
@@ -380,7 +486,7 @@ async fn put_manifest(
     let digest = Digest::of(&text);
     let manifest = Manifest::parse(text.clone())?;
     for named in manifest.parts()? {
-        if registry.claim(named).await.is_err() {
+        if claim(&*registry.blobs, &app.id, named).await.is_err() {
             let why = format!("{SHA256}{named} was not pushed");
             return Err(Refusal::new(
                 StatusCode::NOT_FOUND,
@@ -401,6 +507,7 @@ async fn put_manifest(
         registry.blobs.put(&name, body_of(text), options).await
     };
     put(part(digest)?, text).await?;
+    registry.link(&app, digest).await?;
     if named.is_none() {
         put(tag(&app, &reference)?, digest.to_string().into()).await?;
     }
@@ -486,15 +593,14 @@ pub(crate) fn is_step(tag: &BlobName) -> bool {
 pub(crate) async fn parts_of(
     blobs: &dyn BlobStore,
     images: impl IntoIterator<Item = Digest>,
-) -> Result<BTreeSet<String>> {
+) -> Result<BTreeSet<Digest>> {
     let mut left: Vec<Digest> = images.into_iter().collect();
     let mut parts = BTreeSet::new();
     while let Some(image) = left.pop() {
-        let name = part(image)?;
-        if !parts.insert(name.to_string()) {
+        if !parts.insert(image) {
             continue;
         }
-        let text = match blobs.get(&name).await {
+        let text = match blobs.get(&part(image)?).await {
             Err(blob::Error::NotFound { .. }) => continue,
             blob => blob?.bytes(MAX_BYTES).await,
         };
@@ -506,11 +612,7 @@ pub(crate) async fn parts_of(
         let named = manifest.and_then(|it| Ok((it.config()?, it.parts()?)));
         match named {
             Ok((None, images)) => left.extend(images),
-            Ok((Some(_), named)) => {
-                for named in named {
-                    parts.insert(part(named)?.to_string());
-                }
-            }
+            Ok((Some(_), named)) => parts.extend(named),
             Err(error) => tracing::debug!(%image, %error, "an index names a blob that is no image"),
         }
     }

@@ -25,6 +25,8 @@ pub enum Grant {
     /// Nothing that exists can be changed with it.
     PutByDigest(String),
     /// To read and write what images are made of, under names that are their SHA-256, and the tags of this app.
+    ///
+    /// Only what the app has a [link](super::link_name) to can be read. The server makes the link after an upload.
     Images(String),
 }
 

@@ -23,7 +23,8 @@ use tracing::warn;
 
 use super::{
     BlobInfo, BlobName, BlobStore, Capability, CapabilityKey, DeleteOptions, Digest, Error,
-    FOR_JOBS, Grant, HttpBlobStore, ListOptions, MAX_BLOB_BYTES, PutOptions, Result, Version,
+    FOR_JOBS, Grant, HttpBlobStore, LINKS, ListOptions, MAX_BLOB_BYTES, PutOptions, Result,
+    Version, body_of, link_name,
     wire::{LIMIT, SCOPE, SHA256, SIZE, VERSION},
 };
 use crate::clock::wall_ms;
@@ -141,12 +142,16 @@ impl Api {
                 Ok((describe(&info), [(header::CONTENT_LENGTH, info.size)]).into_response())
             }
             Method::PUT => {
-                let options = put_options(&head.headers, permit)?;
+                let options = put_options(&head.headers, &permit)?;
                 let body = body
                     .into_data_stream()
                     .map_err(|e| Error::upstream("the upload broke off", e))
                     .boxed();
                 let info = store.put(&name, body, options).await?;
+                if let Some(link) = &permit.link {
+                    let text = body_of(info.sha256.to_string());
+                    store.put(link, text, PutOptions::new()).await?;
+                }
                 Ok(describe(&info).into_response())
             }
             Method::POST => {
@@ -170,6 +175,7 @@ impl Api {
             return Ok(Permit {
                 limit: MAX_BLOB_BYTES,
                 digest: None,
+                link: None,
             });
         }
         let denied = |why: &str| Error::Denied {
@@ -194,6 +200,7 @@ impl Api {
         let mut permit = Permit {
             limit: capability.limit,
             digest: None,
+            link: None,
         };
         let granted = match &capability.grant {
             Grant::Get(on) => method == Method::GET && on == path,
@@ -222,7 +229,17 @@ impl Api {
                 if method == Method::PUT {
                     self.count_upload(&capability, headers, SMALLEST)?;
                 }
-                let is_its = permit.digest.is_some() || tag.is_some_and(|(of, _)| of == app);
+                permit.link = permit.digest.map(|it| link_name(app, it)).transpose()?;
+                if let Some(link) = &permit.link
+                    && method != Method::PUT
+                {
+                    // Without a link, the blob does not exist for this app.
+                    self.store.head(link).await?;
+                }
+                let is_link = path.starts_with(&format!("{LINKS}/{app}/"));
+                let is_its = permit.digest.is_some()
+                    || tag.is_some_and(|(of, _)| of == app)
+                    || (is_link && method != Method::PUT);
                 method != Method::DELETE && is_its
             }
         };
@@ -271,14 +288,16 @@ fn right(method: &Method, path: &str) -> Right {
 /// What a blob takes at least.
 const SMALLEST: u64 = 4096;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct Permit {
     limit: u64,
     /// The SHA-256 that the body must have, because the name says so.
     digest: Option<Digest>,
+    /// The link that an upload of these bytes earns.
+    link: Option<BlobName>,
 }
 
-fn put_options(headers: &HeaderMap, permit: Permit) -> Result<PutOptions> {
+fn put_options(headers: &HeaderMap, permit: &Permit) -> Result<PutOptions> {
     let asked = number(headers, LIMIT)?.unwrap_or(MAX_BLOB_BYTES);
     let announced = text(headers, SHA256).map(Digest::parse).transpose()?;
     Ok(PutOptions {

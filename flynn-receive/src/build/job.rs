@@ -293,7 +293,9 @@ impl BuildRunner for JobBuildRunner {
         match report? {
             Some(JobReport::Built(built)) => self.slug_of(built).await.map(Product::Slug),
             Some(JobReport::BuiltImage(built)) => {
-                let image = registry::image(&*self.blobs, built.digest, &order.app_name).await?;
+                let image =
+                    registry::image(&*self.blobs, &order.app_id, built.digest, &order.app_name)
+                        .await?;
                 Ok(Product::Image(Image {
                     processes: built.processes,
                     ..image

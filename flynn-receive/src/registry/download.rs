@@ -6,16 +6,16 @@
 use std::{collections::BTreeMap, path::PathBuf, process::Stdio};
 
 use bytes::Bytes;
+use flynn_controller::model::App;
 use http::StatusCode;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use tokio::{fs, io::AsyncWriteExt as _, process::Command};
 
 use super::{
-    LATEST, Registry, SHA256,
+    LATEST, Registry, SHA256, claim,
     loopback::basic_auth,
     manifest::{MAX_BYTES, Manifest},
-    part,
     pull::{DOCKER_HUB, ImageSource, registry_of},
 };
 use crate::{
@@ -26,7 +26,12 @@ use crate::{
 
 impl Registry {
     /// Stores the image for this machine's architecture, and returns the digest of its manifest.
-    pub(super) async fn download(&self, wanted: &ImageSource, console: &Console) -> Result<Digest> {
+    pub(super) async fn download(
+        &self,
+        app: &App,
+        wanted: &ImageSource,
+        console: &Console,
+    ) -> Result<Digest> {
         let scratch = temporary_dir("image", None)?;
         let (server, repository, reference) = split(wanted.name());
         let mut remote = Remote {
@@ -43,19 +48,18 @@ impl Registry {
             manifest = remote.manifest(&own).await?;
         }
         for digest in manifest.parts()? {
-            if self.claim(digest).await.is_ok() {
+            if claim(&*self.blobs, &app.id, digest).await.is_ok() {
                 continue;
             }
             console.line(format!("-----> Copying blob {digest}")).await;
             let path = format!("blobs/{SHA256}{digest}");
             remote.get(&path, MAX_BLOB_BYTES).await?;
-            let options = PutOptions::new().with_sha256(digest);
             let body = body_of_file(&remote.body).await?;
-            self.blobs.put(&part(digest)?, body, options).await?;
+            self.store(app, digest, body, PutOptions::new()).await?;
         }
         let digest = Digest::of(&manifest.text);
-        let (name, body) = (part(digest)?, body_of(manifest.text));
-        self.blobs.put(&name, body, PutOptions::new()).await?;
+        let body = body_of(manifest.text);
+        self.store(app, digest, body, PutOptions::new()).await?;
         Ok(digest)
     }
 }

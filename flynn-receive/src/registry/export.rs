@@ -67,8 +67,8 @@ impl Registry {
 
     /// Is all of an image still here?
     async fn is_whole(&self, image: Digest) -> Result<bool> {
-        for name in parts_of(&*self.blobs, [image]).await? {
-            match self.blobs.head(&BlobName::parse(name)?).await {
+        for digest in parts_of(&*self.blobs, [image]).await? {
+            match self.blobs.head(&part(digest)?).await {
                 Err(blob::Error::NotFound { .. }) => return Ok(false),
                 found => found.map(drop)?,
             }

@@ -1,4 +1,4 @@
-//! Copies images from other registries. Layers that are here already are not fetched again.
+//! Copies images from other registries. Layers that the app has already are not fetched again.
 
 use std::{io, process::Command};
 
@@ -60,7 +60,7 @@ impl Registry {
         console: &Console,
         cancel: &CancellationToken,
     ) -> Result<Image> {
-        let download = async |console: Console| self.download(wanted, &console).await;
+        let download = async |console: Console| self.download(app, wanted, &console).await;
         let download = timeout(BUILD_TIMEOUT, with_progress(console, download));
         let digest = cancel.run_until_cancelled(download).await;
         let digest = digest.ok_or(Error::Stopped { what: "the copy" })?;

@@ -207,10 +207,8 @@ struct Busy {
 #[async_trait]
 impl BlobStore for Busy {
     async fn delete(&self, name: &BlobName, options: DeleteOptions) -> blob::Result<()> {
-        let path = format!(
-            "/v2/tiny/{}",
-            name.as_str().replace("images/", "blobs/sha256:")
-        );
+        let (_, digest) = name.as_str().rsplit_once('/').unwrap();
+        let path = format!("/v2/tiny/blobs/sha256:{digest}");
         let asked = self
             .registry
             .bytes(Method::HEAD, &path, HeaderMap::new(), Body::empty());

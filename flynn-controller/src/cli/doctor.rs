@@ -370,7 +370,7 @@ async fn check_git_url(cluster: &Cluster) -> Option<Problem> {
         Err(elapsed) => elapsed.to_string(),
     };
     let cause = format!(
-        "Nothing answers at {}, so `git push` fails: {why}. If that server is gone, name another one as GitURL in ~/.flynnrc. Then this mends the git remote:",
+        "Nothing answers at {}, so `git push` fails unless it goes through a proxy, such as a ProxyJump of ssh: {why}. If that server is gone, name another one as GitURL in ~/.flynnrc. Then this mends the git remote:",
         cluster.git_url
     );
     Some(Problem::new(cause).try_command("flynn -a APP remote add"))

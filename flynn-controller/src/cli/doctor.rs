@@ -85,7 +85,7 @@ impl Findings {
         self.look_at_deployments(&client, &apps).await?;
         self.look_at_routes(&client, &apps, cluster).await?;
         if git(&["rev-parse", "--git-dir"]).is_some() {
-            let app = named.and(apps.first());
+            let app = apps.first().filter(|_| named.is_some());
             self.look_at_git(&client, cluster, app).await?;
         }
         Ok(())

@@ -120,10 +120,15 @@ pub(super) async fn info(context: &Context) -> Result<()> {
 
 /// Where browsers find a route.
 fn url(cluster: &Cluster, rule: &HttpRule) -> String {
-    let (scheme, port) = match cluster.domain().1 {
+    let (domain, port) = cluster.domain();
+    // The controller's certificate for `*.DOMAIN` serves these names, too.
+    let parent = rule.domain.as_str().split_once('.');
+    let is_common = parent.is_some_and(|(_, parent)| parent == domain);
+    let (scheme, port) = match port {
         // Of the routers' ports, this one is known.
         Some(port) => (cluster.scheme(), format!(":{port}")),
         None if rule.certificate.is_some() => ("https", String::new()),
+        None if is_common => (cluster.scheme(), String::new()),
         None => ("http", String::new()),
     };
     format!("{scheme}://{}{port}{}", rule.domain, rule.path)
@@ -280,4 +285,27 @@ fn set_remote(cluster: &Cluster, app: &str, remote: &str) -> Result<()> {
     }
     note(&format!("Added the git remote `{remote}` ({url})"));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use flynn_router::Domain;
+
+    use super::*;
+
+    #[test]
+    fn names_that_the_platform_gives_have_its_scheme() {
+        let cluster = Cluster {
+            name: "a".to_owned(),
+            key: String::new(),
+            controller_url: "https://controller.a.test".to_owned(),
+            git_url: String::new(),
+            addresses: Vec::new(),
+        };
+        let url_of = |name: &str| url(&cluster, &HttpRule::new(Domain::parse(name).unwrap()));
+        assert_eq!(url_of("shop.a.test"), "https://shop.a.test/");
+        // The certificate for `*.a.test` is not valid for these.
+        assert_eq!(url_of("www.shop.a.test"), "http://www.shop.a.test/");
+        assert_eq!(url_of("b.test"), "http://b.test/");
+    }
 }

@@ -13,7 +13,10 @@ use super::{
 use crate::{
     alert::rules::{failure, sentence},
     http::{Client, LogQuery},
-    model::{App, Deployment, DeploymentStatus, Job, JobState, ProcessType, Release, Time, Volume},
+    model::{
+        App, Deployment, DeploymentStatus, Job, JobState, ProcessType, Release, Resource, Time,
+        Volume,
+    },
 };
 
 /// An app, and why it is not as wanted.
@@ -59,6 +62,9 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
     if let Some(name) = process_type {
         process_of(&mut release, name)?;
     }
+    let databases = client.resources(&app.name).await?;
+    let outdated = old_passwords(&app, &release, &databases);
+    explained.problems.extend(outdated);
     let counts = match open {
         Some(deployment) => deployment.processes.clone(),
         None => {
@@ -182,6 +188,23 @@ pub(super) fn deployment_problem(
     }
 }
 
+/// A problem for each database of the app whose former password the release still has, as after an interrupted rotation.
+pub(super) fn old_passwords(app: &App, release: &Release, databases: &[Resource]) -> Vec<Problem> {
+    let is_outdated = |database: &&Resource| {
+        let mut env = release.env.clone();
+        database.update_password(&mut env);
+        database.is_of(&app.id) && env != release.env
+    };
+    let problem = |Resource { name, .. }: &Resource| {
+        let cause = format!(
+            "{} has a former password of {name}, which no longer works. This deploys the new one:",
+            release.name()
+        );
+        Problem::new(cause).try_command(format!("flynn -a {} resource attach {name}", app.name))
+    };
+    databases.iter().filter(is_outdated).map(problem).collect()
+}
+
 /// The jobs of a process type that a release has.
 pub(super) fn jobs_of<'j>(jobs: &'j [Job], release: &str, name: &str) -> Vec<&'j Job> {
     let is_of = |job: &&Job| job.release == release && job.process_type == name && job.is_active();
@@ -228,6 +251,8 @@ impl Facts<'_> {
     pub(super) fn problems(&self) -> Vec<Problem> {
         let blocked = self.that_are(JobState::Blocked);
         let mut problems: Vec<_> = blocked.iter().map(|job| self.blocked(job)).collect();
+        // During a deployment, both releases may wait for the same reason.
+        problems.dedup();
         problems.extend(self.crashing());
         problems.extend(self.starting());
         let wanted = usize::try_from(self.wanted).unwrap_or(usize::MAX);
@@ -325,5 +350,32 @@ impl Facts<'_> {
         );
         let log = format!("flynn -a {} log -j {}", self.app, job.called());
         Some(Problem::new(cause).since(job.created_at).try_command(log))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_that_two_releases_share_is_told_once() {
+        let blocked = |release: &str| Job {
+            release: release.to_owned(),
+            state: JobState::Blocked,
+            host_error: Some("no host has room".to_owned()),
+            ..Job::default()
+        };
+        let (old, new) = (blocked("old"), blocked("new"));
+        let facts = Facts {
+            app: "blog",
+            name: "web",
+            process: &ProcessType::default(),
+            wanted: 1,
+            jobs: vec![&new, &old],
+            volumes: &[],
+            failed: None,
+            output: Vec::new(),
+        };
+        assert_eq!(facts.problems().len(), 1);
     }
 }

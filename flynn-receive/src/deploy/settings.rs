@@ -146,7 +146,7 @@ impl Settings {
         let broken = |error: toml::de::Error| {
             let line = error
                 .span()
-                .map(|at| text[..at.start].lines().count().max(1));
+                .map(|at| text[..at.start].matches('\n').count() + 1);
             let line = line.map_or_else(String::new, |line| format!("line {line}: "));
             refused(format!("{line}{}", error.message().replace('\n', ", ")))
         };
@@ -266,12 +266,8 @@ impl Settings {
         for name in &self.route {
             let (domain, path) = name.split_once('/').unwrap_or((name, ""));
             let new = NewRoute {
-                kind: "http".to_owned(),
-                service: service_name(app.first_name(), "web"),
-                domain: domain.to_owned(),
                 path: format!("/{path}"),
-                drain_backends: true,
-                ..NewRoute::default()
+                ..NewRoute::http(domain, service_name(app.first_name(), "web"))
             };
             let is_there = known
                 .iter()
@@ -513,5 +509,11 @@ mod tests {
             let error = Settings::parse(text).unwrap_err().to_string();
             assert_eq!(error, format!("flynn.toml: {why}"), "{text}");
         }
+    }
+
+    #[test]
+    fn a_mistake_at_the_beginning_of_a_line_is_in_that_line() {
+        let error = Settings::parse("release = 'a'\nrelease = 'b'\n").unwrap_err();
+        assert!(error.to_string().contains("line 2: "), "{error}");
     }
 }

@@ -19,7 +19,7 @@ use axum::{
 };
 use flynn_controller::{
     model::{Env, NewResource, Provider, Time},
-    provider::{Database, DatabaseId, DatabaseStatus, NewDatabase, Rotation},
+    provider::{Database, DatabaseId, NewDatabase, Rotation},
 };
 use flynn_discovery::http::{Failure, Json, serve};
 use futures::stream;
@@ -38,6 +38,7 @@ pub(crate) struct Databases {
     pub(crate) loses_next_answer: AtomicBool,
     pub(crate) ignores_keys: AtomicBool,
     pub(crate) has_old_backups: AtomicBool,
+    pub(crate) lacks_primary: AtomicBool,
 }
 
 impl Databases {
@@ -99,12 +100,11 @@ async fn status(
     State(all): State<Arc<Databases>>,
     Path(_): Path<String>,
     Query(_): Query<DatabaseId>,
-) -> Json<DatabaseStatus> {
+) -> Json<Value> {
     let is_old = all.has_old_backups.load(Ordering::SeqCst);
     let at_ms = Time::now().as_millis() - if is_old { 49 } else { 2 } * HOUR_MS;
-    Json(DatabaseStatus {
-        backup_at: Some(Time::from_millis(at_ms)),
-    })
+    let has_primary = !all.lacks_primary.load(Ordering::SeqCst);
+    Json(json!({"backup_at": Time::from_millis(at_ms), "has_primary": has_primary}))
 }
 
 async fn delete(State(all): State<Arc<Databases>>, Query(which): Query<DatabaseId>) {

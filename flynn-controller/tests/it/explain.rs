@@ -4,7 +4,7 @@ use std::{net::TcpListener, sync::Arc};
 
 use flynn_controller::{
     cli::config::Config,
-    model::{App, Limits, ProcessType, Release},
+    model::{App, Artifact, Limits, ProcessType, Release},
     reconcile::group_id,
 };
 use flynn_sched::{Cluster as _, ClusterState};
@@ -144,6 +144,24 @@ async fn a_git_url_at_which_nothing_answers_is_found() {
     let said = doctor("127.0.0.1:1").await;
     let why = "! Nothing answers at ssh://git@127.0.0.1:1,";
     assert!(said.contains(why), "{said}");
+}
+
+#[tokio::test]
+async fn a_release_names_its_image() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    let app = world.platform.create_app(App::named("blog")).await.unwrap();
+    let sha256 = "0".repeat(64);
+    let image = Artifact::image("nginx:1", &sha256);
+    let image = world.platform.create_artifact(image).await.unwrap();
+    let mut release = release_of(&app, "ok");
+    release.artifacts.push(image.id);
+    let release = world.platform.create_release(release).await.unwrap();
+    let shown = user
+        .says(&format!("-a blog release show {}", release.name()))
+        .await;
+    let line = format!("Image:     nginx:1@sha256:{sha256}");
+    assert!(shown.contains(&line), "{shown}");
 }
 
 #[tokio::test]

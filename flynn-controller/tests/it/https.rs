@@ -44,6 +44,7 @@ async fn the_command_speaks_https_and_checks_the_certificate() {
             doctor.arg("doctor").env("SSL_CERT_FILE", authorities);
             let said = String::from_utf8(doctor.output().await.unwrap().stdout).unwrap();
             assert!(said.contains("SSL_CERT_FILE"), "{said}");
+            assert!(said.contains("docs/recovery.md"), "{said}");
         }
     }
 }

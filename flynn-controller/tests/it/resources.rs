@@ -142,6 +142,28 @@ async fn an_app_that_an_interrupted_rotation_left_behind_is_explained() {
 }
 
 #[tokio::test]
+async fn a_database_without_a_primary_is_found_and_explained() {
+    let databases = Arc::new(Databases::default());
+    let mut world = world_with(&databases).await;
+    let user = world.user().await;
+    user.says("-a shop resource add postgres").await;
+    for lacks_primary in [false, true] {
+        databases
+            .lacks_primary
+            .store(lacks_primary, Ordering::SeqCst);
+        for (command, is_affected) in [
+            ("doctor", true),
+            ("-a shop explain", true),
+            ("-a blog doctor", false),
+        ] {
+            let said = String::from_utf8(user.flynn(command).await.stdout).unwrap();
+            let is_told = said.contains("    $ flynn -a postgres log");
+            assert_eq!(is_told, lacks_primary && is_affected, "{command}: {said}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn whoever_asks_again_gets_the_database_that_was_begun() {
     let databases = Arc::new(Databases::default());
     let mut world = world_with(&databases).await;

@@ -93,6 +93,31 @@ async fn a_job_that_uses_too_much_memory_is_told_so(oci: Oci) {
     cell.end().await;
 }
 
+/// Java, Node.js and Go size their heaps and threads by what they read there.
+async fn a_job_sees_its_own_cgroup_and_cannot_change_it(oci: Oci) {
+    let cell = Cell::start_in(oci).await;
+    let limit = Resources {
+        memory_bytes: 256 << 20,
+        ..Resources::default()
+    };
+    let looks = sh(
+        "cd /sys/fs/cgroup || cd /sys; cd memory 2>/dev/null; cat memory.limit_in_bytes memory.max 2>/dev/null; \
+         find . -mindepth 1 -type d | wc -l; mkdir own 2>&1 | grep -c Read-only; echo ready; exec sleep 1000",
+    );
+    let job = cell.place(JobSpec { limit, ..looks }).await;
+    cell.until_logged(&job, "ready").await;
+    assert_eq!(cell.log(&job).await, ["268435456", "0", "1", "ready"]);
+    cell.end().await;
+}
+
+/// runsc has a kernel of its own, which tells the limit as the size of the machine.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_sees_its_own_cgroup_with_runc_and_crun() {
+    for program in ["runc", "crun"] {
+        with(program, a_job_sees_its_own_cgroup_and_cannot_change_it).await;
+    }
+}
+
 macro_rules! with_each_program {
     ($($program:ident),*; $cases:tt) => {
         $(mod $program { with_each_program! { @cases $program $cases } })*

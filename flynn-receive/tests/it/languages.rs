@@ -319,6 +319,7 @@ async fn the_files_beside_a_dockerfile_are_not_published_as_a_site() {
     workshop.file("Dockerfile", "").file("index.html", "");
     let why = workshop.refusal().await;
     assert!(why.contains("no buildpack knows this app"), "{why}");
+    assert!(why.contains(r#"`dockerfile = "Dockerfile"`"#), "{why}");
 }
 
 #[tokio::test]

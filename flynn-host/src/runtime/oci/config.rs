@@ -67,6 +67,13 @@ impl Oci {
         let files = spec.limits.max_files.map(|files| files.min(MAX_FILES));
         limits.extend(files.map(|files| limit("RLIMIT_NOFILE", files)));
         let mut namespaces = vec!["pid", "ipc", "uts", "mount"];
+        // Java, Node.js and Go read their limits there. Jobs that may mount could make it writable.
+        if !spec.makes_containers {
+            // Without the namespace, cgroup v2 shows all jobs. Do not add the path to `readonlyPaths`: crun then leaves v1 writable.
+            namespaces.push("cgroup");
+            let options = ["ro", "nosuid", "noexec", "nodev"];
+            mounts.push(own("cgroup", "/sys/fs/cgroup", &options));
+        }
         let mut linux = json!({
             "cgroupsPath": format!("/flynn/{cgroup}"),
             "resources": {"cpu": cpu(spec.limits.cpu_millis), "memory": {"limit": spec.limits.memory_bytes}, "pids": {"limit": spec.limits.max_processes}},

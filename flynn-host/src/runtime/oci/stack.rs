@@ -91,7 +91,7 @@ pub(in crate::runtime) fn make_stack(
     read_only: &[PathBuf],
     places: &[&Path],
 ) -> io::Result<()> {
-    let all = ["/dev", "/etc", "/proc", "/sys", "/usr"]
+    let all = ["/dev", "/etc", "/proc", "/sys/fs/cgroup", "/usr"]
         .into_iter()
         .chain(PLACES);
     for dir in all.map(Path::new).chain(places.iter().copied()) {

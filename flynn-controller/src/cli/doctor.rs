@@ -320,11 +320,10 @@ async fn diagnose(cluster: &Cluster, error: &ClientError) -> Problem {
     match error {
         ClientError::Refused { why, .. } if why.starts_with("invalid peer certificate") => {
             let cause = format!(
-                "The controller at {url} answers, but has an {why}. If it is from an authority of your own, put the path of that authority's certificate into SSL_CERT_FILE. Otherwise this, typed on a server, gives it another:"
+                "The controller at {url} answers, but has an {why}. If it is from an authority of your own, put the path of that authority's certificate into SSL_CERT_FILE. Otherwise give the controller a new certificate, as docs/recovery.md says. This, typed on a server with its own address, reaches the controller over HTTP for that:"
             );
-            let host = host.unwrap_or_default();
             Problem::new(cause).try_command(format!(
-                "flynn -a controller route update {host} --tls-cert FILE --tls-key FILE"
+                "flynn cluster add plain {domain} KEY --addresses SERVER:80"
             ))
         }
         ClientError::Refused { .. }

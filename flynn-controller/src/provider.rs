@@ -77,6 +77,8 @@ pub struct DatabaseId {
 pub struct DatabaseStatus {
     /// When the newest of those backups was made that were restored on trial, with all that they should hold.
     pub backup_at: Option<Time>,
+    /// Is one of its servers the primary? `None` if the provider does not know.
+    pub has_primary: Option<bool>,
 }
 
 /// A change of a database's password.

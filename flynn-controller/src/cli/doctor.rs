@@ -17,7 +17,7 @@ use tokio::{
 use super::{
     config::Cluster,
     context::{Context, git, git_remotes, http},
-    explain::{Facts, deployment_problem, jobs_of, old_passwords},
+    explain::{Facts, deployment_problem, jobs_of, missing_primaries, old_passwords},
     output::{ago, indented},
     problem::{Problem, texts},
 };
@@ -82,6 +82,8 @@ impl Findings {
             self.look_at_hosts(&client).await?;
         }
         self.look_at_jobs(&client, &apps).await?;
+        self.problems
+            .extend(missing_primaries(&client, &apps).await?);
         self.look_at_deployments(&client, &apps).await?;
         self.look_at_routes(&client, &apps, cluster).await?;
         if git(&["rev-parse", "--git-dir"]).is_some() {

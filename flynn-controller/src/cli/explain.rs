@@ -1,7 +1,7 @@
 //! explain: why an app is not as wanted.
 
 use anyhow::Result;
-use futures::TryStreamExt as _;
+use futures::{TryStreamExt as _, future::join_all};
 use serde::Serialize;
 
 use super::{
@@ -65,6 +65,8 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
     let databases = client.resources(&app.name).await?;
     let outdated = old_passwords(&app, &release, &databases);
     explained.problems.extend(outdated);
+    let unserved = missing_primaries(&client, std::slice::from_ref(&app)).await?;
+    explained.problems.extend(unserved);
     let counts = match open {
         Some(deployment) => deployment.processes.clone(),
         None => {
@@ -203,6 +205,32 @@ pub(super) fn old_passwords(app: &App, release: &Release, databases: &[Resource]
         Problem::new(cause).try_command(format!("flynn -a {} resource attach {name}", app.name))
     };
     databases.iter().filter(is_outdated).map(problem).collect()
+}
+
+/// One problem for each kind of database that lacks a primary, of the databases that these apps use or serve.
+pub(super) async fn missing_primaries(client: &Client, apps: &[App]) -> Result<Vec<Problem>> {
+    let databases = client.all_resources().await?;
+    let mut problems = Vec::new();
+    for provider in client.providers().await? {
+        let kind = &provider.name;
+        let is_server = apps.iter().any(|app| app.is_system() && app.name == *kind);
+        let asked = databases
+            .iter()
+            .filter(|it| it.provider == provider.id && it.removed_at.is_none())
+            .filter(|it| is_server || apps.iter().any(|app| it.is_of(&app.id)))
+            .map(|it| client.resource(&it.provider, &it.id));
+        let told = join_all(asked).await.into_iter().flatten();
+        let lacking = told.filter(|it| it.has_primary == Some(false));
+        let names: Vec<String> = lacking.map(|it| it.name).collect();
+        if !names.is_empty() {
+            let cause = format!(
+                "There is no primary for {}, so apps cannot connect. An admin sees why with:",
+                names.join(", ")
+            );
+            problems.push(Problem::new(cause).try_command(format!("flynn -a {kind} log")));
+        }
+    }
+    Ok(problems)
 }
 
 /// The jobs of a process type that a release has.

@@ -44,10 +44,12 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
                 name,
                 config,
             };
+            // Each server of the provider waits for a primary in turn. Only then does the answer name the cause.
+            let patient = patient_client(context)?;
             about(
                 &format!("provider {provider}"),
                 "`flynn provider` lists those that there are",
-                client.add_resource(&provider, &new).await,
+                patient.add_resource(&provider, &new).await,
             )?
         }
         ResourceCommand::Attach { resource } | ResourceCommand::Restore { resource } => {
@@ -119,7 +121,7 @@ fn by_other_name(providers: &[Provider], name: String) -> String {
     usual.to_owned()
 }
 
-/// A client that waits for restores and upgrades, a little longer than the controller does.
+/// A client that waits for providers, a little longer than the controller does.
 pub(super) fn patient_client(context: &Context) -> Result<Client> {
     let http = http(context.cluster()?)?.with_timeout(Duration::from_secs(610));
     Ok(Client::over(http))

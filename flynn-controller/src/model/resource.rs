@@ -80,6 +80,9 @@ pub struct Resource {
         skip_serializing_if = "Option::is_none"
     )]
     pub backup_at: Option<Time>,
+    /// Is one of its servers the primary? Only in answers about one resource, and only if its provider says.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub has_primary: Option<bool>,
 }
 
 impl Resource {

@@ -100,7 +100,9 @@ impl Platform {
     pub async fn resource(&self, provider: &str, resource: &str) -> Result<Resource> {
         let (provider, mut resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         let status = self.database_status(&provider, &resource).await;
-        resource.backup_at = status.and_then(|status| status.backup_at);
+        let status = status.unwrap_or_default();
+        resource.backup_at = status.backup_at;
+        resource.has_primary = status.has_primary;
         Ok(resource)
     }
 

@@ -127,9 +127,15 @@ pub(super) async fn status(
     Query(which): Query<DatabaseId>,
 ) -> Result<Json<DatabaseStatus>, Failure> {
     let name = name_of(which)?;
-    let verified = provider.cluster(&name)?.archive.verified_at(&name).await;
+    let cluster = provider.cluster(&name)?;
+    let verified = cluster.archive.verified_at(&name).await;
     let backup_at = verified.map_err(refused)?.map(Time::from_millis);
-    Ok(Json(DatabaseStatus { backup_at }))
+    let registry = Registry::new(Arc::clone(&provider.store));
+    let has_primary = Some(registry.leader(&cluster.service).await?.is_some());
+    Ok(Json(DatabaseStatus {
+        backup_at,
+        has_primary,
+    }))
 }
 
 /// The members of each cluster of this kind, and whether it has a primary.

@@ -1,6 +1,7 @@
 //! release list, show, rollback, delete.
 
 use anyhow::{Context as _, Result, ensure};
+use futures::future::join_all;
 
 use super::{
     args::ReleaseCommand,
@@ -46,6 +47,8 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
         }
         ReleaseCommand::Show { release: named } => {
             let release = release(&client, &app, named.as_deref()).await?;
+            // Viewers may not read artifacts: they see the rest.
+            let artifacts = join_all(release.artifacts.iter().map(|id| client.artifact(id))).await;
             context.format.print(&release, |release| {
                 let mut text = format!(
                     "Release:   {}\nMade:      {} by {}\nServed:    {}",
@@ -56,6 +59,11 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
                 );
                 if let Some(commit) = release.meta.get("git.commit") {
                     text.push_str(&format!("\nCommit:    {commit}"));
+                }
+                for artifact in artifacts.iter().flatten() {
+                    if let Some(image) = artifact.uri.strip_prefix("image:") {
+                        text.push_str(&format!("\nImage:     {image}"));
+                    }
                 }
                 for (name, process) in &release.processes {
                     text.push_str(&format!("\nProcess:   {name}: {}", process.args.join(" ")));

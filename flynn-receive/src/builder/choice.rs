@@ -44,8 +44,14 @@ impl Build {
                 });
             }
         }
+        let remedy = match self.dir.join("Dockerfile").exists() {
+            true => r#"to build its Dockerfile, put `dockerfile = "Dockerfile"` into flynn.toml"#,
+            false => {
+                "add a requirements.txt, a package.json, an index.html or a Procfile at its root"
+            }
+        };
         Err(Error::refused(format!(
-            "no buildpack knows this app (asked: {}): add a requirements.txt, a package.json, an index.html or a Procfile at its root, or name a buildpack with `flynn env set BUILDPACK_URL=https://…`",
+            "no buildpack knows this app (asked: {}): {remedy}, or name a buildpack with `flynn env set BUILDPACK_URL=https://…`",
             names(ours)
         )))
     }

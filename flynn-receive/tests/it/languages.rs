@@ -33,7 +33,7 @@ const EXAMPLES: [(&str, &str, &str); 7] = [
     (
         "java-web",
         "mvn",
-        "java -Dserver.port=$PORT $JAVA_OPTS -jar target/java-web-1.0.jar, the jar that can be run",
+        "java -XX:MaxRAMPercentage=70 -Dserver.port=$PORT $JAVA_OPTS -jar target/java-web-1.0.jar, the jar that can be run",
     ),
     (
         "static-site",

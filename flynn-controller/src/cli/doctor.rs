@@ -17,7 +17,7 @@ use tokio::{
 use super::{
     config::Cluster,
     context::{Context, git, git_remotes, http},
-    explain::{Facts, deployment_problem, jobs_of, old_passwords},
+    explain::{Facts, deployment_problem, jobs_of, missing_primaries, old_passwords},
     output::{ago, indented},
     problem::{Problem, texts},
 };
@@ -82,6 +82,8 @@ impl Findings {
             self.look_at_hosts(&client).await?;
         }
         self.look_at_jobs(&client, &apps).await?;
+        self.problems
+            .extend(missing_primaries(&client, &apps).await?);
         self.look_at_deployments(&client, &apps).await?;
         self.look_at_routes(&client, &apps, cluster).await?;
         if git(&["rev-parse", "--git-dir"]).is_some() {
@@ -320,11 +322,10 @@ async fn diagnose(cluster: &Cluster, error: &ClientError) -> Problem {
     match error {
         ClientError::Refused { why, .. } if why.starts_with("invalid peer certificate") => {
             let cause = format!(
-                "The controller at {url} answers, but has an {why}. If it is from an authority of your own, put the path of that authority's certificate into SSL_CERT_FILE. Otherwise this, typed on a server, gives it another:"
+                "The controller at {url} answers, but has an {why}. If it is from an authority of your own, put the path of that authority's certificate into SSL_CERT_FILE. Otherwise give the controller a new certificate, as docs/recovery.md says. This, typed on a server with its own address, reaches the controller over HTTP for that:"
             );
-            let host = host.unwrap_or_default();
             Problem::new(cause).try_command(format!(
-                "flynn -a controller route update {host} --tls-cert FILE --tls-key FILE"
+                "flynn cluster add plain {domain} KEY --addresses SERVER:80"
             ))
         }
         ClientError::Refused { .. }

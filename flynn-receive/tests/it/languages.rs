@@ -33,7 +33,7 @@ const EXAMPLES: [(&str, &str, &str); 7] = [
     (
         "java-web",
         "mvn",
-        "java -Dserver.port=$PORT $JAVA_OPTS -jar target/java-web-1.0.jar, the jar that can be run",
+        "java -XX:MaxRAMPercentage=70 -Dserver.port=$PORT $JAVA_OPTS -jar target/java-web-1.0.jar, the jar that can be run",
     ),
     (
         "static-site",
@@ -319,6 +319,7 @@ async fn the_files_beside_a_dockerfile_are_not_published_as_a_site() {
     workshop.file("Dockerfile", "").file("index.html", "");
     let why = workshop.refusal().await;
     assert!(why.contains("no buildpack knows this app"), "{why}");
+    assert!(why.contains(r#"`dockerfile = "Dockerfile"`"#), "{why}");
 }
 
 #[tokio::test]

@@ -286,4 +286,31 @@ mod tests {
         assert!(!is_chosen(3000, 2000, false));
         assert!(!is_chosen(500, 2000, true) && !is_chosen(50, 4, true));
     }
+
+    #[test]
+    fn a_job_that_hides_its_files_is_chosen_whatever_its_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let [deep, outer] = ["deep", "outer"].map(|name| dir.path().join(name));
+        std::fs::create_dir(&deep).unwrap();
+        // Until the innermost path is too long to be opened.
+        for _ in 0..25 {
+            std::fs::create_dir(&outer).unwrap();
+            std::fs::rename(&deep, outer.join("x".repeat(200))).unwrap();
+            std::fs::rename(&outer, &deep).unwrap();
+        }
+        let quotas = [Quota {
+            job: JobId::parse("hides").unwrap(),
+            dirs: vec![deep],
+            since_ms: 0,
+            limit_bytes: 1 << 50,
+            volume: None,
+        }];
+        let used = measure(&quotas, dir.path(), &[], FULL_SCAN);
+        let full = Room {
+            spare_bytes: 0,
+            lacking_bytes: 2 * RESERVED_BYTES,
+            is_critical: true,
+        };
+        assert!(largest_writer(&quotas, &used, full).is_some());
+    }
 }

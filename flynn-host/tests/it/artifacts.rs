@@ -9,11 +9,13 @@ use flynn_host::{
     blob::{
         BlobName, BlobStore, FsBlobStore, HttpBlobStore, Peer, PutOptions, StaticPeers, body_of,
     },
-    image::{ArtifactStore, BlobSource, HttpSource, ImageStore},
+    image::{ArtifactStore, BlobSource, FileSource, HttpSource, ImageStore},
 };
 use flynn_sched::spec::Artifact;
 use sha2::{Digest, Sha256};
 use tokio::net::TcpListener;
+
+use crate::fixture::SmallDisk;
 
 fn slug() -> Vec<u8> {
     let mut tar = tar::Builder::new(Vec::new());
@@ -123,4 +125,35 @@ async fn a_wrong_key_is_no_reason_to_try_again() {
         ),
         "{error}"
     );
+}
+
+#[tokio::test]
+async fn an_artifact_does_not_take_the_last_of_the_disk() {
+    let (small, large) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let Some(_disk) = SmallDisk::mount(small.path(), "8m") else {
+        return;
+    };
+    // It would fit, and leave less than half of the host's reserve.
+    let content = vec![1; (8 << 20) - (32 << 10)];
+    let path = large.path().join("slug.tar");
+    let mut tar = tar::Builder::new(fs::File::create(&path).unwrap());
+    let mut header = tar::Header::new_gnu();
+    header.set_mode(0o644);
+    header.set_size(content.len() as u64);
+    tar.append_data(&mut header, "large", &content[..]).unwrap();
+    tar.finish().unwrap();
+    let artifacts = [Artifact {
+        uri: format!("file://{}", path.display()),
+        sha256: None,
+        size: None,
+    }];
+    // First it is fetched to the small disk, then unpacked there.
+    for (cache, root) in [(&small, &large), (&large, &small)] {
+        let store = ArtifactStore::new(cache.path().join("cache")).with_source("file", FileSource);
+        let prepared = store.prepare(&artifacts, Some(root.path())).await;
+        assert!(
+            matches!(prepared, Err(Error::DiskFull { .. })),
+            "{prepared:?}"
+        );
+    }
 }

@@ -347,3 +347,42 @@ async fn a_capability_opens_one_path_and_nothing_else() {
     denied(read(&reader, "caches/app.tgz").await.map(drop));
     assert_eq!(read(&store, "caches/app.tgz").await.unwrap(), "last");
 }
+
+/// Reads a blob from a server that sends `answer` and freezes.
+async fn read_from_a_server_that_freezes_after(answer: &str) {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let store = HttpBlobStore::new(vec![url]).unwrap();
+    let (opened, is_open) = tokio::sync::oneshot::channel();
+    let reading = tokio::spawn(async move {
+        let blob = store.get(&name("a")).await?;
+        let _ = opened.send(());
+        blob.bytes(100).await
+    });
+    let (mut connection, _) = listener.accept().await.unwrap();
+    assert!(connection.read(&mut [0; 1024]).await.unwrap() > 0);
+    if !answer.is_empty() {
+        connection.write_all(answer.as_bytes()).await.unwrap();
+        is_open.await.unwrap();
+    }
+    tokio::time::pause();
+    // A host gives up on a job's artifacts after five minutes.
+    let ended = tokio::time::timeout(Duration::from_secs(200), reading).await;
+    let error = ended.expect("the client gives up").unwrap().unwrap_err();
+    assert!(error.is_transient(), "{error}");
+}
+
+#[tokio::test]
+async fn a_client_gives_up_on_a_server_that_never_answers() {
+    read_from_a_server_that_freezes_after("").await;
+}
+
+#[tokio::test]
+async fn a_client_gives_up_on_a_server_that_freezes_within_a_blob() {
+    let answer = format!(
+        "HTTP/1.1 200 OK\r\ncontent-length: 5\r\nblobstore-version: 1\r\netag: \"{}\"\r\n\r\nhe",
+        Digest::of(b"hello")
+    );
+    read_from_a_server_that_freezes_after(&answer).await;
+}

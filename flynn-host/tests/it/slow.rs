@@ -33,6 +33,7 @@ impl Hanging {
         let program = dir.path().join("runc");
         let script = format!(
             "#!/bin/sh\nfor verb in run exec; do case \" $* \" in *\" $verb \"*)\n\
+             date +%s%3N > {0}/$verb.ms\n\
              if [ -e {0}/$verb ]; then echo > {0}/hangs; sleep 1000; fi;; esac; done\nexec runc \"$@\"\n",
             dir.path().display()
         );
@@ -148,4 +149,19 @@ async fn a_stop_does_not_wait_for_an_artifact_that_is_being_fetched() {
         Vec::<String>::new()
     );
     cell.end().await;
+}
+
+/// The host charges a job only for the files that changed since then.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_run_counts_from_before_its_container_runtime_is_called() {
+    conformance::run(async { Hanging::find() }, |runc| async move {
+        let cell = Cell::start_in(runc.oci.clone()).await;
+        let job = cell.place(sh("exec sleep 1000")).await;
+        let status = cell.until_phase(&job, Phase::Up).await;
+        let called = fs::read_to_string(runc.file("run.ms")).unwrap();
+        cell.end().await;
+        let called_ms: u64 = called.trim().parse().unwrap();
+        assert!(status.started_at_ms.unwrap() <= called_ms);
+    })
+    .await;
 }

@@ -311,4 +311,23 @@ os.read(0, 1)";
             "{held:?}"
         );
     }
+
+    #[test]
+    fn a_process_whose_name_is_not_utf8_is_charged_too() {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", r"printf '\377' > /proc/self/comm; echo; read line"]);
+        shell.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = shell.spawn().unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let containers = [Container {
+            id: JobId::parse("job-1").unwrap(),
+            state: ContainerState::Running(Started {
+                pid: Some(std::process::id()),
+                at_ms: 0,
+            }),
+        }];
+        let found = processes(&containers);
+        child.wait().unwrap();
+        assert!(found.iter().any(|(pid, _)| *pid == child.id()));
+    }
 }

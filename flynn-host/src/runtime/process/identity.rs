@@ -118,4 +118,18 @@ mod tests {
         };
         assert!(!earlier_boot.is_alive());
     }
+
+    #[test]
+    fn a_process_cannot_hide_behind_a_name_that_is_not_utf8() {
+        use std::{io::Read as _, process::Stdio};
+
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", r"printf '\377' > /proc/self/comm; echo; read line"]);
+        shell.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = shell.spawn().unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let is_seen = processes().any(|(pid, _)| pid == child.id());
+        child.wait().unwrap();
+        assert!(is_seen);
+    }
 }

@@ -12,6 +12,7 @@ use futures::StreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use http_body_util::BodyExt;
 use sha2::{Digest as _, Sha256};
+use tokio::time::timeout;
 
 use super::{
     Blob, BlobInfo, BlobName, BlobStore, BlobStream, Capability, DeleteOptions, Digest, Error,
@@ -27,9 +28,6 @@ pub struct HttpBlobStore {
     is_local: bool,
 }
 
-/// How long an upload may take from its first byte to the answer.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-
 impl HttpBlobStore {
     /// Where hosts serve blobs, below the URL of their API.
     pub const PATH: &'static str = "/blobs";
@@ -43,7 +41,7 @@ impl HttpBlobStore {
         let client = Client::new(endpoints)
             .map_err(|e| Error::invalid("blob store", e.to_string()))?
             .with_noun("blob store")
-            .with_timeout(UPLOAD_TIMEOUT);
+            .with_timeout(SILENCE);
         Ok(Self {
             client,
             query: String::new(),
@@ -98,7 +96,12 @@ impl HttpBlobStore {
         headers: HeaderMap,
         body: Body,
     ) -> Result<http::Response<hyper::body::Incoming>> {
-        self.client
+        let max_wait = match method {
+            Method::PUT => UPLOAD_SILENCE,
+            _ => SILENCE,
+        };
+        let client = self.client.clone().with_timeout(max_wait);
+        client
             .bytes(method, &self.path(name), headers, body)
             .await
             .map_err(|error| explain(error, name))
@@ -139,7 +142,7 @@ impl BlobStore for HttpBlobStore {
             .map(move |chunk| chunk.map_err(|e| Error::upstream(lost.clone(), e)))
             .boxed();
         Ok(Blob {
-            body: checked(body, &info),
+            body: checked(until_silent(body), &info),
             info,
         })
     }
@@ -220,12 +223,28 @@ fn explain(error: ClientError, name: &BlobName) -> Error {
             }
             _ => Error::upstream(format!("blob {name}"), error),
         },
-        _ if error.is_transient() => Error::Unavailable {
-            what: "blob store",
-            why: error.to_string(),
-        },
+        _ if error.is_transient() || matches!(error, ClientError::Timeout { .. }) => {
+            Error::Unavailable {
+                what: "blob store",
+                why: error.to_string(),
+            }
+        }
         _ => Error::upstream(format!("blob {name}"), error),
     }
+}
+
+/// Passes `body` on, and ends in an error when the server sends nothing for [`SILENCE`].
+fn until_silent(body: BlobStream) -> BlobStream {
+    futures::stream::try_unfold(body, |mut body| async move {
+        let Ok(chunk) = timeout(SILENCE, body.next()).await else {
+            return Err(Error::Unavailable {
+                what: "blob store",
+                why: format!("it sent nothing for {} s", SILENCE.as_secs()),
+            });
+        };
+        Ok(chunk.transpose()?.map(|chunk| (chunk, body)))
+    })
+    .boxed()
 }
 
 /// Passes `body` on and ends in an error unless it is what `info` says.
@@ -247,3 +266,8 @@ pub(super) fn checked(body: BlobStream, info: &BlobInfo) -> BlobStream {
     })
     .boxed()
 }
+
+/// How long a server may be silent. Before it answers, it may fetch the blob from a peer and verify all of it.
+const SILENCE: Duration = Duration::from_secs(120);
+/// The same for an upload, which the server answers only when its peers or its bucket have the blob.
+const UPLOAD_SILENCE: Duration = Duration::from_secs(15 * 60);

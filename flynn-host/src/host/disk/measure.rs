@@ -141,7 +141,9 @@ fn processes(containers: &[Container]) -> Vec<(u32, &JobId)> {
     let (mut parents, mut children) = (HashMap::new(), HashMap::<u32, Vec<u32>>::new());
     for process in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let pid = process.file_name().to_str().and_then(|it| it.parse().ok());
-        let status = fs::read_to_string(process.path().join("status")).unwrap_or_default();
+        // A process chooses its name, which need not be UTF-8.
+        let status = fs::read(process.path().join("status")).unwrap_or_default();
+        let status = String::from_utf8_lossy(&status);
         let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"));
         if let (Some(pid), Some(parent)) = (pid, parent.and_then(|it| it.trim().parse().ok())) {
             parents.insert(pid, parent);

@@ -69,8 +69,9 @@ impl Identity {
 impl Stat {
     /// `None` when there is no such process.
     pub(super) fn read(pid: u32) -> Option<Self> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The command's name may hold anything, also parentheses: the fields begin after the last one.
+        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        // The command's name may hold any bytes, also parentheses: the fields begin after the last one.
         let fields: Vec<&str> = stat[stat.rfind(')')? + 1..].split_whitespace().collect();
         Some(Self {
             state: *fields.first()?.as_bytes().first()?,

@@ -148,6 +148,8 @@ impl Shim {
     }
 
     fn spawn_job(&self) -> Result<(Pid, Started, Applied), String> {
+        // Before the job can write: the host charges it only for the files that changed since then.
+        let at_ms = wall_ms();
         let mut limits = match &self.bundle {
             Some(_) => Applied::in_cgroup(None),
             None => Applied::new(&self.spec.limits, &self.cgroup),
@@ -159,7 +161,7 @@ impl Shim {
         let number = pid.as_raw_pid().unsigned_abs();
         let started = Started {
             pid: Some(number),
-            at_ms: wall_ms(),
+            at_ms,
         };
         if let Ok(process) = Identity::of(number) {
             let running = Running {

@@ -7,6 +7,7 @@
 mod measure;
 
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -162,6 +163,19 @@ fn room(dir: &Path) -> Room {
         lacking_bytes: (2 * reserve).saturating_sub(free),
         is_critical: free < reserve / 2,
     }
+}
+
+/// Refuses to write `bytes` of an artifact to the disk of `path`, if less than half of the reserve would be left. No job could be
+/// killed to get that room back.
+pub(crate) fn check_room(path: &Path, bytes: u64) -> io::Result<()> {
+    let disk = statvfs(path)?;
+    let left = (disk.f_bavail * disk.f_frsize).saturating_sub(bytes);
+    if left < reserve(disk.f_blocks * disk.f_frsize, RESERVED_BYTES) / 2
+        || disk.f_favail < reserve(disk.f_files, RESERVED_FILES) / 2
+    {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    Ok(())
 }
 
 impl super::HostHandle {

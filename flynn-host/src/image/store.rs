@@ -30,7 +30,7 @@ use super::{
     skopeo, trees,
     unpack::{Owner, UnpackLimits, unpack},
 };
-use crate::{Error, Result, clock::wall, error::is_disk_full};
+use crate::{Error, Result, clock::wall, error::is_disk_full, host::check_room};
 
 /// Fetches artifacts from sources by the scheme of their URI, keeps them by their checksum, and unpacks them.
 ///
@@ -197,6 +197,8 @@ impl ArtifactStore {
                 early.add(&buffer[..count]).await;
             }
             hash.update(&buffer[..count]);
+            // The block before may still be on its way to the disk.
+            check_room(temporary, 2 * BLOCK as u64).map_err(disk)?;
             file.write_all(&buffer[..count]).await.map_err(disk)?;
         }
         if let Some(expected) = artifact.size.filter(|expected| *expected != size) {

@@ -23,7 +23,7 @@ use rustix::fs::{
 };
 use tar::{Archive, Entry, EntryType};
 
-use crate::runtime::Image;
+use crate::{host::check_room, runtime::Image};
 
 /// Limits on the content of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -291,7 +291,7 @@ impl Unpacker<'_> {
         self.bytes = self.bytes.saturating_add(bytes);
         match self.limits.bytes {
             limit if self.bytes > limit => refuse(format!("it unpacks to more than {limit} bytes")),
-            _ => Ok(()),
+            _ => check_room(self.root, bytes),
         }
     }
 

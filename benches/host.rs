@@ -99,7 +99,11 @@ async fn starts(report: &mut Report, dir: &Path) -> Result<()> {
             "ms",
         )];
         // Alone, crun does not work on hosts that have both versions of cgroups.
-        if name != "crun" || !Path::new("/sys/fs/cgroup/unified").exists() {
+        if name == "crun" && Path::new("/sys/fs/cgroup/unified").exists() {
+            report
+                .alone(ROUNDS, &metrics, async || job.start().await)
+                .await?;
+        } else {
             let bare = Bare::new(name, &dir, &job).await?;
             let peer = format!("{}, the same bundle", version(name, "--version")?);
             report
@@ -112,15 +116,18 @@ async fn starts(report: &mut Report, dir: &Path) -> Result<()> {
                 )
                 .await?;
         }
-        report
-            .compare(
-                &docker.name,
-                ROUNDS,
-                &metrics,
-                async || job.start().await,
-                async || docker_run(&docker),
-            )
-            .await?;
+        // Docker starts its containers by runc, so it is no peer of the others.
+        if name == "runc" {
+            report
+                .compare(
+                    &docker.name,
+                    ROUNDS,
+                    &metrics,
+                    async || job.start().await,
+                    async || docker_run(&docker),
+                )
+                .await?;
+        }
     }
     Ok(())
 }

@@ -177,9 +177,16 @@ struct Unpacker<'a> {
 
 impl Unpacker<'_> {
     fn entry(&mut self, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        let kind = entry.header().entry_type();
+        // A few bytes of it would become as many as it likes.
+        if kind == EntryType::GNUSparse {
+            return refuse(format!(
+                "{} is a sparse file: pack it without `--sparse`",
+                entry.path()?.display()
+            ));
+        }
         self.count_entry()?;
         self.count(entry.size())?;
-        let kind = entry.header().entry_type();
         if matches!(kind, EntryType::XGlobalHeader | EntryType::XHeader) {
             return Ok(());
         }
@@ -238,13 +245,6 @@ impl Unpacker<'_> {
                 }
                 clear(&path)?;
                 fs::hard_link(source, &path)?;
-            }
-            // A few bytes of it would become as many as it likes.
-            EntryType::GNUSparse => {
-                return refuse(format!(
-                    "{} is a sparse file: pack it without `--sparse`",
-                    shown.display()
-                ));
             }
             EntryType::Regular | EntryType::Continuous => {
                 clear(&path)?;

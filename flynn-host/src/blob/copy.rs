@@ -16,43 +16,41 @@ use super::{
 /// The first error met; what was copied before stays.
 pub async fn copy_newer(from: &dyn BlobStore, to: &dyn BlobStore) -> Result<usize> {
     let known = &versions(to).await?;
+    let newer = all(from, with_deleted()).await?.into_iter();
+    let newer = newer.filter(|blob| known.get(&blob.name).is_none_or(|it| *it < blob.version));
+    let mut copies = futures::stream::iter(newer)
+        .map(|blob| catch_up(from, to, blob))
+        .buffer_unordered(CONCURRENCY);
     let mut copied = 0;
-    let mut options = ListOptions {
-        deleted: true,
-        ..ListOptions::default()
-    };
+    while let Some(done) = copies.next().await {
+        copied += usize::from(done?);
+    }
+    Ok(copied)
+}
+
+/// The versions of all blobs and tombstones of a store.
+pub(super) async fn versions(store: &dyn BlobStore) -> Result<BTreeMap<BlobName, Version>> {
+    let blobs = all(store, with_deleted()).await?.into_iter();
+    Ok(blobs.map(|blob| (blob.name, blob.version)).collect())
+}
+
+/// All pages of a list.
+pub(super) async fn all(store: &dyn BlobStore, mut options: ListOptions) -> Result<Vec<BlobInfo>> {
+    let mut blobs = Vec::new();
     loop {
-        let page = from.list(options.clone()).await?;
+        let page = store.list(options.clone()).await?;
         options.after = page.blobs.last().map(|blob| blob.name.clone());
-        let newer = page.blobs.into_iter();
-        let newer = newer.filter(|blob| known.get(&blob.name).is_none_or(|it| *it < blob.version));
-        let mut copies = futures::stream::iter(newer)
-            .map(|blob| catch_up(from, to, blob))
-            .buffer_unordered(CONCURRENCY);
-        while let Some(done) = copies.next().await {
-            copied += usize::from(done?);
-        }
+        blobs.extend(page.blobs);
         if !page.more {
-            return Ok(copied);
+            return Ok(blobs);
         }
     }
 }
 
-/// The versions of all that a store has or remembers.
-pub(super) async fn versions(store: &dyn BlobStore) -> Result<BTreeMap<BlobName, Version>> {
-    let mut versions = BTreeMap::new();
-    let mut options = ListOptions {
+fn with_deleted() -> ListOptions {
+    ListOptions {
         deleted: true,
         ..ListOptions::default()
-    };
-    loop {
-        let page = store.list(options.clone()).await?;
-        options.after = page.blobs.last().map(|blob| blob.name.clone());
-        let known = page.blobs.into_iter().map(|blob| (blob.name, blob.version));
-        versions.extend(known);
-        if !page.more {
-            return Ok(versions);
-        }
     }
 }
 

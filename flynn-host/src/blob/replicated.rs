@@ -210,18 +210,35 @@ impl ReplicatedBlobStore {
         });
         let _ = timeout(self.put_deadline, futures::future::join_all(told)).await;
     }
+}
 
-    /// The blob here, fetched from a peer if it is absent or damaged.
-    async fn get_or_fetch(&self, name: &BlobName) -> Result<Option<Blob>> {
-        let damage = match self.local.verify(name).await {
-            Ok(_) => return self.local.get(name).await.map(Some),
-            Err(error @ Error::Corrupt { .. }) => Some(error),
-            Err(Error::NotFound { .. }) => None,
+#[async_trait]
+impl BlobStore for ReplicatedBlobStore {
+    async fn put(
+        &self,
+        name: &BlobName,
+        body: BlobStream,
+        options: PutOptions,
+    ) -> Result<BlobInfo> {
+        let info = self.local.put(name, body, options).await?;
+        // An older version than a delete that is known here has nothing to tell anyone.
+        if !info.deleted {
+            self.replicate(&info).await?;
+        }
+        Ok(info)
+    }
+
+    /// Fetches the blob from a peer first, if it is absent or damaged here.
+    async fn get(&self, name: &BlobName) -> Result<Blob> {
+        let missing = match self.local.verify(name).await {
+            Ok(_) => return self.local.get(name).await,
+            Err(damage @ Error::Corrupt { .. }) => {
+                warn!(%damage, "looking for a sound copy");
+                damage
+            }
+            Err(error @ Error::NotFound { .. }) => error,
             Err(error) => return Err(error),
         };
-        if let Some(damage) = &damage {
-            warn!(%damage, "looking for a sound copy");
-        }
         // What was deleted here must not come back from a peer that does not know yet.
         let deleted = match self.local.remembered(name).await {
             Some(info) if info.deleted => Some(info.version),
@@ -251,39 +268,16 @@ impl ReplicatedBlobStore {
             match copy::copy(&*peer.store, &self.local, name).await {
                 Ok(_) => {
                     info!(peer = peer.id, blob = %name, "took a copy from a peer");
-                    return self.local.get(name).await.map(Some);
+                    return self.local.get(name).await;
                 }
                 Err(error @ Error::Storage { .. }) => {
                     warn!(%error, "cannot keep a copy; passing the peer's on");
-                    return peer.store.get(name).await.map(Some);
+                    return peer.store.get(name).await;
                 }
                 Err(error) => debug!(peer = peer.id, %error, "its copy is no good"),
             }
         }
-        damage.map_or(Ok(None), Err)
-    }
-}
-
-#[async_trait]
-impl BlobStore for ReplicatedBlobStore {
-    async fn put(
-        &self,
-        name: &BlobName,
-        body: BlobStream,
-        options: PutOptions,
-    ) -> Result<BlobInfo> {
-        let info = self.local.put(name, body, options).await?;
-        // An older version than a delete that is known here has nothing to tell anyone.
-        if !info.deleted {
-            self.replicate(&info).await?;
-        }
-        Ok(info)
-    }
-
-    async fn get(&self, name: &BlobName) -> Result<Blob> {
-        self.get_or_fetch(name)
-            .await?
-            .ok_or_else(|| Error::NotFound { name: name.clone() })
+        Err(missing)
     }
 
     async fn head(&self, name: &BlobName) -> Result<BlobInfo> {

@@ -23,7 +23,7 @@ use tracing::warn;
 
 use super::{
     BlobInfo, BlobName, BlobStore, Capability, CapabilityKey, DeleteOptions, Digest, Error,
-    FOR_JOBS, Grant, HttpBlobStore, ListOptions, MAX_BLOB_BYTES, PutOptions, Result, Version,
+    FOR_JOBS, Grant, HttpBlobStore, ListOptions, MAX_BLOB_BYTES, PutOptions, Result, Version, copy,
     wire::{LIMIT, SCOPE, SHA256, SIZE, VERSION},
 };
 use crate::clock::wall_ms;
@@ -313,15 +313,9 @@ async fn list(store: &dyn BlobStore, query: &str) -> Result<Response> {
     if query.get("info") == Some(&"true") {
         return Ok(axum::Json(store.list(options).await?).into_response());
     }
-    let mut names = Vec::new();
-    loop {
-        let page = store.list(options.clone()).await?;
-        options.after = page.blobs.last().map(|blob| blob.name.clone());
-        names.extend(page.blobs.into_iter().map(|blob| blob.name));
-        if !page.more {
-            return Ok(axum::Json(names).into_response());
-        }
-    }
+    let blobs = copy::all(store, options).await?.into_iter();
+    let names: Vec<BlobName> = blobs.map(|blob| blob.name).collect();
+    Ok(axum::Json(names).into_response())
 }
 
 fn describe(info: &BlobInfo) -> HeaderMap {

@@ -315,10 +315,7 @@ impl Operator {
             });
         }
         let mut states = self.cluster.watch();
-        while state
-            .host(host)
-            .is_some_and(|known| known.lost_since_ms.is_none())
-        {
+        while !is_lost(&state, host) {
             match states.next().await {
                 Some(next) => state = next?,
                 None => break,
@@ -411,6 +408,17 @@ fn addr_of(peer: &str) -> &str {
     addr.trim_matches(['[', ']'])
 }
 
+/// Is the host lost, or forgotten?
+fn is_lost(state: &ClusterState, host: &HostId) -> bool {
+    let known = state.host(host);
+    known.is_none_or(|known| known.lost_since_ms.is_some())
+}
+
+/// Is the job neither stopping, nor ended, nor lost?
+fn is_live(state: &ClusterState, job: &Job) -> bool {
+    !job.is_stopping && !job.status.phase.is_final() && !is_lost(state, &job.host)
+}
+
 fn full_id(job: &Job) -> String {
     format!("{}-{}", job.host, job.id)
 }
@@ -421,17 +429,15 @@ fn job_summary(state: &ClusterState, job: &Job) -> JobSummary {
         value.map_or("-", String::as_str).to_owned()
     };
     let app = job.spec.metadata.get(APP).cloned();
-    let host = state.host(&job.host);
     let addr = job.status.addr;
     let reached_at = |port: &u16| Some(SocketAddr::new(addr?, *port).to_string());
-    let is_lost = host.is_none_or(|host| host.lost_since_ms.is_some());
     JobSummary {
         id: full_id(job),
         host: job.host.clone(),
         app: app.unwrap_or_else(|| job.group.to_string()),
         r#type: meta(TYPE),
         release: meta("flynn-controller.release"),
-        state: match is_lost {
+        state: match is_lost(state, &job.host) {
             true => json!("lost"),
             false => json!(job.status.phase),
         },

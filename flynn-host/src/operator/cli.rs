@@ -27,7 +27,7 @@ use futures::{StreamExt as _, stream};
 use tokio::io::{stderr, stdout};
 
 use super::{
-    APP, JobSummary, Left, Operator,
+    APP, JobSummary, Left, Operator, is_live,
     what_if::{Outcome, Unplaced, what_if},
 };
 use crate::{
@@ -375,13 +375,8 @@ async fn exec(operator: &Operator, name: &str, args: Vec<String>) -> Result<Exit
     let state = operator.state().await?;
     let job = match super::run::find(&state, name) {
         Some(group) => {
-            let is_lost = |host| {
-                let host = state.host(host);
-                host.is_none_or(|host| host.lost_since_ms.is_some())
-            };
-            let up = state.jobs_of(&group.id).filter(|job| {
-                job.status.phase == Phase::Up && !job.is_stopping && !is_lost(&job.host)
-            });
+            let jobs = state.jobs_of(&group.id);
+            let up = jobs.filter(|job| job.status.phase == Phase::Up && is_live(&state, job));
             // While a service changes, its new jobs come first.
             let newest = up.max_by_key(|job| job.spec == group.spec);
             let up = newest.with_context(|| {

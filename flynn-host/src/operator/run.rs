@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::{JobSummary, Operator, job_summary};
+use super::{JobSummary, Operator, is_live, job_summary};
 use crate::{
     Error, Result,
     attach::{Attached, flags},
@@ -107,7 +107,8 @@ impl ServiceStatus {
             GroupKind::Service { count } => count,
             _ => 0,
         };
-        let jobs: Vec<&Arc<Job>> = state.jobs_of(&group.id).filter(is_wanted(state)).collect();
+        let jobs = state.jobs_of(&group.id);
+        let jobs: Vec<&Arc<Job>> = jobs.filter(|job| is_live(state, job)).collect();
         let up = jobs.iter().filter(|job| job.status.phase == Phase::Up);
         let (up, current) = up.fold((0, 0), |(up, current), job| {
             (up + 1, current + usize::from(job.spec == group.spec))
@@ -220,15 +221,6 @@ pub(super) fn find<'s>(state: &'s ClusterState, name: &str) -> Option<&'s Arc<Gr
     let group = state.group(&GroupId::parse(name).ok()?)?;
     let is_ours = group.owner == OWNER && matches!(group.kind, GroupKind::Service { .. });
     is_ours.then_some(group)
-}
-
-/// Is the job neither stopping, nor ended, nor lost?
-fn is_wanted(state: &ClusterState) -> impl Fn(&&Arc<Job>) -> bool {
-    |job| {
-        let host = state.host(&job.host);
-        let is_there = host.is_some_and(|host| host.lost_since_ms.is_none());
-        is_there && !job.is_stopping && !job.status.phase.is_final()
-    }
 }
 
 fn group_id(name: &ServiceName) -> Result<GroupId> {

@@ -7,7 +7,12 @@
 //! | `add 10 hosts like h1` | more hosts of that size, in that zone |
 //! | `scale shop.web to 200` | a group has another count; an app with one process type needs no `.web` |
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
 
 use flynn_sched::{
     ClusterState, Group, GroupKind, Host, HostId, JobId, Resources, Scheduler, Transaction,
@@ -15,7 +20,7 @@ use flynn_sched::{
 };
 use serde::Serialize;
 
-use super::{APP, name};
+use super::{APP, is_live, name};
 use crate::{Error, Result};
 
 /// What would become of a cell's jobs. Its [`Display`](fmt::Display) is a report for a person.
@@ -179,9 +184,8 @@ fn hosts(state: &ClusterState, kind: &str, name: &str) -> Result<Vec<Arc<Host>>,
     let (found, others): (Vec<_>, Vec<_>) =
         there.partition(|host| name_of(host).as_deref() == Some(name));
     if found.is_empty() {
-        let mut names: Vec<String> = others.into_iter().filter_map(name_of).collect();
-        names.dedup();
-        let names = names.join(", ");
+        let names: BTreeSet<String> = others.into_iter().filter_map(name_of).collect();
+        let names = Vec::from_iter(names).join(", ");
         return Err(format!("there is no {kind} {name}, but these: {names}"));
     }
     Ok(found.iter().map(|host| Arc::clone(&host.host)).collect())
@@ -208,11 +212,7 @@ fn find_group<'s>(state: &'s ClusterState, wanted: &str) -> Result<&'s Group, St
 fn serving(state: &ClusterState) -> BTreeMap<String, BTreeMap<&JobId, &HostId>> {
     let mut groups: BTreeMap<String, BTreeMap<&JobId, &HostId>> = BTreeMap::new();
     for group in state.groups() {
-        let jobs = state.jobs_of(&group.id).filter(|job| {
-            let host = state.host(&job.host);
-            let is_there = host.is_some_and(|host| host.lost_since_ms.is_none());
-            is_there && !job.is_stopping && !job.status.phase.is_final()
-        });
+        let jobs = state.jobs_of(&group.id).filter(|job| is_live(state, job));
         let serving = groups.entry(name(group)).or_default();
         serving.extend(jobs.map(|job| (&job.id, &job.host)));
     }

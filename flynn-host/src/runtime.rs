@@ -306,15 +306,23 @@ pub struct ExitStatus {
 }
 
 impl ExitStatus {
-    /// The status of a job that Flynn itself killed just now.
-    pub(crate) fn killed(why: &str) -> Self {
+    /// The status of a job that has ended just now.
+    fn now(code: i32, signal: Option<i32>) -> Self {
         Self {
-            code: 128 + Signal::KILL.0,
-            signal: Some(Signal::KILL.0),
-            error: Some(why.to_owned()),
+            code,
+            signal,
+            error: None,
             is_lost: false,
             is_out_of_memory: false,
             at_ms: wall_ms(),
+        }
+    }
+
+    /// The status of a job that Flynn itself killed just now.
+    pub(crate) fn killed(why: &str) -> Self {
+        Self {
+            error: Some(why.to_owned()),
+            ..Self::now(128 + Signal::KILL.0, Some(Signal::KILL.0))
         }
     }
 

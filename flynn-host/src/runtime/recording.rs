@@ -75,14 +75,7 @@ impl RecordingRuntime {
 }
 
 fn end(container: &watch::Sender<ContainerState>, code: i32, signal: Option<i32>) {
-    container.send_replace(ContainerState::Exited(ExitStatus {
-        code,
-        signal,
-        error: None,
-        is_lost: false,
-        is_out_of_memory: false,
-        at_ms: wall_ms(),
-    }));
+    container.send_replace(ContainerState::Exited(ExitStatus::now(code, signal)));
 }
 
 #[async_trait]

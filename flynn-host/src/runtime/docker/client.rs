@@ -50,14 +50,11 @@ use tokio::{
 };
 
 use super::{connect, only, remove, status};
-use crate::{
-    clock::wall_ms,
-    runtime::{
-        ExitStatus, TerminalSize,
-        oci::{CONFIG, CONSOLE, ENDED, LOG, OTHER_PID, PID, PROCESS},
-        process::{limit_contained, shim::open_terminal},
-        to_pid,
-    },
+use crate::runtime::{
+    ExitStatus, TerminalSize,
+    oci::{CONFIG, CONSOLE, ENDED, LOG, OTHER_PID, PID, PROCESS},
+    process::{limit_contained, shim::open_terminal},
+    to_pid,
 };
 
 /// The container to run. Stored as `config.json`, where other runtimes have the OCI configuration.
@@ -485,14 +482,12 @@ fn ended(state: &ContainerState, contained: &Contained) -> ExitStatus {
     let code = code.unwrap_or(255);
     let is_out_of_memory = code == 137 && state.oom_killed.unwrap_or_default();
     let limit_bytes = contained.memory_bytes.unwrap_or_default();
+    // The init of a container says by a code which signal ended the job.
+    let signal = (129..=192).contains(&code).then_some(code - 128);
     ExitStatus {
-        code,
-        // The init of a container says by a code which signal ended the job.
-        signal: (129..=192).contains(&code).then_some(code - 128),
         error: is_out_of_memory.then(|| Exceeded::Memory { limit_bytes }.to_string()),
-        is_lost: false,
         is_out_of_memory,
-        at_ms: wall_ms(),
+        ..ExitStatus::now(code, signal)
     }
 }
 

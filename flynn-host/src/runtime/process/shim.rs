@@ -39,13 +39,10 @@ use super::{
     output::Output,
     protocol::{EXIT, Listening, READY, SHIM, SOCKET, SPEC, read, reserve, write},
 };
-use crate::{
-    clock::wall_ms,
-    runtime::{
-        ContainerSpec, ExitStatus, Started,
-        oci::{Bundle, unique_name},
-        to_pid,
-    },
+use crate::runtime::{
+    ContainerSpec, ExitStatus, Started,
+    oci::{Bundle, unique_name},
+    to_pid,
 };
 
 /// Runs the shim of one job until the job has ended. `args` are the job's directory, then further paths that the job may read.
@@ -233,12 +230,9 @@ impl Shim {
                 let exceeded = (signal == Some(KILL) && limits.ran_out_of_memory())
                     .then_some(Exceeded::Memory { limit_bytes });
                 let status = ExitStatus {
-                    code,
-                    signal,
                     error: exceeded.as_ref().map(|exceeded| exceeded.to_string()),
-                    is_lost: false,
                     is_out_of_memory: exceeded.is_some(),
-                    at_ms: wall_ms(),
+                    ..ExitStatus::now(code, signal)
                 };
                 if let Some(other) = other {
                     let _ = others.swap_remove(other).1.send(status);

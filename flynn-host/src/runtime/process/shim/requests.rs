@@ -132,12 +132,8 @@ impl Shim {
             Err(why) => {
                 let command = self.spec.process.command().to_owned();
                 *state = State::Ending(ExitStatus {
-                    code: 127,
-                    signal: None,
                     error: Some(format!("could not start {command:?}: {why}")),
-                    is_lost: false,
-                    is_out_of_memory: false,
-                    at_ms: wall_ms(),
+                    ..ExitStatus::now(127, None)
                 });
                 Reply::NoCommand { command, why }
             }

@@ -194,17 +194,21 @@ pub(super) async fn link(backend: Arc<dyn Backend>, layout: Layout, wireguard: W
     }
 }
 
-/// Applies a watch event to the peers, which are keyed by subnet.
-fn note(peers: &mut BTreeMap<Ipv4Addr, Peer>, event: WatchEvent) {
-    let changes = match event {
+/// The changes that an event makes to `state`. A reset empties `state` first.
+fn changes<T: Default>(event: WatchEvent, state: &mut T) -> Vec<Change> {
+    match event {
         WatchEvent::Reset { entries, .. } => {
-            peers.clear();
+            *state = T::default();
             entries.into_iter().map(Change::Put).collect()
         }
         WatchEvent::Changes { changes, .. } => changes,
         _ => Vec::new(),
-    };
-    for change in changes {
+    }
+}
+
+/// Applies a watch event to the peers, which are keyed by subnet.
+fn note(peers: &mut BTreeMap<Ipv4Addr, Peer>, event: WatchEvent) {
+    for change in changes(event, peers) {
         match change {
             Change::Put(entry) => peers.extend(subnet::peer(&entry)),
             Change::Delete(key) => peers.retain(|first, _| Some(*first) != subnet::first_of(&key)),
@@ -257,22 +261,7 @@ impl Others {
     fn note(&mut self, namespace: Namespace, event: flynn_discovery::Result<WatchEvent>) {
         let known = self.known.entry(namespace).or_default();
         match event {
-            Ok(WatchEvent::Reset { entries, .. }) => {
-                *known = Known::default();
-                for entry in entries {
-                    known.put(NetworkKey::parse(&entry.key));
-                }
-            }
-            Ok(WatchEvent::Changes { changes, .. }) => {
-                for change in changes {
-                    match change {
-                        Change::Put(entry) => known.put(NetworkKey::parse(&entry.key)),
-                        Change::Delete(key) => known.delete(NetworkKey::parse(&key)),
-                        _ => {}
-                    }
-                }
-            }
-            Ok(_) => {}
+            Ok(event) => known.note(event),
             Err(error) => tracing::warn!(%error, "lost sight of other hosts' jobs, looking again"),
         }
     }
@@ -304,27 +293,16 @@ impl Others {
 }
 
 impl Known {
-    fn put(&mut self, key: Option<NetworkKey>) {
-        match key {
-            Some(NetworkKey::Job(_, addr)) => {
-                self.jobs.insert(addr);
-            }
-            Some(NetworkKey::Link(_, other)) => {
-                self.links.insert(other);
-            }
-            _ => {}
-        }
-    }
-
-    fn delete(&mut self, key: Option<NetworkKey>) {
-        match key {
-            Some(NetworkKey::Job(_, addr)) => {
-                self.jobs.remove(&addr);
-            }
-            Some(NetworkKey::Link(_, other)) => {
-                self.links.remove(&other);
-            }
-            _ => {}
+    fn note(&mut self, event: WatchEvent) {
+        for change in changes(event, self) {
+            let is_put = matches!(change, Change::Put(_));
+            match NetworkKey::parse(change.key()) {
+                Some(NetworkKey::Job(_, addr)) if is_put => self.jobs.insert(addr),
+                Some(NetworkKey::Job(_, addr)) => self.jobs.remove(&addr),
+                Some(NetworkKey::Link(_, other)) if is_put => self.links.insert(other),
+                Some(NetworkKey::Link(_, other)) => self.links.remove(&other),
+                _ => continue,
+            };
         }
     }
 }

@@ -63,7 +63,7 @@ pub(super) async fn watch(
     }
 }
 
-/// Has the job killed that is furthest over its limit, and waits until its files are gone. `false`: no job is to blame.
+/// Kills the job that is furthest over its limit, and waits until its files are gone. `false`: no job is to blame.
 async fn make_room(
     machine: &Machine,
     jobs: &watch::Receiver<Arc<Jobs>>,

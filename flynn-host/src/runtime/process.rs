@@ -59,7 +59,7 @@ use super::{
     oci::{self, Bundle},
     to_pid,
 };
-use crate::{Error, Result, attach::Attached, error::blocking};
+use crate::{BoxError, Error, Result, attach::Attached, error::blocking};
 
 /// Runs jobs as groups of processes, each under a shim.
 #[derive(Debug)]
@@ -116,11 +116,7 @@ impl ProcessRuntime {
         self.dir.join(id.as_str())
     }
 
-    fn failed(
-        id: &JobId,
-        operation: &'static str,
-        source: impl Into<crate::error::BoxError>,
-    ) -> Error {
+    fn failed(id: &JobId, operation: &'static str, source: impl Into<BoxError>) -> Error {
         Error::Runtime {
             runtime: NAME,
             operation,

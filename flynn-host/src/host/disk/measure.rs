@@ -52,12 +52,10 @@ pub(in crate::host) fn measure(
     let held = quotas.iter().map(|quota| {
         let below = |dir: &PathBuf| below(dir, quota.since_ms, max_files);
         let named: u64 = quota.dirs.iter().map(below).sum();
-        let own = quota.volume.is_none();
-        named
-            + own
-                .then(|| unlinked.remove(&quota.job))
-                .flatten()
-                .unwrap_or(0)
+        match quota.volume {
+            Some(_) => named,
+            None => named + unlinked.remove(&quota.job).unwrap_or(0),
+        }
     });
     held.collect()
 }

@@ -219,3 +219,65 @@ async fn a_job_whose_volume_is_over_its_size_waits_for_room_and_loses_nothing() 
     assert_eq!(fs::metadata(&file).unwrap().len(), 1 << 20);
     cell.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_whose_volume_grows_on_a_full_disk_waits_for_room_and_a_larger_one_goes_on() {
+    let Some((cell, _disk)) = on_a_small_disk("100m").await else {
+        return;
+    };
+    let large = JobSpec {
+        volumes: vec![volume("large", None)],
+        ..sh("head -c 20M /dev/zero > $FLYNN_VOLUME_LARGE/file; echo ready; exec sleep 1000")
+    };
+    let large = cell.place(large).await;
+    cell.until_logged(&large, "ready").await;
+    // The host's reserve is 2 MiB.
+    let disk = rustix::fs::statvfs(cell.dir.path()).unwrap();
+    let ballast = cell.dir.path().join("ballast");
+    let ballast_bytes = disk.f_bavail * disk.f_frsize - (3 << 20);
+    fs::write(&ballast, vec![1; usize::try_from(ballast_bytes).unwrap()]).unwrap();
+    let grows = JobSpec {
+        volumes: vec![volume("data", None)],
+        ..sh(
+            "cd $FLYNN_VOLUME_DATA; while head -c 32K /dev/zero >> file; do sleep 0.02; done; exec sleep 1000",
+        )
+    };
+    let grows = cell.place(grows).await;
+    let waits = |error: &Option<String>| {
+        let error = error.as_deref().unwrap_or_default();
+        error.starts_with("its volume data grew")
+    };
+    let status = cell.until(&grows, "held back", |s| waits(&s.error)).await;
+    let why = status.exceeded.unwrap().to_string();
+    assert!(why.contains("its volume data grew fastest"), "{why}");
+    let file = cell.dir.path().join("volumes/app-1/data/file");
+    assert!(fs::metadata(file).unwrap().len() > 1 << 20);
+    fs::remove_file(ballast).unwrap();
+    cell.until_phase(&grows, Phase::Up).await;
+    assert_eq!(cell.until_phase(&large, Phase::Up).await.restarts, 0);
+    cell.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_takes_all_inodes_is_killed_and_one_with_more_bytes_goes_on() {
+    let Some((cell, _disk)) = on_a_small_disk("200m,nr_inodes=30000").await else {
+        return;
+    };
+    let unlimited = |script: &str| JobSpec {
+        limit: Resources {
+            disk_bytes: 1 << 50,
+            ..Resources::default()
+        },
+        restart: RestartPolicy::Never,
+        ..sh(script)
+    };
+    let large = unlimited("head -c 130M /dev/zero > file; echo ready; exec sleep 1000");
+    let large = cell.place(large).await;
+    cell.until_logged(&large, "ready").await;
+    let many = unlimited("seq 30000 | xargs touch 2> /dev/null; exec sleep 1000");
+    let many = cell.place(many).await;
+    cell.until(&many, "killed", |s| s.exceeded.is_some()).await;
+    cell.until_state("room", has_room).await;
+    cell.until_phase(&large, Phase::Up).await;
+    cell.end().await;
+}

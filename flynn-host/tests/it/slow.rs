@@ -2,14 +2,17 @@
 
 use std::{
     fs::{self, Permissions},
+    io::ErrorKind,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use async_trait::async_trait;
+use flynn_discovery::http::Secret;
 use flynn_host::{
     conformance::{self, Skip},
+    http::Client,
     image::{ArtifactReader, ArtifactSource, ArtifactStore},
     runtime::{Oci, Process},
 };
@@ -17,7 +20,13 @@ use flynn_sched::{
     JobSpec, JobStatus, Phase,
     spec::{Artifact, RestartPolicy},
 };
-use tokio::{io::duplex, sync::mpsc, time::timeout};
+use futures::StreamExt as _;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, duplex},
+    net::TcpListener,
+    sync::mpsc,
+    time::timeout,
+};
 
 use crate::fixture::{Cell, eventually, left_in, sh};
 
@@ -164,4 +173,25 @@ async fn a_run_counts_from_before_its_container_runtime_is_called() {
         assert!(status.started_at_ms.unwrap() <= called_ms);
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_client_gives_up_on_a_host_that_freezes_within_a_volume() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let client = Client::new(url, Secret::new("token")).unwrap();
+    let freezes = async {
+        let (mut connection, _) = listener.accept().await.unwrap();
+        assert!(connection.read(&mut [0; 1024]).await.unwrap() > 0);
+        let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\n";
+        connection.write_all(answer).await.unwrap();
+        connection
+    };
+    let (archive, _connection) = tokio::join!(client.read_volume("app-1", "data"), freezes);
+    let mut archive = archive.unwrap();
+    tokio::time::pause();
+    let ended = timeout(Duration::from_secs(3600), archive.next()).await;
+    let error = ended.expect("the client gives up").unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
+    assert!(archive.next().await.is_none());
 }

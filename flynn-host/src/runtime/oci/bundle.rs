@@ -284,4 +284,21 @@ mod tests {
         }
         assert_eq!(reason(""), "the container runtime failed and said nothing");
     }
+
+    #[test]
+    fn each_exec_that_fails_reports_its_own_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        fs::write(dir.join(CONFIG), r#"{"process":{}}"#).unwrap();
+        let bundle: Bundle = serde_json::from_str(r#"{"program":"runc","cgroup":"c"}"#).unwrap();
+        for why in ["first", "second"] {
+            bundle.exec(dir, &Process::default(), None).unwrap();
+            let entry = json!({"level": "error", "msg": why});
+            let script = format!("echo '{entry}' >> {LOG}; exit 1");
+            let mut runtime = Command::new("sh");
+            runtime.args(["-c", &script]).current_dir(dir);
+            let failed = bundle.process(dir, OTHER_PID, runtime.spawn().unwrap());
+            assert_eq!(failed, Err(why.to_owned()));
+        }
+    }
 }

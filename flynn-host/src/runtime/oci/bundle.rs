@@ -113,6 +113,8 @@ impl Bundle {
         }
         // Not in arguments, which others can read.
         fs::write(dir.join(PROCESS), serde_json::to_vec(&described)?)?;
+        // The runtime appends to its log, and `reason` takes the first error.
+        let _ = fs::remove_file(dir.join(LOG));
         let verb = ["exec", "--process", PROCESS, "--pid-file", OTHER_PID];
         Ok(self.detached(dir, &verb, terminal))
     }

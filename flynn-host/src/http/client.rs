@@ -10,13 +10,10 @@ use flynn_discovery::{
     http::{Client as HttpClient, Upgraded, segment},
 };
 use flynn_sched::{Host, JobUsage, remote::log_drain::DrainStatus};
-use futures::{
-    TryStreamExt as _,
-    stream::{BoxStream, StreamExt},
-};
+use futures::stream::{BoxStream, StreamExt, try_unfold};
 use http_body_util::BodyExt as _;
 use serde::{Serialize, de::IgnoredAny};
-use tokio::io::split;
+use tokio::{io::split, time::timeout};
 
 use super::wire::{ActiveJob, AttachBody, ExecBody, HostStatus, JobEvent, LogEntry};
 use crate::{
@@ -197,7 +194,7 @@ impl Client {
         Ok(())
     }
 
-    /// A volume's content as a tar archive. An `Err` item is the last.
+    /// A volume's content as a tar archive. An `Err` item is the last; one comes if the host is silent for ten minutes.
     ///
     /// # Errors
     ///
@@ -210,7 +207,15 @@ impl Client {
         let (path, headers) = (volume(owner, name), HeaderMap::new());
         let answer = self.http.bytes(Method::GET, &path, headers, Body::empty());
         let archive = answer.await?.into_body().into_data_stream();
-        Ok(archive.map_err(io::Error::other).boxed())
+        let chunks = try_unfold(archive, |mut archive| async move {
+            let Ok(chunk) = timeout(DISK_TIMEOUT, archive.next()).await else {
+                let why = format!("the host sent nothing for {} s", DISK_TIMEOUT.as_secs());
+                return Err(io::Error::new(io::ErrorKind::TimedOut, why));
+            };
+            let chunk = chunk.transpose().map_err(io::Error::other)?;
+            Ok(chunk.map(|chunk| (chunk, archive)))
+        });
+        Ok(chunks.boxed())
     }
 
     /// Replaces a volume's content with a tar archive. If the archive breaks off, the volume is left empty.
@@ -348,7 +353,7 @@ fn volume(owner: &str, name: &str) -> String {
     format!("/host/volumes/{}/{}", segment(owner), segment(name))
 }
 
-/// How long the host may take to store an upload.
+/// How long the host may take to store an upload, or to send the next part of a volume.
 const DISK_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn path(id: &str, rest: &str) -> String {

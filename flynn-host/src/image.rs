@@ -34,7 +34,6 @@ pub use http::HttpSource;
 pub use manifest::JobImage;
 pub(crate) use manifest::is_sha256;
 pub use store::ArtifactStore;
-pub use unpack::UnpackLimits;
 
 use crate::{Error, Result};
 

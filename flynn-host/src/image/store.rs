@@ -35,12 +35,12 @@ use crate::{Error, Result, clock::wall, error::is_disk_full, host::check_room};
 /// Fetches artifacts from sources by the scheme of their URI, keeps them by their checksum, and unpacks them.
 ///
 /// It has no source by default: an artifact's URI may come from a user who must not read this machine's files or reach its network.
+/// It refuses an archive with more than 500,000 entries or 8 GiB.
 #[derive(Debug)]
 pub struct ArtifactStore {
     dir: PathBuf,
     sources: BTreeMap<String, Arc<dyn ArtifactSource>>,
     max_cache_bytes: u64,
-    limits: UnpackLimits,
     /// One lock per artifact, so that concurrent requests share one fetch.
     fetching: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// The start times of the `prepare` calls under way.
@@ -58,7 +58,6 @@ impl ArtifactStore {
             dir: dir.into(),
             sources: BTreeMap::new(),
             max_cache_bytes: Self::DEFAULT_CACHE_BYTES,
-            limits: UnpackLimits::default(),
             fetching: Mutex::default(),
             preparing: Mutex::default(),
         }
@@ -75,13 +74,6 @@ impl ArtifactStore {
     #[must_use]
     pub fn with_cache_bytes(mut self, bytes: u64) -> Self {
         self.max_cache_bytes = bytes;
-        self
-    }
-
-    /// Refuses archives beyond these limits.
-    #[must_use]
-    pub fn with_limits(mut self, limits: UnpackLimits) -> Self {
-        self.limits = limits;
         self
     }
 
@@ -186,7 +178,8 @@ impl ArtifactStore {
                 }
             };
             size += count as u64;
-            if artifact.size.is_some_and(|expected| size > expected) || size > self.limits.bytes {
+            let max_bytes = UnpackLimits::default().bytes;
+            if artifact.size.is_some_and(|expected| size > expected) || size > max_bytes {
                 return Err(failed(
                     artifact,
                     "it is larger than announced".to_owned(),
@@ -334,10 +327,10 @@ impl ImageStore for ArtifactStore {
                 files.shared.push(path);
                 continue;
             };
-            let (root, limits) = (root.to_owned(), self.limits);
+            let root = root.to_owned();
             let unpacked = tokio::task::spawn_blocking({
                 let root = root.clone();
-                move || unpack(file, &root, limits)
+                move || unpack(file, &root, UnpackLimits::default())
             });
             unpacked.await.map_err(|_| Error::Closed)?.map_err(|e| {
                 if is_disk_full(&e) {

@@ -27,14 +27,13 @@ use crate::{host::check_room, runtime::Image};
 
 /// Limits on the content of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct UnpackLimits {
+pub(super) struct UnpackLimits {
     /// Files, directories and links, together.
-    pub entries: u64,
+    pub(super) entries: u64,
     /// Bytes, unpacked.
-    pub bytes: u64,
+    pub(super) bytes: u64,
     /// Directories within directories.
-    pub depth: usize,
+    pub(super) depth: usize,
 }
 
 impl Default for UnpackLimits {
@@ -45,22 +44,6 @@ impl Default for UnpackLimits {
             bytes: 8 << 30,
             depth: 64,
         }
-    }
-}
-
-impl UnpackLimits {
-    /// At most so many entries.
-    #[must_use]
-    pub fn with_entries(mut self, entries: u64) -> Self {
-        self.entries = entries;
-        self
-    }
-
-    /// At most so many bytes.
-    #[must_use]
-    pub fn with_bytes(mut self, bytes: u64) -> Self {
-        self.bytes = bytes;
-        self
     }
 }
 

@@ -164,24 +164,21 @@ async fn an_artifact_that_is_not_what_its_checksum_says_is_refused() {
     assert_eq!(fs::read_dir(&f.root).unwrap().count(), 0);
 }
 
-#[tokio::test]
-async fn an_archive_beyond_the_limits_is_refused() {
+#[test]
+fn an_archive_beyond_the_limits_is_refused() {
     let f = fixture();
     let bytes = archive(&[
         ("a", EntryType::Regular, "12345"),
         ("b", EntryType::Regular, "12345"),
     ]);
-    let artifact = f.artifact(&bytes);
-    for limits in [
-        UnpackLimits::default().with_entries(1),
-        UnpackLimits::default().with_bytes(9),
-    ] {
-        let store = f.store().with_limits(limits);
-        let error = store
-            .prepare(std::slice::from_ref(&artifact), Some(&f.root))
-            .await
-            .unwrap_err();
-        assert!(matches!(error, Error::Artifact { .. }), "{error}");
+    for (entries, max_bytes, why) in [(1, 10, "more than 1 entries"), (2, 9, "more than 9 bytes")] {
+        let limits = UnpackLimits {
+            entries,
+            bytes: max_bytes,
+            ..UnpackLimits::default()
+        };
+        let error = unpack(&*bytes, &f.root, limits).unwrap_err();
+        assert!(error.to_string().contains(why), "{error}");
     }
 }
 
@@ -239,11 +236,12 @@ async fn a_name_that_is_too_long_and_directories_without_end_are_refused() {
     let error = f.store().prepare(&[artifact], Some(&f.root)).await;
     assert!(error.unwrap_err().to_string().contains("too long"));
 
-    let artifact = f.artifact(&archive(&[("a/b/c/d/e/f", EntryType::Regular, "")]));
-    let store = f
-        .store()
-        .with_limits(UnpackLimits::default().with_entries(5));
-    let error = store.prepare(&[artifact], Some(&f.root)).await;
+    let deep = archive(&[("a/b/c/d/e/f", EntryType::Regular, "")]);
+    let limits = UnpackLimits {
+        entries: 5,
+        ..UnpackLimits::default()
+    };
+    let error = unpack(&*deep, &f.root, limits);
     assert!(
         error
             .unwrap_err()
@@ -259,7 +257,10 @@ async fn all_layers_of_an_image_share_one_limit() {
     }
     let f = fixture();
     let layer = archive(&[("a", EntryType::Regular, "12345")]);
-    let limits = UnpackLimits::default().with_bytes(9);
+    let limits = UnpackLimits {
+        bytes: 9,
+        ..UnpackLimits::default()
+    };
     let unpack = |limits| unpack_over(&*layer, &f.root, limits, Owner::Image, &[]);
     let left = unpack(limits).unwrap();
     unpack(left).unwrap_err();

@@ -21,7 +21,8 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-pub(super) use self::measure::{FULL_SCAN, Quota, measure};
+use self::measure::INODE_BYTES;
+pub(super) use self::measure::{FULL_SCAN, Quota, Unit, measure};
 use super::{JobView, Jobs, machine::Machine};
 use crate::supervisor::Event;
 
@@ -78,11 +79,11 @@ async fn make_room(
     let containers = machine.runtime.list().await.unwrap_or_default();
     let jobs_dir = machine.jobs_dir.clone();
     let looked = spawn_blocking(move || {
+        let scan = |max_files| measure(&quotas, &jobs_dir, &containers, max_files, room.unit);
         // A quick scan finds a job that writes large files. Accept its result only if killing that job ends the shortage.
-        let used = measure(&quotas, &jobs_dir, &containers, QUICK_SCAN);
-        let worst = furthest_over(&quotas, &used, room.lacking_bytes);
+        let worst = furthest_over(&quotas, &scan(QUICK_SCAN), room.lacking_bytes);
         let worst = worst.or_else(|| {
-            let used = measure(&quotas, &jobs_dir, &containers, FULL_SCAN);
+            let used = scan(FULL_SCAN);
             let largest = || largest_writer(&quotas, &used, room);
             furthest_over(&quotas, &used, 1).or_else(largest)
         });
@@ -144,6 +145,8 @@ fn largest_writer<'p>(
 /// How the free space compares to the reserve.
 #[derive(Debug, Clone, Copy, Default)]
 struct Room {
+    /// What the other fields are about.
+    unit: Unit,
     /// What may be written before the reserve is touched.
     spare_bytes: u64,
     /// What must be freed to end a shortage.
@@ -152,16 +155,36 @@ struct Room {
     is_critical: bool,
 }
 
+impl Room {
+    fn new(unit: Unit, free: u64, reserve: u64) -> Self {
+        Self {
+            unit,
+            spare_bytes: free.saturating_sub(reserve),
+            lacking_bytes: (2 * reserve).saturating_sub(free),
+            is_critical: free < reserve / 2,
+        }
+    }
+}
+
+/// The room for bytes, or for inodes if the lack of those is worse.
 fn room(dir: &Path) -> Room {
     let Ok(disk) = statvfs(dir) else {
         return Room::default();
     };
-    let free = disk.f_bavail * disk.f_frsize;
-    let reserve = reserve(disk.f_blocks * disk.f_frsize, RESERVED_BYTES);
-    Room {
-        spare_bytes: free.saturating_sub(reserve),
-        lacking_bytes: (2 * reserve).saturating_sub(free),
-        is_critical: free < reserve / 2,
+    let bytes = Room::new(
+        Unit::Bytes,
+        disk.f_bavail * disk.f_frsize,
+        reserve(disk.f_blocks * disk.f_frsize, RESERVED_BYTES),
+    );
+    let inodes = Room::new(
+        Unit::Inodes,
+        disk.f_favail.saturating_mul(INODE_BYTES),
+        reserve(disk.f_files, RESERVED_FILES) * INODE_BYTES,
+    );
+    let lack = |room: Room| (room.is_critical, room.lacking_bytes > 0);
+    match lack(inodes) > lack(bytes) {
+        true => inodes,
+        false => bytes,
     }
 }
 
@@ -319,12 +342,8 @@ mod tests {
             limit_bytes: 1 << 50,
             volume: None,
         }];
-        let used = measure(&quotas, dir.path(), &[], FULL_SCAN);
-        let full = Room {
-            spare_bytes: 0,
-            lacking_bytes: 2 * RESERVED_BYTES,
-            is_critical: true,
-        };
+        let used = measure(&quotas, dir.path(), &[], FULL_SCAN, Unit::Bytes);
+        let full = Room::new(Unit::Bytes, 0, RESERVED_BYTES);
         assert!(largest_writer(&quotas, &used, full).is_some());
     }
 }

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::{
     Callers, JobView,
-    disk::{FULL_SCAN, Quota, measure},
+    disk::{FULL_SCAN, Quota, Unit, measure},
     draining::Draining,
     environment::{Sources, environment},
 };
@@ -270,7 +270,8 @@ impl Machine {
         }
         let quota = volume_quota(job, volume, size, dir.to_owned());
         let jobs_dir = self.jobs_dir.clone();
-        let used = blocking(move || Ok(measure(&[quota], &jobs_dir, &[], FULL_SCAN)[0])).await?;
+        let scan = move || Ok(measure(&[quota], &jobs_dir, &[], FULL_SCAN, Unit::Bytes)[0]);
+        let used = blocking(scan).await?;
         if used <= size {
             return Ok(());
         }

@@ -13,7 +13,10 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{HostHandle, JobView, disk::measure};
+use super::{
+    HostHandle, JobView,
+    disk::{Unit, measure},
+};
 use crate::{clock::wall_ms, runtime::ContainerState};
 
 /// Measures a host and its jobs. The number of series follows the number of process types that run, not that of jobs.
@@ -181,7 +184,7 @@ async fn measure_disks(host: HostHandle, measured: watch::Sender<BTreeMap<JobId,
         let machine = Arc::clone(&host.machine);
         let looked = spawn_blocking(move || {
             let mut jobs = BTreeMap::new();
-            let used = measure(&quotas, &machine.jobs_dir, &[], MAX_FILES);
+            let used = measure(&quotas, &machine.jobs_dir, &[], MAX_FILES, Unit::Bytes);
             for (quota, bytes) in quotas.into_iter().zip(used) {
                 *jobs.entry(quota.job).or_default() += bytes;
             }

@@ -41,16 +41,27 @@ impl Quota {
     }
 }
 
+/// What a scan counts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(in crate::host) enum Unit {
+    /// Each file with its size, and at least [`INODE_BYTES`].
+    #[default]
+    Bytes,
+    /// Each file as [`INODE_BYTES`], so that limits in bytes apply.
+    Inodes,
+}
+
 /// The usage of each quota, from at most `max_files` per directory. Jobs keep running meanwhile, and may try to mislead the scan.
 pub(in crate::host) fn measure(
     quotas: &[Quota],
     jobs_dir: &Path,
     containers: &[Container],
     max_files: usize,
+    unit: Unit,
 ) -> Vec<u64> {
-    let mut unlinked = unlinked(jobs_dir, containers);
+    let mut unlinked = unlinked(jobs_dir, containers, unit);
     let held = quotas.iter().map(|quota| {
-        let below = |dir: &PathBuf| below(dir, quota.since_ms, max_files);
+        let below = |dir: &PathBuf| below(dir, quota.since_ms, max_files, unit);
         let named: u64 = quota.dirs.iter().map(below).sum();
         match quota.volume {
             Some(_) => named,
@@ -63,7 +74,7 @@ pub(in crate::host) fn measure(
 /// The size of the files below `dir` that changed since `since_ms`. A job cannot forge their ctime.
 ///
 /// No link is followed. A job that puts one in the place of a directory while we look is charged for what it leads to.
-fn below(dir: &Path, since_ms: u64, max_files: usize) -> u64 {
+fn below(dir: &Path, since_ms: u64, max_files: usize, unit: Unit) -> u64 {
     let Ok(top) = fs::symlink_metadata(dir) else {
         return 0;
     };
@@ -100,7 +111,7 @@ fn below(dir: &Path, since_ms: u64, max_files: usize) -> u64 {
             }
             let is_first = file.is_dir() || file.nlink() == 1 || linked.insert(file.ino());
             if is_first && changed_ms(&file) >= since_ms {
-                bytes += size(&file);
+                bytes += size(&file, unit);
             }
         }
     }
@@ -108,7 +119,7 @@ fn below(dir: &Path, since_ms: u64, max_files: usize) -> u64 {
 }
 
 /// The size of deleted files that are still open or mapped, by job.
-fn unlinked(jobs_dir: &Path, containers: &[Container]) -> HashMap<JobId, u64> {
+fn unlinked(jobs_dir: &Path, containers: &[Container], unit: Unit) -> HashMap<JobId, u64> {
     let mut held = HashMap::new();
     let Ok(disk) = fs::metadata(jobs_dir) else {
         return held;
@@ -127,7 +138,7 @@ fn unlinked(jobs_dir: &Path, containers: &[Container]) -> HashMap<JobId, u64> {
             let is_on_disk = file.dev() == disk.dev()
                 || statfs(&path).is_ok_and(|fs| fs.f_type as u64 == OVERLAYFS);
             if file.nlink() == 0 && is_on_disk && seen.insert((file.dev(), file.ino())) {
-                *held.entry(job.clone()).or_default() += size(&file);
+                *held.entry(job.clone()).or_default() += size(&file, unit);
             }
         }
     }
@@ -216,11 +227,15 @@ fn changed_ms(file: &Metadata) -> u64 {
     u64::try_from(ms).unwrap_or(0)
 }
 
-/// An empty file takes an inode, of which a disk has not many more than it has room for files of this size.
-fn size(file: &Metadata) -> u64 {
-    (file.blocks() * 512).max(4096)
+fn size(file: &Metadata, unit: Unit) -> u64 {
+    match unit {
+        Unit::Bytes => (file.blocks() * 512).max(INODE_BYTES),
+        Unit::Inodes => INODE_BYTES,
+    }
 }
 
+/// The charge for an inode. A disk has not many more inodes than it has room for files of this size.
+pub(super) const INODE_BYTES: u64 = 4096;
 /// How many files of a job are looked at.
 pub(in crate::host) const FULL_SCAN: usize = 1_000_000;
 /// The charge for a directory whose path is too long to be opened, and for each file on its way through a socket: their sizes cannot be
@@ -247,15 +262,20 @@ mod tests {
         fs::create_dir_all(own.join("sub")).unwrap();
         fs::create_dir(&other).unwrap();
         fs::write(other.join("large"), vec![1; 1 << 20]).unwrap();
-        let empty = below(&own, 0, 100);
+        let empty = below(&own, 0, 100, Unit::Bytes);
         fs::write(own.join("sub/file"), vec![1; 64 << 10]).unwrap();
         fs::hard_link(own.join("sub/file"), own.join("again")).unwrap();
         symlink(&other, own.join("other")).unwrap();
         symlink(&own, own.join("sub/loop")).unwrap();
-        let used = below(&own, 0, 100) - empty;
+        let used = below(&own, 0, 100, Unit::Bytes) - empty;
         assert!((64 << 10..128 << 10).contains(&used), "{used}");
-        assert_eq!(below(&own, u64::MAX, 100), 0, "nothing is newer");
-        assert_eq!(below(&own.join("absent"), 0, 100), 0);
+        assert_eq!(below(&own, 0, 100, Unit::Inodes), 4 * INODE_BYTES);
+        assert_eq!(
+            below(&own, u64::MAX, 100, Unit::Bytes),
+            0,
+            "nothing is newer"
+        );
+        assert_eq!(below(&own.join("absent"), 0, 100, Unit::Bytes), 0);
     }
 
     #[test]
@@ -302,7 +322,7 @@ os.read(0, 1)";
                 at_ms: 0,
             }),
         };
-        let held = unlinked(dir.path(), std::slice::from_ref(&container));
+        let held = unlinked(dir.path(), std::slice::from_ref(&container), Unit::Bytes);
         drop(job.stdin.take());
         job.wait().unwrap();
         assert_eq!(ready, 1);

@@ -72,6 +72,12 @@ pub enum Error {
         /// What it may hold.
         size: Bytes,
     },
+    /// A job was killed because this volume grew on a full disk. Jobs with the volume start when the disk has room again.
+    #[error("its volume {volume} grew while the disk was full: free some space on the host")]
+    VolumeGrew {
+        /// The volume's name.
+        volume: String,
+    },
     /// A volume belongs to another user, as whom another job runs. Its job starts when that one has ended.
     #[error(
         "its volume {volume} is in use by job {other}, which runs as another user: stop that job first"
@@ -197,6 +203,7 @@ impl Error {
             Self::PortInUse { .. }
             | Self::NoPortFree { .. }
             | Self::VolumeFull { .. }
+            | Self::VolumeGrew { .. }
             | Self::VolumeInUse { .. }
             | Self::Network { .. }
             | Self::NoEngine { .. } => true,

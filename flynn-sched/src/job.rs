@@ -160,11 +160,12 @@ pub enum Exceeded {
         /// What it wrote.
         used_bytes: u64,
     },
-    /// [`Volume::size_bytes`](crate::spec::Volume::size_bytes), while its host's disk was almost full.
+    /// [`Volume::size_bytes`](crate::spec::Volume::size_bytes), while its host's disk was almost full. On a full disk, the job
+    /// whose volume grows fastest is killed even within that size.
     Volume {
         /// The volume's name.
         name: String,
-        /// Its size.
+        /// Its size; `u64::MAX` if it has none.
         limit_bytes: u64,
         /// What it held.
         used_bytes: u64,
@@ -202,6 +203,12 @@ impl fmt::Display for Exceeded {
                 limit_bytes,
                 used_bytes,
             } => {
+                if used_bytes <= limit_bytes {
+                    return write!(
+                        f,
+                        "was killed: the disk was full, and its volume {name} grew fastest: free some space on the host"
+                    );
+                }
                 let (used, limit) = (Bytes(*used_bytes), Bytes(*limit_bytes));
                 write!(
                     f,

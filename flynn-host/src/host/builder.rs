@@ -12,6 +12,7 @@ use std::{
 
 use flynn_discovery::Registry;
 use flynn_sched::{HostId, HostLink, JobId, Resources};
+use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::JoinSet,
@@ -304,6 +305,7 @@ impl HostBuilder {
             secret_env: self.secret_env,
             draining: Draining::open(&dir)?,
             shortage: watch::Sender::new(disk::shortage(&dir, None)),
+            growth: Mutex::default(),
             jobs_dir,
         });
         let survivors = survivors(&machine, self.addr, &*journal).await?;

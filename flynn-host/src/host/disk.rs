@@ -2,11 +2,13 @@
 //!
 //! Few machines have file system quotas, so the host keeps a reserve. Below the reserve, the host takes no new jobs and kills the job
 //! that is furthest over its limit, until there is room again or no job is over its limit. Developers choose their own limits, so
-//! below half of the reserve no limit protects a job that has written much.
+//! below half of the reserve no limit protects a job that has written much. If no such job is to blame, the host kills the job
+//! whose volume grows fastest. That frees nothing, but leaves the rest of the reserve to the store.
 
 mod measure;
 
 use std::{
+    collections::{HashMap, HashSet},
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -45,6 +47,9 @@ pub(super) async fn watch(
             return; // the runtime ends
         };
         let is_short = now.is_some();
+        if !is_short {
+            *machine.growth.lock() = Growth::default();
+        }
         machine.shortage.send_if_modified(|known| {
             let is_new = *known != now;
             *known = now;
@@ -64,9 +69,9 @@ pub(super) async fn watch(
     }
 }
 
-/// Kills the job that is furthest over its limit, and waits until its files are gone. `false`: no job is to blame.
+/// Kills the job that is most to blame for a shortage, and waits until its files are gone. `false`: no job is to blame.
 async fn make_room(
-    machine: &Machine,
+    machine: &Arc<Machine>,
     jobs: &watch::Receiver<Arc<Jobs>>,
     events: &mpsc::Sender<Event>,
     room: Room,
@@ -77,15 +82,22 @@ async fn make_room(
         quotas.extend(machine.quotas(view).await);
     }
     let containers = machine.runtime.list().await.unwrap_or_default();
-    let jobs_dir = machine.jobs_dir.clone();
+    let shared = Arc::clone(machine);
     let looked = spawn_blocking(move || {
-        let scan = |max_files| measure(&quotas, &jobs_dir, &containers, max_files, room.unit);
+        let jobs_dir = &shared.jobs_dir;
+        let scan = |max_files| measure(&quotas, jobs_dir, &containers, max_files, room.unit);
         // A quick scan finds a job that writes large files. Accept its result only if killing that job ends the shortage.
         let worst = furthest_over(&quotas, &scan(QUICK_SCAN), room.lacking_bytes);
         let worst = worst.or_else(|| {
             let used = scan(FULL_SCAN);
-            let largest = || largest_writer(&quotas, &used, room);
-            furthest_over(&quotas, &used, 1).or_else(largest)
+            let mut growth = shared.growth.lock();
+            let growing = growth.fastest(&quotas, &used, room);
+            let worst = furthest_over(&quotas, &used, 1);
+            let worst = worst.or_else(|| largest_writer(&quotas, &used, room));
+            if let (None, Some((quota, _))) = (worst, growing) {
+                growth.stopped.extend(quota.dirs.iter().cloned());
+            }
+            worst.or(growing)
         });
         worst.map(|(quota, used_bytes)| (quota.job.clone(), quota.exceeded(used_bytes)))
     });
@@ -140,6 +152,38 @@ fn largest_writer<'p>(
     let held = quotas.iter().zip(used_bytes.iter().copied());
     held.filter(|(quota, used)| room.is_critical && quota.volume.is_none() && *used > least)
         .max_by_key(|(_, used)| *used)
+}
+
+/// How volumes have grown during the present shortage.
+#[derive(Debug, Default)]
+pub(super) struct Growth {
+    /// The usage of each volume at its last full scan, by its directories.
+    used_bytes: HashMap<(Vec<PathBuf>, Unit), u64>,
+    /// The directories of the volumes whose growth had a job killed. No job starts with one of them.
+    pub(super) stopped: HashSet<PathBuf>,
+}
+
+impl Growth {
+    /// Records a full scan. On a critically full disk, returns the volume that has grown most since its last scan, with its usage.
+    fn fastest<'p>(
+        &mut self,
+        quotas: &'p [Quota],
+        used_bytes: &[u64],
+        room: Room,
+    ) -> Option<(&'p Quota, u64)> {
+        let (mut fastest, mut most) = (None, 0);
+        let held = quotas.iter().zip(used_bytes.iter().copied());
+        for (quota, used) in held.filter(|(quota, _)| quota.volume.is_some()) {
+            let before = self
+                .used_bytes
+                .insert((quota.dirs.clone(), room.unit), used);
+            let grown = used.saturating_sub(before.unwrap_or(used));
+            if room.is_critical && grown > most {
+                (fastest, most) = (Some((quota, used)), grown);
+            }
+        }
+        fastest
+    }
 }
 
 /// How the free space compares to the reserve.
@@ -322,6 +366,26 @@ mod tests {
         assert!(is_chosen(3000, 2000, true));
         assert!(!is_chosen(3000, 2000, false));
         assert!(!is_chosen(500, 2000, true) && !is_chosen(50, 4, true));
+    }
+
+    #[test]
+    fn the_volume_that_grows_fastest_is_chosen_only_in_a_critical_shortage() {
+        let quotas = ["large", "small"].map(|id| Quota {
+            job: JobId::parse(id).unwrap(),
+            dirs: vec![id.into()],
+            since_ms: 0,
+            limit_bytes: u64::MAX,
+            volume: Some(id.to_owned()),
+        });
+        let mut growth = Growth::default();
+        let mut chosen = |used: [u64; 2], free| {
+            let fastest = growth.fastest(&quotas, &used, Room::new(Unit::Bytes, free, 100));
+            fastest.map(|(quota, _)| quota.job.as_str())
+        };
+        assert_eq!(chosen([900, 10], 49), None, "one scan shows no growth");
+        assert_eq!(chosen([900, 20], 50), None);
+        assert_eq!(chosen([905, 30], 49), Some("small"));
+        assert_eq!(chosen([905, 30], 0), None);
     }
 
     #[test]

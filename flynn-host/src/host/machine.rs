@@ -16,11 +16,12 @@ use flynn_sched::{
     Bytes, HostId, Job, JobId,
     spec::{Partition, Volume},
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{
     Callers, JobView,
-    disk::{FULL_SCAN, Quota, Unit, measure},
+    disk::{FULL_SCAN, Growth, Quota, Unit, measure},
     draining::Draining,
     environment::{Sources, environment},
 };
@@ -55,6 +56,7 @@ pub(super) struct Machine {
     pub(super) draining: Draining,
     /// Why the disk of the data directory has no room for more jobs, if it has none.
     pub(super) shortage: watch::Sender<Option<String>>,
+    pub(super) growth: Mutex<Growth>,
 }
 
 /// Variables that only jobs of [`Partition::System`] are given, such as credentials.
@@ -252,23 +254,27 @@ impl Machine {
         };
         let mut quotas = vec![own];
         for volume in &job.spec.volumes {
-            if let (Some(size), Ok(dir)) = (volume.size_bytes, self.volumes.open(volume).await) {
-                quotas.push(volume_quota(job, volume, size, dir));
+            if let Ok(dir) = self.volumes.open(volume).await {
+                quotas.push(volume_quota(job, volume, dir));
             }
         }
         quotas
     }
 
-    /// Refuses to start a job whose volume is over its size while the disk is almost full. Volumes are never emptied, so the job would
-    /// only be killed again.
+    /// Refuses to start a job whose volume is over its size, or has grown too fast, while the disk is almost full. Volumes are never
+    /// emptied, so the job would only be killed again.
     async fn check_size(&self, job: &Job, volume: &Volume, dir: &Path) -> Result<()> {
+        if self.growth.lock().stopped.contains(dir) {
+            let volume = volume.label().to_owned();
+            return Err(Error::VolumeGrew { volume });
+        }
         let Some(size) = volume.size_bytes else {
             return Ok(());
         };
         if self.shortage.borrow().is_none() {
             return Ok(());
         }
-        let quota = volume_quota(job, volume, size, dir.to_owned());
+        let quota = volume_quota(job, volume, dir.to_owned());
         let jobs_dir = self.jobs_dir.clone();
         let scan = move || Ok(measure(&[quota], &jobs_dir, &[], FULL_SCAN, Unit::Bytes)[0]);
         let used = blocking(scan).await?;
@@ -291,12 +297,12 @@ impl Machine {
     }
 }
 
-fn volume_quota(job: &Job, volume: &Volume, size_bytes: u64, dir: PathBuf) -> Quota {
+fn volume_quota(job: &Job, volume: &Volume, dir: PathBuf) -> Quota {
     Quota {
         job: job.id.clone(),
         dirs: vec![dir],
         since_ms: 0,
-        limit_bytes: size_bytes,
+        limit_bytes: volume.size_bytes.unwrap_or(u64::MAX),
         volume: Some(volume.label().to_owned()),
     }
 }

@@ -2,11 +2,14 @@
 //!
 //! Few machines have file system quotas, so the host keeps a reserve. Below the reserve, the host takes no new jobs and kills the job
 //! that is furthest over its limit, until there is room again or no job is over its limit. Developers choose their own limits, so
-//! below half of the reserve no limit protects a job that has written much.
+//! below half of the reserve no limit protects a job that has written much. If no such job is to blame, the host kills the job
+//! whose volume grows fastest. That frees nothing, but leaves the rest of the reserve to the store.
 
 mod measure;
 
 use std::{
+    collections::{HashMap, HashSet},
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -20,7 +23,8 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-pub(super) use self::measure::{FULL_SCAN, Quota, measure};
+use self::measure::INODE_BYTES;
+pub(super) use self::measure::{FULL_SCAN, Quota, Unit, measure};
 use super::{JobView, Jobs, machine::Machine};
 use crate::supervisor::Event;
 
@@ -43,6 +47,9 @@ pub(super) async fn watch(
             return; // the runtime ends
         };
         let is_short = now.is_some();
+        if !is_short {
+            *machine.growth.lock() = Growth::default();
+        }
         machine.shortage.send_if_modified(|known| {
             let is_new = *known != now;
             *known = now;
@@ -62,9 +69,9 @@ pub(super) async fn watch(
     }
 }
 
-/// Has the job killed that is furthest over its limit, and waits until its files are gone. `false`: no job is to blame.
+/// Kills the job that is most to blame for a shortage, and waits until its files are gone. `false`: no job is to blame.
 async fn make_room(
-    machine: &Machine,
+    machine: &Arc<Machine>,
     jobs: &watch::Receiver<Arc<Jobs>>,
     events: &mpsc::Sender<Event>,
     room: Room,
@@ -75,15 +82,22 @@ async fn make_room(
         quotas.extend(machine.quotas(view).await);
     }
     let containers = machine.runtime.list().await.unwrap_or_default();
-    let jobs_dir = machine.jobs_dir.clone();
+    let shared = Arc::clone(machine);
     let looked = spawn_blocking(move || {
+        let jobs_dir = &shared.jobs_dir;
+        let scan = |max_files| measure(&quotas, jobs_dir, &containers, max_files, room.unit);
         // A quick scan finds a job that writes large files. Accept its result only if killing that job ends the shortage.
-        let used = measure(&quotas, &jobs_dir, &containers, QUICK_SCAN);
-        let worst = furthest_over(&quotas, &used, room.lacking_bytes);
+        let worst = furthest_over(&quotas, &scan(QUICK_SCAN), room.lacking_bytes);
         let worst = worst.or_else(|| {
-            let used = measure(&quotas, &jobs_dir, &containers, FULL_SCAN);
-            let largest = || largest_writer(&quotas, &used, room);
-            furthest_over(&quotas, &used, 1).or_else(largest)
+            let used = scan(FULL_SCAN);
+            let mut growth = shared.growth.lock();
+            let growing = growth.fastest(&quotas, &used, room);
+            let worst = furthest_over(&quotas, &used, 1);
+            let worst = worst.or_else(|| largest_writer(&quotas, &used, room));
+            if let (None, Some((quota, _))) = (worst, growing) {
+                growth.stopped.extend(quota.dirs.iter().cloned());
+            }
+            worst.or(growing)
         });
         worst.map(|(quota, used_bytes)| (quota.job.clone(), quota.exceeded(used_bytes)))
     });
@@ -140,9 +154,43 @@ fn largest_writer<'p>(
         .max_by_key(|(_, used)| *used)
 }
 
+/// How volumes have grown during the present shortage.
+#[derive(Debug, Default)]
+pub(super) struct Growth {
+    /// The usage of each volume at its last full scan, by its directories.
+    used_bytes: HashMap<(Vec<PathBuf>, Unit), u64>,
+    /// The directories of the volumes whose growth had a job killed. No job starts with one of them.
+    pub(super) stopped: HashSet<PathBuf>,
+}
+
+impl Growth {
+    /// Records a full scan. On a critically full disk, returns the volume that has grown most since its last scan, with its usage.
+    fn fastest<'p>(
+        &mut self,
+        quotas: &'p [Quota],
+        used_bytes: &[u64],
+        room: Room,
+    ) -> Option<(&'p Quota, u64)> {
+        let (mut fastest, mut most) = (None, 0);
+        let held = quotas.iter().zip(used_bytes.iter().copied());
+        for (quota, used) in held.filter(|(quota, _)| quota.volume.is_some()) {
+            let before = self
+                .used_bytes
+                .insert((quota.dirs.clone(), room.unit), used);
+            let grown = used.saturating_sub(before.unwrap_or(used));
+            if room.is_critical && grown > most {
+                (fastest, most) = (Some((quota, used)), grown);
+            }
+        }
+        fastest
+    }
+}
+
 /// How the free space compares to the reserve.
 #[derive(Debug, Clone, Copy, Default)]
 struct Room {
+    /// What the other fields are about.
+    unit: Unit,
     /// What may be written before the reserve is touched.
     spare_bytes: u64,
     /// What must be freed to end a shortage.
@@ -151,17 +199,50 @@ struct Room {
     is_critical: bool,
 }
 
+impl Room {
+    fn new(unit: Unit, free: u64, reserve: u64) -> Self {
+        Self {
+            unit,
+            spare_bytes: free.saturating_sub(reserve),
+            lacking_bytes: (2 * reserve).saturating_sub(free),
+            is_critical: free < reserve / 2,
+        }
+    }
+}
+
+/// The room for bytes, or for inodes if the lack of those is worse.
 fn room(dir: &Path) -> Room {
     let Ok(disk) = statvfs(dir) else {
         return Room::default();
     };
-    let free = disk.f_bavail * disk.f_frsize;
-    let reserve = reserve(disk.f_blocks * disk.f_frsize, RESERVED_BYTES);
-    Room {
-        spare_bytes: free.saturating_sub(reserve),
-        lacking_bytes: (2 * reserve).saturating_sub(free),
-        is_critical: free < reserve / 2,
+    let bytes = Room::new(
+        Unit::Bytes,
+        disk.f_bavail * disk.f_frsize,
+        reserve(disk.f_blocks * disk.f_frsize, RESERVED_BYTES),
+    );
+    let inodes = Room::new(
+        Unit::Inodes,
+        disk.f_favail.saturating_mul(INODE_BYTES),
+        reserve(disk.f_files, RESERVED_FILES) * INODE_BYTES,
+    );
+    let lack = |room: Room| (room.is_critical, room.lacking_bytes > 0);
+    match lack(inodes) > lack(bytes) {
+        true => inodes,
+        false => bytes,
     }
+}
+
+/// Refuses to write `bytes` of an artifact to the disk of `path`, if less than half of the reserve would be left. No job could be
+/// killed to get that room back.
+pub(crate) fn check_room(path: &Path, bytes: u64) -> io::Result<()> {
+    let disk = statvfs(path)?;
+    let left = (disk.f_bavail * disk.f_frsize).saturating_sub(bytes);
+    if left < reserve(disk.f_blocks * disk.f_frsize, RESERVED_BYTES) / 2
+        || disk.f_favail < reserve(disk.f_files, RESERVED_FILES) / 2
+    {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    Ok(())
 }
 
 impl super::HostHandle {
@@ -285,5 +366,48 @@ mod tests {
         assert!(is_chosen(3000, 2000, true));
         assert!(!is_chosen(3000, 2000, false));
         assert!(!is_chosen(500, 2000, true) && !is_chosen(50, 4, true));
+    }
+
+    #[test]
+    fn the_volume_that_grows_fastest_is_chosen_only_in_a_critical_shortage() {
+        let quotas = ["large", "small"].map(|id| Quota {
+            job: JobId::parse(id).unwrap(),
+            dirs: vec![id.into()],
+            since_ms: 0,
+            limit_bytes: u64::MAX,
+            volume: Some(id.to_owned()),
+        });
+        let mut growth = Growth::default();
+        let mut chosen = |used: [u64; 2], free| {
+            let fastest = growth.fastest(&quotas, &used, Room::new(Unit::Bytes, free, 100));
+            fastest.map(|(quota, _)| quota.job.as_str())
+        };
+        assert_eq!(chosen([900, 10], 49), None, "one scan shows no growth");
+        assert_eq!(chosen([900, 20], 50), None);
+        assert_eq!(chosen([905, 30], 49), Some("small"));
+        assert_eq!(chosen([905, 30], 0), None);
+    }
+
+    #[test]
+    fn a_job_that_hides_its_files_is_chosen_whatever_its_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let [deep, outer] = ["deep", "outer"].map(|name| dir.path().join(name));
+        std::fs::create_dir(&deep).unwrap();
+        // Until the innermost path is too long to be opened.
+        for _ in 0..25 {
+            std::fs::create_dir(&outer).unwrap();
+            std::fs::rename(&deep, outer.join("x".repeat(200))).unwrap();
+            std::fs::rename(&outer, &deep).unwrap();
+        }
+        let quotas = [Quota {
+            job: JobId::parse("hides").unwrap(),
+            dirs: vec![deep],
+            since_ms: 0,
+            limit_bytes: 1 << 50,
+            volume: None,
+        }];
+        let used = measure(&quotas, dir.path(), &[], FULL_SCAN, Unit::Bytes);
+        let full = Room::new(Unit::Bytes, 0, RESERVED_BYTES);
+        assert!(largest_writer(&quotas, &used, full).is_some());
     }
 }

@@ -23,18 +23,17 @@ use rustix::fs::{
 };
 use tar::{Archive, Entry, EntryType};
 
-use crate::runtime::Image;
+use crate::{host::check_room, runtime::Image};
 
 /// Limits on the content of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct UnpackLimits {
+pub(super) struct UnpackLimits {
     /// Files, directories and links, together.
-    pub entries: u64,
+    pub(super) entries: u64,
     /// Bytes, unpacked.
-    pub bytes: u64,
+    pub(super) bytes: u64,
     /// Directories within directories.
-    pub depth: usize,
+    pub(super) depth: usize,
 }
 
 impl Default for UnpackLimits {
@@ -45,22 +44,6 @@ impl Default for UnpackLimits {
             bytes: 8 << 30,
             depth: 64,
         }
-    }
-}
-
-impl UnpackLimits {
-    /// At most so many entries.
-    #[must_use]
-    pub fn with_entries(mut self, entries: u64) -> Self {
-        self.entries = entries;
-        self
-    }
-
-    /// At most so many bytes.
-    #[must_use]
-    pub fn with_bytes(mut self, bytes: u64) -> Self {
-        self.bytes = bytes;
-        self
     }
 }
 
@@ -177,9 +160,16 @@ struct Unpacker<'a> {
 
 impl Unpacker<'_> {
     fn entry(&mut self, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        let kind = entry.header().entry_type();
+        // A few bytes of it would become as many as it likes.
+        if kind == EntryType::GNUSparse {
+            return refuse(format!(
+                "{} is a sparse file: pack it without `--sparse`",
+                entry.path()?.display()
+            ));
+        }
         self.count_entry()?;
         self.count(entry.size())?;
-        let kind = entry.header().entry_type();
         if matches!(kind, EntryType::XGlobalHeader | EntryType::XHeader) {
             return Ok(());
         }
@@ -239,13 +229,6 @@ impl Unpacker<'_> {
                 clear(&path)?;
                 fs::hard_link(source, &path)?;
             }
-            // A few bytes of it would become as many as it likes.
-            EntryType::GNUSparse => {
-                return refuse(format!(
-                    "{} is a sparse file: pack it without `--sparse`",
-                    shown.display()
-                ));
-            }
             EntryType::Regular | EntryType::Continuous => {
                 clear(&path)?;
                 let mut file = OpenOptions::new()
@@ -291,7 +274,7 @@ impl Unpacker<'_> {
         self.bytes = self.bytes.saturating_add(bytes);
         match self.limits.bytes {
             limit if self.bytes > limit => refuse(format!("it unpacks to more than {limit} bytes")),
-            _ => Ok(()),
+            _ => check_room(self.root, bytes),
         }
     }
 

@@ -2,14 +2,17 @@
 
 use std::{
     fs::{self, Permissions},
+    io::ErrorKind,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use async_trait::async_trait;
+use flynn_discovery::http::Secret;
 use flynn_host::{
     conformance::{self, Skip},
+    http::Client,
     image::{ArtifactReader, ArtifactSource, ArtifactStore},
     runtime::{Oci, Process},
 };
@@ -17,7 +20,13 @@ use flynn_sched::{
     JobSpec, JobStatus, Phase,
     spec::{Artifact, RestartPolicy},
 };
-use tokio::{io::duplex, sync::mpsc, time::timeout};
+use futures::StreamExt as _;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, duplex},
+    net::TcpListener,
+    sync::mpsc,
+    time::timeout,
+};
 
 use crate::fixture::{Cell, eventually, left_in, sh};
 
@@ -33,6 +42,7 @@ impl Hanging {
         let program = dir.path().join("runc");
         let script = format!(
             "#!/bin/sh\nfor verb in run exec; do case \" $* \" in *\" $verb \"*)\n\
+             date +%s%3N > {0}/$verb.ms\n\
              if [ -e {0}/$verb ]; then echo > {0}/hangs; sleep 1000; fi;; esac; done\nexec runc \"$@\"\n",
             dir.path().display()
         );
@@ -148,4 +158,40 @@ async fn a_stop_does_not_wait_for_an_artifact_that_is_being_fetched() {
         Vec::<String>::new()
     );
     cell.end().await;
+}
+
+/// The host charges a job only for the files that changed since then.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_run_counts_from_before_its_container_runtime_is_called() {
+    conformance::run(async { Hanging::find() }, |runc| async move {
+        let cell = Cell::start_in(runc.oci.clone()).await;
+        let job = cell.place(sh("exec sleep 1000")).await;
+        let status = cell.until_phase(&job, Phase::Up).await;
+        let called = fs::read_to_string(runc.file("run.ms")).unwrap();
+        cell.end().await;
+        let called_ms: u64 = called.trim().parse().unwrap();
+        assert!(status.started_at_ms.unwrap() <= called_ms);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_client_gives_up_on_a_host_that_freezes_within_a_volume() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let client = Client::new(url, Secret::new("token")).unwrap();
+    let freezes = async {
+        let (mut connection, _) = listener.accept().await.unwrap();
+        assert!(connection.read(&mut [0; 1024]).await.unwrap() > 0);
+        let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\n";
+        connection.write_all(answer).await.unwrap();
+        connection
+    };
+    let (archive, _connection) = tokio::join!(client.read_volume("app-1", "data"), freezes);
+    let mut archive = archive.unwrap();
+    tokio::time::pause();
+    let ended = timeout(Duration::from_secs(3600), archive.next()).await;
+    let error = ended.expect("the client gives up").unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
+    assert!(archive.next().await.is_none());
 }

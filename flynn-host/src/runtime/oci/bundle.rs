@@ -113,6 +113,8 @@ impl Bundle {
         }
         // Not in arguments, which others can read.
         fs::write(dir.join(PROCESS), serde_json::to_vec(&described)?)?;
+        // The runtime appends to its log, and `reason` takes the first error.
+        let _ = fs::remove_file(dir.join(LOG));
         let verb = ["exec", "--process", PROCESS, "--pid-file", OTHER_PID];
         Ok(self.detached(dir, &verb, terminal))
     }
@@ -283,5 +285,22 @@ mod tests {
             assert_eq!(reason(&log), "stat /file: permission denied");
         }
         assert_eq!(reason(""), "the container runtime failed and said nothing");
+    }
+
+    #[test]
+    fn each_exec_that_fails_reports_its_own_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        fs::write(dir.join(CONFIG), r#"{"process":{}}"#).unwrap();
+        let bundle: Bundle = serde_json::from_str(r#"{"program":"runc","cgroup":"c"}"#).unwrap();
+        for why in ["first", "second"] {
+            bundle.exec(dir, &Process::default(), None).unwrap();
+            let entry = json!({"level": "error", "msg": why});
+            let script = format!("echo '{entry}' >> {LOG}; exit 1");
+            let mut runtime = Command::new("sh");
+            runtime.args(["-c", &script]).current_dir(dir);
+            let failed = bundle.process(dir, OTHER_PID, runtime.spawn().unwrap());
+            assert_eq!(failed, Err(why.to_owned()));
+        }
     }
 }

@@ -69,8 +69,9 @@ impl Identity {
 impl Stat {
     /// `None` when there is no such process.
     pub(super) fn read(pid: u32) -> Option<Self> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The command's name may hold anything, also parentheses: the fields begin after the last one.
+        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        // The command's name may hold any bytes, also parentheses: the fields begin after the last one.
         let fields: Vec<&str> = stat[stat.rfind(')')? + 1..].split_whitespace().collect();
         Some(Self {
             state: *fields.first()?.as_bytes().first()?,
@@ -117,5 +118,19 @@ mod tests {
             ..me
         };
         assert!(!earlier_boot.is_alive());
+    }
+
+    #[test]
+    fn a_process_cannot_hide_behind_a_name_that_is_not_utf8() {
+        use std::{io::Read as _, process::Stdio};
+
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", r"printf '\377' > /proc/self/comm; echo; read line"]);
+        shell.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = shell.spawn().unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let is_seen = processes().any(|(pid, _)| pid == child.id());
+        child.wait().unwrap();
+        assert!(is_seen);
     }
 }

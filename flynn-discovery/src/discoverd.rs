@@ -224,3 +224,28 @@ fn recursor(text: &str) -> Result<SocketAddr, AddrParseError> {
     let addr = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53));
     addr.or_else(|_| text.parse())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::raft::{ChannelNetwork, MemoryLog};
+
+    #[tokio::test]
+    async fn a_server_asks_for_its_vote_again_when_the_answer_is_lost() {
+        let network = ChannelNetwork::new();
+        let start = |config| RaftBackend::start(config, MemoryLog::new(), network.transport());
+        let leader = start(RaftConfig::new("a", "test").founding());
+        let leader = leader.await.unwrap();
+        let config = RaftConfig::new("b", "test").with_request_timeout(RaftConfig::TICK);
+        let new = start(config).await.unwrap();
+        leader.add_learner(new.peer()).await.unwrap();
+        new.wait_for_leader(Duration::from_secs(20)).await.unwrap();
+        leader.shutdown().await.unwrap();
+
+        let voters = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let token = Secret::new("token");
+        let joining = join(&new, &voters, voters[1], &token);
+        let ended = tokio::time::timeout(Duration::from_millis(500), joining).await;
+        assert!(ended.is_err(), "{ended:?}");
+    }
+}

@@ -62,3 +62,15 @@ fn null_is_empty<'de, D: serde::Deserializer<'de>>(
 ) -> Result<BTreeMap<String, String>, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_without_a_host_is_refused() {
+        let error = Instance::new("a", ":8080", "http").unwrap_err();
+        assert!(error.to_string().contains("host:port"), "{error}");
+        Instance::new("a", "[::1]:8080", "http").unwrap();
+    }
+}

@@ -153,6 +153,12 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_host_counts_as_not_given() {
+        let address = choose(Some(""), None, Some("b")).unwrap();
+        assert_eq!(address, Address::Host("b".into()));
+    }
+
+    #[test]
     fn ipv6_addresses_get_brackets() {
         let resolve = |host: &str| Address::Host(host.into()).resolve().unwrap();
         assert_eq!(resolve("::1"), "[::1]");

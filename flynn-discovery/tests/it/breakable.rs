@@ -18,6 +18,8 @@ pub(crate) enum Fault {
     None,
     /// Refused at once.
     Unavailable,
+    /// Refused at once, and so is a list: the store is a member without a majority.
+    CutOff,
     /// Commits are carried out, but their answers are lost.
     AnswerLost,
     /// Carried out at once, answered after so long.
@@ -30,7 +32,7 @@ pub(crate) enum Fault {
     Restored,
 }
 
-/// A store behind a network that can be broken. Reads break only when it hangs.
+/// A store behind a network that can be broken. Lists break only when it is cut off.
 #[derive(Debug)]
 pub(crate) struct Breakable {
     pub(crate) inner: MemoryBackend,
@@ -49,7 +51,7 @@ impl Breakable {
         let fault = *self.fault.lock().unwrap();
         match fault {
             Fault::None | Fault::AnswerLost | Fault::TooLate | Fault::Restored => call.await,
-            Fault::Unavailable => Err(Error::Unavailable {
+            Fault::Unavailable | Fault::CutOff => Err(Error::Unavailable {
                 backend: "breakable",
                 why: "it is broken".to_owned(),
             }),
@@ -75,6 +77,9 @@ impl Backend for Breakable {
         self.inner.get(key).await
     }
     async fn list(&self, prefix: &Prefix, options: ListOptions) -> Result<Page> {
+        if *self.fault.lock().unwrap() == Fault::CutOff {
+            return self.call(self.inner.list(prefix, options)).await;
+        }
         self.inner.list(prefix, options).await
     }
     async fn commit(&self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision> {

@@ -188,3 +188,18 @@ async fn servers_that_ask_each_other_do_not_go_on_for_ever() {
     assert!((1..=2).contains(&questions), "{questions} questions");
     asked.await.unwrap();
 }
+
+/// A server that first waits for a dead resolver of its own sends the question back after we have given up.
+#[tokio::test]
+async fn a_question_that_comes_back_late_does_not_go_round_again() {
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    silent.set_nonblocking(true).unwrap();
+    let resolvers = Resolvers::These(vec![silent.local_addr().unwrap(); 2]);
+    let server = serve(StaticSource::new(), resolvers).await;
+    for _ in 0..2 {
+        let said = dig(server, "+time=20 +noedns www.example").await;
+        assert!(said.contains("status: SERVFAIL"), "{said}");
+    }
+    let questions = std::iter::from_fn(|| silent.recv(&mut [0; 512]).ok());
+    assert_eq!(questions.count(), 2);
+}

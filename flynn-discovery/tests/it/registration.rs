@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flynn_discovery::{
     Backend, Error, Instance, RegisterOptions, Registration, RegistrationStatus, Registry,
-    ServiceName, backend::Key,
+    ServiceName,
+    backend::{Key, Op},
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -204,6 +205,23 @@ async fn what_we_wrote_ourselves_is_not_taken_for_somebody_elses_when_the_store_
     sleep(2 * TTL).await;
     assert_eq!(registration.status(), RegistrationStatus::Registered);
     assert!(fixture.instance().await.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_update_takes_an_entry_under_an_earlier_lease_for_its_own() {
+    let fixture = Fixture::new();
+    let registration = fixture.register(":1").await;
+    let key = Key::parse("services/www/instances/a").unwrap();
+    let first = fixture.store.get(&key).await.unwrap().unwrap();
+    fixture.fault(Fault::Restored);
+    sleep(TTL / 2).await;
+    // The registration has a second lease by now, and the store goes back to the first.
+    let (value, lease) = (first.value, first.lease);
+    let restore = vec![Op::Put { key, value, lease }];
+    fixture.store.commit(vec![], restore).await.unwrap();
+    let attributes = BTreeMap::from([("zone".to_owned(), "a".to_owned())]);
+    registration.update(attributes.clone()).await.unwrap();
+    assert_eq!(fixture.instance().await.unwrap().attributes, attributes);
 }
 
 #[tokio::test(start_paused = true)]

@@ -218,6 +218,42 @@ async fn a_commit_moves_on_from_a_server_without_a_majority() {
 }
 
 #[tokio::test]
+async fn a_watch_stays_while_no_server_has_a_majority_and_then_moves_to_one_that_has() {
+    let stores = [Fault::CutOff; 2].map(|fault| Arc::new(Breakable::with(fault)));
+    let start = |n: usize| TestServer::start(kv_router(Arc::clone(&stores[n]) as Arc<dyn Backend>));
+    let servers = [start(0).await, start(1).await];
+    let urls = servers.iter().map(TestServer::url).collect();
+    let remote = RemoteBackend::new(urls, None).unwrap();
+    let mut watch = remote.watch(&Prefix::root());
+    let mut next = async || {
+        let event = tokio::time::timeout(Duration::from_secs(20), watch.next()).await;
+        said(&event.expect("the watch goes on").unwrap().unwrap())
+    };
+    let write = async |n: usize, name: &str| {
+        let ops = vec![Op::put(key(name), "1")];
+        stores[n].inner.commit(vec![], ops).await.unwrap();
+    };
+    let skip_to_the_next_probe = async || {
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(6)).await;
+        tokio::time::resume();
+    };
+    assert_eq!(next().await, "reset ");
+
+    skip_to_the_next_probe().await;
+    let early = tokio::time::timeout(Duration::from_millis(200), next()).await;
+    assert!(early.is_err(), "{early:?}");
+    write(0, "a").await;
+    assert_eq!(next().await, "+a");
+
+    write(1, "a").await;
+    write(1, "b").await;
+    *stores[1].fault.lock().unwrap() = Fault::None;
+    skip_to_the_next_probe().await;
+    assert_eq!(next().await, "+b");
+}
+
+#[tokio::test]
 async fn a_watch_outlives_restarts_of_the_server_and_misses_nothing() {
     let store = Arc::new(MemoryBackend::new());
     let server = serve(&store).await;

@@ -291,12 +291,16 @@ impl LogStore for Filling {
 
     fn write(&mut self, batch: Batch, sync: bool) -> Result<(), LogError> {
         if self.is_full.load(Ordering::SeqCst) {
-            return Err(LogError::Full {
-                place: "the disk under test".to_owned(),
-                source: "no space left on device".into(),
-            });
+            return Err(no_space());
         }
         self.inner.write(batch, sync)
+    }
+}
+
+fn no_space() -> LogError {
+    LogError::Full {
+        place: "the disk under test".to_owned(),
+        source: "no space left on device".into(),
     }
 }
 
@@ -356,6 +360,57 @@ async fn a_leader_with_a_full_disk_acknowledges_nothing_and_comes_back_when_ther
     within("its return", is_back).await.unwrap();
     let entry = within("a read", leader.get(&key(2))).await.unwrap();
     assert!(entry.is_some());
+}
+
+/// A disk that is full again when the member reopens its store after a successful probe.
+#[derive(Debug)]
+struct FillingTwice {
+    disk: Filling,
+    recoveries: usize,
+}
+
+impl LogStore for FillingTwice {
+    fn recover(&mut self) -> Result<Recovered, LogError> {
+        // The start, the probe, and the reopening.
+        self.recoveries += 1;
+        match self.recoveries {
+            2 => self.disk.is_full.store(false, Ordering::SeqCst),
+            3 => return Err(no_space()),
+            _ => {}
+        }
+        self.disk.recover()
+    }
+
+    fn write(&mut self, batch: Batch, sync: bool) -> Result<(), LogError> {
+        self.disk.write(batch, sync)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_comes_back_though_its_disk_fills_again_while_it_reopens() {
+    let is_full = Arc::new(AtomicBool::new(false));
+    let disk = Filling {
+        inner: MemoryLog::new(),
+        is_full: Arc::clone(&is_full),
+    };
+    let store = FillingTwice {
+        disk,
+        recoveries: 0,
+    };
+    let config = RaftConfig::new("host", "test").founding();
+    let member = RaftBackend::start(config, store, ChannelNetwork::new().transport());
+    let member = member.await.unwrap();
+    within("a write", put(&member, 0)).await.unwrap();
+    is_full.store(true, Ordering::SeqCst);
+    within("an answer", put(&member, 1)).await.unwrap_err();
+    let written = async {
+        while let Err(error) = put(&member, 2).await {
+            assert!(error.is_transient(), "{error}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    within("its return", written).await;
+    assert!(member.get(&key(0)).await.unwrap().is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]

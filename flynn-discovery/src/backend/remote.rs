@@ -11,7 +11,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use tokio::{
-    sync::{Semaphore, oneshot},
+    sync::{Semaphore, oneshot, watch},
     time::Instant,
 };
 
@@ -38,6 +38,10 @@ use crate::{
 /// Requests go to the server that answered last, and to the next one when it refuses a connection. Concurrent commits
 /// share a request; each is carried out or refused on its own. A watch reconnects for ever, and resumes without a reset
 /// if the server remembers the changes.
+///
+/// A server that is cut off from the majority keeps its watches open and has no news for them. So a backend with several
+/// servers and open watches reads from the store every five seconds, and its watches move to the server that answers.
+/// While no server answers, they stay where they are.
 #[derive(Debug)]
 pub struct RemoteBackend {
     store: Arc<Store>,
@@ -52,6 +56,12 @@ struct Store {
     limits: OnceLock<Limits>,
     /// Commits that are not sent yet. Each of their callers also waits for a permit to send.
     waiting: Mutex<Vec<Waiting>>,
+    /// Whether a watch has another server to move to.
+    has_several_servers: bool,
+    /// When a watch last began a probe: one probe serves all watches.
+    probed_at: Mutex<Option<Instant>>,
+    /// The server that answered the last successful probe.
+    answering: watch::Sender<String>,
 }
 
 type Waiting = (Commit, oneshot::Sender<Result<Revision>>);
@@ -64,6 +74,7 @@ impl RemoteBackend {
     ///
     /// [`Error::Invalid`] when an endpoint is not a URL, or there is none.
     pub fn new(endpoints: Vec<String>, credentials: Option<Credentials>) -> Result<Self> {
+        let has_several_servers = endpoints.len() > 1;
         let mut client = Client::new(endpoints)
             .map_err(read_error)?
             .with_noun("discovery service")
@@ -76,6 +87,9 @@ impl RemoteBackend {
                 client,
                 limits: OnceLock::new(),
                 waiting: Mutex::default(),
+                has_several_servers,
+                probed_at: Mutex::default(),
+                answering: watch::Sender::new(String::new()),
             }),
             requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
         })
@@ -137,6 +151,47 @@ impl Store {
 
     async fn read<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T> {
         self.client.get(path).await.map_err(read_error)
+    }
+
+    /// Resolves when another server than `server` answers a probe, for which it needs a majority.
+    async fn another_answers(self: Arc<Self>, server: String, prefix: Prefix) {
+        if !self.has_several_servers {
+            return std::future::pending().await;
+        }
+        // The caller may list whatever it may watch.
+        let path = format!("/kv/list?prefix={}&limit=1", segment(prefix.as_str()));
+        let probing = async {
+            loop {
+                tokio::time::sleep(PROBE_INTERVAL).await;
+                if self.claim_probe()
+                    && let Ok(answering) = self.client.who_answers(&path).await
+                {
+                    self.answering.send_replace(answering);
+                }
+            }
+        };
+        let mut answering = self.answering.subscribe();
+        let moved = async {
+            while answering.changed().await.is_ok() {
+                if *answering.borrow_and_update() != server {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            () = probing => {}
+            () = moved => {}
+        }
+    }
+
+    /// Whether a probe is due. If so, the caller must make it.
+    fn claim_probe(&self) -> bool {
+        let mut probed_at = self.probed_at.lock();
+        let is_due = probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL);
+        if is_due {
+            *probed_at = Some(Instant::now());
+        }
+        is_due
     }
 }
 
@@ -232,7 +287,7 @@ impl Backend for RemoteBackend {
     ) -> BoxStream<'static, Result<WatchEvent>> {
         let watch = Watch {
             store: Arc::clone(&self.store),
-            path: format!("/kv/watch?prefix={}", segment(prefix.as_str())),
+            prefix: prefix.clone(),
             after,
             begun: None,
             lines: None,
@@ -251,7 +306,7 @@ impl Backend for RemoteBackend {
 /// A watch that reconnects by itself.
 struct Watch {
     store: Arc<Store>,
-    path: String,
+    prefix: Prefix,
     /// The last revision that was delivered completely; the next connection resumes after it.
     after: Option<Revision>,
     /// The revision of a reset of which pages are to come.
@@ -309,12 +364,18 @@ impl Watch {
                 if let Err(error) = self.store.learn_limits().await {
                     tracing::debug!(%error, "the store's limits are not known yet");
                 }
+                let prefix = segment(self.prefix.as_str());
                 let path = match self.after {
-                    Some(after) => format!("{}&after={after}", self.path),
-                    None => self.path.clone(),
+                    Some(after) => format!("/kv/watch?prefix={prefix}&after={after}"),
+                    None => format!("/kv/watch?prefix={prefix}"),
                 };
-                let lines = self.store.client.lines_within(&path, SILENCE).await?;
-                self.lines.insert(lines)
+                let (lines, server) = self
+                    .store
+                    .client
+                    .lines_within::<WatchEvent>(&path, SILENCE)
+                    .await?;
+                let moved = Arc::clone(&self.store).another_answers(server, self.prefix.clone());
+                self.lines.insert(lines.take_until(moved).boxed())
             }
         };
         lines.next().await.unwrap_or_else(|| {
@@ -322,7 +383,7 @@ impl Watch {
                 noun: "discovery service".to_owned(),
                 endpoint: self.store.client.endpoints(),
                 request: "a watch".to_owned(),
-                why: "the server ended it".to_owned(),
+                why: "the server ended it, or another server answers now".to_owned(),
             })
         })
     }
@@ -412,6 +473,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Between attempts to watch again. Short at first: the next server is usually there.
 const FIRST_WAIT: Duration = Duration::from_millis(20);
 const LONGEST_WAIT: Duration = Duration::from_secs(2);
+
+/// How often a backend with watches checks which server has a majority.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A watch that says nothing for so long is lost.
 const SILENCE: Duration = Duration::from_secs(4 * WATCH_KEEP_ALIVE.as_secs());

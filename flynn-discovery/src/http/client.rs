@@ -41,6 +41,9 @@ pub struct Client {
     timeout: Duration,
 }
 
+/// A stream of a server; it ends after its first error.
+pub(crate) type Items<T> = BoxStream<'static, Result<T, ClientError>>;
+
 /// How long an answer may take: its head, and then its body (of a stream, only its head).
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -245,8 +248,10 @@ impl Client {
         if let Some(id) = last_event_id {
             headers.insert("last-event-id", HeaderValue::from(id));
         }
-        self.stream(path, headers, Format::Events, STREAM_SILENCE)
-            .await
+        let (events, _) = self
+            .stream(path, headers, Format::Events, STREAM_SILENCE)
+            .await?;
+        Ok(events)
     }
 
     /// `GET` of a stream of JSON lines.
@@ -258,17 +263,29 @@ impl Client {
         &self,
         path: &str,
     ) -> Result<BoxStream<'static, Result<T, ClientError>>, ClientError> {
-        self.lines_within(path, STREAM_SILENCE).await
+        let (lines, _) = self.lines_within(path, STREAM_SILENCE).await?;
+        Ok(lines)
     }
 
-    /// As [`lines`](Self::lines), with another timeout for a silent server.
+    /// As [`lines`](Self::lines), with another timeout for a silent server. Also returns the endpoint that sends them.
     pub(crate) async fn lines_within<T: DeserializeOwned + Send + 'static>(
         &self,
         path: &str,
         silence: Duration,
-    ) -> Result<BoxStream<'static, Result<T, ClientError>>, ClientError> {
+    ) -> Result<(Items<T>, String), ClientError> {
         let headers = accept("application/x-ndjson");
         self.stream(path, headers, Format::Lines, silence).await
+    }
+
+    /// The endpoint that answers a `GET` without an error.
+    pub(crate) async fn who_answers(&self, path: &str) -> Result<String, ClientError> {
+        let (headers, payload) = (HeaderMap::new(), Payload::Whole(Bytes::new()));
+        let (response, target) = self
+            .exchange(&Method::GET, path, &headers, &payload)
+            .await?;
+        // Read the body, so that the connection can be used again.
+        self.collect(response, &target).await?;
+        Ok(target.endpoint)
     }
 
     /// Streams a request body and returns the streaming answer. Statuses other than 2xx and 3xx are errors.
@@ -346,17 +363,14 @@ impl Client {
         headers: HeaderMap,
         format: Format,
         silence: Duration,
-    ) -> Result<BoxStream<'static, Result<T, ClientError>>, ClientError> {
+    ) -> Result<(Items<T>, String), ClientError> {
         let payload = Payload::Whole(Bytes::new());
         let (response, target) = self
             .exchange(&Method::GET, path, &headers, &payload)
             .await?;
-        Ok(stream_reader::items(
-            response.into_body(),
-            target,
-            format,
-            silence,
-        ))
+        let endpoint = target.endpoint.clone();
+        let items = stream_reader::items(response.into_body(), target, format, silence);
+        Ok((items, endpoint))
     }
 }
 

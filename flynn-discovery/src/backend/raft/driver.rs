@@ -129,7 +129,8 @@ impl Driver {
     pub(crate) fn run(mut self, opened: oneshot::Sender<Result<MemberId>>) -> Result<()> {
         let mut replica = match self.open() {
             Ok(replica) => replica,
-            Err(error) => {
+            Err(failure) => {
+                let error = self.fail(failure);
                 // Close the store first: the caller may open it again at once.
                 drop(self);
                 let _ = opened.send(Err(error));
@@ -164,10 +165,10 @@ impl Driver {
     }
 
     /// Reads the store, and makes it this member's if it is new.
-    fn open(&mut self) -> Result<Replica> {
-        let recovered = self.store.recover().map_err(|e| self.explain(e))?;
+    fn open(&mut self) -> Result<Replica, Failure> {
+        let recovered = self.store.recover().map_err(Failure::Store)?;
         if let Some(identity) = &recovered.identity {
-            self.check_identity(identity)?;
+            self.check_identity(identity).map_err(Failure::State)?;
             self.me = identity.member;
         }
         let settings = Settings {
@@ -189,8 +190,7 @@ impl Driver {
         };
         let shared = Arc::clone(&self.shared);
         let now = Instant::now();
-        let opened = Replica::open(settings, &config, recovered, &shared.machine, self, now);
-        let replica = opened.map_err(|failure| self.fail(failure))?;
+        let replica = Replica::open(settings, &config, recovered, &shared.machine, self, now)?;
         self.shared.hub.reset();
         if let Some((inbox, runtime)) = self.starting.take() {
             let _guard = runtime.enter();

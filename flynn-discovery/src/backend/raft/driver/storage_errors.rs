@@ -52,23 +52,23 @@ impl Driver {
                     Ok(_) | Err(RecvTimeoutError::Timeout) => {}
                 }
             }
-            let probe = Batch {
-                hard_state: None,
-                ..Batch::default()
-            };
-            let again = self
-                .store
-                .recover()
-                .and_then(|_| self.store.write(probe, true));
-            match again {
-                Ok(()) => {
+            match self.reopen() {
+                Ok(replica) => {
                     tracing::info!(member = %self.me, "there is room again");
-                    return self.open().map(Some);
+                    return Ok(Some(replica));
                 }
-                Err(LogError::Full { .. }) => {}
-                Err(error) => return Err(self.explain(error)),
+                Err(Failure::Store(LogError::Full { .. })) => {}
+                Err(failure) => return Err(self.fail(failure)),
             }
         }
+    }
+
+    /// Opens the store if it takes a write. Opening writes too, so each step may find the disk full.
+    fn reopen(&mut self) -> Result<Replica, Failure> {
+        self.store.recover().map_err(Failure::Store)?;
+        let probe = self.store.write(Batch::default(), true);
+        probe.map_err(Failure::Store)?;
+        self.open()
     }
 
     pub(super) fn check_identity(&self, identity: &Identity) -> Result<()> {

@@ -47,7 +47,7 @@ use tokio::{
     net::{TcpListener, TcpStream, UdpSocket},
     sync::watch,
     task::JoinSet,
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 use self::{
@@ -122,6 +122,7 @@ pub async fn serve(
         resolvers,
         public,
         forwarded: Mutex::default(),
+        held: Mutex::default(),
     });
     let udp = Arc::new(udp);
     let mut questions = JoinSet::new();
@@ -175,6 +176,12 @@ async fn accepted<T>(received: io::Result<T>) -> Option<T> {
     }
 }
 
+/// A forwarded question without its id, and whether it came by TCP.
+type QuestionKey = (Vec<u8>, bool);
+
+/// The outcome of a forwarded question, and until when it is repeated.
+type Held = (Option<Vec<u8>>, Instant);
+
 /// The pending answer of another name server, while any client waits for it.
 type Asked = WeakShared<BoxFuture<'static, Option<Vec<u8>>>>;
 
@@ -184,8 +191,10 @@ struct Server {
     services: Services,
     resolvers: Resolvers,
     public: Option<watch::Receiver<Option<Public>>>,
-    /// The questions that are being forwarded, and whether by TCP.
-    forwarded: Mutex<HashMap<(Vec<u8>, bool), Asked>>,
+    /// The questions that are being forwarded.
+    forwarded: Mutex<HashMap<QuestionKey, Asked>>,
+    /// Questions that may still come back. Each took two timeouts, so [`MAX_WAITING`] bounds how fast they are added.
+    held: Mutex<HashMap<QuestionKey, Held>>,
 }
 
 impl Server {
@@ -285,11 +294,7 @@ impl Server {
             }
             let under_way = forwarded.get(&key).and_then(WeakShared::upgrade);
             under_way.unwrap_or_else(|| {
-                let server = Arc::clone(self);
-                let ask = async move {
-                    let answer = server.resolvers.ask(&question, transport, server.own);
-                    answer.await
-                };
+                let ask = Arc::clone(self).ask(question, transport, key.clone());
                 let asked = ask.boxed().shared();
                 forwarded.extend(asked.downgrade().map(|asked| (key, asked)));
                 asked
@@ -298,6 +303,32 @@ impl Server {
         let mut answer = asked.await?;
         answer.get_mut(..2)?.copy_from_slice(&id);
         Some(answer)
+    }
+
+    /// Asks the resolvers, unless the outcome of the same question is still held.
+    ///
+    /// Servers that each wait for a dead resolver before they ask the other send a question back only after it has ended
+    /// here. Such a circle takes two timeouts, so the outcome is held after two. One lost datagram holds nothing.
+    async fn ask(
+        self: Arc<Self>,
+        question: Vec<u8>,
+        transport: Transport,
+        key: QuestionKey,
+    ) -> Option<Vec<u8>> {
+        let held = self.held.lock().get(&key).cloned();
+        if let Some((answer, until)) = held
+            && Instant::now() < until
+        {
+            return answer;
+        }
+        let (answer, timeouts) = self.resolvers.ask(&question, transport, self.own).await;
+        if timeouts >= 2 {
+            let now = Instant::now();
+            let mut held = self.held.lock();
+            held.retain(|_, (_, until)| now < *until);
+            held.insert(key, (answer.clone(), now + HOLD));
+        }
+        answer
     }
 
     /// Answers the questions of a connection, one after the other.
@@ -352,5 +383,7 @@ const MAX_WAITING: usize = 1024;
 const MAX_CONNECTIONS: usize = 256;
 /// How long a connection may be idle, or take for one message.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
+/// How long the outcome of a question is repeated after two resolvers have timed out.
+const HOLD: Duration = Duration::from_secs(5);
 /// After an error.
 const PAUSE: Duration = Duration::from_millis(100);

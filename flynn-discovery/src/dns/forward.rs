@@ -28,13 +28,14 @@ impl Resolvers {
         *self == Self::These(Vec::new())
     }
 
-    /// The answer of the first server that has one, to be passed on as it is. `own` is where we listen ourselves.
+    /// The answer of the first server that has one, to be passed on as it is, and how many servers timed out before. `own` is
+    /// where we listen ourselves.
     pub(super) async fn ask(
         &self,
         question: &[u8],
         transport: Transport,
         own: SocketAddr,
-    ) -> Option<Vec<u8>> {
+    ) -> (Option<Vec<u8>>, usize) {
         let resolvers = match self {
             Self::These(resolvers) => resolvers.clone(),
             Self::OfHost => {
@@ -42,6 +43,7 @@ impl Resolvers {
                 name_servers(&text.unwrap_or_default())
             }
         };
+        let mut timeouts = 0;
         // The host itself may use us.
         for resolver in resolvers.into_iter().filter(|it| !is_at(own, *it)) {
             let asked = async {
@@ -51,12 +53,15 @@ impl Resolvers {
                 }
             };
             match timeout(PATIENCE, asked).await {
-                Ok(Ok(answer)) => return Some(answer),
+                Ok(Ok(answer)) => return (Some(answer), timeouts),
                 Ok(Err(error)) => tracing::debug!(%resolver, %error, "a name server fails"),
-                Err(_) => tracing::debug!(%resolver, "a name server does not answer"),
+                Err(_) => {
+                    tracing::debug!(%resolver, "a name server does not answer");
+                    timeouts += 1;
+                }
             }
         }
-        None
+        (None, timeouts)
     }
 }
 

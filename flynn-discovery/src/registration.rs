@@ -307,7 +307,7 @@ impl Keeper {
                     match entry {
                         // The write before this one, whose answer was lost, was carried out.
                         Some(_) if by == Some(self.lease) => {}
-                        Some(entry) if by.is_some_and(|it| self.earlier.contains(&it)) => {
+                        Some(entry) if self.is_ours(by) => {
                             let ours = Condition::Version(entry.version);
                             self.in_time("commit", self.write(ours)).await?;
                         }
@@ -336,10 +336,14 @@ impl Keeper {
         let Ok(Ok(Some(entry))) = read else {
             return;
         };
-        let is_ours = |lease: LeaseId| lease == self.lease || self.earlier.contains(&lease);
-        if !entry.lease.is_some_and(is_ours) {
+        if !self.is_ours(entry.lease) {
             self.replaced().await;
         }
+    }
+
+    /// Whether an entry under this lease was written by this registration.
+    fn is_ours(&self, lease: Option<LeaseId>) -> bool {
+        lease.is_some_and(|lease| lease == self.lease || self.earlier.contains(&lease))
     }
 
     async fn update(&mut self, attributes: BTreeMap<String, String>) -> Result<()> {
@@ -363,7 +367,7 @@ impl Keeper {
         loop {
             let entry = self.in_time("get", self.backend.get(&self.key)).await?;
             match entry {
-                Some(entry) if entry.lease == Some(self.lease) => {
+                Some(entry) if self.is_ours(entry.lease) => {
                     let condition = Condition::Version(entry.version);
                     match self.in_time("commit", self.write(condition)).await {
                         Err(Error::Conflict { key }) if key == self.key => {} // removed or taken just now

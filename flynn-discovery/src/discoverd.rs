@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio::{net::TcpListener, sync::oneshot};
 
 use crate::{
-    Backend, Registry, Secret,
+    Backend, Error, Registry, Secret,
     backend::raft::{RaftBackend, RaftConfig, RocksLog, TcpTransport},
     dns::{self, Resolvers},
     http::{
@@ -189,7 +189,10 @@ async fn join(
     }
     while voters.contains(&me) {
         match raft.promote(raft.member()).await {
-            Err(error) if error.is_transient() => tracing::info!(%error, "waiting for a vote"),
+            // Promoting a voter changes nothing, so an unknown outcome may be tried again.
+            Err(error @ (Error::Unavailable { .. } | Error::Unknown { .. })) => {
+                tracing::info!(%error, "waiting for a vote");
+            }
             outcome => return Ok(outcome?),
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::InstanceId;
+use crate::{Error, InstanceId, Result};
 
 /// One running copy of a service: where it listens and what it says about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,15 +28,22 @@ impl Instance {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`](crate::Error::Invalid) when `id` is not an [`InstanceId`].
+    /// [`Error::Invalid`] when `id` is not an [`InstanceId`], or `addr` names no host, as in `:8080`.
     pub fn new(
         id: impl Into<String>,
         addr: impl Into<String>,
         proto: impl Into<String>,
-    ) -> crate::Result<Self> {
+    ) -> Result<Self> {
+        let addr: String = addr.into();
+        if addr.starts_with(':') {
+            return Err(Error::Invalid {
+                what: format!("address {addr:?}"),
+                why: "write it as host:port, with a host that others can reach".to_owned(),
+            });
+        }
         Ok(Self {
             id: InstanceId::parse(id)?,
-            addr: addr.into(),
+            addr,
             proto: proto.into(),
             attributes: BTreeMap::new(),
             created: 0,

@@ -31,7 +31,7 @@ impl Address {
         external: Option<String>,
         discovery: &str,
     ) -> Result<Self> {
-        match (host, interface) {
+        match (host.filter(|host| !host.is_empty()), interface) {
             (Some(_), Some(_)) => Err(Error::Usage {
                 what: "-h and -i".to_owned(),
                 why: "give the host or the interface, not both".to_owned(),

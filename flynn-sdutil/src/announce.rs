@@ -59,13 +59,8 @@ impl Announcement {
         let mut keepers = Vec::with_capacity(self.targets.len());
         for target in &self.targets {
             let addr = format!("{}:{}", self.host, target.port);
-            let instance = Instance {
-                id: instance_id(PROTO, &addr),
-                proto: PROTO.to_owned(),
-                attributes: self.attributes.clone(),
-                created: 0,
-                addr,
-            };
+            let mut instance = Instance::new(instance_id(PROTO, &addr), addr, PROTO)?;
+            instance.attributes.clone_from(&self.attributes);
             let health = match &self.check {
                 None => futures::stream::iter([HealthEvent::Up])
                     .chain(futures::stream::pending())

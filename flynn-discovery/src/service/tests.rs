@@ -85,9 +85,9 @@ fn tell(events: Vec<ServiceEvent>) -> Vec<String> {
 #[test]
 fn the_leader_is_told_after_what_made_it_one() {
     let mut www = Fixture::new(LeaderPolicy::Oldest);
-    assert_eq!(www.commit(vec![www.up("b", ":1")]), ["up b 2", "leader b"]);
-    assert_eq!(www.commit(vec![www.up("a", ":2")]), ["up a 3"]);
-    assert_eq!(www.commit(vec![www.up("b", ":3")]), ["update b :3"]);
+    assert_eq!(www.commit(vec![www.up("b", "h:1")]), ["up b 2", "leader b"]);
+    assert_eq!(www.commit(vec![www.up("a", "h:2")]), ["up a 3"]);
+    assert_eq!(www.commit(vec![www.up("b", "h:3")]), ["update b h:3"]);
     assert_eq!(www.commit(vec![www.down("b")]), ["down b 2", "leader a"]);
     assert_eq!(www.commit(vec![www.down("a")]), ["down a 3", "leader none"]);
 }
@@ -95,10 +95,10 @@ fn the_leader_is_told_after_what_made_it_one() {
 #[test]
 fn an_instance_that_comes_again_goes_to_the_end() {
     let mut www = Fixture::new(LeaderPolicy::Oldest);
-    www.commit(vec![www.up("a", ":1")]);
-    www.commit(vec![www.up("b", ":1")]);
+    www.commit(vec![www.up("a", "h:1")]);
+    www.commit(vec![www.up("b", "h:1")]);
     assert_eq!(
-        www.commit(vec![www.down("a"), www.up("a", ":1")]),
+        www.commit(vec![www.down("a"), www.up("a", "h:1")]),
         ["down a 2", "up a 4", "leader b"]
     );
 }
@@ -106,8 +106,8 @@ fn an_instance_that_comes_again_goes_to_the_end() {
 #[test]
 fn a_leader_chosen_by_hand_leads_while_it_is_registered() {
     let mut db = Fixture::new(LeaderPolicy::Manual);
-    assert_eq!(db.commit(vec![db.up("a", ":1")]), ["up a 2"]);
-    assert_eq!(db.commit(vec![db.up("b", ":1")]), ["up b 3"]);
+    assert_eq!(db.commit(vec![db.up("a", "h:1")]), ["up a 2"]);
+    assert_eq!(db.commit(vec![db.up("b", "h:1")]), ["up b 3"]);
     assert_eq!(
         db.commit(vec![db.meta("1"), db.choose("b")]),
         ["meta 1@4", "leader b"]
@@ -122,7 +122,7 @@ fn a_leader_chosen_by_hand_leads_while_it_is_registered() {
     assert_eq!(db.commit(vec![db.choose("a")]), ["leader a"]);
     assert_eq!(db.commit(vec![db.down("a")]), ["down a 2", "leader none"]);
     assert_eq!(
-        db.commit(vec![db.up("a", ":2")]),
+        db.commit(vec![db.up("a", "h:2")]),
         ["up a 10", "leader a"],
         "the choice outlives it"
     );
@@ -131,8 +131,8 @@ fn a_leader_chosen_by_hand_leads_while_it_is_registered() {
 #[test]
 fn a_reset_tells_the_whole_and_only_later_changes_are_told_after_it() {
     let mut www = Fixture::new(LeaderPolicy::Oldest);
-    www.commit(vec![www.up("b", ":1"), www.meta(r#"{"a":1}"#)]);
-    www.commit(vec![www.up("a", ":1")]);
+    www.commit(vec![www.up("b", "h:1"), www.meta(r#"{"a":1}"#)]);
+    www.commit(vec![www.up("a", "h:1")]);
     let mut late = ServiceState::new(www.keys.clone());
     let entries = www.kv.entries().cloned().collect();
     let revision = www.kv.revision();
@@ -151,7 +151,7 @@ fn a_reset_tells_the_whole_and_only_later_changes_are_told_after_it() {
 #[test]
 fn removing_a_service_takes_everything_down() {
     let mut www = Fixture::new(LeaderPolicy::Oldest);
-    www.commit(vec![www.up("a", ":1"), www.meta("true")]);
+    www.commit(vec![www.up("a", "h:1"), www.meta("true")]);
     let ops = www
         .kv
         .entries()
@@ -169,7 +169,7 @@ fn what_is_not_readable_is_left_out() {
             Op::put(key, "{"),
             www.meta("{"),
             Op::put(www.keys.prefix.key("other/thing").unwrap(), "x"),
-            www.up("b", ":1"),
+            www.up("b", "h:1"),
         ]),
         ["up b 2", "leader b"]
     );
@@ -178,8 +178,8 @@ fn what_is_not_readable_is_left_out() {
 #[test]
 fn a_watcher_and_a_new_reader_agree_after_a_value_became_unreadable() {
     let mut www = Fixture::new(LeaderPolicy::Oldest);
-    www.commit(vec![www.up("a", ":1"), www.meta("1")]);
-    www.commit(vec![www.up("b", ":1")]);
+    www.commit(vec![www.up("a", "h:1"), www.meta("1")]);
+    www.commit(vec![www.up("b", "h:1")]);
     let key = www.keys.instance(&InstanceId::parse("a").unwrap());
     assert_eq!(
         www.commit(vec![Op::put(key, "{"), www.meta("{")]),

@@ -74,7 +74,7 @@ async fn until(registration: &Registration, status: RegistrationStatus) {
 #[tokio::test(start_paused = true)]
 async fn an_outage_shorter_than_the_lease_takes_nothing_down() {
     let fixture = Fixture::new();
-    let registration = fixture.register(":1").await;
+    let registration = fixture.register("h:1").await;
     let before = fixture.instance().await;
     for _ in 0..5 {
         fixture.fault(Fault::Unavailable);
@@ -90,7 +90,7 @@ async fn an_outage_shorter_than_the_lease_takes_nothing_down() {
 async fn after_a_longer_outage_it_comes_back_as_the_youngest() {
     for fault in [Fault::Unavailable, Fault::Hangs] {
         let fixture = Fixture::new();
-        let registration = fixture.register(":1").await;
+        let registration = fixture.register("h:1").await;
         let before = fixture.instance().await.unwrap();
         fixture.fault(fault);
         sleep(3 * TTL).await;
@@ -105,7 +105,7 @@ async fn after_a_longer_outage_it_comes_back_as_the_youngest() {
 #[tokio::test(start_paused = true)]
 async fn a_write_whose_answer_was_lost_is_not_taken_for_somebody_elses() {
     let fixture = Fixture::new();
-    let registration = fixture.register(":1").await;
+    let registration = fixture.register("h:1").await;
     fixture.lose_lease().await;
     fixture.fault(Fault::AnswerLost);
     until(&registration, RegistrationStatus::Unconfirmed).await;
@@ -120,26 +120,26 @@ async fn a_write_whose_answer_was_lost_is_not_taken_for_somebody_elses() {
 #[tokio::test(start_paused = true)]
 async fn who_registers_during_an_outage_keeps_the_id() {
     let fixture = Fixture::new();
-    let first = fixture.register(":1").await;
+    let first = fixture.register("h:1").await;
     fixture.fault(Fault::Unavailable);
     fixture.lose_lease().await;
     until(&first, RegistrationStatus::Unconfirmed).await;
     fixture.fault(Fault::None);
     // Before the first has tried again.
-    let second = fixture.register(":2").await;
+    let second = fixture.register("h:2").await;
     until(&first, RegistrationStatus::Replaced).await;
     sleep(5 * TTL).await;
     assert_eq!(second.status(), RegistrationStatus::Registered);
-    assert_eq!(fixture.instance().await.unwrap().addr, ":2");
+    assert_eq!(fixture.instance().await.unwrap().addr, "h:2");
     drop(first);
     sleep(TTL).await;
-    assert_eq!(fixture.instance().await.unwrap().addr, ":2");
+    assert_eq!(fixture.instance().await.unwrap().addr, "h:2");
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_update_that_failed_is_not_made_later() {
     let fixture = Fixture::new();
-    let registration = fixture.register(":1").await;
+    let registration = fixture.register("h:1").await;
     let attributes = BTreeMap::from([("x".to_owned(), "y".to_owned())]);
     fixture.fault(Fault::Unavailable);
     let refused = registration.update(attributes.clone()).await;
@@ -157,7 +157,7 @@ async fn an_update_that_failed_is_not_made_later() {
 #[tokio::test(start_paused = true)]
 async fn a_drop_during_an_outage_deregisters_after_it() {
     let fixture = Fixture::new();
-    drop(fixture.register(":1").await);
+    drop(fixture.register("h:1").await);
     fixture.fault(Fault::Unavailable);
     sleep(TTL / 2).await;
     assert!(fixture.instance().await.is_some());
@@ -172,7 +172,7 @@ async fn a_drop_during_an_outage_deregisters_after_it() {
 #[tokio::test(start_paused = true)]
 async fn deregistering_from_a_store_that_hangs_ends_and_says_so() {
     let fixture = Fixture::new();
-    let registration = fixture.register(":1").await;
+    let registration = fixture.register("h:1").await;
     fixture.fault(Fault::Hangs);
     let unknown = timeout(3 * TTL, registration.deregister()).await.unwrap();
     assert!(matches!(unknown, Err(Error::Unknown { .. })), "{unknown:?}");
@@ -184,12 +184,12 @@ async fn deregistering_from_a_store_that_hangs_ends_and_says_so() {
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_instance_stays_for_the_time_that_was_said_and_is_taken_over_without_a_gap() {
     let fixture = Fixture::new();
-    let first = fixture.register(":1").await;
+    let first = fixture.register("h:1").await;
     let before = fixture.instance().await;
     first.abandon(3 * TTL).await.unwrap();
     sleep(2 * TTL).await;
     assert_eq!(fixture.instance().await, before);
-    let second = fixture.register(":1").await;
+    let second = fixture.register("h:1").await;
     sleep(3 * TTL).await;
     assert_eq!(fixture.instance().await, before);
     second.abandon(TTL).await.unwrap();
@@ -200,7 +200,7 @@ async fn an_abandoned_instance_stays_for_the_time_that_was_said_and_is_taken_ove
 #[tokio::test(start_paused = true)]
 async fn what_we_wrote_ourselves_is_not_taken_for_somebody_elses_when_the_store_is_restored() {
     let fixture = Fixture::new();
-    let registration = fixture.register(":1").await;
+    let registration = fixture.register("h:1").await;
     fixture.fault(Fault::Restored);
     sleep(2 * TTL).await;
     assert_eq!(registration.status(), RegistrationStatus::Registered);
@@ -210,7 +210,7 @@ async fn what_we_wrote_ourselves_is_not_taken_for_somebody_elses_when_the_store_
 #[tokio::test(start_paused = true)]
 async fn an_update_takes_an_entry_under_an_earlier_lease_for_its_own() {
     let fixture = Fixture::new();
-    let registration = fixture.register(":1").await;
+    let registration = fixture.register("h:1").await;
     let key = Key::parse("services/www/instances/a").unwrap();
     let first = fixture.store.get(&key).await.unwrap().unwrap();
     fixture.fault(Fault::Restored);
@@ -227,9 +227,9 @@ async fn an_update_takes_an_entry_under_an_earlier_lease_for_its_own() {
 #[tokio::test(start_paused = true)]
 async fn a_registration_whose_id_is_taken_notices_without_an_update() {
     let fixture = Fixture::new();
-    let first = fixture.register(":1").await;
-    let second = fixture.register(":2").await;
+    let first = fixture.register("h:1").await;
+    let second = fixture.register("h:2").await;
     until(&first, RegistrationStatus::Replaced).await;
     assert_eq!(second.status(), RegistrationStatus::Registered);
-    assert_eq!(fixture.instance().await.unwrap().addr, ":2");
+    assert_eq!(fixture.instance().await.unwrap().addr, "h:2");
 }

@@ -64,7 +64,7 @@ enum Command {
         #[arg(long)]
         addr: IpAddr,
         /// A store that runs already and takes the place of the hosts' own: `etcd://[USER@]HOST:PORT,…[/PREFIX][?ca=FILE]`,
-        /// or `zk://…` for ZooKeeper.
+        /// or `zk://…` for ZooKeeper. Without a password, every job can read and change all of it.
         #[arg(long, value_name = "URL")]
         store: Option<StoreUrl>,
         /// The file with the password of the store's user.

@@ -47,7 +47,7 @@ enum Kind {
 }
 
 impl StoreUrl {
-    /// Connects to the store.
+    /// Connects to the store. Logs a warning if it takes neither a user nor a certificate.
     ///
     /// # Errors
     ///
@@ -74,6 +74,12 @@ impl StoreUrl {
             (Some(_), None) => return Err(self.refuse("the user has no password")),
             (None, Some(_)) => return Err(self.refuse("there is a password, but no user")),
         };
+        if user.is_none() && identity.is_none() {
+            tracing::warn!(
+                store = %self,
+                "the store is used without a password: whoever reaches it, jobs too, can read and change all of it; give it a user with a password"
+            );
+        }
         let options = StoreOptions {
             user,
             authority: parts.ca.as_ref().map(read).transpose()?,

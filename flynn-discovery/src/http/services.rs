@@ -111,7 +111,7 @@ async fn create(
     Path(service): Path<String>,
     Json(new): Json<NewService>,
 ) -> Answer<()> {
-    let service = name(&service)?;
+    let service = ServiceName::parse(service)?;
     // Other words are accepted as discoverd does; it has no third policy either.
     let policy = match new.leader_type.as_deref() {
         Some("manual") => LeaderPolicy::Manual,
@@ -366,11 +366,6 @@ fn announcements(api: &Api, service: ServiceName, wanted: Wanted) -> Response {
             Err(error) => vec![Err(Failure::from(error))],
         })
     }))
-}
-
-/// A name for a new service: a bad one is the caller's mistake.
-fn name(service: &str) -> Answer<ServiceName> {
-    Ok(ServiceName::parse(service)?)
 }
 
 /// The name of a service that should exist: an invalid name is a 404.

@@ -93,29 +93,28 @@ impl Driver {
         }
     }
 
+    /// Adds the remedy to a store's error.
     pub(super) fn explain(&self, error: LogError) -> Error {
-        explain(&self.config.addr, error)
-    }
-}
-
-/// Adds the remedy to a store's error.
-fn explain(member: &str, error: LogError) -> Error {
-    let why = match &error {
-        LogError::Damaged { .. } => format!(
-            "member {member}: {error}. It must not vote with what is left: remove this directory and start the member \
-             again, then it joins as new; the other members keep the data"
-        ),
-        LogError::Full { .. } => format!(
-            "member {member}: {}. Make room and start it again",
-            Chain(&error)
-        ),
-        LogError::InUse { .. } => format!("member {member}: {error}. Stop that one first"),
-        LogError::Failed { .. } => format!("member {member}: {}. Check the disk", Chain(&error)),
-    };
-    Error::Storage {
-        backend: NAME,
-        why,
-        source: Some(error.into()),
+        let member = &self.config.addr;
+        let why = match &error {
+            LogError::Damaged { .. } => format!(
+                "member {member}: {error}. It must not vote with what is left: remove this directory and start the member \
+                 again, then it joins as new; the other members keep the data"
+            ),
+            LogError::Full { .. } => format!(
+                "member {member}: {}. Make room and start it again",
+                Chain(&error)
+            ),
+            LogError::InUse { .. } => format!("member {member}: {error}. Stop that one first"),
+            LogError::Failed { .. } => {
+                format!("member {member}: {}. Check the disk", Chain(&error))
+            }
+        };
+        Error::Storage {
+            backend: NAME,
+            why,
+            source: Some(error.into()),
+        }
     }
 }
 

@@ -55,7 +55,7 @@ impl Announcement {
     }
 
     /// Validates the announcement, so that mistakes show before a program is started.
-    pub(crate) fn prepare(&self, registry: &Registry) -> Result<Prepared> {
+    pub(crate) fn prepare(&self, registry: &Registry) -> Result<Vec<Keeper>> {
         let mut keepers = Vec::with_capacity(self.targets.len());
         for target in &self.targets {
             let addr = format!("{}:{}", self.host, target.port);
@@ -74,25 +74,7 @@ impl Announcement {
                 health,
             });
         }
-        Ok(Prepared { keepers })
-    }
-}
-
-/// A validated announcement.
-pub(crate) struct Prepared {
-    keepers: Vec<Keeper>,
-}
-
-impl Prepared {
-    /// Announces everything in the background.
-    pub(crate) fn start(self) -> Announced {
-        let (stop, stopped) = watch::channel(false);
-        let tasks = self
-            .keepers
-            .into_iter()
-            .map(|keeper| keeper.run(stopped.clone()))
-            .collect();
-        Announced { stop, tasks }
+        Ok(keepers)
     }
 }
 
@@ -106,7 +88,7 @@ pub async fn register(
     announcement: &Announcement,
     signals: &mut Signals,
 ) -> Result<()> {
-    let mut announced = announcement.prepare(registry)?.start();
+    let mut announced = Announced::start(announcement.prepare(registry)?);
     let outcome = tokio::select! {
         _ = signals.end() => Ok(()),
         error = announced.failed() => Err(error),
@@ -123,6 +105,14 @@ pub(crate) struct Announced {
 }
 
 impl Announced {
+    /// Announces everything in the background.
+    pub(crate) fn start(keepers: Vec<Keeper>) -> Self {
+        let (stop, stopped) = watch::channel(false);
+        let runs = keepers.into_iter().map(|it| it.run(stopped.clone()));
+        let tasks = runs.collect();
+        Self { stop, tasks }
+    }
+
     /// Waits for a failure that waiting cannot mend. Cancel safe.
     pub(crate) async fn failed(&mut self) -> Error {
         loop {
@@ -151,7 +141,7 @@ impl Announced {
 }
 
 /// Keeps one instance registered while it is healthy.
-struct Keeper {
+pub(crate) struct Keeper {
     registry: Registry,
     service: ServiceName,
     instance: Instance,
@@ -172,7 +162,6 @@ impl Keeper {
                     Some(HealthEvent::Down { why }) => {
                         tracing::warn!(service = %self.service, addr = self.instance.addr, why, "down");
                         presence.end().await;
-                        presence = Presence::None;
                     }
                     Some(_) => {}
                     None => break,

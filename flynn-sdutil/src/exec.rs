@@ -23,9 +23,9 @@ pub async fn exec(
     program: &Program,
     signals: &mut Signals,
 ) -> Result<u8> {
-    let prepared = announcement.prepare(registry)?;
+    let keepers = announcement.prepare(registry)?;
     let mut process = program.start(&[])?;
-    let mut announced = Some(prepared.start());
+    let mut announced = Some(Announced::start(keepers));
     loop {
         tokio::select! {
             status = process.exited() => {

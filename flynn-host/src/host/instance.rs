@@ -26,7 +26,12 @@ pub(super) async fn run(
         all
     };
     let mut told = attributes(&jobs.borrow_and_update());
-    let mut registration = register(&registry, &host, told.clone()).await;
+    let (_, addr) = host.api_url.split_once("://").unwrap_or_default();
+    let instance = match Instance::new(host.id.as_str(), addr.trim_end_matches('/'), "http") {
+        Ok(instance) => instance,
+        Err(error) => return tracing::error!(%error, "the host is not registered in discovery"),
+    };
+    let mut registration = register(&registry, instance.clone(), told.clone()).await;
     loop {
         let now = attributes(&jobs.borrow_and_update());
         if now == told {
@@ -39,7 +44,7 @@ pub(super) async fn run(
             Ok(()) => told = now,
             // A daemon that this one replaced has registered the host once more.
             Err(flynn_discovery::Error::Conflict { .. }) => {
-                registration = register(&registry, &host, now.clone()).await;
+                registration = register(&registry, instance.clone(), now.clone()).await;
                 told = now;
             }
             Err(error) => {
@@ -52,13 +57,10 @@ pub(super) async fn run(
 
 async fn register(
     registry: &Registry,
-    host: &Host,
+    mut instance: Instance,
     attributes: BTreeMap<String, String>,
 ) -> Registration {
     let service = ServiceName::parse("flynn-host").expect("it is a service name");
-    let (_, addr) = host.api_url.split_once("://").unwrap_or_default();
-    let mut instance = Instance::new(host.id.as_str(), addr.trim_end_matches('/'), "http")
-        .expect("a host id is an instance id");
     instance.attributes = attributes;
     let mut backoff = Backoff::default();
     loop {

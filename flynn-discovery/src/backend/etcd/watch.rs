@@ -113,6 +113,8 @@ impl Watch {
                         if why.contains("permission denied") {
                             return Err(Error::Denied { why });
                         }
+                        // etcd may cancel the next watch for the same reason.
+                        self.backoff.wait().await;
                     }
                     Ok(Some(answer)) => {
                         waiting.extend(changes(&answer));

@@ -93,7 +93,8 @@ impl RocksLog {
     fn failed(&self, error: rocksdb::Error) -> LogError {
         let place = self.place();
         let text = error.as_ref();
-        if text.contains("No space left") || text.contains("NoSpace") {
+        let full = ["No space left", "NoSpace", "Disk quota exceeded"];
+        if full.iter().any(|words| text.contains(words)) {
             return LogError::Full {
                 place,
                 source: error.into(),

@@ -186,6 +186,31 @@ mod tests {
         assert_eq!(voters(&members), ["host0", "host3", "host4"]);
     }
 
+    #[test]
+    fn a_host_that_comes_back_with_an_empty_store_costs_no_other_its_copy() {
+        // A host with a damaged store may have been down for any time, and is silent until it has started.
+        for silent in [5, 500] {
+            let mut hosts = [host(0, 0, None), host(1, 0, None), host(2, 0, Some(silent))];
+            let voter = |host| member(host, MemberRole::Voter);
+            let mut members: Vec<_> = hosts[..2].iter().map(voter).collect();
+            assert_eq!(next_change(&hosts, &members), None, "before it is added");
+            members.push(member(&hosts[2], MemberRole::Learner));
+            assert_eq!(next_change(&hosts, &members), None, "while it starts");
+            hosts[2].silent = None;
+            let promote = VoterChange::Promote(members[2].id);
+            assert_eq!(next_change(&hosts, &members), Some(promote));
+        }
+    }
+
+    #[test]
+    fn one_voter_remains_when_the_third_host_is_removed() {
+        let hosts = [host(0, 0, None), host(1, 0, None)];
+        let voter = |host| member(host, MemberRole::Voter);
+        let mut members: Vec<_> = hosts.iter().map(voter).collect();
+        settle(&hosts, &mut members);
+        assert_eq!(voters(&members), ["host0"]);
+    }
+
     fn any_state() -> impl Strategy<Value = (Vec<Candidate>, Vec<Member>)> {
         let silent = prop_oneof![3 => Just(None), 1 => Just(Some(5)), 1 => Just(Some(500))];
         let role = prop_oneof![

@@ -5,8 +5,8 @@ use std::time::Duration;
 use flynn_discovery::{
     Error,
     backend::{
-        Backend, Prefix, WatchEvent,
-        raft::{MemberRole, Peer, RaftRole},
+        Backend, Prefix, Revision, WatchEvent,
+        raft::{ChannelNetwork, MemberRole, MemoryLog, Peer, RaftBackend, RaftConfig, RaftRole},
     },
 };
 use futures::StreamExt;
@@ -174,4 +174,28 @@ async fn a_member_can_move_between_two_runs() {
     cluster.kill_all().await;
     cluster.start_all().await;
     cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_goes_back_in_time_only_when_a_majority_confirms_the_older_state() {
+    let network = ChannelNetwork::new();
+    let start = |config| RaftBackend::start(config, MemoryLog::new(), network.transport());
+    let timeout = Duration::from_millis(200);
+    let config = RaftConfig::new("b", "test").with_request_timeout(timeout);
+    let behind = start(config).await.unwrap();
+    let mut watch = behind.watch_pages(&Prefix::root(), Some(Revision(1000)));
+    let early = tokio::time::timeout(4 * timeout, watch.next()).await;
+    assert!(early.is_err(), "{early:?}");
+
+    // The store really is older than the watch, as after a restore.
+    let config = RaftConfig::new("a", "test").founding();
+    let leader = start(config).await.unwrap();
+    within("a write", put(&leader, 0)).await.unwrap();
+    let added = leader.add_learner(behind.peer());
+    within("the learner", added).await.unwrap();
+    let event = within("a reset", watch.next()).await.unwrap().unwrap();
+    assert!(
+        matches!(&event, WatchEvent::Reset { entries, .. } if entries.len() == 1),
+        "{event:?}"
+    );
 }

@@ -34,7 +34,7 @@ pub enum VoterChange {
 pub const REPLACE_AFTER: Duration = Duration::from_secs(60);
 
 /// The next change of the membership, if one is needed. A live majority of voters remains after each change, if there
-/// was one before.
+/// was one before. While too few hosts are there to fill the seats, no living host loses its member.
 #[must_use]
 pub fn next_change(hosts: &[Candidate], members: &[Member]) -> Option<VoterChange> {
     let member_of = |host: &Candidate| members.iter().find(|member| member.addr == host.addr);
@@ -59,7 +59,14 @@ pub fn next_change(hosts: &[Candidate], members: &[Member]) -> Option<VoterChang
         return Some(VoterChange::Promote(learner.id));
     }
     let is_wanted = |member: &Member| wanted.iter().any(|host| host.addr == member.addr);
-    let mut unwanted: Vec<&Member> = members.iter().filter(|it| !is_wanted(it)).collect();
+    // A silent host may be starting with an empty store. Its learner and the living voters wait for it: two voters are no
+    // worse than three of which one is dead, and one voter would have the only copy.
+    let is_short = wanted.len() < seats(hosts);
+    let waits = |member: &Member| {
+        is_short && host_of(member).is_some_and(|host| host.silent.is_none() || !is_voter(member))
+    };
+    let unwanted = members.iter().filter(|it| !is_wanted(it) && !waits(it));
+    let mut unwanted: Vec<&Member> = unwanted.collect();
     // Learners first, then dead voters, then live ones.
     unwanted.sort_by_key(|member| (is_voter(member), lives(member)));
     let can_go = |member: &&&Member| {
@@ -72,11 +79,6 @@ pub fn next_change(hosts: &[Candidate], members: &[Member]) -> Option<VoterChang
 
 /// The hosts that should vote: spread over the zones, with current voters preferred.
 fn choose(hosts: &[Candidate], votes: impl Fn(&Candidate) -> bool) -> Vec<&Candidate> {
-    let count = match hosts.len() {
-        ..3 => 1,
-        3..7 => 3,
-        _ => 5,
-    };
     let is_lost = |host: &Candidate| host.silent.is_some_and(|silent| silent >= REPLACE_AFTER);
     // A lost voter stays until another host can take its place.
     let may_vote = |host: &&Candidate| host.silent.is_none() || votes(host);
@@ -84,7 +86,7 @@ fn choose(hosts: &[Candidate], votes: impl Fn(&Candidate) -> bool) -> Vec<&Candi
     left.sort_by_key(|host| &host.addr);
     let mut zones: BTreeMap<Option<&str>, usize> = BTreeMap::new();
     let mut chosen = Vec::new();
-    while chosen.len() < count {
+    while chosen.len() < seats(hosts) {
         let rank = |at: &usize| {
             let in_zone = zones.get(&left[*at].zone.as_deref()).copied();
             (is_lost(left[*at]), in_zone.unwrap_or(0), !votes(left[*at]))
@@ -101,6 +103,15 @@ fn choose(hosts: &[Candidate], votes: impl Fn(&Candidate) -> bool) -> Vec<&Candi
         chosen.pop();
     }
     chosen
+}
+
+/// How many of these hosts should vote.
+fn seats(hosts: &[Candidate]) -> usize {
+    match hosts.len() {
+        ..3 => 1,
+        3..7 => 3,
+        _ => 5,
+    }
 }
 
 fn is_majority(part: usize, of: usize) -> bool {

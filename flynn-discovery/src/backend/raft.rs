@@ -396,9 +396,15 @@ impl Backend for RaftBackend {
         let prefix = prefix.clone();
         let watch = async move {
             // Catch up, so that the first reset holds every acknowledged write. Without a leader, start from the local
-            // state: stale services are better than none.
-            if let Err(error) = caller.call(Call::Read, 0).await {
-                tracing::warn!(%prefix, %error, "a watch begins with what may be old");
+            // state: stale services are better than none. But a watcher that has seen a later state keeps it until a
+            // majority answers: only that tells a restored store from a member that lags.
+            while let Err(error) = caller.call(Call::Read, 0).await {
+                let revision = shared.machine.read().kv.revision();
+                if !error.is_transient() || after.is_none_or(|after| after <= revision) {
+                    tracing::warn!(%prefix, %error, "a watch begins with what may be old");
+                    break;
+                }
+                tokio::time::sleep(CATCH_UP_PAUSE).await;
             }
             let state = Arc::clone(&shared);
             let snapshot = move || state.machine.read().kv.clone();
@@ -466,6 +472,9 @@ const MAX_CALLS: usize = 8192;
 
 /// A call counts as one more for each of these bytes.
 const CALL_COST: usize = 8 << 10;
+
+/// Between two attempts of a watch to catch up with its watcher.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(250);
 
 /// The shortest lease is long enough for a renewal to reach the leader on a busy machine.
 const LIMITS: Limits = Limits::of_memory(Duration::from_secs(1));

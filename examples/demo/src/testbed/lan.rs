@@ -119,10 +119,12 @@ impl Lan {
         // Whoever switched it off may have been interrupted.
         self.switch_off(machine)?;
         let [a, b, c] = self.network;
+        // A real machine keeps its hardware address, which its neighbours remember for half a minute.
+        let mac = format!("02:00:{a:02x}:{b:02x}:{c:02x}:{number:02x}");
         sh(&format!(
             "lan={} machine={}
              ip netns add $machine
-             ip -n $lan link add {machine} type veth peer name eth0 netns $machine
+             ip -n $lan link add {machine} type veth peer name eth0 address {mac} netns $machine
              ip -n $lan link set {machine} master lan up
              ip -n $machine addr add {a}.{b}.{c}.{number}/24 dev eth0
              ip -n $machine link set eth0 up

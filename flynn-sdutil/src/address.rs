@@ -31,7 +31,7 @@ impl Address {
         external: Option<String>,
         discovery: &str,
     ) -> Result<Self> {
-        match (host, interface) {
+        match (host.filter(|host| !host.is_empty()), interface) {
             (Some(_), Some(_)) => Err(Error::Usage {
                 what: "-h and -i".to_owned(),
                 why: "give the host or the interface, not both".to_owned(),
@@ -150,6 +150,12 @@ mod tests {
         );
         let error = choose(Some("a"), Some("lo"), None).unwrap_err();
         assert_eq!(error.exit_status(), 1);
+    }
+
+    #[test]
+    fn an_empty_host_counts_as_not_given() {
+        let address = choose(Some(""), None, Some("b")).unwrap();
+        assert_eq!(address, Address::Host("b".into()));
     }
 
     #[test]

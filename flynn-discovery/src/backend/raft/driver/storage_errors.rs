@@ -52,23 +52,23 @@ impl Driver {
                     Ok(_) | Err(RecvTimeoutError::Timeout) => {}
                 }
             }
-            let probe = Batch {
-                hard_state: None,
-                ..Batch::default()
-            };
-            let again = self
-                .store
-                .recover()
-                .and_then(|_| self.store.write(probe, true));
-            match again {
-                Ok(()) => {
+            match self.reopen() {
+                Ok(replica) => {
                     tracing::info!(member = %self.me, "there is room again");
-                    return self.open().map(Some);
+                    return Ok(Some(replica));
                 }
-                Err(LogError::Full { .. }) => {}
-                Err(error) => return Err(self.explain(error)),
+                Err(Failure::Store(LogError::Full { .. })) => {}
+                Err(failure) => return Err(self.fail(failure)),
             }
         }
+    }
+
+    /// Opens the store if it takes a write. Opening writes too, so each step may find the disk full.
+    fn reopen(&mut self) -> Result<Replica, Failure> {
+        self.store.recover().map_err(Failure::Store)?;
+        let probe = self.store.write(Batch::default(), true);
+        probe.map_err(Failure::Store)?;
+        self.open()
     }
 
     pub(super) fn check_identity(&self, identity: &Identity) -> Result<()> {
@@ -93,29 +93,28 @@ impl Driver {
         }
     }
 
+    /// Adds the remedy to a store's error.
     pub(super) fn explain(&self, error: LogError) -> Error {
-        explain(&self.config.addr, error)
-    }
-}
-
-/// Adds the remedy to a store's error.
-fn explain(member: &str, error: LogError) -> Error {
-    let why = match &error {
-        LogError::Damaged { .. } => format!(
-            "member {member}: {error}. It must not vote with what is left: remove this directory and start the member \
-             again, then it joins as new; the other members keep the data"
-        ),
-        LogError::Full { .. } => format!(
-            "member {member}: {}. Make room and start it again",
-            Chain(&error)
-        ),
-        LogError::InUse { .. } => format!("member {member}: {error}. Stop that one first"),
-        LogError::Failed { .. } => format!("member {member}: {}. Check the disk", Chain(&error)),
-    };
-    Error::Storage {
-        backend: NAME,
-        why,
-        source: Some(error.into()),
+        let member = &self.config.addr;
+        let why = match &error {
+            LogError::Damaged { .. } => format!(
+                "member {member}: {error}. It must not vote with what is left: remove this directory and start the member \
+                 again, then it joins as new; the other members keep the data"
+            ),
+            LogError::Full { .. } => format!(
+                "member {member}: {}. Make room and start it again",
+                Chain(&error)
+            ),
+            LogError::InUse { .. } => format!("member {member}: {error}. Stop that one first"),
+            LogError::Failed { .. } => {
+                format!("member {member}: {}. Check the disk", Chain(&error))
+            }
+        };
+        Error::Storage {
+            backend: NAME,
+            why,
+            source: Some(error.into()),
+        }
     }
 }
 

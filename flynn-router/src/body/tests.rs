@@ -86,6 +86,14 @@ fn what_two_readers_could_read_differently_is_refused() {
     assert_eq!(scan_all(long.as_bytes()), Err(BadChunk));
 }
 
+/// On the way to HTTP/2, the framing between two pieces of data is kept in memory.
+#[test]
+fn the_size_of_a_chunk_cannot_go_on_for_ever() {
+    assert_eq!(scan_all(&[b'0'; 2000]), Err(BadChunk));
+    let many = "0001\r\na\r\n".repeat(2000);
+    assert_eq!(scan_all(many.as_bytes()), Ok((many.len(), false)));
+}
+
 proptest! {
     /// However a body is cut into pieces, it ends at the same place and carries the same data.
     #[test]

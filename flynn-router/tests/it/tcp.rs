@@ -3,10 +3,11 @@
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::atomic::{AtomicU16, Ordering},
+    time::Duration,
 };
 
 use flynn_discovery::backend::Condition;
-use flynn_router::{Route, RouteStore as _};
+use flynn_router::{Limits, Route, RouteStore as _};
 use tokio::{
     io::AsyncWriteExt as _,
     net::{TcpListener, TcpStream},
@@ -208,4 +209,23 @@ async fn a_route_on_a_port_that_is_not_for_routes_is_left_out() {
     assert_eq!(answer.as_deref(), Some("a:x"));
     assert!(TcpStream::connect((IP, kept)).await.is_err());
     assert_eq!(stage.monitor.stats().unbound_routes, 1);
+}
+
+#[tokio::test]
+async fn ports_without_clients_use_up_no_connections() {
+    let backend = Backend::named("hello").await;
+    let mut scene = Scene::simple(&[backend.addr]).await;
+    for _ in 0..2 {
+        let route = Route::tcp(free_port().await, service("db")).unwrap();
+        scene = scene.route(route).await;
+    }
+    let mut limits = Limits::default();
+    limits.max_connections = 2;
+    let stage = scene
+        .start_with(|builder| builder.with_tcp_routes(IP, |_| true).with_limits(limits))
+        .await;
+    for _ in 0..3 {
+        let answer = tokio::time::timeout(Duration::from_secs(10), stage.get("test", "/"));
+        assert_eq!(answer.await.expect("a connection is free").0, 200);
+    }
 }

@@ -186,6 +186,23 @@ fn each_run_is_a_batch_and_only_the_last_few_are_kept() {
 }
 
 #[test]
+fn a_run_goes_on_when_its_cron_group_cannot_be_read() {
+    let cell = a_cell();
+    cell.put_group(cron("*/10 * * * *", |_| ()));
+    let first = group_id("c.20231114T222000Z");
+    cell.behave(first.clone(), Behaviour::Runs);
+    run(&cell, 7 * MINUTE);
+    assert!(cell.state().group(&first).is_some());
+    // A stored cell shows this in place of a record of a later release.
+    cell.put_group(Group {
+        scheduler: Some("unreadable".to_owned()),
+        ..group("c", GroupKind::Service { count: 0 }, 0)
+    });
+    run(&cell, MINUTE);
+    assert!(cell.state().group(&first).is_some());
+}
+
+#[test]
 fn a_run_that_failed_is_kept_beside_those_that_succeeded() {
     let cell = a_cell();
     cell.put_group(cron("*/10 * * * *", |_| ()));

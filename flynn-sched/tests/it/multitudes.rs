@@ -6,14 +6,14 @@
 use std::sync::Arc;
 
 use flynn_sched::{
-    Cluster, ClusterState, Error, Group, GroupKind, GroupStatus, HostLink, Job, LocalCluster,
-    Scheduler, Transaction,
+    Cluster, ClusterState, Error, Group, GroupKind, GroupStatus, Host, HostLink, Job, LocalCluster,
+    Phase, Scheduler, Transaction,
     clock::ManualClock,
     scheduler::{Agenda, BatchScheduler, SeededIds, ServiceScheduler},
     transaction::Change,
 };
 
-use crate::fixture::{group, group_id, host, job, spec};
+use crate::fixture::{group, group_id, host, host_id, job, phase, spec};
 
 const MANY: u32 = 20_000;
 const HOSTS: u32 = 100;
@@ -148,4 +148,63 @@ fn a_multitude_that_fits_is_placed_by_one_round_and_then_there_is_rest() {
     }
     let (transaction, _) = round(&mut scheduler, &state);
     assert_eq!(starts(&transaction), 0);
+}
+
+#[test]
+fn a_huge_group_does_not_hold_up_the_others() {
+    let kinds = [
+        GroupKind::Service { count: 10_100 },
+        GroupKind::Omni { per_host: 2525 },
+    ];
+    for kind in kinds {
+        let state = with(&cell(4, 3000), group("g", kind, 1));
+        let state = with(&state, group("small", GroupKind::Service { count: 1 }, 1));
+        let mut scheduler = ServiceScheduler::new();
+        let (transaction, state) = round(&mut scheduler, &state);
+        assert_eq!(starts(&transaction), 10_001);
+        assert_eq!(state.jobs_of(&group_id("small")).count(), 1);
+        let status = status(&state);
+        assert_eq!((status.missing, status.blocked), (100, None));
+        let (transaction, _) = round(&mut scheduler, &state);
+        assert_eq!(starts(&transaction), 100);
+    }
+}
+
+#[test]
+fn a_batch_remembers_its_removed_jobs_although_a_start_is_refused() {
+    let (count, retries) = (60, 0);
+    let batch = group("g", GroupKind::Batch { count, retries }, 1);
+    let mut scheduler = BatchScheduler::new();
+    let (_, state) = round(&mut scheduler, &with(&cell(1, 55), batch));
+    let ends = state.jobs().map(|job| (job.id.clone(), phase(Phase::Done)));
+    let state = state.reported(&host_id("h0"), ends.collect());
+    // It removes five ended jobs and starts five. The host drains before that is committed.
+    let (proposed, _) = round(&mut scheduler, &state);
+    let draining = Host {
+        is_draining: true,
+        ..host("h0", 55)
+    };
+    let state = state.host_joined(draining, 0).unwrap();
+    let applied = state.apply(&proposed).unwrap();
+    assert!(!applied.refused.is_empty());
+    let (_, state) = round(&mut scheduler, &applied.state);
+    assert_eq!(status(&state).succeeded, 55);
+}
+
+/// The store would refuse such a status in every round, and all changes behind it would wait for ever.
+#[test]
+fn a_long_text_of_a_host_does_not_make_a_status_too_large_to_store() {
+    let (count, retries) = (1, 0);
+    let batch = group("g", GroupKind::Batch { count, retries }, 1);
+    let mut scheduler = BatchScheduler::new();
+    let (_, state) = round(&mut scheduler, &with(&cell(1, 1), batch));
+    let mut failed = phase(Phase::Failed);
+    failed.error = Some("€".repeat(300_000));
+    let id = state.jobs().next().unwrap().id.clone();
+    let state = state.reported(&host_id("h0"), vec![(id, failed)]);
+    let (_, state) = round(&mut scheduler, &state);
+    let stored = serde_json::to_vec(&status(&state)).unwrap().len();
+    assert!(stored < 16 * 1024, "{stored}");
+    let (transaction, _) = round(&mut scheduler, &state);
+    assert!(transaction.is_empty());
 }

@@ -232,3 +232,18 @@ proptest! {
         prop_assert_eq!(cell.counters().stopped, at_rest.stopped, "it has come to rest");
     }
 }
+
+#[test]
+fn the_log_names_a_group_that_no_scheduler_takes() {
+    let cell = SimCluster::new(1);
+    let kind = GroupKind::Service { count: 1 };
+    cell.put_group(group("web", kind.clone(), 1));
+    cell.put_group(Group {
+        scheduler: Some("mistyped".to_owned()),
+        ..group("lonely", kind, 1)
+    });
+    cell.run(&mut [&mut ServiceScheduler::new()], Duration::from_secs(1));
+    let log = cell.log();
+    assert!(log.contains("no scheduler takes group lonely"), "{log}");
+    assert!(!log.contains("no scheduler takes group web"), "{log}");
+}

@@ -117,7 +117,7 @@ pub(crate) struct Chunks {
     state: State,
     /// The chunk's size while in `Size`; its remaining bytes while in `Data`.
     size: u64,
-    /// How many bytes of extensions, or of trailers, there have been.
+    /// The bytes so far of the size, of its extensions, or of the trailers.
     spent: usize,
     /// The trailer line that is being read.
     trailer: Vec<u8>,
@@ -144,7 +144,7 @@ enum State {
 }
 
 impl Chunks {
-    /// The longest extension of a chunk, in bytes.
+    /// The most bytes of a chunk's size, and of its extensions.
     const MAX_EXTENSION: usize = 1024;
     /// The most trailers, in bytes.
     const MAX_TRAILERS: usize = 16 * 1024;
@@ -180,7 +180,11 @@ impl Chunks {
                 }
                 let digit = char::from(byte).to_digit(16).ok_or(BadChunk)?;
                 self.size = self.size << 4 | u64::from(digit);
-                State::Size
+                if self.state == State::SizeFirst {
+                    self.spent = 0;
+                }
+                // Leading zeros do not make the size grow, so count the digits too.
+                self.extend(byte, State::Size)?
             }
             (State::Size, b';') => {
                 self.spent = 0;

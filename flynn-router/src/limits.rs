@@ -13,7 +13,7 @@ use rustix::process::{Resource, getrlimit};
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Client connections at a time; more wait to be accepted. Default 16,384, or half of the files that the process may open, since
+    /// Client connections at a time; more wait for their turn. Default 16,384, or half of the files that the process may open, since
     /// a client's request takes a connection to a backend, too.
     pub max_connections: usize,
     /// The longest head of a request or response, in bytes. Default 64 KiB; no more than 100 header lines.

@@ -5,7 +5,7 @@ use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 use rustix::net::sockopt;
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{OwnedSemaphorePermit, Semaphore},
+    sync::OwnedSemaphorePermit,
     task::JoinSet,
     time::sleep,
 };
@@ -24,41 +24,46 @@ pub(super) async fn run<F>(
 {
     let mut connections = JoinSet::new();
     let (mut closed, mut draining) = (pin!(closed), proxy.drain.listen());
-    let spawn = |connections: &mut JoinSet<()>, (stream, peer, local, permit): Accepted| {
-        proxy.counters.connections.add();
-        let open = Open::new(&proxy);
-        let serving = serve(Arc::clone(&proxy), stream, peer, local);
-        connections.spawn(async move {
-            serving.await;
-            drop((open, permit));
-        });
-    };
+    let spawn =
+        |connections: &mut JoinSet<()>, accepted: Accepted, permit: OwnedSemaphorePermit| {
+            let (stream, peer, local) = accepted;
+            proxy.counters.connections.add();
+            let open = Open::new(&proxy);
+            let serving = serve(Arc::clone(&proxy), stream, peer, local);
+            connections.spawn(async move {
+                serving.await;
+                drop((open, permit));
+            });
+        };
     loop {
-        tokio::select! {
-            accepted = accept(&listener, &proxy.permits) => {
-                if let Some(accepted) = accepted {
-                    spawn(&mut connections, accepted);
-                }
-            }
+        let accepted = tokio::select! {
+            accepted = accept(&listener) => accepted,
             () = &mut closed => break,
-            _ = connections.join_next(), if !connections.is_empty() => {}
+            _ = connections.join_next(), if !connections.is_empty() => None,
             () = &mut draining => break,
+        };
+        // Take the permit only for a client that is there: idle listeners must not hold the permits that others need.
+        if let Some(accepted) = accepted
+            && let Ok(permit) = Arc::clone(&proxy.permits).acquire_owned().await
+        {
+            spawn(&mut connections, accepted, permit);
         }
     }
-    // Serve the backlog: its clients are connected already, and closing the listener would reset them.
-    for accepted in queued(listener, &proxy.permits) {
-        spawn(&mut connections, accepted);
+    // Serve the backlog, as far as there are permits: its clients are connected already, and closing the listener would reset them.
+    for accepted in queued(listener) {
+        let Ok(permit) = Arc::clone(&proxy.permits).try_acquire_owned() else {
+            break;
+        };
+        spawn(&mut connections, accepted, permit);
     }
     while connections.join_next().await.is_some() {}
 }
 
-/// Waits for a permit, then accepts a connection.
-async fn accept(listener: &TcpListener, permits: &Arc<Semaphore>) -> Option<Accepted> {
+async fn accept(listener: &TcpListener) -> Option<Accepted> {
     /// Out of file descriptors: some will be free again soon.
     const PAUSE: Duration = Duration::from_millis(50);
-    let permit = Arc::clone(permits).acquire_owned().await.ok()?;
     match listener.accept().await {
-        Ok((stream, peer)) => admit(stream, peer, permit).ok(),
+        Ok((stream, peer)) => admit(stream, peer).ok(),
         Err(error) if is_connection_error(&error) => None,
         Err(error) => {
             tracing::warn!(%error, "connections cannot be accepted");
@@ -68,35 +73,31 @@ async fn accept(listener: &TcpListener, permits: &Arc<Semaphore>) -> Option<Acce
     }
 }
 
-/// Accepts the listener's backlog, as far as there are permits, and then closes the listener.
+/// Accepts the listener's backlog, and then closes the listener.
 ///
 /// This asks the kernel directly, because tokio may not have seen the newest connections yet.
-fn queued(listener: TcpListener, permits: &Arc<Semaphore>) -> impl Iterator<Item = Accepted> {
+fn queued(listener: TcpListener) -> impl Iterator<Item = Accepted> {
     let listener = listener.into_std().ok();
     std::iter::from_fn(move || {
-        let permit = Arc::clone(permits).try_acquire_owned().ok()?;
         let (stream, peer) = listener.as_ref()?.accept().ok()?;
         stream.set_nonblocking(true).ok()?;
-        admit(TcpStream::from_std(stream).ok()?, peer, permit).ok()
+        admit(TcpStream::from_std(stream).ok()?, peer).ok()
     })
 }
 
-fn admit(
-    stream: TcpStream,
-    peer: SocketAddr,
-    permit: OwnedSemaphorePermit,
-) -> io::Result<Accepted> {
+fn admit(stream: TcpStream, peer: SocketAddr) -> io::Result<Accepted> {
     let local = stream.local_addr()?;
     // Keep-alive probes detect a client that vanished without closing.
     sockopt::set_socket_keepalive(&stream, true)?;
     sockopt::set_tcp_keepidle(&stream, CLIENT_KEEPALIVE)?;
-    Ok((stream, peer, local, permit))
+    Ok((stream, peer, local))
 }
 
 /// The idle time before the first keep-alive probe.
 const CLIENT_KEEPALIVE: Duration = Duration::from_secs(60);
 
-type Accepted = (TcpStream, SocketAddr, SocketAddr, OwnedSemaphorePermit);
+/// A connection, with the address of the client and that of the router.
+type Accepted = (TcpStream, SocketAddr, SocketAddr);
 
 /// Does this error concern only one connection, and not the listener?
 fn is_connection_error(error: &io::Error) -> bool {

@@ -155,8 +155,8 @@ async fn requests_count_as_connections_beyond_the_first_of_each() {
         }
     };
     assert_eq!(refused.reason(), Some(Reason::REFUSED_STREAM));
-    // One place is that of the connection, and one is kept by whoever accepts the next.
-    assert_eq!(waiting.len(), 2);
+    // The first request has the place of its connection.
+    assert_eq!(waiting.len(), 3);
 }
 
 /// Frames that cost a client nothing: each kind must end in a refusal, or be answered as slowly as the client reads.

@@ -36,8 +36,6 @@ impl BatchScheduler {
     pub const LOST_GRACE: Duration = Duration::from_secs(10);
     /// How many ended jobs of each group are kept to look at; of older ones only the counts are.
     pub const HISTORY: usize = 50;
-    /// How many jobs of a group one round starts at most; the rest follow in the next ones.
-    pub const MAX_STARTS: usize = 10_000;
 
     /// A batch scheduler with the defaults: it evens out load.
     #[must_use]
@@ -64,10 +62,10 @@ impl BatchScheduler {
         let surplus = stop_surplus(cell, proposal, &progress, count);
         let mut blocked = evict_from_emptied_hosts(cell, proposal, group, &progress, &surplus);
         let mut missing: u32 = wanted.iter().sum();
-        let mut left = Self::MAX_STARTS;
+        let mut left = Proposal::MAX_STARTS;
         'attempts: for (attempt, jobs) in (0..).zip(&wanted) {
             for _ in 0..*jobs {
-                if left == 0 || proposal.start_one(group, &self.placer, attempt).is_none() {
+                if left == 0 || !proposal.start_one(group, &self.placer, attempt) {
                     break 'attempts;
                 }
                 left -= 1;

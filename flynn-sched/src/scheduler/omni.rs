@@ -54,6 +54,7 @@ pub(super) fn schedule(
     let serves = |job: &&Arc<Job>| is_steady(job) && cell.is_there(&job.host);
     let may_leave = per_host == 0 || roster.staying.iter().any(serves);
     let (mut missing, mut blocked) = (0, None);
+    let mut starts_left = Proposal::MAX_STARTS;
     for mut spot in spots {
         let id = spot.host.id();
         if !spot.is_meant {
@@ -103,9 +104,10 @@ pub(super) fn schedule(
             proposal.wake_at(&group.id, until);
             blocked.get_or_insert_with(|| describe(&held, &roster, group));
         }
-        let wanted = lacking.saturating_sub(held.count);
+        let wanted = lacking.saturating_sub(held.count).min(starts_left);
         let started = (0..wanted).take_while(|_| proposal.start_on(group, id));
         let started = started.count();
+        starts_left -= started;
         missing += lacking - started;
         if started == wanted {
             continue;

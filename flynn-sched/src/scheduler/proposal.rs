@@ -43,6 +43,10 @@ pub struct Proposal<'a> {
 }
 
 impl<'a> Proposal<'a> {
+    /// How many jobs of one group a round starts at most, so that a huge group does not hold up the others. The rest follow in
+    /// the next rounds. [`start_all`](Self::start_all) has no such bound.
+    pub const MAX_STARTS: usize = 10_000;
+
     pub(super) fn new(
         cell: &'a ClusterState,
         now_ms: u64,
@@ -95,15 +99,17 @@ impl<'a> Proposal<'a> {
     }
 
     /// Places and starts up to `count` more jobs of the group. If there is no room for all of them, the group's status says
-    /// why, and the scheduler is asked again when a host has gained room. Returns how many were started.
+    /// why, and the scheduler is asked again when a host has gained room. Returns how many were started: at most
+    /// [`MAX_STARTS`](Self::MAX_STARTS).
     pub fn start(&mut self, group: &Group, count: usize, placer: &Placer) -> usize {
-        let started = (0..count).take_while(|_| self.start_one(group, placer, 0).is_some());
+        let allowed = count.min(Self::MAX_STARTS);
+        let started = (0..allowed).take_while(|_| self.start_one(group, placer, 0));
         let started = started.count();
-        let mut status = GroupStatus::default();
-        if started < count {
-            status.missing = u32::try_from(count - started).unwrap_or(u32::MAX);
-            status.blocked = Some(self.why_not(group, placer));
-        }
+        let status = GroupStatus {
+            missing: u32::try_from(count - started).unwrap_or(u32::MAX),
+            blocked: (started < allowed).then(|| self.why_not(group, placer)),
+            ..GroupStatus::default()
+        };
         self.note(group, status);
         started
     }
@@ -130,20 +136,17 @@ impl<'a> Proposal<'a> {
         has_room
     }
 
-    /// Places and starts one job of the group, as this attempt of a batch; `None` if there is no room.
-    pub(super) fn start_one(
-        &mut self,
-        group: &Group,
-        placer: &Placer,
-        attempt: u32,
-    ) -> Option<HostId> {
-        let host = placer.place(&Need::of(group), &mut self.board)?;
+    /// Places and starts one job of the group, as this attempt of a batch; `false` if there is no room.
+    pub(super) fn start_one(&mut self, group: &Group, placer: &Placer, attempt: u32) -> bool {
+        let Some(host) = placer.place(&Need::of(group), &mut self.board) else {
+            return false;
+        };
         let job = Job {
             attempt,
-            ..self.new_job(group, host.clone())
+            ..self.new_job(group, host)
         };
         self.change(&group.id, Change::Start(Arc::new(job)));
-        Some(host)
+        true
     }
 
     /// Starts one job of the group on this host, if there is room.

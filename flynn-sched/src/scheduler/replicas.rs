@@ -36,9 +36,10 @@ pub(super) fn schedule(
     if let Some(until) = held.until_ms.filter(|_| missing > 0) {
         proposal.wake_at(&group.id, until);
     }
-    let start = |_: &usize| proposal.start_one(group, &scheduler.placer, 0).is_some();
-    let started = (0..wanted).take_while(start).count();
-    if started < wanted {
+    let allowed = wanted.min(Proposal::MAX_STARTS);
+    let start = |_: &usize| proposal.start_one(group, &scheduler.placer, 0);
+    let started = (0..allowed).take_while(start).count();
+    if started < allowed {
         proposal.wait_for_room(group);
         let lacking = wanted - started;
         // A job that moves only for balance can stay: preempt nobody for it.

@@ -137,12 +137,13 @@ fn as_many_on_every_host_as_there_are_numbers_are_as_many_as_fit() {
 }
 
 #[test]
-fn a_multitude_that_fits_is_placed_by_one_round_and_then_there_is_rest() {
+fn a_multitude_that_fits_is_placed_by_two_rounds_and_then_there_is_rest() {
     let kind = GroupKind::Service { count: MANY };
     let state = with(&cell(HOSTS, MANY / HOSTS), group("g", kind, 1));
     let mut scheduler = ServiceScheduler::new();
-    let (transaction, state) = round(&mut scheduler, &state);
-    assert_eq!(starts(&transaction), MANY as usize);
+    let (first, state) = round(&mut scheduler, &state);
+    let (second, state) = round(&mut scheduler, &state);
+    assert_eq!(starts(&first) + starts(&second), MANY as usize);
     for host in state.hosts() {
         assert_eq!(host.promised, host.host.capacity);
     }

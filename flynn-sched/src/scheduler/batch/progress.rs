@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::{
-    ClusterState, Group, Job, Phase,
+    ClusterState, Group, GroupStatus, Job, Phase,
     clock::millis,
     group::Forgotten,
     scheduler::{
@@ -34,12 +34,13 @@ pub(super) struct Progress<'s> {
 impl<'s> Progress<'s> {
     /// Counts the jobs of the group; removes those that need not be kept.
     pub(super) fn of(cell: &'s ClusterState, group: &Group, proposal: &mut Proposal<'_>) -> Self {
-        let mut progress = Self::default();
-        if let Some(status) = cell.group_status(&group.id) {
-            progress.forgotten.clone_from(&status.forgotten);
-            progress.ended.clone_from(&status.forgotten);
-            progress.last_failure.clone_from(&status.last_failure);
-        }
+        let known = cell.group_status(&group.id).cloned().unwrap_or_default();
+        let mut progress = Self {
+            ended: known.forgotten.clone(),
+            forgotten: known.forgotten.clone(),
+            last_failure: known.last_failure.clone(),
+            ..Self::default()
+        };
         let grace_ms = millis(BatchScheduler::LOST_GRACE);
         let mut ended: Vec<&Arc<Job>> = Vec::new();
         for job in cell.jobs_of(&group.id) {
@@ -60,6 +61,16 @@ impl<'s> Progress<'s> {
                 proposal.remove(&group.id, &job.id);
                 count(at(&mut progress.forgotten, job.attempt), job);
             }
+        }
+        if progress.forgotten != known.forgotten {
+            // Write the counts right behind the removals. The status at the end of the round is refused if any start is, and the
+            // work of the removed jobs would be done again.
+            let status = GroupStatus {
+                forgotten: progress.forgotten.clone(),
+                last_failure: progress.last_failure.clone(),
+                ..GroupStatus::clone(&known)
+            };
+            proposal.note(group, status);
         }
         progress
     }

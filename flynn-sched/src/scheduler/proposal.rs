@@ -246,8 +246,14 @@ impl<'a> Proposal<'a> {
         }
     }
 
-    /// Writes the group's status, unless it is the same already. As long as the group is blocked, `since_ms` stays.
+    /// Writes the group's status, unless it is the same already. As long as the group is blocked, `since_ms` stays. Its
+    /// texts are cut after 2 KiB.
     pub fn note(&mut self, group: &Group, mut status: GroupStatus) {
+        let texts = [&mut status.blocked, &mut status.last_failure];
+        for text in texts.into_iter().flatten() {
+            let end = text.floor_char_boundary(MAX_TEXT_BYTES);
+            text.truncate(end);
+        }
         let present = self.cell.group_status(&group.id);
         if status.blocked.is_some() {
             let since = present.filter(|present| present.blocked.is_some());
@@ -304,3 +310,5 @@ impl<'a> Proposal<'a> {
 
 /// How long a group that lacks room waits until it is tried again, and its status brought up to date.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// The longest text in a status. These texts quote hosts, and a status that the store refuses would end every round early.
+const MAX_TEXT_BYTES: usize = 2048;

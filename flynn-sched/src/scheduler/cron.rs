@@ -61,6 +61,8 @@ impl Scheduler for CronScheduler {
         for id in ids {
             let runs = runs::of(cell, &id);
             match cell.group(&id).map(|group| (group, &group.kind)) {
+                // Another scheduler is in charge of it, or this release cannot read its record: leave its runs alone.
+                Some((group, _)) if group.scheduler.is_some() => {}
                 Some((group, GroupKind::Cron(cron))) => {
                     for run in runs::surplus(cron, &runs) {
                         remove(proposal, &run.group.id);

@@ -218,7 +218,8 @@ impl SimCluster {
     }
 
     /// Runs schedulers for some simulated time. At each moment at which something happens they are all shown the cell,
-    /// propose, and commit in random order, until they come to rest.
+    /// propose, and commit in random order, until they come to rest. At the end, the [log](Self::log) names each group that none
+    /// of them [takes](Scheduler::takes).
     pub fn run(&self, schedulers: &mut [&mut dyn Scheduler], time: Duration) {
         let end = self.now_ms().saturating_add(millis(time));
         let mut agendas: Vec<Agenda> = Vec::new();
@@ -227,13 +228,20 @@ impl SimCluster {
             self.settle(schedulers, &mut agendas);
             let now = self.now_ms();
             if now >= end {
-                return;
+                break;
             }
             let next = self.sim.lock().events.next_ms();
             let wake_times = agendas.iter().filter_map(Agenda::wakes_at);
             let until = next.into_iter().chain(wake_times).min().unwrap_or(end);
             let until = until.clamp(now + 1, end);
             self.advance(Duration::from_millis(until - now));
+        }
+        let state = self.state();
+        for group in state.groups() {
+            if !schedulers.iter().any(|scheduler| scheduler.takes(group)) {
+                let mut sim = self.sim.lock();
+                sim.note(format_args!("no scheduler takes group {}", group.id));
+            }
         }
     }
 

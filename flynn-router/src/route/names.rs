@@ -1,6 +1,10 @@
 //! What a route is named by: an id, a domain, a path. Parsed once at the edge.
 
-use std::{fmt, str::FromStr, sync::Arc};
+use std::{
+    fmt,
+    str::FromStr,
+    sync::{Arc, LazyLock},
+};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -142,7 +146,9 @@ impl PathPrefix {
     /// Every path.
     #[must_use]
     pub fn root() -> Self {
-        Self(Arc::from("/"))
+        // Most routes have this prefix, so they share one copy.
+        static ROOT: LazyLock<Arc<str>> = LazyLock::new(|| Arc::from("/"));
+        Self(Arc::clone(&ROOT))
     }
 
     /// Parses a prefix; a `/` is added at the end if there is none, and an empty text is every path.
@@ -152,7 +158,7 @@ impl PathPrefix {
     /// [`Error::Invalid`] says what is allowed.
     pub fn parse(path: impl AsRef<str>) -> Result<Self> {
         let given = path.as_ref();
-        if given.is_empty() {
+        if matches!(given, "" | "/") {
             return Ok(Self::root());
         }
         let path = if given.ends_with('/') {

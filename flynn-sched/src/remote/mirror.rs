@@ -1,7 +1,7 @@
 //! The mirror: a copy of the stored cell that one watch keeps up to date.
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use flynn_discovery::{
     Backend,
-    backend::{Change, Entry, Key, Revision, WatchEvent},
+    backend::{Change, Entry, Revision, WatchEvent},
 };
 use futures::{StreamExt, stream::BoxStream};
 use serde::{Serialize, de::DeserializeOwned};
@@ -126,24 +126,24 @@ fn removed_jobs(changes: &[Change]) -> Vec<(HostId, JobId)> {
 /// The last change of each key, puts and deletes apart, each in the order of [`CellKey`]. Hosts and descriptions are
 /// deleted last, after the jobs that refer to them.
 fn sorted(changes: Vec<Change>) -> (Vec<(CellKey, Entry)>, Vec<CellKey>) {
-    let mut last: HashMap<Key, Option<Entry>> = HashMap::with_capacity(changes.len());
+    let mut last = BTreeMap::new();
     for change in changes {
-        match change {
-            Change::Put(entry) => last.insert(entry.key.clone(), Some(entry)),
-            Change::Delete(key) => last.insert(key, None),
-            _ => None,
+        let (key, entry) = match change {
+            Change::Put(entry) => (CellKey::parse(&entry.key), Some(entry)),
+            Change::Delete(key) => (CellKey::parse(&key), None),
+            _ => continue,
         };
+        if let Some(key) = key {
+            last.insert(key, entry);
+        }
     }
     let (mut puts, mut deletes) = (Vec::new(), Vec::new());
     for (key, entry) in last {
-        match (CellKey::parse(&key), entry) {
-            (Some(key), Some(entry)) => puts.push((key, entry)),
-            (Some(key), None) => deletes.push(key),
-            (None, _) => {}
+        match entry {
+            Some(entry) => puts.push((key, entry)),
+            None => deletes.push(key),
         }
     }
-    puts.sort_by(|(a, _), (b, _)| a.cmp(b));
-    deletes.sort();
     deletes.sort_by_key(|key| matches!(key, CellKey::Known(_) | CellKey::Spec(_)));
     (puts, deletes)
 }

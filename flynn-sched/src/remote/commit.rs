@@ -22,9 +22,12 @@ use crate::{
 impl DiscoveryCluster {
     pub(super) async fn commit_transaction(&self, transaction: Transaction) -> Result<Committed> {
         let mut mirror = self.mirror_at(transaction.basis).await?;
-        let mut pending = Pending::new(transaction, self.backend.limits());
+        let limits = self.backend.limits();
+        // A part with more changes than the store takes ops would be decided in vain.
+        let most = MAX_CHANGES.min(limits.ops);
+        let mut pending = Pending::new(transaction, limits);
         let mut has_removed = false;
-        while let Some(mut part) = pending.next(&mirror, MAX_CHANGES)? {
+        while let Some(mut part) = pending.next(&mirror, most)? {
             let (compares, ops) = (mem::take(&mut part.compares), mem::take(&mut part.ops));
             match self.backend.commit(compares, ops).await {
                 Ok(revision) => {

@@ -1,9 +1,6 @@
 //! The hosts of a snapshot, and what has been claimed on them since.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use imbl::ordmap::DiffItem;
 use rustc_hash::FxHashMap;
@@ -29,7 +26,7 @@ pub struct Board {
     /// Of namespaces with a quota in which something was claimed or released.
     usage: BTreeMap<Namespace, Usage>,
     /// Of groups that were placed since the snapshot.
-    tallies: HashMap<GroupId, Tally>,
+    tallies: FxHashMap<GroupId, Tally>,
     /// How many jobs were claimed.
     pub(super) claims: usize,
 }
@@ -69,7 +66,7 @@ impl Board {
             zones,
             touched: Vec::new(),
             usage: BTreeMap::new(),
-            tallies: HashMap::new(),
+            tallies: FxHashMap::default(),
             claims: 0,
         }
     }

@@ -2,7 +2,7 @@
 
 mod progress;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use crate::{
     ClusterState, Eviction, Group, GroupKind, GroupStatus, Job, JobId, Placer, Scheduler,
@@ -142,7 +142,7 @@ fn stop_surplus(
     proposal: &mut Proposal<'_>,
     progress: &Progress<'_>,
     count: u32,
-) -> Vec<JobId> {
+) -> BTreeSet<JobId> {
     let open = usize::try_from(count.saturating_sub(progress.succeeded())).unwrap_or(usize::MAX);
     let running = progress.live.iter().copied().filter(|job| !job.is_stopping);
     let mut running: Vec<_> = running.collect();
@@ -164,7 +164,7 @@ fn evict_from_emptied_hosts(
     proposal: &mut Proposal<'_>,
     group: &Group,
     progress: &Progress<'_>,
-    surplus: &[JobId],
+    surplus: &BTreeSet<JobId>,
 ) -> Option<String> {
     let staying = progress
         .live

@@ -80,8 +80,10 @@ pub(super) fn schedule(
             continue;
         }
         if spot.current.len() >= per_host {
-            by_expendability(cell, &mut spot.current);
             let surplus = spot.current.len() - per_host;
+            if surplus > 0 {
+                by_expendability(cell, &mut spot.current);
+            }
             let replaced = spot
                 .old
                 .iter()

@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use async_trait::async_trait;
 use flynn_discovery::backend::{Condition, Revision};
-use futures::{StreamExt as _, stream::BoxStream};
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
 use tokio::sync::watch;
 
 use super::{KeyChange, RouteStore, StoredRoute};
@@ -67,14 +70,19 @@ impl RouteStore for MemoryRouteStore {
     }
 
     fn watch(&self) -> BoxStream<'static, Result<Vec<Route>>> {
-        let changes = tokio_stream::wrappers::WatchStream::new(self.routes.subscribe());
-        changes
-            .map(|routes| Ok(routes.in_order().into_iter().map(|s| s.route).collect()))
-            .boxed()
+        let mut changes = self.routes.subscribe();
+        changes.mark_changed();
+        let lists = stream::unfold(changes, |mut changes| async move {
+            changes.changed().await.ok()?;
+            let stored = changes.borrow_and_update().in_order();
+            let routes: Vec<Route> = stored.into_iter().map(|stored| stored.route).collect();
+            Some((routes, changes))
+        });
+        lists.map(Ok).boxed()
     }
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 struct Routes {
     /// By id: creation, last write, route.
     by_id: BTreeMap<RouteId, (Revision, Revision, Route)>,

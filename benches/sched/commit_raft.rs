@@ -251,9 +251,7 @@ async fn verify(cell: &DiscoveryCluster, placements: usize) -> Result<()> {
     let mut on: BTreeMap<&HostId, Resources> = BTreeMap::new();
     for job in state.jobs() {
         let sum = on.entry(&job.host).or_default();
-        *sum = sum
-            .checked_add(&job.spec.request)
-            .context("a sum overflows")?;
+        *sum = sum.saturating_add(&job.spec.request);
     }
     for (id, sum) in on {
         let host = state.host(id).context("jobs are on hosts")?;

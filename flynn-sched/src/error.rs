@@ -1,6 +1,6 @@
 //! What can go wrong, named by what the caller can do about it.
 
-use crate::{GroupId, HostId, JobId, Namespace};
+use crate::{GroupId, HostId, Namespace};
 
 /// The result of a scheduling operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -48,12 +48,6 @@ pub enum Error {
         host: HostId,
         /// Where the other one is.
         addr: String,
-    },
-    /// The job is not in the cluster.
-    #[error("job {job} is not in the cluster")]
-    UnknownJob {
-        /// The job.
-        job: JobId,
     },
     /// The caller's input is not acceptable; trying again cannot help.
     #[error("{what}: {why}")]

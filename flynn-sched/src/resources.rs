@@ -25,17 +25,7 @@ impl Resources {
             && need.disk_bytes <= self.disk_bytes
     }
 
-    /// The sum, or `None` on overflow.
-    #[must_use]
-    pub fn checked_add(&self, other: &Self) -> Option<Self> {
-        Some(Self {
-            cpu_millis: self.cpu_millis.checked_add(other.cpu_millis)?,
-            memory_bytes: self.memory_bytes.checked_add(other.memory_bytes)?,
-            disk_bytes: self.disk_bytes.checked_add(other.disk_bytes)?,
-        })
-    }
-
-    /// The sum; a part that overflows stays at the largest number. For sums of facts that may be absurd.
+    /// The sum; a part that overflows stays at the largest number.
     #[must_use]
     pub fn saturating_add(&self, other: &Self) -> Self {
         Self {

@@ -89,7 +89,7 @@ pub fn obstacle(host: &HostState, need: &Need<'_>) -> Option<Obstacle> {
         Obstacle::SameGroup
     } else if taken_port(host, spec).is_some() {
         Obstacle::Port
-    } else if !spec.named.is_empty() && !described.named.fits(&host.promised_named, &spec.named) {
+    } else if !described.named.fits(&host.promised_named, &spec.named) {
         Obstacle::Named
     } else if described.max_jobs.is_some_and(|max| host.live() >= max)
         && spec.partition == Partition::User

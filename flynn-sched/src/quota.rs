@@ -44,18 +44,14 @@ impl Usage {
     /// Adds a job.
     pub fn add(&mut self, spec: &JobSpec) {
         self.resources = self.resources.saturating_add(&spec.request);
-        if !spec.named.is_empty() {
-            self.named.add(&spec.named);
-        }
+        self.named.add(&spec.named);
         self.jobs = self.jobs.saturating_add(1);
     }
 
     /// Takes a job away.
     pub fn sub(&mut self, spec: &JobSpec) {
         self.resources = self.resources.saturating_sub(&spec.request);
-        if !spec.named.is_empty() {
-            self.named.sub(&spec.named);
-        }
+        self.named.sub(&spec.named);
         self.jobs = self.jobs.saturating_sub(1);
     }
 }

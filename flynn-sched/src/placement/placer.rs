@@ -143,24 +143,20 @@ impl Placer {
                 return format!("its volume {} is on {host}, which is down", volume.label());
             }
         }
-        let mut counts: BTreeMap<(Option<Obstacle>, &'static str), usize> = BTreeMap::new();
+        let mut counts: BTreeMap<Option<Obstacle>, usize> = BTreeMap::new();
         let mut nearest: Option<(Option<Obstacle>, f64, usize)> = None;
         for (at, host) in board.hosts().iter().enumerate() {
-            let (found, name, distance) = match obstacle(host, need) {
+            let (found, distance) = match obstacle(host, need) {
                 Some(Obstacle::Resources) => {
                     let missing = need.spec.request.saturating_sub(&host.free());
                     let distance = missing.dominant_share(&need.spec.request);
-                    (
-                        Some(Obstacle::Resources),
-                        Obstacle::Resources.name(),
-                        distance,
-                    )
+                    (Some(Obstacle::Resources), distance)
                 }
-                Some(found) => (Some(found), found.name(), 0.0),
-                None if self.lack(need, host).is_some() => (None, "filters", 0.0),
+                Some(found) => (Some(found), 0.0),
+                None if self.lack(need, host).is_some() => (None, 0.0),
                 None => return format!("host {} can take it", host.id()),
             };
-            *counts.entry((found, name)).or_default() += 1;
+            *counts.entry(found).or_default() += 1;
             // A host that only a filter refuses is nearer than any other.
             let is_nearer = nearest.is_none_or(|(known, than, _)| {
                 let rank = |found: Option<Obstacle>| (found.is_none(), found);
@@ -190,7 +186,7 @@ impl Placer {
         }
         let counts = counts
             .iter()
-            .map(|((_, name), hosts)| format!("{name}: {hosts}"));
+            .map(|(found, hosts)| format!("{}: {hosts}", found.map_or("filters", Obstacle::name)));
         let counts: Vec<String> = counts.collect();
         let all = match hosts {
             1 => "the one host cannot take it".to_owned(),

@@ -77,7 +77,7 @@ impl Redacted {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{GroupId, GroupKind, Host, HostId, JobId, JobStatus, Resources, Transaction};
+    use crate::{GroupId, GroupKind, Host, HostId, JobId, Resources, Transaction};
 
     #[test]
     fn a_redacted_snapshot_has_no_secrets_and_the_same_jobs() {
@@ -95,17 +95,8 @@ mod tests {
             let id = GroupId::parse(id).unwrap();
             Group::new(id, GroupKind::Service { count: 1 }, spec)
         };
-        let old = Job {
-            id: JobId::parse("j1").unwrap(),
-            group: GroupId::parse("web").unwrap(),
-            host: id,
-            spec: spec("hunter1"),
-            is_stopping: false,
-            evicted: None,
-            placed_at_ms: 1,
-            attempt: 0,
-            status: JobStatus::default(),
-        };
+        let (job, web) = (JobId::parse("j1").unwrap(), GroupId::parse("web").unwrap());
+        let old = Job::new(job, web, id, spec("hunter1"));
         let transaction = Transaction::on(&state)
             .put_group(group("web", spec("hunter2")))
             .put_group(group("api", spec("hunter2")))

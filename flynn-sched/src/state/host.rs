@@ -111,9 +111,7 @@ impl HostState {
     pub(crate) fn count_in(&mut self, group: &GroupId, spec: &Arc<JobSpec>) {
         self.live += 1;
         self.promised = self.promised.saturating_add(&spec.request);
-        if !spec.named.is_empty() {
-            self.promised_named.add(&spec.named);
-        }
+        self.promised_named.add(&spec.named);
         if can_exclude_others(spec) {
             self.neighbours.push(Neighbour {
                 group: group.clone(),
@@ -126,9 +124,7 @@ impl HostState {
     pub(crate) fn count_out(&mut self, group: &GroupId, spec: &JobSpec) {
         self.live = self.live.saturating_sub(1);
         self.promised = self.promised.saturating_sub(&spec.request);
-        if !spec.named.is_empty() {
-            self.promised_named.sub(&spec.named);
-        }
+        self.promised_named.sub(&spec.named);
         if can_exclude_others(spec) {
             let mut all = self.neighbours.iter();
             if let Some(at) = all.position(|other| other.group == *group && *other.spec == *spec) {

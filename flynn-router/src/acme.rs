@@ -53,7 +53,7 @@ use rustls::{
 
 pub(crate) use self::store::follow_challenges;
 use self::{store::Store, worker::Worker};
-use crate::{Domain, Error, Result, RouteStore};
+use crate::{Domain, Result, RouteStore, error::invalid};
 
 /// Obtains a certificate for every route that asks for one, and renews it at two thirds of its life, or when the authority says.
 ///
@@ -106,16 +106,14 @@ impl Acme {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] when it is not a certificate.
+    /// [`Error::Invalid`](crate::Error::Invalid) when it is not a certificate.
     pub fn with_root(mut self, root: &str) -> Result<Self> {
         let mut roots = RootCertStore::empty();
         let added = CertificateDer::from_pem_slice(root.as_bytes())
             .is_ok_and(|certificate| roots.add(certificate).is_ok());
         if !added {
-            return Err(Error::Invalid {
-                what: "the root of the authority".to_owned(),
-                why: "it must be a certificate in PEM".to_owned(),
-            });
+            let why = "it must be a certificate in PEM";
+            return Err(invalid("the root of the authority", why));
         }
         self.roots = Some(Arc::new(roots));
         Ok(self)

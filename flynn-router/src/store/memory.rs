@@ -16,17 +16,10 @@ use crate::{Error, PrivateKey, Result, Route, RouteId};
 /// Routes in this process, for tests and for a router with a fixed list.
 ///
 /// Clones share the routes.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct MemoryRouteStore {
     // The channel is the store: its value is behind a lock, and every change of it is an event.
     routes: Arc<watch::Sender<Routes>>,
-}
-
-impl Default for MemoryRouteStore {
-    fn default() -> Self {
-        let routes = Arc::new(watch::Sender::new(Routes::default()));
-        Self { routes }
-    }
 }
 
 impl MemoryRouteStore {
@@ -84,8 +77,8 @@ impl RouteStore for MemoryRouteStore {
 
 #[derive(Debug, Default)]
 struct Routes {
-    /// By id: creation, last write, route.
-    by_id: BTreeMap<RouteId, (Revision, Revision, Route)>,
+    /// Each route, with the revision that created it.
+    by_id: BTreeMap<RouteId, (Revision, StoredRoute)>,
     /// The private keys of the routes' certificates.
     keys: BTreeMap<RouteId, PrivateKey>,
     revision: Revision,
@@ -93,27 +86,19 @@ struct Routes {
 
 impl Routes {
     fn get(&self, id: &RouteId) -> Option<StoredRoute> {
-        let (_, version, route) = self.by_id.get(id)?;
-        Some(StoredRoute {
-            route: route.clone(),
-            version: *version,
-        })
+        self.by_id.get(id).map(|(_, stored)| stored.clone())
     }
 
     fn in_order(&self) -> Vec<StoredRoute> {
         let mut routes: Vec<_> = self.by_id.values().collect();
         routes.sort_by_key(|(created, ..)| *created);
-        let stored = |(_, version, route): &(Revision, Revision, Route)| StoredRoute {
-            route: route.clone(),
-            version: *version,
-        };
-        routes.into_iter().map(stored).collect()
+        routes.into_iter().map(|(_, it)| it.clone()).collect()
     }
 
     fn put(&mut self, mut route: Route, condition: Condition) -> Result<Revision> {
         let id = route.id;
         self.check(&id, condition)?;
-        let others = self.by_id.values().map(|(.., other)| other);
+        let others = self.by_id.values().map(|(_, other)| &other.route);
         if let Some(other) = others
             .filter(|other| other.id != id)
             .find(|other| other.rule.collides(&route.rule))
@@ -121,19 +106,18 @@ impl Routes {
             let route = Box::new(other.clone());
             return Err(Error::Duplicate { route });
         }
-        let present = self.by_id.get(&id).map(|(.., route)| route);
-        match KeyChange::take(&mut route, present)? {
+        let present = self.by_id.get(&id);
+        match KeyChange::take(&mut route, present.map(|(_, stored)| &stored.route))? {
             KeyChange::Keep => {}
             KeyChange::Put(key) => drop(self.keys.insert(id, key)),
             KeyChange::Delete => drop(self.keys.remove(&id)),
         }
         self.revision.0 += 1;
-        let created = self
-            .by_id
-            .get(&id)
-            .map_or(self.revision, |(created, ..)| *created);
-        self.by_id.insert(id, (created, self.revision, route));
-        Ok(self.revision)
+        let version = self.revision;
+        let created = present.map_or(version, |(created, _)| *created);
+        let stored = StoredRoute { route, version };
+        self.by_id.insert(id, (created, stored));
+        Ok(version)
     }
 
     /// Was there anything to remove?
@@ -144,7 +128,7 @@ impl Routes {
     }
 
     fn check(&self, id: &RouteId, condition: Condition) -> Result<()> {
-        let version = self.by_id.get(id).map(|(_, version, _)| *version);
+        let version = self.by_id.get(id).map(|(_, stored)| stored.version);
         let holds = match condition {
             Condition::Absent => version.is_none(),
             Condition::Present => version.is_some(),

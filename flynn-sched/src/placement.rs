@@ -96,7 +96,7 @@ pub trait Filter: fmt::Debug + Send + Sync {
 
 /// Says which of the hosts that can take a job is better.
 pub trait Score: fmt::Debug + Send + Sync {
-    /// How good the host is by itself, from 0 to 1; higher is better. What is less counts as 0, what is more as 1, and what
-    /// is not a number as 0. The scale should not depend on the other hosts, so that weights mean the same in every cell.
+    /// How good the host is by itself, from 0 to 1; higher is better. Other values are clamped to that range, and NaN
+    /// counts as 0. The scale should not depend on the other hosts, so that weights mean the same in every cell.
     fn score(&self, need: &Need<'_>, host: &HostState) -> f64;
 }

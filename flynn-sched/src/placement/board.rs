@@ -71,7 +71,7 @@ impl Board {
         }
     }
 
-    /// Brings it to another snapshot. Claims are forgotten: what became of them is in the snapshot.
+    /// Brings it to another snapshot. Claims are forgotten: the snapshot has those that were committed.
     ///
     /// It costs as much as has changed, unless hosts came or went or moved to other zones.
     pub fn refresh(&mut self, cell: &ClusterState) {

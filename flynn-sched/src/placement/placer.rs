@@ -238,7 +238,7 @@ impl Placer {
         let mut total = spread;
         for (score, weight) in &self.scores {
             let value = score.score(need, host);
-            // What is not a number counts nothing.
+            // This also leaves out NaN.
             if value > 0.0 {
                 total += weight * value.min(1.0);
             }

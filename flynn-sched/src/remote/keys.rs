@@ -10,7 +10,7 @@ use crate::{Error, GroupId, HostId, JobId, Namespace, Result, remote::specs::Spe
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum CellKey {
     // The changes of one transaction are applied in this order: hosts before their jobs, jobs before their statuses.
-    /// There is nothing in it.
+    /// The host is a worker while this key exists.
     Worker(HostId),
     Host(HostId),
     Known(HostId),

@@ -158,7 +158,7 @@ impl Mirror {
         Arc::make_mut(&mut self.state)
     }
 
-    /// Keeps the record if this release would write another one for what it has read.
+    /// Keeps the raw record if writing the parsed value again would change it: it may have fields of a later release.
     fn compare(&mut self, key: &CellKey, record: &Bytes, read: &impl Serialize) {
         if serde_json::to_vec(read).is_ok_and(|written| written == *record) {
             self.unread.remove(key);
@@ -204,7 +204,7 @@ impl Mirror {
                 self.state_mut().put_group(Arc::new(group), version);
             }
             CellKey::Spec(hash) => {
-                // What is under a hash never changes.
+                // The description under a hash never changes.
                 if self.specs.get(hash).is_none()
                     && let Some(spec) = read::<JobSpec>(&entry.value, &key)
                 {

@@ -136,17 +136,17 @@ pub(super) fn schedule(
     proposal.note(group, status);
 }
 
-/// A host and what it has of the group.
+/// A host, with the group's jobs on it.
 struct Spot<'s> {
     host: &'s HostState,
-    /// Is it to have jobs of the group now?
+    /// Should the host run jobs of the group now?
     is_meant: bool,
-    /// Is it to have no new ones, whatever else runs there?
+    /// Would the host get no new job of the group even if it were empty and healthy?
     is_unwanted: bool,
     /// May its current jobs stay although it gets no new ones?
     keeps_current: bool,
     current: Vec<&'s Arc<Job>>,
-    /// Jobs that are to leave, or run what the group no longer is.
+    /// Jobs that must leave the host, or that have an older description.
     old: Vec<&'s Arc<Job>>,
 }
 

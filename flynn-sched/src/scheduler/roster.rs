@@ -56,7 +56,7 @@ impl<'s> Roster<'s> {
         roster
     }
 
-    /// The jobs that ended without being told to, and run what the group is.
+    /// The jobs that ended without being told to, and have the group's present description.
     pub(super) fn failures(&self, group: &Group) -> impl Iterator<Item = &'s Job> {
         let ended = self.ended.iter().copied().map(AsRef::as_ref);
         ended.filter(|job: &&Job| !job.is_stopping && is_current(job, group))

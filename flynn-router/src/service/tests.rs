@@ -181,3 +181,31 @@ async fn what_is_known_stays_when_the_source_is_lost() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(service.view().endpoints.len(), 1);
 }
+
+#[test]
+fn names_that_get_no_answer_are_waited_for_together() {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .max_blocking_threads(1)
+        .build()
+        .unwrap();
+    // Lookups need the one blocking thread, so they hang until `_release` is dropped.
+    let (_release, released) = std::sync::mpsc::channel::<()>();
+    let _hanging = runtime.spawn_blocking(move || released.recv());
+    runtime.block_on(async {
+        let addrs = ["localhost:1", "localhost:2", "localhost:3", "127.0.0.1:4"];
+        let context = ServiceContext {
+            source: Arc::new(StaticSource::new().with(name(), addrs)),
+            balancer: Arc::new(LeastLoaded),
+            key: CookieKey::new([0; 32]),
+            zone: None,
+            counters: Arc::default(),
+        };
+        let service = Service::start(name(), context);
+        for _ in 0..90 {
+            tokio::time::advance(Duration::from_millis(100)).await;
+        }
+        assert_eq!(service.view().endpoints.len(), 1);
+    });
+}

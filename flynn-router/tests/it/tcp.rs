@@ -10,7 +10,7 @@ use flynn_discovery::backend::Condition;
 use flynn_router::{Limits, Route, RouteStore as _};
 use tokio::{
     io::AsyncWriteExt as _,
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpStream, UdpSocket},
 };
 
 use crate::{
@@ -228,4 +228,52 @@ async fn ports_without_clients_use_up_no_connections() {
         let answer = tokio::time::timeout(Duration::from_secs(10), stage.get("test", "/"));
         assert_eq!(answer.await.expect("a connection is free").0, 200);
     }
+}
+
+/// A router for two connections that has this route to `db`, and an HTTP route to `www`.
+async fn crowded(route: Route, db: &Backend, www: &Backend) -> Stage {
+    let scene = Scene::simple(&[www.addr]).await.route(route).await;
+    let mut limits = Limits::default();
+    limits.max_connections = 2;
+    scene
+        .instance("db", db.addr)
+        .await
+        .start_with(|builder| builder.with_tcp_routes(IP, |_| true).with_limits(limits))
+        .await
+}
+
+#[tokio::test]
+async fn idle_connections_of_a_tcp_route_do_not_lock_http_out() {
+    let (db, www) = (echo("a:").await, Backend::named("hello").await);
+    let addr = SocketAddr::new(IP, free_port().await);
+    let stage = crowded(Route::tcp(addr.port(), service("db")).unwrap(), &db, &www).await;
+    let mut first = Client::connect(addr).await;
+    let mut second = Client::connect(addr).await;
+    assert_eq!(first.exactly(2).await.unwrap(), b"a:");
+    let answer = tokio::time::timeout(Duration::from_secs(10), stage.get("test", "/"));
+    assert_eq!(answer.await.expect("a connection is free").0, 200);
+    // The second client has waited for its turn.
+    drop(first);
+    assert_eq!(second.exactly(2).await.unwrap(), b"a:");
+}
+
+#[tokio::test]
+async fn udp_sessions_do_not_lock_http_out() {
+    let (db, www) = (echo("a:").await, Backend::named("hello").await);
+    // It takes the datagrams, so that the sessions last.
+    let _silent = UdpSocket::bind(db.addr).await.unwrap();
+    let port = free_port().await;
+    let stage = crowded(Route::udp(port, service("db")).unwrap(), &db, &www).await;
+    let mut clients = Vec::new();
+    for _ in 0..2 {
+        let client = UdpSocket::bind((IP, 0)).await.unwrap();
+        client.send_to(b"x", (IP, port)).await.unwrap();
+        clients.push(client);
+    }
+    until("a session", async || {
+        (stage.monitor.stats().connections > 0).then_some(())
+    })
+    .await;
+    let answer = tokio::time::timeout(Duration::from_secs(10), stage.get("test", "/"));
+    assert_eq!(answer.await.expect("a connection is free").0, 200);
 }

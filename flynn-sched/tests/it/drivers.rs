@@ -237,6 +237,51 @@ async fn a_driver_outlives_a_store_that_fails() {
     running.end().await;
 }
 
+/// A cell whose store never takes a job of the group `g`.
+#[derive(Debug)]
+struct Picky(LocalCluster);
+
+#[async_trait::async_trait]
+impl Cluster for Picky {
+    async fn snapshot(&self) -> Result<Arc<ClusterState>, Error> {
+        self.0.snapshot().await
+    }
+
+    async fn commit(&self, transaction: Transaction) -> Result<Committed, Error> {
+        let is_bad =
+            |change: &Change| matches!(change, Change::Start(job) if job.group.as_str() == "g");
+        if transaction.changes.iter().any(is_bad) {
+            return Err(Error::Store {
+                operation: "committing",
+                is_transient: false,
+                source: "too large".into(),
+            });
+        }
+        self.0.commit(transaction).await
+    }
+
+    fn watch(&self) -> BoxStream<'static, Result<Arc<ClusterState>, Error>> {
+        self.0.watch()
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_that_the_store_never_takes_does_not_stop_later_schedulers() {
+    let cell = LocalCluster::new(Arc::new(ManualClock::at(1)));
+    let _member = cell.join(host("a", 100)).await.unwrap();
+    put(&cell, GroupKind::Service { count: 1 }).await;
+    let (count, retries) = (1, 0);
+    let batch = group("batch", GroupKind::Batch { count, retries }, 1);
+    cell.commit(Transaction::default().put_group(batch))
+        .await
+        .unwrap();
+    let mut driver = Driver::on_tokio(Arc::new(Picky(cell.clone())))
+        .with_scheduler(ServiceScheduler::new())
+        .with_scheduler(BatchScheduler::new());
+    assert!(driver.round(cell.state()).await.is_err());
+    assert_eq!(cell.state().jobs_of(&group_id("batch")).count(), 1);
+}
+
 /// Proposes one job more than there is room for, again and again.
 #[derive(Debug)]
 struct Stubborn;

@@ -192,6 +192,25 @@ fn a_batch_remembers_its_removed_jobs_although_a_start_is_refused() {
     assert_eq!(status(&state).succeeded, 55);
 }
 
+/// A stored cell commits a large transaction in parts, and the scheduler may crash after any of them.
+#[test]
+fn a_batch_counts_each_job_once_wherever_its_transaction_is_cut() {
+    let (count, retries) = (55, 0);
+    let batch = group("g", GroupKind::Batch { count, retries }, 1);
+    let mut scheduler = BatchScheduler::new();
+    let (_, state) = round(&mut scheduler, &with(&cell(1, 55), batch));
+    let ends = state.jobs().map(|job| (job.id.clone(), phase(Phase::Done)));
+    let state = state.reported(&host_id("h0"), ends.collect());
+    let (mut proposed, _) = round(&mut scheduler, &state);
+    while proposed.changes.pop().is_some() {
+        let cut = state.apply(&proposed).unwrap().state;
+        let (next, after) = round(&mut scheduler, &cut);
+        assert_eq!(starts(&next), 0);
+        assert_eq!(status(&after).succeeded, 55);
+        assert_eq!(after.jobs().count(), BatchScheduler::HISTORY);
+    }
+}
+
 /// The store would refuse such a status in every round, and all changes behind it would wait for ever.
 #[test]
 fn a_long_text_of_a_host_does_not_make_a_status_too_large_to_store() {

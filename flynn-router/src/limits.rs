@@ -13,8 +13,12 @@ use rustix::process::{Resource, getrlimit};
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Client connections at a time; more wait for their turn. Default 16,384, or half of the files that the process may open, since
-    /// a client's request takes a connection to a backend, too.
+    /// Connections to the HTTP and HTTPS ports at a time; more wait for their turn.
+    ///
+    /// TCP, UDP and TLS passthrough routes together have a separate bound of half this number, so they cannot lock HTTP out.
+    /// Beyond that bound, TCP clients wait and the others are dropped. TLS passthrough counts for both bounds.
+    ///
+    /// Default 16,384, or a third of the files that the process may open, since each client takes a connection to a backend, too.
     pub max_connections: usize,
     /// The longest head of a request or response, in bytes. Default 64 KiB; no more than 100 header lines.
     pub max_head_bytes: usize,
@@ -46,7 +50,7 @@ impl Default for Limits {
         let files = getrlimit(Resource::Nofile).current;
         let files = files.and_then(|files| usize::try_from(files).ok());
         Self {
-            max_connections: files.map_or(MOST, |files| MOST.min(files / 2)).max(1),
+            max_connections: files.map_or(MOST, |files| MOST.min(files / 3)).max(1),
             max_head_bytes: 64 * 1024,
             head_timeout: Duration::from_secs(30),
             keep_alive_timeout: Duration::from_secs(300),

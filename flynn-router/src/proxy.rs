@@ -58,8 +58,11 @@ pub(crate) struct Proxy {
     pub(crate) rest: Arc<Counts>,
     pub(crate) log: Option<AccessLog>,
     pub(crate) drain: Arc<Drain>,
-    /// One permit for each client connection, UDP session, and HTTP/2 stream beyond the first of its connection.
+    /// One permit for each connection to an HTTP or HTTPS port, and each HTTP/2 stream beyond the first of its connection.
     pub(crate) permits: Arc<Semaphore>,
+    /// One permit for each connection or session of a TCP, UDP or TLS passthrough route. These may last for ever, so they have
+    /// a bound of their own and cannot lock HTTP out.
+    pub(crate) raw_permits: Arc<Semaphore>,
     pub(crate) challenges: Arc<Challenges>,
     /// The networks of proxies whose `X-Forwarded-*` headers are believed.
     pub(crate) trusted: Vec<Network>,
@@ -79,6 +82,7 @@ impl Proxy {
     ) -> Self {
         Self {
             permits: Arc::new(Semaphore::new(limits.max_connections)),
+            raw_permits: Arc::new(Semaphore::new(limits.max_connections.div_ceil(2))),
             table: ArcSwap::default(),
             is_ready: watch::Sender::new(false),
             limits,

@@ -130,7 +130,8 @@ impl Router {
             };
             acceptors.spawn(async move {
                 first_routes(&proxy).await;
-                accept::run(listener, proxy, pending(), serve).await;
+                let permits = Arc::clone(&proxy.permits);
+                accept::run(listener, permits, proxy, pending(), serve).await;
             });
         }
         #[cfg(feature = "acme")]

@@ -82,7 +82,7 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
                     proxy.counters.no_backend.add();
                     continue;
                 };
-                let permit = Arc::clone(&proxy.permits).try_acquire_owned();
+                let permit = Arc::clone(&proxy.raw_permits).try_acquire_owned();
                 let (Ok(permit), true) = (permit, sessions.len() < MAX_SESSIONS) else {
                     continue;
                 };

@@ -5,17 +5,18 @@ use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 use rustix::net::sockopt;
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::OwnedSemaphorePermit,
+    sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
     time::sleep,
 };
 
 use crate::proxy::Proxy;
 
-/// Serves each connection in a task until `closed` is ready or the drain begins, then waits for the tasks. Dropping this future
-/// ends them.
+/// Serves each connection in a task, with one of `permits`, until `closed` is ready or the drain begins. Then waits for the tasks.
+/// Dropping this future ends them.
 pub(super) async fn run<F>(
     listener: TcpListener,
+    permits: Arc<Semaphore>,
     proxy: Arc<Proxy>,
     closed: impl Future<Output = ()> + Send,
     serve: impl Fn(Arc<Proxy>, TcpStream, SocketAddr, SocketAddr) -> F + Send + Sync,
@@ -44,14 +45,14 @@ pub(super) async fn run<F>(
         };
         // Take the permit only for a client that is there: idle listeners must not hold the permits that others need.
         if let Some(accepted) = accepted
-            && let Ok(permit) = Arc::clone(&proxy.permits).acquire_owned().await
+            && let Ok(permit) = Arc::clone(&permits).acquire_owned().await
         {
             spawn(&mut connections, accepted, permit);
         }
     }
     // Serve the backlog, as far as there are permits: its clients are connected already, and closing the listener would reset them.
     for accepted in queued(listener) {
-        let Ok(permit) = Arc::clone(&proxy.permits).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
             break;
         };
         spawn(&mut connections, accepted, permit);

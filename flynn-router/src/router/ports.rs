@@ -120,7 +120,8 @@ impl Ports {
                     let target = RawTarget::clone(&current.load());
                     tcp::serve(proxy, target, stream, peer, local)
                 };
-                let accepting = accept::run(listen_shared(addr)?, proxy, closed, serve);
+                let permits = Arc::clone(&proxy.raw_permits);
+                let accepting = accept::run(listen_shared(addr)?, permits, proxy, closed, serve);
                 self.acceptors.spawn(accepting);
             }
             PortId::Udp(_) => {

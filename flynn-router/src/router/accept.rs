@@ -44,10 +44,12 @@ pub(super) async fn run<F>(
             () = &mut draining => break,
         };
         // Take the permit only for a client that is there: idle listeners must not hold the permits that others need.
-        if let Some(accepted) = accepted
-            && let Ok(permit) = Arc::clone(&permits).acquire_owned().await
-        {
-            spawn(&mut connections, accepted, permit);
+        let Some(accepted) = accepted else { continue };
+        tokio::select! {
+            biased;
+            Ok(permit) = Arc::clone(&permits).acquire_owned() => spawn(&mut connections, accepted, permit),
+            () = &mut closed => break,
+            () = &mut draining => break,
         }
     }
     // Serve the backlog, as far as there are permits: its clients are connected already, and closing the listener would reset them.

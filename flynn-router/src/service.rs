@@ -293,10 +293,17 @@ impl Follower {
     }
 
     async fn apply(&self, set: InstanceSet) {
+        /// How many names are looked up at a time; each lookup takes a thread.
+        const MAX_LOOKUPS: usize = 64;
+        let lookups: Vec<_> = set.instances.iter().map(resolve).collect();
+        let addrs: Vec<_> = futures::stream::iter(lookups)
+            .buffered(MAX_LOOKUPS)
+            .collect()
+            .await;
         let old = self.state.view.load_full();
         let mut endpoints: Vec<Arc<Endpoint>> = Vec::with_capacity(set.instances.len());
-        for instance in &set.instances {
-            match resolve(instance).await {
+        for (instance, addr) in set.instances.iter().zip(addrs) {
+            match addr {
                 Ok(addr) => endpoints.push(self.endpoint(&old, instance, addr)),
                 Err(error) => {
                     let service = &self.state.name;

@@ -163,7 +163,8 @@ impl Driver {
     ///
     /// # Errors
     ///
-    /// [`Error::Store`] when the cell cannot be reached.
+    /// [`Error::Store`] when the cell cannot be reached, or when its store refuses a transaction for good. In the second
+    /// case the other transactions and schedulers still have their turn.
     pub async fn round(&mut self, mut state: Arc<ClusterState>) -> Result<Rounded> {
         let mut rounded = Rounded {
             state: Arc::clone(&state),
@@ -181,6 +182,7 @@ impl Driver {
             }
         }
         self.stands_by_since_ms = None;
+        let mut permanent_error = None;
         for (scheduler, agenda) in &mut self.schedulers {
             let mut has_conflict = true;
             let mut attempts = 0;
@@ -197,9 +199,13 @@ impl Driver {
                 for transaction in agenda.round(scheduler.as_mut(), &state, now_ms, ids) {
                     let name = scheduler.name();
                     let committed = commit(&*self.cluster, &self.counters, name, transaction);
-                    let committed = committed.await?;
-                    has_conflict |= committed.is_none();
-                    state = committed.unwrap_or(state);
+                    match committed.await {
+                        Ok(Some(newest)) => state = newest,
+                        Ok(None) => has_conflict = true,
+                        Err(error) if error.is_transient() => return Err(error),
+                        // The next round would end here too, and later schedulers would never run.
+                        Err(error) => permanent_error = Some(error),
+                    }
                 }
             }
             rounded.is_contended |= has_conflict;
@@ -207,7 +213,7 @@ impl Driver {
             rounded.wake_at_ms = times.min();
         }
         rounded.state = state;
-        Ok(rounded)
+        permanent_error.map_or(Ok(rounded), Err)
     }
 
     /// Does this driver schedule? Of the drivers that run as jobs of one group, the first that is up does. If none is up,

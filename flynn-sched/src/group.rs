@@ -2,11 +2,11 @@
 
 mod cron;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{GroupId, JobSpec};
+use crate::{GroupId, JobId, JobSpec};
 
 pub use cron::{Cron, Missed, Overlap};
 
@@ -122,6 +122,9 @@ pub struct GroupStatus {
     /// How the removed jobs of a batch ended, by attempt.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub forgotten: Vec<Forgotten>,
+    /// Jobs of a batch that are being removed. `forgotten` counts them already, although they may still be in the cell.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub removing: BTreeSet<JobId>,
     /// How a job of a batch failed last.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<String>,

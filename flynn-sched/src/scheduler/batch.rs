@@ -92,6 +92,7 @@ impl BatchScheduler {
             is_complete,
             completed_ms: is_complete.then(|| completed_ms.unwrap_or(now_ms)),
             forgotten: progress.forgotten,
+            removing: progress.removing,
             last_failure: progress.last_failure,
             ..GroupStatus::default()
         };

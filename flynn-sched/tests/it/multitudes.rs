@@ -211,6 +211,23 @@ fn a_batch_counts_each_job_once_wherever_its_transaction_is_cut() {
     }
 }
 
+#[test]
+fn a_job_that_was_counted_as_lost_is_stopped_if_its_host_returns_before_the_removal() {
+    let (count, retries) = (1, 0);
+    let batch = group("g", GroupKind::Batch { count, retries }, 1);
+    let mut scheduler = BatchScheduler::new();
+    let (_, state) = round(&mut scheduler, &with(&cell(1, 1), batch));
+    let state = state.host_lost(&host_id("h0"), 1);
+    let (mut proposed, _) = round(&mut scheduler, &state);
+    // Only the guard and the counts are committed.
+    proposed.changes.truncate(2);
+    let state = state.apply(&proposed).unwrap().state;
+    let state = state.host_joined(host("h0", 1), 2).unwrap();
+    let (_, state) = round(&mut scheduler, &state);
+    assert!(state.jobs().next().unwrap().is_stopping);
+    assert_eq!(status(&state).failed, 1);
+}
+
 /// The store would refuse such a status in every round, and all changes behind it would wait for ever.
 #[test]
 fn a_long_text_of_a_host_does_not_make_a_status_too_large_to_store() {

@@ -1,9 +1,9 @@
 //! How far a batch is.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    ClusterState, Group, GroupStatus, Job, Phase,
+    ClusterState, Group, GroupStatus, Job, JobId, Phase,
     clock::millis,
     group::Forgotten,
     scheduler::{
@@ -25,6 +25,8 @@ pub(super) struct Progress<'s> {
     live_by_attempt: Vec<u32>,
     /// What will be remembered of jobs that are removed, after this round.
     pub(super) forgotten: Vec<Forgotten>,
+    /// Jobs that `forgotten` counts, and that are still in the cell.
+    pub(super) removing: BTreeSet<JobId>,
     /// Failed jobs whose successors are waiting for their delay.
     pub(super) waiting: u32,
     /// How a job failed last.
@@ -35,7 +37,9 @@ impl<'s> Progress<'s> {
     /// Counts the jobs of the group; removes those that need not be kept.
     pub(super) fn of(cell: &'s ClusterState, group: &Group, proposal: &mut Proposal<'_>) -> Self {
         let known = cell.group_status(&group.id).cloned().unwrap_or_default();
+        let left_over = known.removing.iter().filter(|id| cell.job(id).is_some());
         let mut progress = Self {
+            removing: left_over.cloned().collect(),
             ended: known.forgotten.clone(),
             forgotten: known.forgotten.clone(),
             last_failure: known.last_failure.clone(),
@@ -44,10 +48,14 @@ impl<'s> Progress<'s> {
         let grace_ms = millis(BatchScheduler::LOST_GRACE);
         let mut ended: Vec<&Arc<Job>> = Vec::new();
         for job in cell.jobs_of(&group.id) {
-            if job.status.phase.is_final() {
+            if known.removing.contains(&job.id) {
+                // An earlier round has counted it.
+            } else if job.status.phase.is_final() {
                 ended.push(job);
-            } else if is_lost(cell.host(&job.host), grace_ms, group, proposal) {
-                progress.give_up_lost(job, proposal);
+            } else if is_lost(cell.host(&job.host), grace_ms, group, proposal)
+                && progress.removing.len() < MAX_REMOVING
+            {
+                progress.give_up_lost(job);
             } else {
                 progress.live.push(job);
                 *at(&mut progress.live_by_attempt, job.attempt) += 1;
@@ -57,20 +65,29 @@ impl<'s> Progress<'s> {
         let surplus = ended.len().saturating_sub(BatchScheduler::HISTORY);
         for (nth, job) in ended.into_iter().enumerate() {
             progress.count_end(job, proposal);
-            if nth < surplus {
-                proposal.remove(&group.id, &job.id);
+            if nth < surplus && progress.removing.len() < MAX_REMOVING {
+                progress.removing.insert(job.id.clone());
                 count(at(&mut progress.forgotten, job.attempt), job);
             }
         }
-        if progress.forgotten != known.forgotten {
-            // Write the counts right behind the removals. The status at the end of the round is refused if any start is, and the
-            // work of the removed jobs would be done again.
+        if !progress.removing.is_subset(&known.removing) {
+            // Write the counts before the removals. A transaction may be applied only in part, and the work of a job that is
+            // removed but not counted would be done again.
             let status = GroupStatus {
                 forgotten: progress.forgotten.clone(),
+                removing: progress.removing.clone(),
                 last_failure: progress.last_failure.clone(),
                 ..GroupStatus::clone(&known)
             };
             proposal.note(group, status);
+        }
+        for job in progress.removing.iter().filter_map(|id| cell.job(id)) {
+            if job.status.phase.is_final() || !cell.is_there(&job.host) {
+                proposal.remove(&group.id, &job.id);
+            } else if !job.is_stopping {
+                // Its host came back after the job was given up.
+                proposal.stop(&group.id, &job.id);
+            }
         }
         progress
     }
@@ -89,8 +106,8 @@ impl<'s> Progress<'s> {
     }
 
     /// Removes a job whose host is lost, and counts it as failed. If the host returns, it stops the job.
-    fn give_up_lost(&mut self, job: &Job, proposal: &mut Proposal<'_>) {
-        proposal.remove(&job.group, &job.id);
+    fn give_up_lost(&mut self, job: &Job) {
+        self.removing.insert(job.id.clone());
         if was_evicted(job) {
             return;
         }
@@ -208,3 +225,5 @@ fn get<T: Default + Copy>(by_attempt: &[T], attempt: u32) -> T {
 
 /// Attempts beyond this are counted together; with delays of a minute it takes weeks to get here.
 const MAX_ATTEMPTS: usize = 10_000;
+/// How many jobs a round removes at most. The status names them all, and must stay small enough to store.
+const MAX_REMOVING: usize = 2000;

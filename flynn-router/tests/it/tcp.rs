@@ -3,13 +3,14 @@
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::atomic::{AtomicU16, Ordering},
+    time::Duration,
 };
 
 use flynn_discovery::backend::Condition;
-use flynn_router::{Route, RouteStore as _};
+use flynn_router::{Limits, Route, RouteStore as _};
 use tokio::{
     io::AsyncWriteExt as _,
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpStream, UdpSocket},
 };
 
 use crate::{
@@ -208,4 +209,71 @@ async fn a_route_on_a_port_that_is_not_for_routes_is_left_out() {
     assert_eq!(answer.as_deref(), Some("a:x"));
     assert!(TcpStream::connect((IP, kept)).await.is_err());
     assert_eq!(stage.monitor.stats().unbound_routes, 1);
+}
+
+#[tokio::test]
+async fn ports_without_clients_use_up_no_connections() {
+    let backend = Backend::named("hello").await;
+    let mut scene = Scene::simple(&[backend.addr]).await;
+    for _ in 0..2 {
+        let route = Route::tcp(free_port().await, service("db")).unwrap();
+        scene = scene.route(route).await;
+    }
+    let mut limits = Limits::default();
+    limits.max_connections = 2;
+    let stage = scene
+        .start_with(|builder| builder.with_tcp_routes(IP, |_| true).with_limits(limits))
+        .await;
+    for _ in 0..3 {
+        let answer = tokio::time::timeout(Duration::from_secs(10), stage.get("test", "/"));
+        assert_eq!(answer.await.expect("a connection is free").0, 200);
+    }
+}
+
+/// A router for two connections that has this route to `db`, and an HTTP route to `www`.
+async fn crowded(route: Route, db: &Backend, www: &Backend) -> Stage {
+    let scene = Scene::simple(&[www.addr]).await.route(route).await;
+    let mut limits = Limits::default();
+    limits.max_connections = 2;
+    scene
+        .instance("db", db.addr)
+        .await
+        .start_with(|builder| builder.with_tcp_routes(IP, |_| true).with_limits(limits))
+        .await
+}
+
+#[tokio::test]
+async fn idle_connections_of_a_tcp_route_do_not_lock_http_out() {
+    let (db, www) = (echo("a:").await, Backend::named("hello").await);
+    let addr = SocketAddr::new(IP, free_port().await);
+    let stage = crowded(Route::tcp(addr.port(), service("db")).unwrap(), &db, &www).await;
+    let mut first = Client::connect(addr).await;
+    let mut second = Client::connect(addr).await;
+    assert_eq!(first.exactly(2).await.unwrap(), b"a:");
+    let answer = tokio::time::timeout(Duration::from_secs(10), stage.get("test", "/"));
+    assert_eq!(answer.await.expect("a connection is free").0, 200);
+    // The second client has waited for its turn.
+    drop(first);
+    assert_eq!(second.exactly(2).await.unwrap(), b"a:");
+}
+
+#[tokio::test]
+async fn udp_sessions_do_not_lock_http_out() {
+    let (db, www) = (echo("a:").await, Backend::named("hello").await);
+    // It takes the datagrams, so that the sessions last.
+    let _silent = UdpSocket::bind(db.addr).await.unwrap();
+    let port = free_port().await;
+    let stage = crowded(Route::udp(port, service("db")).unwrap(), &db, &www).await;
+    let mut clients = Vec::new();
+    for _ in 0..2 {
+        let client = UdpSocket::bind((IP, 0)).await.unwrap();
+        client.send_to(b"x", (IP, port)).await.unwrap();
+        clients.push(client);
+    }
+    until("a session", async || {
+        (stage.monitor.stats().connections > 0).then_some(())
+    })
+    .await;
+    let answer = tokio::time::timeout(Duration::from_secs(10), stage.get("test", "/"));
+    assert_eq!(answer.await.expect("a connection is free").0, 200);
 }

@@ -2,7 +2,7 @@
 
 mod progress;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use crate::{
     ClusterState, Eviction, Group, GroupKind, GroupStatus, Job, JobId, Placer, Scheduler,
@@ -36,8 +36,6 @@ impl BatchScheduler {
     pub const LOST_GRACE: Duration = Duration::from_secs(10);
     /// How many ended jobs of each group are kept to look at; of older ones only the counts are.
     pub const HISTORY: usize = 50;
-    /// How many jobs of a group one round starts at most; the rest follow in the next ones.
-    pub const MAX_STARTS: usize = 10_000;
 
     /// A batch scheduler with the defaults: it evens out load.
     #[must_use]
@@ -64,10 +62,10 @@ impl BatchScheduler {
         let surplus = stop_surplus(cell, proposal, &progress, count);
         let mut blocked = evict_from_emptied_hosts(cell, proposal, group, &progress, &surplus);
         let mut missing: u32 = wanted.iter().sum();
-        let mut left = Self::MAX_STARTS;
+        let mut left = Proposal::MAX_STARTS;
         'attempts: for (attempt, jobs) in (0..).zip(&wanted) {
             for _ in 0..*jobs {
-                if left == 0 || proposal.start_one(group, &self.placer, attempt).is_none() {
+                if left == 0 || !proposal.start_one(group, &self.placer, attempt) {
                     break 'attempts;
                 }
                 left -= 1;
@@ -94,6 +92,7 @@ impl BatchScheduler {
             is_complete,
             completed_ms: is_complete.then(|| completed_ms.unwrap_or(now_ms)),
             forgotten: progress.forgotten,
+            removing: progress.removing,
             last_failure: progress.last_failure,
             ..GroupStatus::default()
         };
@@ -144,7 +143,7 @@ fn stop_surplus(
     proposal: &mut Proposal<'_>,
     progress: &Progress<'_>,
     count: u32,
-) -> Vec<JobId> {
+) -> BTreeSet<JobId> {
     let open = usize::try_from(count.saturating_sub(progress.succeeded())).unwrap_or(usize::MAX);
     let running = progress.live.iter().copied().filter(|job| !job.is_stopping);
     let mut running: Vec<_> = running.collect();
@@ -166,7 +165,7 @@ fn evict_from_emptied_hosts(
     proposal: &mut Proposal<'_>,
     group: &Group,
     progress: &Progress<'_>,
-    surplus: &[JobId],
+    surplus: &BTreeSet<JobId>,
 ) -> Option<String> {
     let staying = progress
         .live

@@ -54,6 +54,7 @@ pub(super) fn schedule(
     let serves = |job: &&Arc<Job>| is_steady(job) && cell.is_there(&job.host);
     let may_leave = per_host == 0 || roster.staying.iter().any(serves);
     let (mut missing, mut blocked) = (0, None);
+    let mut starts_left = Proposal::MAX_STARTS;
     for mut spot in spots {
         let id = spot.host.id();
         if !spot.is_meant {
@@ -79,8 +80,10 @@ pub(super) fn schedule(
             continue;
         }
         if spot.current.len() >= per_host {
-            by_expendability(cell, &mut spot.current);
             let surplus = spot.current.len() - per_host;
+            if surplus > 0 {
+                by_expendability(cell, &mut spot.current);
+            }
             let replaced = spot
                 .old
                 .iter()
@@ -103,9 +106,10 @@ pub(super) fn schedule(
             proposal.wake_at(&group.id, until);
             blocked.get_or_insert_with(|| describe(&held, &roster, group));
         }
-        let wanted = lacking.saturating_sub(held.count);
+        let wanted = lacking.saturating_sub(held.count).min(starts_left);
         let started = (0..wanted).take_while(|_| proposal.start_on(group, id));
         let started = started.count();
+        starts_left -= started;
         missing += lacking - started;
         if started == wanted {
             continue;
@@ -132,17 +136,17 @@ pub(super) fn schedule(
     proposal.note(group, status);
 }
 
-/// A host and what it has of the group.
+/// A host, with the group's jobs on it.
 struct Spot<'s> {
     host: &'s HostState,
-    /// Is it to have jobs of the group now?
+    /// Should the host run jobs of the group now?
     is_meant: bool,
-    /// Is it to have no new ones, whatever else runs there?
+    /// Would the host get no new job of the group even if it were empty and healthy?
     is_unwanted: bool,
     /// May its current jobs stay although it gets no new ones?
     keeps_current: bool,
     current: Vec<&'s Arc<Job>>,
-    /// Jobs that are to leave, or run what the group no longer is.
+    /// Jobs that must leave the host, or that have an older description.
     old: Vec<&'s Arc<Job>>,
 }
 

@@ -342,6 +342,40 @@ fn nobody_founds_a_cluster_over_data_unless_told_to() {
     assert!(matches!(found(true, true), Step::Change(_)));
 }
 
+/// It began when its host was the only one, and nobody restarts it when others join.
+#[test]
+fn a_primary_that_began_alone_takes_its_first_copy_as_its_sync() {
+    let mut world = World::new(2, now());
+    (0..2).for_each(|i| world.happens(Event::Start(i)));
+    let state = State {
+        generation: 1,
+        primary: id(0),
+        sync: None,
+        asyncs: vec![id(1)],
+        is_singleton: true,
+    };
+    let step = |writes| {
+        let local = Local {
+            role: Some(Role::Lead(writes)),
+            link: Some(Link::Leads {
+                position: 7,
+                followers: [(id(1), 7)].into(),
+            }),
+            ..Local::new(id(0), true)
+        };
+        next(Some(&state), &world.peers, &local, now())
+    };
+    assert_eq!(step(Writes::Alone), Step::Be(Role::Lead(Writes::Refused)));
+    let replicated = State {
+        generation: 2,
+        primary: id(0),
+        sync: Some(id(1)),
+        asyncs: Vec::new(),
+        is_singleton: false,
+    };
+    assert_eq!(step(Writes::Refused), Step::Change(replicated));
+}
+
 fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }

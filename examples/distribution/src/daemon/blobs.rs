@@ -211,3 +211,80 @@ fn is_denied(error: &anyhow::Error) -> bool {
         Some(flynn_discovery::Error::Denied { .. })
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use flynn_discovery::{
+        Error, Result,
+        backend::{
+            Compare, Entry, Lease, LeaseId, Limits, ListOptions, MemoryBackend, Op, Page, Revision,
+            WatchEvent,
+        },
+    };
+    use futures::stream::BoxStream;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_settings_are_read_again_after_a_failure() {
+        let store = FailsOnce(MemoryBackend::new(), AtomicBool::new(true));
+        let (told, mut known) = watch::channel(None);
+        let _following = AbortOnDropHandle::new(tokio::spawn(follow(Arc::new(store), told)));
+        let read = timeout(Duration::from_secs(60), known.changed()).await;
+        assert!(read.is_ok(), "the host would never serve blobs");
+    }
+
+    /// A store whose first read fails, as during an election.
+    #[derive(Debug)]
+    struct FailsOnce(MemoryBackend, AtomicBool);
+
+    #[async_trait]
+    impl Backend for FailsOnce {
+        fn name(&self) -> &'static str {
+            self.0.name()
+        }
+
+        fn limits(&self) -> Limits {
+            self.0.limits()
+        }
+
+        async fn get(&self, key: &Key) -> Result<Option<Entry>> {
+            if self.1.swap(false, Ordering::Relaxed) {
+                let (backend, why) = (self.name(), "it has no leader".to_owned());
+                return Err(Error::Unavailable { backend, why });
+            }
+            self.0.get(key).await
+        }
+
+        async fn list(&self, prefix: &Prefix, options: ListOptions) -> Result<Page> {
+            self.0.list(prefix, options).await
+        }
+
+        async fn commit(&self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision> {
+            self.0.commit(compares, ops).await
+        }
+
+        async fn grant(&self, ttl: Duration) -> Result<Lease> {
+            self.0.grant(ttl).await
+        }
+
+        async fn keep_alive(&self, lease: LeaseId) -> Result<()> {
+            self.0.keep_alive(lease).await
+        }
+
+        async fn revoke(&self, lease: LeaseId) -> Result<()> {
+            self.0.revoke(lease).await
+        }
+
+        fn watch_pages(
+            &self,
+            prefix: &Prefix,
+            after: Option<Revision>,
+        ) -> BoxStream<'static, Result<WatchEvent>> {
+            self.0.watch_pages(prefix, after)
+        }
+    }
+}

@@ -1,8 +1,16 @@
 //! A platform in a file, and out of it again.
 
-use std::{fs, path::Path, process::Command};
+use std::{
+    fs,
+    path::Path,
+    process::{Command, Output},
+};
 
 use anyhow::{Result, ensure};
+use flynn_discovery::{
+    Backend as _,
+    backend::{Condition, Key},
+};
 
 use crate::{
     Scenario,
@@ -11,7 +19,55 @@ use crate::{
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Own: a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app,
+    Own: a_damaged_record_does_not_stop_a_backup,
+    Own: an_incomplete_backup_replaces_no_file,
 };
+
+fn a_damaged_record_does_not_stop_a_backup() -> Result<()> {
+    let cluster = Cluster::boot(1)?;
+    put(&cluster, "controller/state/releases/damaged", "{")?;
+    let made = checked(back_up(&cluster, "whole")?, "backup")?;
+    says(&String::from_utf8(made.stderr)?, &["releases/damaged"])?;
+
+    // The data of an app may be missing then.
+    put(&cluster, "controller/state/volumes/damaged", "{")?;
+    refused(
+        &back_up(&cluster, "partial")?,
+        &["was written", "volumes/damaged"],
+    )?;
+    ensure!(cluster.dir().join("partial").exists(), "there is no file");
+    Ok(())
+}
+
+fn an_incomplete_backup_replaces_no_file() -> Result<()> {
+    let cluster = Cluster::boot(1)?;
+    // A database without servers.
+    let provider = r#"{"id": "1", "name": "lost", "url": "discovery://datastores/redis"}"#;
+    put(&cluster, "controller/providers/lost", provider)?;
+    let resource = r#"{"id": "2", "name": "lost", "provider": "1", "external_id": "dblost"}"#;
+    put(&cluster, "controller/resources/lost", resource)?;
+    let file = cluster.dir().join("nightly");
+    fs::write(&file, "complete")?;
+    let output = back_up(&cluster, "nightly")?;
+    ensure!(fs::read(&file)? == b"complete", "it was replaced");
+    refused(&output, &["has nothing of", "nightly.incomplete"])?;
+    ensure!(file.with_extension("incomplete").exists(), "it is lost");
+    Ok(())
+}
+
+fn put(cluster: &Cluster, key: &str, value: &'static str) -> Result<()> {
+    let (store, key) = (cluster.store()?, Key::parse(key)?);
+    let put = store.put(&key, value.into(), Condition::Any);
+    cluster.runtime.block_on(put)?;
+    Ok(())
+}
+
+/// Backs up to a file in the cluster's directory.
+fn back_up(cluster: &Cluster, file: &str) -> Result<Output> {
+    fs::write(cluster.dir().join("passphrase"), "correct horse")?;
+    let args = ["backup", file, "--passphrase-file", "passphrase"];
+    Ok(cluster.flynn_host(0, &args).output()?)
+}
 
 fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() -> Result<()> {
     let old = Cluster::in_process()?;

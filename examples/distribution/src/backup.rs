@@ -25,9 +25,9 @@ use std::{
 
 use age::secrecy::SecretString;
 use anyhow::{Context as _, Result, bail, ensure};
-use flynn_controller::model::{App, Artifact, Release, Time, Volume};
+use flynn_controller::model::{App, Artifact, Provider, Release, Resource, Time, Volume};
 use flynn_discovery::{
-    backend::{Op, Prefix, Revision, WatchEvent},
+    backend::{Key, Op, Prefix, Revision, WatchEvent},
     cli::{
         output::{Format, note},
         program,
@@ -75,7 +75,7 @@ struct Summary {
     databases: usize,
     bytes: u64,
     seconds: f64,
-    /// Databases that the file lacks, or has only in an older copy.
+    /// Data of apps that the file lacks, or has only in an older copy.
     #[serde(skip)]
     problems: Vec<String>,
 }
@@ -168,12 +168,28 @@ async fn write<W: Write + Send>(
     let started = Instant::now();
     let state = operator.state().await?;
     let mut store = read_store(operator).await?;
-    let apps: Vec<App> = values(&store, APPS)?;
+    // The running platform cannot use these either, so the backup lacks nothing that works.
+    let unusable = [
+        damaged::<App>(&store, APPS),
+        damaged::<Release>(&store, RELEASES),
+        damaged::<Artifact>(&store, ARTIFACTS),
+    ];
+    for key in unusable.concat() {
+        note(&format!("{key} is damaged, and is backed up as it is."));
+    }
+    let of_data = [
+        damaged::<Vec<Volume>>(&store, VOLUMES),
+        damaged::<Provider>(&store, PROVIDERS),
+        damaged::<Resource>(&store, RESOURCES),
+    ];
+    let lacks = |key| format!("it may lack the data that the damaged record {key} names");
+    let mut problems: Vec<String> = of_data.iter().flatten().map(lacks).collect();
+    let apps: Vec<App> = values(&store, APPS);
     ensure!(
         !apps.is_empty(),
         "there is no platform here: `flynn-host bootstrap` makes one"
     );
-    let releases: Vec<Release> = values(&store, RELEASES)?;
+    let releases: Vec<Release> = values(&store, RELEASES);
     let volumes = volumes_on_hosts(&mut store, &state)?;
     let mut file = Writer::begin(to, passphrase, VERSION).await?;
     file.json("store.json", &store).await?;
@@ -190,8 +206,8 @@ async fn write<W: Write + Send>(
     }
     let blobs = blobs::of_cell(operator).await?;
     let mut slugs = 0;
-    for name in blobs_of(&releases, &values(&store, ARTIFACTS)?) {
-        match blobs.get(&BlobName::parse(&*name)?).await {
+    for name in blobs_of(&releases, &values(&store, ARTIFACTS)) {
+        match blobs.get(&name).await {
             Ok(blob) => file.add(&format!("{BLOBS}{name}"), blob.body).await?,
             Err(error @ blob::Error::NotFound { .. }) => {
                 note(&format!(
@@ -203,9 +219,8 @@ async fn write<W: Write + Send>(
         }
         slugs += 1;
     }
-    let databases = databases::all(&store)?;
+    let databases = databases::all(&store);
     let failed = "the databases of apps cannot be backed up";
-    let mut problems = Vec::new();
     let names = databases::blobs(
         &databases,
         operator,
@@ -266,19 +281,27 @@ async fn read_store(operator: &Operator) -> Result<Store> {
     Ok(made.into_values().collect())
 }
 
-/// The values below a prefix.
-fn values<T: DeserializeOwned>(store: &Store, prefix: &str) -> Result<Vec<T>> {
-    let values = store.iter().flatten().filter_map(|op| match op {
-        Op::Put { key, value, .. } if key.as_str().starts_with(prefix) => Some((key, value)),
-        _ => None,
-    });
-    let parse = |(key, value): (_, &bytes::Bytes)| {
-        serde_json::from_slice(value).with_context(|| format!("{key} is damaged in the store"))
-    };
-    values.map(parse).collect()
+/// The values below a prefix, without the damaged ones.
+fn values<T: DeserializeOwned>(store: &Store, prefix: &str) -> Vec<T> {
+    let values = below(store, prefix).map(|(_, json)| serde_json::from_slice(json));
+    values.filter_map(Result::ok).collect()
 }
 
-/// Changes each app's volumes in `store`; the function is told the app's name.
+/// The keys below a prefix whose values are no `T`.
+fn damaged<T: DeserializeOwned>(store: &Store, prefix: &str) -> Vec<Key> {
+    let all = below(store, prefix);
+    let damaged = all.filter(|(_, json)| serde_json::from_slice::<T>(json).is_err());
+    damaged.map(|(key, _)| key.clone()).collect()
+}
+
+fn below<'s>(store: &'s Store, prefix: &str) -> impl Iterator<Item = (&'s Key, &'s [u8])> {
+    store.iter().flatten().filter_map(move |op| match op {
+        Op::Put { key, value, .. } if key.as_str().starts_with(prefix) => Some((key, &**value)),
+        _ => None,
+    })
+}
+
+/// Changes each app's volumes in `store`; the function is told the app's name. Damaged records stay as they are.
 fn change_volumes(
     store: &mut Store,
     mut change: impl FnMut(&str, &mut Vec<Volume>) -> Result<()>,
@@ -286,8 +309,8 @@ fn change_volumes(
     for op in store.iter_mut().flatten() {
         if let Op::Put { key, value, .. } = op
             && let Some(app) = key.as_str().strip_prefix(VOLUMES)
+            && let Ok(mut volumes) = serde_json::from_slice::<Vec<Volume>>(value)
         {
-            let mut volumes = serde_json::from_slice(value)?;
             change(app, &mut volumes)?;
             *value = serde_json::to_vec(&volumes)?.into();
         }
@@ -320,12 +343,14 @@ fn volumes_on_hosts(store: &mut Store, state: &ClusterState) -> Result<Vec<Volum
 }
 
 /// The names of the blobs that releases are made of.
-fn blobs_of(releases: &[Release], artifacts: &[Artifact]) -> BTreeSet<String> {
+fn blobs_of(releases: &[Release], artifacts: &[Artifact]) -> BTreeSet<BlobName> {
     let needed = releases.iter().flat_map(|release| &release.artifacts);
     let needed: BTreeSet<&String> = needed.collect();
     let artifacts = artifacts.iter().filter(|it| needed.contains(&it.id));
     let names = artifacts.filter_map(|artifact| artifact.uri.strip_prefix("blob:"));
-    names.map(str::to_owned).collect()
+    names
+        .filter_map(|name| BlobName::parse(name).ok())
+        .collect()
 }
 
 /// The services of `flynn-host run`. The groups of apps are left out: the controller makes them from formations.
@@ -388,5 +413,7 @@ const APPS: &str = "controller/state/apps/";
 const RELEASES: &str = "controller/state/releases/";
 const ARTIFACTS: &str = "controller/state/artifacts/";
 const VOLUMES: &str = "controller/state/volumes/";
+const PROVIDERS: &str = "controller/providers/";
+const RESOURCES: &str = "controller/resources/";
 const IMAGES: &str = "images/";
 const BLOBS: &str = "blobs/";

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::Path, sync::Arc};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use flynn_controller::model::{App, Provider, Release, Resource};
 use flynn_discovery::Secret;
 use flynn_host::{
@@ -10,19 +10,19 @@ use flynn_host::{
     operator::Operator,
 };
 
-use super::{Store, values};
+use super::{PROVIDERS, RESOURCES, Store, values};
 use crate::components::datastores::{Cluster, Kind, MONGOD, SECRET};
 
 /// The databases of apps that the cell's own servers have.
-pub(super) fn all(store: &Store) -> Result<Vec<(Kind, Resource)>> {
-    let providers: Vec<Provider> = values(store, "controller/providers/")?;
+pub(super) fn all(store: &Store) -> Vec<(Kind, Resource)> {
+    let providers: Vec<Provider> = values(store, PROVIDERS);
     let with_kind = |resource: Resource| {
         let provider = providers.iter().find(|it| it.id == resource.provider)?;
         let kind = Kind::named(provider.url.strip_prefix("discovery://datastores/")?)?;
         (!resource.external_id.is_empty()).then_some((kind, resource))
     };
-    let resources: Vec<Resource> = values(store, "controller/resources/")?;
-    Ok(resources.into_iter().filter_map(with_kind).collect())
+    let resources: Vec<Resource> = values(store, RESOURCES);
+    resources.into_iter().filter_map(with_kind).collect()
 }
 
 /// Backs these databases up as they are now, and returns the blobs that hold them.
@@ -43,8 +43,11 @@ pub(super) async fn blobs(
             .find(|app| app.is_system() && app.name == kind.name());
         let current = app.and_then(|app| app.release.as_ref());
         let release = releases.iter().find(|it| Some(&it.id) == current);
-        let secret = release.and_then(|release| release.env.get(SECRET));
-        let secret = secret.with_context(|| format!("the app {} has no {SECRET}", kind.name()))?;
+        let Some(secret) = release.and_then(|release| release.env.get(SECRET)) else {
+            let (name, app) = (&resource.name, kind.name());
+            problems.push(format!("it lacks {name} (the app {app} has no {SECRET})"));
+            continue;
+        };
         let cluster = Cluster::of(
             *kind,
             &resource.external_id,
@@ -64,7 +67,7 @@ pub(super) async fn blobs(
             names.extend(match saved.await {
                 Ok(saved) => saved,
                 Err(error) => {
-                    let older = cluster.archive.newest_blobs().await?;
+                    let older = cluster.archive.newest_blobs().await.unwrap_or_default();
                     let has = if older.is_empty() {
                         "nothing"
                     } else {

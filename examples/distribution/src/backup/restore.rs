@@ -106,11 +106,11 @@ async fn restore_all(
     platform.step(hosts).await?;
     let is_repeated = begin(operator).await?;
     let volumes = place_volumes(&mut store, &*operator.state().await?)?;
-    let apps: Vec<App> = values(&store, APPS)?;
+    let apps: Vec<App> = values(&store, APPS);
     let mut summary = Summary {
         apps: apps.len(),
-        releases: values::<IgnoredAny>(&store, RELEASES)?.len(),
-        databases: databases::all(&store)?.len(),
+        releases: values::<IgnoredAny>(&store, RELEASES).len(),
+        databases: databases::all(&store).len(),
         ..Summary::default()
     };
     let (first, last) = in_turn(store, &apps);
@@ -168,8 +168,8 @@ async fn begin(operator: &Operator) -> Result<bool> {
 /// Volumes of one process type stay together. Their host is the one of the same name, or else that with the fewest, among those with the
 /// tags that the jobs ask for.
 fn place_volumes(store: &mut Store, state: &ClusterState) -> Result<BTreeMap<String, Volume>> {
-    let apps: Vec<App> = values(store, APPS)?;
-    let formations: Vec<Formation> = values(store, "controller/state/formations/")?;
+    let apps: Vec<App> = values(store, APPS);
+    let formations: Vec<Formation> = values(store, "controller/state/formations/");
     let mut used: BTreeMap<String, usize> = BTreeMap::new();
     let mut placed = BTreeMap::new();
     change_volumes(store, |name, volumes| {

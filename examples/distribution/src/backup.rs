@@ -116,8 +116,8 @@ impl fmt::Display for Summary {
 ///
 /// # Errors
 ///
-/// When a part of the platform cannot be read, or the file not be written. No file has its name then.
-/// Also when a database cannot be backed up as it is now; the file is written then, with an older copy if there is one.
+/// When a part of the platform cannot be read, or the file not be written. No file is left then.
+/// Also when data of an app are missing or old. The file is written then, but as `FILE.incomplete` if `FILE` exists.
 pub async fn backup(operator: &Operator, options: &BackupOptions, format: Format) -> Result<()> {
     let path = &*options.file;
     let is_stdout = path == Path::new("-");
@@ -140,7 +140,16 @@ pub async fn backup(operator: &Operator, options: &BackupOptions, format: Format
         let unfinished = NamedTempFile::new_in(dir).with_context(cannot)?;
         let (unfinished, summary) = write(operator, unfinished, passphrase).await?;
         unfinished.as_file().sync_all().with_context(cannot)?;
-        unfinished.persist(path).with_context(cannot)?;
+        let mut path = path.to_owned();
+        // The file that is there may be the only complete backup.
+        if !summary.problems.is_empty() && path.exists() {
+            path.as_mut_os_string().push(".incomplete");
+            note(&format!(
+                "This backup is incomplete, so it replaces no other: it is {}.",
+                path.display()
+            ));
+        }
+        unfinished.persist(&path).with_context(cannot)?;
         File::open(dir)?.sync_all()?;
         format.print(&summary, |it| {
             format!("Backed up to {}: {it}.", path.display())

@@ -180,8 +180,9 @@ async fn follow(backend: Arc<dyn Backend>, told: watch::Sender<Option<Settings>>
                 // A host of the release before tells nobody. That cell has none yet.
                 Err(error) if told.borrow().is_none() && is_denied(&error) => Settings::default(),
                 Err(error) => {
-                    tracing::warn!(%error, "where the blobs are cannot be read, trying again");
-                    continue;
+                    tracing::warn!(%error, "the settings of the blob store cannot be read; trying again");
+                    // No further change may come, so begin a new watch.
+                    break;
                 }
             };
             let settings = Some(settings);

@@ -62,7 +62,7 @@ pub struct Peer {
 pub struct Local {
     /// Its identity.
     pub id: InstanceId,
-    /// May it begin alone, and acknowledge alone?
+    /// May it found the cluster alone? It then acknowledges alone until it has a copy.
     pub is_singleton: bool,
     /// The role of its server, if known.
     pub role: Option<Role>,
@@ -263,16 +263,13 @@ fn lead(state: &State, peers: &BTreeMap<InstanceId, Peer>, local: &Local) -> Ste
         });
     };
     let is_ready = |id: &&InstanceId| peers.contains_key(*id) && followers.contains_key(*id);
-    let successor = state.asyncs.iter().find(is_ready);
+    let Some(successor) = state.asyncs.iter().find(is_ready) else {
+        return Step::Be(Role::Lead(usual));
+    };
     let refused = Role::Lead(Writes::Refused);
-    match successor {
-        Some(successor) if !state.is_singleton || !local.is_singleton => {
-            match local.role.as_ref() == Some(&refused) && followers[successor] >= *position {
-                true => Step::Change(state.with_sync(successor)),
-                false => Step::Be(refused),
-            }
-        }
-        _ => Step::Be(Role::Lead(usual)),
+    match local.role.as_ref() == Some(&refused) && followers[successor] >= *position {
+        true => Step::Change(state.with_sync(successor)),
+        false => Step::Be(refused),
     }
 }
 

@@ -51,8 +51,8 @@ impl Settings {
         }
     }
 
-    /// Lets the member start and acknowledge writes alone, also with data that the store does not know. To get a sync, restart the
-    /// member without this setting and add another one.
+    /// Lets the member found the cluster alone, also with data that the store does not know. It acknowledges writes alone until
+    /// another member has joined and caught up. From then on, writes need a sync.
     #[must_use]
     pub fn singleton(mut self) -> Self {
         self.is_singleton = true;
@@ -541,7 +541,7 @@ impl Worker {
             (Some(Role::Lead(Writes::With(sync))), Some(Link::Leads { followers, .. })) => {
                 followers.contains_key(sync)
             }
-            (Some(Role::Lead(Writes::Alone)), Some(_)) => self.local.is_singleton,
+            (Some(Role::Lead(Writes::Alone)), Some(_)) => self.view.peers.len() < 2,
             (Some(Role::Follow { .. }), Some(Link::Follows { is_attached })) => *is_attached,
             _ => false,
         };

@@ -215,10 +215,12 @@ async fn a_copy_whose_upstream_lacks_the_log_that_it_needs_is_copied_anew() {
     let addr = primary(&backend, &ServiceName::parse("db").unwrap()).await;
     create_shop(&addr).await;
     let copy = start(2);
-    let has_copy = |status: &Status| status.state.as_ref().is_some_and(|it| it.asyncs.len() == 1);
+    let has_copy = |status: &Status| status.state.as_ref().is_some_and(|it| it.sync.is_some());
     reaches(&first, "a copy", has_copy).await;
     copy.shutdown().await;
     let all = client(&addr, "flynn", SECRET).await.unwrap();
+    let without_sync = all.batch_execute("SET synchronous_commit = local");
+    without_sync.await.unwrap();
     for _ in 0..4 {
         let write = "SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()";
         all.batch_execute(write).await.unwrap();

@@ -116,7 +116,7 @@ struct Place<'m> {
     blobs: Arc<dyn BlobStore>,
     data_dir: PathBuf,
     secret: Secret,
-    /// Is this the only host that can have servers?
+    /// Was this the only host that can have servers when the job began? Then clusters begin without waiting for a copy.
     is_alone: bool,
     stopping: CancellationToken,
 }

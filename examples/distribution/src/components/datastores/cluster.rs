@@ -88,7 +88,7 @@ impl Cluster {
         Ok(primary.ok_or_else(none)?.addr)
     }
 
-    /// Starts this host's member. `is_alone` says that no other host can have one.
+    /// Starts this host's member. With `is_alone`, a new cluster takes writes before it has a copy.
     pub(super) fn join(
         &self,
         store: &Arc<dyn Backend>,

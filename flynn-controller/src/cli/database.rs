@@ -63,7 +63,14 @@ const REDIS: Kind = Kind {
 
 const PSQL: &str = "psql \"$@\"";
 const PG_DUMP: &str = "pg_dump --format=custom --no-owner --no-acl";
-const PG_RESTORE: &str = "pg_restore --dbname=\"$PGDATABASE\" --clean --if-exists --no-owner --no-acl --single-transaction";
+/// Leaves out what Heroku's dumps have and apps may not create. Only the dump's head, with its list of contents, goes to the disk:
+/// `tee` ends when `pg_restore --list` has read enough.
+const PG_RESTORE: &str = r#"dir=$(mktemp -d) && cd "$dir" && trap 'rm -r "$dir"' EXIT || exit
+tee /dev/fd/3 3>&1 >head 2>/dev/null | pg_restore --list >all || exit
+refused='^[0-9; ]+((COMMENT - )?(EVENT TRIGGER|EXTENSION (- )?pg_stat_statements|SCHEMA (- )?_heroku)|[A-Z ]+ _heroku)( |$)'
+grep -aE "$refused" all | sed 's/^[0-9; ]*/Left out: /' >&2
+grep -avE "$refused" all >wanted
+cat head - | pg_restore --dbname="$PGDATABASE" --use-list=wanted --clean --if-exists --no-owner --no-acl --single-transaction"#;
 const MARIADB: &str = "mariadb --default-character-set=utf8mb4 --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" \"$MYSQL_DATABASE\" \"$@\"";
 const MARIADB_DUMP: &str = "mariadb-dump --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" --single-transaction --routines --triggers \"$MYSQL_DATABASE\"";
 const MONGOSH: &str = "mongosh --nodb --quiet --eval 'void (db = connect(process.env.DATABASE_URL))' \"${@:---shell}\"";
@@ -136,7 +143,7 @@ impl Client<'_> {
             PgCommand::Restore { at: Some(at), .. } => self.rewind("pg", &at).await,
             PgCommand::Restore { from, .. } => {
                 read_from(from)?;
-                self.run(PG_RESTORE, Vec::new()).await
+                self.run_script("pg_restore", PG_RESTORE, Vec::new()).await
             }
         }
     }
@@ -222,11 +229,17 @@ impl Client<'_> {
 
     /// Runs `program`, a line for the shell, with the variables of the app and of its database.
     async fn run(&self, program: &str, args: Vec<String>) -> Result<ExitCode> {
+        let name = program.split(' ').next().unwrap_or_default();
+        let script = format!("exec {program}");
+        self.run_script(name, &script, args).await
+    }
+
+    /// The same for a script that needs the program `name`.
+    async fn run_script(&self, name: &str, script: &str, args: Vec<String>) -> Result<ExitCode> {
         let kind = self.kind;
         let (client, app, resource) = self.resource().await?;
-        let name = program.split(' ').next().unwrap_or_default();
         let script = format!(
-            "command -v {name} >/dev/null || {{ echo \"{name} is not installed on this job's host: install {} on all hosts\" >&2; exit 127; }}\nexec {program}",
+            "command -v {name} >/dev/null || {{ echo \"{name} is not installed on this job's host: install {} on all hosts\" >&2; exit 127; }}\n{script}",
             kind.package
         );
         let shell = ["sh".to_owned(), "-c".to_owned(), script, name.to_owned()];

@@ -109,7 +109,9 @@ impl Reader {
         file: impl Read + Send + 'static,
         passphrase: SecretString,
     ) -> Result<Self> {
-        let identity = scrypt::Identity::new(passphrase);
+        let mut identity = scrypt::Identity::new(passphrase);
+        // The default depends on this machine's speed, and refuses backups from a much faster one.
+        identity.set_max_work_factor(MAX_WORK_FACTOR);
         let opened = Decryptor::new_buffered(BufReader::new(file));
         let opened = opened.and_then(|file| file.decrypt(iter::once(&identity as _)));
         let archive = match opened {
@@ -245,6 +247,8 @@ fn part_of(name: &str, number: u32) -> String {
     }
 }
 
+/// The limit of the program `age`: 4 GiB of memory for the key.
+const MAX_WORK_FACTOR: u8 = 22;
 const HEAD: &str = "backup.json";
 /// How much of an item is in memory when it is written.
 const PART: usize = if cfg!(test) { 100_000 } else { 8 << 20 };

@@ -70,7 +70,7 @@ fn back_up(cluster: &Cluster, file: &str) -> Result<Output> {
 }
 
 fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() -> Result<()> {
-    let old = Cluster::in_process()?;
+    let mut old = Cluster::in_process()?;
     let files = web_app("one");
     let page = "open(os.environ['FLYNN_VOLUME_DATA'] + '/page').read() + 'one ' +";
     let serve = files[1].1.replace("'one ' +", page);
@@ -151,6 +151,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
     )?;
     let present = run(&old, "restore", &file, &passphrase)?;
     refused(&present, &["has a platform already"])?;
+    old.stop()?;
     let new = Cluster::hosts(1)?;
     let wrong = old.dir().join("wrong");
     fs::write(&wrong, "battery staple")?;

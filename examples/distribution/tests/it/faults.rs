@@ -1,6 +1,9 @@
 //! What an operator can get wrong, and what a disk can do.
 
-use std::{fs, process::Command};
+use std::{
+    fs,
+    process::{Command, Stdio},
+};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -61,8 +64,13 @@ fn without_a_majority_it_is_said_who_answers_and_what_to_do() -> Result<()> {
     cluster.flynn(&["apps"])?;
     cluster.runtime.block_on(cluster.bed.cut_power(&[0, 1]))?;
     let last = cluster.bed.hosts()[2].addr.to_string();
-    for args in [&["apps"][..], &["create", "anything"]] {
-        let output = cluster.flynn_output(args)?;
+    let read = cluster.flynn_output(&["apps"])?;
+    // The operator's command, on the host itself. It waits for the store while the user's command does.
+    let mut ps = cluster.flynn_host(2, &["ps"]);
+    let ps = ps.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+    let write = cluster.flynn_output(&["create", "anything"])?;
+    refused(&ps.wait_with_output()?, &["no majority"])?;
+    for output in [read, write] {
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(
             output.status.code() == Some(1),
@@ -80,13 +88,6 @@ fn without_a_majority_it_is_said_who_answers_and_what_to_do() -> Result<()> {
             ],
         )?;
     }
-    // The operator's command, on the host itself.
-    let output = cluster
-        .command("flynn-host")
-        .args(["ps", "--data-dir"])
-        .arg(&cluster.bed.hosts()[2].data_dir)
-        .output()?;
-    refused(&output, &["no majority"])?;
     // With the second back there is a majority, and nobody has to do more.
     cluster.bed.start_host(1)?;
     eventually("the platform to be back", || cluster.flynn(&["apps"]))?;

@@ -76,7 +76,6 @@ fn main() -> ExitCode {
         push::SCENARIOS,
         images::SCENARIOS,
         builds::SCENARIOS,
-        databases::SCENARIOS,
         users::SCENARIOS,
         metrics::SCENARIOS,
         drains::SCENARIOS,
@@ -86,6 +85,8 @@ fn main() -> ExitCode {
         terminal::SCENARIOS,
         dashboard::SCENARIOS,
         platform::SCENARIOS,
+        // Late: their twelve servers stay, and take processor time from all later scenarios.
+        databases::SCENARIOS,
         operators::SCENARIOS,
         faults::SCENARIOS,
         recovery::SCENARIOS,

@@ -15,24 +15,12 @@ use crate::testbed::Testbed;
 /// Makes an app of the sample of that name.
 pub(super) async fn create(bed: &Testbed, options: &Options, app: &str, key: &Path) -> Result<()> {
     let work = repository(bed, app);
-    fs::create_dir_all(work.parent().context("it has one")?)?;
     copy_tree(&options.apps.join(app), &work)?;
     git(&work, &["init", "-q", "-b", "main"], key).await?;
     git(&work, &["add", "-A"], key).await?;
-    git(
-        &work,
-        &[
-            "-c",
-            "user.name=Demo",
-            "-c",
-            "user.email=demo@example.com",
-            "commit",
-            "-qm",
-            "The sample app",
-        ],
-        key,
-    )
-    .await?;
+    let author = ["-c", "user.name=Demo", "-c", "user.email=demo@example.com"];
+    let commit = [&author[..], &["commit", "-qm", "The sample app"]].concat();
+    git(&work, &commit, key).await?;
     let mut create = Command::from(bed.command("flynn"));
     create.args(["create", app]).current_dir(&work);
     let status = create.kill_on_drop(true).status().await?;

@@ -367,17 +367,8 @@ async fn show(bed: &mut Testbed, options: &Options) -> Result<Vec<String>> {
 
     // One git push goes live.
     let key = make_ssh_key(bed).await?;
-    flynn(
-        bed,
-        &[
-            "key",
-            "add",
-            key.with_extension("pub")
-                .to_str()
-                .context("a readable path")?,
-        ],
-    )
-    .await?;
+    let public = key.with_extension("pub").display().to_string();
+    flynn(bed, &["key", "add", &public]).await?;
     for (app, _) in APPS {
         create(bed, options, app, &key).await?;
         let took = push(bed, app, &key).await?;
@@ -485,19 +476,8 @@ fn bootstrap(bed: &Testbed) -> impl Future<Output = Result<()>> + use<> {
 
 async fn echo_through_tcp_route(bed: &Testbed) -> Result<String> {
     use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
-    let route = flynn_json(
-        bed,
-        &[
-            "-a",
-            "tcp-echo",
-            "route",
-            "add",
-            "tcp",
-            "-s",
-            "tcp-echo-echo",
-        ],
-    )
-    .await?;
+    let add = ["route", "add", "tcp", "-s", "tcp-echo-echo"];
+    let route = flynn_json(bed, &[&["-a", "tcp-echo"], &add[..]].concat()).await?;
     let port = route["port"].as_u64().context("a TCP route has a port")?;
     let addr = format!("{}:{port}", bed.hosts()[0].addr);
     eventually(

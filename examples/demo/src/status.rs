@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::testbed::{TestHost, Testbed};
@@ -11,88 +11,49 @@ use crate::testbed::{TestHost, Testbed};
 /// Everything a user would miss: apps, their releases, routes and running jobs.
 pub(super) async fn inventory(bed: &Testbed) -> Result<Value> {
     let mut apps = BTreeMap::new();
-    for app in flynn_json(bed, &["apps"])
-        .await?
-        .as_array()
-        .context("apps are a list")?
-    {
-        let name = app["name"]
-            .as_str()
-            .context("an app has a name")?
-            .to_owned();
-        let routes: BTreeMap<String, Value> = flynn_json(bed, &["-a", &name, "route"])
-            .await?
-            .as_array()
-            .context("routes are a list")?
-            .iter()
-            .map(|route| {
-                (
-                    route["id"].as_str().unwrap_or_default().to_owned(),
-                    route["domain"].clone(),
-                )
-            })
-            .collect();
-        apps.insert(
-            name,
-            serde_json::json!({ "release": app["release"], "routes": routes }),
-        );
+    for app in rows(flynn_json(bed, &["apps"]).await?)? {
+        let name = app["name"].as_str().context("an app has a name")?;
+        let routes = rows(flynn_json(bed, &["-a", name, "route"]).await?)?;
+        let domain = |route: &Value| (route["id"].to_string(), route["domain"].clone());
+        let routes: BTreeMap<String, Value> = routes.iter().map(domain).collect();
+        let facts = json!({ "release": app["release"], "routes": routes });
+        apps.insert(name.to_owned(), facts);
     }
-    let jobs: BTreeMap<String, u64> = jobs_up(bed)
-        .await?
-        .into_iter()
-        .map(|(group, (count, _))| (group, count))
-        .collect();
-    Ok(serde_json::json!({ "apps": apps, "jobs": jobs }))
+    Ok(json!({ "apps": apps, "jobs": jobs_up(bed).await? }))
 }
 
 /// How many jobs of each app and type are up, and whether there is one on every host.
 pub(super) async fn jobs_up(bed: &Testbed) -> Result<BTreeMap<String, (u64, bool)>> {
     let mut sums = BTreeMap::new();
-    for job in host_json(bed, &["ps"])
-        .await?
-        .as_array()
-        .context("jobs are a list")?
-    {
-        if job["state"] == "up" {
-            let group = format!(
-                "{}/{}",
-                job["app"].as_str().unwrap_or("-"),
-                job["type"].as_str().unwrap_or("-")
-            );
-            let entry = sums
-                .entry(group)
-                .or_insert_with(|| (0, job["omni"] == true));
-            entry.0 += 1;
-        }
+    for job in host_rows(bed, "ps").await?.into_iter().filter(is_up) {
+        let [app, process] = ["app", "type"].map(|name| job[name].as_str().unwrap_or("-"));
+        let (count, is_omni) = sums.entry(format!("{app}/{process}")).or_insert((0, false));
+        *count += 1;
+        *is_omni = job["omni"] == true;
     }
     Ok(sums)
 }
 
+/// Is any job up on this host?
 pub(super) async fn on_host(bed: &Testbed, host: &str) -> Result<bool> {
-    let jobs = host_json(bed, &["ps"]).await?;
-    Ok(jobs
-        .as_array()
-        .context("jobs are a list")?
-        .iter()
-        .any(|job| job["host"] == host && job["state"] == "up"))
+    let jobs = host_rows(bed, "ps").await?;
+    Ok(jobs.iter().any(|job| job["host"] == host && is_up(job)))
 }
 
 pub(super) async fn hosts_up(bed: &Testbed, count: usize) -> Result<()> {
-    let hosts = host_json(bed, &["list"]).await?;
-    let up = hosts
-        .as_array()
-        .context("hosts are a list")?
-        .iter()
-        .filter(|host| host["state"] == "up")
-        .count();
+    let hosts = host_rows(bed, "list").await?;
+    let up = hosts.into_iter().filter(is_up).count();
     ensure!(up == count, "{up} of {count} hosts are up");
     Ok(())
 }
 
+fn is_up(row: &Value) -> bool {
+    row["state"] == "up"
+}
+
 /// The position of the host that leads the store; `None` if no host does.
 pub(super) async fn leader(bed: &Testbed) -> Result<Option<usize>> {
-    let hosts = host_json(bed, &["list"]).await?;
-    let hosts = hosts.as_array().context("a list of hosts")?;
+    let hosts = host_rows(bed, "list").await?;
     let leader = hosts.iter().find(|host| host["raft"] == "leader");
     let is_it = |host: &TestHost| leader.is_some_and(|l| l["id"] == host.id.as_str());
     Ok(bed.hosts().iter().position(is_it))
@@ -104,7 +65,8 @@ pub(super) async fn flynn_json(bed: &Testbed, args: &[&str]) -> Result<Value> {
     json_of(command.args(args).arg("--json")).await
 }
 
-async fn host_json(bed: &Testbed, args: &[&str]) -> Result<Value> {
+/// The rows that `flynn-host list` or `ps` prints.
+async fn host_rows(bed: &Testbed, name: &str) -> Result<Vec<Value>> {
     let mut last = anyhow::anyhow!("there is no host");
     // Any host can tell. A dead machine is silent, so it is asked last.
     let mut hosts: Vec<&TestHost> = bed.hosts().iter().collect();
@@ -112,16 +74,18 @@ async fn host_json(bed: &Testbed, args: &[&str]) -> Result<Value> {
     for host in hosts {
         let mut command = Command::from(bed.command("flynn-host"));
         command
-            .args(args)
-            .arg("--data-dir")
-            .arg(&host.data_dir)
-            .arg("--json");
+            .args([name, "--json", "--data-dir"])
+            .arg(&host.data_dir);
         match json_of(&mut command).await {
-            Ok(value) => return Ok(value),
+            Ok(value) => return rows(value),
             Err(error) => last = error,
         }
     }
     Err(last)
+}
+
+fn rows(list: Value) -> Result<Vec<Value>> {
+    serde_json::from_value(list).context("--json prints a list")
 }
 
 async fn json_of(command: &mut Command) -> Result<Value> {

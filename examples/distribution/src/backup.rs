@@ -93,22 +93,17 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            apps,
-            releases,
-            slugs,
-            images,
-            volumes,
-            databases,
-            bytes,
-            seconds,
-            problems: _,
-        } = self;
-        let bytes = Bytes(*bytes);
-        write!(
-            f,
-            "apps: {apps}, releases: {releases}, slugs: {slugs}, images: {images}, volumes: {volumes}, databases: {databases}; {bytes} in {seconds:.1} s"
-        )
+        let counts = [
+            ("apps", self.apps),
+            ("releases", self.releases),
+            ("slugs", self.slugs),
+            ("images", self.images),
+            ("volumes", self.volumes),
+            ("databases", self.databases),
+        ];
+        let counts = counts.map(|(what, count)| format!("{what}: {count}"));
+        let (counts, bytes) = (counts.join(", "), Bytes(self.bytes));
+        write!(f, "{counts}; {bytes} in {:.1} s", self.seconds)
     }
 }
 

@@ -23,8 +23,7 @@ use axum::{
     middleware::{self, Next},
     response::{IntoResponse as _, Redirect, Response},
 };
-use flynn_controller::metrics::HistoryFiles;
-use flynn_controller::secret::Keyring;
+use flynn_controller::{metrics::HistoryFiles, secret::Keyring};
 use flynn_discovery::{
     Backend, Credentials, Identity, Registry,
     cli::program,

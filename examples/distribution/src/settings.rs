@@ -313,10 +313,7 @@ pub fn read_certificate(data_dir: &Path) -> Result<Certificate> {
 ///
 /// As [`read_certificate`].
 pub fn read_operator(data_dir: &Path) -> Result<Certificate> {
-    match operator_certificate(data_dir) {
-        Some(certificate) => Ok(certificate),
-        None => read_certificate(data_dir),
-    }
+    operator_certificate(data_dir).map_or_else(|| read_certificate(data_dir), Ok)
 }
 
 /// Does this host have the operator's certificate, which has all rights?
@@ -363,8 +360,14 @@ fn remove(data_dir: &Path, name: &str) -> Result<()> {
 fn replace(data_dir: &Path, name: &str, content: &[u8], mode: u32) -> Result<()> {
     let (file, new) = (data_dir.join(name), data_dir.join(format!("{name}.new")));
     let _ = fs::remove_file(&new);
-    write_new(&new, content, mode)?;
-    fs::rename(&new, &file).with_context(|| format!("{} cannot be written", file.display()))
+    let write = || {
+        let mut options = fs::OpenOptions::new();
+        let mut written = options.write(true).create_new(true).mode(mode).open(&new)?;
+        written.write_all(content)?;
+        written.sync_all()?;
+        fs::rename(&new, &file)
+    };
+    write().with_context(|| format!("{} cannot be written", file.display()))
 }
 
 /// The authority of a cell that this host founds, until the cell's store has it.
@@ -386,11 +389,19 @@ pub fn read_store_password(data_dir: &Path) -> Result<Option<Secret>> {
 }
 
 fn read_secret(data_dir: &Path, name: &str) -> Result<Option<Secret>> {
+    Ok(read(data_dir, name)?.map(Secret::new))
+}
+
+/// The text of a file, if it is there.
+fn read(data_dir: &Path, name: &str) -> Result<Option<String>> {
     let path = data_dir.join(name);
     match fs::read_to_string(&path) {
-        Ok(text) => Ok(Some(Secret::new(text))),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("{} cannot be read", path.display())),
+        text => {
+            Ok(Some(text.with_context(|| {
+                format!("{} cannot be read", path.display())
+            })?))
+        }
     }
 }
 
@@ -407,31 +418,14 @@ pub(crate) fn write_voters(data_dir: &Path, voters: &[String]) -> Result<()> {
 }
 
 pub(crate) fn read_voters(data_dir: &Path) -> Result<Vec<String>> {
-    let path = data_dir.join(VOTERS);
-    match fs::read_to_string(&path) {
-        Ok(text) => Ok(text.lines().map(str::to_owned).collect()),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error).with_context(|| format!("{} cannot be read", path.display())),
-    }
+    let text = read(data_dir, VOTERS)?.unwrap_or_default();
+    Ok(text.lines().map(str::to_owned).collect())
 }
 
 /// Where the settings are.
 #[must_use]
 pub fn settings_path(data_dir: &Path) -> PathBuf {
     data_dir.join(SETTINGS)
-}
-
-fn write_new(path: &Path, content: &[u8], mode: u32) -> Result<()> {
-    let write = || -> std::io::Result<()> {
-        let mut file = fs::OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(path)?;
-        file.write_all(content)?;
-        file.sync_all()
-    };
-    write().with_context(|| format!("{} cannot be written", path.display()))
 }
 
 #[cfg(test)]

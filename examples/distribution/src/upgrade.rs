@@ -75,17 +75,16 @@ async fn upgrade(
     let before = incarnation(own, operator).await?;
     if runs_this_program(data_dir)? {
         until_back(own, None, operator).await?;
-    } else if is_worker {
-        restart_daemon(data_dir).await?;
-        until_back(own, before, operator).await?;
     } else {
-        let state = operator.state().await?;
-        let lost = |host: &&HostState| host.lost_since_ms.is_some() && !host.host.is_worker;
-        let lost = state.hosts().filter(lost);
-        if let Some(lost) = lost.map(|host| host.id()).find(|host| *host != own) {
-            bail!(
-                "host {lost} is lost, and the store may not do without this one as well: start {lost}, or take it out with `flynn-host remove {lost}`, then type this again"
-            );
+        if !is_worker {
+            let state = operator.state().await?;
+            let lost = |host: &&HostState| host.lost_since_ms.is_some() && !host.host.is_worker;
+            let lost = state.hosts().filter(lost);
+            if let Some(lost) = lost.map(|host| host.id()).find(|host| *host != own) {
+                bail!(
+                    "host {lost} is lost, and the store may not do without this one as well: start {lost}, or take it out with `flynn-host remove {lost}`, then type this again"
+                );
+            }
         }
         restart_daemon(data_dir).await?;
         until_back(own, before, operator).await?;
@@ -326,17 +325,12 @@ fn jobs_of<'s>(state: &'s ClusterState, app: &App) -> impl Iterator<Item = (&'s 
     let is_its = |job: &&Arc<Job>| {
         job.spec.metadata.get(META_APP) == Some(&app.id) && !job.status.phase.is_final()
     };
-    let jobs = state.jobs().filter(is_its);
-    let jobs: Vec<(&Job, bool)> = jobs
-        .map(|job| {
-            let host = state.host(&job.host).and_then(|known| known.host.began_ms);
-            let is_outdated = job
-                .status
-                .started_at_ms
-                .is_some_and(|began| Some(began) < host);
-            (&**job, is_outdated)
-        })
-        .collect();
+    let with_age = |job: &'s Arc<Job>| {
+        let host = state.host(&job.host).and_then(|known| known.host.began_ms);
+        let began = job.status.started_at_ms;
+        (&**job, began.is_some() && began < host)
+    };
+    let jobs: Vec<(&Job, bool)> = state.jobs().filter(is_its).map(with_age).collect();
     jobs.into_iter()
 }
 

@@ -1,9 +1,8 @@
 //! The router: HTTP and HTTPS on a port each, TCP routes on theirs, all on this host's address. HTTP and HTTPS are open for the
 //! platform's own parts too, at the address where jobs of this host are reached.
 //!
-//! Several routers of a host share these ports. So that one which does not serve yet is not taken for one that does, only
-//! because a connection to the port succeeds, each tells its status on a port of its own. On another one it tells controllers and
-//! operators what it knows of routes and backends.
+//! Several routers of a host share these ports, so a connection there says nothing about one router. Each has two ports of its
+//! own: one for its health check, and one for its API about routes and backends.
 
 use std::{
     collections::BTreeSet,

@@ -206,7 +206,7 @@ pub(super) async fn upgrade(
     Ok(Json(Upgraded { version }))
 }
 
-/// An answer after which the controller does not ask the provider on the next host for the same.
+/// A final error: the controller does not repeat the request at the provider on another host.
 fn refused(error: impl Into<anyhow::Error>) -> Failure {
     Failure::validation("", &format!("{:#}", error.into()))
 }

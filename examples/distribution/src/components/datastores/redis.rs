@@ -279,14 +279,12 @@ impl Servers {
             .with_setting("maxmemory", &*self.memory);
         let redis = Arc::new(redis);
         let member = cluster.join(&self.wanted.store, Arc::clone(&redis) as _, self.is_alone)?;
-        self.running.insert(
-            name,
-            Server {
-                member,
-                redis,
-                rotations,
-            },
-        );
+        let server = Server {
+            member,
+            redis,
+            rotations,
+        };
+        self.running.insert(name, server);
         Ok(())
     }
 

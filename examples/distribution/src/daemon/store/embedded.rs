@@ -556,7 +556,7 @@ const ALONE: Duration = Duration::from_secs(30);
 /// How often the leader's host looks whether the right hosts vote.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a host that was invited to have the store, and has not come, is passed over.
+/// How long the leader invites other hosts in place of one that has not followed its invitation.
 const INVITE_AGAIN_AFTER: Duration = Duration::from_secs(600);
 
 /// How long another host may take to answer.

@@ -194,7 +194,7 @@ async fn status(file: PathBuf) -> Result<ExitCode> {
     let config = Config::read(&file)?;
     let service = config.service()?;
     let status = Status::read(&*config.connect().await?, &service).await?;
-    let Some(state) = status.state else {
+    let Some(state) = &status.state else {
         if status.peers.iter().any(|peer| peer.has_data) {
             bail!(
                 "the store knows nothing of {service}, but hosts have data: run the last primary with only itself in hosts, then all as before"
@@ -218,7 +218,7 @@ async fn status(file: PathBuf) -> Result<ExitCode> {
         [peer.addr.clone(), role.to_owned(), runs.to_owned()]
     });
     line(&table(["ADDRESS", "ROLE", "SERVER"], rows));
-    let is_led = status.peers.iter().any(|peer| peer.id == state.primary);
+    let is_led = status.primary().is_some();
     Ok(ExitCode::from(u8::from(!(is_led && state.takes_writes()))))
 }
 

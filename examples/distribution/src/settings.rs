@@ -396,12 +396,9 @@ fn read_secret(data_dir: &Path, name: &str) -> Result<Option<Secret>> {
 fn read(data_dir: &Path, name: &str) -> Result<Option<String>> {
     let path = data_dir.join(name);
     match fs::read_to_string(&path) {
+        Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        text => {
-            Ok(Some(text.with_context(|| {
-                format!("{} cannot be read", path.display())
-            })?))
-        }
+        Err(error) => Err(error).with_context(|| format!("{} cannot be read", path.display())),
     }
 }
 

@@ -15,6 +15,7 @@ use flynn_discovery::{
 use crate::{
     Scenario,
     fixture::{Cluster, checked, eventually, refused, says, web_app},
+    images,
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
@@ -104,6 +105,14 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
         )
     })?;
 
+    // An app that runs an image of the platform's registry.
+    old.flynn(&["create", "pictured", "-y"])?;
+    let tagged = format!("images.{}:8080/pictured:one", old.bed.domain());
+    let in_registry = format!("docker://{tagged}");
+    let layout = images::image(old.dir(), "one")?;
+    images::skopeo(&old, old.dir(), &layout, &in_registry)?;
+    old.flynn(&["-a", "pictured", "deploy", "image", &tagged])?;
+
     // A service without an app, in an image whose source is gone later.
     let image = old.dir().join("image");
     let built = Command::new("sh")
@@ -125,7 +134,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
     let told = String::from_utf8_lossy(&made.stdout);
     says(
         &told,
-        &["apps: 10", "slugs: 1, images: 1, volumes: 1, databases: 2;"],
+        &["apps: 11", "slugs: 1, images: 2, volumes: 1, databases: 2;"],
     )?;
     // What is new in the store must be given a class.
     ensure!(made.stderr.is_empty(), "{made:?}");
@@ -175,8 +184,18 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
     let restored = checked(restored, "restore")?;
     says(
         &String::from_utf8(restored.stdout)?,
-        &["apps: 10", "slugs: 1, images: 1, volumes: 1, databases: 2;"],
+        &["apps: 11", "slugs: 1, images: 2, volumes: 1, databases: 2;"],
     )?;
+    // At once, and with the key that the restore has made.
+    for name in ["pictured", "keeper"] {
+        let jobs = new.host_json(0, &["ps", name])?;
+        ensure!(jobs[0]["state"] == "up", "{name}: {jobs}");
+    }
+    says(&new.flynn(&["apps"])?, &["diary", "pictured"])?;
+    let pulled = format!("dir:{}", new.dir().join("pulled").display());
+    eventually("the registry to have the tag", || {
+        images::skopeo(&new, new.dir(), &in_registry, &pulled)
+    })?;
     let answers = |version: &str| {
         let (status, body) = new.get("diary", "/")?;
         let expected = format!("dear diary\n{version} hello host1-");
@@ -187,9 +206,6 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
         Ok(())
     };
     eventually("the app to answer", || answers("one"))?;
-
-    let kept = new.host_json(0, &["ps", "keeper"])?;
-    ensure!(kept[0]["state"] == "up", "{kept}");
 
     // The users' key is lost; theirs for git is as it was.
     new.bootstrap(&["--new-key"])?;

@@ -239,7 +239,7 @@ fn client(cluster: &Cluster, dir: &Path, program: &str) -> Result<(Command, Stri
     Ok((client, format!("any:{key}")))
 }
 
-fn skopeo(cluster: &Cluster, dir: &Path, from: &str, to: &str) -> Result<()> {
+pub(crate) fn skopeo(cluster: &Cluster, dir: &Path, from: &str, to: &str) -> Result<()> {
     let (mut copy, login) = client(cluster, dir, "skopeo")?;
     copy.args(["--insecure-policy", "copy"]);
     copy.args(["--src-tls-verify=false", "--dest-tls-verify=false"]);
@@ -266,7 +266,7 @@ fn transfer(cluster: &Cluster, dir: &Path, program: &str, args: &[&str]) -> Resu
 const BROKEN: &str = "broken";
 
 /// Writes an image whose web server says which version it is: a layer with programs, and one with the page.
-fn image(dir: &Path, version: &str) -> Result<String> {
+pub(crate) fn image(dir: &Path, version: &str) -> Result<String> {
     let mut programs = tar::Builder::new(Vec::new());
     programs.mode(tar::HeaderMode::Deterministic);
     programs.append_path_with_name("/bin/busybox", "bin/busybox")?;

@@ -102,15 +102,10 @@ fn recovered(cluster: &mut Cluster) -> Result<()> {
     let recovered = until_ended(|| cluster.flynn_host(1, &["recover", "--yes"]))?;
     checked(recovered, "recover, when repeated")?;
     cluster.bed.start_host(1)?;
+    eventually("the daemon to answer", || cluster.host_json(1, &["list"]))?;
+    // The leases of the dead hosts have begun anew, and have not ended yet.
     for host in ["host1", "host3"] {
-        eventually(&format!("{host} to be lost"), || {
-            let hosts = cluster.host_json(1, &["list"])?;
-            let mut hosts = hosts.as_array().context("a list")?.iter();
-            let is_lost = |it: &Value| it["id"] == host && it["state"] == "lost";
-            ensure!(hosts.any(is_lost), "{hosts:?}");
-            Ok(())
-        })?;
-        cluster.host_json(1, &["remove", host]).ok();
+        checked(cluster.flynn_host(1, &["remove", host]).output()?, "remove")?;
     }
     let hosts = cluster.host_json(1, &["list"])?;
     ensure!(

@@ -6,7 +6,7 @@
 //! | `store.json` | the transactions that make the store's keys, as `keys` chooses them |
 //! | `services.json` | the services that `flynn-host run` keeps up |
 //! | `images/<sha256>` | the images of these services, as `docker save` writes them |
-//! | `blobs/<name>` | the slugs of releases, and the backups of apps' databases |
+//! | `blobs/<name>` | all blobs but those in `LEFT_OUT`, then the newest backups of apps' databases |
 //! | `volumes/<owner>/<name>.tar` | what the volumes hold |
 
 mod databases;
@@ -25,6 +25,7 @@ use std::{
 
 use age::secrecy::SecretString;
 use anyhow::{Context as _, Result, bail, ensure};
+use flynn_appliance::Archive;
 use flynn_controller::model::{App, Artifact, Provider, Release, Resource, Time, Volume};
 use flynn_discovery::{
     backend::{Key, Op, Prefix, Revision, WatchEvent},
@@ -81,6 +82,14 @@ struct Summary {
 }
 
 impl Summary {
+    /// Counts a blob that a release runs.
+    fn count(&mut self, name: &BlobName) {
+        match name.as_str().starts_with(IMAGE_PARTS) {
+            true => self.images += 1,
+            false => self.slugs += 1,
+        }
+    }
+
     fn check(&self) -> Result<()> {
         let problems = self.problems.join("; ");
         ensure!(
@@ -187,7 +196,10 @@ async fn write<W: Write + Send>(
         damaged::<Resource>(&store, RESOURCES),
     ];
     let lacks = |key| format!("it may lack the data that the damaged record {key} names");
-    let mut problems: Vec<String> = of_data.iter().flatten().map(lacks).collect();
+    let mut summary = Summary {
+        problems: of_data.iter().flatten().map(lacks).collect(),
+        ..Summary::default()
+    };
     let apps: Vec<App> = values(&store, APPS);
     ensure!(
         !apps.is_empty(),
@@ -199,29 +211,39 @@ async fn write<W: Write + Send>(
     file.json("store.json", &store).await?;
     let services = services(&state);
     file.json("services.json", &services).await?;
-    let mut images = 0;
     for (sha256, uri) in images_of(&services) {
         let image = skopeo::open(uri, sha256).await?;
         let image = ReaderStream::new(image);
         file.add(&format!("{IMAGES}{sha256}"), image)
             .await
             .with_context(|| format!("image {uri}"))?;
-        images += 1;
+        summary.images += 1;
     }
     let blobs = blobs::of_cell(operator).await?;
-    let mut slugs = 0;
-    for name in blobs_of(&releases, &values(&store, ARTIFACTS)) {
-        match blobs.get(&name).await {
-            Ok(blob) => file.add(&format!("{BLOBS}{name}"), blob.body).await?,
-            Err(error @ blob::Error::NotFound { .. }) => {
-                note(&format!(
-                    "The slug of a release is missing, so the backup lacks it too: {error}."
-                ));
-                continue;
+    let deployed = deployed_blobs(&store);
+    let mut names = blobs::names(operator).await?;
+    names.retain(|name| !is_left_out(name));
+    names.extend(deployed.iter().cloned());
+    // Backwards: after the tag `v1`, a tag `v1.000001` would be read as its second part.
+    for name in names.iter().rev() {
+        match blobs.get(name).await {
+            Ok(blob) => {
+                let added = file.add(&format!("{BLOBS}{name}"), blob.body).await;
+                added.with_context(|| format!("blob {name}"))?;
+                if deployed.contains(name) {
+                    summary.count(name);
+                }
+            }
+            Err(error @ blob::Error::NotFound { .. }) if deployed.contains(name) => note(&format!(
+                "The slug or image of a release is missing, so the backup lacks it too: {error}."
+            )),
+            // It was deleted after it was listed.
+            Err(blob::Error::NotFound { .. }) => {}
+            Err(error @ blob::Error::Corrupt { .. }) => {
+                summary.problems.push(format!("it lacks a blob ({error})"));
             }
             Err(error) => return Err(error.into()),
         }
-        slugs += 1;
     }
     let databases = databases::all(&store);
     let failed = "the databases of apps cannot be backed up";
@@ -231,7 +253,7 @@ async fn write<W: Write + Send>(
         Arc::new(blobs.clone()),
         &apps,
         &releases,
-        &mut problems,
+        &mut summary.problems,
     );
     for name in names.await.context(failed)? {
         let blob = blobs.get(&name).await.context(failed)?;
@@ -248,13 +270,11 @@ async fn write<W: Write + Send>(
     let summary = Summary {
         apps: apps.len(),
         releases: releases.len(),
-        slugs,
-        images,
         volumes: volumes.len(),
         databases: databases.len(),
-        problems,
         bytes: file.bytes,
         seconds: started.elapsed().as_secs_f64(),
+        ..summary
     };
     Ok((file.finish()?, summary))
 }
@@ -346,15 +366,23 @@ fn volumes_on_hosts(store: &mut Store, state: &ClusterState) -> Result<Vec<Volum
     Ok(all)
 }
 
-/// The names of the blobs that releases are made of.
-fn blobs_of(releases: &[Release], artifacts: &[Artifact]) -> BTreeSet<BlobName> {
+/// The slugs that releases run, and the manifests of their images.
+fn deployed_blobs(store: &Store) -> BTreeSet<BlobName> {
+    let releases: Vec<Release> = values(store, RELEASES);
     let needed = releases.iter().flat_map(|release| &release.artifacts);
     let needed: BTreeSet<&String> = needed.collect();
+    let name_of = |artifact: &Artifact| match artifact.image_digest() {
+        Some(digest) => BlobName::parse(format!("{IMAGE_PARTS}{digest}")).ok(),
+        None => BlobName::parse(artifact.uri.strip_prefix("blob:")?).ok(),
+    };
+    let artifacts: Vec<Artifact> = values(store, ARTIFACTS);
     let artifacts = artifacts.iter().filter(|it| needed.contains(&it.id));
-    let names = artifacts.filter_map(|artifact| artifact.uri.strip_prefix("blob:"));
-    names
-        .filter_map(|name| BlobName::parse(name).ok())
-        .collect()
+    artifacts.filter_map(name_of).collect()
+}
+
+fn is_left_out(name: &BlobName) -> bool {
+    let kind = name.as_str().split_inclusive('/').next();
+    kind.is_some_and(|kind| LEFT_OUT.contains(&kind))
 }
 
 /// The services of `flynn-host run`. The groups of apps are left out: the controller makes them from formations.
@@ -421,3 +449,7 @@ const PROVIDERS: &str = "controller/providers/";
 const RESOURCES: &str = "controller/resources/";
 const IMAGES: &str = "images/";
 const BLOBS: &str = "blobs/";
+/// Where the registry keeps manifests, configurations and layers among the blobs.
+const IMAGE_PARTS: &str = "images/";
+/// The blobs that are not copied: what builds use for a while, and a bucket's mark. Of databases, `databases` chooses the newest.
+const LEFT_OUT: [&str; 4] = ["caches/", "sources/", blobs::MARK, Archive::DIR];

@@ -1,6 +1,6 @@
 //! Where the cell's blobs are: on the disks of its servers, or in a bucket of S3 if an operator says so.
 
-use std::{env, sync::Arc};
+use std::{collections::BTreeSet, env, sync::Arc};
 
 use anyhow::{Context as _, Result, ensure};
 use flynn_discovery::{
@@ -11,7 +11,8 @@ use flynn_discovery::{
 use flynn_host::{
     blob::{
         self, BlobName, BlobStore, Bucket, CapabilityKey, Digest, FsBlobStore, HttpBlobStore,
-        PutOptions, RegistryPeers, S3BlobStore, Servers, body_of, copy_newer,
+        ListOptions, Peers as _, PutOptions, RegistryPeers, S3BlobStore, Servers, body_of,
+        copy_newer,
     },
     operator::Operator,
 };
@@ -83,7 +84,7 @@ pub async fn keep_in_bucket(operator: &Operator, cell: &str, options: Options) -
 
 /// Marks the bucket as this cell's, and reads the mark back. Two cells in one bucket would collect each other's blobs.
 async fn claim(store: &S3BlobStore, cell: &str) -> Result<()> {
-    let owner = BlobName::parse("cell")?;
+    let owner = BlobName::parse(MARK)?;
     let digest = Digest::of(cell.as_bytes());
     match store.head(&owner).await {
         Err(blob::Error::NotFound { .. }) => {}
@@ -121,6 +122,32 @@ pub(crate) async fn of_cell(operator: &Operator) -> Result<HttpBlobStore> {
     }
     anyhow::bail!("no server serves blobs: `flynn-host list` says which hosts are up")
 }
+
+/// The names of the cell's blobs. Each server lists only its own copies, and may be behind, so all that answer are asked.
+pub(crate) async fn names(operator: &Operator) -> Result<BTreeSet<BlobName>> {
+    let mut names = names_in(&of_cell(operator).await?).await?;
+    let registry = Registry::new(Arc::clone(operator.backend()));
+    let servers = RegistryPeers::new(registry, Servers::Hosts, "", operator.credentials().clone());
+    for server in servers.peers().await? {
+        names.extend(names_in(&*server.store).await.unwrap_or_default());
+    }
+    Ok(names)
+}
+
+async fn names_in(store: &dyn BlobStore) -> Result<BTreeSet<BlobName>> {
+    let (mut names, mut options) = (BTreeSet::new(), ListOptions::default());
+    loop {
+        let page = store.list(options.clone()).await?;
+        options.after = page.blobs.last().map(|blob| blob.name.clone());
+        names.extend(page.blobs.into_iter().map(|blob| blob.name));
+        if !page.more {
+            return Ok(names);
+        }
+    }
+}
+
+/// The blob that says which cell a bucket belongs to.
+pub(crate) const MARK: &str = "cell";
 
 /// Where a part of the platform asks for the cell's blobs: this host first.
 pub(crate) fn servers(job: &JobEnv) -> Vec<String> {

@@ -1,6 +1,6 @@
 //! From a backup to a platform on other hosts.
 //!
-//! First the platform's own apps start, and every slug goes into their blob store. Users' apps start when the whole file was read
+//! First the platform's own apps start, and every blob goes into their blob store. Users' apps start when the whole file was read
 //! and found sound.
 
 use std::{
@@ -13,7 +13,6 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use flynn_appliance::Archive;
 use flynn_controller::{
     bootstrap::{Bootstrap, Step},
     model::{App, Formation, Volume},
@@ -37,6 +36,7 @@ use tokio::{
 
 use super::{
     APPS, BLOBS, IMAGES, RELEASES, Store, Summary, change_volumes, client, databases,
+    deployed_blobs,
     file::{Item, Reader, content_of},
     keys::{Class, class},
     passphrase, path_of, values,
@@ -113,6 +113,7 @@ async fn restore_all(
         databases: databases::all(&store).len(),
         ..Summary::default()
     };
+    let deployed = deployed_blobs(&store);
     let (first, last) = in_turn(store, &apps);
     if is_repeated {
         remove_others(operator, &first).await?;
@@ -122,7 +123,7 @@ async fn restore_all(
     settle(operator, limit).await?;
     platform.step(jobs).await?;
 
-    let contents = restore_contents(operator, &mut file, &volumes, &mut summary);
+    let contents = restore_contents(operator, &mut file, &volumes, &deployed, &mut summary);
     if let Err(error) = contents.await {
         let Summary { slugs, volumes, .. } = summary;
         return Err(error.context(format!(
@@ -256,11 +257,12 @@ async fn settle(operator: &Operator, limit: Duration) -> Result<()> {
     settled.unwrap_or_else(|_| bail!("the cell does not follow the store after {limit:?}"))
 }
 
-/// Sends slugs to the blob store, and contents of volumes to their hosts.
+/// Sends blobs to the blob store, and contents of volumes to their hosts. Of blobs, the `deployed` ones are counted.
 async fn restore_contents(
     operator: &Operator,
     file: &mut Reader,
     volumes: &BTreeMap<String, Volume>,
+    deployed: &BTreeSet<BlobName>,
     summary: &mut Summary,
 ) -> Result<()> {
     let blobs = blobs::of_cell(operator).await?;
@@ -276,7 +278,7 @@ async fn restore_contents(
                 let name = item.name.clone();
                 let restored = match name.strip_prefix(IMAGES) {
                     Some(sha256) => restore_image(operator, &state, sha256, item, summary).await,
-                    None => restore_blob(&blobs, item, summary).await,
+                    None => restore_blob(&blobs, item, deployed, summary).await,
                 };
                 (name, restored)
             }
@@ -323,7 +325,12 @@ async fn restore_image(
     Ok(())
 }
 
-async fn restore_blob(blobs: &HttpBlobStore, item: Item, summary: &mut Summary) -> Result<()> {
+async fn restore_blob(
+    blobs: &HttpBlobStore,
+    item: Item,
+    deployed: &BTreeSet<BlobName>,
+    summary: &mut Summary,
+) -> Result<()> {
     let name = item.name.strip_prefix(BLOBS);
     let name = name.context("this version does not know this kind of item")?;
     let failed = |error: io::Error| blob::Error::Upstream {
@@ -333,7 +340,9 @@ async fn restore_blob(blobs: &HttpBlobStore, item: Item, summary: &mut Summary) 
     let content = item.content.map_err(failed).boxed();
     let name = BlobName::parse(name)?;
     let info = blobs.put(&name, content, PutOptions::new()).await?;
-    summary.slugs += usize::from(!name.as_str().starts_with(Archive::DIR));
+    if deployed.contains(&name) {
+        summary.count(&name);
+    }
     summary.bytes += info.size;
     Ok(())
 }

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use flynn_controller::{
     bootstrap::{Bootstrap, Step},
     model::{App, Formation, Volume},
-    reconcile::reconcile,
+    reconcile::{META_APP_NAME, reconcile},
 };
 use flynn_discovery::{
     backend::{Condition, Key, Op, Prefix, list_all},
@@ -26,7 +26,9 @@ use flynn_host::{
     blob::{self, BlobName, BlobStore as _, HttpBlobStore, PutOptions},
     operator::Operator,
 };
-use flynn_sched::{Cluster as _, ClusterState, Group, Transaction, transaction::Change};
+use flynn_sched::{
+    Cluster as _, ClusterState, Group, GroupKind, Phase, Transaction, transaction::Change,
+};
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all};
 use serde::de::IgnoredAny;
 use tokio::{
@@ -143,6 +145,7 @@ async fn restore_all(
     let not_up = "all is restored, but not everything runs";
     settle(operator, limit).await.context(not_up)?;
     platform.step(jobs).await.context(not_up)?;
+    all_run(operator, limit).await.context(not_up)?;
     Ok(summary)
 }
 
@@ -255,6 +258,41 @@ async fn settle(operator: &Operator, limit: Duration) -> Result<()> {
     };
     let settled = timeout(limit, settled).await;
     settled.unwrap_or_else(|_| bail!("the cell does not follow the store after {limit:?}"))
+}
+
+/// Waits until the jobs of all apps and services are up. The step `wait-jobs` looks only at the platform's own.
+async fn all_run(operator: &Operator, limit: Duration) -> Result<()> {
+    let deadline = Instant::now() + limit;
+    loop {
+        let state = operator.state().await?;
+        let missing = state.groups().filter_map(|group| shortfall(&state, group));
+        let missing = missing.collect::<Vec<_>>().join("; ");
+        if missing.is_empty() {
+            return Ok(());
+        }
+        ensure!(Instant::now() < deadline, "after {limit:?}: {missing}");
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Says so if a group has fewer jobs up than it wants.
+fn shortfall(state: &ClusterState, group: &Group) -> Option<String> {
+    let jobs = || state.jobs_of(&group.id);
+    let wanted = match group.kind {
+        GroupKind::Service { count } => count as usize,
+        // Only the scheduler knows which hosts match.
+        GroupKind::Omni { per_host } => {
+            let placed = jobs().filter(|job| !job.status.phase.is_final());
+            placed.count().max(per_host as usize)
+        }
+        _ => return None,
+    };
+    let up = jobs().filter(|job| job.status.phase == Phase::Up).count();
+    let name = group.spec.metadata.get(META_APP_NAME);
+    let name = name.map_or(group.id.as_str(), String::as_str);
+    let why = jobs().find_map(|job| job.status.error.as_ref());
+    let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+    (up < wanted).then(|| format!("{name} has {up} of {wanted} jobs up{why}"))
 }
 
 /// Sends blobs to the blob store, and contents of volumes to their hosts. Of blobs, the `deployed` ones are counted.

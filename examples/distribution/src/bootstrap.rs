@@ -12,6 +12,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use flynn_controller::{
     Platform,
+    auth::BackendKeys,
     bootstrap::{Bootstrap, Step},
     cli::{
         client,
@@ -143,9 +144,11 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
     let limit = Duration::from_secs(options.timeout);
     let has_users = steps.iter().any(|step| step.id() == USERS_KEY);
     let key = values.get(USERS_KEY);
-    let cluster = cluster(&operator, settings.addr, &options, key).await?;
+    let name = &options.cluster_name;
+    let mut cluster = cluster(&operator, settings.addr, name, &choices(&options)).await?;
     // Before the waits, which may fail: the key cannot be read again.
-    if key.is_some() {
+    if let Some(key) = key {
+        cluster.key.clone_from(key);
         tell_users(&cluster, &options)?;
     }
     if options.min_hosts > 1 {
@@ -169,6 +172,25 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
         }
     }
     Ok(())
+}
+
+/// Puts a restored platform into this user's configuration, with one more admin key: a backup has only the digests of keys.
+pub(crate) async fn configure_restored(
+    operator: &Operator,
+    own: IpAddr,
+    limit: Duration,
+) -> Result<()> {
+    let platform = Platform::new(
+        Arc::clone(operator.backend()),
+        Arc::clone(operator.cluster()) as _,
+    );
+    let steps = Step::parse_all(MANIFEST)?;
+    let values = Bootstrap::values_of(&platform, &steps).await?;
+    // Not `default`: that entry may have the only copy of the old key.
+    let mut cluster = cluster(operator, own, "restored", &values).await?;
+    cluster.key = BackendKeys::add(&**operator.backend(), "admin").await?;
+    make_default(&cluster)?;
+    routers_answer(&cluster, limit).await
 }
 
 /// Makes a person an admin of the cluster, and prints their invitation. Access to the store is the only right needed.
@@ -281,14 +303,21 @@ async fn three_hosts_vote(operator: &Operator, limit: Duration) -> Result<()> {
     }
 }
 
-/// The platform as its users reach it.
+/// The platform as its users reach it, by the values of the manifest's `${name}`s. It has no key yet.
 async fn cluster(
     operator: &Operator,
     own: IpAddr,
-    options: &Options,
-    key: Option<&String>,
+    name: &str,
+    values: &BTreeMap<String, String>,
 ) -> Result<Cluster> {
-    let port = match options.http_port {
+    let value = |of: &str| {
+        values
+            .get(of)
+            .with_context(|| format!("the platform has no {of}"))
+    };
+    let http_port: u16 = value("http-port")?.parse()?;
+    let ssh_port: u16 = value("ssh-port")?.parse()?;
+    let port = match http_port {
         80 => String::new(),
         port => format!(":{port}"),
     };
@@ -296,21 +325,19 @@ async fn cluster(
     let state = operator.state().await?;
     let has_router = |host: &&HostState| host.is_schedulable() && !host.host.is_worker;
     for host in state.hosts().filter(has_router) {
-        addresses.push(settings::at(host.host.addr.parse()?, options.http_port));
+        addresses.push(settings::at(host.host.addr.parse()?, http_port));
     }
     // The floating address comes first: it outlives any one host.
-    let floating = options.floating_address;
-    addresses.splice(
-        ..0,
-        floating.map(|addr| settings::at(addr, options.http_port)),
-    );
+    let floating = values.get("floating-address");
+    let floating: Option<IpAddr> = floating.and_then(|addr| addr.parse().ok());
+    addresses.splice(..0, floating.map(|addr| settings::at(addr, http_port)));
     Ok(Cluster {
-        name: options.cluster_name.clone(),
-        key: key.cloned().unwrap_or_default(),
-        controller_url: format!("http://controller.{}{port}", options.domain),
+        name: name.to_owned(),
+        key: String::new(),
+        controller_url: format!("http://controller.{}{port}", value("domain")?),
         git_url: format!(
             "ssh://git@{}",
-            settings::at(floating.unwrap_or(own), options.ssh_port)
+            settings::at(floating.unwrap_or(own), ssh_port)
         ),
         addresses,
     })
@@ -329,6 +356,10 @@ fn tell_users(cluster: &Cluster, options: &Options) -> Result<()> {
         ));
         return Ok(());
     }
+    make_default(cluster)
+}
+
+fn make_default(cluster: &Cluster) -> Result<()> {
     let path = Config::path()?;
     let mut config = Config::load(&path)?;
     config.add(cluster.clone(), true, true)?;

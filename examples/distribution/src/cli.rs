@@ -294,8 +294,8 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
             backup::backup(&with_daemon(data_dir)?, &options, format).await?;
         }
         Command::Restore(options) => {
-            let (operator, _) = wait_for_daemon(data_dir).await?;
-            backup::restore(&operator, &options, format).await?;
+            let (operator, settings) = wait_for_daemon(data_dir).await?;
+            backup::restore(&operator, settings.addr, &options, format).await?;
         }
         Command::Blobs(options) => {
             let cell = settings::read_certificate(data_dir)?.authority();

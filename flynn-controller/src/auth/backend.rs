@@ -58,15 +58,24 @@ impl BackendKeys {
     ///
     /// [`Error::Store`](crate::Error::Store) when the backend cannot be written.
     pub async fn create(backend: &dyn Backend, name: &str) -> Result<String> {
-        let key = hex::encode(rand::random::<[u8; 32]>());
-        let digest = StaticKeys::digest_of(&key);
-        let prefix = Prefix::parse(PREFIX)?;
-        let path = prefix.key(format_args!("{name}-{}", &digest[..12]))?;
-        let earlier = list_all(backend, &prefix).await?;
-        backend.put(&path, digest.into(), Condition::Any).await?;
+        let earlier = list_all(backend, &Prefix::parse(PREFIX)?).await?;
+        let key = Self::add(backend, name).await?;
         for entry in earlier.iter().filter(|entry| name_of(entry) == name) {
             backend.delete(&entry.key, Condition::Any).await?;
         }
+        Ok(key)
+    }
+
+    /// Makes one more key of this name. Earlier ones stay valid, until [`create`](Self::create) replaces them all.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Store`](crate::Error::Store) when the backend cannot be written.
+    pub async fn add(backend: &dyn Backend, name: &str) -> Result<String> {
+        let key = hex::encode(rand::random::<[u8; 32]>());
+        let digest = StaticKeys::digest_of(&key);
+        let path = Prefix::parse(PREFIX)?.key(format_args!("{name}-{}", &digest[..12]))?;
+        backend.put(&path, digest.into(), Condition::Any).await?;
         Ok(key)
     }
 }

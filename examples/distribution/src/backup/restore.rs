@@ -7,6 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
     io,
+    net::IpAddr,
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -43,7 +44,7 @@ use super::{
     keys::{Class, class},
     passphrase, path_of, values,
 };
-use crate::blobs;
+use crate::{blobs, bootstrap::configure_restored};
 
 /// What to restore.
 #[derive(Debug, clap::Args)]
@@ -61,13 +62,18 @@ pub struct RestoreOptions {
     timeout: u64,
 }
 
-/// Makes the platform in a backup anew, on hosts that have none.
+/// Makes the platform in a backup anew, on hosts that have none. `own` is this host's address.
 ///
 /// # Errors
 ///
 /// When there is a platform already, when the file is not sound, or when the platform does not come up. The error says how far it
 /// got; a restore can be repeated.
-pub async fn restore(operator: &Operator, options: &RestoreOptions, format: Format) -> Result<()> {
+pub async fn restore(
+    operator: &Operator,
+    own: IpAddr,
+    options: &RestoreOptions,
+    format: Format,
+) -> Result<()> {
     let started = Instant::now();
     let path = &options.file;
     let file: Box<dyn io::Read + Send> = if path.as_os_str() == "-" {
@@ -87,7 +93,7 @@ pub async fn restore(operator: &Operator, options: &RestoreOptions, format: Form
         options.min_hosts,
         limit,
     );
-    let restored = restore_all(operator, &mut platform, file, limit).await;
+    let restored = restore_all(operator, own, &mut platform, file, limit).await;
     platform.finish().await;
     let mut summary = restored?;
     summary.seconds = started.elapsed().as_secs_f64();
@@ -96,6 +102,7 @@ pub async fn restore(operator: &Operator, options: &RestoreOptions, format: Form
 
 async fn restore_all(
     operator: &Operator,
+    own: IpAddr,
     platform: &mut Bootstrap,
     mut file: Reader,
     limit: Duration,
@@ -142,6 +149,10 @@ async fn restore_all(
     let backend = operator.backend();
     backend.delete(&restoring, Condition::Any).await?;
     note("All is restored; the apps start.");
+    // Before the waits: if an app does not start, the operator needs `flynn` to see why.
+    if let Err(error) = configure_restored(operator, own, limit).await {
+        note(&format!("`flynn` may not work on this host: {error:#}."));
+    }
     let not_up = "all is restored, but not everything runs";
     settle(operator, limit).await.context(not_up)?;
     platform.step(jobs).await.context(not_up)?;

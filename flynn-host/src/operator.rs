@@ -297,23 +297,45 @@ impl Operator {
         Ok(full_id(job))
     }
 
-    /// Removes a lost host for good, with its jobs and its member of the store. If the host is draining, or `is_refused` by the cell
-    /// already, waits until it is lost.
+    /// Removes a lost host for good, with its jobs and its member of the store. If the host is draining, does not answer, or
+    /// `is_refused` by the cell already, waits until it is lost.
     ///
     /// # Errors
     ///
     /// [`Error::NotInCell`]; [`Error::Ended`] when it lives and does not drain; [`Error::Api`] when the store's other voters would
     /// have no majority.
     pub async fn remove(&self, host: &HostId, is_refused: bool) -> Result<()> {
-        let mut state = self.state().await?;
+        let state = self.state().await?;
         let known = find_host(&state, host)?;
-        if known.lost_since_ms.is_none() && !known.host.is_draining && !is_refused {
-            return Err(Error::Ended {
-                why: format!(
-                    "host {host} is alive: drain it with `flynn-host drain {host}` and stop its daemon, or add --force if somebody broke into it"
-                ),
-            });
-        }
+        let alive = || Error::Ended {
+            why: format!(
+                "host {host} is alive: drain it with `flynn-host drain {host}` and stop its daemon, or add --force if somebody broke into it"
+            ),
+        };
+        let state = if known.lost_since_ms.is_some() || known.host.is_draining || is_refused {
+            self.until_lost(host).await?
+        } else {
+            let client = self.host(&state, host)?;
+            if let Ok(Ok(_)) = timeout(USAGE_TIMEOUT, client.usage()).await {
+                return Err(alive());
+            }
+            // A dead host still has its lease for some seconds, also after each start of the store.
+            let lost = timeout(TIMEOUT, self.until_lost(host)).await;
+            lost.map_err(|_| alive())??
+        };
+        self.remove_member(host).await?;
+        let jobs = state
+            .jobs_on(host)
+            .map(|job| Change::Remove(job.id.clone()));
+        let forget = jobs.chain([Change::ForgetHost(host.clone())]);
+        let transaction = forget.fold(Transaction::on(&state), Transaction::with);
+        self.cluster.commit(transaction).await?;
+        Ok(())
+    }
+
+    /// The cell, once this host is lost or gone.
+    async fn until_lost(&self, host: &HostId) -> Result<Arc<ClusterState>> {
+        let mut state = self.state().await?;
         let mut states = self.cluster.watch();
         while state
             .host(host)
@@ -324,14 +346,7 @@ impl Operator {
                 None => break,
             }
         }
-        self.remove_member(host).await?;
-        let jobs = state
-            .jobs_on(host)
-            .map(|job| Change::Remove(job.id.clone()));
-        let forget = jobs.chain([Change::ForgetHost(host.clone())]);
-        let transaction = forget.fold(Transaction::on(&state), Transaction::with);
-        self.cluster.commit(transaction).await?;
-        Ok(())
+        Ok(state)
     }
 
     /// Takes a host's member out of the store, if it has one.

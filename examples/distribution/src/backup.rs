@@ -6,7 +6,7 @@
 //! | `store.json` | the transactions that make the store's keys, as `keys` chooses them |
 //! | `services.json` | the services that `flynn-host run` keeps up |
 //! | `images/<sha256>` | the images of these services, as `docker save` writes them |
-//! | `blobs/<name>` | the slugs of releases, and the backups of apps' databases |
+//! | `blobs/<name>` | all blobs but those in `LEFT_OUT`, then the newest backups of apps' databases |
 //! | `volumes/<owner>/<name>.tar` | what the volumes hold |
 
 mod databases;
@@ -25,9 +25,10 @@ use std::{
 
 use age::secrecy::SecretString;
 use anyhow::{Context as _, Result, bail, ensure};
-use flynn_controller::model::{App, Artifact, Release, Time, Volume};
+use flynn_appliance::Archive;
+use flynn_controller::model::{App, Artifact, Provider, Release, Resource, Time, Volume};
 use flynn_discovery::{
-    backend::{Op, Prefix, Revision, WatchEvent},
+    backend::{Key, Op, Prefix, Revision, WatchEvent},
     cli::{
         output::{Format, note},
         program,
@@ -75,12 +76,20 @@ struct Summary {
     databases: usize,
     bytes: u64,
     seconds: f64,
-    /// Databases that the file lacks, or has only in an older copy.
+    /// Data of apps that the file lacks, or has only in an older copy.
     #[serde(skip)]
     problems: Vec<String>,
 }
 
 impl Summary {
+    /// Counts a blob that a release runs.
+    fn count(&mut self, name: &BlobName) {
+        match name.as_str().starts_with(IMAGE_PARTS) {
+            true => self.images += 1,
+            false => self.slugs += 1,
+        }
+    }
+
     fn check(&self) -> Result<()> {
         let problems = self.problems.join("; ");
         ensure!(
@@ -93,22 +102,17 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            apps,
-            releases,
-            slugs,
-            images,
-            volumes,
-            databases,
-            bytes,
-            seconds,
-            problems: _,
-        } = self;
-        let bytes = Bytes(*bytes);
-        write!(
-            f,
-            "apps: {apps}, releases: {releases}, slugs: {slugs}, images: {images}, volumes: {volumes}, databases: {databases}; {bytes} in {seconds:.1} s"
-        )
+        let counts = [
+            ("apps", self.apps),
+            ("releases", self.releases),
+            ("slugs", self.slugs),
+            ("images", self.images),
+            ("volumes", self.volumes),
+            ("databases", self.databases),
+        ];
+        let counts = counts.map(|(what, count)| format!("{what}: {count}"));
+        let (counts, bytes) = (counts.join(", "), Bytes(self.bytes));
+        write!(f, "{counts}; {bytes} in {:.1} s", self.seconds)
     }
 }
 
@@ -116,8 +120,8 @@ impl fmt::Display for Summary {
 ///
 /// # Errors
 ///
-/// When a part of the platform cannot be read, or the file not be written. No file has its name then.
-/// Also when a database cannot be backed up as it is now; the file is written then, with an older copy if there is one.
+/// When a part of the platform cannot be read, or the file not be written. No file is left then.
+/// Also when data of an app are missing or old. The file is written then, but as `FILE.incomplete` if `FILE` exists.
 pub async fn backup(operator: &Operator, options: &BackupOptions, format: Format) -> Result<()> {
     let path = &*options.file;
     let is_stdout = path == Path::new("-");
@@ -140,7 +144,16 @@ pub async fn backup(operator: &Operator, options: &BackupOptions, format: Format
         let unfinished = NamedTempFile::new_in(dir).with_context(cannot)?;
         let (unfinished, summary) = write(operator, unfinished, passphrase).await?;
         unfinished.as_file().sync_all().with_context(cannot)?;
-        unfinished.persist(path).with_context(cannot)?;
+        let mut path = path.to_owned();
+        // The file that is there may be the only complete backup.
+        if !summary.problems.is_empty() && path.exists() {
+            path.as_mut_os_string().push(".incomplete");
+            note(&format!(
+                "This backup is incomplete, so it replaces no other: it is {}.",
+                path.display()
+            ));
+        }
+        unfinished.persist(&path).with_context(cannot)?;
         File::open(dir)?.sync_all()?;
         format.print(&summary, |it| {
             format!("Backed up to {}: {it}.", path.display())
@@ -168,51 +181,79 @@ async fn write<W: Write + Send>(
     let started = Instant::now();
     let state = operator.state().await?;
     let mut store = read_store(operator).await?;
-    let apps: Vec<App> = values(&store, APPS)?;
+    // The running platform cannot use these either, so the backup lacks nothing that works.
+    let unusable = [
+        damaged::<App>(&store, APPS),
+        damaged::<Release>(&store, RELEASES),
+        damaged::<Artifact>(&store, ARTIFACTS),
+    ];
+    for key in unusable.concat() {
+        note(&format!("{key} is damaged, and is backed up as it is."));
+    }
+    let of_data = [
+        damaged::<Vec<Volume>>(&store, VOLUMES),
+        damaged::<Provider>(&store, PROVIDERS),
+        damaged::<Resource>(&store, RESOURCES),
+    ];
+    let lacks = |key| format!("it may lack the data that the damaged record {key} names");
+    let mut summary = Summary {
+        problems: of_data.iter().flatten().map(lacks).collect(),
+        ..Summary::default()
+    };
+    let apps: Vec<App> = values(&store, APPS);
     ensure!(
         !apps.is_empty(),
         "there is no platform here: `flynn-host bootstrap` makes one"
     );
-    let releases: Vec<Release> = values(&store, RELEASES)?;
+    let releases: Vec<Release> = values(&store, RELEASES);
     let volumes = volumes_on_hosts(&mut store, &state)?;
     let mut file = Writer::begin(to, passphrase, VERSION).await?;
     file.json("store.json", &store).await?;
     let services = services(&state);
     file.json("services.json", &services).await?;
-    let mut images = 0;
     for (sha256, uri) in images_of(&services) {
         let image = skopeo::open(uri, sha256).await?;
         let image = ReaderStream::new(image);
         file.add(&format!("{IMAGES}{sha256}"), image)
             .await
             .with_context(|| format!("image {uri}"))?;
-        images += 1;
+        summary.images += 1;
     }
     let blobs = blobs::of_cell(operator).await?;
-    let mut slugs = 0;
-    for name in blobs_of(&releases, &values(&store, ARTIFACTS)?) {
-        match blobs.get(&BlobName::parse(&*name)?).await {
-            Ok(blob) => file.add(&format!("{BLOBS}{name}"), blob.body).await?,
-            Err(error @ blob::Error::NotFound { .. }) => {
-                note(&format!(
-                    "The slug of a release is missing, so the backup lacks it too: {error}."
-                ));
-                continue;
+    let deployed = deployed_blobs(&store);
+    let mut names = blobs::names(operator).await?;
+    names.retain(|name| !is_left_out(name));
+    names.extend(deployed.iter().cloned());
+    // Backwards: after the tag `v1`, a tag `v1.000001` would be read as its second part.
+    for name in names.iter().rev() {
+        match blobs.get(name).await {
+            Ok(blob) => {
+                let added = file.add(&format!("{BLOBS}{name}"), blob.body).await;
+                added.with_context(|| format!("blob {name}"))?;
+                if deployed.contains(name) {
+                    summary.count(name);
+                }
+            }
+            Err(error @ blob::Error::NotFound { .. }) if deployed.contains(name) => note(&format!(
+                "The slug or image of a release is missing, so the backup lacks it too: {error}."
+            )),
+            // It was deleted after it was listed.
+            Err(blob::Error::NotFound { .. }) => {}
+            Err(error @ blob::Error::Corrupt { .. }) => {
+                summary.problems.push(format!("it lacks a blob ({error})"));
             }
             Err(error) => return Err(error.into()),
         }
-        slugs += 1;
     }
-    let databases = databases::all(&store)?;
+    let databases = databases::all(&store);
     let failed = "the databases of apps cannot be backed up";
-    let mut problems = Vec::new();
     let names = databases::blobs(
         &databases,
         operator,
         Arc::new(blobs.clone()),
         &apps,
         &releases,
-        &mut problems,
+        &mut summary.problems,
     );
     for name in names.await.context(failed)? {
         let blob = blobs.get(&name).await.context(failed)?;
@@ -229,13 +270,11 @@ async fn write<W: Write + Send>(
     let summary = Summary {
         apps: apps.len(),
         releases: releases.len(),
-        slugs,
-        images,
         volumes: volumes.len(),
         databases: databases.len(),
-        problems,
         bytes: file.bytes,
         seconds: started.elapsed().as_secs_f64(),
+        ..summary
     };
     Ok((file.finish()?, summary))
 }
@@ -266,19 +305,27 @@ async fn read_store(operator: &Operator) -> Result<Store> {
     Ok(made.into_values().collect())
 }
 
-/// The values below a prefix.
-fn values<T: DeserializeOwned>(store: &Store, prefix: &str) -> Result<Vec<T>> {
-    let values = store.iter().flatten().filter_map(|op| match op {
-        Op::Put { key, value, .. } if key.as_str().starts_with(prefix) => Some((key, value)),
-        _ => None,
-    });
-    let parse = |(key, value): (_, &bytes::Bytes)| {
-        serde_json::from_slice(value).with_context(|| format!("{key} is damaged in the store"))
-    };
-    values.map(parse).collect()
+/// The values below a prefix, without the damaged ones.
+fn values<T: DeserializeOwned>(store: &Store, prefix: &str) -> Vec<T> {
+    let values = below(store, prefix).map(|(_, json)| serde_json::from_slice(json));
+    values.filter_map(Result::ok).collect()
 }
 
-/// Changes each app's volumes in `store`; the function is told the app's name.
+/// The keys below a prefix whose values are no `T`.
+fn damaged<T: DeserializeOwned>(store: &Store, prefix: &str) -> Vec<Key> {
+    let all = below(store, prefix);
+    let damaged = all.filter(|(_, json)| serde_json::from_slice::<T>(json).is_err());
+    damaged.map(|(key, _)| key.clone()).collect()
+}
+
+fn below<'s>(store: &'s Store, prefix: &str) -> impl Iterator<Item = (&'s Key, &'s [u8])> {
+    store.iter().flatten().filter_map(move |op| match op {
+        Op::Put { key, value, .. } if key.as_str().starts_with(prefix) => Some((key, &**value)),
+        _ => None,
+    })
+}
+
+/// Changes each app's volumes in `store`; the function is told the app's name. Damaged records stay as they are.
 fn change_volumes(
     store: &mut Store,
     mut change: impl FnMut(&str, &mut Vec<Volume>) -> Result<()>,
@@ -286,8 +333,8 @@ fn change_volumes(
     for op in store.iter_mut().flatten() {
         if let Op::Put { key, value, .. } = op
             && let Some(app) = key.as_str().strip_prefix(VOLUMES)
+            && let Ok(mut volumes) = serde_json::from_slice::<Vec<Volume>>(value)
         {
-            let mut volumes = serde_json::from_slice(value)?;
             change(app, &mut volumes)?;
             *value = serde_json::to_vec(&volumes)?.into();
         }
@@ -319,13 +366,23 @@ fn volumes_on_hosts(store: &mut Store, state: &ClusterState) -> Result<Vec<Volum
     Ok(all)
 }
 
-/// The names of the blobs that releases are made of.
-fn blobs_of(releases: &[Release], artifacts: &[Artifact]) -> BTreeSet<String> {
+/// The slugs that releases run, and the manifests of their images.
+fn deployed_blobs(store: &Store) -> BTreeSet<BlobName> {
+    let releases: Vec<Release> = values(store, RELEASES);
     let needed = releases.iter().flat_map(|release| &release.artifacts);
     let needed: BTreeSet<&String> = needed.collect();
+    let name_of = |artifact: &Artifact| match artifact.image_digest() {
+        Some(digest) => BlobName::parse(format!("{IMAGE_PARTS}{digest}")).ok(),
+        None => BlobName::parse(artifact.uri.strip_prefix("blob:")?).ok(),
+    };
+    let artifacts: Vec<Artifact> = values(store, ARTIFACTS);
     let artifacts = artifacts.iter().filter(|it| needed.contains(&it.id));
-    let names = artifacts.filter_map(|artifact| artifact.uri.strip_prefix("blob:"));
-    names.map(str::to_owned).collect()
+    artifacts.filter_map(name_of).collect()
+}
+
+fn is_left_out(name: &BlobName) -> bool {
+    let kind = name.as_str().split_inclusive('/').next();
+    kind.is_some_and(|kind| LEFT_OUT.contains(&kind))
 }
 
 /// The services of `flynn-host run`. The groups of apps are left out: the controller makes them from formations.
@@ -388,5 +445,11 @@ const APPS: &str = "controller/state/apps/";
 const RELEASES: &str = "controller/state/releases/";
 const ARTIFACTS: &str = "controller/state/artifacts/";
 const VOLUMES: &str = "controller/state/volumes/";
+const PROVIDERS: &str = "controller/providers/";
+const RESOURCES: &str = "controller/resources/";
 const IMAGES: &str = "images/";
 const BLOBS: &str = "blobs/";
+/// Where the registry keeps manifests, configurations and layers among the blobs.
+const IMAGE_PARTS: &str = "images/";
+/// The blobs that are not copied: what builds use for a while, and a bucket's mark. Of databases, `databases` chooses the newest.
+const LEFT_OUT: [&str; 4] = ["caches/", "sources/", blobs::MARK, Archive::DIR];

@@ -1,23 +1,23 @@
 //! From a backup to a platform on other hosts.
 //!
-//! First the platform's own apps start, and every slug goes into their blob store. Users' apps start when the whole file was read
+//! First the platform's own apps start, and every blob goes into their blob store. Users' apps start when the whole file was read
 //! and found sound.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
     io,
+    net::IpAddr,
     path::PathBuf,
     sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use flynn_appliance::Archive;
 use flynn_controller::{
     bootstrap::{Bootstrap, Step},
     model::{App, Formation, Volume},
-    reconcile::reconcile,
+    reconcile::{META_APP_NAME, reconcile},
 };
 use flynn_discovery::{
     backend::{Condition, Key, Op, Prefix, list_all},
@@ -27,7 +27,9 @@ use flynn_host::{
     blob::{self, BlobName, BlobStore as _, HttpBlobStore, PutOptions},
     operator::Operator,
 };
-use flynn_sched::{Cluster as _, ClusterState, Group, Transaction, transaction::Change};
+use flynn_sched::{
+    Cluster as _, ClusterState, Group, GroupKind, Phase, Transaction, transaction::Change,
+};
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all};
 use serde::de::IgnoredAny;
 use tokio::{
@@ -37,11 +39,12 @@ use tokio::{
 
 use super::{
     APPS, BLOBS, IMAGES, RELEASES, Store, Summary, change_volumes, client, databases,
+    deployed_blobs,
     file::{Item, Reader, content_of},
     keys::{Class, class},
     passphrase, path_of, values,
 };
-use crate::blobs;
+use crate::{blobs, bootstrap::configure_restored};
 
 /// What to restore.
 #[derive(Debug, clap::Args)]
@@ -59,13 +62,18 @@ pub struct RestoreOptions {
     timeout: u64,
 }
 
-/// Makes the platform in a backup anew, on hosts that have none.
+/// Makes the platform in a backup anew, on hosts that have none. `own` is this host's address.
 ///
 /// # Errors
 ///
 /// When there is a platform already, when the file is not sound, or when the platform does not come up. The error says how far it
 /// got; a restore can be repeated.
-pub async fn restore(operator: &Operator, options: &RestoreOptions, format: Format) -> Result<()> {
+pub async fn restore(
+    operator: &Operator,
+    own: IpAddr,
+    options: &RestoreOptions,
+    format: Format,
+) -> Result<()> {
     let started = Instant::now();
     let path = &options.file;
     let file: Box<dyn io::Read + Send> = if path.as_os_str() == "-" {
@@ -85,7 +93,7 @@ pub async fn restore(operator: &Operator, options: &RestoreOptions, format: Form
         options.min_hosts,
         limit,
     );
-    let restored = restore_all(operator, &mut platform, file, limit).await;
+    let restored = restore_all(operator, own, &mut platform, file, limit).await;
     platform.finish().await;
     let mut summary = restored?;
     summary.seconds = started.elapsed().as_secs_f64();
@@ -94,6 +102,7 @@ pub async fn restore(operator: &Operator, options: &RestoreOptions, format: Form
 
 async fn restore_all(
     operator: &Operator,
+    own: IpAddr,
     platform: &mut Bootstrap,
     mut file: Reader,
     limit: Duration,
@@ -106,13 +115,14 @@ async fn restore_all(
     platform.step(hosts).await?;
     let is_repeated = begin(operator).await?;
     let volumes = place_volumes(&mut store, &*operator.state().await?)?;
-    let apps: Vec<App> = values(&store, APPS)?;
+    let apps: Vec<App> = values(&store, APPS);
     let mut summary = Summary {
         apps: apps.len(),
-        releases: values::<IgnoredAny>(&store, RELEASES)?.len(),
-        databases: databases::all(&store)?.len(),
+        releases: values::<IgnoredAny>(&store, RELEASES).len(),
+        databases: databases::all(&store).len(),
         ..Summary::default()
     };
+    let deployed = deployed_blobs(&store);
     let (first, last) = in_turn(store, &apps);
     if is_repeated {
         remove_others(operator, &first).await?;
@@ -122,7 +132,7 @@ async fn restore_all(
     settle(operator, limit).await?;
     platform.step(jobs).await?;
 
-    let contents = restore_contents(operator, &mut file, &volumes, &mut summary);
+    let contents = restore_contents(operator, &mut file, &volumes, &deployed, &mut summary);
     if let Err(error) = contents.await {
         let Summary { slugs, volumes, .. } = summary;
         return Err(error.context(format!(
@@ -139,9 +149,14 @@ async fn restore_all(
     let backend = operator.backend();
     backend.delete(&restoring, Condition::Any).await?;
     note("All is restored; the apps start.");
+    // Before the waits: if an app does not start, the operator needs `flynn` to see why.
+    if let Err(error) = configure_restored(operator, own, limit).await {
+        note(&format!("`flynn` may not work on this host: {error:#}."));
+    }
     let not_up = "all is restored, but not everything runs";
     settle(operator, limit).await.context(not_up)?;
     platform.step(jobs).await.context(not_up)?;
+    all_run(operator, limit).await.context(not_up)?;
     Ok(summary)
 }
 
@@ -168,8 +183,8 @@ async fn begin(operator: &Operator) -> Result<bool> {
 /// Volumes of one process type stay together. Their host is the one of the same name, or else that with the fewest, among those with the
 /// tags that the jobs ask for.
 fn place_volumes(store: &mut Store, state: &ClusterState) -> Result<BTreeMap<String, Volume>> {
-    let apps: Vec<App> = values(store, APPS)?;
-    let formations: Vec<Formation> = values(store, "controller/state/formations/")?;
+    let apps: Vec<App> = values(store, APPS);
+    let formations: Vec<Formation> = values(store, "controller/state/formations/");
     let mut used: BTreeMap<String, usize> = BTreeMap::new();
     let mut placed = BTreeMap::new();
     change_volumes(store, |name, volumes| {
@@ -256,11 +271,47 @@ async fn settle(operator: &Operator, limit: Duration) -> Result<()> {
     settled.unwrap_or_else(|_| bail!("the cell does not follow the store after {limit:?}"))
 }
 
-/// Sends slugs to the blob store, and contents of volumes to their hosts.
+/// Waits until the jobs of all apps and services are up. The step `wait-jobs` looks only at the platform's own.
+async fn all_run(operator: &Operator, limit: Duration) -> Result<()> {
+    let deadline = Instant::now() + limit;
+    loop {
+        let state = operator.state().await?;
+        let missing = state.groups().filter_map(|group| shortfall(&state, group));
+        let missing = missing.collect::<Vec<_>>().join("; ");
+        if missing.is_empty() {
+            return Ok(());
+        }
+        ensure!(Instant::now() < deadline, "after {limit:?}: {missing}");
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Says so if a group has fewer jobs up than it wants.
+fn shortfall(state: &ClusterState, group: &Group) -> Option<String> {
+    let jobs = || state.jobs_of(&group.id);
+    let wanted = match group.kind {
+        GroupKind::Service { count } => count as usize,
+        // Only the scheduler knows which hosts match.
+        GroupKind::Omni { per_host } => {
+            let placed = jobs().filter(|job| !job.status.phase.is_final());
+            placed.count().max(per_host as usize)
+        }
+        _ => return None,
+    };
+    let up = jobs().filter(|job| job.status.phase == Phase::Up).count();
+    let name = group.spec.metadata.get(META_APP_NAME);
+    let name = name.map_or(group.id.as_str(), String::as_str);
+    let why = jobs().find_map(|job| job.status.error.as_ref());
+    let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+    (up < wanted).then(|| format!("{name} has {up} of {wanted} jobs up{why}"))
+}
+
+/// Sends blobs to the blob store, and contents of volumes to their hosts. Of blobs, the `deployed` ones are counted.
 async fn restore_contents(
     operator: &Operator,
     file: &mut Reader,
     volumes: &BTreeMap<String, Volume>,
+    deployed: &BTreeSet<BlobName>,
     summary: &mut Summary,
 ) -> Result<()> {
     let blobs = blobs::of_cell(operator).await?;
@@ -276,7 +327,7 @@ async fn restore_contents(
                 let name = item.name.clone();
                 let restored = match name.strip_prefix(IMAGES) {
                     Some(sha256) => restore_image(operator, &state, sha256, item, summary).await,
-                    None => restore_blob(&blobs, item, summary).await,
+                    None => restore_blob(&blobs, item, deployed, summary).await,
                 };
                 (name, restored)
             }
@@ -323,7 +374,12 @@ async fn restore_image(
     Ok(())
 }
 
-async fn restore_blob(blobs: &HttpBlobStore, item: Item, summary: &mut Summary) -> Result<()> {
+async fn restore_blob(
+    blobs: &HttpBlobStore,
+    item: Item,
+    deployed: &BTreeSet<BlobName>,
+    summary: &mut Summary,
+) -> Result<()> {
     let name = item.name.strip_prefix(BLOBS);
     let name = name.context("this version does not know this kind of item")?;
     let failed = |error: io::Error| blob::Error::Upstream {
@@ -333,7 +389,9 @@ async fn restore_blob(blobs: &HttpBlobStore, item: Item, summary: &mut Summary) 
     let content = item.content.map_err(failed).boxed();
     let name = BlobName::parse(name)?;
     let info = blobs.put(&name, content, PutOptions::new()).await?;
-    summary.slugs += usize::from(!name.as_str().starts_with(Archive::DIR));
+    if deployed.contains(&name) {
+        summary.count(&name);
+    }
     summary.bytes += info.size;
     Ok(())
 }

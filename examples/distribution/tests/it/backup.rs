@@ -1,20 +1,77 @@
 //! A platform in a file, and out of it again.
 
-use std::{fs, path::Path, process::Command};
+use std::{
+    fs,
+    path::Path,
+    process::{Command, Output},
+};
 
 use anyhow::{Result, ensure};
+use flynn_discovery::{
+    Backend as _,
+    backend::{Condition, Key},
+};
 
 use crate::{
     Scenario,
     fixture::{Cluster, checked, eventually, refused, says, web_app},
+    images,
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Own: a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app,
+    Own: a_damaged_record_does_not_stop_a_backup,
+    Own: an_incomplete_backup_replaces_no_file,
 };
 
+fn a_damaged_record_does_not_stop_a_backup() -> Result<()> {
+    let cluster = Cluster::boot(1)?;
+    put(&cluster, "controller/state/releases/damaged", "{")?;
+    let made = checked(back_up(&cluster, "whole")?, "backup")?;
+    says(&String::from_utf8(made.stderr)?, &["releases/damaged"])?;
+
+    // The data of an app may be missing then.
+    put(&cluster, "controller/state/volumes/damaged", "{")?;
+    refused(
+        &back_up(&cluster, "partial")?,
+        &["was written", "volumes/damaged"],
+    )?;
+    ensure!(cluster.dir().join("partial").exists(), "there is no file");
+    Ok(())
+}
+
+fn an_incomplete_backup_replaces_no_file() -> Result<()> {
+    let cluster = Cluster::boot(1)?;
+    // A database without servers.
+    let provider = r#"{"id": "1", "name": "lost", "url": "discovery://datastores/redis"}"#;
+    put(&cluster, "controller/providers/lost", provider)?;
+    let resource = r#"{"id": "2", "name": "lost", "provider": "1", "external_id": "dblost"}"#;
+    put(&cluster, "controller/resources/lost", resource)?;
+    let file = cluster.dir().join("nightly");
+    fs::write(&file, "complete")?;
+    let output = back_up(&cluster, "nightly")?;
+    ensure!(fs::read(&file)? == b"complete", "it was replaced");
+    refused(&output, &["has nothing of", "nightly.incomplete"])?;
+    ensure!(file.with_extension("incomplete").exists(), "it is lost");
+    Ok(())
+}
+
+fn put(cluster: &Cluster, key: &str, value: &'static str) -> Result<()> {
+    let (store, key) = (cluster.store()?, Key::parse(key)?);
+    let put = store.put(&key, value.into(), Condition::Any);
+    cluster.runtime.block_on(put)?;
+    Ok(())
+}
+
+/// Backs up to a file in the cluster's directory.
+fn back_up(cluster: &Cluster, file: &str) -> Result<Output> {
+    fs::write(cluster.dir().join("passphrase"), "correct horse")?;
+    let args = ["backup", file, "--passphrase-file", "passphrase"];
+    Ok(cluster.flynn_host(0, &args).output()?)
+}
+
 fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() -> Result<()> {
-    let old = Cluster::in_process()?;
+    let mut old = Cluster::in_process()?;
     let files = web_app("one");
     let page = "open(os.environ['FLYNN_VOLUME_DATA'] + '/page').read() + 'one ' +";
     let serve = files[1].1.replace("'one ' +", page);
@@ -48,6 +105,14 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
         )
     })?;
 
+    // An app that runs an image of the platform's registry.
+    old.flynn(&["create", "pictured", "-y"])?;
+    let tagged = format!("images.{}:8080/pictured:one", old.bed.domain());
+    let in_registry = format!("docker://{tagged}");
+    let layout = images::image(old.dir(), "one")?;
+    images::skopeo(&old, old.dir(), &layout, &in_registry)?;
+    old.flynn(&["-a", "pictured", "deploy", "image", &tagged])?;
+
     // A service without an app, in an image whose source is gone later.
     let image = old.dir().join("image");
     let built = Command::new("sh")
@@ -69,7 +134,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
     let told = String::from_utf8_lossy(&made.stdout);
     says(
         &told,
-        &["apps: 10", "slugs: 1, images: 1, volumes: 1, databases: 2;"],
+        &["apps: 11", "slugs: 1, images: 2, volumes: 1, databases: 2;"],
     )?;
     // What is new in the store must be given a class.
     ensure!(made.stderr.is_empty(), "{made:?}");
@@ -95,6 +160,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
     )?;
     let present = run(&old, "restore", &file, &passphrase)?;
     refused(&present, &["has a platform already"])?;
+    old.stop()?;
     let new = Cluster::hosts(1)?;
     let wrong = old.dir().join("wrong");
     fs::write(&wrong, "battery staple")?;
@@ -118,8 +184,18 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
     let restored = checked(restored, "restore")?;
     says(
         &String::from_utf8(restored.stdout)?,
-        &["apps: 10", "slugs: 1, images: 1, volumes: 1, databases: 2;"],
+        &["apps: 11", "slugs: 1, images: 2, volumes: 1, databases: 2;"],
     )?;
+    // At once, and with the key that the restore has made.
+    for name in ["pictured", "keeper"] {
+        let jobs = new.host_json(0, &["ps", name])?;
+        ensure!(jobs[0]["state"] == "up", "{name}: {jobs}");
+    }
+    says(&new.flynn(&["apps"])?, &["diary", "pictured"])?;
+    let pulled = format!("dir:{}", new.dir().join("pulled").display());
+    eventually("the registry to have the tag", || {
+        images::skopeo(&new, new.dir(), &in_registry, &pulled)
+    })?;
     let answers = |version: &str| {
         let (status, body) = new.get("diary", "/")?;
         let expected = format!("dear diary\n{version} hello host1-");
@@ -130,9 +206,6 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
         Ok(())
     };
     eventually("the app to answer", || answers("one"))?;
-
-    let kept = new.host_json(0, &["ps", "keeper"])?;
-    ensure!(kept[0]["state"] == "up", "{kept}");
 
     // The users' key is lost; theirs for git is as it was.
     new.bootstrap(&["--new-key"])?;

@@ -88,7 +88,7 @@ impl Cluster {
         Ok(primary.ok_or_else(none)?.addr)
     }
 
-    /// Starts this host's member. `is_alone` says that no other host can have one.
+    /// Starts this host's member. With `is_alone`, a new cluster takes writes before it has a copy.
     pub(super) fn join(
         &self,
         store: &Arc<dyn Backend>,
@@ -212,7 +212,7 @@ pub(super) async fn upgrade(
     Ok(Json(Upgraded { version }))
 }
 
-/// An answer after which the controller does not ask the provider on the next host for the same.
+/// A final error: the controller does not repeat the request at the provider on another host.
 fn refused(error: impl Into<anyhow::Error>) -> Failure {
     Failure::validation("", &format!("{:#}", error.into()))
 }

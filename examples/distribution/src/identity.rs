@@ -345,6 +345,52 @@ mod tests {
         Admissions::new(backend, cluster, None, dir.path(), &settings, None)
     }
 
+    /// The keys of these records that are left when `work1` is expelled.
+    async fn left_by_expel(records: &[(&'static str, &'static str)]) -> Vec<String> {
+        let store = MemoryBackend::new();
+        let put = |&(key, value): &(&str, &'static str)| Op::put(Key::parse(key).unwrap(), value);
+        let ops = records.iter().map(put).collect();
+        store.commit(Vec::new(), ops).await.unwrap();
+        let host = HostId::parse("work1").unwrap();
+        expel(&store, &host).await.unwrap();
+        let left = list_all(&store, &Prefix::parse("").unwrap()).await.unwrap();
+        left.iter().map(|entry| entry.key.to_string()).collect()
+    }
+
+    #[tokio::test]
+    async fn a_removed_host_loses_its_subnets_however_it_wrote_them() {
+        let left = left_by_expel(&[
+            ("network/subnets/10.213.1.0", r#"{"host":"host1"}"#),
+            (
+                "network/subnets/10.213.2.0",
+                r#"{"host":"work1","x":1e999}"#,
+            ),
+            ("network/subnets/10.213.3.0", r#"["work1"]"#),
+        ]);
+        assert_eq!(left.await, ["network/subnets/10.213.1.0"]);
+    }
+
+    #[tokio::test]
+    async fn a_removed_host_leaves_no_instance_and_no_address_of_a_job() {
+        let own = r#"{"id":"a","addr":"10.0.0.7:80","proto":"http","meta":{"FLYNN_JOB_ID":"work1-job1"}}"#;
+        let other = r#"{"id":"a","addr":"10.0.0.1:80","proto":"http","meta":{"FLYNN_JOB_ID":"host1-job2"}}"#;
+        let kept = [
+            ("network/namespaces/shop/jobs/10.213.1.2", ""),
+            ("network/subnets/10.213.1.0", r#"{"host":"host1"}"#),
+            ("services/shop-web/instances/job2-0", other),
+        ];
+        let gone = [
+            ("network/namespaces/shop/jobs/10.213.2.2", ""),
+            // Of a subnet that it has given back.
+            ("network/namespaces/shop/jobs/10.213.3.2", ""),
+            ("network/subnets/10.213.2.0", r#"{"host":"work1"}"#),
+            ("services/flynn-host/instances/work1", "{}"),
+            ("services/shop-web/instances/job1-0", own),
+        ];
+        let left = left_by_expel(&[&kept[..], &gone[..]].concat()).await;
+        assert_eq!(left, kept.map(|(key, _)| key));
+    }
+
     #[tokio::test]
     async fn a_host_that_was_admitted_and_never_ran_is_told_apart() {
         let admissions = cell(&tempfile::tempdir().unwrap()).await;

@@ -193,6 +193,12 @@ mod tests {
     }
 
     #[test]
+    fn a_cell_sends_no_commands_to_a_terminal_behind_a_pipe() {
+        let shown = table(["A"], [["\x1b[2J".to_owned()]]);
+        assert_eq!(shown, "A\n^[[2J");
+    }
+
+    #[test]
     fn long_texts_end_where_the_terminal_does() {
         let mut rows = rows();
         rows[1][2] = "exited with status 1 and said nothing".to_owned();

@@ -7,7 +7,10 @@ use std::{
     sync::Arc,
 };
 
-use flynn_discovery::{Backend, backend::MemoryBackend};
+use flynn_discovery::{
+    Backend,
+    backend::{Condition, MemoryBackend},
+};
 use flynn_host::{
     conformance::{self, Skip},
     host::Shutdown,
@@ -16,6 +19,7 @@ use flynn_host::{
 };
 use flynn_sched::{
     HostId, JobId, JobSpec, Phase,
+    remote::worker_key,
     spec::{Partition, Port},
 };
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
@@ -121,7 +125,7 @@ fn connections_of_jobs_outlive_the_daemon_the_device_and_its_key() {
 
 #[test]
 fn jobs_with_addresses_reach_their_siblings_on_other_machines_but_no_host() {
-    on_machines(async |_, [one, two, _]| {
+    on_machines(async |_, [one, two, three]| {
         let oci = match fixture::oci("runc") {
             Ok(oci) => oci,
             Err(skip) => return conformance::run(async { Err(skip) }, async |()| ()).await,
@@ -167,6 +171,20 @@ fn jobs_with_addresses_reach_their_siblings_on_other_machines_but_no_host() {
         );
         let job = two.cell().place(of("shop", sh(&ask))).await;
         two.cell().until_logged(&job, "out").await;
+
+        // A worker has no router: it reaches the platform, and no job.
+        let mark = worker_key(&HostId::parse("host3").unwrap());
+        let marked = three.store.put(&mark, "".into(), Condition::Any);
+        marked.await.unwrap();
+        three.start(None).await;
+        let reaches = |addr: SocketAddr| {
+            three.within(move || TcpStream::connect_timeout(&addr, fixture::DEADLINE).is_ok())
+        };
+        eventually("the worker is linked", async || {
+            reaches(platform).await.then_some(())
+        })
+        .await;
+        assert!(!reaches(web).await, "a worker reaches a job");
     });
 }
 

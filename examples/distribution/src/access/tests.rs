@@ -255,6 +255,7 @@ async fn a_worker_registers_only_what_is_at_its_own_addresses() {
     let at = |role: &str, addr: &str| {
         let caller = identity(role, "host1");
         let instance = Instance::new("job1-0", addr, "http").unwrap();
+        let instance = instance.with_attribute("FLYNN_JOB_ID", "host1-job1");
         let key = Key::parse("services/shop-web/instances/job1-0").unwrap();
         roles.claim(
             &caller,
@@ -268,9 +269,18 @@ async fn a_worker_registers_only_what_is_at_its_own_addresses() {
     let subnet = Key::parse("network/subnets/10.213.5.0").unwrap();
     assert_eq!(worker("10.213.5.2:8080"), Claim::Named(subnet));
     let instance = Instance::new("host1", "10.0.0.1:1113", "http").unwrap();
-    let instance = instance.with_attribute(Servers::ATTRIBUTE, "");
     let key = Key::parse("services/flynn-host/instances/host1").unwrap();
     let caller = identity(Identity::WORKER, "host1");
+    let itself = Op::put(key.clone(), serde_json::to_vec(&instance).unwrap());
+    assert_eq!(roles.claim(&caller, &itself), Claim::Nothing);
+    // Its instances are found by this attribute when their jobs are gone.
+    for job in ["", "host2-job1", "host1-job2"] {
+        let key = Key::parse("services/shop-web/instances/job1-0").unwrap();
+        let disguised = instance.clone().with_attribute("FLYNN_JOB_ID", job);
+        let put = Op::put(key, serde_json::to_vec(&disguised).unwrap());
+        assert_eq!(roles.claim(&caller, &put), Claim::Other, "{job}");
+    }
+    let instance = instance.with_attribute(Servers::ATTRIBUTE, "");
     let serves_blobs = Op::put(key, serde_json::to_vec(&instance).unwrap());
     assert_eq!(roles.claim(&caller, &serves_blobs), Claim::Other);
     for others in [

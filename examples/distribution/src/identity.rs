@@ -23,7 +23,7 @@ use anyhow::{Result, ensure};
 use axum::{Extension, extract::State};
 use flynn_discovery::{
     Backend, Identity, Secret,
-    backend::{Condition, Key, Op, Prefix, StoreUrl, list_all, raft::MemberId},
+    backend::{Claim, Condition, Key, Op, Prefix, StoreUrl, list_all, raft::MemberId},
     credentials::{Authority, Certificate},
     http::{Failure, Json, RaftInfo, Right, Routes},
 };
@@ -34,7 +34,6 @@ use flynn_sched::{
 use futures::StreamExt as _;
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::{sync::OnceCell, time::sleep};
 
 pub(crate) use self::{
@@ -225,8 +224,7 @@ pub(crate) async fn expel(store: &dyn Backend, host: &HostId) -> Result<bool> {
     let mut keys = vec![Key::parse(format!("cell/hosts/{host}"))?];
     // The others' link to it, which would stay for a day.
     for subnet in list_all(store, &NetworkKey::subnets()).await? {
-        let holder: Value = serde_json::from_slice(&subnet.value).unwrap_or_default();
-        if holder["host"] == host.as_str() {
+        if Claim::owner(&subnet.value).as_deref() == Some(host.as_str()) {
             keys.push(subnet.key);
         }
     }

@@ -59,6 +59,17 @@ pub enum Claim {
     Other,
 }
 
+impl Claim {
+    /// The host that owns a [named](Self::Named) key with this value.
+    ///
+    /// Use no other parser to learn the owner: a host can write a value that two parsers read differently.
+    #[must_use]
+    pub fn owner(value: &[u8]) -> Option<String> {
+        let owner: Owner = serde_json::from_slice(value).ok()?;
+        Some(owner.host)
+    }
+}
+
 /// Refuses what its rules do not allow. Nothing of a transaction is carried out if any part is refused.
 ///
 /// A [claim](Rules::claim) that does not hold is a [conflict](Error::Conflict), as if the transaction had a compare on
@@ -95,7 +106,7 @@ impl RestrictedBackend {
     }
 
     fn is_own(&self, value: &[u8]) -> bool {
-        owner(value).is_some_and(|host| host == self.rules.host())
+        Claim::owner(value).is_some_and(|host| host == self.rules.host())
     }
 
     /// Checks that the caller's host owns `claim`, and returns the compare that keeps this true until `key` is changed.
@@ -114,7 +125,7 @@ impl RestrictedBackend {
     /// Whether the caller may renew or revoke the lease. `false` if its host is unknown: treat the lease as gone.
     async fn may_end(&self, lease: LeaseId) -> Result<bool> {
         let entry = self.inner.get(&lease_key(lease)).await?;
-        let host = entry.and_then(|entry| owner(&entry.value));
+        let host = entry.and_then(|entry| Claim::owner(&entry.value));
         match host {
             _ if self.rules.may_end(host.as_deref()) => Ok(true),
             Some(host) => Err(self.denied(format_args!("renew or end leases of {host}"))),
@@ -127,11 +138,6 @@ impl RestrictedBackend {
 #[derive(Serialize, Deserialize)]
 struct Owner {
     host: String,
-}
-
-fn owner(value: &[u8]) -> Option<String> {
-    let owner: Owner = serde_json::from_slice(value).ok()?;
-    Some(owner.host)
 }
 
 fn lease_key(lease: LeaseId) -> Key {

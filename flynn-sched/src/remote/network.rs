@@ -9,11 +9,12 @@
 //!
 //! A host follows the namespaces of its own jobs and those linked to them, and no others.
 
-use std::net::Ipv4Addr;
+use std::{collections::BTreeSet, net::Ipv4Addr};
 
-use flynn_discovery::backend::{Key, Prefix};
+use flynn_discovery::backend::{Claim, Entry, Key, Prefix};
 
-use crate::Namespace;
+use super::worker_key;
+use crate::{HostId, Namespace};
 
 /// A key of the cell's network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,6 +84,22 @@ impl NetworkKey {
             _ => return None,
         })
     }
+}
+
+/// The addresses that servers have in their `subnets`. `workers` are the entries below `cell/workers/`; read them after the
+/// subnets, so that no new worker passes for a server.
+#[must_use]
+pub fn server_gateways(subnets: &[Entry], workers: &[Entry]) -> BTreeSet<Ipv4Addr> {
+    let gateway = |subnet: &Entry| {
+        let Some(NetworkKey::Subnet(first)) = NetworkKey::parse(&subnet.key) else {
+            return None;
+        };
+        let mark = worker_key(&HostId::parse(Claim::owner(&subnet.value)?).ok()?);
+        let is_server = workers.iter().all(|worker| worker.key != mark);
+        let [a, b, c, _] = first.octets();
+        is_server.then_some(Ipv4Addr::new(a, b, c, 1))
+    };
+    subnets.iter().filter_map(gateway).collect()
 }
 
 fn prefix(text: String) -> Prefix {

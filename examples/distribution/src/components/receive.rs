@@ -3,20 +3,14 @@
 mod metrics;
 
 use std::{
-    env,
-    future::pending,
-    iter,
-    net::{IpAddr, Ipv4Addr},
-    path::PathBuf,
-    process::ExitCode,
-    sync::Arc,
+    env, future::pending, iter, net::IpAddr, path::PathBuf, process::ExitCode, sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context as _, Result};
 use flynn_controller::http::Client as Controller;
 use flynn_discovery::{
-    backend::{Entry, Prefix, list_all},
+    backend::{Prefix, list_all},
     cli::program,
     http::{Client as Http, Secret, serve, serve_as},
 };
@@ -28,11 +22,7 @@ use flynn_receive::{
     garbage,
     ssh::HostKey,
 };
-use flynn_sched::{
-    HostId,
-    remote::{network::NetworkKey, worker_key},
-};
-use serde_json::Value;
+use flynn_sched::remote::network::{NetworkKey, server_gateways};
 use tokio::time::sleep;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -162,18 +152,8 @@ async fn controller(job: &JobEnv) -> Result<Http> {
         let subnets = list_all(&*job.backend, &NetworkKey::subnets()).await?;
         // Workers have no router, and must not see the key.
         let workers = list_all(&*job.backend, &Prefix::parse("cell/workers/")?).await?;
-        let is_worker = |subnet: &Entry| {
-            let holder: Value = serde_json::from_slice(&subnet.value).unwrap_or_default();
-            let host = HostId::parse(holder["host"].as_str().unwrap_or_default());
-            host.is_ok_and(|host| workers.iter().any(|it| it.key == worker_key(&host)))
-        };
-        let first = |subnet: &Entry| match NetworkKey::parse(&subnet.key) {
-            Some(NetworkKey::Subnet(addr)) if !is_worker(subnet) => {
-                Some(Ipv4Addr::from(u32::from(addr) + 1).into())
-            }
-            _ => None,
-        };
-        let all = iter::once(job.addr).chain(subnets.iter().filter_map(first));
+        let servers = server_gateways(&subnets, &workers);
+        let all = iter::once(job.addr).chain(servers.into_iter().map(IpAddr::V4));
         hosts = all.map(|addr: IpAddr| addr.to_string()).collect();
     }
     let hosts = hosts.iter();

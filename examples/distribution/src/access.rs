@@ -24,7 +24,7 @@ use flynn_sched::{
 use futures::StreamExt as _;
 use tokio::{sync::watch, time::sleep};
 
-use crate::identity::OPERATOR;
+use crate::identity::{OPERATOR, registrant};
 
 /// The rights of every role.
 #[derive(Clone)]
@@ -279,8 +279,13 @@ impl Roles {
     }
 
     /// May a worker register this instance? Only at its own address or in its subnet: routers ask whatever is registered, and reach
-    /// addresses that workers must not reach.
-    fn is_at(&self, worker: &str, instance: &[u8]) -> Claim {
+    /// addresses that workers must not reach. It must name the worker, so that it can be deleted with its job or the worker.
+    fn is_at(&self, worker: &str, key: &Key, instance: &[u8]) -> Claim {
+        let is_named = key.as_str().starts_with("services/flynn-host/")
+            || registrant(key, instance).is_some_and(|(host, _)| host == worker);
+        if !is_named {
+            return Claim::Other;
+        }
         let instance: Option<Instance> = serde_json::from_slice(instance).ok();
         // Servers would wait for it to take their blobs.
         let instance = instance.filter(|it| !it.attributes.contains_key(Servers::ATTRIBUTE));
@@ -361,7 +366,7 @@ impl Policy for Roles {
             return job.map_or(Claim::Other, Claim::Exists);
         }
         match key.as_str().contains("/instances/") && caller.role == Identity::WORKER {
-            true => self.is_at(&caller.host, value),
+            true => self.is_at(&caller.host, key, value),
             false => Claim::Nothing,
         }
     }
@@ -383,7 +388,7 @@ fn is_daemon(caller: &Identity) -> bool {
     [Identity::HOST, Identity::WORKER].contains(&&*caller.role)
 }
 
-fn first_of_subnet(addr: Ipv4Addr) -> Ipv4Addr {
+pub(crate) fn first_of_subnet(addr: Ipv4Addr) -> Ipv4Addr {
     let [a, b, c, _] = addr.octets();
     [a, b, c, 0].into()
 }

@@ -270,6 +270,7 @@ impl Home {
         let mut of_servers = JoinSet::new();
         // A worker may not see the whole cell, and has no router.
         if !is_worker {
+            of_servers.spawn(Arc::clone(&admissions).sweep_instances());
             let cell = Arc::new(cell);
             let routers = self.routers.clone();
             of_servers.spawn(routers::follow(Arc::clone(&cell) as _, routers.clone()));

@@ -9,6 +9,7 @@
 //! A host joins as a server or as a worker, as its token says. A server may have a member of the store, and thus all that is in it,
 //! and runs the platform's parts. A worker runs apps, and its certificate opens nothing but what it needs for them.
 
+mod instances;
 mod joining;
 mod parts;
 
@@ -37,10 +38,14 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::OnceCell, time::sleep};
 
 pub(crate) use self::{
+    instances::registrant,
     joining::{JOIN, ask, new_token},
     parts::{PartsEnv, RENEW, renew, role_of},
 };
-use crate::settings::{self, DISCOVERY_PORT, Settings};
+use crate::{
+    access::first_of_subnet,
+    settings::{self, DISCOVERY_PORT, Settings},
+};
 
 /// The role that has all rights.
 pub(crate) const OPERATOR: &str = "operator";
@@ -221,11 +226,27 @@ pub(crate) async fn expel(store: &dyn Backend, host: &HostId) -> Result<bool> {
     // In a commit of its own, and first: an intruder may have written so many other keys that their removal is slow or fails.
     let refuse = vec![Op::delete(host_key(host))];
     store.commit(Vec::new(), refuse).await?;
-    let mut keys = vec![Key::parse(format!("cell/hosts/{host}"))?];
+    let mut keys = vec![
+        Key::parse(format!("cell/hosts/{host}"))?,
+        Key::parse(format!("services/flynn-host/instances/{host}"))?,
+    ];
+    // Before the subnets: a subnet is older than its addresses, so none of a new host is deleted.
+    let addrs = list_all(store, &Prefix::parse("network/namespaces/")?).await?;
+    let mut others = HashSet::new();
     // The others' link to it, which would stay for a day.
     for subnet in list_all(store, &NetworkKey::subnets()).await? {
         if Claim::owner(&subnet.value).as_deref() == Some(host.as_str()) {
             keys.push(subnet.key);
+        } else {
+            others.insert(subnet.key);
+        }
+    }
+    // The next host with one of its subnets, also one that it gave back, would be let into these apps' networks.
+    for entry in addrs {
+        if let Some(NetworkKey::Job(_, addr)) = NetworkKey::parse(&entry.key)
+            && !others.contains(&NetworkKey::Subnet(first_of_subnet(addr)).key())
+        {
+            keys.push(entry.key);
         }
     }
     // The token with which it joined would let it in again.
@@ -235,20 +256,16 @@ pub(crate) async fn expel(store: &dyn Backend, host: &HostId) -> Result<bool> {
             keys.push(token.key);
         }
     }
-    // It may have registered its jobs for ever.
+    // It may have registered its jobs for ever, also those that are gone.
     let jobs = list_all(store, &Prefix::parse(format!("cell/jobs/{host}/"))?).await?;
     let jobs: HashSet<&str> = jobs
         .iter()
         .filter_map(|job| job.key.as_str().rsplit('/').next())
         .collect();
     for instance in list_all(store, &Prefix::parse("services/")?).await? {
-        let name = instance
-            .key
-            .as_str()
-            .rsplit_once("/instances/")
-            .map(|(_, name)| name);
-        let job = name.and_then(|name| name.rsplit_once('-'));
-        if job.is_some_and(|(job, _)| jobs.contains(job)) {
+        let by = registrant(&instance.key, &instance.value).map(|(by, _)| by);
+        let is_listed = instances::job_of(&instance.key).is_some_and(|job| jobs.contains(job));
+        if is_listed || by.as_deref() == Some(host.as_str()) {
             keys.push(instance.key);
         }
     }

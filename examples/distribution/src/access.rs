@@ -81,6 +81,7 @@ fn role(name: &str) -> Role {
                 "cell/seq/",
                 "cell/specs/{hash}",
                 "cell/status/{host}/",
+                "cell/workers/",
                 "drains/cluster/",
                 "identity/hosts/",
                 "network/",

@@ -18,6 +18,7 @@
 //! | `devices` | namespaces and devices, by the program `ip` |
 //! | `rules` (core) | the table of nftables: one for each host, always replaced as a whole |
 //! | `reconcile` | the tasks that tell the store of this host's jobs, and follow what it says of others |
+//! | `servers` | the hosts that may connect to this host's jobs: all but workers |
 //! | `wireguard` | the device `flynn-wg`, which leads to the subnets of all other hosts |
 //!
 //! Hosts on loopback addresses share a machine and need no `flynn-wg`. On all other hosts, jobs on the host's network have the first
@@ -33,6 +34,7 @@ mod floating;
 mod range;
 mod reconcile;
 mod rules;
+mod servers;
 mod subnet;
 mod wireguard;
 
@@ -90,6 +92,8 @@ struct Plan {
     inner: BTreeMap<JobId, Vec<u16>>,
     /// More of them, see [`RoutedNetwork::with_open_ports`].
     opened: BTreeSet<u16>,
+    /// The addresses of the hosts that may connect to all jobs. Until they are known the old rules stay.
+    servers: Option<BTreeSet<Ipv4Addr>>,
     /// Are all jobs from before a restart known? Until then the old rules stay.
     is_settled: bool,
 }
@@ -140,7 +144,10 @@ impl RoutedNetwork {
         };
         rules::begin(&layout).await?;
         devices.begin(layout.gateway()).await?;
-        let plan = Arc::new(watch::Sender::new(Plan::default()));
+        let plan = Arc::new(watch::Sender::new(Plan {
+            servers: wireguard.is_none().then(BTreeSet::new),
+            ..Plan::default()
+        }));
         let (told, admitted) = watch::channel(None);
         let mut tasks = JoinSet::new();
         if let Some(wireguard) = wireguard {
@@ -151,6 +158,7 @@ impl RoutedNetwork {
                     .link(layout.range, layout.gateway(), &nobody)
                     .await?;
             }
+            tasks.spawn(servers::follow(subnet.backend(), Arc::clone(&plan)));
             tasks.spawn(reconcile::link(subnet.backend(), layout.clone(), wireguard));
         }
         let (backend, plans) = (subnet.backend(), plan.subscribe());

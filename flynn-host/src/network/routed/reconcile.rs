@@ -115,8 +115,9 @@ pub(super) async fn enforce(
     mut plans: watch::Receiver<Plan>,
     admitted: watch::Sender<Admitted>,
 ) {
-    // The rules from before a restart stay until all jobs from then are known.
-    if plans.wait_for(|plan| plan.is_settled).await.is_err() {
+    // The rules from before a restart stay until all jobs from then, and the servers, are known.
+    let is_known = |plan: &Plan| plan.is_settled && plan.servers.is_some();
+    if plans.wait_for(is_known).await.is_err() {
         return;
     }
     let mut others = Others {
@@ -134,6 +135,7 @@ pub(super) async fn enforce(
             &ports.copied().collect(),
             &inner.copied().collect(),
             &others.groups(&plan, layout.subnet),
+            &plan.servers.clone().unwrap_or_default(),
         );
         if rules != applied {
             match rules::apply(&rules).await {

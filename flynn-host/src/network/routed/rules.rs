@@ -38,12 +38,14 @@ impl Layout {
         range::host(self.subnet, 1)
     }
 
-    /// The whole table. Jobs reach these `ports` of the host; those that are `inner`, only the cell does.
+    /// The whole table. Jobs reach these `ports` of the host; those that are `inner`, only the cell does. Of other hosts, only
+    /// the `servers` connect to jobs.
     pub(super) fn rules(
         &self,
         ports: &BTreeSet<u16>,
         inner: &BTreeSet<u16>,
         groups: &BTreeMap<Namespace, Group>,
+        servers: &BTreeSet<Ipv4Addr>,
     ) -> String {
         let (table, subnet, range) = (table(&self.name), self.subnet, self.range);
         let (ours, gateway) = (format!("\"fly{}*\"", self.name), self.gateway());
@@ -70,13 +72,20 @@ impl Layout {
         let open = open_ports.as_ref().map_or_else(String::new, |(host, ports)| {
             format!("ip daddr {host} meta l4proto {{ tcp, udp }} th dport {{ {ports} }} accept\n    ")
         });
-        // Traffic to a job: answers from outside, other hosts, and allowed jobs. Each packet is checked, so that removing a link also
-        // ends open connections.
+        // Traffic to a job: answers from outside and from hosts, servers, and allowed jobs. Each packet is checked, so that removing a
+        // link also ends open connections.
         let _ = writeln!(
             text,
             "  chain to_job {{\n    ip saddr != {range} ct state established,related accept\n\
-             \x20   iifname \"{DEVICE}\" ip saddr {IS_HOST} accept"
+             \x20   iifname \"{DEVICE}\" ip saddr {IS_HOST} ct state established,related accept"
         );
+        if !servers.is_empty() {
+            let servers = list(servers);
+            let _ = writeln!(
+                text,
+                "    iifname \"{DEVICE}\" ip saddr {{ {servers} }} accept"
+            );
+        }
         if !jobs.is_empty() {
             let _ = writeln!(text, "    ip daddr vmap {{ {} }}", jobs.join(", "));
         }
@@ -151,6 +160,7 @@ pub(super) async fn try_out(name: &str, host: IpAddr) -> Result<()> {
         &BTreeSet::from([1]),
         &BTreeSet::from([2]),
         &BTreeMap::from([(Namespace::default(), group)]),
+        &BTreeSet::from([layout.gateway()]),
     );
     let tried = async {
         run("ip", &["-Version"], "").await?;
@@ -180,7 +190,8 @@ pub(super) async fn begin(layout: &Layout) -> Result<()> {
     {
         return Ok(());
     }
-    apply(&layout.rules(&BTreeSet::new(), &BTreeSet::new(), &BTreeMap::new())).await
+    let (no_ports, nobody) = (BTreeSet::new(), BTreeSet::new());
+    apply(&layout.rules(&no_ports, &no_ports, &BTreeMap::new(), &nobody)).await
 }
 
 pub(super) async fn apply(rules: &str) -> Result<()> {

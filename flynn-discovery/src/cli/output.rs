@@ -48,10 +48,10 @@ pub fn table<const N: usize>(
     header: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
-    // Line breaks in a cell must not forge a row.
+    // Line breaks in a cell must not forge a row. A table is for people, so it may reach a terminal through a pipe, too.
     let rows = rows
         .into_iter()
-        .map(|row| row.map(|cell| cell.replace(['\n', '\r'], " ")));
+        .map(|row| row.map(|cell| harmless(&cell.replace(['\n', '\r'], " ")).into_owned()));
     let rows: Vec<_> = iter::once(header.map(str::to_owned)).chain(rows).collect();
     lay_out(&rows, columns())
 }

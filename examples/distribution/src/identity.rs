@@ -9,6 +9,7 @@
 //! A host joins as a server or as a worker, as its token says. A server may have a member of the store, and thus all that is in it,
 //! and runs the platform's parts. A worker runs apps, and its certificate opens nothing but what it needs for them.
 
+mod instances;
 mod joining;
 mod parts;
 
@@ -23,7 +24,7 @@ use anyhow::{Result, ensure};
 use axum::{Extension, extract::State};
 use flynn_discovery::{
     Backend, Identity, Secret,
-    backend::{Condition, Key, Op, Prefix, StoreUrl, list_all, raft::MemberId},
+    backend::{Claim, Condition, Key, Op, Prefix, StoreUrl, list_all, raft::MemberId},
     credentials::{Authority, Certificate},
     http::{Failure, Json, RaftInfo, Right, Routes},
 };
@@ -34,14 +35,17 @@ use flynn_sched::{
 use futures::StreamExt as _;
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::{sync::OnceCell, time::sleep};
 
 pub(crate) use self::{
+    instances::registrant,
     joining::{JOIN, ask, new_token},
     parts::{PartsEnv, RENEW, renew, role_of},
 };
-use crate::settings::{self, DISCOVERY_PORT, Settings};
+use crate::{
+    access::first_of_subnet,
+    settings::{self, DISCOVERY_PORT, Settings},
+};
 
 /// The role that has all rights.
 pub(crate) const OPERATOR: &str = "operator";
@@ -222,12 +226,27 @@ pub(crate) async fn expel(store: &dyn Backend, host: &HostId) -> Result<bool> {
     // In a commit of its own, and first: an intruder may have written so many other keys that their removal is slow or fails.
     let refuse = vec![Op::delete(host_key(host))];
     store.commit(Vec::new(), refuse).await?;
-    let mut keys = vec![Key::parse(format!("cell/hosts/{host}"))?];
+    let mut keys = vec![
+        Key::parse(format!("cell/hosts/{host}"))?,
+        Key::parse(format!("services/flynn-host/instances/{host}"))?,
+    ];
+    // Before the subnets: a subnet is older than its addresses, so none of a new host is deleted.
+    let addrs = list_all(store, &Prefix::parse("network/namespaces/")?).await?;
+    let mut others = HashSet::new();
     // The others' link to it, which would stay for a day.
     for subnet in list_all(store, &NetworkKey::subnets()).await? {
-        let holder: Value = serde_json::from_slice(&subnet.value).unwrap_or_default();
-        if holder["host"] == host.as_str() {
+        if Claim::owner(&subnet.value).as_deref() == Some(host.as_str()) {
             keys.push(subnet.key);
+        } else {
+            others.insert(subnet.key);
+        }
+    }
+    // The next host with one of its subnets, also one that it gave back, would be let into these apps' networks.
+    for entry in addrs {
+        if let Some(NetworkKey::Job(_, addr)) = NetworkKey::parse(&entry.key)
+            && !others.contains(&NetworkKey::Subnet(first_of_subnet(addr)).key())
+        {
+            keys.push(entry.key);
         }
     }
     // The token with which it joined would let it in again.
@@ -237,20 +256,16 @@ pub(crate) async fn expel(store: &dyn Backend, host: &HostId) -> Result<bool> {
             keys.push(token.key);
         }
     }
-    // It may have registered its jobs for ever.
+    // It may have registered its jobs for ever, also those that are gone.
     let jobs = list_all(store, &Prefix::parse(format!("cell/jobs/{host}/"))?).await?;
     let jobs: HashSet<&str> = jobs
         .iter()
         .filter_map(|job| job.key.as_str().rsplit('/').next())
         .collect();
     for instance in list_all(store, &Prefix::parse("services/")?).await? {
-        let name = instance
-            .key
-            .as_str()
-            .rsplit_once("/instances/")
-            .map(|(_, name)| name);
-        let job = name.and_then(|name| name.rsplit_once('-'));
-        if job.is_some_and(|(job, _)| jobs.contains(job)) {
+        let by = registrant(&instance.key, &instance.value).map(|(by, _)| by);
+        let is_listed = instances::job_of(&instance.key).is_some_and(|job| jobs.contains(job));
+        if is_listed || by.as_deref() == Some(host.as_str()) {
             keys.push(instance.key);
         }
     }
@@ -343,6 +358,52 @@ mod tests {
         let cluster = DiscoveryCluster::new(Arc::clone(&backend));
         let settings = Settings::of_test();
         Admissions::new(backend, cluster, None, dir.path(), &settings, None)
+    }
+
+    /// The keys of these records that are left when `work1` is expelled.
+    async fn left_by_expel(records: &[(&'static str, &'static str)]) -> Vec<String> {
+        let store = MemoryBackend::new();
+        let put = |&(key, value): &(&str, &'static str)| Op::put(Key::parse(key).unwrap(), value);
+        let ops = records.iter().map(put).collect();
+        store.commit(Vec::new(), ops).await.unwrap();
+        let host = HostId::parse("work1").unwrap();
+        expel(&store, &host).await.unwrap();
+        let left = list_all(&store, &Prefix::parse("").unwrap()).await.unwrap();
+        left.iter().map(|entry| entry.key.to_string()).collect()
+    }
+
+    #[tokio::test]
+    async fn a_removed_host_loses_its_subnets_however_it_wrote_them() {
+        let left = left_by_expel(&[
+            ("network/subnets/10.213.1.0", r#"{"host":"host1"}"#),
+            (
+                "network/subnets/10.213.2.0",
+                r#"{"host":"work1","x":1e999}"#,
+            ),
+            ("network/subnets/10.213.3.0", r#"["work1"]"#),
+        ]);
+        assert_eq!(left.await, ["network/subnets/10.213.1.0"]);
+    }
+
+    #[tokio::test]
+    async fn a_removed_host_leaves_no_instance_and_no_address_of_a_job() {
+        let own = r#"{"id":"a","addr":"10.0.0.7:80","proto":"http","meta":{"FLYNN_JOB_ID":"work1-job1"}}"#;
+        let other = r#"{"id":"a","addr":"10.0.0.1:80","proto":"http","meta":{"FLYNN_JOB_ID":"host1-job2"}}"#;
+        let kept = [
+            ("network/namespaces/shop/jobs/10.213.1.2", ""),
+            ("network/subnets/10.213.1.0", r#"{"host":"host1"}"#),
+            ("services/shop-web/instances/job2-0", other),
+        ];
+        let gone = [
+            ("network/namespaces/shop/jobs/10.213.2.2", ""),
+            // Of a subnet that it has given back.
+            ("network/namespaces/shop/jobs/10.213.3.2", ""),
+            ("network/subnets/10.213.2.0", r#"{"host":"work1"}"#),
+            ("services/flynn-host/instances/work1", "{}"),
+            ("services/shop-web/instances/job1-0", own),
+        ];
+        let left = left_by_expel(&[&kept[..], &gone[..]].concat()).await;
+        assert_eq!(left, kept.map(|(key, _)| key));
     }
 
     #[tokio::test]

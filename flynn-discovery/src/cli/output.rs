@@ -48,10 +48,10 @@ pub fn table<const N: usize>(
     header: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
-    // Line breaks in a cell must not forge a row.
+    // Line breaks in a cell must not forge a row. A table is for people, so it may reach a terminal through a pipe, too.
     let rows = rows
         .into_iter()
-        .map(|row| row.map(|cell| cell.replace(['\n', '\r'], " ")));
+        .map(|row| row.map(|cell| harmless(&cell.replace(['\n', '\r'], " ")).into_owned()));
     let rows: Vec<_> = iter::once(header.map(str::to_owned)).chain(rows).collect();
     lay_out(&rows, columns())
 }
@@ -190,6 +190,12 @@ mod tests {
              web.1     \x1b[31mcrashed\x1b[0m  exited with status 1\n\
              wörker.1  up"
         );
+    }
+
+    #[test]
+    fn a_cell_sends_no_commands_to_a_terminal_behind_a_pipe() {
+        let shown = table(["A"], [["\x1b[2J".to_owned()]]);
+        assert_eq!(shown, "A\n^[[2J");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use flynn_appliance::{Archive, Backups, Mariadb, Member, Mongodb, Redis, Settings};
 use flynn_discovery::{ServiceName, backend::MemoryBackend, http::Secret};
-use flynn_host::blob::{BlobStore as _, FsBlobStore, PutOptions, body_of};
+use flynn_host::blob::{BlobName, BlobStore as _, FsBlobStore, PutOptions, body_of};
 use jiff::Timestamp;
 use mysql_async::prelude::Queryable as _;
 use tokio::time::{sleep, timeout};
@@ -92,6 +92,12 @@ async fn dumps_come_back(kind: Kind) {
     if let Client::Mariadb(client) = &mut client {
         let left_open = "BEGIN; SELECT * FROM sales";
         client.query_drop(left_open).await.unwrap();
+        // A damaged record of another restore does not prevent the backup for the undo.
+        let record = BlobName::parse(format!("{}db/restores/0", Archive::DIR)).unwrap();
+        blobs
+            .put(&record, body_of(vec![0; 99]), PutOptions::new())
+            .await
+            .unwrap();
     }
 
     let too_early = server
@@ -100,14 +106,30 @@ async fn dumps_come_back(kind: Kind) {
     let error = too_early.unwrap_err().to_string();
     assert!(error.contains("the oldest is of 20"), "{error}");
     let restored = server.restore_at(&primary, "shop", &before).await.unwrap();
+    assert_eq!(restored.no_undo, None);
     assert_eq!(numbers(kind, &old).await, [7]);
 
     // These steps are the same for all kinds, and Redis starts sooner.
     if let Client::Redis(client) = &mut client {
-        server
-            .restore_at(&primary, "shop", &restored.undo)
+        redis::cmd("CONFIG")
+            .arg(("SET", "maxmemory", 100_000_000))
+            .exec_async(client)
             .await
             .unwrap();
+        let limit_changes = async {
+            let mut get = redis::cmd("CONFIG");
+            get.arg(("GET", "maxmemory"));
+            loop {
+                let (_, limit): (String, u64) = get.query_async(client).await.unwrap();
+                if limit != 100_000_000 {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            () = limit_changes => panic!("an interrupted restore would leave another limit"),
+            undone = server.restore_at(&primary, "shop", &restored.undo) => drop(undone.unwrap()),
+        }
         let damaged = server.back_up_now(&primary).await.unwrap();
         blobs
             .put(&damaged[0], body_of(vec![0; 99]), PutOptions::new())

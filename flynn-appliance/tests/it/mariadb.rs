@@ -189,7 +189,7 @@ async fn a_sync_of_mariadb_drops_a_transaction_that_it_received_in_part() {
 
 /// An app may do all this, and must not keep others from having copies.
 #[tokio::test(flavor = "multi_thread")]
-async fn mariadb_is_copied_with_a_broken_view_and_a_large_row() {
+async fn mariadb_is_copied_with_a_broken_view_a_large_row_and_odd_tables() {
     let pair = Pair::start(93).await;
     let mut shop = log_in(&pair.primary, "shop", Some("the password of the shop"))
         .await
@@ -204,10 +204,29 @@ async fn mariadb_is_copied_with_a_broken_view_and_a_large_row() {
     ] {
         shop.query_drop(statement).await.unwrap();
     }
+    // An earlier release allowed such tables. InnoDB refuses the key.
+    let earlier = "SET sql_log_bin=0, enforce_storage_engine=NULL, max_heap_table_size=64000000; USE shop; \
+                   CREATE TABLE numbered (a int, b int AUTO_INCREMENT, PRIMARY KEY (a, b)) ENGINE=MyISAM; \
+                   CREATE TABLE merged (a int NOT NULL, b int NOT NULL) ENGINE=MERGE UNION=(numbered); \
+                   CREATE TABLE heap (c char(255)) ENGINE=MEMORY; INSERT INTO heap SELECT 'x' FROM seq_1_to_30000";
+    let mut all = log_in(&pair.primary, "flynn", Some(SECRET)).await.unwrap();
+    all.query_drop(earlier).await.unwrap();
     let primary = peer(&pair.primary);
     pair.sync.copy(&primary, true).await.unwrap();
     pair.sync.follow(&primary, true).await.unwrap();
-    shop.query_drop("DROP VIEW shop.broken").await.unwrap();
+    let elsewhere = pair.dir.path().join("1/tmp");
+    for statement in [
+        "DROP VIEW shop.broken",
+        "CREATE TABLE shop.fixed (n int) ENGINE=MyISAM ROW_FORMAT=FIXED",
+        "CREATE TABLE shop.volatile (n int) ENGINE=MEMORY",
+        &format!(
+            "CREATE TABLE shop.elsewhere (n int) DATA DIRECTORY='{}'",
+            elsewhere.display()
+        ),
+        "SET innodb_strict_mode=OFF; CREATE TABLE shop.lax (n int) KEY_BLOCK_SIZE=3",
+    ] {
+        shop.query_drop(statement).await.unwrap();
+    }
     shop.query_drop("INSERT INTO shop.sales VALUES (7)")
         .await
         .unwrap();
@@ -215,6 +234,11 @@ async fn mariadb_is_copied_with_a_broken_view_and_a_large_row() {
     pair.sync.lead(&Writes::Alone).await.unwrap();
     let mut shop = Kind::Mariadb.connect(&address(&pair.sync)).await.unwrap();
     assert!(shop.numbers().await.unwrap().contains(&7));
+    let mut all = log_in(&pair.sync, "flynn", Some(SECRET)).await.unwrap();
+    let others = "SELECT table_name FROM information_schema.tables \
+                  WHERE table_schema = 'shop' AND engine <> 'InnoDB' ORDER BY 1";
+    let others: Vec<String> = all.query(others).await.unwrap();
+    assert_eq!(others, ["heap", "merged", "numbered"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

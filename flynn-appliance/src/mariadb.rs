@@ -585,9 +585,10 @@ const FOLLOWER: Duration = Duration::from_millis(500);
 /// Defaults that `with_setting` can override.
 ///
 /// Apps may use each SQL mode but `ORACLE` (512). Its packages would give them stored functions, which a copy runs with all rights
-/// when it carries out `CREATE VIEW`.
+/// when it carries out `CREATE VIEW`. The default mode lacks `NO_ENGINE_SUBSTITUTION`, so that `ENGINE=MyISAM` gives InnoDB.
 const DEFAULTS: &str = "\
 maximum-sql-mode=34359737855
+sql-mode=STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_AUTO_CREATE_USER
 character-set-server=utf8mb4
 binlog-expire-logs-seconds=259200
 log-warnings=1
@@ -597,6 +598,10 @@ default-time-zone=+00:00";
 /// Settings that replication depends on. Apps cannot log in to copies, where their transactions would block replication. The limit
 /// of connections leaves room for members. Copies lack broken views and triggers, so errors from dropping them are skipped.
 ///
+/// A copy must accept each table that the primary did. Only InnoDB survives a crash in step with the log, and `DATA DIRECTORY` is
+/// ignored. A session can relax InnoDB's checks and the size of `MEMORY` tables, which the log does not record, so both are lax for
+/// all. Such tables remain from earlier releases, and a partition can still name that engine.
+///
 /// Writes wait for the sync after the commit. Waiting before it would keep the log locked, and block the write that a new sync
 /// needs.
 const FIXED: &str = "\
@@ -605,6 +610,10 @@ max-connections=10000
 max-binlog-size=64M
 max-allowed-packet=1G
 slave-skip-errors=1051,1360,4092
+enforce-storage-engine=InnoDB
+skip-symbolic-links
+innodb-strict-mode=OFF
+max-heap-table-size=1T
 log-bin=binlog
 relay-log=relay
 log-slave-updates=ON

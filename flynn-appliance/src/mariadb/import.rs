@@ -228,10 +228,11 @@ impl Import {
 
 /// The procedure that creates a view.
 pub(super) const HELPER: &str = "`flynn.view`";
-/// Any client can turn constraints off and store odd values, so a dump may have such rows.
+/// Any client can turn constraints off and store odd values, so a dump may have such rows. Tables keep their engine, because
+/// InnoDB refuses some definitions of the others.
 const SESSION: &str = "\
 SET NAMES utf8mb4; SET sql_mode='NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES', time_zone='+00:00', foreign_key_checks=0, \
-check_constraint_checks=0, max_statement_time=0";
+check_constraint_checks=0, max_statement_time=0, enforce_storage_engine=NULL";
 /// The rights to get into a copy, to write there without a log, and to name a trigger's definer. None gives access to data or files.
 const LOADING: &str = "SUPER, SET USER, CONNECTION ADMIN, READ_ONLY ADMIN, BINLOG ADMIN ON *.*";
 /// So many bytes of a database's views wait in memory; their text is half as long.

@@ -207,7 +207,7 @@ async fn back_up(server: &impl Dump, archive: &Archive, primary: &str) -> Result
         server.mark(primary).await?;
         let written = server.marks(primary).await?;
         let wanted = server.databases(primary).await?;
-        let mut incomplete = restores::unfinished(archive).await?;
+        let mut incomplete = restores::unfinished(archive, &wanted).await?;
         let (mut to, from) = duplex(BLOCK);
         let dumped = async move { server.dump(primary, &mut to).await };
         let packed = GzipEncoder::with_quality(BufReader::new(from), Level::Fastest);
@@ -215,7 +215,7 @@ async fn back_up(server: &impl Dump, archive: &Archive, primary: &str) -> Result
         stored.and(dumped)?;
         // Taken afterwards, so that a restore to any time brings back nothing that was written later.
         let at_ms = now_ms();
-        incomplete.extend(restores::unfinished(archive).await?);
+        incomplete.extend(restores::unfinished(archive, &wanted).await?);
         if wanted.is_empty() && !incomplete.is_empty() {
             return Err(Error::backup("a restore has not ended"));
         }

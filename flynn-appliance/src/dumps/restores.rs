@@ -55,19 +55,20 @@ pub(super) async fn restore_at(
     })?;
     check_room(server.dir(), server.bytes(primary).await.unwrap_or(0))?;
     let name = name_of(database);
-    let (undo, attempts) = match version(archive, &name).await? {
-        None => {
-            let last = archive.last_with(&all, database).await?.unwrap_or(good);
-            (save(server, archive, primary, database, last).await, 0)
-        }
-        Some(seen) if is_abandoned(archive, &name, seen).await? => {
-            (read(archive, &name).await?.undo, 1)
-        }
+    let interrupted = match version(archive, &name).await? {
+        None => None,
+        Some(seen) if is_abandoned(archive, &name, seen).await? => read(archive, &name).await?,
         Some(_) => {
             return Err(Error::backup(
                 "another restore of this database is running: try again when it has ended",
             ));
         }
+    };
+    let (undo, attempts) = if let Some(record) = interrupted {
+        (record.undo, 1)
+    } else {
+        let last = archive.last_with(&all, database).await?.unwrap_or(good);
+        (save(server, archive, primary, database, last).await, 0)
     };
     let mut record = Record {
         database: database.to_owned(),
@@ -90,7 +91,14 @@ pub(super) async fn finish(server: &impl Dump, archive: &Archive, primary: &str)
             Some(seen) if is_abandoned(archive, &name, seen).await? => {}
             _ => continue,
         }
-        let mut record = read(archive, &name).await?;
+        let Some(mut record) = read(archive, &name).await? else {
+            tracing::error!(
+                name,
+                "a restore cannot be finished, and its database may be incomplete: restore it again"
+            );
+            archive.delete(&name, |_| true).await?;
+            continue;
+        };
         let (database, undo) = (record.database.clone(), record.undo.time.clone());
         if record.attempts >= MAX_ATTEMPTS {
             tracing::error!(
@@ -127,11 +135,16 @@ pub(super) async fn request(archive: &Archive, database: &str, good: &Good) -> R
     write(archive, &record).await
 }
 
-/// The databases that may be incomplete.
-pub(super) async fn unfinished(archive: &Archive) -> Result<BTreeSet<String>> {
+/// The databases that may be incomplete. That of a damaged record is looked for among the `known` ones.
+pub(super) async fn unfinished(
+    archive: &Archive,
+    known: &BTreeSet<String>,
+) -> Result<BTreeSet<String>> {
     let mut databases = BTreeSet::new();
     for name in names(archive).await? {
-        databases.insert(read(archive, &name).await?.database);
+        let recorded = read(archive, &name).await?.map(|record| record.database);
+        let named = || known.iter().find(|it| name_of(it) == name).cloned();
+        databases.extend(recorded.or_else(named));
     }
     Ok(databases)
 }
@@ -235,9 +248,17 @@ async fn names(archive: &Archive) -> Result<Vec<String>> {
     Ok(ends.map(|(_, end)| format!("{DIR}{end}")).collect())
 }
 
-async fn read(archive: &Archive, name: &str) -> Result<Record> {
-    let record = serde_json::from_slice(&archive.get(name).await?);
-    record.map_err(|error| Error::backup(format!("{name}: {error}")))
+/// `None` if the record is damaged.
+async fn read(archive: &Archive, name: &str) -> Result<Option<Record>> {
+    let record = match archive.get(name).await {
+        Ok(content) => serde_json::from_slice(&content).map_err(|error| error.to_string()),
+        Err(Error::Backup { why }) => Err(why),
+        Err(error) => return Err(error),
+    };
+    if let Err(error) = &record {
+        tracing::warn!(name, error, "the record of a restore cannot be read");
+    }
+    Ok(record.ok())
 }
 
 async fn write(archive: &Archive, record: &Record) -> Result<()> {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use async_trait::async_trait;
-use redis::{Cmd, FromRedisValue, RedisResult, aio::MultiplexedConnection, cmd};
+use redis::{Cmd, FromRedisValue, RedisResult, aio::MultiplexedConnection, cmd, pipe};
 use tokio::{
     fs::File,
     io::{
@@ -97,23 +97,14 @@ impl Redis {
         for database in fields(&keyspace).into_keys() {
             let database = database.trim_start_matches("db");
             cmd("SELECT").arg(database).exec_async(own).await?;
-            let mut migrate = cmd("MIGRATE");
-            migrate.arg((parts(addr, PORT), "", database, ANSWER.as_secs() * 1000));
-            migrate.arg(&[
-                "COPY",
-                "REPLACE",
-                "AUTH2",
-                USER,
-                self.secret.expose(),
-                "KEYS",
-            ]);
+            cmd("SELECT").arg(database).exec_async(other).await?;
             let mut cursor = 0;
             loop {
                 let (next, keys): (u64, Vec<Vec<u8>>) = cmd("SCAN")
                     .arg((cursor, "COUNT", BATCH))
                     .query_async(own)
                     .await?;
-                migrate.clone().arg(keys).exec_async(own).await?;
+                copy_keys(&keys, own, other).await?;
                 cursor = next;
                 if cursor == 0 {
                     break;
@@ -186,20 +177,40 @@ impl Dump for Redis {
     }
 
     async fn send(&self, _database: &str, addr: &str) -> Result<()> {
-        // A backup of a full server must fit in again.
-        let (_, limit): (String, u64) = self
-            .ask_at(addr, cmd("CONFIG").arg(("GET", "maxmemory")))
-            .await?;
-        let set = async |limit: u64| {
-            self.ask_at(addr, cmd("CONFIG").arg(("SET", "maxmemory", limit)))
-                .await
-        };
-        let () = set(limit.saturating_mul(2)).await?;
-        let sent = self
-            .migrate(addr)
+        self.migrate(addr)
             .await
-            .map_err(|error| failed(addr, error));
-        sent.and(set(limit).await)
+            .map_err(|error| failed(addr, error))
+    }
+}
+
+/// Copies keys with their times of expiry. Unlike `MIGRATE`, a script may exceed `maxmemory`: a backup of a full server must fit in again.
+async fn copy_keys(
+    keys: &[Vec<u8>],
+    from: &mut MultiplexedConnection,
+    to: &mut MultiplexedConnection,
+) -> RedisResult<()> {
+    let script = "#!lua flags=allow-oom\nreturn redis.call('RESTORE', KEYS[1], ARGV[1], ARGV[2], 'REPLACE', 'ABSTTL')";
+    if keys.is_empty() {
+        return Ok(());
+    }
+    let (mut expiries, mut values, mut restore) = (pipe(), pipe(), pipe());
+    for key in keys {
+        expiries.cmd("PEXPIRETIME").arg(key);
+        values.cmd("DUMP").arg(key);
+    }
+    let expiries: Vec<i64> = expiries.query_async(from).await?;
+    let values: Vec<Option<Vec<u8>>> = values.query_async(from).await?;
+    for ((key, expiry), value) in keys.iter().zip(expiries).zip(values) {
+        // The key may have expired meanwhile.
+        if let Some(value) = value {
+            restore
+                .cmd("EVAL")
+                .arg((script, 1, key, expiry.max(0), value));
+        }
+    }
+    match restore.is_empty() {
+        true => Ok(()),
+        false => restore.exec_async(to).await,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Deployments: the way from one release to the next.
 
-use std::{collections::BTreeMap, fmt};
+use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -233,12 +233,12 @@ async fn a_scale_for_the_current_release_does_not_bring_a_replaced_one_back() {
     let world = World::with_hosts(0).await;
     let platform = &world.platform;
     let old = world.blog(0).await;
-    let mut request = serde_json::to_value(crate::world::scale_to(&old, 5)).unwrap();
+    let mut request = serde_json::to_value(scale_to(&old, 5)).unwrap();
     request["if_current"] = true.into();
     let request = || serde_json::from_value(request.clone()).unwrap();
 
     let app = platform.app("blog").await.unwrap();
-    let new = platform.create_release(crate::world::release_of(&app, "sleep"));
+    let new = platform.create_release(release_of(&app, "sleep"));
     let new = new.await.unwrap();
     platform.set_release("blog", &new.id).await.unwrap();
     let refused = platform.scale(request()).await.unwrap_err();

@@ -57,13 +57,13 @@ pub(super) async fn authenticate(
     let mut platform = server.platform.for_caller(caller.clone());
     let is_change = !request.method().is_safe();
     if is_change {
+        let action = format!("{} {path}", request.method());
         if !caller.has_api_key() {
             request = match count_change(&server, caller.name(), request).await {
                 Ok(request) => request,
                 Err(failure) => return failure.into_response(),
             };
         }
-        let action = format!("{} {path}", request.method());
         let from = addresses(&request, server.dashboard.as_ref());
         platform = platform.audited(&action, caller.credential(), from);
     }

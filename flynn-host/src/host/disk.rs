@@ -157,14 +157,16 @@ fn largest_writer<'p>(
 /// How volumes have grown during the present shortage.
 #[derive(Debug, Default)]
 pub(super) struct Growth {
-    /// The usage of each volume at its last full scan, by its directories.
-    used_bytes: HashMap<(Vec<PathBuf>, Unit), u64>,
+    /// The least usage of each volume, and that at its last full scan, by its directories.
+    used_bytes: HashMap<(Vec<PathBuf>, Unit), (u64, u64)>,
     /// The directories of the volumes whose growth had a job killed. No job starts with one of them.
     pub(super) stopped: HashSet<PathBuf>,
 }
 
 impl Growth {
     /// Records a full scan. On a critically full disk, returns the volume that has grown most since its last scan, with its usage.
+    ///
+    /// A volume that has grown little during the whole shortage is spared: if a database fills the disk, every volume in use grows too.
     fn fastest<'p>(
         &mut self,
         quotas: &'p [Quota],
@@ -174,11 +176,12 @@ impl Growth {
         let (mut fastest, mut most) = (None, 0);
         let held = quotas.iter().zip(used_bytes.iter().copied());
         for (quota, used) in held.filter(|(quota, _)| quota.volume.is_some()) {
-            let before = self
-                .used_bytes
-                .insert((quota.dirs.clone(), room.unit), used);
-            let grown = used.saturating_sub(before.unwrap_or(used));
-            if room.is_critical && grown > most {
+            let key = (quota.dirs.clone(), room.unit);
+            let (least, last) = self.used_bytes.get(&key).copied().unwrap_or((used, used));
+            self.used_bytes.insert(key, (least.min(used), used));
+            let grown = used.saturating_sub(last);
+            let is_to_blame = used.saturating_sub(least) > room.harmless_growth_bytes;
+            if room.is_critical && is_to_blame && grown > most {
                 (fastest, most) = (Some((quota, used)), grown);
             }
         }
@@ -197,6 +200,8 @@ struct Room {
     lacking_bytes: u64,
     /// Less than half of the reserve is left.
     is_critical: bool,
+    /// How much a volume may grow during a shortage before its job can be killed for that.
+    harmless_growth_bytes: u64,
 }
 
 impl Room {
@@ -206,6 +211,7 @@ impl Room {
             spare_bytes: free.saturating_sub(reserve),
             lacking_bytes: (2 * reserve).saturating_sub(free),
             is_critical: free < reserve / 2,
+            harmless_growth_bytes: reserve / 32,
         }
     }
 }
@@ -386,6 +392,9 @@ mod tests {
         assert_eq!(chosen([900, 20], 50), None);
         assert_eq!(chosen([905, 30], 49), Some("small"));
         assert_eq!(chosen([905, 30], 0), None);
+        assert_eq!(chosen([800, 30], 0), None);
+        assert_eq!(chosen([802, 30], 0), None, "it has grown little");
+        assert_eq!(chosen([804, 30], 0), Some("large"), "small steps add up");
     }
 
     #[test]

@@ -599,8 +599,9 @@ default-time-zone=+00:00";
 /// of connections leaves room for members. Copies lack broken views and triggers, so errors from dropping them are skipped.
 ///
 /// A copy must accept each table that the primary did. Only InnoDB survives a crash in step with the log, and `DATA DIRECTORY` is
-/// ignored. A session can relax InnoDB's checks and the size of `MEMORY` tables, which the log does not record, so both are lax for
-/// all. Such tables remain from earlier releases, and a partition can still name that engine.
+/// ignored. The log does not record that a session relaxed InnoDB's checks or the size of `MEMORY` tables. So the checks are lax for
+/// all, and no session can raise the size. `MEMORY` tables remain from earlier releases, and a partition can still name that engine.
+/// Keep the size small: the first row of such a table allocates an eighth of it.
 ///
 /// Writes wait for the sync after the commit. Waiting before it would keep the log locked, and block the write that a new sync
 /// needs.
@@ -613,7 +614,8 @@ slave-skip-errors=1051,1360,4092
 enforce-storage-engine=InnoDB
 skip-symbolic-links
 innodb-strict-mode=OFF
-max-heap-table-size=1T
+max-heap-table-size=256M
+maximum-max-heap-table-size=256M
 log-bin=binlog
 relay-log=relay
 log-slave-updates=ON

@@ -596,10 +596,13 @@ pub(crate) async fn parts_of(
 ) -> Result<BTreeSet<Digest>> {
     let mut left: Vec<Digest> = images.into_iter().collect();
     let mut parts = BTreeSet::new();
+    // Not the same as `parts`: one image may name the manifest of another as a layer, and that manifest must still be read.
+    let mut visited = BTreeSet::new();
     while let Some(image) = left.pop() {
-        if !parts.insert(image) {
+        if !visited.insert(image) {
             continue;
         }
+        parts.insert(image);
         let text = match blobs.get(&part(image)?).await {
             Err(blob::Error::NotFound { .. }) => continue,
             blob => blob?.bytes(MAX_BYTES).await,

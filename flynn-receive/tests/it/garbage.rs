@@ -138,3 +138,34 @@ async fn a_lost_record_keeps_only_what_it_may_name() {
         assert_eq!(left, expected);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_image_keeps_its_layers_when_another_names_its_manifest_as_a_layer() {
+    let town = Town::new().await;
+    let put = async |name: String, text: String| {
+        let name = BlobName::parse(name).unwrap();
+        let put = town.blobs.put(&name, body_of(text), PutOptions::new());
+        put.await.unwrap();
+        name
+    };
+    let manifest = |named: Digest, nonce: u32| {
+        let part = json!({"digest": format!("sha256:{named}")});
+        json!({"config": part, "layers": [part], "nonce": nonce}).to_string()
+    };
+    let layer = Digest::of(b"layer");
+    let honest = manifest(layer, 0);
+    let image = Digest::of(honest.as_bytes());
+    // The manifest with the greater digest is read first.
+    let mut tries = (0..u32::MAX).map(|nonce| manifest(image, nonce));
+    let hostile = tries.find(|text| Digest::of(text.as_bytes()) > image);
+    for (name, text) in [("shop", honest), ("other", hostile.unwrap())] {
+        let (app, digest) = (town.app(name).await, Digest::of(text.as_bytes()));
+        put(format!("images/{digest}"), text).await;
+        put(format!("tags/{}/1", app.id), digest.to_string()).await;
+    }
+    let layer = put(format!("images/{layer}"), "layer".to_owned()).await;
+
+    let deleted = collect(&town.client, &*town.blobs, Duration::ZERO).await;
+    assert_eq!(deleted.unwrap(), 0);
+    town.blobs.head(&layer).await.unwrap();
+}

@@ -3,7 +3,7 @@
 //! `docker push images.example.com/shop:1.4` stores an image for the app `shop`. Manifests, configurations and layers are blobs
 //! named by their digests, shared by all apps. A tag is a blob that names a manifest.
 //!
-//! A digest is no secret, so it gives nothing: an app uses only the blobs that it has a [link](link_name) to. It gets a link when the
+//! A digest is no secret, so it gives no access: an app uses only the blobs that it has a [link](link_name) to. It gets a link when the
 //! bytes are uploaded or pulled for it, when a developer of both apps mounts the blob from another, and to the images of its releases.
 //! A tag or a stored manifest proves nothing, because a build job can write them.
 

@@ -395,6 +395,16 @@ pub fn link_name(app: &str, digest: Digest) -> Result<BlobName> {
     BlobName::parse(format!("{LINKS}/{app}/{digest}"))
 }
 
+/// The blob that holds the SHA-256 of the last upload with [`Grant::PutByDigest`] during the blob `during`. Only the server writes
+/// it, so it proves that the uploader had the bytes.
+///
+/// # Errors
+///
+/// [`Error::Invalid`] when the name is too long.
+pub fn receipt_name(during: &BlobName) -> Result<BlobName> {
+    BlobName::parse(format!("{during}.receipt"))
+}
+
 /// The directory of the blobs that [`link_name`] names.
 pub const LINKS: &str = "links";
 

@@ -22,7 +22,7 @@ pub enum Grant {
     Put(String),
     /// To write below this directory, under names that are the SHA-256 of what is written: `<dir>/<sha256>.tgz`.
     ///
-    /// Nothing that exists can be changed with it.
+    /// Nothing that exists can be changed with it. The server writes a [receipt](super::receipt_name) after an upload.
     PutByDigest(String),
     /// To read and write what images are made of, under names that are their SHA-256, and the tags of this app.
     ///

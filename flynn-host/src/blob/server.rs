@@ -24,7 +24,7 @@ use tracing::warn;
 use super::{
     BlobInfo, BlobName, BlobStore, Capability, CapabilityKey, DeleteOptions, Digest, Error,
     FOR_JOBS, Grant, HttpBlobStore, LINKS, ListOptions, MAX_BLOB_BYTES, PutOptions, Result,
-    Version, body_of, copy, link_name,
+    Version, body_of, copy, link_name, receipt_name,
     wire::{LIMIT, SCOPE, SHA256, SIZE, VERSION},
 };
 use crate::clock::wall_ms;
@@ -148,9 +148,9 @@ impl Api {
                     .map_err(|e| Error::upstream("the upload broke off", e))
                     .boxed();
                 let info = store.put(&name, body, options).await?;
-                if let Some(link) = &permit.link {
+                if let Some(proof) = &permit.proof {
                     let text = body_of(info.sha256.to_string());
-                    store.put(link, text, PutOptions::new()).await?;
+                    store.put(proof, text, PutOptions::new()).await?;
                 }
                 Ok(describe(&info).into_response())
             }
@@ -175,7 +175,7 @@ impl Api {
             return Ok(Permit {
                 limit: MAX_BLOB_BYTES,
                 digest: None,
-                link: None,
+                proof: None,
             });
         }
         let denied = |why: &str| Error::Denied {
@@ -200,7 +200,7 @@ impl Api {
         let mut permit = Permit {
             limit: capability.limit,
             digest: None,
-            link: None,
+            proof: None,
         };
         let granted = match &capability.grant {
             Grant::Get(on) => method == Method::GET && on == path,
@@ -213,6 +213,7 @@ impl Api {
                 let is_upload = method == Method::PUT && permit.digest.is_some();
                 if is_upload {
                     self.count_upload(&capability, headers, 0)?;
+                    permit.proof = Some(receipt_name(&capability.during)?);
                 }
                 is_upload
             }
@@ -229,8 +230,8 @@ impl Api {
                 if method == Method::PUT {
                     self.count_upload(&capability, headers, SMALLEST)?;
                 }
-                permit.link = permit.digest.map(|it| link_name(app, it)).transpose()?;
-                if let Some(link) = &permit.link
+                permit.proof = permit.digest.map(|it| link_name(app, it)).transpose()?;
+                if let Some(link) = &permit.proof
                     && method != Method::PUT
                 {
                     // Without a link, the blob does not exist for this app.
@@ -293,8 +294,8 @@ struct Permit {
     limit: u64,
     /// The SHA-256 that the body must have, because the name says so.
     digest: Option<Digest>,
-    /// The link that an upload of these bytes earns.
-    link: Option<BlobName>,
+    /// The link or the receipt that an upload of these bytes earns.
+    proof: Option<BlobName>,
 }
 
 fn put_options(headers: &HeaderMap, permit: &Permit) -> Result<PutOptions> {

@@ -321,6 +321,11 @@ async fn a_capability_opens_one_path_and_nothing_else() {
     let more = name(&format!("slugs/{}.tgz", Digest::of(b"more")));
     let more = uploader.put(&more, body_of("more"), PutOptions::new());
     more.await.unwrap_err();
+    // Only the upload that succeeded has left a receipt, and the build cannot write one.
+    let receipt = "sources/build.tgz.receipt";
+    denied(write(uploader.clone(), receipt, "x").await);
+    let uploaded = Digest::of(b"slug").to_string();
+    assert_eq!(read(&store, receipt).await.unwrap(), uploaded);
     denied(write(uploader, "slugs/secret.tgz", "x").await);
     assert_eq!(read(&store, "slugs/secret.tgz").await.unwrap(), "secret");
 

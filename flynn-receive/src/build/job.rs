@@ -22,7 +22,7 @@ use tracing::{info, warn};
 use super::{BuildOrder, BuildRunner, Image, Product, Slug};
 use crate::{
     Console, Error, Result,
-    blob::{self, BlobName, BlobStore, CapabilityKey, DeleteOptions, Grant},
+    blob::{self, BlobName, BlobStore, CapabilityKey, DeleteOptions, Grant, receipt_name},
     builder::{
         BUILD_TIMEOUT, Built, ImageOrder, JOB_ORDER_VARIABLE, JobOrder, JobReport, REPORT_PREFIX,
         SECRET_PREFIX, SLUGS,
@@ -231,12 +231,22 @@ impl JobBuildRunner {
     }
 
     /// Checks the report against the stored slug: the job ran the pusher's code.
-    async fn slug_of(&self, built: Built) -> Result<Slug> {
+    async fn slug_of(&self, built: Built, receipt: &BlobName) -> Result<Slug> {
         let name = built.name()?;
         let stored = self.blobs.head(&name).await?;
         if stored.size != built.size || stored.sha256 != built.sha256 {
             let why = "it is not what the build job reported".to_owned();
             return Err(blob::Error::Corrupt { name, why }.into());
+        }
+        // Without this check, a job could report the slug of another app.
+        let uploaded = match self.blobs.get(receipt).await {
+            Err(blob::Error::NotFound { .. }) => None,
+            found => Some(found?.bytes(64).await?),
+        };
+        if uploaded.is_none_or(|digest| digest != built.sha256.to_string()) {
+            return Err(Error::refused(
+                "the build reported a slug that it is not known to have uploaded: if the servers are being upgraded, push again afterwards",
+            ));
         }
         Ok(Slug::new(name, built))
     }
@@ -291,7 +301,13 @@ impl BuildRunner for JobBuildRunner {
             warn!(%error, "the source of a build stays stored; its job could upload until its time has run out");
         }
         match report? {
-            Some(JobReport::Built(built)) => self.slug_of(built).await.map(Product::Slug),
+            Some(JobReport::Built(built)) => {
+                let receipt = receipt_name(&source.0)?;
+                let slug = self.slug_of(built, &receipt).await;
+                // A receipt that stays is collected as garbage.
+                let _ = self.blobs.delete(&receipt, DeleteOptions::default()).await;
+                slug.map(Product::Slug)
+            }
             Some(JobReport::BuiltImage(built)) => {
                 let image =
                     registry::image(&*self.blobs, &order.app_id, built.digest, &order.app_name)

@@ -42,7 +42,8 @@ pub async fn run(controller: &Client, blobs: &dyn BlobStore, shutdown: impl Futu
 /// may be about to use it. Returns how many blobs were deleted, without the apps' links to them.
 ///
 /// An app keeps its current release, the one that served before it, those with jobs, and of the others the newest:
-/// [`App::MAX_OLD_RELEASES`] says how many. A deleted app keeps all its files until it is purged.
+/// [`App::MAX_OLD_RELEASES`] says how many. A deleted app keeps all its files until it is purged, and an app whose record
+/// is damaged keeps the slugs and images of its releases.
 ///
 /// While an app runs a release whose record or artifact is lost, any slug or image may be in use. Then only old releases, caches and
 /// tags are deleted, and the log names the app.
@@ -123,6 +124,17 @@ pub async fn collect(
     }
     let known = controller.artifacts().await.map_err(failed)?.into_iter();
     let known: BTreeMap<String, Artifact> = known.map(|it| (it.id.clone(), it)).collect();
+    // The lists leave out an app whose record is damaged, although its jobs run.
+    let owners: BTreeSet<&str> = known.values().map(|it| it.app.as_str()).collect();
+    let mut unlisted = BTreeSet::new();
+    for &id in owners.difference(&app_ids).filter(|id| !id.is_empty()) {
+        let found = controller.app(id).await;
+        if !found.is_err_and(|error| error.is_not_found()) {
+            unlisted.insert(id);
+        }
+    }
+    let of_unlisted = known.values().filter(|it| unlisted.contains(&*it.app));
+    artifacts.extend(of_unlisted.map(|it| it.id.clone()));
     for id in &artifacts {
         let Some(artifact) = known.get(id) else {
             // No job can be started from a lost artifact, so only jobs that exist may need its blobs.
@@ -149,7 +161,8 @@ pub async fn collect(
             CACHES | TAGS => needed.contains(name),
             _ if !is_use_known => true,
             LINKS => rest.split_once('/').is_some_and(|(app, digest)| {
-                app_ids.contains(app) && needed.contains(&format!("{IMAGES}/{digest}"))
+                (app_ids.contains(app) || unlisted.contains(app))
+                    && needed.contains(&format!("{IMAGES}/{digest}"))
             }),
             _ => needed.contains(name),
         };

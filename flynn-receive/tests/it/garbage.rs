@@ -6,12 +6,12 @@ use std::{
     time::Duration,
 };
 
-use axum::{Json, Router, routing::get};
+use axum::{Json, Router, http::StatusCode, routing::get};
 use flynn_controller::{
     http::{Client, Secret},
     model::{App, Artifact, Release},
 };
-use flynn_discovery::http::serve;
+use flynn_discovery::http::{Failure, serve};
 use flynn_receive::{
     blob::{BlobName, BlobStore, Digest, FsBlobStore, ListOptions, PutOptions, body_of},
     garbage::collect,
@@ -104,20 +104,32 @@ async fn old_releases_go_with_their_slugs_and_what_is_needed_stays() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_record_keeps_only_what_it_may_name() {
     let app = |current: &str| json!({"id": "a", "name": "shop", "release": current});
+    let slugs = ["slugs/unknown", "slugs/unlisted", "slugs/used"];
     for (app, expected) in [
-        (app("whole"), &["slugs/used"][..]),
-        (app("damaged"), &["slugs/unknown", "slugs/used"][..]),
-        (app("lost"), &["slugs/unknown", "slugs/used"][..]),
+        (app("whole"), &slugs[1..]),
+        (app("damaged"), &slugs[..]),
+        (app("lost"), &slugs[..]),
     ] {
         let releases = json!([
             {"id": "whole", "artifacts": ["used"]},
             {"id": "damaged", "artifacts": ["lost"]},
         ]);
-        let artifacts = json!([{"id": "used", "uri": "blob:slugs/used"}]);
+        let artifacts = json!([
+            {"id": "used", "uri": "blob:slugs/used"},
+            {"id": "x", "app": "damaged", "uri": "blob:slugs/unlisted"},
+            {"id": "y", "app": "purged", "uri": "blob:slugs/unknown"},
+        ]);
+        let fail = |status: StatusCode, code: &'static str| {
+            get(move || ready(Failure::new(status, code, "no such app can be read")))
+        };
+        let damaged = fail(StatusCode::INTERNAL_SERVER_ERROR, "unknown_error");
+        let purged = fail(StatusCode::NOT_FOUND, "object_not_found");
         let answer = |value: Value| get(move || ready(Json(value.clone())));
         let routes = Router::new()
             .route("/apps", answer(json!([app])))
             .route("/apps/a/releases", answer(releases))
+            .route("/apps/damaged", damaged)
+            .route("/apps/purged", purged)
             .route("/artifacts", answer(artifacts))
             .fallback(|| ready(Json(json!([]))));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -126,7 +138,7 @@ async fn a_lost_record_keeps_only_what_it_may_name() {
         let controller = Client::new(vec![url], Secret::new("key")).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let blobs = FsBlobStore::open(dir.path().join("blobs")).await.unwrap();
-        for name in ["caches/of-no-app", "slugs/unknown", "slugs/used"] {
+        for name in slugs.into_iter().chain(["caches/of-no-app"]) {
             let name = BlobName::parse(name).unwrap();
             let put = blobs.put(&name, body_of("bytes"), PutOptions::new());
             put.await.unwrap();

@@ -202,15 +202,16 @@ proptest! {
         let sim = cell.start(&mut schedulers);
         if is_lost {
             sim.lose(&host_id("h0"));
-            schedulers.run(&sim, 90);
         }
+        // One preemption can lead to another, each after a pause.
+        schedulers.run(&sim, 900);
         let state = sim.state();
         let rested = schedulers.rest(&state, sim.now_ms());
         let jobs = |state: &ClusterState| -> Vec<_> {
             let serving = state.jobs().filter(|job| !job.is_stopping && !job.status.phase.is_final());
             serving.map(|job| job.id.clone()).collect()
         };
-        prop_assert_eq!(jobs(&rested), jobs(&state));
+        prop_assert_eq!(jobs(&rested), jobs(&state), "{}", sim.log());
         prop_assert_eq!(missing(&rested), missing(&state));
     }
 

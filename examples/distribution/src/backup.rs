@@ -451,5 +451,5 @@ const IMAGES: &str = "images/";
 const BLOBS: &str = "blobs/";
 /// Where the registry keeps manifests, configurations and layers among the blobs.
 const IMAGE_PARTS: &str = "images/";
-/// The blobs that are not copied: what builds use for a while, and a bucket's mark. Of databases, `databases` chooses the newest.
+/// The blobs that are not copied: the caches and sources of builds, and a bucket's mark. Of databases, `databases` chooses the newest.
 const LEFT_OUT: [&str; 4] = ["caches/", "sources/", blobs::MARK, Archive::DIR];

@@ -63,7 +63,7 @@ const REDIS: Kind = Kind {
 
 const PSQL: &str = "psql \"$@\"";
 const PG_DUMP: &str = "pg_dump --format=custom --no-owner --no-acl";
-/// Leaves out what Heroku's dumps have and apps may not create. Only the dump's head, with its list of contents, goes to the disk:
+/// Leaves out the objects of Heroku's dumps that apps may not create. Only the dump's head, with its list of contents, goes to the disk:
 /// `tee` ends when `pg_restore --list` has read enough.
 const PG_RESTORE: &str = r#"dir=$(mktemp -d) && cd "$dir" && trap 'rm -r "$dir"' EXIT || exit
 tee /dev/fd/3 3>&1 >head 2>/dev/null | pg_restore --list >all || exit

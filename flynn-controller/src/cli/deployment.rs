@@ -179,7 +179,7 @@ fn quoted(lines: &[String]) -> String {
     format!("The last lines it wrote:\n  | {}", lines.join("\n  | "))
 }
 
-/// What became of a deployment that was to be changed: it may have ended just before.
+/// The deployment's state after a request to change it. It may have ended just before.
 fn outcome(ended: &Deployment) -> String {
     let why = ended.error.as_deref().unwrap_or_default();
     match (ended.status, &ended.old_release) {

@@ -175,7 +175,7 @@ fn replaced<'r>(
         .find(|release| Some(&release.id) == first.old_release.as_ref())
 }
 
-/// What a release changed of the one before it; `None` if they look the same.
+/// The differences between a release and the one before it; `None` if they look the same.
 fn change(before: Option<&Release>, release: &Release) -> Option<String> {
     let nothing = Release::default();
     let before = before.unwrap_or(&nothing);

@@ -26,7 +26,7 @@ pub enum Grant {
     PutByDigest(String),
     /// To read and write what images are made of, under names that are their SHA-256, and the tags of this app.
     ///
-    /// Only what the app has a [link](super::link_name) to can be read. The server makes the link after an upload.
+    /// A blob can be read only if the app has a [link](super::link_name) to it. The server makes the link after an upload.
     Images(String),
 }
 

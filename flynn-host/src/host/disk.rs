@@ -192,7 +192,7 @@ impl Growth {
 /// How the free space compares to the reserve.
 #[derive(Debug, Clone, Copy, Default)]
 struct Room {
-    /// What the other fields are about.
+    /// Whether the other fields are about bytes or about inodes.
     unit: Unit,
     /// What may be written before the reserve is touched.
     spare_bytes: u64,

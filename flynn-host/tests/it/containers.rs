@@ -93,7 +93,7 @@ async fn a_job_that_uses_too_much_memory_is_told_so(oci: Oci) {
     cell.end().await;
 }
 
-/// Java, Node.js and Go size their heaps and threads by what they read there.
+/// Java, Node.js and Go size their heaps and threads by the limits that they read there.
 async fn a_job_sees_its_own_cgroup_and_cannot_change_it(oci: Oci) {
     let cell = Cell::start_in(oci).await;
     let limit = Resources {

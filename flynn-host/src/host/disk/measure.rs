@@ -41,7 +41,7 @@ impl Quota {
     }
 }
 
-/// What a scan counts.
+/// The unit that a scan counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(in crate::host) enum Unit {
     /// Each file with its size, and at least [`INODE_BYTES`].

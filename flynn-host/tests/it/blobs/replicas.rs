@@ -33,7 +33,7 @@ async fn replicated() -> Result<Fixture<Cluster>, Skip> {
 
 flynn_host::blob_store_conformance!(replicated());
 
-/// Replicas that see each other over HTTP; who is live is up to the test.
+/// Replicas that see each other over HTTP; the test decides which replicas are live.
 struct Cluster {
     replicas: Vec<Replica>,
     live: Arc<Mutex<Vec<Peer>>>,
@@ -112,7 +112,7 @@ impl Cluster {
     }
 }
 
-/// Waits for something that others do.
+/// Waits until the condition holds, for 30 s at most.
 async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let waiting = async {
         while !holds().await {

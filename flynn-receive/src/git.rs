@@ -311,6 +311,8 @@ impl Repository {
         for (name, value) in [
             ("core.hooksPath", self.owner.hooks.display().to_string()),
             ("receive.maxInputSize", self.owner.push_limit.to_string()),
+            // Keep the pack as it came. Unpacking it would compress each object again.
+            ("receive.unpackLimit", "1".to_owned()),
             ("receive.shallowUpdate", "true".to_owned()),
             ("receive.advertisePushOptions", "false".to_owned()),
             ("gc.autoDetach", "false".to_owned()),

@@ -23,7 +23,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt, stream::BoxStream};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use crate::clock::wall_ms;
 
@@ -310,7 +309,9 @@ impl Digest {
     /// The digest of `bytes`.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
-        Self(Sha256::digest(bytes).into())
+        let mut hasher = Hasher::default();
+        hasher.update(bytes);
+        hasher.finish()
     }
 
     /// Parses 64 hexadecimal digits.
@@ -324,9 +325,36 @@ impl Digest {
             .map_err(|_| Error::invalid("SHA-256", "64 hexadecimal digits are needed"))?;
         Ok(Self(digest))
     }
+}
 
-    fn finish(hasher: Sha256) -> Self {
-        Self(hasher.finalize().into())
+/// Computes a [`Digest`] piece by piece.
+// On processors without SHA instructions, AWS-LC is more than twice as fast as the crate sha2.
+pub struct Hasher(aws_lc_rs::digest::Context);
+
+impl Hasher {
+    /// Adds `bytes`.
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    /// The digest of all that was added.
+    #[must_use]
+    pub fn finish(self) -> Digest {
+        let mut digest = [0; 32];
+        digest.copy_from_slice(self.0.finish().as_ref());
+        Digest(digest)
+    }
+}
+
+impl Default for Hasher {
+    fn default() -> Self {
+        Self(aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256))
+    }
+}
+
+impl fmt::Debug for Hasher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Hasher").finish_non_exhaustive()
     }
 }
 

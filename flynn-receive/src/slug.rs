@@ -15,13 +15,12 @@ use std::{
 
 use flate2::{Compression, write::GzEncoder};
 use futures::StreamExt as _;
-use sha2::{Digest as _, Sha256};
 use tar::{EntryType, Header};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::{
     Error, Result,
-    blob::{Blob, BlobName, BlobStore, Digest, PutOptions, body_of_file},
+    blob::{Blob, BlobName, BlobStore, Digest, Hasher, PutOptions, body_of_file},
 };
 
 pub use ignore::Ignore;
@@ -65,7 +64,7 @@ pub fn pack(dir: &Path, to: &Path, ignore: &Ignore, limit: u64) -> Result<Packed
     let file = fs::File::create(to).map_err(operation())?;
     let counted = Counted {
         inner: BufWriter::new(file),
-        hasher: Sha256::new(),
+        hasher: Hasher::default(),
         size: 0,
         limit,
     };
@@ -79,7 +78,7 @@ pub fn pack(dir: &Path, to: &Path, ignore: &Ignore, limit: u64) -> Result<Packed
     match packed {
         Ok(counted) => Ok(Packed {
             size: counted.size,
-            sha256: <[u8; 32]>::from(counted.hasher.finalize()).into(),
+            sha256: counted.hasher.finish(),
         }),
         Err(error) if error.get_ref().is_some_and(|e| e.is::<OverLimit>()) => {
             Err(Error::TooLarge {
@@ -292,17 +291,17 @@ pub(crate) fn temporary_dir(purpose: &str, within: Option<&PathBuf>) -> Result<t
 pub(crate) fn unzipped_digest(file: fs::File) -> io::Result<Digest> {
     let mut counted = Counted {
         inner: io::sink(),
-        hasher: Sha256::new(),
+        hasher: Hasher::default(),
         size: 0,
         limit: u64::MAX,
     };
     io::copy(&mut flate2::read::MultiGzDecoder::new(file), &mut counted)?;
-    Ok(Digest::from(<[u8; 32]>::from(counted.hasher.finalize())))
+    Ok(counted.hasher.finish())
 }
 
 struct Counted<W> {
     inner: W,
-    hasher: Sha256,
+    hasher: Hasher,
     size: u64,
     limit: u64,
 }

@@ -11,12 +11,11 @@ use flynn_discovery::{
 use futures::StreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use http_body_util::BodyExt;
-use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 
 use super::{
     Blob, BlobInfo, BlobName, BlobStore, BlobStream, Capability, DeleteOptions, Digest, Error,
-    ListOptions, Page, PutOptions, Result, Version,
+    Hasher, ListOptions, Page, PutOptions, Result, Version,
     wire::{LIMIT, SCOPE, SHA256, SIZE, VERSION},
 };
 
@@ -249,14 +248,14 @@ fn until_silent(body: BlobStream) -> BlobStream {
 
 /// Passes `body` on and ends in an error unless it is what `info` says.
 pub(super) fn checked(body: BlobStream, info: &BlobInfo) -> BlobStream {
-    let state = (body, Sha256::new(), 0, info.clone());
+    let state = (body, Hasher::default(), 0, info.clone());
     futures::stream::try_unfold(state, |(mut body, mut hasher, mut size, info)| async move {
         if let Some(chunk) = body.next().await.transpose()? {
             hasher.update(&chunk);
             size += chunk.len() as u64;
             return Ok(Some((chunk, (body, hasher, size, info))));
         }
-        if size == info.size && Digest::finish(hasher) == info.sha256 {
+        if size == info.size && hasher.finish() == info.sha256 {
             return Ok(None);
         }
         Err(Error::Corrupt {

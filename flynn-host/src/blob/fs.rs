@@ -15,7 +15,6 @@ use std::{
 use async_trait::async_trait;
 use bytes::BytesMut;
 use futures::StreamExt;
-use sha2::{Digest as _, Sha256};
 use tokio::{
     fs::{self, File},
     io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt},
@@ -24,7 +23,7 @@ use tokio::{
 use tracing::{debug, warn};
 
 use super::{
-    Blob, BlobInfo, BlobName, BlobStore, BlobStream, CHUNK, DeleteOptions, Digest, Error,
+    Blob, BlobInfo, BlobName, BlobStore, BlobStream, CHUNK, DeleteOptions, Digest, Error, Hasher,
     ListOptions, MAX_BLOB_BYTES, Page, PutOptions, Result, Version,
     copy::{self, copy_newer},
 };
@@ -259,7 +258,7 @@ impl FsBlobStore {
     ) -> Result<(Staged, BlobInfo)> {
         let limit = options.limit.unwrap_or(MAX_BLOB_BYTES);
         let mut staged = self.stage().await?;
-        let mut hasher = Sha256::new();
+        let mut hasher = Hasher::default();
         let mut size = 0;
         while let Some(chunk) = body.next().await {
             let chunk = chunk?;
@@ -279,7 +278,7 @@ impl FsBlobStore {
         }
         let written = staged.file.flush().await;
         written.map_err(Error::storage(format!("store blob {name}")))?;
-        let sha256 = Digest::finish(hasher);
+        let sha256 = hasher.finish();
         if let Some(expected) = options.size.filter(|expected| *expected != size) {
             return Err(Error::invalid(
                 format!("blob {name}"),
@@ -322,7 +321,7 @@ impl BlobStore for FsBlobStore {
         }
         let state = Reading {
             file,
-            hasher: Sha256::new(),
+            hasher: Hasher::default(),
             left: info.size,
             info: info.clone(),
         };
@@ -387,7 +386,7 @@ impl BlobStore for FsBlobStore {
 
 struct Reading {
     file: File,
-    hasher: Sha256,
+    hasher: Hasher,
     left: u64,
     info: BlobInfo,
 }
@@ -418,7 +417,7 @@ async fn read_chunk(state: Option<Reading>) -> Result<Option<(bytes::Bytes, Opti
     if state.left > 0 {
         return Ok(Some((chunk.freeze(), Some(state))));
     }
-    let sha256 = Digest::finish(std::mem::take(&mut state.hasher));
+    let sha256 = std::mem::take(&mut state.hasher).finish();
     if sha256 != state.info.sha256 {
         return Err(corrupt(&format!(
             "its SHA-256 is {sha256} where {} was written",

@@ -255,3 +255,28 @@ fn a_cookie_is_found_among_others_and_added_to_the_response() {
     let out = answered("HTTP/1.1 204 No Content\r\n\r\n", &facts);
     assert!(out.contains("Set-Cookie: _backend=1; Path=/\r\n"), "{out}");
 }
+
+#[test]
+fn a_backend_does_not_shorten_the_hsts_of_its_route() {
+    for (hsts, said, expected) in [
+        (true, "max-age=86400", "max-age=31536000"),
+        (false, "max-age=86400", "max-age=86400"),
+        (true, "max-age=63072000", "max-age=63072000"),
+        (
+            true,
+            "max-age=60; includeSubDomains",
+            "max-age=60; includeSubDomains",
+        ),
+    ] {
+        let head = format!("HTTP/1.1 204 No Content\r\nstrict-transport-security: {said}\r\n\r\n");
+        let facts = ResponseFacts {
+            hsts,
+            ..keep_alive()
+        };
+        let out = answered(&head, &facts);
+        let lines = out.lines().filter_map(|line| line.split_once(": "));
+        let told = lines.filter(|(name, _)| name.eq_ignore_ascii_case(HSTS));
+        let told: Vec<_> = told.map(|(_, value)| value).collect();
+        assert_eq!(told, [expected]);
+    }
+}

@@ -17,7 +17,7 @@ use crate::{
     backend::Backend,
     client::Client,
     stage::{Scene, Stage, http, service},
-    until,
+    until, within,
 };
 
 const IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -276,4 +276,58 @@ async fn udp_sessions_do_not_lock_http_out() {
     .await;
     let answer = tokio::time::timeout(Duration::from_secs(10), stage.get("test", "/"));
     assert_eq!(answer.await.expect("a connection is free").0, 200);
+}
+
+/// A router whose TCP, UDP and TLS routes have two permits together. The route at the returned address is another app's.
+async fn beside_another_app(greedy: Route, db: &Backend) -> (Stage, SocketAddr) {
+    let addr = SocketAddr::new(IP, free_port().await);
+    let other = Route::tcp(addr.port(), service("db")).unwrap();
+    let scene = Scene::new().route(greedy.with_parent_ref("greedy")).await;
+    let scene = scene.route(other.with_parent_ref("other")).await;
+    let mut limits = Limits::default();
+    limits.max_connections = 4;
+    let scene = scene.instance("db", db.addr).await;
+    let stage =
+        scene.start_with(|builder| builder.with_tcp_routes(IP, |_| true).with_limits(limits));
+    (stage.await, addr)
+}
+
+async fn is_served(addr: SocketAddr) -> bool {
+    let answer = tokio::time::timeout(Duration::from_secs(10), call(addr, "x"));
+    answer.await.is_ok_and(|answer| answer.is_some())
+}
+
+#[tokio::test]
+async fn the_tcp_connections_of_one_app_do_not_lock_another_out() {
+    let db = echo("a:").await;
+    let addr = SocketAddr::new(IP, free_port().await);
+    let route = Route::tcp(addr.port(), service("db")).unwrap();
+    let (_stage, other) = beside_another_app(route, &db).await;
+    let mut first = Client::connect(addr).await;
+    let mut second = Client::connect(addr).await;
+    assert_eq!(first.exactly(2).await.unwrap(), b"a:");
+    assert!(is_served(other).await);
+    // The second client has waited for its turn.
+    drop(first);
+    let greeting = within("the second client's turn", second.exactly(2));
+    assert_eq!(greeting.await.unwrap(), b"a:");
+}
+
+#[tokio::test]
+async fn the_udp_sessions_of_one_app_do_not_lock_another_out() {
+    let db = echo("a:").await;
+    // It takes the datagrams, so that the sessions last.
+    let _silent = UdpSocket::bind(db.addr).await.unwrap();
+    let port = free_port().await;
+    let route = Route::udp(port, service("db")).unwrap();
+    let (stage, other) = beside_another_app(route, &db).await;
+    let clients = [(); 2].map(|()| std::net::UdpSocket::bind((IP, 0)).unwrap());
+    for client in &clients {
+        client.send_to(b"x", (IP, port)).unwrap();
+    }
+    until("a session", async || {
+        (stage.monitor.stats().connections > 0).then_some(())
+    })
+    .await;
+    assert!(is_served(other).await);
 }

@@ -130,3 +130,42 @@ fn is_final(error: &ClientError) -> bool {
         _ => false,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        future::pending,
+        sync::{
+            Arc,
+            atomic::{AtomicUsize, Ordering},
+        },
+    };
+
+    use flynn_discovery::http::{Failure, Secret, events, serve};
+    use tokio::{net::TcpListener, sync::Notify};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_silent_stream_is_opened_anew_so_that_its_server_can_stop() {
+        let (requests, repeated) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
+        let tell = Arc::clone(&repeated);
+        let silent = move || {
+            if requests.fetch_add(1, Ordering::Relaxed) > 0 {
+                tell.notify_one();
+            }
+            async { events(stream::pending::<Result<(), Failure>>()) }
+        };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let api = axum::Router::new().route("/events", axum::routing::get(silent));
+        let client = Client::new(vec![url], Secret::new("key")).unwrap();
+        let mut followed = client.follow(EventQuery::default());
+        tokio::select! {
+            () = repeated.notified() => {}
+            _ = serve(listener, api, pending()) => panic!("the server ended"),
+            _ = followed.next() => panic!("the stream ended"),
+            () = sleep(Duration::from_secs(20)) => panic!("the first connection is kept"),
+        }
+    }
+}

@@ -2,7 +2,7 @@ use std::{collections::BTreeMap, fmt::Write as _, fs, sync::Arc};
 
 use axum::{body::Body, extract::Request};
 use flynn_discovery::{
-    Backend, Registry, StaticSource,
+    Backend, LeaderPolicy, Registry, StaticSource,
     backend::MemoryBackend,
     credentials::Authority,
     http::{Keys, Routes, discovery_router},
@@ -292,6 +292,21 @@ async fn a_worker_registers_only_what_is_at_its_own_addresses() {
     ] {
         assert_eq!(worker(others), Claim::Other, "{others}");
         assert_eq!(at(Identity::HOST, others), Claim::Nothing);
+    }
+}
+
+#[test]
+fn a_worker_creates_services_but_neither_changes_nor_deletes_them() {
+    let (roles, worker) = (roles_of_empty_cell(), identity(Identity::WORKER, "work1"));
+    let key = Key::parse("services/flynn-host/config").unwrap();
+    let put = |leader| {
+        let config = flynn_discovery::ServiceConfig::new(leader);
+        Op::put(key.clone(), serde_json::to_vec(&config).unwrap())
+    };
+    let usual = put(LeaderPolicy::default());
+    assert_eq!(roles.claim(&worker, &usual), Claim::Nothing);
+    for op in [put(LeaderPolicy::Manual), Op::delete(key.clone())] {
+        assert_eq!(roles.claim(&worker, &op), Claim::Other, "{op:?}");
     }
 }
 

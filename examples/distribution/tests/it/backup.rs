@@ -14,7 +14,7 @@ use flynn_discovery::{
 
 use crate::{
     Scenario,
-    fixture::{Cluster, checked, eventually, refused, says, web_app},
+    fixture::{Cluster, checked, curl, eventually, refused, says, web_app},
     images,
 };
 
@@ -22,6 +22,8 @@ pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Own: a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app,
     Own: a_damaged_record_does_not_stop_a_backup,
     Own: an_incomplete_backup_replaces_no_file,
+    Own: a_restore_does_not_wait_for_what_was_down_at_the_backup,
+    Own: a_damaged_blob_does_not_stop_a_backup,
 };
 
 fn a_damaged_record_does_not_stop_a_backup() -> Result<()> {
@@ -54,6 +56,47 @@ fn an_incomplete_backup_replaces_no_file() -> Result<()> {
     refused(&output, &["has nothing of", "nightly.incomplete"])?;
     ensure!(file.with_extension("incomplete").exists(), "it is lost");
     Ok(())
+}
+
+fn a_damaged_blob_does_not_stop_a_backup() -> Result<()> {
+    let cluster = Cluster::boot(1)?;
+    put_on_host(&cluster, "/blobs/slugs/rotten", "content")?;
+    let data_dir = &cluster.bed.hosts()[0].data_dir;
+    let blob = data_dir.join("blobs/blobs/slugs%rotten");
+    let mut bytes = fs::read(&blob)?;
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(&blob, bytes)?;
+    refused(
+        &back_up(&cluster, "partial")?,
+        &["was written", "slugs/rotten"],
+    )?;
+    ensure!(cluster.dir().join("partial").exists(), "there is no file");
+    Ok(())
+}
+
+fn a_restore_does_not_wait_for_what_was_down_at_the_backup() -> Result<()> {
+    let mut old = Cluster::boot(1)?;
+    let request =
+        serde_json::json!({"cpu_millis": 0, "memory_bytes": 1_u64 << 50, "disk_bytes": 0});
+    let service = serde_json::json!({"args": ["true"], "request": request});
+    put_on_host(&old, "/cell/services/giant", &service.to_string())?;
+    checked(back_up(&old, "backup")?, "backup")?;
+    old.stop()?;
+
+    let new = Cluster::hosts(1)?;
+    let mut restore = new.flynn_host(0, &["restore", "backup", "--timeout", "15"]);
+    restore.args(["--passphrase-file", "passphrase"]);
+    let restored = checked(restore.current_dir(old.dir()).output()?, "restore")?;
+    says(
+        &String::from_utf8(restored.stderr)?,
+        &["giant was down at the backup"],
+    )
+}
+
+fn put_on_host(cluster: &Cluster, path: &str, body: &str) -> Result<()> {
+    let mut put = curl(&cluster.bed.hosts()[0], path);
+    put.args(["-f", "-X", "PUT", "-d", body]);
+    checked(put.output()?, path).map(drop)
 }
 
 fn put(cluster: &Cluster, key: &str, value: &'static str) -> Result<()> {

@@ -3,12 +3,14 @@
 use std::{fs, process::Command};
 
 use anyhow::{Context as _, Result, ensure};
+use flynn_appliance::cluster::State;
 use flynn_controller::model::Time;
+use flynn_discovery::backend::{Prefix, list_all};
 use serde_json::Value;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, eventually, pushed, says},
+    fixture::{Cluster, checked, eventually, pushed, says},
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
@@ -16,6 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Heavy: an_app_gets_a_mariadb_and_a_redis_beside_it,
     Heavy: django_and_rails_migrate_theirs_and_outlive_a_fail_over,
     Heavy: an_app_gets_a_mongodb_where_the_operator_has_named_one,
+    Own: they_take_writes_when_the_second_of_two_servers_is_removed,
 };
 
 fn an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies(
@@ -199,4 +202,33 @@ fn an_app_gets_a_mongodb_where_the_operator_has_named_one(cluster: &Cluster) -> 
         on_notes(&["mongodb", "restore", "-f", &saved.to_string_lossy()])
     })?;
     says(&dump()?, &["buy milk"])
+}
+
+fn they_take_writes_when_the_second_of_two_servers_is_removed() -> Result<()> {
+    let mut cluster = Cluster::boot(2)?;
+    pushed(&cluster, "todo")?;
+    cluster.flynn(&["-a", "todo", "resource", "add", "redis"])?;
+    let (store, prefix) = (cluster.store()?, Prefix::parse("datastores/")?);
+    let until = |cluster: &Cluster, what: &str, holds: fn(&State) -> bool| {
+        eventually(what, || {
+            let entries = cluster.runtime.block_on(list_all(&store, &prefix))?;
+            let state = entries
+                .iter()
+                .find(|it| it.key.as_str().ends_with("/state"));
+            let state: State = serde_json::from_slice(&state.context("no state")?.value)?;
+            ensure!(holds(&state), "{state:?}");
+            Ok(())
+        })
+    };
+    until(&cluster, "a copy", |state| state.sync.is_some())?;
+
+    cluster.runtime.block_on(cluster.bed.cut_power(&[1]))?;
+    let removed = cluster.flynn_host(0, &["remove", "host2"]).output()?;
+    let said = String::from_utf8(checked(removed, "remove")?.stderr)?;
+    says(&said, &["One server is left"])?;
+    until(&cluster, "Redis to go on alone", |state| state.is_singleton)?;
+    eventually("Redis to take writes", || {
+        let set = ["-a", "todo", "redis", "cli", "set", "milk", "bought"];
+        says(&cluster.flynn(&set)?, &["OK"])
+    })
 }

@@ -198,6 +198,8 @@ async fn mariadb_is_copied_with_a_broken_view_a_large_row_and_odd_tables() {
         "CREATE TABLE shop.gone (number int)",
         "CREATE VIEW shop.broken AS SELECT number FROM shop.gone",
         "DROP TABLE shop.gone",
+        "CREATE TABLE shop.discarded (number int)",
+        "ALTER TABLE shop.discarded DISCARD TABLESPACE",
         "CREATE TABLE shop.large (text longtext)",
         // Each of them is two characters in a dump.
         "INSERT INTO shop.large VALUES (REPEAT('\\'', 14000000))",

@@ -4,14 +4,17 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt as _,
     process::{Command, Stdio},
+    sync::Arc,
     time::Duration,
 };
 
 use flynn_appliance::{
-    Datastore, Link, Redis,
+    Archive, Backups as _, Datastore, Link, Redis,
     cluster::{Peer, Writes},
 };
-use flynn_discovery::{InstanceId, http::Secret};
+use flynn_discovery::{InstanceId, ServiceName, http::Secret};
+use flynn_host::blob::FsBlobStore;
+use jiff::Timestamp;
 use tokio::time::{sleep, timeout};
 
 use crate::hosts::SECRET;
@@ -112,4 +115,27 @@ async fn a_client_of_redis_cannot_have_it_connect_elsewhere() {
         let answer = ask(&server, command);
         assert!(answer.contains("NOPERM"), "{command:?}: {answer}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_of_redis_holds_few_large_values_at_a_time() {
+    let servers = Servers::new(90);
+    let blobs = FsBlobStore::open(servers.dir.path().join("blobs")).await;
+    let service = ServiceName::parse("db").unwrap();
+    let archive = Archive::new(Arc::new(blobs.unwrap()), &service, Secret::new(SECRET));
+    // The spare server has the same settings: it disconnects a client that asks for 8 MB at once.
+    let server = servers.server(1).await.with_archive(archive);
+    let server = server.with_setting("client-output-buffer-limit", "normal 8mb 0 0");
+    let server = server.with_setting("rdbcompression", "no");
+    server.lead(&Writes::Alone).await.unwrap();
+    let fill = "for i = 1, 12 do redis.call('SETRANGE', 'large' .. i, 999999, 'x') end return 'OK'";
+    assert_eq!(ask(&server, &["eval", fill, "0"]), "OK");
+    let primary = server.addr().to_string();
+    server.back_up_now(&primary).await.unwrap();
+    let before = Timestamp::now().to_string();
+    assert_eq!(ask(&server, &["flushdb"]), "OK");
+
+    server.restore_at(&primary, "db", &before).await.unwrap();
+    assert_eq!(ask(&server, &["dbsize"]), "12");
+    assert_eq!(ask(&server, &["strlen", "large12"]), "1000000");
 }

@@ -198,3 +198,26 @@ async fn a_paused_deployment_is_named_and_no_false_alarm_raised() {
     assert_eq!(said, format!("! blog: {why}"));
     world.until_up(&old, "web", 1).await;
 }
+
+#[tokio::test]
+async fn jobs_of_another_release_are_named_with_the_command_that_stops_them() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    let old = world.blog(1).await;
+    let app = world.platform.app("blog").await.unwrap();
+    let next = world.platform.create_release(release_of(&app, "ok"));
+    let next = next.await.unwrap();
+    world.platform.set_release("blog", &next.id).await.unwrap();
+    user.says("-a blog scale web=1").await;
+
+    let stop = "-a blog scale --release v1 web=0";
+    let said = user.says("-a blog explain").await;
+    let why = "! v1 is not the current release, but still has jobs: web.";
+    assert!(said.contains(why), "{said}");
+    assert!(said.ends_with(&format!("    $ flynn {stop}\n")), "{said}");
+    user.says(stop).await;
+    world.until_up(&old, "web", 0).await;
+    let said = user.says("-a blog explain").await;
+    assert!(said.ends_with("blog is as wanted.\n"), "{said}");
+}

@@ -7,15 +7,21 @@ use std::{
 
 use flynn_controller::{
     Controller, Platform, Store,
+    http::{Client, EventQuery, Secret},
     model::{App, NewJob, new_id},
     store::EventFilter,
 };
 use flynn_discovery::backend::MemoryBackend;
 use flynn_sched::{Cluster as _, DiscoveryCluster, GroupKind};
+use futures::{FutureExt as _, StreamExt as _};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::TcpListener,
+};
 
 use crate::{
     faulty::Faulty,
-    world::{World, controller_of, event_where, job_of, release_of, scale_to},
+    world::{KEY, World, controller_of, event_where, job_of, release_of, scale_to},
 };
 
 #[tokio::test]
@@ -158,4 +164,33 @@ async fn a_one_off_job_stays_though_the_leader_has_not_heard_of_its_app() {
     let kinds = state.groups().map(|group| &group.kind);
     let runs = kinds.filter(|kind| matches!(kind, GroupKind::Batch { .. }));
     assert_eq!(runs.count(), 2);
+}
+
+#[tokio::test]
+async fn events_are_followed_across_a_break_after_a_quiet_minute() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let (cut, mut is_cut) = tokio::sync::mpsc::channel(1);
+    // Each connection has one event, and is cut in the middle of its answer.
+    let server = tokio::spawn(async move {
+        for id in [1, 2] {
+            let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
+            while !lines.next_line().await.unwrap().unwrap().is_empty() {}
+            let event = format!(r#"data: {{"id":{id},"object_type":"app"}}"#);
+            let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: 999\r\n\r\n{event}\n\n");
+            lines.get_mut().write_all(answer.as_bytes()).await.unwrap();
+            is_cut.recv().await;
+        }
+    });
+    let client = Client::new(vec![url], Secret::new(KEY)).unwrap();
+    let mut events = client.follow(EventQuery::default());
+    assert_eq!(events.next().await.unwrap().unwrap().id, 1);
+
+    assert!(events.next().now_or_never().is_none());
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(61)).await;
+    tokio::time::resume();
+    cut.send(()).await.unwrap();
+    assert_eq!(events.next().await.unwrap().unwrap().id, 2);
+    server.abort();
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use flynn_controller::{
     Error,
     model::{App, AppUpdate, EventKind, JobState, NewJob, NewRoute},
+    store::EventFilter,
 };
 use flynn_sched::{
     Cluster as _, Group, GroupId, GroupKind, JobSpec, Transaction,
@@ -326,4 +327,17 @@ async fn apps_are_listed_page_by_page_for_who_asks_so() {
     }
     assert_eq!(seen, ["blog", "late", "market", "shop"]);
     assert_eq!(client.apps().await.unwrap()[0].name, "shop", "the newest");
+}
+
+/// Clients open the stream, act, and then wait for the event.
+#[tokio::test]
+async fn events_from_now_on_begin_when_the_stream_is_opened() {
+    let world = World::with_hosts(0).await;
+    let platform = &world.platform;
+    let events = platform.watch_events(EventFilter::default(), None).await;
+    let mut events = events.unwrap();
+    let blog = platform.create_app(App::named("blog")).await.unwrap();
+    let first = event_where(&mut events, "an app", |it| it.kind == EventKind::App);
+    let first = tokio::time::timeout(Duration::from_secs(10), first).await;
+    assert_eq!(first.expect("the event is not missed").app, blog.id);
 }

@@ -11,7 +11,10 @@ use futures::{StreamExt, stream::BoxStream};
 use http::{HeaderMap, Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::http::{TestServer, within};
+use crate::{
+    breakable::{Breakable, Fault},
+    http::{TestServer, within},
+};
 
 /// md5("http-10.0.0.1:80") and md5("http-10.0.0.2:80").
 const A: &str = "d9e73816e6d15c5664df9d9d087b858b";
@@ -151,6 +154,25 @@ async fn events_come_in_the_order_clients_rely_on() {
     assert_eq!(next(&mut ups).await, "down 1");
     let index = meta["index"].as_u64().unwrap();
     assert!(index > 0);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn events_end_with_an_error_when_the_store_has_no_majority() {
+    let store = Arc::new(Breakable::with(Fault::None));
+    let registry = Registry::new(Arc::clone(&store) as _);
+    let server = TestServer::start(discovery_router(registry, Arc::clone(&store) as _, None)).await;
+    let client = server.client();
+    let mut events = client.events("/services/www", None).await.unwrap();
+    assert_eq!(next(&mut events).await, "current");
+
+    *store.fault.lock().unwrap() = Fault::CutOff;
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(6)).await;
+    tokio::time::resume();
+    let last = tokio::time::timeout(Duration::from_secs(15), events.next()).await;
+    let last = last.expect("the stream tells that it may be stale");
+    assert_eq!(refused(last.unwrap().map(drop)).1, "stream_error");
     server.stop().await;
 }
 

@@ -19,6 +19,7 @@ pub(crate) mod http;
 mod http1;
 pub(crate) mod http2;
 mod origin;
+mod permits;
 mod preamble;
 pub(crate) mod tcp;
 pub(crate) mod udp;
@@ -30,6 +31,7 @@ use std::{sync::Arc, time::Duration};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::{Semaphore, watch};
 
+use self::permits::RawPermits;
 use crate::{
     Network,
     access_log::AccessLog,
@@ -62,7 +64,7 @@ pub(crate) struct Proxy {
     pub(crate) permits: Arc<Semaphore>,
     /// One permit for each connection or session of a TCP, UDP or TLS passthrough route. These may last for ever, so they have
     /// a bound of their own and cannot lock HTTP out.
-    pub(crate) raw_permits: Arc<Semaphore>,
+    pub(crate) raw_permits: Arc<RawPermits>,
     pub(crate) challenges: Arc<Challenges>,
     /// The networks of proxies whose `X-Forwarded-*` headers are believed.
     pub(crate) trusted: Vec<Network>,
@@ -82,7 +84,7 @@ impl Proxy {
     ) -> Self {
         Self {
             permits: Arc::new(Semaphore::new(limits.max_connections)),
-            raw_permits: Arc::new(Semaphore::new(limits.max_connections.div_ceil(2))),
+            raw_permits: Arc::new(RawPermits::new(limits.max_connections.div_ceil(2))),
             table: ArcSwap::default(),
             is_ready: watch::Sender::new(false),
             limits,
@@ -170,6 +172,8 @@ impl HttpTarget {
 /// Where a TCP, UDP or TLS passthrough route leads.
 #[derive(Debug, Clone)]
 pub(crate) struct RawTarget {
+    /// Whose share of the permits its connections use: the `parent_ref` of the route, or else the name of its service.
+    pub(crate) owner: Arc<str>,
     pub(crate) service: Arc<Service>,
     pub(crate) leader: bool,
     /// The backend gets a PROXY protocol header.

@@ -131,7 +131,9 @@ impl Router {
             acceptors.spawn(async move {
                 first_routes(&proxy).await;
                 let permits = Arc::clone(&proxy.permits);
-                accept::run(listener, permits, proxy, pending(), serve).await;
+                // Nobody closes the semaphore, so the result always holds a permit.
+                let acquire = move || Arc::clone(&permits).acquire_owned();
+                accept::run(listener, acquire, proxy, pending(), serve).await;
             });
         }
         #[cfg(feature = "acme")]

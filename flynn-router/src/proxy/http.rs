@@ -43,7 +43,7 @@ pub(crate) async fn serve(
         };
         if let Some(target) = table.lookup(&name, "/").cloned() {
             // Do not wait for this permit: the connection holds one of HTTP's already.
-            let Ok(_permit) = Arc::clone(&proxy.raw_permits).try_acquire_owned() else {
+            let Some(_permit) = proxy.raw_permits.try_acquire(&target.owner) else {
                 return;
             };
             return tcp::serve(Arc::clone(&proxy), target, stream, peer, local).await;

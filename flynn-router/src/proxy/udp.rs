@@ -82,8 +82,8 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
                     proxy.counters.no_backend.add();
                     continue;
                 };
-                let permit = Arc::clone(&proxy.raw_permits).try_acquire_owned();
-                let (Ok(permit), true) = (permit, sessions.len() < MAX_SESSIONS) else {
+                let permit = proxy.raw_permits.try_acquire(&target.load().owner);
+                let (Some(permit), true) = (permit, sessions.len() < MAX_SESSIONS) else {
                     continue;
                 };
                 let (sender, datagrams) = mpsc::channel(MAX_QUEUED);

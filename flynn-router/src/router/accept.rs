@@ -2,40 +2,41 @@
 
 use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
+use futures::FutureExt as _;
 use rustix::net::sockopt;
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::{OwnedSemaphorePermit, Semaphore},
-    task::JoinSet,
+    task::{JoinSet, coop::unconstrained},
     time::sleep,
 };
 
 use crate::proxy::Proxy;
 
-/// Serves each connection in a task, with one of `permits`, until `closed` is ready or the drain begins. Then waits for the tasks.
-/// Dropping this future ends them.
-pub(super) async fn run<F>(
+/// Serves each connection in a task, with a permit from `acquire`, until `closed` is ready or the drain begins. Then waits for
+/// the tasks. Dropping this future ends them.
+pub(super) async fn run<P, F>(
     listener: TcpListener,
-    permits: Arc<Semaphore>,
+    acquire: impl Fn() -> P + Send + Sync,
     proxy: Arc<Proxy>,
     closed: impl Future<Output = ()> + Send,
     serve: impl Fn(Arc<Proxy>, TcpStream, SocketAddr, SocketAddr) -> F + Send + Sync,
 ) where
+    P: Future + Send,
+    P::Output: Send + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
     let mut connections = JoinSet::new();
     let (mut closed, mut draining) = (pin!(closed), proxy.drain.listen());
-    let spawn =
-        |connections: &mut JoinSet<()>, accepted: Accepted, permit: OwnedSemaphorePermit| {
-            let (stream, peer, local) = accepted;
-            proxy.counters.connections.add();
-            let open = Open::new(&proxy);
-            let serving = serve(Arc::clone(&proxy), stream, peer, local);
-            connections.spawn(async move {
-                serving.await;
-                drop((open, permit));
-            });
-        };
+    let spawn = |connections: &mut JoinSet<()>, accepted: Accepted, permit: P::Output| {
+        let (stream, peer, local) = accepted;
+        proxy.counters.connections.add();
+        let open = Open::new(&proxy);
+        let serving = serve(Arc::clone(&proxy), stream, peer, local);
+        connections.spawn(async move {
+            serving.await;
+            drop((open, permit));
+        });
+    };
     loop {
         let accepted = tokio::select! {
             accepted = accept(&listener) => accepted,
@@ -47,14 +48,15 @@ pub(super) async fn run<F>(
         let Some(accepted) = accepted else { continue };
         tokio::select! {
             biased;
-            Ok(permit) = Arc::clone(&permits).acquire_owned() => spawn(&mut connections, accepted, permit),
+            permit = acquire() => spawn(&mut connections, accepted, permit),
             () = &mut closed => break,
             () = &mut draining => break,
         }
     }
     // Serve the backlog, as far as there are permits: its clients are connected already, and closing the listener would reset them.
     for accepted in queued(listener) {
-        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+        // Otherwise tokio would make this task yield after some permits, which would look as if none were left.
+        let Some(permit) = unconstrained(acquire()).now_or_never() else {
             break;
         };
         spawn(&mut connections, accepted, permit);

@@ -120,8 +120,12 @@ impl Ports {
                     let target = RawTarget::clone(&current.load());
                     tcp::serve(proxy, target, stream, peer, local)
                 };
-                let permits = Arc::clone(&proxy.raw_permits);
-                let accepting = accept::run(listen_shared(addr)?, permits, proxy, closed, serve);
+                let (permits, target) = (Arc::clone(&proxy.raw_permits), Arc::clone(&target));
+                let acquire = move || {
+                    let owner = Arc::clone(&target.load().owner);
+                    Arc::clone(&permits).acquire(owner)
+                };
+                let accepting = accept::run(listen_shared(addr)?, acquire, proxy, closed, serve);
                 self.acceptors.spawn(accepting);
             }
             PortId::Udp(_) => {

@@ -113,7 +113,6 @@ impl Follower {
         let begin = Instant::now();
         self.follow_filters(&routes);
         let named = |name: &ServiceName| Arc::clone(&self.services[name]);
-        let service = |route: &Route| named(&route.service);
         let old = self.proxy.routes.load();
         let known = KnownRoute::all(&routes, &old, &self.proxy.rest, named);
         let (mut http, mut tls) = (RouteTable::default(), None);
@@ -124,7 +123,11 @@ impl Follower {
             let services;
             (services, next) = next.split_at(route.services().count());
             let target = |proxy_protocol| RawTarget {
-                service: service(&route),
+                owner: match route.parent_ref.as_str() {
+                    "" => route.service.as_str().into(),
+                    parent => parent.into(),
+                },
+                service: named(&route.service),
                 leader: route.leader,
                 proxy_protocol,
             };

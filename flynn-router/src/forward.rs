@@ -119,7 +119,7 @@ pub(crate) struct ResponseFacts<'f> {
     pub(crate) is_http_10: bool,
     /// A `Set-Cookie` to add.
     pub(crate) cookie: Option<&'f str>,
-    /// The client is to use HTTPS only, if the backend says nothing about that.
+    /// The route tells clients to use HTTPS only.
     pub(crate) hsts: bool,
     pub(crate) now: Timestamp,
 }
@@ -136,7 +136,7 @@ pub(crate) fn write_response(
     let _ = write!(out, "HTTP/1.1 {} ", head.status);
     out.extend_from_slice(piece(&head.reason));
     out.extend_from_slice(b"\r\n");
-    for field in kept(head) {
+    for field in kept(head, buffer, facts.hsts) {
         // HTTP/1.0 has no Transfer-Encoding, not even in a response to HEAD.
         if !(field.role == Role::TransferEncoding && facts.is_http_10) {
             line(out, piece(&field.name), piece(&field.value));
@@ -160,7 +160,11 @@ pub(crate) fn write_response(
 }
 
 /// The header lines of a response that are passed on.
-fn kept(head: &ResponseHead) -> impl Iterator<Item = &Field> {
+fn kept<'h>(
+    head: &'h ResponseHead,
+    buffer: &'h [u8],
+    hsts: bool,
+) -> impl Iterator<Item = &'h Field> {
     let mut has_length = false;
     // These responses must not have a length.
     let is_bare = matches!(head.status, 100..200 | 204);
@@ -170,8 +174,18 @@ fn kept(head: &ResponseHead) -> impl Iterator<Item = &Field> {
         Role::ContentLength | Role::TransferEncoding if is_bare => false,
         // Keep only the first of several equal lengths.
         Role::ContentLength => !std::mem::replace(&mut has_length, true),
-        _ => true,
+        _ => !(hsts && is_short_hsts(field, buffer)),
     })
+}
+
+/// Does this line ask for less than the router's HSTS header, and for nothing else? Then the router's header replaces it.
+fn is_short_hsts(field: &Field, buffer: &[u8]) -> bool {
+    let seconds = || {
+        let digits = buffer[field.value.clone()].strip_prefix(b"max-age=")?;
+        str::from_utf8(digits).ok()?.parse::<u32>().ok()
+    };
+    buffer[field.name.clone()].eq_ignore_ascii_case(HSTS.as_bytes())
+        && seconds().is_some_and(|seconds| seconds < HSTS_SECONDS)
 }
 
 /// The headers that the router adds if the backend did not send them.
@@ -181,10 +195,10 @@ fn missing(
     facts: &ResponseFacts<'_>,
 ) -> impl Iterator<Item = (&'static str, String)> {
     let is_said = |name: &str| {
-        let mut fields = head.fields.iter();
+        let mut fields = kept(head, buffer, facts.hsts);
         fields.any(|field| buffer[field.name.clone()].eq_ignore_ascii_case(name.as_bytes()))
     };
-    let hsts = (facts.hsts && !is_said(HSTS)).then(|| (HSTS, "max-age=31536000".to_owned()));
+    let hsts = (facts.hsts && !is_said(HSTS)).then(|| (HSTS, format!("max-age={HSTS_SECONDS}")));
     // A proxy must add a missing Date (RFC 9110, 6.6.1).
     let is_dated = head.status < 200 || is_said("date");
     let date = (!is_dated).then(|| ("Date", date(facts.now)));
@@ -193,6 +207,8 @@ fn missing(
 
 /// Tells browsers to use HTTPS only.
 const HSTS: &str = "Strict-Transport-Security";
+/// A year.
+const HSTS_SECONDS: u32 = 365 * 24 * 3600;
 
 /// A time as HTTP writes it.
 pub(crate) fn date(now: Timestamp) -> String {

@@ -281,7 +281,8 @@ pub struct HttpRule {
     pub tls_problem: Option<String>,
     /// Send clients that come by HTTP to HTTPS.
     pub redirect_http: bool,
-    /// Tell clients that come by HTTPS to use nothing else for a year.
+    /// Tell clients that come by HTTPS to use nothing else for a year. A backend's own header is kept if it asks for a longer
+    /// time, or for more than a time, such as `includeSubDomains`.
     pub hsts: bool,
     /// Redirects, limits and other rules.
     pub policy: Box<HttpPolicy>,

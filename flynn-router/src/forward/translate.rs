@@ -139,7 +139,7 @@ pub(crate) fn response(
     let headers = response.headers_mut();
     headers.reserve(head.fields.iter().len());
     let is_of_http1 = |role| matches!(role, Role::TransferEncoding | Role::Upgrade);
-    for field in kept(head).filter(|field| !is_of_http1(field.role)) {
+    for field in kept(head, buffer, facts.hsts).filter(|field| !is_of_http1(field.role)) {
         append(
             headers,
             &buffer[field.name.clone()],

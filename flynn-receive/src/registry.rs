@@ -7,6 +7,7 @@
 //! bytes are uploaded or pulled for it, when a developer of both apps mounts the blob from another, and to the images of its releases.
 //! A tag or a stored manifest proves nothing, because a build job can write them.
 
+mod api;
 mod base_layer;
 mod download;
 mod export;
@@ -22,22 +23,10 @@ use std::{
     sync::Arc,
 };
 
-use axum::{
-    Extension, Json, Router,
-    body::{Body, to_bytes},
-    extract::{Path, Query, Request, State},
-    middleware::{self, Next},
-    response::{IntoResponse, Response},
-    routing::{get, patch, post},
-};
-use bytes::Bytes;
 use flynn_controller::{
     http::Client,
-    model::{App, Artifact, Place, Rights, Role},
+    model::{App, Artifact},
 };
-use http::{HeaderName, StatusCode, header};
-use serde::Deserialize;
-use serde_json::json;
 
 pub(crate) use self::{loopback::is_local, pull::ImageSource};
 use self::{
@@ -47,10 +36,9 @@ use self::{
 use crate::{
     Error, Result,
     blob::{
-        self, BlobInfo, BlobName, BlobStore, BlobStream, DeleteOptions, Digest, ListOptions,
-        PutOptions, body_of, link_name,
+        self, BlobInfo, BlobName, BlobStore, BlobStream, Digest, ListOptions, PutOptions, body_of,
+        link_name,
     },
-    error::one_line,
     procfile::ProcessTypes,
     ssh::Pusher,
 };
@@ -111,27 +99,6 @@ impl Registry {
             env,
             exporting: Arc::default(),
         }
-    }
-
-    /// Its API for [`Pusher`]s. An image is an app's code, so pulling needs a developer, too.
-    pub(crate) fn guarded_router(self) -> Router {
-        self.router().route_layer(middleware::from_fn(check_role))
-    }
-
-    /// Its API.
-    pub(crate) fn router(self) -> Router {
-        Router::new()
-            .route("/v2/", get(version))
-            .route("/v2/{app}/blobs/uploads/", post(begin))
-            .route("/v2/{app}/blobs/uploads/{upload}", patch(more).put(finish))
-            .route("/v2/{app}/blobs/{digest}", get(blob).head(has_blob))
-            .route(
-                "/v2/{app}/manifests/{reference}",
-                get(manifest).put(put_manifest).delete(untag),
-            )
-            .route("/v2/{app}/tags/list", get(list_tags))
-            .merge(tarreceive::router())
-            .with_state(self)
     }
 
     /// The image `APP:TAG` or `APP@DIGEST` of this registry, for this machine's architecture. Users see it as `full_name`.
@@ -243,41 +210,6 @@ impl Registry {
         self.blobs.put(&part(digest)?, body, options).await?;
         self.link(app, digest).await
     }
-
-    /// Lets the app use a blob of the app `from`, if the pusher is a developer of that one.
-    async fn mount(
-        &self,
-        pusher: Option<&Pusher>,
-        from: &str,
-        app: &App,
-        digest: Digest,
-    ) -> Result<(), Refusal> {
-        if let Some(pusher) = pusher {
-            pusher.check_role(from).await?;
-        }
-        let from = self.app(from).await?;
-        claim(&*self.blobs, &from.id, digest).await?;
-        Ok(self.link(app, digest).await?)
-    }
-
-    async fn app(&self, name: &str) -> Result<App, Refusal> {
-        let app = match &self.apps {
-            Apps::All(controller) => controller.app(name).await,
-            Apps::One(app) if app.name == name => return Ok(App::clone(app)),
-            Apps::One(app) => {
-                let why = format!("this build has only images of {}", app.name);
-                return Err(Refusal::new(StatusCode::NOT_FOUND, "NAME_UNKNOWN", why));
-            }
-        };
-        app.map_err(|error| match error.is_not_found() {
-            true => Refusal::new(
-                StatusCode::NOT_FOUND,
-                "NAME_UNKNOWN",
-                format!("app {name} does not exist; create it with `flynn create {name}`"),
-            ),
-            false => Error::upstream("the app could not be looked up", error).into(),
-        })
-    }
 }
 
 /// The image with this digest, if the app with the id `app` may use all of it; of an index, the one for this machine's architecture.
@@ -330,228 +262,6 @@ async fn claim(blobs: &dyn BlobStore, app: &str, digest: Digest) -> Result<BlobI
 async fn read(blobs: &dyn BlobStore, digest: Digest) -> Result<Manifest> {
     let blob = blobs.get(&part(digest)?).await?;
     Manifest::parse(blob.bytes(MAX_BYTES).await?)
-}
-
-async fn check_role(
-    Extension(pusher): Extension<Pusher>,
-    Extension(rights): Extension<Rights>,
-    Path(names): Path<BTreeMap<String, String>>,
-    request: Request,
-    next: Next,
-) -> Result<Response, Refusal> {
-    let denied = |why| Refusal::new(StatusCode::FORBIDDEN, "DENIED", why);
-    if let Some(app) = names.get("app") {
-        let is_change = !request.method().is_safe();
-        let tag = names.get("reference").filter(|_| is_change);
-        let what = tag.map(|tag| format!("{} image {tag}", request.method()));
-        pusher.ask(app, what).await.map_err(|error| {
-            let (status, error) = (error.status(), pusher.refusal(app, error));
-            match status {
-                Some(status @ StatusCode::NOT_FOUND) => {
-                    Refusal::new(status, "NAME_UNKNOWN", one_line(&error))
-                }
-                Some(StatusCode::FORBIDDEN) => denied(one_line(&error)),
-                _ => error.into(),
-            }
-        })?;
-    } else if request.uri().path() != "/v2/"
-        && rights.role_in(&Place::CLUSTER) < Some(Role::Developer)
-    {
-        // The original's client does not say which app its layers are for.
-        let why = "this needs a developer of the whole cluster: use `docker push images.DOMAIN/APP` instead";
-        return Err(denied(why.to_owned()));
-    }
-    Ok(next.run(request).await)
-}
-
-async fn version() -> Response {
-    ([(API_VERSION, "registry/2.0")], Json(json!({}))).into_response()
-}
-
-#[derive(Debug, Deserialize)]
-struct Begin {
-    /// A blob that an image of another app may have.
-    mount: Option<String>,
-    /// That other app.
-    from: Option<String>,
-}
-
-async fn begin(
-    State(registry): State<Registry>,
-    pusher: Option<Extension<Pusher>>,
-    Path(name): Path<String>,
-    Query(Begin { mount, from }): Query<Begin>,
-) -> Result<Response, Refusal> {
-    let app = registry.app(&name).await?;
-    let (pusher, from) = (pusher.as_deref(), from.as_deref().unwrap_or(&name));
-    // When a mount fails, the client uploads the blob.
-    if let Some(digest) = mount.and_then(|it| parse(&it).ok())
-        && registry.mount(pusher, from, &app, digest).await.is_ok()
-    {
-        return Ok(created(
-            &format!("/v2/{name}/blobs/{SHA256}{digest}"),
-            digest,
-        ));
-    }
-    let upload = registry.uploads.begin().await?;
-    Ok(accepted(&name, &upload, 0))
-}
-
-async fn more(
-    State(registry): State<Registry>,
-    Path((app, upload)): Path<(String, String)>,
-    request: Request,
-) -> Result<Response, Refusal> {
-    let size = registry.uploads.add(&upload, request).await?;
-    Ok(accepted(&app, &upload, size))
-}
-
-#[derive(Debug, Deserialize)]
-struct Finish {
-    digest: String,
-}
-
-async fn finish(
-    State(registry): State<Registry>,
-    Path((name, upload)): Path<(String, String)>,
-    Query(Finish { digest }): Query<Finish>,
-    request: Request,
-) -> Result<Response, Refusal> {
-    let app = registry.app(&name).await?;
-    let digest = parse(&digest)?;
-    let size = registry.uploads.add(&upload, request).await?;
-    let file = registry.uploads.take(&upload)?;
-    let options = PutOptions::new().with_size(size);
-    let body = blob::body_of_file(&file).await?;
-    registry.store(&app, digest, body, options).await?;
-    Ok(created(
-        &format!("/v2/{name}/blobs/{SHA256}{digest}"),
-        digest,
-    ))
-}
-
-/// A client skips the upload of a blob that exists, so the blob is renewed.
-async fn has_blob(
-    State(registry): State<Registry>,
-    Path((app, digest)): Path<(String, String)>,
-) -> Result<Response, Refusal> {
-    let (app, digest) = (registry.app(&app).await?, parse(&digest)?);
-    let info = claim(&*registry.blobs, &app.id, digest).await?;
-    Ok(description(&info, digest).into_response())
-}
-
-async fn blob(
-    State(registry): State<Registry>,
-    Path((app, digest)): Path<(String, String)>,
-) -> Result<Response, Refusal> {
-    let (app, digest) = (registry.app(&app).await?, parse(&digest)?);
-    registry.blobs.head(&link_name(&app.id, digest)?).await?;
-    let blob = registry.blobs.get(&part(digest)?).await?;
-    let headers = description(&blob.info, digest);
-    Ok((headers, Body::from_stream(blob.body)).into_response())
-}
-
-fn description(info: &BlobInfo, digest: Digest) -> [(HeaderName, String); 3] {
-    [
-        (header::CONTENT_LENGTH, info.size.to_string()),
-        (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
-        (DIGEST, format!("{SHA256}{digest}")),
-    ]
-}
-
-async fn manifest(
-    State(registry): State<Registry>,
-    Path((app, reference)): Path<(String, String)>,
-) -> Result<Response, Refusal> {
-    let app = registry.app(&app).await?;
-    let digest = registry.find(&app, &reference).await?;
-    let manifest = read(&*registry.blobs, digest).await?;
-    let headers = [
-        (header::CONTENT_TYPE, manifest.media_type().to_owned()),
-        (DIGEST, format!("{SHA256}{digest}")),
-    ];
-    Ok((headers, manifest.text).into_response())
-}
-
-async fn put_manifest(
-    State(registry): State<Registry>,
-    Path((app, reference)): Path<(String, String)>,
-    request: Request,
-) -> Result<Response, Refusal> {
-    let name = app;
-    let app = registry.app(&name).await?;
-    let limit = usize::try_from(MAX_BYTES).unwrap_or(usize::MAX);
-    let text = to_bytes(request.into_body(), limit).await;
-    let text = text.map_err(|e| Error::invalid("the manifest", e.to_string()))?;
-    let digest = Digest::of(&text);
-    let manifest = Manifest::parse(text.clone())?;
-    for named in manifest.parts()? {
-        if claim(&*registry.blobs, &app.id, named).await.is_err() {
-            let why = format!("{SHA256}{named} was not pushed");
-            return Err(Refusal::new(
-                StatusCode::NOT_FOUND,
-                "MANIFEST_BLOB_UNKNOWN",
-                why,
-            ));
-        }
-    }
-    let named = reference
-        .strip_prefix(SHA256)
-        .map(Digest::parse)
-        .transpose()?;
-    if named.is_some_and(|named| named != digest) {
-        return Err(Error::invalid("the manifest", "it has another digest").into());
-    }
-    let put = async |name: BlobName, text: Bytes| {
-        let options = PutOptions::new().with_size(text.len() as u64);
-        registry.blobs.put(&name, body_of(text), options).await
-    };
-    put(part(digest)?, text).await?;
-    registry.link(&app, digest).await?;
-    if named.is_none() {
-        put(tag(&app, &reference)?, digest.to_string().into()).await?;
-    }
-    Ok(created(
-        &format!("/v2/{name}/manifests/{reference}"),
-        digest,
-    ))
-}
-
-/// Deletes a tag, or all tags of a digest. Their blobs are collected later.
-async fn untag(
-    State(registry): State<Registry>,
-    Path((app, reference)): Path<(String, String)>,
-) -> Result<StatusCode, Refusal> {
-    let app = registry.app(&app).await?;
-    let all = tags(&*registry.blobs, &app).await?;
-    let named: Vec<_> = if let Some(digest) = reference.strip_prefix(SHA256) {
-        let digest = Digest::parse(digest)?;
-        all.into_iter().filter(|(_, of)| *of == digest).collect()
-    } else {
-        let tag = tag(&app, &reference)?;
-        all.into_iter().filter(|(name, _)| *name == tag).collect()
-    };
-    for (name, _) in named {
-        registry
-            .blobs
-            .delete(&name, DeleteOptions::default())
-            .await?;
-    }
-    Ok(StatusCode::ACCEPTED)
-}
-
-async fn list_tags(
-    State(registry): State<Registry>,
-    Path(name): Path<String>,
-) -> Result<Response, Refusal> {
-    let app = registry.app(&name).await?;
-    let tags = tags(&*registry.blobs, &app).await?;
-    let tags = tags
-        .iter()
-        .filter(|(tag, _)| !is_step(tag))
-        .filter_map(|(tag, _)| tag.as_str().rsplit('/').next());
-    let tags: Vec<&str> = tags.collect();
-    Ok(Json(json!({"name": name, "tags": tags})).into_response())
 }
 
 /// The tags of an app, and the images that they name.
@@ -631,79 +341,6 @@ fn tag(app: &App, tag: &str) -> Result<BlobName> {
     Ok(BlobName::parse(format!("{TAGS}/{}/{tag}", app.id))?)
 }
 
-fn parse(digest: &str) -> Result<Digest, Refusal> {
-    let digest = digest.strip_prefix(SHA256).map(Digest::parse);
-    digest.and_then(Result::ok).ok_or_else(|| {
-        let why = "a digest is sha256: and 64 hexadecimal digits".to_owned();
-        Refusal::new(StatusCode::BAD_REQUEST, "DIGEST_INVALID", why)
-    })
-}
-
-fn created(location: &str, digest: Digest) -> Response {
-    let headers = [
-        (header::LOCATION, location.to_owned()),
-        (DIGEST, format!("{SHA256}{digest}")),
-    ];
-    (StatusCode::CREATED, headers).into_response()
-}
-
-fn accepted(app: &str, upload: &str, size: u64) -> Response {
-    let headers = [
-        (
-            header::LOCATION,
-            format!("/v2/{app}/blobs/uploads/{upload}"),
-        ),
-        (header::RANGE, format!("0-{}", size.saturating_sub(1))),
-        (UPLOAD, upload.to_owned()),
-    ];
-    (StatusCode::ACCEPTED, headers).into_response()
-}
-
-/// An error as clients of registries understand it.
-#[derive(Debug)]
-struct Refusal {
-    status: StatusCode,
-    code: &'static str,
-    why: String,
-}
-
-impl Refusal {
-    fn new(status: StatusCode, code: &'static str, why: String) -> Self {
-        Self { status, code, why }
-    }
-}
-
-impl<E: Into<Error>> From<E> for Refusal {
-    fn from(error: E) -> Self {
-        let error = error.into();
-        let (status, code) = match &error {
-            Error::Blob(blob::Error::NotFound { name }) if name.as_str().starts_with(TAGS) => {
-                (StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN")
-            }
-            Error::Blob(blob::Error::NotFound { .. }) => (StatusCode::NOT_FOUND, "BLOB_UNKNOWN"),
-            Error::Invalid { .. } | Error::Blob(blob::Error::Invalid { .. }) => {
-                (StatusCode::BAD_REQUEST, "MANIFEST_INVALID")
-            }
-            Error::TooLarge { .. } | Error::Blob(blob::Error::TooLarge { .. }) => {
-                (StatusCode::PAYLOAD_TOO_LARGE, "SIZE_INVALID")
-            }
-            error if error.is_transient() => (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE"),
-            _ => (StatusCode::INTERNAL_SERVER_ERROR, "UNKNOWN"),
-        };
-        Self::new(status, code, one_line(&error))
-    }
-}
-
-impl IntoResponse for Refusal {
-    fn into_response(self) -> Response {
-        if self.status.is_server_error() {
-            tracing::warn!(why = self.why, "a request for an image failed");
-        }
-        let errors = json!({"errors": [{"code": self.code, "message": self.why}]});
-        (self.status, Json(errors)).into_response()
-    }
-}
-
 /// The directory of manifests, configurations and layers in the blob store.
 pub(crate) const IMAGES: &str = "images";
 /// The directory of tags, by the ids of apps.
@@ -711,6 +348,3 @@ pub(crate) const TAGS: &str = "tags";
 pub(crate) const SHA256: &str = "sha256:";
 /// The default tag. Unless it was pushed, it names the app's current release.
 const LATEST: &str = "latest";
-const API_VERSION: HeaderName = HeaderName::from_static("docker-distribution-api-version");
-const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
-const UPLOAD: HeaderName = HeaderName::from_static("docker-upload-uuid");

@@ -12,7 +12,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Apps, Refusal, Registry, export::Layer, part};
+use super::{Apps, Registry, api::Refusal, export::Layer, part};
 use crate::{
     Error,
     blob::{self, Digest, PutOptions},

@@ -394,7 +394,40 @@ const MAX_IMAGE_BYTES: u64 = 8 << 30;
 
 #[cfg(test)]
 mod tests {
+    use flynn_controller::http::Secret;
+    use serde_json::json;
+
     use super::*;
+    use crate::blob::{Digest, FsBlobStore, PutOptions, body_of};
+
+    #[tokio::test]
+    async fn a_build_may_report_only_the_slug_that_it_has_uploaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Arc::new(FsBlobStore::open(dir.path().join("blobs")).await.unwrap());
+        let controller = Client::new(vec!["http://127.0.0.1:1".to_owned()], Secret::new("key"));
+        let key = CapabilityKey::derive(b"secret");
+        let runner = JobBuildRunner::new(controller.unwrap(), blobs, Vec::new(), key, Vec::new());
+        let put = async |name: &BlobName, text: String| {
+            let put = runner.blobs.put(name, body_of(text), PutOptions::new());
+            put.await.unwrap();
+        };
+        let digest = Digest::of(b"slug");
+        let built = json!({"size": 4, "sha256": digest, "kind": "Any", "processes": {}});
+        let built: Built = serde_json::from_value(built).unwrap();
+        let name = built.name().unwrap();
+        put(&name, "slug".to_owned()).await;
+        let receipt = receipt_name(&BlobName::parse("sources/1.tgz").unwrap()).unwrap();
+
+        // The slug is stored, but the build has uploaded nothing, or something else.
+        let slug = runner.slug_of(built.clone(), &receipt).await;
+        assert!(matches!(slug, Err(Error::Refused { .. })), "{slug:?}");
+        put(&receipt, Digest::of(b"other").to_string()).await;
+        let slug = runner.slug_of(built.clone(), &receipt).await;
+        assert!(matches!(slug, Err(Error::Refused { .. })), "{slug:?}");
+
+        put(&receipt, digest.to_string()).await;
+        assert_eq!(runner.slug_of(built, &receipt).await.unwrap().name, name);
+    }
 
     #[test]
     fn the_report_is_taken_out_of_the_output_wherever_that_is_cut() {

@@ -8,8 +8,11 @@ use std::{
 };
 
 use flynn_discovery::backend::Condition;
-use flynn_router::{Domain, Route, RouteStore as _};
-use rustls::{ServerConfig, crypto::aws_lc_rs, pki_types::pem::PemObject as _};
+use flynn_router::{Domain, Limits, Route, RouteStore as _};
+use rustls::{
+    ClientConfig, ClientConnection, RootCertStore, ServerConfig, crypto::aws_lc_rs,
+    pki_types::pem::PemObject as _,
+};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -230,6 +233,59 @@ async fn a_connection_of_a_tls_route_is_decrypted_by_its_backend_only() {
         assert_eq!(ca.curl(https, &[], url).await.unwrap(), answer);
     }
     assert_eq!(stage.get("db.test", "/").await, (200, "router".to_owned()));
+}
+
+/// A client that has sent a TLS hello for `name`.
+async fn with_hello(addr: SocketAddr, name: &'static str) -> Client {
+    let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth();
+    let mut tls = ClientConnection::new(Arc::new(config), name.try_into().unwrap()).unwrap();
+    let mut hello = Vec::new();
+    tls.write_tls(&mut hello).unwrap();
+    let mut client = Client::connect(addr).await;
+    client.send(hello).await;
+    client
+}
+
+#[tokio::test]
+async fn connections_of_a_tls_route_lock_neither_http_nor_another_app_out() {
+    let db = Backend::start(|mut conn| async move {
+        conn.client.send("hi").await;
+        conn.client.rest().await;
+    })
+    .await;
+    let www = Backend::named("hello").await;
+    let mut scene = Scene::simple(&[www.addr]).await;
+    for name in ["greedy.test", "other.test"] {
+        let route = Route::tls(Domain::parse(name).unwrap(), service("db"));
+        scene = scene.route(route.with_parent_ref(name)).await;
+    }
+    let listener = TcpListener::bind((IP, 0)).await.unwrap();
+    let addr = listener.local_addr().unwrap();
+    let mut limits = Limits::default();
+    limits.max_connections = 4;
+    let own = Domain::parse("own.test").unwrap();
+    let stage = scene
+        .instance("db", db.addr)
+        .await
+        .start_with(|builder| builder.with_https(vec![listener], own).with_limits(limits))
+        .await;
+
+    let mut clients = Vec::new();
+    for (name, is_served) in [
+        ("greedy.test", true),
+        ("greedy.test", false),
+        ("other.test", true),
+    ] {
+        let mut client = with_hello(addr, name).await;
+        let greeting = within("a greeting or the end", client.exactly(2)).await;
+        assert_eq!(greeting.is_some(), is_served, "{name}");
+        clients.push(client);
+    }
+    assert_eq!(stage.get("test", "/").await.0, 200);
 }
 
 /// HAProxy with one listener, until it is dropped.

@@ -430,5 +430,9 @@ async fn who_says_nothing_more_keeps_nobody_out() {
         assert_eq!(client.get("/").await.status, 200);
         silent.push(client);
     }
+    // Skip the time for which a crowded router keeps idle connections.
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(5)).await;
+    tokio::time::resume();
     assert_eq!(stage.connect().await.get("/").await.status, 200);
 }

@@ -15,6 +15,7 @@ mod abuse;
 mod access_log;
 mod acme;
 mod api;
+mod audit;
 mod balance;
 mod bodies;
 mod differential;
@@ -32,7 +33,6 @@ mod retries;
 mod rules;
 mod store;
 mod tcp;
-mod testssl;
 mod upgrade;
 
 use std::{future::Future, time::Duration};

@@ -1,4 +1,6 @@
 //! What testssl.sh, which looks for weak encryption, thinks of the router.
+//!
+//! It takes long and mostly sleeps. Tests start in the order of their names, so under this name it runs beside the others, not after them.
 
 use std::{fs, time::Duration};
 

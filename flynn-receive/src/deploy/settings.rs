@@ -512,6 +512,16 @@ mod tests {
     }
 
     #[test]
+    fn one_app_of_several_may_be_at_the_top() {
+        let source = tempfile::tempdir().unwrap();
+        let text = "directory = { shop = '.', api = 'api' }\nrelease = './migrate'";
+        fs::write(source.path().join("flynn.toml"), text).unwrap();
+        let (dir, settings) = Settings::of(source.path(), &App::named("shop")).unwrap();
+        assert_eq!(dir, source.path());
+        assert_eq!(settings.release.as_deref(), Some("./migrate"));
+    }
+
+    #[test]
     fn a_mistake_at_the_beginning_of_a_line_is_in_that_line() {
         let error = Settings::parse("release = 'a'\nrelease = 'b'\n").unwrap_err();
         assert!(error.to_string().contains("line 2: "), "{error}");

@@ -1,8 +1,13 @@
 //! `git push` over HTTP, with a key of the controller's API as the password.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use flynn_receive::slug::Limits;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
 
 use crate::{
     interruptions::{Pushing, Slow},
@@ -116,6 +121,35 @@ async fn a_compressed_push_is_understood() {
     let shown = String::from_utf8(output.stdout).unwrap();
     assert!(shown.contains("=====> Application deployed"), "{shown}");
     assert!(shown.contains("ok refs/heads/main"), "{shown}");
+}
+
+#[test]
+fn compressed_pushes_that_stall_hold_no_threads() {
+    const THREADS: usize = 16;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .worker_threads(2)
+        .max_blocking_threads(THREADS)
+        .build()
+        .unwrap();
+    runtime.block_on(async {
+        let tiny = Tiny::new().await;
+        let head = format!(
+            "POST /nothing.git/git-receive-pack HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {ALICE}\r\n\
+             Content-Encoding: gzip\r\nContent-Length: 100\r\n\r\n"
+        );
+        let patience = Duration::from_secs(10);
+        let mut stalled = Vec::new();
+        for _ in 0..THREADS {
+            let mut stream = TcpStream::connect(tiny.checkout.http).await.unwrap();
+            stream.write_all(head.as_bytes()).await.unwrap();
+            let refusal = timeout(patience, stream.read_u8()).await;
+            refusal.expect("the push is refused").unwrap();
+            stalled.push(stream);
+        }
+        let other_work = timeout(patience, tokio::task::spawn_blocking(|| ())).await;
+        other_work.expect("a thread is free").unwrap();
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -88,6 +88,16 @@ async fn what_flynn_toml_says_is_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_route_that_is_there_is_known_in_any_spelling() {
+    let tiny = Tiny::new().await;
+    let route = flynn_controller::model::NewRoute::http("www.example.test", "tiny-web");
+    tiny.town.client.create_route("tiny", &route).await.unwrap();
+    let settings = "route = ['WWW.Example.test.', 'next.example.test']";
+    let said = tiny.push_with(&[("flynn.toml", settings)]).await;
+    said.ok().shows("next.example.test leads to the app");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_may_only_push_raises_no_limit_that_protects_others() {
     let tiny = Tiny::live().await;
     for limit in ["memory = '2G'", "temp_disk = '1T'", "max_pids = 100000"] {

@@ -209,3 +209,33 @@ fn names_that_get_no_answer_are_waited_for_together() {
         assert_eq!(service.view().endpoints.len(), 1);
     });
 }
+
+#[test]
+fn a_name_that_got_no_answer_is_looked_up_again() {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .max_blocking_threads(1)
+        .build()
+        .unwrap();
+    // Lookups need the one blocking thread, so they hang until `release` is dropped.
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let _hanging = runtime.spawn_blocking(move || released.recv());
+    runtime.block_on(async {
+        let context = ServiceContext {
+            source: Arc::new(StaticSource::new().with(name(), ["localhost:1"])),
+            balancer: Arc::new(LeastLoaded),
+            key: CookieKey::new([0; 32]),
+            zone: None,
+            counters: Arc::default(),
+        };
+        let service = Service::start(name(), context);
+        for _ in 0..90 {
+            tokio::time::advance(Duration::from_millis(100)).await;
+        }
+        assert!(service.view().is_empty());
+        drop(release);
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        assert_eq!(service.view().endpoints.len(), 1);
+    });
+}

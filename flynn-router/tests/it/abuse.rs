@@ -8,7 +8,14 @@ use std::{
     time::Duration,
 };
 
-use crate::{backend::Backend, stage::Stage, within};
+use flynn_discovery::backend::Condition;
+use flynn_router::{Limits, RouteStore as _};
+
+use crate::{
+    backend::Backend,
+    stage::{Scene, Stage, http},
+    within,
+};
 
 /// A backend that keeps every byte it is sent and answers each request it can read.
 async fn recorder() -> (Backend, Arc<Mutex<String>>) {
@@ -435,4 +442,56 @@ async fn who_says_nothing_more_keeps_nobody_out() {
     tokio::time::advance(Duration::from_secs(5)).await;
     tokio::time::resume();
     assert_eq!(stage.connect().await.get("/").await.status, 200);
+}
+
+#[tokio::test]
+async fn the_slow_answers_of_one_app_lock_no_other_out() {
+    // It begins each answer, and never ends one.
+    let slow = Backend::start(|mut conn| async move {
+        conn.request().await;
+        let head = "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n";
+        conn.client.send(head).await;
+        conn.client.rest().await;
+    })
+    .await;
+    let www = Backend::named("hello").await;
+    let route = |domain: &str| http(domain, "slow").with_parent_ref("greedy");
+    let scene = Scene::simple(&[www.addr]).await.route(route("a.test"));
+    let scene = scene.await.instance("slow", slow.addr).await;
+    let mut limits = Limits::default();
+    limits.max_connections = 140;
+    let stage = scene
+        .start_with(|builder| builder.with_limits(limits))
+        .await;
+    let ask = async |host: &str| {
+        let mut client = stage.connect().await;
+        let head = format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n");
+        client.send(head).await;
+        // The client reads no body of an answer to HEAD.
+        (client.response_to("HEAD").await, client)
+    };
+    let mut waiting = Vec::new();
+    for _ in 0..70 {
+        let (response, client) = ask("a.test").await;
+        assert_eq!(response.status, 200);
+        waiting.push(client);
+    }
+
+    // Another route gives the app no further share.
+    let added = stage.routes.put(route("b.test"), Condition::Absent);
+    added.await.unwrap();
+    let refused = crate::until("the new route", async || {
+        let (response, _) = ask("b.test").await;
+        (response.status != 404).then_some(response)
+    })
+    .await;
+    assert_eq!(refused.status, 503);
+    assert!(refused.closes());
+    assert_eq!(stage.get("test", "/").await.0, 200);
+
+    drop(waiting);
+    crate::until("the app to be served again", async || {
+        (ask("b.test").await.0.status == 200).then_some(())
+    })
+    .await;
 }

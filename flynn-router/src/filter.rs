@@ -68,6 +68,8 @@ pub struct HttpAnswer {
     pub(crate) status: u16,
     pub(crate) sentence: String,
     pub(crate) headers: Vec<(&'static str, String)>,
+    /// The connection ends after it.
+    pub(crate) closes: bool,
 }
 
 impl HttpAnswer {
@@ -78,6 +80,7 @@ impl HttpAnswer {
             status,
             sentence: sentence.into(),
             headers: Vec::new(),
+            closes: false,
         }
     }
 

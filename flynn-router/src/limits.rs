@@ -15,9 +15,12 @@ use rustix::process::{Resource, getrlimit};
 pub struct Limits {
     /// Connections to the HTTP and HTTPS ports at a time; more wait for their turn.
     ///
-    /// TCP, UDP and TLS passthrough routes together have a separate bound of half this number, so they cannot lock HTTP out.
-    /// Of that, the routes of one [`parent_ref`](crate::Route::parent_ref) (without one: of one service) get at most half of what
-    /// the others leave free. Beyond that share, TCP clients wait and the others are dropped. TLS passthrough counts for both bounds.
+    /// TCP, UDP and TLS passthrough routes together have a separate bound of half this number, so they cannot lock HTTP out. TLS
+    /// passthrough counts for both bounds.
+    ///
+    /// Of each bound, the routes of one [`parent_ref`](crate::Route::parent_ref) (without one: of one service) get at most half of
+    /// what the others leave free, but always 64 HTTP requests. Beyond that share, HTTP requests get 503, TCP clients wait, and
+    /// the others are dropped.
     ///
     /// Default 16,384, or a third of the files that the process may open, since each client takes a connection to a backend, too.
     pub max_connections: usize,

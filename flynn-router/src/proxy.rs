@@ -31,6 +31,7 @@ use std::{sync::Arc, time::Duration};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::{Semaphore, watch};
 
+pub(crate) use self::permits::OpenRequests;
 use self::permits::RawPermits;
 use crate::{
     Network,
@@ -123,6 +124,8 @@ pub(crate) struct HttpTarget {
     pub(crate) own: RouteService,
     /// The `parent_ref` of the route, for the access log.
     pub(crate) parent: String,
+    /// Shared by all HTTP routes of its owner.
+    pub(crate) open_requests: Arc<OpenRequests>,
     pub(crate) leader: bool,
     pub(crate) sticky: bool,
     pub(crate) disable_keep_alives: bool,

@@ -181,9 +181,15 @@ impl Exchange {
         let challenge = self.proxy.challenges.by_http(path);
         let target = self.proxy.table.load().lookup(&self.host, path).cloned();
         let mut counts = target.as_ref().map(|target| &*target.own.counts);
+        let free = self.proxy.permits.available_permits();
+        // Counted before the filters run, because they may delay the request.
+        let admitted = target
+            .as_ref()
+            .and_then(|it| it.open_requests.try_add(free));
         let routed = match (challenge, target.as_deref()) {
             (Some(proof), _) => Err(HttpAnswer::new(200, &*proof)),
             (None, None) => Err(self.no_route()),
+            (None, Some(_)) if admitted.is_none() => Err(self.over_share()),
             (None, Some(target)) => match &target.filters {
                 None => Ok(target),
                 Some(filters) => {

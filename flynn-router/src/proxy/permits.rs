@@ -1,14 +1,47 @@
-//! The bound on the connections and sessions of TCP, UDP and TLS passthrough routes.
+//! The shares that the owners of routes get of the router's connections.
 //!
 //! An owner of routes gets a permit only while it holds fewer than are free. So one owner can take half of all permits, a second
 //! one half of the rest, and so on. With a fixed share for each, a few owners could take them all.
+//!
+//! HTTP requests are only counted, without a lock: their connections have permits already when the route becomes known.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Permits that the owners of routes share.
+/// The number of one owner's HTTP requests that are being answered. A WebSocket counts until it ends.
+#[derive(Debug, Default)]
+pub(crate) struct OpenRequests(AtomicUsize);
+
+/// Counts as one request, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct OpenRequest<'o>(&'o OpenRequests);
+
+impl OpenRequests {
+    /// Counts a request, unless the owner has its share already. `free` is the number of HTTP permits that nobody holds.
+    pub(crate) fn try_add(&self, free: usize) -> Option<OpenRequest<'_>> {
+        /// An owner may always have this many, so that clients that are connected are still served when no permit is free.
+        const FEW: usize = 64;
+        let held = self.0.fetch_add(1, Ordering::Relaxed);
+        let request = OpenRequest(self);
+        (held < free.max(FEW)).then_some(request)
+    }
+}
+
+impl Drop for OpenRequest<'_> {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The permits for the connections and sessions of TCP, UDP and TLS passthrough routes.
 #[derive(Debug)]
 pub(crate) struct RawPermits {
     counts: Mutex<Counts>,

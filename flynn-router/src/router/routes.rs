@@ -19,7 +19,7 @@ use crate::{
     Certificate, HttpRule, PathPrefix, Route, RouteId, Rule,
     filter::RouteFilters,
     monitor::KnownRoute,
-    proxy::{HttpTarget, Proxy, RawTarget, Share},
+    proxy::{HttpTarget, OpenRequests, Proxy, RawTarget, Share},
     service::{Service, ServiceContext},
     table::RouteTable,
 };
@@ -33,6 +33,8 @@ pub(super) struct Follower {
     certified: HashMap<RouteId, Certified>,
     /// Kept across updates, so that a change of one route does not reset the rate limits of others.
     filters: HashMap<RouteId, Arc<RouteFilters>>,
+    /// By [`owner`]. Kept while a table or a request uses them, so that a change of routes gives no owner a new share.
+    open_requests: HashMap<String, Arc<OpenRequests>>,
 }
 
 /// A certificate with its key, as it was read last.
@@ -53,6 +55,7 @@ impl Follower {
             ports,
             certified: HashMap::new(),
             filters: HashMap::new(),
+            open_requests: HashMap::new(),
         }
     }
 
@@ -112,6 +115,7 @@ impl Follower {
         self.follow_services(&routes).await;
         let begin = Instant::now();
         self.follow_filters(&routes);
+        self.follow_owners(&routes);
         let named = |name: &ServiceName| Arc::clone(&self.services[name]);
         let old = self.proxy.routes.load();
         let known = KnownRoute::all(&routes, &old, &self.proxy.rest, named);
@@ -123,10 +127,7 @@ impl Follower {
             let services;
             (services, next) = next.split_at(route.services().count());
             let target = |proxy_protocol| RawTarget {
-                owner: match route.parent_ref.as_str() {
-                    "" => route.service.as_str().into(),
-                    parent => parent.into(),
-                },
+                owner: owner(&route).into(),
                 service: named(&route.service),
                 leader: route.leader,
                 proxy_protocol,
@@ -173,6 +174,7 @@ impl Follower {
         HttpTarget {
             own: known[0].via.clone(),
             parent: route.parent_ref.clone(),
+            open_requests: Arc::clone(&self.open_requests[owner(route)]),
             leader: route.leader,
             sticky: rule.sticky,
             disable_keep_alives: rule.disable_keep_alives,
@@ -214,6 +216,14 @@ impl Follower {
                 self.filters
                     .extend(filters.map(|filters| (route.id, filters)));
             }
+        }
+    }
+
+    fn follow_owners(&mut self, routes: &[Route]) {
+        let known = &mut self.open_requests;
+        known.retain(|_, open| Arc::strong_count(open) > 1);
+        for route in routes {
+            known.entry(owner(route).to_owned()).or_default();
         }
     }
 
@@ -295,5 +305,13 @@ impl Follower {
         self.services.retain(|name, _| named.contains(name));
         // After the time limit, the routes go into use without waiting for their endpoints.
         let _ = timeout(LOOK_UP, join_all(new.iter().map(|s| s.known()))).await;
+    }
+}
+
+/// Whose share of the connections a route uses: its `parent_ref`, or else the name of its service.
+fn owner(route: &Route) -> &str {
+    match route.parent_ref.as_str() {
+        "" => route.service.as_str(),
+        parent => parent,
     }
 }

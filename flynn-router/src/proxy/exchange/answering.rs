@@ -22,6 +22,16 @@ impl Exchange {
         }
     }
 
+    /// The answer for an app that has its share of the connections. It closes the connection, which others need.
+    pub(super) fn over_share(&self) -> HttpAnswer {
+        self.proxy.counters.no_backend.add();
+        let sentence = format!("{} has too many open requests", self.host);
+        HttpAnswer {
+            closes: true,
+            ..HttpAnswer::new(503, sentence)
+        }
+    }
+
     /// The request as filters see it.
     pub(super) fn request(&self) -> HttpRequest<'_> {
         let (head, bytes) = (&self.head, self.down.bytes());
@@ -113,7 +123,8 @@ impl Exchange {
         answer: &HttpAnswer,
         is_read: bool,
     ) -> Next {
-        let close = !is_read || !self.head.keeps_alive() || self.proxy.drain.has_begun();
+        let close =
+            answer.closes || !is_read || !self.head.keeps_alive() || self.proxy.drain.has_begun();
         access.status = answer.status;
         self.reply.clear();
         Answer {

@@ -279,20 +279,27 @@ impl Follower {
         let mut sweep = interval(SWEEP);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut sets = follow_always(Arc::clone(&self.context.source), &self.state.name);
+        let mut retry: Option<(InstanceSet, Instant)> = None;
         loop {
             tokio::select! {
-                Some(set) = sets.next() => self.apply(set).await,
+                Some(set) = sets.next() => retry = self.apply(set).await,
                 now = sweep.tick() => {
                     self.state.budget.age();
                     self.state.eject_outliers(now);
                     self.state.view.load().endpoints.iter().for_each(|e| e.pool().sweep(now));
                     self.state.leaving.lock().retain(|e| e.requests() > 0);
+                    if let Some((set, _)) = retry.take_if(|(_, at)| *at <= now) {
+                        retry = self.apply(set).await;
+                    }
                 }
             }
         }
     }
 
-    async fn apply(&self, set: InstanceSet) {
+    /// Puts `set` into use. If an instance had to be left out, returns the set and the time to apply it again.
+    async fn apply(&self, set: InstanceSet) -> Option<(InstanceSet, Instant)> {
+        /// Long enough for lookups that timed out to give their threads back.
+        const LOOK_AGAIN: Duration = Duration::from_secs(30);
         /// How many names are looked up at a time; each lookup takes a thread.
         const MAX_LOOKUPS: usize = 64;
         let lookups: Vec<_> = set.instances.iter().map(resolve).collect();
@@ -320,6 +327,8 @@ impl Follower {
         self.state.view.store(Arc::new(view));
         self.state.is_known.send_replace(true);
         gone.iter().for_each(|e| e.retire());
+        let is_incomplete = endpoints.len() < set.instances.len();
+        is_incomplete.then(|| (set, Instant::now() + LOOK_AGAIN))
     }
 
     /// The endpoint that is there already, with its connections and its health, or a new one.

@@ -2,7 +2,10 @@
 //!
 //! A client asks for the refs first, and then sends its push in one request. The answer shows what the build writes.
 
-use std::{io, sync::Arc};
+use std::{
+    io::{self, Write as _},
+    sync::Arc,
+};
 
 use axum::{
     Extension,
@@ -11,7 +14,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use flate2::read::MultiGzDecoder;
+use flate2::write::MultiGzDecoder;
 use futures::{StreamExt as _, stream};
 use http::{StatusCode, header};
 use serde::Deserialize;
@@ -22,7 +25,7 @@ use tokio::{
     },
     sync::oneshot,
 };
-use tokio_util::io::{ReaderStream, SyncIoBridge};
+use tokio_util::io::ReaderStream;
 
 use super::Api;
 use crate::{
@@ -72,7 +75,7 @@ pub(super) async fn receive(
     Path(repository): Path<String>,
     request: Request,
 ) -> Response {
-    let (stdin, sent) = duplex(BUFFER);
+    let (mut stdin, sent) = duplex(BUFFER);
     let (stdout, said) = duplex(BUFFER);
     let (stderr, mut complaints) = duplex(BUFFER);
     let (last, last_words) = oneshot::channel();
@@ -84,13 +87,16 @@ pub(super) async fn receive(
         .get(header::CONTENT_ENCODING)
         .is_some_and(|encoding| encoding.as_bytes().ends_with(b"gzip"));
     api.tasks.spawn(feed(request.into_body(), sent));
+    if is_gzipped {
+        let (unzipped, to) = duplex(BUFFER);
+        // Damaged input ends early, which git notices.
+        api.tasks.spawn(unzip(stdin, to));
+        stdin = unzipped;
+    }
     let working = Arc::clone(&api);
     api.tasks.spawn(async move {
         let streams = Streams {
-            stdin: match is_gzipped {
-                true => Box::new(unzipped(stdin)),
-                false => Box::new(stdin),
-            },
+            stdin: Box::new(stdin),
             stdout: Box::new(stdout),
             stderr: Box::new(stderr),
         };
@@ -133,12 +139,22 @@ async fn feed(body: Body, mut to: DuplexStream) {
     }
 }
 
-fn unzipped(zipped: DuplexStream) -> DuplexStream {
-    let (unzipped, to) = duplex(BUFFER);
-    let (from, mut to) = (SyncIoBridge::new(zipped), SyncIoBridge::new(to));
-    // The task ends when either pipe closes. Damaged input ends early, which git notices.
-    tokio::task::spawn_blocking(move || io::copy(&mut MultiGzDecoder::new(from), &mut to));
-    unzipped
+/// Decompresses until either pipe closes. It takes no blocking thread: a client that stalls would keep that, with or without a role.
+async fn unzip(zipped: DuplexStream, mut to: DuplexStream) -> io::Result<()> {
+    let mut zipped = BufReader::new(zipped);
+    let mut decoder = MultiGzDecoder::new(Vec::new());
+    loop {
+        let part = zipped.fill_buf().await?;
+        if part.is_empty() {
+            let rest = decoder.finish()?;
+            return to.write_all(&rest).await;
+        }
+        // Not `write_all`: one `write` makes only a little output, however well the input is compressed.
+        let taken = decoder.write(part)?;
+        zipped.consume(taken);
+        let output = std::mem::take(decoder.get_mut());
+        to.write_all(&output).await?;
+    }
 }
 
 fn app_of(repository: &str) -> &str {

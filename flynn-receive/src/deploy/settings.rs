@@ -16,6 +16,7 @@ use flynn_controller::{
         ScaleRequest,
     },
 };
+use flynn_router::Domain;
 use flynn_sched::Bytes;
 use serde::{Deserialize, Deserializer};
 use toml::{Table, Value};
@@ -118,6 +119,10 @@ impl Settings {
         if !is_inside || !dir.is_dir() || !real.is_some_and(|(dir, top)| dir.starts_with(top)) {
             let inside = inside.display();
             return Err(refused(format!("directory {inside} is not in the code")));
+        }
+        // `directory = "."` leads back to the file at the top.
+        if dir == source {
+            return Ok((source.to_owned(), top));
         }
         let own = Self::read(&dir)?;
         if own.as_ref().is_some_and(|own| own.directory.is_some()) {
@@ -269,12 +274,13 @@ impl Settings {
                 path: format!("/{path}"),
                 ..NewRoute::http(domain, service_name(app.first_name(), "web"))
             };
+            let parsed = Domain::parse(domain).ok();
             let is_there = known
                 .iter()
                 .filter_map(|route| route.rule.as_http())
                 .any(|rule| {
                     let path = rule.path.to_string();
-                    rule.domain.as_str() == domain
+                    parsed.as_ref() == Some(&rule.domain)
                         && path.trim_matches('/') == new.path.trim_matches('/')
                 });
             if is_there {

@@ -8,10 +8,13 @@
 //!
 //! Everything happens before the ref changes, so that a push that fails can be pushed again.
 
-use std::{process::ExitStatus, sync::Arc};
+use std::{process::ExitStatus, sync::Arc, time::Duration};
 
 use flynn_controller::model::App;
-use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::{
+    io::{AsyncWrite, AsyncWriteExt},
+    time::timeout,
+};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -269,8 +272,14 @@ impl Pushes {
 
 /// Writes a sentence to the pusher, outside git's protocol.
 async fn tell(stderr: &mut (impl AsyncWrite + Unpin), why: &str) {
-    let _ = stderr.write_all(format!("flynn: {why}\n").as_bytes()).await;
-    let _ = stderr.flush().await;
+    /// A client that takes no output must not keep its SSH session busy for ever.
+    const PATIENCE: Duration = Duration::from_secs(5);
+    let line = format!("flynn: {why}\n");
+    let telling = async {
+        stderr.write_all(line.as_bytes()).await?;
+        stderr.flush().await
+    };
+    let _ = timeout(PATIENCE, telling).await;
 }
 
 /// The answer to a clone or fetch.

@@ -7,7 +7,6 @@ mod connection;
 mod host_key;
 
 use std::{
-    collections::VecDeque,
     fmt, io,
     net::{self, Shutdown},
     os::fd::AsFd as _,
@@ -29,7 +28,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
     sync::{Semaphore, watch},
-    time::timeout,
+    time::{Instant, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
@@ -192,7 +191,7 @@ impl SshServer {
         shutdown: impl Future<Output = ()>,
     ) -> io::Result<()> {
         let slots = Arc::new(Semaphore::new(MAX_SESSIONS));
-        let mut strangers = Strangers::default();
+        let mut sockets = Sockets::default();
         let sessions = TaskTracker::new();
         let closing = CancellationToken::new();
         tokio::pin!(shutdown);
@@ -210,12 +209,12 @@ impl SshServer {
                 () = &mut shutdown => break,
             };
             let mut slot = Arc::clone(&slots).try_acquire_owned().ok();
-            if slot.is_none() && strangers.close_oldest() {
+            if slot.is_none() && sockets.close_longest_idle() {
                 let freed = timeout(GOODBYE_TIMEOUT, Arc::clone(&slots).acquire_owned()).await;
                 slot = freed.ok().and_then(std::result::Result::ok);
             }
-            let (progress, seen) = watch::channel(Progress::Connected);
-            let Some(held) = slot.zip(strangers.add(&stream, seen)) else {
+            let (progress, seen) = watch::channel(Progress::Idle(Instant::now()));
+            let Some(held) = slot.zip(sockets.add(&stream, seen)) else {
                 warn!(%peer, limit = MAX_SESSIONS, "too many SSH sessions: this one is closed");
                 continue;
             };
@@ -237,13 +236,13 @@ impl SshServer {
     }
 }
 
-/// The sessions that have not logged in and asked for a command yet, oldest first.
+/// The sockets of the sessions.
 ///
-/// They give way to new connections, so that silent connections cannot keep pushes out.
+/// A session that runs no command gives way to a new connection, so that idle clients cannot keep pushes out, with a key or without.
 #[derive(Default)]
-struct Strangers(VecDeque<(Weak<net::TcpStream>, watch::Receiver<Progress>)>);
+struct Sockets(Vec<(Weak<net::TcpStream>, watch::Receiver<Progress>)>);
 
-impl Strangers {
+impl Sockets {
     /// Returns a second handle of the socket, which the session keeps until it ends. `None`: no file descriptor is left.
     fn add(
         &mut self,
@@ -252,17 +251,22 @@ impl Strangers {
     ) -> Option<Arc<net::TcpStream>> {
         self.prune();
         let socket = Arc::new(stream.as_fd().try_clone_to_owned().ok()?.into());
-        self.0.push_back((Arc::downgrade(&socket), progress));
+        self.0.push((Arc::downgrade(&socket), progress));
         Some(socket)
     }
 
-    /// `false`: there is none.
-    fn close_oldest(&mut self) -> bool {
+    /// `false`: all sessions run a command.
+    fn close_longest_idle(&mut self) -> bool {
         self.prune();
-        let Some((socket, _)) = self.0.pop_front() else {
+        let all = self.0.iter().enumerate();
+        let idle = all.filter_map(|(index, (_, progress))| match *progress.borrow() {
+            Progress::Idle(since) => Some((since, index)),
+            Progress::Busy => None,
+        });
+        let Some((_, index)) = idle.min() else {
             return false;
         };
-        if let Some(socket) = socket.upgrade() {
+        if let Some(socket) = self.0.remove(index).0.upgrade() {
             // It fails only if the client has closed the connection already.
             let _ = socket.shutdown(Shutdown::Both);
         }
@@ -270,9 +274,7 @@ impl Strangers {
     }
 
     fn prune(&mut self) {
-        self.0.retain(|(socket, progress)| {
-            socket.strong_count() > 0 && *progress.borrow() == Progress::Connected
-        });
+        self.0.retain(|(socket, _)| socket.strong_count() > 0);
     }
 }
 
@@ -307,8 +309,8 @@ async fn session(
     };
     let handle = session.handle();
     let too_slow = async {
-        let begun = seen.wait_for(|progress| *progress == Progress::Commanded);
-        if timeout(LOGIN_TIMEOUT, begun).await.is_ok() {
+        // The first change comes with the first command.
+        if timeout(LOGIN_TIMEOUT, seen.changed()).await.is_ok() {
             std::future::pending::<()>().await;
         }
     };
@@ -336,7 +338,7 @@ async fn session(
     commands.wait().await;
 }
 
-/// The most sessions at once. A further one replaces the oldest that has not logged in, or is closed.
+/// The most sessions at once. A further one replaces the one that was idle longest, or is closed.
 const MAX_SESSIONS: usize = 256;
 
 /// The most keys that are looked up at once. Anybody can offer keys, and each costs the controller a request.
@@ -358,3 +360,26 @@ const KEEPALIVES_MISSED: usize = 4;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_session_gives_way_again_when_its_command_has_ended() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        let mut client = TcpStream::connect(addr).await.unwrap();
+        let (stream, _) = listener.accept().await.unwrap();
+        let (progress, seen) = watch::channel(Progress::Busy);
+        let mut sockets = Sockets::default();
+        let _held = sockets.add(&stream, seen).unwrap();
+        assert!(!sockets.close_longest_idle());
+
+        progress.send_replace(Progress::Idle(Instant::now()));
+        assert!(sockets.close_longest_idle());
+        assert!(client.read_u8().await.is_err());
+    }
+}

@@ -13,18 +13,19 @@ use russh::{
 use tokio::{
     io::{AsyncWriteExt, SimplexStream, WriteHalf},
     sync::watch,
+    time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
 
 use super::{GitCommand, Parts, PushKey, Pusher, Streams};
 
-/// How far a connection has come.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Whether a connection runs a command.
+#[derive(Debug, Clone, Copy)]
 pub(super) enum Progress {
-    Connected,
-    /// It has asked for a command.
-    Commanded,
+    /// It has run none since this time, when it began or its last command ended.
+    Idle(Instant),
+    Busy,
 }
 
 pub(super) struct Connection {
@@ -205,7 +206,7 @@ impl Handler for Connection {
             return session.close(channel);
         };
         info!(peer = %self.peer, pusher = pusher.name, ?command, "command");
-        self.progress.send_replace(Progress::Commanded);
+        self.progress.send_replace(Progress::Busy);
         let running = run(
             Arc::clone(&self.parts),
             pusher,
@@ -214,7 +215,11 @@ impl Handler for Connection {
             session.handle(),
             self.gone.clone(),
         );
-        self.commands.spawn(running);
+        let progress = self.progress.clone();
+        self.commands.spawn(async move {
+            running.await;
+            progress.send_replace(Progress::Idle(Instant::now()));
+        });
         Ok(())
     }
 }
@@ -222,7 +227,7 @@ impl Handler for Connection {
 impl Connection {
     /// Says `why` and ends the command.
     fn refuse(&mut self, channel: ChannelId, session: &Session, why: &'static str) {
-        self.progress.send_replace(Progress::Commanded);
+        self.progress.send_replace(Progress::Idle(Instant::now()));
         self.channels.remove(&channel);
         let handle = session.handle();
         // Not awaited here: the session sends what the handle says only when it goes on.

@@ -253,8 +253,10 @@ impl Builder {
         self
     }
 
-    /// Sets the key for sticky cookies, so that clients cannot derive instance ids from them. Routers that share clients need the
-    /// same key. Default: a fixed, public key.
+    /// Sets the key for sticky cookies. Routers that share clients need the same key.
+    ///
+    /// Default: a fixed, public key. With that, a client can check guesses of service names and instance ids against its cookie. On
+    /// a sticky route with a split, it can also reach each service whose name it guesses, even one whose share is 0 %.
     #[must_use]
     pub fn with_cookie_key(mut self, key: [u8; 32]) -> Self {
         self.cookie_key = CookieKey::new(key);

@@ -261,6 +261,7 @@ pub(crate) fn secrets(domain: &str) -> Result<BTreeMap<String, String>> {
         ("certificate", own.cert.pem()),
         ("certificate-key", own.signing_key.serialize_pem()),
         ("ssh-host-key", HostKey::generate()?.to_openssh()?),
+        ("cookie-secret", secret()),
         ("dashboard-secret", secret()),
         ("mariadb-secret", secret()),
         ("mongodb-secret", secret()),

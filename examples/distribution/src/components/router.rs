@@ -18,6 +18,7 @@ use flynn_discovery::{
     http::{Health, serve, serve_as, status_route},
 };
 use flynn_router::{DiscoveryRouteStore, Domain, Network, Router, api, listen_shared};
+use sha2::{Digest as _, Sha256};
 use tokio_util::sync::CancellationToken;
 
 use crate::components::job_env::{self, JobEnv};
@@ -75,6 +76,10 @@ pub async fn main() -> Result<()> {
         .with_trusted_proxies(trusted.context("TRUSTED_PROXIES lists networks")?);
     if env::var("PROXY_PROTOCOL").is_ok_and(|value| value == "true") {
         builder = builder.with_proxy_protocol();
+    }
+    // A cluster that was bootstrapped by an earlier release has none.
+    if let Ok(secret) = env::var("COOKIE_SECRET") {
+        builder = builder.with_cookie_key(Sha256::digest(secret).into());
     }
     let mut router = builder
         .with_acme(job.backend)

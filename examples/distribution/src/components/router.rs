@@ -77,7 +77,7 @@ pub async fn main() -> Result<()> {
     if env::var("PROXY_PROTOCOL").is_ok_and(|value| value == "true") {
         builder = builder.with_proxy_protocol();
     }
-    // A cluster that was bootstrapped by an earlier release has none.
+    // The release of an older cluster has none until the upgrade renews it.
     if let Ok(secret) = env::var("COOKIE_SECRET") {
         builder = builder.with_cookie_key(Sha256::digest(secret).into());
     }

@@ -104,6 +104,26 @@ async fn a_later_manifest_changes_what_it_describes_and_keeps_what_was_made() {
 }
 
 #[tokio::test]
+async fn a_later_manifest_replaces_only_the_limits_that_are_at_their_default() {
+    let world = World::with_hosts(1).await;
+    let deploy = async |resources: &str| {
+        let process = format!(r#""resources": {resources}, "count""#);
+        let manifest = MANIFEST.replace(r#""count""#, &process);
+        run_all(start(&world, "80"), &manifest).await.unwrap();
+        let release = world.platform.current_release("part").await.unwrap();
+        release.unwrap()
+    };
+    deploy(r#"{"cpu": {"limit": 500}}"#).await;
+    // No host has a pebibyte of memory.
+    let later = r#"{"cpu": {"limit": 700}, "max_fd": {"limit": 65536}, "memory": {"limit": 1125899906842624}}"#;
+    let release = deploy(later).await;
+    let resources = &release.processes["web"].resources;
+    assert_eq!(resources.cpu.unwrap().limit, Some(500));
+    assert_eq!(resources.max_fd.unwrap().limit, Some(65_536));
+    assert_eq!(deploy(later).await.id, release.id);
+}
+
+#[tokio::test]
 async fn a_repeated_bootstrap_keeps_what_people_have_set_and_leaves_their_apps_alone() {
     let world = World::with_hosts(1).await;
     run(start(&world, "80")).await.unwrap();

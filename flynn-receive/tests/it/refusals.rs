@@ -14,6 +14,10 @@ use flynn_receive::{
     ssh::{Authenticator, PushKey, Pusher},
 };
 use futures::future::join_all;
+use russh::{
+    ChannelMsg, client,
+    keys::{PrivateKeyWithHashAlg, PublicKeyOrCertificate, load_secret_key},
+};
 use tokio::{io::AsyncReadExt as _, net::TcpStream};
 
 use crate::{
@@ -167,6 +171,42 @@ async fn silent_connections_do_not_keep_a_push_out() {
         silent.push(stream);
     }
     tiny.push().await.ok();
+}
+
+/// An SSH client that trusts any server.
+struct Trusting;
+
+impl client::Handler for Trusting {
+    type Error = russh::Error;
+
+    async fn check_server_key(&mut self, _: &PublicKeyOrCertificate) -> Result<bool, Self::Error> {
+        Ok(true)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flood_before_the_command_does_not_block_the_session() {
+    let tiny = Tiny::new().await;
+    let key = load_secret_key(&tiny.checkout.key, None).unwrap();
+    let key = PrivateKeyWithHashAlg::new(Arc::new(key), None);
+    let session = client::connect(Arc::default(), tiny.checkout.addr, Trusting);
+    let mut session = session.await.unwrap();
+    let login = session.authenticate_publickey("git", key).await.unwrap();
+    assert!(login.success());
+    let mut channel = session.channel_open_session().await.unwrap();
+    let flood = async {
+        for _ in 0..500 {
+            channel.set_env(false, "A", "1").await.unwrap();
+        }
+        channel.exec(false, "ls").await.unwrap();
+        loop {
+            if let ChannelMsg::ExitStatus { exit_status } = channel.wait().await.unwrap() {
+                break exit_status;
+            }
+        }
+    };
+    let status = tokio::time::timeout(Duration::from_secs(10), flood).await;
+    assert_eq!(status.expect("the command is refused"), 1);
 }
 
 /// Knows no key, and takes a while to find that out.

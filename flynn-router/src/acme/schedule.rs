@@ -266,6 +266,28 @@ mod tests {
     }
 
     #[test]
+    fn whoever_keeps_changing_the_route_waits_half_an_hour() {
+        let mut record = Record::default();
+        for _ in 0..10 {
+            record.failed(at(0), Fault::Refused, &DnsTarget::Here, 2);
+        }
+        let may_ask = |now, changed_at| record.may_ask(now, &DnsTarget::Here, changed_at);
+        assert!(!may_ask(at(60), Some(at(20))));
+        assert!(may_ask(at(HOUR / 2), Some(at(20))));
+        assert!(!may_ask(at(HOUR / 2), None));
+    }
+
+    #[test]
+    fn nothing_shortens_the_wait_after_a_rate_limit() {
+        let elsewhere = DnsTarget::Elsewhere("192.0.2.1".to_owned());
+        let mut record = Record::default();
+        record.failed(at(0), Fault::TooOften, &elsewhere, 2);
+        assert!(!record.may_ask(at(2 * HOUR), &elsewhere, Some(at(20))));
+        assert!(!record.may_ask(at(2 * HOUR), &DnsTarget::Here, None));
+        assert!(record.may_ask(at(3 * HOUR), &DnsTarget::Here, None));
+    }
+
+    #[test]
     fn an_authority_that_does_not_answer_finds_the_order_as_it_was() {
         let order = PresentOrder {
             url: "x".to_owned(),

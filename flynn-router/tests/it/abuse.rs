@@ -10,9 +10,11 @@ use std::{
 
 use flynn_discovery::backend::Condition;
 use flynn_router::{Limits, RouteStore as _};
+use tokio::net::TcpSocket;
 
 use crate::{
     backend::Backend,
+    client::Client,
     stage::{Scene, Stage, http},
     within,
 };
@@ -494,4 +496,23 @@ async fn the_slow_answers_of_one_app_lock_no_other_out() {
         (ask("b.test").await.0.status == 200).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn the_silent_connections_of_one_address_lock_no_other_out() {
+    let backend = Backend::named("hello").await;
+    let stage = Stage::limited(&[backend.addr], |limits| {
+        limits.max_connections = 256;
+        limits.head_timeout = Duration::from_secs(600);
+    })
+    .await;
+    let mut silent = Vec::new();
+    for _ in 0..256 {
+        silent.push(stage.connect().await);
+    }
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+    let mut other = Client::new(socket.connect(stage.addr).await.unwrap());
+    let answer = tokio::time::timeout(Duration::from_secs(10), other.get("/")).await;
+    assert_eq!(answer.expect("another address is served").status, 200);
 }

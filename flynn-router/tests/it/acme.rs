@@ -1,13 +1,18 @@
 //! Certificates from an authority, which asks the router for proofs.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use async_trait::async_trait;
 use flynn_discovery::{
     Backend as Store,
-    backend::{Key, MemoryBackend, Prefix, list_all},
+    backend::{Condition, Key, MemoryBackend, Prefix, Revision, list_all},
 };
-use flynn_router::{Certificate, Domain, Route, RouteStore as _, acme::Acme};
-use tokio::{net::TcpListener, task::JoinHandle};
+use flynn_router::{
+    Certificate, Domain, MemoryRouteStore, PrivateKey, Route, RouteId, RouteStore, StoredRoute,
+    acme::Acme,
+};
+use futures::stream::BoxStream;
+use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 
 use crate::{
     backend::Backend,
@@ -208,4 +213,51 @@ async fn an_order_goes_on_when_the_worker_dies_in_the_middle() {
     let id = edge.route("a.test").await.id;
     let key = edge.stage.routes.key(&id).await.unwrap().unwrap();
     assert_eq!(key.expose(), order);
+}
+
+/// Routes that somebody else always changes first.
+#[derive(Debug)]
+struct Contended(MemoryRouteStore);
+
+#[async_trait]
+impl RouteStore for Contended {
+    async fn list(&self) -> flynn_router::Result<Vec<StoredRoute>> {
+        self.0.list().await
+    }
+
+    async fn get(&self, id: &RouteId) -> flynn_router::Result<Option<StoredRoute>> {
+        self.0.get(id).await
+    }
+
+    async fn key(&self, id: &RouteId) -> flynn_router::Result<Option<PrivateKey>> {
+        self.0.key(id).await
+    }
+
+    async fn put(&self, route: Route, _: Condition) -> flynn_router::Result<Revision> {
+        self.0.put(route, Condition::Absent).await
+    }
+
+    async fn remove(&self, id: &RouteId, condition: Condition) -> flynn_router::Result<()> {
+        self.0.remove(id, condition).await
+    }
+
+    fn watch(&self) -> BoxStream<'static, flynn_router::Result<Vec<Route>>> {
+        self.0.watch()
+    }
+}
+
+#[tokio::test]
+async fn a_failure_is_recorded_even_if_the_route_cannot_be_written() {
+    let (routes, route) = (Contended(MemoryRouteStore::new()), auto("a.test"));
+    let key = Key::parse(format!("router/acme/orders/{}", route.id)).unwrap();
+    routes.put(route, Condition::Absent).await.unwrap();
+    let store: Arc<dyn Store> = Arc::new(MemoryBackend::new());
+    let directory = format!("https://{}/dir", Backend::nobody().await);
+    let worker = tokio::spawn(Acme::new(Arc::new(routes), Arc::clone(&store), directory).run());
+    let recorded = until("the record", async || store.get(&key).await.unwrap());
+    let record = timeout(Duration::from_secs(15), recorded).await;
+    let record = record.expect("the failure is recorded");
+    let record: serde_json::Value = serde_json::from_slice(&record.value).unwrap();
+    assert!(record["retry_at"].is_string(), "{record}");
+    worker.abort();
 }

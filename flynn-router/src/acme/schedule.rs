@@ -19,11 +19,11 @@ pub(super) struct Record {
     pub(super) failures: u32,
     /// No attempt is made before this time: the authority locks out accounts that fail too often.
     pub(super) retry_at: Option<Timestamp>,
-    /// When the authority refused last.
+    /// The time of the last failure, if that was a refusal: only then can the owner of the route fix the cause.
     pub(super) failed_at: Option<Timestamp>,
     /// The directory URL of the authority that this record is about.
     pub(super) directory: String,
-    /// At the last failure, the domain did not resolve to the routers.
+    /// The last failure was a refusal, and the domain did not resolve to the routers.
     pub(super) led_elsewhere: bool,
     pub(super) renewal: Renewal,
 }
@@ -73,6 +73,9 @@ pub(super) enum Fault {
 }
 
 impl Record {
+    /// The wait after all challenge types were refused once. Let's Encrypt blocks a name after five failures in an hour.
+    const FIRST_WAIT: Duration = Duration::from_secs(30 * 60);
+
     /// The next step. `validity` belongs to the certificate that was obtained, if the route still has it.
     pub(super) fn next(&self, now: Timestamp, validity: Option<(Timestamp, Timestamp)>) -> Step {
         let Some((begin, end)) = validity else {
@@ -90,14 +93,21 @@ impl Record {
         }
     }
 
-    /// May an attempt be made now? A change of the route since the last failure ends the wait: the owner may have fixed the cause.
+    /// May an attempt be made now?
+    ///
+    /// A change of the route after a refusal shortens the wait, because the owner may have fixed the cause. It ends the wait only after
+    /// the first refusals: all routes share the rate limits of one account.
     pub(super) fn may_ask(
         &self,
         now: Timestamp,
         target: &DnsTarget,
         changed_at: Option<Timestamp>,
     ) -> bool {
-        let is_changed = self.failed_at.is_some_and(|at| changed_at > Some(at));
+        const FIRST_REFUSALS: u32 = 2;
+        let is_changed = self.failed_at.is_some_and(|at| {
+            changed_at > Some(at)
+                && (self.failures <= FIRST_REFUSALS || at + Self::FIRST_WAIT <= now)
+        });
         let has_waited = is_changed || self.retry_at.is_none_or(|at| at <= now);
         match target {
             DnsTarget::Here => has_waited || self.led_elsewhere,
@@ -127,8 +137,6 @@ impl Record {
 
     /// Records a failure. `ways` is the number of challenge types that are tried in turn.
     pub(super) fn failed(&mut self, now: Timestamp, fault: Fault, target: &DnsTarget, ways: usize) {
-        /// Let's Encrypt blocks a name after five failures in an hour.
-        const FIRST: Duration = Duration::from_secs(30 * 60);
         const LONGEST: Duration = Duration::from_secs(12 * 3600);
         const UNREACHABLE: Duration = Duration::from_secs(60);
         const HURRIED: Duration = Duration::from_secs(5);
@@ -145,7 +153,7 @@ impl Record {
                 self.failures = self.failures.saturating_add(1);
                 let ways = u32::try_from(ways.max(1)).unwrap_or(u32::MAX);
                 match (self.failures / ways, self.failures % ways) {
-                    (round, 0) => FIRST
+                    (round, 0) => Self::FIRST_WAIT
                         .saturating_mul(1 << round.saturating_sub(1).min(10))
                         .min(LONGEST),
                     _ => Duration::ZERO,
@@ -153,8 +161,9 @@ impl Record {
             }
         };
         self.retry_at = Some(now + wait);
-        self.failed_at = Some(now);
-        self.led_elsewhere = *target != DnsTarget::Here;
+        let is_refused = fault == Fault::Refused;
+        self.failed_at = is_refused.then_some(now);
+        self.led_elsewhere = is_refused && *target != DnsTarget::Here;
     }
 }
 

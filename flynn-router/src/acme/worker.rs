@@ -185,14 +185,16 @@ impl<'a> Worker<'a> {
                     rule.tls_problem = None;
                 })
                 .await?;
+                store.put_record(self.lock, id, &record).await?;
             }
             Err(Failure { fault, why }) => {
                 tracing::warn!(%domain, why, "a certificate could not be obtained");
                 record.failed(Timestamp::now(), fault, &target, ways.len());
+                // Write the record first, so that the backoff holds even if the route cannot be written.
+                store.put_record(self.lock, id, &record).await?;
                 self.tell(id, dns_problem.as_ref().unwrap_or(&why)).await?;
             }
         }
-        store.put_record(self.lock, id, &record).await?;
         Ok(Duration::ZERO)
     }
 

@@ -223,9 +223,7 @@ impl Worker<'_> {
         let at = chosen.unwrap_or_else(|| rand::random_range(begin..=end.max(begin)));
         Ok(Renewal {
             at: Timestamp::from_second(at).ok(),
-            ask_at: Timestamp::now()
-                .checked_add(wait.min(Renewal::ASK_EVERY))
-                .ok(),
+            ask_at: Some(Renewal::next_ask(Timestamp::now(), wait)),
         })
     }
 

@@ -50,6 +50,12 @@ pub(super) struct Renewal {
 impl Renewal {
     /// Ask this often: an authority that must revoke certificates announces that through renewal information.
     pub(super) const ASK_EVERY: Duration = Duration::from_secs(6 * 3600);
+
+    /// When to ask again, if the authority suggests this `wait`. That is zero if it names a time that is past by our clock.
+    pub(super) fn next_ask(now: Timestamp, wait: Duration) -> Timestamp {
+        const SHORTEST: Duration = Duration::from_secs(60);
+        now + wait.clamp(SHORTEST, Self::ASK_EVERY)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -213,6 +219,12 @@ mod tests {
         record.renewal.at = Some(at(2 * HOUR));
         assert_eq!(record.next(at(HOUR), validity), Step::Wait(at(2 * HOUR)));
         assert_eq!(record.next(at(2 * HOUR), validity), Step::Obtain);
+    }
+
+    #[test]
+    fn the_wait_for_renewal_information_has_both_bounds() {
+        assert_eq!(Renewal::next_ask(at(0), Duration::ZERO), at(60));
+        assert_eq!(Renewal::next_ask(at(0), Duration::MAX), at(6 * HOUR));
     }
 
     #[test]

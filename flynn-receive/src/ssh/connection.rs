@@ -13,9 +13,13 @@ use russh::{
 use tokio::{
     io::{AsyncWriteExt, SimplexStream, WriteHalf},
     sync::watch,
+    task::JoinHandle,
     time::Instant,
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::TaskTracker,
+};
 use tracing::{info, warn};
 
 use super::{GitCommand, Parts, PushKey, Pusher, Streams};
@@ -34,8 +38,7 @@ pub(super) struct Connection {
     progress: watch::Sender<Progress>,
     gone: CancellationToken,
     commands: TaskTracker,
-    /// Channels that are open and have not asked for anything.
-    channels: HashMap<ChannelId, Channel<Msg>>,
+    channels: HashMap<ChannelId, UnusedChannel>,
     pusher: Option<Pusher>,
     /// Keys are offered first and proved afterwards: what was found out is kept in between.
     known: Option<(PushKey, Pusher)>,
@@ -155,7 +158,8 @@ impl Handler for Connection {
     ) -> Result<(), Self::Error> {
         // A push needs one; a second is a client that does not know what it wants.
         if self.channels.is_empty() && self.commands.is_empty() {
-            self.channels.insert(channel.id(), channel);
+            self.channels
+                .insert(channel.id(), UnusedChannel::new(channel));
             reply.accept().await;
         }
         Ok(())
@@ -201,8 +205,11 @@ impl Handler for Connection {
             self.refuse(channel, session, NO_SHELL);
             return Ok(());
         };
-        let (Some(open), Some(pusher)) = (self.channels.remove(&channel), self.pusher.clone())
-        else {
+        let open = match self.channels.remove(&channel) {
+            Some(unused) => unused.into_channel().await,
+            None => None,
+        };
+        let (Some(open), Some(pusher)) = (open, self.pusher.clone()) else {
             return session.close(channel);
         };
         info!(peer = %self.peer, pusher = pusher.name, ?command, "command");
@@ -237,6 +244,34 @@ impl Connection {
                 .await;
             end(&handle, channel, 1).await;
         });
+    }
+}
+
+/// A channel that is open and has not asked for a command.
+///
+/// A task discards its messages. Otherwise a client could fill the channel's queue, and russh would wait for room for ever, without
+/// noticing a timeout or a closed socket.
+struct UnusedChannel {
+    stop: DropGuard,
+    discarding: JoinHandle<Channel<Msg>>,
+}
+
+impl UnusedChannel {
+    fn new(mut channel: Channel<Msg>) -> Self {
+        let stopped = CancellationToken::new();
+        let stop = stopped.clone().drop_guard();
+        let discarding = tokio::spawn(async move {
+            let discard = async { while channel.wait().await.is_some() {} };
+            stopped.run_until_cancelled(discard).await;
+            channel
+        });
+        Self { stop, discarding }
+    }
+
+    /// Stops discarding. No input of the command is lost, because russh reads nothing more until the handler returns.
+    async fn into_channel(self) -> Option<Channel<Msg>> {
+        drop(self.stop);
+        self.discarding.await.ok()
     }
 }
 

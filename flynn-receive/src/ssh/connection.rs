@@ -219,23 +219,26 @@ impl Handler for Connection {
             pusher,
             command,
             open,
-            session.handle(),
             self.gone.clone(),
         );
-        let progress = self.progress.clone();
+        let (progress, handle) = (self.progress.clone(), session.handle());
         self.commands.spawn(async move {
-            running.await;
+            let status = running.await;
+            // Before `end`, which waits for as long as the client takes no output.
             progress.send_replace(Progress::Idle(Instant::now()));
+            end(&handle, channel, status).await;
         });
         Ok(())
     }
 }
 
 impl Connection {
-    /// Says `why` and ends the command.
+    /// Says `why` and ends the channel, unless that has had its command.
     fn refuse(&mut self, channel: ChannelId, session: &Session, why: &'static str) {
+        if self.channels.remove(&channel).is_none() {
+            return;
+        }
         self.progress.send_replace(Progress::Idle(Instant::now()));
-        self.channels.remove(&channel);
         let handle = session.handle();
         // Not awaited here: the session sends what the handle says only when it goes on.
         self.commands.spawn(async move {
@@ -275,15 +278,14 @@ impl UnusedChannel {
     }
 }
 
+/// Runs a command, and returns its exit status.
 async fn run(
     parts: Arc<Parts>,
     pusher: Pusher,
     command: GitCommand,
     channel: Channel<Msg>,
-    handle: Handle,
     gone: CancellationToken,
-) {
-    let id = channel.id();
+) -> u32 {
     let stdout = channel.make_writer();
     let stderr = channel.make_writer_ext(Some(STDERR));
     let (incoming, _outgoing) = channel.split();
@@ -293,16 +295,13 @@ async fn run(
         stdout: Box::new(Box::pin(stdout)),
         stderr: Box::new(Box::pin(stderr)),
     };
-    let status = {
-        let running = parts.pushes.run_ssh(&pusher, command, streams, gone);
-        tokio::pin!(running);
-        tokio::select! {
-            status = &mut running => status,
-            // The client has said all; the command goes on.
-            () = feed(incoming, fill) => running.await,
-        }
-    };
-    end(&handle, id, status).await;
+    let running = parts.pushes.run_ssh(&pusher, command, streams, gone);
+    tokio::pin!(running);
+    tokio::select! {
+        status = &mut running => status,
+        // The client has said all; the command goes on.
+        () = feed(incoming, fill) => running.await,
+    }
 }
 
 /// Hands on what the client sends, until it says that this is all.

@@ -22,6 +22,10 @@ pub struct Limits {
     /// what the others leave free, but always 64 HTTP requests. Beyond that share, HTTP requests get 503, TCP clients wait, and
     /// the others are dropped.
     ///
+    /// One client address (for IPv6: one /64 network) also gets at most half of the HTTP and HTTPS connections that other addresses
+    /// leave free, as if there were at least 256. Its further connections are closed. This does not apply to
+    /// [trusted proxies](crate::Builder::with_trusted_proxies), but to the clients that they name with the PROXY protocol.
+    ///
     /// Default 16,384, or a third of the files that the process may open, since each client takes a connection to a backend, too.
     pub max_connections: usize,
     /// The longest head of a request or response, in bytes. Default 64 KiB; no more than 100 header lines.

@@ -31,8 +31,8 @@ use std::{sync::Arc, time::Duration};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::{Semaphore, watch};
 
+use self::permits::FairPermits;
 pub(crate) use self::permits::OpenRequests;
-use self::permits::RawPermits;
 use crate::{
     Network,
     access_log::AccessLog,
@@ -63,9 +63,11 @@ pub(crate) struct Proxy {
     pub(crate) drain: Arc<Drain>,
     /// One permit for each connection to an HTTP or HTTPS port, and each HTTP/2 stream beyond the first of its connection.
     pub(crate) permits: Arc<Semaphore>,
+    /// The same connections, by the client's address, so that one client cannot take all. Those of trusted proxies do not count.
+    pub(crate) client_permits: Arc<FairPermits>,
     /// One permit for each connection or session of a TCP, UDP or TLS passthrough route. These may last for ever, so they have
     /// a bound of their own and cannot lock HTTP out.
-    pub(crate) raw_permits: Arc<RawPermits>,
+    pub(crate) raw_permits: Arc<FairPermits>,
     pub(crate) challenges: Arc<Challenges>,
     /// The networks of proxies whose `X-Forwarded-*` headers are believed.
     pub(crate) trusted: Vec<Network>,
@@ -83,9 +85,12 @@ impl Proxy {
         has_proxy_protocol: bool,
         log: Option<AccessLog>,
     ) -> Self {
+        /// However small the router is, one address may have half this many connections.
+        const FEW: usize = 256;
         Self {
             permits: Arc::new(Semaphore::new(limits.max_connections)),
-            raw_permits: Arc::new(RawPermits::new(limits.max_connections.div_ceil(2))),
+            client_permits: Arc::new(FairPermits::new(limits.max_connections.max(FEW))),
+            raw_permits: Arc::new(FairPermits::new(limits.max_connections.div_ceil(2))),
             table: ArcSwap::default(),
             is_ready: watch::Sender::new(false),
             limits,

@@ -10,7 +10,7 @@ use super::{
     origin::{Origin, is_in},
     preamble, tcp,
 };
-use crate::{stream::Stream, tls};
+use crate::{filter::client_key, stream::Stream, tls};
 
 /// Serves a client until it leaves or the router stops. With an `acceptor`, the client must use TLS.
 pub(crate) async fn serve(
@@ -35,6 +35,16 @@ pub(crate) async fn serve(
             }
         }
     }
+    let _share = if is_in(&proxy.trusted, peer.ip().to_canonical()) {
+        None
+    } else {
+        let client: Arc<str> = client_key(peer.ip()).to_string().into();
+        let Some(permit) = proxy.client_permits.try_acquire(&client) else {
+            tracing::debug!(%peer, "this address has its share of the connections");
+            return;
+        };
+        Some(permit)
+    };
     if acceptor.is_some()
         && let Some(table) = proxy.tls.load_full()
     {

@@ -1,6 +1,6 @@
-//! The shares that the owners of routes get of the router's connections.
+//! The shares that the owners of routes, and the addresses of clients, get of the router's connections.
 //!
-//! An owner of routes gets a permit only while it holds fewer than are free. So one owner can take half of all permits, a second
+//! An owner gets a permit only while it holds fewer than are free. So one owner can take half of all permits, a second
 //! one half of the rest, and so on. With a fixed share for each, a few owners could take them all.
 //!
 //! HTTP requests are only counted, without a lock: their connections have permits already when the route becomes known.
@@ -41,9 +41,9 @@ impl Drop for OpenRequest<'_> {
     }
 }
 
-/// The permits for the connections and sessions of TCP, UDP and TLS passthrough routes.
+/// Permits for connections or sessions, of which no owner can take all.
 #[derive(Debug)]
-pub(crate) struct RawPermits {
+pub(crate) struct FairPermits {
     counts: Mutex<Counts>,
     released: Notify,
 }
@@ -57,12 +57,12 @@ struct Counts {
 
 /// Allows one connection or session, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct RawPermit {
-    permits: Arc<RawPermits>,
+pub(crate) struct FairPermit {
+    permits: Arc<FairPermits>,
     owner: Arc<str>,
 }
 
-impl RawPermits {
+impl FairPermits {
     pub(crate) fn new(free: usize) -> Self {
         let held = HashMap::new();
         Self {
@@ -72,7 +72,7 @@ impl RawPermits {
     }
 
     /// Takes a permit, unless `owner` has its share already.
-    pub(crate) fn try_acquire(self: &Arc<Self>, owner: &Arc<str>) -> Option<RawPermit> {
+    pub(crate) fn try_acquire(self: &Arc<Self>, owner: &Arc<str>) -> Option<FairPermit> {
         let mut counts = self.counts.lock();
         let held = counts.held.get(owner).copied().unwrap_or(0);
         if held >= counts.free {
@@ -80,14 +80,14 @@ impl RawPermits {
         }
         counts.free -= 1;
         counts.held.insert(Arc::clone(owner), held + 1);
-        Some(RawPermit {
+        Some(FairPermit {
             permits: Arc::clone(self),
             owner: Arc::clone(owner),
         })
     }
 
     /// Waits until `owner` may take a permit.
-    pub(crate) async fn acquire(self: Arc<Self>, owner: Arc<str>) -> RawPermit {
+    pub(crate) async fn acquire(self: Arc<Self>, owner: Arc<str>) -> FairPermit {
         loop {
             // Listen first, so that a release right after the attempt is not missed.
             let released = self.released.notified();
@@ -99,7 +99,7 @@ impl RawPermits {
     }
 }
 
-impl Drop for RawPermit {
+impl Drop for FairPermit {
     fn drop(&mut self) {
         let mut counts = self.permits.counts.lock();
         counts.free += 1;
@@ -117,8 +117,8 @@ mod tests {
 
     #[test]
     fn each_owner_gets_half_of_what_the_others_have_left() {
-        let permits = Arc::new(RawPermits::new(8));
-        let take_all = |owner: &str| -> Vec<RawPermit> {
+        let permits = Arc::new(FairPermits::new(8));
+        let take_all = |owner: &str| -> Vec<FairPermit> {
             let owner: Arc<str> = owner.into();
             std::iter::from_fn(|| permits.try_acquire(&owner)).collect()
         };

@@ -516,3 +516,19 @@ async fn the_silent_connections_of_one_address_lock_no_other_out() {
     let answer = tokio::time::timeout(Duration::from_secs(10), other.get("/")).await;
     assert_eq!(answer.expect("another address is served").status, 200);
 }
+
+#[tokio::test]
+async fn a_trusted_proxy_may_take_all_connections() {
+    let backend = Backend::named("hello").await;
+    let mut limits = Limits::default();
+    limits.max_connections = 256;
+    let trusted = vec!["127.0.0.0/8".parse().unwrap()];
+    let scene = Scene::simple(&[backend.addr]).await;
+    let stage = scene.start_with(|it| it.with_limits(limits).with_trusted_proxies(trusted));
+    let stage = stage.await;
+    let mut silent = Vec::new();
+    for _ in 0..255 {
+        silent.push(stage.connect().await);
+    }
+    assert_eq!(stage.connect().await.get("/").await.status, 200);
+}

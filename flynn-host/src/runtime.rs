@@ -262,8 +262,17 @@ pub struct Limits {
     pub cpu_millis: Option<u64>,
     /// Processes and threads.
     pub max_processes: Option<u64>,
-    /// Open files of one process.
+    /// Open files of one process. The runtimes of this crate lower it to their own hard limit.
     pub max_files: Option<u64>,
+}
+
+#[cfg(feature = "process")]
+impl Limits {
+    /// `max_files`, but no more than this process's hard limit. A container that asks for more may fail to start.
+    fn allowed_files(&self) -> Option<u64> {
+        let hard = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
+        Some(self.max_files?.min(hard.unwrap_or(u64::MAX)))
+    }
 }
 
 /// A container's use of resources.

@@ -223,7 +223,7 @@ impl DockerRuntime {
             cpu_period: quota.map(|_| number(oci::CPU_PERIOD_MICROS)),
             cpu_quota: quota,
             pids_limit: limits.max_processes.map(number),
-            ulimits: limits.max_files.map(number).map(|files| {
+            ulimits: limits.allowed_files().map(number).map(|files| {
                 vec![ResourcesUlimits {
                     name: Some("nofile".to_owned()),
                     soft: Some(files),

@@ -64,7 +64,10 @@ impl Oci {
             limit("RLIMIT_SIGPENDING", MAX_SIGNALS),
             limit("RLIMIT_MSGQUEUE", MAX_QUEUE_BYTES),
         ];
-        let files = spec.limits.max_files.map(|files| files.min(MAX_FILES));
+        let files = spec
+            .limits
+            .allowed_files()
+            .map(|files| files.min(MAX_FILES));
         limits.extend(files.map(|files| limit("RLIMIT_NOFILE", files)));
         let mut namespaces = vec!["pid", "ipc", "uts", "mount"];
         // Java, Node.js and Go read their limits there. Jobs that may mount could make it writable.

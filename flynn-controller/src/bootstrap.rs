@@ -21,8 +21,8 @@ use crate::{
     Controller, Error, Platform, Result, Running,
     auth::BackendKeys,
     model::{
-        App, Deployment, DeploymentStatus, NewDeployment, NewRoute, Provider, Release,
-        ScaleRequest, Time, new_id,
+        App, Deployment, DeploymentStatus, Limits, NewDeployment, NewRoute, ProcessResources,
+        Provider, Release, ScaleRequest, Time, new_id,
     },
     reconcile::{META_APP, META_APP_NAME},
 };
@@ -249,8 +249,8 @@ impl Bootstrap {
                 release.env.insert(name.clone(), value);
             }
         }
-        let hosts =
-            u32::try_from(hosts_in(&*platform.cluster().snapshot().await?)).unwrap_or(u32::MAX);
+        let state = platform.cluster().snapshot().await?;
+        let hosts = u32::try_from(hosts_in(&state)).unwrap_or(u32::MAX);
         let mut counts = BTreeMap::new();
         for (name, process) in &step.processes {
             let (mut count, mut process) = process.fill(&self.values)?;
@@ -258,8 +258,9 @@ impl Bootstrap {
             if !process.omni {
                 count = count.min(hosts.max(1));
             }
+            fit_memory(&mut process.resources, &state);
             if let Some(present) = present.processes.get(name) {
-                process.resources = present.resources.clone();
+                process.resources = upgraded(&present.resources, process.resources);
                 let set = present.env.iter();
                 process
                     .env
@@ -384,6 +385,34 @@ async fn deployed(platform: &Platform, app: &str) -> Result<Option<Release>> {
     match platform.current_release(app).await {
         Err(Error::NotFound { .. }) => Ok(None),
         release => release,
+    }
+}
+
+/// Lowers the memory limit to that of the largest host. A release that asks for more is refused.
+fn fit_memory(resources: &mut ProcessResources, state: &ClusterState) {
+    let sizes = state.hosts().map(|host| host.host.capacity.memory_bytes);
+    if let Some(largest) = sizes.max().and_then(|bytes| i64::try_from(bytes).ok())
+        && let Some(memory) = &mut resources.memory
+    {
+        memory.limit = memory.limit.map(|limit| limit.min(largest));
+    }
+}
+
+/// The resources of a process type that is deployed already. The manifest replaces only defaults: an operator may have set the others.
+fn upgraded(present: &ProcessResources, mut manifest: ProcessResources) -> ProcessResources {
+    let mut defaults = ProcessResources::default();
+    defaults.fill_defaults();
+    manifest.fill_defaults();
+    let choose = |pick: fn(&ProcessResources) -> Option<Limits>| {
+        let is_default = pick(present) == pick(&defaults);
+        pick(if is_default { &manifest } else { present })
+    };
+    ProcessResources {
+        memory: choose(|it| it.memory),
+        cpu: choose(|it| it.cpu),
+        temp_disk: choose(|it| it.temp_disk),
+        max_fd: choose(|it| it.max_fd),
+        max_procs: choose(|it| it.max_procs),
     }
 }
 

@@ -19,6 +19,7 @@ pub(crate) mod http;
 mod http1;
 pub(crate) mod http2;
 mod origin;
+mod permits;
 mod preamble;
 pub(crate) mod tcp;
 pub(crate) mod udp;
@@ -30,6 +31,8 @@ use std::{sync::Arc, time::Duration};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::{Semaphore, watch};
 
+use self::permits::FairPermits;
+pub(crate) use self::permits::OpenRequests;
 use crate::{
     Network,
     access_log::AccessLog,
@@ -60,9 +63,11 @@ pub(crate) struct Proxy {
     pub(crate) drain: Arc<Drain>,
     /// One permit for each connection to an HTTP or HTTPS port, and each HTTP/2 stream beyond the first of its connection.
     pub(crate) permits: Arc<Semaphore>,
+    /// The same connections, by the client's address, so that one client cannot take all. Those of trusted proxies do not count.
+    pub(crate) client_permits: Arc<FairPermits>,
     /// One permit for each connection or session of a TCP, UDP or TLS passthrough route. These may last for ever, so they have
     /// a bound of their own and cannot lock HTTP out.
-    pub(crate) raw_permits: Arc<Semaphore>,
+    pub(crate) raw_permits: Arc<FairPermits>,
     pub(crate) challenges: Arc<Challenges>,
     /// The networks of proxies whose `X-Forwarded-*` headers are believed.
     pub(crate) trusted: Vec<Network>,
@@ -80,9 +85,12 @@ impl Proxy {
         has_proxy_protocol: bool,
         log: Option<AccessLog>,
     ) -> Self {
+        /// However small the router is, one address may have half this many connections.
+        const FEW: usize = 256;
         Self {
             permits: Arc::new(Semaphore::new(limits.max_connections)),
-            raw_permits: Arc::new(Semaphore::new(limits.max_connections.div_ceil(2))),
+            client_permits: Arc::new(FairPermits::new(limits.max_connections.max(FEW))),
+            raw_permits: Arc::new(FairPermits::new(limits.max_connections.div_ceil(2))),
             table: ArcSwap::default(),
             is_ready: watch::Sender::new(false),
             limits,
@@ -121,6 +129,8 @@ pub(crate) struct HttpTarget {
     pub(crate) own: RouteService,
     /// The `parent_ref` of the route, for the access log.
     pub(crate) parent: String,
+    /// Shared by all HTTP routes of its owner.
+    pub(crate) open_requests: Arc<OpenRequests>,
     pub(crate) leader: bool,
     pub(crate) sticky: bool,
     pub(crate) disable_keep_alives: bool,
@@ -170,6 +180,8 @@ impl HttpTarget {
 /// Where a TCP, UDP or TLS passthrough route leads.
 #[derive(Debug, Clone)]
 pub(crate) struct RawTarget {
+    /// Whose share of the permits its connections use: the `parent_ref` of the route, or else the name of its service.
+    pub(crate) owner: Arc<str>,
     pub(crate) service: Arc<Service>,
     pub(crate) leader: bool,
     /// The backend gets a PROXY protocol header.

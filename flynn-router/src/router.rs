@@ -131,7 +131,9 @@ impl Router {
             acceptors.spawn(async move {
                 first_routes(&proxy).await;
                 let permits = Arc::clone(&proxy.permits);
-                accept::run(listener, permits, proxy, pending(), serve).await;
+                // Nobody closes the semaphore, so the result always holds a permit.
+                let acquire = move || Arc::clone(&permits).acquire_owned();
+                accept::run(listener, acquire, proxy, pending(), serve).await;
             });
         }
         #[cfg(feature = "acme")]
@@ -251,8 +253,10 @@ impl Builder {
         self
     }
 
-    /// Sets the key for sticky cookies, so that clients cannot derive instance ids from them. Routers that share clients need the
-    /// same key. Default: a fixed, public key.
+    /// Sets the key for sticky cookies. Routers that share clients need the same key.
+    ///
+    /// Default: a fixed, public key. With that, a client can check guesses of service names and instance ids against its cookie. On
+    /// a sticky route with a split, it can also reach each service whose name it guesses, even one whose share is 0 %.
     #[must_use]
     pub fn with_cookie_key(mut self, key: [u8; 32]) -> Self {
         self.cookie_key = CookieKey::new(key);

@@ -13,18 +13,23 @@ use russh::{
 use tokio::{
     io::{AsyncWriteExt, SimplexStream, WriteHalf},
     sync::watch,
+    task::JoinHandle,
+    time::Instant,
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::TaskTracker,
+};
 use tracing::{info, warn};
 
 use super::{GitCommand, Parts, PushKey, Pusher, Streams};
 
-/// How far a connection has come.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Whether a connection runs a command.
+#[derive(Debug, Clone, Copy)]
 pub(super) enum Progress {
-    Connected,
-    /// It has asked for a command.
-    Commanded,
+    /// It has run none since this time, when it began or its last command ended.
+    Idle(Instant),
+    Busy,
 }
 
 pub(super) struct Connection {
@@ -33,8 +38,7 @@ pub(super) struct Connection {
     progress: watch::Sender<Progress>,
     gone: CancellationToken,
     commands: TaskTracker,
-    /// Channels that are open and have not asked for anything.
-    channels: HashMap<ChannelId, Channel<Msg>>,
+    channels: HashMap<ChannelId, UnusedChannel>,
     pusher: Option<Pusher>,
     /// Keys are offered first and proved afterwards: what was found out is kept in between.
     known: Option<(PushKey, Pusher)>,
@@ -154,7 +158,8 @@ impl Handler for Connection {
     ) -> Result<(), Self::Error> {
         // A push needs one; a second is a client that does not know what it wants.
         if self.channels.is_empty() && self.commands.is_empty() {
-            self.channels.insert(channel.id(), channel);
+            self.channels
+                .insert(channel.id(), UnusedChannel::new(channel));
             reply.accept().await;
         }
         Ok(())
@@ -200,30 +205,40 @@ impl Handler for Connection {
             self.refuse(channel, session, NO_SHELL);
             return Ok(());
         };
-        let (Some(open), Some(pusher)) = (self.channels.remove(&channel), self.pusher.clone())
-        else {
+        let open = match self.channels.remove(&channel) {
+            Some(unused) => unused.into_channel().await,
+            None => None,
+        };
+        let (Some(open), Some(pusher)) = (open, self.pusher.clone()) else {
             return session.close(channel);
         };
         info!(peer = %self.peer, pusher = pusher.name, ?command, "command");
-        self.progress.send_replace(Progress::Commanded);
+        self.progress.send_replace(Progress::Busy);
         let running = run(
             Arc::clone(&self.parts),
             pusher,
             command,
             open,
-            session.handle(),
             self.gone.clone(),
         );
-        self.commands.spawn(running);
+        let (progress, handle) = (self.progress.clone(), session.handle());
+        self.commands.spawn(async move {
+            let status = running.await;
+            // Before `end`, which waits for as long as the client takes no output.
+            progress.send_replace(Progress::Idle(Instant::now()));
+            end(&handle, channel, status).await;
+        });
         Ok(())
     }
 }
 
 impl Connection {
-    /// Says `why` and ends the command.
+    /// Says `why` and ends the channel, unless that has had its command.
     fn refuse(&mut self, channel: ChannelId, session: &Session, why: &'static str) {
-        self.progress.send_replace(Progress::Commanded);
-        self.channels.remove(&channel);
+        if self.channels.remove(&channel).is_none() {
+            return;
+        }
+        self.progress.send_replace(Progress::Idle(Instant::now()));
         let handle = session.handle();
         // Not awaited here: the session sends what the handle says only when it goes on.
         self.commands.spawn(async move {
@@ -235,15 +250,42 @@ impl Connection {
     }
 }
 
+/// A channel that is open and has not asked for a command.
+///
+/// A task discards its messages. Otherwise a client could fill the channel's queue, and russh would wait for room for ever, without
+/// noticing a timeout or a closed socket.
+struct UnusedChannel {
+    stop: DropGuard,
+    discarding: JoinHandle<Channel<Msg>>,
+}
+
+impl UnusedChannel {
+    fn new(mut channel: Channel<Msg>) -> Self {
+        let stopped = CancellationToken::new();
+        let stop = stopped.clone().drop_guard();
+        let discarding = tokio::spawn(async move {
+            let discard = async { while channel.wait().await.is_some() {} };
+            stopped.run_until_cancelled(discard).await;
+            channel
+        });
+        Self { stop, discarding }
+    }
+
+    /// Stops discarding. No input of the command is lost, because russh reads nothing more until the handler returns.
+    async fn into_channel(self) -> Option<Channel<Msg>> {
+        drop(self.stop);
+        self.discarding.await.ok()
+    }
+}
+
+/// Runs a command, and returns its exit status.
 async fn run(
     parts: Arc<Parts>,
     pusher: Pusher,
     command: GitCommand,
     channel: Channel<Msg>,
-    handle: Handle,
     gone: CancellationToken,
-) {
-    let id = channel.id();
+) -> u32 {
     let stdout = channel.make_writer();
     let stderr = channel.make_writer_ext(Some(STDERR));
     let (incoming, _outgoing) = channel.split();
@@ -253,16 +295,13 @@ async fn run(
         stdout: Box::new(Box::pin(stdout)),
         stderr: Box::new(Box::pin(stderr)),
     };
-    let status = {
-        let running = parts.pushes.run_ssh(&pusher, command, streams, gone);
-        tokio::pin!(running);
-        tokio::select! {
-            status = &mut running => status,
-            // The client has said all; the command goes on.
-            () = feed(incoming, fill) => running.await,
-        }
-    };
-    end(&handle, id, status).await;
+    let running = parts.pushes.run_ssh(&pusher, command, streams, gone);
+    tokio::pin!(running);
+    tokio::select! {
+        status = &mut running => status,
+        // The client has said all; the command goes on.
+        () = feed(incoming, fill) => running.await,
+    }
 }
 
 /// Hands on what the client sends, until it says that this is all.

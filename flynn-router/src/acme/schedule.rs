@@ -19,11 +19,11 @@ pub(super) struct Record {
     pub(super) failures: u32,
     /// No attempt is made before this time: the authority locks out accounts that fail too often.
     pub(super) retry_at: Option<Timestamp>,
-    /// When the authority refused last.
+    /// The time of the last failure, if that was a refusal: only then can the owner of the route fix the cause.
     pub(super) failed_at: Option<Timestamp>,
     /// The directory URL of the authority that this record is about.
     pub(super) directory: String,
-    /// At the last failure, the domain did not resolve to the routers.
+    /// The last failure was a refusal, and the domain did not resolve to the routers.
     pub(super) led_elsewhere: bool,
     pub(super) renewal: Renewal,
 }
@@ -50,6 +50,12 @@ pub(super) struct Renewal {
 impl Renewal {
     /// Ask this often: an authority that must revoke certificates announces that through renewal information.
     pub(super) const ASK_EVERY: Duration = Duration::from_secs(6 * 3600);
+
+    /// When to ask again, if the authority suggests this `wait`. That is zero if it names a time that is past by our clock.
+    pub(super) fn next_ask(now: Timestamp, wait: Duration) -> Timestamp {
+        const SHORTEST: Duration = Duration::from_secs(60);
+        now + wait.clamp(SHORTEST, Self::ASK_EVERY)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,6 +79,9 @@ pub(super) enum Fault {
 }
 
 impl Record {
+    /// The wait after all challenge types were refused once. Let's Encrypt blocks a name after five failures in an hour.
+    const FIRST_WAIT: Duration = Duration::from_secs(30 * 60);
+
     /// The next step. `validity` belongs to the certificate that was obtained, if the route still has it.
     pub(super) fn next(&self, now: Timestamp, validity: Option<(Timestamp, Timestamp)>) -> Step {
         let Some((begin, end)) = validity else {
@@ -90,14 +99,21 @@ impl Record {
         }
     }
 
-    /// May an attempt be made now? A change of the route since the last failure ends the wait: the owner may have fixed the cause.
+    /// May an attempt be made now?
+    ///
+    /// A change of the route after a refusal shortens the wait, because the owner may have fixed the cause. It ends the wait only after
+    /// the first refusals: all routes share the rate limits of one account.
     pub(super) fn may_ask(
         &self,
         now: Timestamp,
         target: &DnsTarget,
         changed_at: Option<Timestamp>,
     ) -> bool {
-        let is_changed = self.failed_at.is_some_and(|at| changed_at > Some(at));
+        const FIRST_REFUSALS: u32 = 2;
+        let is_changed = self.failed_at.is_some_and(|at| {
+            changed_at > Some(at)
+                && (self.failures <= FIRST_REFUSALS || at + Self::FIRST_WAIT <= now)
+        });
         let has_waited = is_changed || self.retry_at.is_none_or(|at| at <= now);
         match target {
             DnsTarget::Here => has_waited || self.led_elsewhere,
@@ -127,8 +143,6 @@ impl Record {
 
     /// Records a failure. `ways` is the number of challenge types that are tried in turn.
     pub(super) fn failed(&mut self, now: Timestamp, fault: Fault, target: &DnsTarget, ways: usize) {
-        /// Let's Encrypt blocks a name after five failures in an hour.
-        const FIRST: Duration = Duration::from_secs(30 * 60);
         const LONGEST: Duration = Duration::from_secs(12 * 3600);
         const UNREACHABLE: Duration = Duration::from_secs(60);
         const HURRIED: Duration = Duration::from_secs(5);
@@ -145,7 +159,7 @@ impl Record {
                 self.failures = self.failures.saturating_add(1);
                 let ways = u32::try_from(ways.max(1)).unwrap_or(u32::MAX);
                 match (self.failures / ways, self.failures % ways) {
-                    (round, 0) => FIRST
+                    (round, 0) => Self::FIRST_WAIT
                         .saturating_mul(1 << round.saturating_sub(1).min(10))
                         .min(LONGEST),
                     _ => Duration::ZERO,
@@ -153,8 +167,9 @@ impl Record {
             }
         };
         self.retry_at = Some(now + wait);
-        self.failed_at = Some(now);
-        self.led_elsewhere = *target != DnsTarget::Here;
+        let is_refused = fault == Fault::Refused;
+        self.failed_at = is_refused.then_some(now);
+        self.led_elsewhere = is_refused && *target != DnsTarget::Here;
     }
 }
 
@@ -204,6 +219,12 @@ mod tests {
         record.renewal.at = Some(at(2 * HOUR));
         assert_eq!(record.next(at(HOUR), validity), Step::Wait(at(2 * HOUR)));
         assert_eq!(record.next(at(2 * HOUR), validity), Step::Obtain);
+    }
+
+    #[test]
+    fn the_wait_for_renewal_information_has_both_bounds() {
+        assert_eq!(Renewal::next_ask(at(0), Duration::ZERO), at(60));
+        assert_eq!(Renewal::next_ask(at(0), Duration::MAX), at(6 * HOUR));
     }
 
     #[test]
@@ -263,6 +284,28 @@ mod tests {
         }
         let may_ask = |changed_at| record.may_ask(at(60), &DnsTarget::Here, changed_at);
         assert!(!may_ask(None) && !may_ask(Some(at(9))) && may_ask(Some(at(20))));
+    }
+
+    #[test]
+    fn whoever_keeps_changing_the_route_waits_half_an_hour() {
+        let mut record = Record::default();
+        for _ in 0..10 {
+            record.failed(at(0), Fault::Refused, &DnsTarget::Here, 2);
+        }
+        let may_ask = |now, changed_at| record.may_ask(now, &DnsTarget::Here, changed_at);
+        assert!(!may_ask(at(60), Some(at(20))));
+        assert!(may_ask(at(HOUR / 2), Some(at(20))));
+        assert!(!may_ask(at(HOUR / 2), None));
+    }
+
+    #[test]
+    fn nothing_shortens_the_wait_after_a_rate_limit() {
+        let elsewhere = DnsTarget::Elsewhere("192.0.2.1".to_owned());
+        let mut record = Record::default();
+        record.failed(at(0), Fault::TooOften, &elsewhere, 2);
+        assert!(!record.may_ask(at(2 * HOUR), &elsewhere, Some(at(20))));
+        assert!(!record.may_ask(at(2 * HOUR), &DnsTarget::Here, None));
+        assert!(record.may_ask(at(3 * HOUR), &DnsTarget::Here, None));
     }
 
     #[test]

@@ -8,7 +8,16 @@ use std::{
     time::Duration,
 };
 
-use crate::{backend::Backend, stage::Stage, within};
+use flynn_discovery::backend::Condition;
+use flynn_router::{Limits, RouteStore as _};
+use tokio::net::TcpSocket;
+
+use crate::{
+    backend::Backend,
+    client::Client,
+    stage::{Scene, Stage, http},
+    within,
+};
 
 /// A backend that keeps every byte it is sent and answers each request it can read.
 async fn recorder() -> (Backend, Arc<Mutex<String>>) {
@@ -429,6 +438,97 @@ async fn who_says_nothing_more_keeps_nobody_out() {
         let mut client = stage.connect().await;
         assert_eq!(client.get("/").await.status, 200);
         silent.push(client);
+    }
+    // Skip the time for which a crowded router keeps idle connections.
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(5)).await;
+    tokio::time::resume();
+    assert_eq!(stage.connect().await.get("/").await.status, 200);
+}
+
+#[tokio::test]
+async fn the_slow_answers_of_one_app_lock_no_other_out() {
+    // It begins each answer, and never ends one.
+    let slow = Backend::start(|mut conn| async move {
+        conn.request().await;
+        let head = "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n";
+        conn.client.send(head).await;
+        conn.client.rest().await;
+    })
+    .await;
+    let www = Backend::named("hello").await;
+    let route = |domain: &str| http(domain, "slow").with_parent_ref("greedy");
+    let scene = Scene::simple(&[www.addr]).await.route(route("a.test"));
+    let scene = scene.await.instance("slow", slow.addr).await;
+    let mut limits = Limits::default();
+    limits.max_connections = 140;
+    let stage = scene
+        .start_with(|builder| builder.with_limits(limits))
+        .await;
+    let ask = async |host: &str| {
+        let mut client = stage.connect().await;
+        let head = format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n");
+        client.send(head).await;
+        // The client reads no body of an answer to HEAD.
+        (client.response_to("HEAD").await, client)
+    };
+    let mut waiting = Vec::new();
+    for _ in 0..70 {
+        let (response, client) = ask("a.test").await;
+        assert_eq!(response.status, 200);
+        waiting.push(client);
+    }
+
+    // Another route gives the app no further share.
+    let added = stage.routes.put(route("b.test"), Condition::Absent);
+    added.await.unwrap();
+    let refused = crate::until("the new route", async || {
+        let (response, _) = ask("b.test").await;
+        (response.status != 404).then_some(response)
+    })
+    .await;
+    assert_eq!(refused.status, 503);
+    assert!(refused.closes());
+    assert_eq!(stage.get("test", "/").await.0, 200);
+
+    drop(waiting);
+    crate::until("the app to be served again", async || {
+        (ask("b.test").await.0.status == 200).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_silent_connections_of_one_address_lock_no_other_out() {
+    let backend = Backend::named("hello").await;
+    let stage = Stage::limited(&[backend.addr], |limits| {
+        limits.max_connections = 256;
+        limits.head_timeout = Duration::from_secs(600);
+    })
+    .await;
+    let mut silent = Vec::new();
+    for _ in 0..256 {
+        silent.push(stage.connect().await);
+    }
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+    let mut other = Client::new(socket.connect(stage.addr).await.unwrap());
+    let answer = tokio::time::timeout(Duration::from_secs(10), other.get("/")).await;
+    assert_eq!(answer.expect("another address is served").status, 200);
+}
+
+#[tokio::test]
+async fn a_trusted_proxy_may_take_all_connections() {
+    let backend = Backend::named("hello").await;
+    let mut limits = Limits::default();
+    limits.max_connections = 256;
+    let trusted = vec!["127.0.0.0/8".parse().unwrap()];
+    let scene = Scene::simple(&[backend.addr]).await;
+    let stage = scene.start_with(|it| it.with_limits(limits).with_trusted_proxies(trusted));
+    let stage = stage.await;
+    let mut silent = Vec::new();
+    for _ in 0..255 {
+        silent.push(stage.connect().await);
     }
     assert_eq!(stage.connect().await.get("/").await.status, 200);
 }

@@ -8,13 +8,16 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Client, EventQuery, client::Answer};
 use crate::model::{Deployment, DeploymentEvent, Event, EventKind};
 
 /// How long nobody may be there to serve the events.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+/// How long a stream may be silent before it moves to a new connection. The time doubles until the next event.
+const FIRST_SILENCE: Duration = Duration::from_secs(1);
 
 impl Client {
     /// What has happened and what happens next, each event once and in order, over as many connections as it takes. An error
@@ -115,7 +118,17 @@ impl Follow {
                 self.stream.insert(stream)
             }
         };
-        stream.next().await.transpose()
+        let mut silence = FIRST_SILENCE;
+        loop {
+            if let Ok(next) = timeout(silence, stream.next()).await {
+                return next.transpose();
+            }
+            // A router or controller that is stopping waits for this stream, and the next event may be that it has stopped.
+            if let Ok(Ok(new)) = timeout(silence, self.client.events(&self.query, None)).await {
+                *stream = new;
+            }
+            silence = silence.saturating_mul(2);
+        }
     }
 }
 

@@ -35,13 +35,13 @@ use flynn_discovery::{
     },
 };
 use flynn_host::{
-    blob::{self, BlobName, BlobStore as _},
+    blob::{self, BlobName, BlobStore as _, HttpBlobStore},
     http::Client,
     image::skopeo,
     operator::{Operator, run::OWNER},
 };
 use flynn_sched::{Bytes, ClusterState, Group, GroupKind, HostId, placement::HostState};
-use futures::StreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use serde::{Serialize, de::DeserializeOwned};
 use tempfile::NamedTempFile;
 use tokio::time::Instant;
@@ -226,23 +226,14 @@ async fn write<W: Write + Send>(
     names.extend(deployed.iter().cloned());
     // Backwards: after the tag `v1`, a tag `v1.000001` would be read as its second part.
     for name in names.iter().rev() {
-        match blobs.get(name).await {
-            Ok(blob) => {
-                let added = file.add(&format!("{BLOBS}{name}"), blob.body).await;
-                added.with_context(|| format!("blob {name}"))?;
-                if deployed.contains(name) {
-                    summary.count(name);
-                }
+        if add_blob(&mut file, &blobs, name, &mut summary.problems).await? {
+            if deployed.contains(name) {
+                summary.count(name);
             }
-            Err(error @ blob::Error::NotFound { .. }) if deployed.contains(name) => note(&format!(
-                "The slug or image of a release is missing, so the backup lacks it too: {error}."
-            )),
-            // It was deleted after it was listed.
-            Err(blob::Error::NotFound { .. }) => {}
-            Err(error @ blob::Error::Corrupt { .. }) => {
-                summary.problems.push(format!("it lacks a blob ({error})"));
-            }
-            Err(error) => return Err(error.into()),
+        } else if deployed.contains(name) {
+            note(&format!(
+                "The backup lacks {name}, the slug or image of a release."
+            ));
         }
     }
     let databases = databases::all(&store);
@@ -256,8 +247,9 @@ async fn write<W: Write + Send>(
         &mut summary.problems,
     );
     for name in names.await.context(failed)? {
-        let blob = blobs.get(&name).await.context(failed)?;
-        file.add(&format!("{BLOBS}{name}"), blob.body).await?;
+        if !add_blob(&mut file, &blobs, &name, &mut summary.problems).await? {
+            summary.problems.push(format!("a database needs {name}"));
+        }
     }
     for volume in &volumes {
         let host = client(operator, &state, &volume.host_id)?;
@@ -277,6 +269,36 @@ async fn write<W: Write + Send>(
         ..summary
     };
     Ok((file.finish()?, summary))
+}
+
+/// Copies a blob into the file. `false` if it is gone, or if it is damaged, which is added to `problems`.
+async fn add_blob<W: Write + Send>(
+    file: &mut Writer<W>,
+    blobs: &HttpBlobStore,
+    name: &BlobName,
+    problems: &mut Vec<String>,
+) -> Result<bool> {
+    // Damage may show only with the last byte, and the file can take nothing back. Reading twice needs no room for a copy.
+    let checked = async {
+        let mut body = blobs.get(name).await?.body;
+        while body.try_next().await?.is_some() {}
+        blobs.get(name).await
+    };
+    match checked.await {
+        Ok(blob) => {
+            let added = file.add(&format!("{BLOBS}{name}"), blob.body).await;
+            added.with_context(|| format!("blob {name}"))?;
+            Ok(true)
+        }
+        Err(blob::Error::NotFound { .. }) => Ok(false),
+        // A server that finds the damage itself answers with an error, or breaks off.
+        Err(error @ (blob::Error::Corrupt { .. } | blob::Error::Upstream { .. })) => {
+            let why = anyhow::Error::new(error);
+            problems.push(format!("it lacks a blob ({why:#})"));
+            Ok(false)
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// The transactions that recreate a store's keys, in the order of their creation: the API sorts its lists by that order.

@@ -2,7 +2,7 @@
 //!
 //! | in the file, in this order | what |
 //! |---|---|
-//! | `backup.json` | the version of the format |
+//! | `backup.json` | the version of the format, and the groups that were down |
 //! | `store.json` | the transactions that make the store's keys, as `keys` chooses them |
 //! | `services.json` | the services that `flynn-host run` keeps up |
 //! | `images/<sha256>` | the images of these services, as `docker save` writes them |
@@ -13,6 +13,7 @@ mod databases;
 mod file;
 mod keys;
 mod restore;
+mod running;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,7 +49,7 @@ use tokio::time::Instant;
 use tokio_util::io::ReaderStream;
 
 use self::{
-    file::{VERSION, Writer},
+    file::{Head, VERSION, Writer},
     keys::{Class, class},
 };
 use crate::blobs;
@@ -207,7 +208,11 @@ async fn write<W: Write + Send>(
     );
     let releases: Vec<Release> = values(&store, RELEASES);
     let volumes = volumes_on_hosts(&mut store, &state)?;
-    let mut file = Writer::begin(to, passphrase, VERSION).await?;
+    let head = Head {
+        version: VERSION,
+        down: running::down(&state, Time::now().as_millis()),
+    };
+    let mut file = Writer::begin(to, passphrase, &head).await?;
     file.json("store.json", &store).await?;
     let services = services(&state);
     file.json("services.json", &services).await?;

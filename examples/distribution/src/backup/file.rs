@@ -2,6 +2,7 @@
 //! `.000001`, `.000002`, … behind it, because tar needs a size first, and a stream has none.
 
 use std::{
+    collections::BTreeSet,
     io::{self, BufReader, Read, Write},
     iter,
 };
@@ -11,6 +12,7 @@ use age::{
 };
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
+use flynn_sched::GroupId;
 use futures::{
     Stream, StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
@@ -31,21 +33,24 @@ pub(super) struct Writer<W: Write> {
 
 /// The first thing in a backup.
 #[derive(Serialize, Deserialize)]
-struct Head {
-    version: u32,
+pub(super) struct Head {
+    pub(super) version: u32,
+    /// The groups whose jobs were down or crashing when the backup was made.
+    #[serde(default)]
+    pub(super) down: BTreeSet<GroupId>,
 }
 
 /// The newest version of the format that is read, and the one that is written.
 pub(super) const VERSION: u32 = 1;
 
 impl<W: Write + Send> Writer<W> {
-    pub(super) async fn begin(to: W, passphrase: SecretString, version: u32) -> Result<Self> {
+    pub(super) async fn begin(to: W, passphrase: SecretString, head: &Head) -> Result<Self> {
         let encrypted = Encryptor::with_user_passphrase(passphrase).wrap_output(to)?;
         let mut writer = Self {
             archive: Builder::new(encrypted),
             bytes: 0,
         };
-        writer.json(HEAD, &Head { version }).await?;
+        writer.json(HEAD, head).await?;
         Ok(writer)
     }
 
@@ -108,7 +113,7 @@ impl Reader {
     pub(super) async fn open(
         file: impl Read + Send + 'static,
         passphrase: SecretString,
-    ) -> Result<Self> {
+    ) -> Result<(Self, Head)> {
         let mut identity = scrypt::Identity::new(passphrase);
         // The default depends on this machine's speed, and refuses backups from a much faster one.
         identity.set_max_work_factor(MAX_WORK_FACTOR);
@@ -131,12 +136,13 @@ impl Reader {
             items,
             reading: Some(spawn_blocking(move || read(archive, &sender))),
         };
-        let Head { version } = reader.json(HEAD).await?;
+        let head: Head = reader.json(HEAD).await?;
+        let version = head.version;
         ensure!(
             version <= VERSION,
             "the backup has version {version} of the format, and this flynn-host reads up to {VERSION}: use a newer one"
         );
-        Ok(reader)
+        Ok((reader, head))
     }
 
     /// The next item. `None` if all of the file was read and found sound.
@@ -261,7 +267,11 @@ mod tests {
     use super::*;
 
     async fn written(version: u32, large: &[u8]) -> Vec<u8> {
-        let writer = Writer::begin(Vec::new(), "secret".into(), version);
+        let head = Head {
+            version,
+            down: BTreeSet::new(),
+        };
+        let writer = Writer::begin(Vec::new(), "secret".into(), &head);
         let mut writer = writer.await.unwrap();
         let blocks = large.chunks(1000).map(Bytes::copy_from_slice);
         let blocks = stream::iter(blocks.map(io::Result::Ok));
@@ -271,7 +281,9 @@ mod tests {
     }
 
     async fn open(file: Vec<u8>) -> Result<Reader> {
-        Reader::open(io::Cursor::new(file), "secret".into()).await
+        Ok(Reader::open(io::Cursor::new(file), "secret".into())
+            .await?
+            .0)
     }
 
     #[tokio::test(flavor = "multi_thread")]

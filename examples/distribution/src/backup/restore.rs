@@ -17,7 +17,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use flynn_controller::{
     bootstrap::{Bootstrap, Step},
     model::{App, Formation, Volume},
-    reconcile::{META_APP_NAME, reconcile},
+    reconcile::reconcile,
 };
 use flynn_discovery::{
     backend::{Condition, Key, Op, Prefix, list_all},
@@ -27,9 +27,7 @@ use flynn_host::{
     blob::{self, BlobName, BlobStore as _, HttpBlobStore, PutOptions},
     operator::Operator,
 };
-use flynn_sched::{
-    Cluster as _, ClusterState, Group, GroupKind, Phase, Transaction, transaction::Change,
-};
+use flynn_sched::{Cluster as _, ClusterState, Group, GroupId, Transaction, transaction::Change};
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all};
 use serde::de::IgnoredAny;
 use tokio::{
@@ -42,7 +40,7 @@ use super::{
     deployed_blobs,
     file::{Item, Reader, content_of},
     keys::{Class, class},
-    passphrase, path_of, values,
+    passphrase, path_of, running, values,
 };
 use crate::{blobs, bootstrap::configure_restored};
 
@@ -83,7 +81,7 @@ pub async fn restore(
         Box::new(file.with_context(|| format!("{} cannot be read", path.display()))?)
     };
     let passphrase = passphrase(options.passphrase_file.as_deref(), false)?;
-    let file = Reader::open(file, passphrase).await?;
+    let (file, head) = Reader::open(file, passphrase).await?;
     let limit = Duration::from_secs(options.timeout);
     let mut platform = Bootstrap::start(
         Arc::clone(operator.backend()),
@@ -93,7 +91,7 @@ pub async fn restore(
         options.min_hosts,
         limit,
     );
-    let restored = restore_all(operator, own, &mut platform, file, limit).await;
+    let restored = restore_all(operator, own, &mut platform, file, &head.down, limit).await;
     platform.finish().await;
     let mut summary = restored?;
     summary.seconds = started.elapsed().as_secs_f64();
@@ -105,6 +103,7 @@ async fn restore_all(
     own: IpAddr,
     platform: &mut Bootstrap,
     mut file: Reader,
+    down: &BTreeSet<GroupId>,
     limit: Duration,
 ) -> Result<Summary> {
     let [hosts, jobs] = &Step::parse_all(STEPS)?[..] else {
@@ -156,7 +155,7 @@ async fn restore_all(
     let not_up = "all is restored, but not everything runs";
     settle(operator, limit).await.context(not_up)?;
     platform.step(jobs).await.context(not_up)?;
-    all_run(operator, limit).await.context(not_up)?;
+    all_run(operator, down, limit).await.context(not_up)?;
     Ok(summary)
 }
 
@@ -271,39 +270,23 @@ async fn settle(operator: &Operator, limit: Duration) -> Result<()> {
     settled.unwrap_or_else(|_| bail!("the cell does not follow the store after {limit:?}"))
 }
 
-/// Waits until the jobs of all apps and services are up. The step `wait-jobs` looks only at the platform's own.
-async fn all_run(operator: &Operator, limit: Duration) -> Result<()> {
+/// Waits until the jobs of all apps and services are up, but for those that were `down`. The step `wait-jobs` looks only at the
+/// platform's own.
+async fn all_run(operator: &Operator, down: &BTreeSet<GroupId>, limit: Duration) -> Result<()> {
     let deadline = Instant::now() + limit;
-    loop {
-        let state = operator.state().await?;
-        let missing = state.groups().filter_map(|group| shortfall(&state, group));
-        let missing = missing.collect::<Vec<_>>().join("; ");
-        if missing.is_empty() {
-            return Ok(());
-        }
-        ensure!(Instant::now() < deadline, "after {limit:?}: {missing}");
-        sleep(Duration::from_millis(50)).await;
+    let state = operator.state().await?;
+    for group in down.iter().filter_map(|id| state.group(id)) {
+        let name = running::name(group);
+        note(&format!(
+            "{name} was down at the backup, so this command does not wait for it."
+        ));
     }
-}
-
-/// Says so if a group has fewer jobs up than it wants.
-fn shortfall(state: &ClusterState, group: &Group) -> Option<String> {
-    let jobs = || state.jobs_of(&group.id);
-    let wanted = match group.kind {
-        GroupKind::Service { count } => count as usize,
-        // Only the scheduler knows which hosts match.
-        GroupKind::Omni { per_host } => {
-            let placed = jobs().filter(|job| !job.status.phase.is_final());
-            placed.count().max(per_host as usize)
+    loop {
+        match running::check(&*operator.state().await?, down) {
+            Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(50)).await,
+            checked => return checked.with_context(|| format!("after {limit:?}")),
         }
-        _ => return None,
-    };
-    let up = jobs().filter(|job| job.status.phase == Phase::Up).count();
-    let name = group.spec.metadata.get(META_APP_NAME);
-    let name = name.map_or(group.id.as_str(), String::as_str);
-    let why = jobs().find_map(|job| job.status.error.as_ref());
-    let why = why.map(|why| format!(": {why}")).unwrap_or_default();
-    (up < wanted).then(|| format!("{name} has {up} of {wanted} jobs up{why}"))
+    }
 }
 
 /// Sends blobs to the blob store, and contents of volumes to their hosts. Of blobs, the `deployed` ones are counted.

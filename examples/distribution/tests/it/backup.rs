@@ -84,7 +84,7 @@ fn a_restore_does_not_wait_for_what_was_down_at_the_backup() -> Result<()> {
     old.stop()?;
 
     let new = Cluster::hosts(1)?;
-    let mut restore = new.flynn_host(0, &["restore", "backup", "--timeout", "15"]);
+    let mut restore = new.flynn_host(0, &["restore", "backup"]);
     restore.args(["--passphrase-file", "passphrase"]);
     let restored = checked(restore.current_dir(old.dir()).output()?, "restore")?;
     says(

@@ -238,6 +238,32 @@ fn found(peers: &BTreeMap<InstanceId, Peer>, local: &Local) -> Option<State> {
     })
 }
 
+/// The state in which the member `me` acknowledges alone, if it is the only one alive and has all acknowledged writes.
+pub(crate) fn alone(
+    state: Option<&State>,
+    peers: &BTreeMap<InstanceId, Peer>,
+    me: &InstanceId,
+) -> Option<State> {
+    let own = peers.get(me).filter(|_| peers.len() == 1)?;
+    let generation = match state {
+        Some(state) if state.is_singleton => return None,
+        // No write was acknowledged yet: the cluster is founded anew.
+        Some(state) if state.generation == 1 => 1,
+        None if !own.has_data => 1,
+        Some(state) if state.primary == *me || state.sync.as_ref() == Some(me) => {
+            state.generation + 1
+        }
+        _ => return None,
+    };
+    Some(State {
+        generation,
+        primary: me.clone(),
+        sync: None,
+        asyncs: Vec::new(),
+        is_singleton: true,
+    })
+}
+
 /// The primary's step: keep a living sync, or else name the first copy that follows the primary directly.
 fn lead(state: &State, peers: &BTreeMap<InstanceId, Peer>, local: &Local) -> Step {
     if let Some(sync) = &state.sync
@@ -359,5 +385,36 @@ impl State {
             asyncs: self.asyncs.iter().filter(|it| *it != id).cloned().collect(),
             ..self.clone()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_member_with_all_writes_goes_on_alone_and_only_as_the_last_one() {
+        let [primary, sync, copy] = ["a", "b", "c"].map(|id| InstanceId::parse(id).unwrap());
+        let state = State {
+            generation: 2,
+            primary: primary.clone(),
+            sync: Some(sync.clone()),
+            asyncs: vec![copy.clone()],
+            is_singleton: false,
+        };
+        let peer = |id: &InstanceId| {
+            let json = serde_json::json!({"id": id, "addr": "", "is_online": true});
+            (id.clone(), serde_json::from_value::<Peer>(json).unwrap())
+        };
+        for me in [&primary, &sync] {
+            let after = alone(Some(&state), &[peer(me)].into(), me).unwrap();
+            assert_eq!((after.generation, after.is_singleton), (3, true));
+            assert!(after.chain().eq([me]));
+            assert_eq!(
+                alone(Some(&state), &[peer(me), peer(&copy)].into(), me),
+                None
+            );
+        }
+        assert_eq!(alone(Some(&state), &[peer(&copy)].into(), &copy), None);
     }
 }

@@ -18,7 +18,7 @@ pub use backups::{Backups, Restored};
 pub use datastore::{Database, Databases, Datastore, Link, Position, Stop, identity};
 pub use error::{Error, Result};
 pub use mariadb::{Mariadb, MariadbDatabases};
-pub use member::{Member, Settings, Status, fail_over, upgrade};
+pub use member::{Member, Settings, Status, fail_over, go_on_alone, upgrade};
 pub use mongodb::{Mongodb, MongodbDatabases};
 pub use postgres::{Postgres, PostgresDatabases, Tls};
 pub use redis::Redis;

@@ -20,7 +20,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-pub use self::{failover::fail_over, upgrade::upgrade};
+pub use self::{
+    failover::{fail_over, go_on_alone},
+    upgrade::upgrade,
+};
 use self::{presence::Presence, view::View};
 use crate::{
     Datastore, Error, Link, Result, Stop,

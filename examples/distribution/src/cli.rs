@@ -385,6 +385,7 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
     let store = &**operator.backend();
     let is_unknown =
         |error: &flynn_host::Error| matches!(error, flynn_host::Error::NotInCell { .. });
+    let is_worker = store.get(&worker_key(&host)).await?.is_some();
     let mut was_admitted = false;
     if force {
         ensure!(
@@ -392,7 +393,6 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
             "host {host} is this one, and would lock itself out: give this command on another"
         );
         // The others need a majority without it. A worker has no part in that, and may have filled what else would be read here.
-        let is_worker = store.get(&worker_key(&host)).await?.is_some();
         if !is_worker
             && let Err(error) = operator.remove_member(&host).await
             && !is_unknown(&error)
@@ -412,6 +412,12 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
     if why.is_none_or(|why| why.is_some_and(is_unknown))
         && (identity::expel(store, &host).await? || was_admitted)
     {
+        if !is_worker && identity::has_one_server(store).await.unwrap_or(false) {
+            note(
+                "One server is left. Its databases take writes without a copy until another server joins. A database of which it had \
+                 only the third copy waits instead: restore a backup then.",
+            );
+        }
         return Ok(ExitCode::SUCCESS);
     }
     removed

@@ -24,7 +24,7 @@ use anyhow::{Result, ensure};
 use axum::{Extension, extract::State};
 use flynn_discovery::{
     Backend, Identity, Secret,
-    backend::{Claim, Condition, Key, Op, Prefix, StoreUrl, list_all, raft::MemberId},
+    backend::{Claim, Condition, Entry, Key, Op, Prefix, StoreUrl, list_all, raft::MemberId},
     credentials::{Authority, Certificate},
     http::{Failure, Json, RaftInfo, Right, Routes},
 };
@@ -276,6 +276,21 @@ pub(crate) async fn expel(store: &dyn Backend, host: &HostId) -> Result<bool> {
     Ok(was_admitted)
 }
 
+/// Does the cell have one server? A server that is down counts until it is removed.
+pub(crate) async fn has_one_server(store: &dyn Backend) -> Result<bool> {
+    Ok(count_servers(store, HOSTS).await? == 1)
+}
+
+/// How many of the hosts that have a key below `prefix` are not workers.
+pub(crate) async fn count_servers(store: &dyn Backend, prefix: &str) -> Result<usize> {
+    let hosts = list_all(store, &Prefix::parse(prefix)?).await?;
+    let workers = list_all(store, &Prefix::parse("cell/workers/")?).await?;
+    let host = |entry: &Entry| entry.key.as_str().rsplit('/').next().map(str::to_owned);
+    let workers: HashSet<_> = workers.iter().map(host).collect();
+    let servers = hosts.iter().filter(|it| !workers.contains(&host(it)));
+    Ok(servers.count())
+}
+
 /// The hosts that were admitted, and of which the cell has never heard since.
 pub(crate) async fn never_ran(store: &dyn Backend, state: &ClusterState) -> Result<Vec<String>> {
     let mut admitted = Vec::new();
@@ -313,7 +328,7 @@ pub(crate) async fn read_hosts(backend: &dyn Backend, own: &Certificate) {
         }
         sleep(Duration::from_secs(1)).await;
     };
-    let admission = |entry: &flynn_discovery::backend::Entry| {
+    let admission = |entry: &Entry| {
         let host = entry.key.as_str().strip_prefix(HOSTS)?;
         let number = std::str::from_utf8(&entry.value).ok()?;
         Some((host.to_owned(), number.parse().ok()?))

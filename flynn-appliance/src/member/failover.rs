@@ -1,12 +1,18 @@
-//! Fail-over on request.
+//! Changes of the primary on request.
 
 use std::time::Duration;
 
-use flynn_discovery::{Backend, ServiceName, backend::Op};
+use flynn_discovery::{
+    Backend, InstanceId, ServiceName,
+    backend::{Compare, Condition, Op},
+};
 use tokio::time::timeout;
 
 use super::{next, to_json, view::View};
-use crate::{Error, Result, cluster::Peer};
+use crate::{
+    Error, Result,
+    cluster::{self, Peer, State},
+};
 
 /// Asks the primary of the cluster `service` to hand over to its sync. Returns the new primary when that has a sync itself.
 ///
@@ -48,6 +54,36 @@ pub async fn fail_over(backend: &dyn Backend, service: &ServiceName) -> Result<P
     };
     let late = |_| refused("no other server has taken over yet: the servers' log says why");
     timeout(DEADLINE, done).await.map_err(late)?
+}
+
+/// Makes the member `id` a primary that acknowledges writes alone, until another member has joined and caught up. Call it when
+/// all other members are gone for good.
+///
+/// Returns `false`, and changes nothing, if another member is alive, if this one may lack acknowledged writes, or if the cluster
+/// needs no sync anyway.
+///
+/// # Errors
+///
+/// When the store does not answer, or the cluster changes meanwhile.
+pub async fn go_on_alone(
+    backend: &dyn Backend,
+    service: &ServiceName,
+    id: &InstanceId,
+) -> Result<bool> {
+    let (view, _) = View::watch(backend, service).await?;
+    let Some(alone) = cluster::alone(view.state.as_ref(), &view.peers, id) else {
+        return Ok(false);
+    };
+    let mut compares = vec![view.is_current(), view.is_alive(id)];
+    for other in view.state.iter().flat_map(State::chain) {
+        if other != id {
+            let (key, condition) = (view.peer_key(other), Condition::Absent);
+            compares.push(Compare { key, condition });
+        }
+    }
+    let put = Op::put(view.state_key, to_json(&alone));
+    backend.commit(compares, vec![put]).await?;
+    Ok(true)
 }
 
 const DEADLINE: Duration = Duration::from_secs(15);

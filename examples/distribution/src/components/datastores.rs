@@ -13,7 +13,6 @@ use flynn_appliance::Backups;
 use flynn_controller::provider::{Database, DatabaseId, NewDatabase, Rotation};
 use flynn_discovery::{
     Backend,
-    backend::{Entry, Prefix, list_all},
     cli::program,
     http::{Failure, Json, Right, Routes, Secret, serve_as},
 };
@@ -29,6 +28,7 @@ pub(crate) use self::cluster::Cluster;
 use crate::{
     blobs,
     components::job_env::{self, JobEnv},
+    identity,
 };
 
 /// The servers of one kind of database as a job of the platform. The kind is the only argument.
@@ -69,7 +69,7 @@ pub async fn main() -> Result<()> {
     let blobs: Arc<dyn BlobStore> = Arc::new(blobs::of_part(&job)?);
     let place = Place {
         blobs: Arc::clone(&blobs),
-        is_alone: servers(&*job.backend).await? == 1,
+        is_alone: identity::count_servers(&*job.backend, "cell/hosts/").await? == 1,
         job: &job,
         data_dir,
         secret: secret.clone(),
@@ -96,18 +96,6 @@ pub async fn main() -> Result<()> {
     serve_as(listener, job.certificate.into(), api, stopped).await?;
     running.await?;
     Ok(())
-}
-
-/// How many hosts can have parts of the platform.
-async fn servers(store: &dyn Backend) -> Result<usize> {
-    let hosts = list_all(store, &Prefix::parse("cell/hosts/")?).await?;
-    let workers = list_all(store, &Prefix::parse("cell/workers/")?).await?;
-    let host = |entry: &Entry| entry.key.as_str().rsplit('/').next().map(str::to_owned);
-    let workers: Vec<_> = workers.iter().map(host).collect();
-    Ok(hosts
-        .iter()
-        .filter(|it| !workers.contains(&host(it)))
-        .count())
 }
 
 /// Where servers run, and for how long.

@@ -5,25 +5,29 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     path::Path,
     sync::Arc,
+    time::Duration,
 };
 
 use axum::extract::{Query, State};
 use flynn_appliance::{
-    Archive, Backups, Error, Mariadb, Member, Mongodb, Postgres, Redis, Settings,
+    Archive, Backups, Error, Mariadb, Member, Mongodb, Postgres, Redis, Settings, Status,
+    go_on_alone,
 };
 use flynn_controller::{
     model::{Primary, Rewind, Rewound, Time, Upgraded},
     provider::{DatabaseId, DatabaseStatus},
 };
 use flynn_discovery::{
-    Backend, Registry, ServiceName,
+    Backend, InstanceId, Registry, ServiceName,
     backend::{Prefix, list_all},
     http::{Failure, Json, Secret, metrics::Metrics},
 };
 use flynn_host::blob::BlobStore;
+use tokio::{sync::watch, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Kind, Provider, derived, name_of};
+use crate::identity;
 
 /// A primary with its copies, and their backups.
 #[derive(Debug)]
@@ -103,21 +107,49 @@ impl Cluster {
         };
         let member = Member::start(Arc::clone(store), settings, Arc::clone(&server) as _)?;
         let status = member.status();
-        let backups = tokio::spawn(async move { server.keep_backups(status).await });
-        let backups = AbortOnDropHandle::new(backups);
-        Ok(Running { member, backups })
+        let (store, service) = (Arc::clone(store), self.service.clone());
+        let chores = tokio::spawn(async move {
+            let alone = outlive_removals(&*store, &service, server.id(), status.clone());
+            tokio::join!(alone, server.keep_backups(status));
+        });
+        let chores = AbortOnDropHandle::new(chores);
+        Ok(Running { member, chores })
     }
 }
 
-/// A member, and the task that makes its backups.
+/// Has the member `id` take writes alone whenever its host is the cell's only server: no copy will come.
+async fn outlive_removals(
+    store: &dyn Backend,
+    service: &ServiceName,
+    id: &InstanceId,
+    mut status: watch::Receiver<Status>,
+) {
+    let needs_copy = |status: &Status| {
+        status.peers.len() == 1 && !status.state.as_ref().is_some_and(|it| it.is_singleton)
+    };
+    while status.wait_for(needs_copy).await.is_ok() {
+        let changed = async {
+            let is_last = identity::has_one_server(store).await?;
+            anyhow::Ok(is_last && go_on_alone(store, service, id).await?)
+        };
+        match changed.await {
+            Ok(true) => tracing::warn!(%service, "one server is left: writes have no copy"),
+            Ok(false) => {}
+            Err(error) => tracing::info!(%service, %error, "cannot decide whether to go on alone"),
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// A member, and the task that makes its backups and follows removals of servers.
 pub(super) struct Running {
     member: Member,
-    backups: AbortOnDropHandle<()>,
+    chores: AbortOnDropHandle<()>,
 }
 
 impl Running {
     pub(super) async fn shutdown(self) {
-        drop(self.backups);
+        drop(self.chores);
         self.member.shutdown().await;
     }
 }

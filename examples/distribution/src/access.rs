@@ -12,7 +12,7 @@ use std::{
 
 use flynn_controller::secret;
 use flynn_discovery::{
-    Identity, Instance,
+    Identity, Instance, ServiceConfig,
     backend::{Access, Claim, Key, Op},
     http::{Policy, Right},
 };
@@ -358,6 +358,13 @@ impl Policy for Roles {
         if let Some(NetworkKey::Subnet(addr) | NetworkKey::Job(_, addr)) = NetworkKey::parse(key) {
             return Claim::Named(NetworkKey::Subnet(first_of_subnet(addr)).key());
         }
+        let segments: Vec<&str> = key.as_str().split('/').collect();
+        if caller.role == Identity::WORKER && matches!(segments[..], ["services", _, "config"]) {
+            return match creates_usual_service(op) {
+                true => Claim::Nothing,
+                false => Claim::Other,
+            };
+        }
         let Some(value) = value else {
             return Claim::Nothing;
         };
@@ -384,6 +391,17 @@ impl Policy for Roles {
 
 /// The longest record that a host writes: all hosts' are read together.
 const MAX_RECORD_BYTES: usize = 16 * 1024;
+
+/// Is this what a host writes when it registers the first instance of a service?
+fn creates_usual_service(op: &Op) -> bool {
+    let Op::Put {
+        value, lease: None, ..
+    } = op
+    else {
+        return false;
+    };
+    serde_json::from_slice::<ServiceConfig>(value).is_ok_and(|it| it == ServiceConfig::default())
+}
 
 fn is_daemon(caller: &Identity) -> bool {
     [Identity::HOST, Identity::WORKER].contains(&&*caller.role)

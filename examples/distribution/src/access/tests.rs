@@ -300,7 +300,7 @@ fn a_worker_creates_services_but_neither_changes_nor_deletes_them() {
     let (roles, worker) = (roles_of_empty_cell(), identity(Identity::WORKER, "work1"));
     let key = Key::parse("services/flynn-host/config").unwrap();
     let put = |leader| {
-        let config = flynn_discovery::ServiceConfig::new(leader);
+        let config = ServiceConfig::new(leader);
         Op::put(key.clone(), serde_json::to_vec(&config).unwrap())
     };
     let usual = put(LeaderPolicy::default());

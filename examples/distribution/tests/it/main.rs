@@ -46,6 +46,7 @@ use std::{process::ExitCode, thread};
 
 use anyhow::{Result, anyhow};
 use libtest_mimic::{Arguments, Failed, Trial};
+use tokio::time::Instant;
 
 use self::fixture::{Cluster, Shared};
 
@@ -125,15 +126,23 @@ fn trial((path, run): Scenario, arguments: &Arguments) -> Trial {
         }
     };
     let failed = |error: anyhow::Error| Failed::from(format!("{error:#}"));
-    let trial = Trial::test(name, move || carry_out().map_err(failed));
+    let trial = Trial::test(name, move || timed(carry_out).map_err(failed));
     let is_chosen = !arguments.list && !arguments.ignored && !arguments.is_filtered_out(&trial);
     if is_chosen && matches!(run, Run::Waiting(_)) {
         let running = thread::spawn(carry_out);
         return Trial::test(name, move || {
-            let ended = running.join().map_err(|_| anyhow!("it panicked"));
+            let ended = timed(|| running.join()).map_err(|_| anyhow!("it panicked"));
             ended.flatten().map_err(failed)
         });
     }
     // `make upgrade-test` builds what it needs.
     trial.with_ignored_flag(name.starts_with("upgrade::") && upgrade::previous().is_none())
+}
+
+/// Says how long `work` holds up the run.
+fn timed<T>(work: impl FnOnce() -> T) -> T {
+    let began = Instant::now();
+    let outcome = work();
+    eprint!("({:.1?}) ", began.elapsed());
+    outcome
 }

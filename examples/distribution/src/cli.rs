@@ -414,8 +414,8 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
     {
         if !is_worker && identity::has_one_server(store).await.unwrap_or(false) {
             note(
-                "One server is left. Its databases take writes without a copy until another server joins. A database of which it had \
-                 only the third copy waits instead: restore a backup then.",
+                "One server is left. Its databases take writes without a copy until another server joins. A database stays down if this \
+                 server was neither its primary nor its synchronous copy: then restore a backup.",
             );
         }
         return Ok(ExitCode::SUCCESS);

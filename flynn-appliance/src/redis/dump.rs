@@ -101,10 +101,10 @@ impl Redis {
             let mut cursor = 0;
             loop {
                 let (next, keys): (u64, Vec<Vec<u8>>) = cmd("SCAN")
-                    .arg((cursor, "COUNT", BATCH))
+                    .arg((cursor, "COUNT", BATCH_KEYS))
                     .query_async(own)
                     .await?;
-                copy_keys(&keys, own, other).await?;
+                copy_in_batches(&keys, own, other).await?;
                 cursor = next;
                 if cursor == 0 {
                     break;
@@ -183,6 +183,31 @@ impl Dump for Redis {
     }
 }
 
+/// Copies keys in batches of at most [`BATCH_BYTES`]. A larger value is a batch of its own.
+async fn copy_in_batches(
+    keys: &[Vec<u8>],
+    from: &mut MultiplexedConnection,
+    to: &mut MultiplexedConnection,
+) -> RedisResult<()> {
+    if keys.is_empty() {
+        return Ok(());
+    }
+    let mut sizes = pipe();
+    for key in keys {
+        sizes.cmd("MEMORY").arg(("USAGE", key, "SAMPLES", 0));
+    }
+    let sizes: Vec<Option<u64>> = sizes.query_async(from).await?;
+    let (mut first, mut bytes) = (0, 0);
+    for (index, size) in sizes.into_iter().map(Option::unwrap_or_default).enumerate() {
+        bytes += size;
+        if bytes > BATCH_BYTES && index > first {
+            copy_keys(&keys[first..index], from, to).await?;
+            (first, bytes) = (index, size);
+        }
+    }
+    copy_keys(&keys[first..], from, to).await
+}
+
 /// Copies keys with their times of expiry. Unlike `MIGRATE`, a script may exceed `maxmemory`: a backup of a full server must fit in again.
 async fn copy_keys(
     keys: &[Vec<u8>],
@@ -190,9 +215,6 @@ async fn copy_keys(
     to: &mut MultiplexedConnection,
 ) -> RedisResult<()> {
     let script = "#!lua flags=allow-oom\nreturn redis.call('RESTORE', KEYS[1], ARGV[1], ARGV[2], 'REPLACE', 'ABSTTL')";
-    if keys.is_empty() {
-        return Ok(());
-    }
     let (mut expiries, mut values, mut restore) = (pipe(), pipe(), pipe());
     for key in keys {
         expiries.cmd("PEXPIRETIME").arg(key);
@@ -216,5 +238,6 @@ async fn copy_keys(
 
 const ANSWER: Duration = Duration::from_secs(60);
 const MAX_LINE: u64 = 1024;
-/// About so many keys are sent at a time.
-const BATCH: u32 = 500;
+/// About so many keys are listed at a time.
+const BATCH_KEYS: u32 = 500;
+const BATCH_BYTES: u64 = 4 << 20;

@@ -288,6 +288,16 @@ fn refused(addr: &str, error: mysql_async::Error) -> Error {
     }
 }
 
+/// Did a query fail because its table's tablespace was discarded?
+pub(super) fn is_discarded(error: &Error) -> bool {
+    const TABLESPACE_DISCARDED: u16 = 1814;
+    let Error::Server { source, .. } = error else {
+        return false;
+    };
+    let cause = source.downcast_ref::<mysql_async::Error>();
+    matches!(cause, Some(mysql_async::Error::Server(it)) if it.code == TABLESPACE_DISCARDED)
+}
+
 /// The index of the oldest log to keep, given the sizes of all. The last log is in use.
 fn oldest_kept(sizes: &[u64]) -> usize {
     let mut kept = 0;

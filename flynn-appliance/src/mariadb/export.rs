@@ -8,7 +8,7 @@
 use tokio::io::AsyncWrite;
 
 use super::{
-    client::{Connection, TEMPORARY, identifier, quoted, text},
+    client::{Connection, TEMPORARY, identifier, is_discarded, quoted, text},
     import::{HELPER, Step},
 };
 use crate::{Error, Result, error::chain};
@@ -135,7 +135,11 @@ impl<'a> Export<'a> {
         );
         // Such a table only shows the rows of other tables.
         if self.server.ask(&engine).await? != "MRG_MyISAM" {
-            self.rows(Step::Table, "INSERT", &name, "TRUE").await?;
+            match self.rows(Step::Table, "INSERT", &name, "TRUE").await {
+                // The app has discarded the rows. Failing here would prevent every new copy.
+                Err(error) if is_discarded(&error) => {}
+                read => read?,
+            }
         }
         let triggers = format!(
             "SELECT trigger_name FROM information_schema.triggers \

@@ -179,6 +179,10 @@ pub fn next(
         };
     }
     if state.sync.as_ref() == Some(me) && !is_alive(&state.primary) {
+        // A stalled sync could never lead, and the primary could not return after it. Keep the role: a new one forgets the link.
+        if let (Some(role), Some(Link::Stalled)) = (&local.role, &local.link) {
+            return Step::Be(role.clone());
+        }
         // Alone, the sync could acknowledge no write. So it waits: the primary may come back.
         return match peers.keys().any(|peer| peer != me) {
             true => Step::TakeOver {

@@ -490,9 +490,11 @@ impl Datastore for Mariadb {
         let running = self.running.lock().await;
         let mut server = self.connect(&running).await?;
         if running.acknowledges.is_none() {
-            let following = server.following().await?;
-            return Ok(Link::Follows {
-                is_attached: following.is_some_and(|it| it.receives && it.applies),
+            return Ok(match server.following().await? {
+                Some(following) if following.is_stalled => Link::Stalled,
+                following => Link::Follows {
+                    is_attached: following.is_some_and(|it| it.receives && it.applies),
+                },
             });
         }
         let position = match running.refused_at {

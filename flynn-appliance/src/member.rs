@@ -331,7 +331,8 @@ impl Worker {
                 Ok(Ok(link)) => {
                     unanswered_since = None;
                     self.is_online = true;
-                    let is_detached = link == Link::Follows { is_attached: false };
+                    let is_detached =
+                        matches!(link, Link::Follows { is_attached: false } | Link::Stalled);
                     let since = self.local.detached_since.unwrap_or_else(|| now.into_std());
                     self.local.detached_since = is_detached.then_some(since);
                     self.local.link = Some(link);

@@ -112,6 +112,8 @@ pub(super) struct Following {
     pub(super) receives: bool,
     /// Does it apply them?
     pub(super) applies: bool,
+    /// Has it stopped at a transaction that it cannot apply?
+    pub(super) is_stalled: bool,
     /// Has it applied its whole relay log?
     pub(super) is_idle: bool,
     /// The last transaction that it has received.
@@ -232,6 +234,8 @@ impl Connection {
         Ok(rows.first().map(|row| Following {
             receives: field(row, "Slave_IO_Running") == "Yes",
             applies: field(row, "Slave_SQL_Running") == "Yes",
+            is_stalled: field(row, "Slave_SQL_Running") == "No"
+                && field(row, "Last_SQL_Errno") != "0",
             is_idle: field(row, "Slave_SQL_Running_State").contains("has read all relay log"),
             received: field(row, "Gtid_IO_Pos"),
         }))

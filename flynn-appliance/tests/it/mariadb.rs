@@ -187,6 +187,29 @@ async fn a_sync_of_mariadb_drops_a_transaction_that_it_received_in_part() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sync_of_mariadb_that_cannot_apply_a_write_is_stalled_until_it_is_copied_anew() {
+    let pair = Pair::start(89).await;
+    let shop = log_in(&pair.primary, "shop", Some("the password of the shop"));
+    let mut shop = shop.await.unwrap();
+    // The copy computes another value for the row, and then does not find the row.
+    let stall = "USE shop; CREATE TABLE t (n int); INSERT INTO t VALUES (1); \
+                 ALTER TABLE t ADD u char(36) DEFAULT UUID(); DELETE FROM t";
+    shop.query_drop(stall).await.unwrap();
+    until("the sync is stalled", || async {
+        pair.sync.link().await.unwrap() == Link::Stalled
+    })
+    .await;
+
+    let primary = peer(&pair.primary);
+    pair.sync.copy(&primary, false).await.unwrap();
+    pair.sync.follow(&primary, true).await.unwrap();
+    until("the sync is attached", || async {
+        pair.sync.link().await.unwrap() == Link::Follows { is_attached: true }
+    })
+    .await;
+}
+
 /// An app may do all this, and must not keep others from having copies.
 #[tokio::test(flavor = "multi_thread")]
 async fn mariadb_is_copied_with_a_broken_view_a_large_row_and_odd_tables() {

@@ -7,7 +7,7 @@ use std::{
 
 use flynn_appliance::{
     Link,
-    cluster::{Local, Peer, Role, State, Step, Writes, next},
+    cluster::{Local, MAX_DETACHED, Peer, Role, State, Step, Writes, next},
 };
 use flynn_discovery::InstanceId;
 use proptest::prelude::*;
@@ -374,6 +374,37 @@ fn a_primary_that_began_alone_takes_its_first_copy_as_its_sync() {
         is_singleton: false,
     };
     assert_eq!(step(Writes::Refused), Step::Change(replicated));
+}
+
+#[test]
+fn a_stalled_sync_waits_for_its_primary_and_then_gives_up_its_place() {
+    let mut world = World::new(3, now());
+    (0..3).for_each(|i| world.happens(Event::Start(i)));
+    let state = State {
+        generation: 2,
+        primary: id(0),
+        sync: Some(id(1)),
+        asyncs: vec![id(2)],
+        is_singleton: false,
+    };
+    let follow = Role::Follow {
+        upstream: id(0),
+        is_sync: true,
+    };
+    let mut local = Local::new(id(1), false);
+    local.role = Some(follow.clone());
+    let mut others = world.peers.clone();
+    others.remove(&id(0));
+    let step = next(Some(&state), &others, &local, world.now);
+    assert!(matches!(step, Step::TakeOver { .. }), "{step:?}");
+
+    local.link = Some(Link::Stalled);
+    local.detached_since = Some(world.now);
+    let later = world.now + MAX_DETACHED;
+    let step = next(Some(&state), &others, &local, later);
+    assert_eq!(step, Step::Be(follow));
+    let step = next(Some(&state), &world.peers, &local, later);
+    assert!(matches!(step, Step::Change(State { sync: None, .. })));
 }
 
 fn now() -> Instant {

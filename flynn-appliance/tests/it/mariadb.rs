@@ -2,7 +2,7 @@
 
 pub(crate) mod hostile;
 
-use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use flynn_appliance::{
     Datastore, Link, Mariadb, Stop,
@@ -15,7 +15,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{client::Kind, hosts::SECRET};
+use crate::{client::Kind, hosts::SECRET, postgres::directory};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -28,8 +28,7 @@ struct Pair {
 
 impl Pair {
     async fn start(subnet: u8) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        let dir = directory();
         let server = |host: u8| server(&dir.path().join(host.to_string()), subnet, host);
         let (primary, sync) = (server(1), server(2));
         primary.create().await.unwrap();

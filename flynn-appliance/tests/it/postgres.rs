@@ -36,9 +36,16 @@ pub(crate) fn address(test: u8, number: u8) -> SocketAddr {
     addr.parse().unwrap()
 }
 
-/// A directory that PostgreSQL's user gets into.
+/// A directory that the servers' users get into. It is in memory if there is room: these tests kill only processes, so waiting
+/// for a disk shows nothing.
 pub(crate) fn directory() -> TempDir {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = match rustix::fs::statvfs("/dev/shm") {
+        Ok(memory) if memory.f_bavail * memory.f_frsize >= 4 << 30 => {
+            tempfile::tempdir_in("/dev/shm")
+        }
+        _ => tempfile::tempdir(),
+    };
+    let dir = dir.unwrap();
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
     dir
 }

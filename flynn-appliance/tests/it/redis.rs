@@ -1,8 +1,6 @@
 //! When Redis takes writes, and what its clients may do.
 
 use std::{
-    fs,
-    os::unix::fs::PermissionsExt as _,
     process::{Command, Stdio},
     sync::Arc,
     time::Duration,
@@ -17,7 +15,7 @@ use flynn_host::blob::FsBlobStore;
 use jiff::Timestamp;
 use tokio::time::{sleep, timeout};
 
-use crate::hosts::SECRET;
+use crate::{hosts::SECRET, postgres::directory};
 
 /// Servers of Redis, as members would have them.
 struct Servers {
@@ -27,8 +25,7 @@ struct Servers {
 
 impl Servers {
     fn new(subnet: u8) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        let dir = directory();
         Self { dir, subnet }
     }
 

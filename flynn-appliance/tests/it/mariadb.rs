@@ -2,7 +2,7 @@
 
 pub(crate) mod hostile;
 
-use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use flynn_appliance::{
     Datastore, Link, Mariadb, Stop,
@@ -15,7 +15,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{client::Kind, hosts::SECRET};
+use crate::{client::Kind, hosts::SECRET, postgres::directory};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -28,8 +28,7 @@ struct Pair {
 
 impl Pair {
     async fn start(subnet: u8) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        let dir = directory();
         let server = |host: u8| server(&dir.path().join(host.to_string()), subnet, host);
         let (primary, sync) = (server(1), server(2));
         primary.create().await.unwrap();
@@ -185,6 +184,29 @@ async fn a_sync_of_mariadb_drops_a_transaction_that_it_received_in_part() {
         let mut shop = Kind::Mariadb.connect(&address(&pair.sync)).await.unwrap();
         assert_eq!(shop.numbers().await.unwrap(), [1, 2].into());
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sync_of_mariadb_that_cannot_apply_a_write_is_stalled_until_it_is_copied_anew() {
+    let pair = Pair::start(89).await;
+    let shop = log_in(&pair.primary, "shop", Some("the password of the shop"));
+    let mut shop = shop.await.unwrap();
+    // The copy computes another value for the row, and then does not find the row.
+    let stall = "USE shop; CREATE TABLE t (n int); INSERT INTO t VALUES (1); \
+                 ALTER TABLE t ADD u char(36) DEFAULT UUID(); DELETE FROM t";
+    shop.query_drop(stall).await.unwrap();
+    until("the sync is stalled", || async {
+        pair.sync.link().await.unwrap() == Link::Stalled
+    })
+    .await;
+
+    let primary = peer(&pair.primary);
+    pair.sync.copy(&primary, false).await.unwrap();
+    pair.sync.follow(&primary, true).await.unwrap();
+    until("the sync is attached", || async {
+        pair.sync.link().await.unwrap() == Link::Follows { is_attached: true }
+    })
+    .await;
 }
 
 /// An app may do all this, and must not keep others from having copies.

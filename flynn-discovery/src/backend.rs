@@ -125,6 +125,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// missed (a slow consumer, a lost connection, a snapshot). A large set comes in pages. Between resets, each
     /// transaction that touched the prefix is one [`WatchEvent::Changes`], in the order of revisions, with none
     /// missing. The stream reconnects by itself. An `Err` is its last item (access denied, backend closed).
+    /// While the store is unavailable the stream is silent: [`until_unavailable`] tells that.
     ///
     /// # Cancel safety
     ///
@@ -201,6 +202,27 @@ pub async fn list_all(backend: &dyn Backend, prefix: &Prefix) -> Result<Vec<Entr
         }
     }
 }
+
+/// Reads below `prefix` every five seconds, and returns the first [`Error::Unavailable`].
+///
+/// A watch stays open and silent while its store has no majority or cannot be reached. Run this beside the watch to tell
+/// stale data from data that did not change. A Raft member fails the read after its request timeout.
+pub async fn until_unavailable(backend: &dyn Backend, prefix: &Prefix) -> Error {
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let options = ListOptions {
+            limit: 1,
+            ..ListOptions::default()
+        };
+        // Other errors end the watch, too.
+        if let Err(error @ Error::Unavailable { .. }) = backend.list(prefix, options).await {
+            return error;
+        }
+    }
+}
+
+/// How often a watcher checks that the store has a majority.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Puts the pages of each reset together.
 fn in_one_piece(

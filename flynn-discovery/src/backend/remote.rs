@@ -16,8 +16,8 @@ use tokio::{
 };
 
 use super::{
-    Backend, Compare, Entry, Key, Lease, LeaseId, Limits, ListOptions, Op, Page, Prefix, Revision,
-    WatchEvent, kv::Outcome,
+    Backend, Compare, Entry, Key, Lease, LeaseId, Limits, ListOptions, Op, PROBE_INTERVAL, Page,
+    Prefix, Revision, WatchEvent, kv::Outcome,
 };
 use crate::{
     Backoff, Credentials, Error, Identity, Result,
@@ -473,9 +473,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Between attempts to watch again. Short at first: the next server is usually there.
 const FIRST_WAIT: Duration = Duration::from_millis(20);
 const LONGEST_WAIT: Duration = Duration::from_secs(2);
-
-/// How often a backend with watches checks which server has a majority.
-const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A watch that says nothing for so long is lost.
 const SILENCE: Duration = Duration::from_secs(4 * WATCH_KEEP_ALIVE.as_secs());

@@ -23,7 +23,8 @@ pub use self::raft_info::RaftMembers;
 use super::{Failure, Health, Json, Right, Routes, events, kv_router, status_route};
 use crate::{
     Backend, Error, Instance, InstanceId, LeaderPolicy, Registry, ServiceName,
-    backend::{ListOptions, Prefix},
+    backend::{ListOptions, Prefix, until_unavailable},
+    service::ServiceKeys,
 };
 
 /// The discovery server's API: discoverd's routes over `registry`, the store's routes `/kv/…` over `backend`, and
@@ -357,8 +358,12 @@ fn wants_events(headers: &HeaderMap) -> bool {
         .any(|accept| accept.as_bytes().starts_with(b"text/event-stream"))
 }
 
+/// The events of a service. They end with an error when the store is unavailable, so that the client can ask another server.
 fn announcements(api: &Api, service: ServiceName, wanted: Wanted) -> Response {
-    let watch = api.registry.watch(&service);
+    let backend = Arc::clone(api.registry.backend());
+    let prefix = ServiceKeys::new(&service).prefix;
+    let unavailable = async move { Err(until_unavailable(&*backend, &prefix).await) };
+    let watch = stream::select(api.registry.watch(&service), stream::once(unavailable));
     let mut announcer = Announcer::new(service, wanted);
     events(watch.flat_map(move |event| {
         stream::iter(match event {

@@ -7,9 +7,11 @@ mod identity;
 mod leadership;
 mod membership;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use flynn_discovery::backend::{Backend, Condition, Key, ListOptions, Op, Prefix, WatchEvent};
+use flynn_discovery::backend::{
+    Backend, Condition, Key, ListOptions, Op, Prefix, WatchEvent, until_unavailable,
+};
 use futures::StreamExt;
 
 use self::cluster::{Cluster, DEADLINE, within};
@@ -58,6 +60,15 @@ async fn a_watch_at_any_member_hears_of_writes_at_any_other_in_order() {
         }
     }
     cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watcher_learns_that_its_member_has_no_majority() {
+    let mut cluster = Cluster::with(2, |it| it.with_request_timeout(Duration::from_secs(3))).await;
+    cluster.kill(1).await;
+    let all = Prefix::root();
+    let error = within("the error", until_unavailable(&**cluster.member(0), &all)).await;
+    assert!(error.to_string().contains("no majority"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

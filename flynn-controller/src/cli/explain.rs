@@ -14,8 +14,8 @@ use crate::{
     alert::rules::{failure, sentence},
     http::{Client, LogQuery},
     model::{
-        App, Deployment, DeploymentStatus, Job, JobState, ProcessType, Release, Resource, Time,
-        Volume,
+        App, Deployment, DeploymentStatus, Formation, Job, JobState, ProcessType, Release,
+        Resource, Time, Volume,
     },
 };
 
@@ -119,6 +119,17 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
                 .push(Problem::new(cause).try_command(scale));
         }
     }
+    // A deployment that has not ended has jobs of two releases on purpose.
+    if open.is_none() && !is_paused {
+        let mut others = client.formations(&app.name).await?;
+        others.retain(|formation| formation.release != id);
+        for mut formation in others {
+            let counts = &mut formation.processes;
+            counts.retain(|name, count| *count > 0 && process_type.is_none_or(|it| name == it));
+            let problem = other_release(&app, &releases, &formation, &jobs);
+            explained.problems.extend(problem);
+        }
+    }
     context.format.print(&explained, show)
 }
 
@@ -145,6 +156,28 @@ fn show(explained: &Explained) -> String {
 fn no_release(app: &App) -> Problem {
     let cause = format!("{} has no release yet, so nothing of it can run.", app.name);
     Problem::new(cause).try_command("git push flynn main")
+}
+
+/// Names the jobs of a formation whose release is not the current one; `None` if it has none.
+fn other_release(
+    app: &App,
+    releases: &[Release],
+    formation: &Formation,
+    jobs: &[Job],
+) -> Option<Problem> {
+    let release = name_in(releases, &formation.release);
+    let mut command = format!("flynn -a {} scale --release {release}", app.name);
+    let mut names: Vec<&str> = Vec::new();
+    for name in formation.processes.keys() {
+        command.push_str(&format!(" {name}=0"));
+        let of_type = jobs_of(jobs, &formation.release, name);
+        names.extend(of_type.into_iter().map(Job::called));
+    }
+    let cause = format!(
+        "{release} is not the current release, but still has jobs: {}. When the current release serves, stop them with:",
+        names.join(", ")
+    );
+    (!names.is_empty()).then(|| Problem::new(cause).try_command(command))
 }
 
 /// The problem with an app's newest deployment; `None` if it completed or was cancelled.

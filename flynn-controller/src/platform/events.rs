@@ -36,6 +36,8 @@ impl Platform {
         filter: EventFilter,
         after: Option<i64>,
     ) -> Result<BoxStream<'static, Result<Event>>> {
+        // Before the apps are listed, so that an app that is created in between has an event here.
+        let after = Some(self.after_or_now(after).await?);
         let (filter, seen) = self.visible_apps(filter).await?;
         let Some(mut seen) = seen else {
             return Ok(self.store.watch_events_that(filter, after));
@@ -123,16 +125,21 @@ impl Platform {
         after: Option<i64>,
     ) -> Result<BoxStream<'static, Result<(i64, AuditRecord)>>> {
         let fits = self.audit_filter(&query).await?;
-        let after = match after {
-            Some(after) => after,
-            None => self.store.last_event().await?,
-        };
+        let after = self.after_or_now(after).await?;
         let events = self.watch_kinds(&[EventKind::Audit], after);
         let records = events.try_filter_map(move |event| {
             let record = serde_json::from_value(event.data).ok().filter(&fits);
             ready(Ok(record.map(|record| (event.id, record))))
         });
         Ok(records.boxed())
+    }
+
+    /// The event after which a stream begins. "Now" is fixed before the caller has the stream: callers act next, and wait for the event.
+    async fn after_or_now(&self, after: Option<i64>) -> Result<i64> {
+        match after {
+            Some(after) => Ok(after),
+            None => self.store.last_event().await,
+        }
     }
 
     async fn audit_filter(

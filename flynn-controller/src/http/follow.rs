@@ -16,6 +16,9 @@ use crate::model::{Deployment, DeploymentEvent, Event, EventKind};
 /// How long nobody may be there to serve the events.
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// A stream that lasts so long was served, even without an event. One that fails for lack of a store ends sooner.
+const SERVED: Duration = Duration::from_secs(40);
+
 impl Client {
     /// What has happened and what happens next, each event once and in order, over as many connections as it takes. An error
     /// says that the controller refuses, or that nobody was there for a minute.
@@ -91,9 +94,14 @@ struct Follow {
 
 impl Follow {
     async fn next(&mut self) -> Answer<Event> {
-        let deadline = Instant::now() + PATIENCE;
+        let mut deadline = Instant::now() + PATIENCE;
         loop {
-            match self.attempt().await {
+            let began = Instant::now();
+            let attempt = self.attempt().await;
+            if self.stream.is_some() && began.elapsed() >= SERVED {
+                deadline = Instant::now() + PATIENCE;
+            }
+            match attempt {
                 Ok(Some(event)) => {
                     self.query.since = Some(event.id);
                     return Ok(event);

@@ -5,6 +5,7 @@
 //! is what web frameworks send to keep a connection alive. So the keep-alive here is `:` and *one* line feed.
 
 use std::{
+    io::Write,
     pin::Pin,
     task::{Context, Poll},
     time::Duration,
@@ -14,7 +15,7 @@ use axum::{
     body::Body,
     response::{IntoResponse, Response},
 };
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{Stream, StreamExt, stream::BoxStream};
 use http::{HeaderValue, header};
 use serde::Serialize;
@@ -27,6 +28,9 @@ pub const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 /// Ready events are joined into one frame, so into one write, up to about this size.
 const FRAME_BYTES: usize = 64 * 1024;
+
+/// Room for a usual event, so that its frame is allocated once.
+const ITEM_BYTES: usize = 512;
 
 /// Marks a response that would never end by itself: the server ends it at shutdown.
 #[derive(Debug, Clone, Copy)]
@@ -61,7 +65,7 @@ pub fn events_with_id<T: Serialize + 'static>(
         stream,
         |item, out| match item {
             Ok((id, value)) => {
-                out.extend_from_slice(format!("id: {id}\n").as_bytes());
+                _ = writeln!(out, "id: {id}"); // a vector takes all
                 data(&value, out)
             }
             Err(failure) => error_event(&failure, out),
@@ -105,16 +109,16 @@ enum Next {
     End,
 }
 
-fn data<T: Serialize>(value: &T, out: &mut BytesMut) -> Next {
+fn data<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Next {
     out.extend_from_slice(b"data: ");
     let next = json(value, out);
     out.extend_from_slice(b"\n\n");
     next
 }
 
-fn json<T: Serialize>(value: &T, out: &mut BytesMut) -> Next {
+fn json<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Next {
     // serde_json's compact form has no line feed outside of strings, and escapes those inside.
-    match serde_json::to_writer(bytes::BufMut::writer(&mut *out), value) {
+    match serde_json::to_writer(out, value) {
         Ok(()) => Next::Go,
         Err(cause) => {
             tracing::error!(%cause, "an event is not JSON");
@@ -123,7 +127,7 @@ fn json<T: Serialize>(value: &T, out: &mut BytesMut) -> Next {
     }
 }
 
-fn error_event(failure: &Failure, out: &mut BytesMut) -> Next {
+fn error_event(failure: &Failure, out: &mut Vec<u8>) -> Next {
     let line = failure.message.replace(['\r', '\n'], " ");
     out.extend_from_slice(format!("event: error\ndata: {line}\n\n").as_bytes());
     Next::End
@@ -134,7 +138,7 @@ fn respond<I: 'static>(
     idle: &'static str,
     keep_alive: Duration,
     stream: impl Stream<Item = I> + Send + 'static,
-    encode: impl Fn(I, &mut BytesMut) -> Next + Send + 'static,
+    encode: impl Fn(I, &mut Vec<u8>) -> Next + Send + 'static,
 ) -> Response {
     let body = Body::from_stream(Encoder {
         stream: Some(stream.boxed()),
@@ -153,7 +157,7 @@ fn respond<I: 'static>(
 }
 
 /// Appends one item to a frame.
-type Encode<I> = Box<dyn Fn(I, &mut BytesMut) -> Next + Send>;
+type Encode<I> = Box<dyn Fn(I, &mut Vec<u8>) -> Next + Send>;
 
 /// Turns items into frames: everything that is ready goes into one.
 struct Encoder<I> {
@@ -170,12 +174,13 @@ impl<I> Stream for Encoder<I> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
-        let mut frame = BytesMut::new();
+        let mut frame = Vec::new();
         while let Some(stream) = &mut this.stream
             && frame.len() < FRAME_BYTES
         {
             match stream.poll_next_unpin(cx) {
                 Poll::Ready(Some(item)) => {
+                    frame.reserve(ITEM_BYTES);
                     if (this.encode)(item, &mut frame) == Next::End {
                         this.stream = None;
                     }
@@ -192,7 +197,7 @@ impl<I> Stream for Encoder<I> {
             frame.extend_from_slice(this.idle.as_bytes());
         }
         this.timer.as_mut().reset(Instant::now() + this.keep_alive);
-        Poll::Ready(Some(Ok(frame.freeze())))
+        Poll::Ready(Some(Ok(frame.into())))
     }
 }
 

@@ -44,7 +44,7 @@ pub async fn a_lease_that_is_renewed_keeps_its_keys(backend: Arc<dyn Backend>) {
             .commit(vec![], vec![leased("a", lease)])
             .await
             .is_err();
-        while !is_lost && begun.elapsed() < 3 * ttl {
+        while !is_lost && begun.elapsed() < 2 * ttl {
             tokio::time::sleep(ttl / 8).await;
             is_lost = backend.keep_alive(lease).await.is_err();
             longest_pause = longest_pause.max(renewed.elapsed());

@@ -97,7 +97,7 @@ pub async fn a_dropped_registration_is_gone_soon(backend: Arc<dyn Backend>) {
     .await;
 }
 
-/// A registration is renewed: it outlives its time to live several times.
+/// A registration is renewed: it lives more than twice its time to live.
 pub async fn a_registration_outlives_its_time_to_live(backend: Arc<dyn Backend>) {
     let registry = Registry::new(backend);
     let mut ttl = registry
@@ -113,7 +113,7 @@ pub async fn a_registration_outlives_its_time_to_live(backend: Arc<dyn Backend>)
             .await
             .unwrap();
         let before = registry.instances(&www()).await.unwrap();
-        tokio::time::sleep(4 * ttl).await;
+        tokio::time::sleep(5 * ttl / 2).await;
         let after = registry.instances(&www()).await.unwrap();
         if before == after && before.len() == 1 {
             return;

@@ -136,7 +136,7 @@ async fn all_at_once_moves_all_jobs() {
     let world = World::with_hosts(1).await;
     let _controller = world.controller();
     let (app, old) = running(&world, "all-at-once", 2).await;
-    let (new, deployment) = deploys(&world, &app, "ok").await;
+    let (new, deployment) = deploys(&world, &app, "sleep").await;
     ended(world.store(), &deployment).await;
     world.until_up(&new, "web", 2).await;
     world.until_up(&old, "web", 0).await;
@@ -269,7 +269,7 @@ async fn two_controllers_at_once_do_everything_once() {
     let world = World::with_hosts(2).await;
     let _controllers = [world.controller(), world.controller()];
     let (app, old) = running(&world, "one-by-one", 2).await;
-    let (new, deployment) = deploys(&world, &app, "ok").await;
+    let (new, deployment) = deploys(&world, &app, "sleep").await;
     let events = ended(world.store(), &deployment).await;
     let starts = events
         .iter()
@@ -289,7 +289,7 @@ async fn a_first_deployment_starts_what_it_is_told_or_leaves_nothing() {
     let first = Counts::from([("web".to_owned(), 1)]);
     for (behaviour, ending, running) in [
         ("crash", DeploymentStatus::Failed, 0),
-        ("ok", DeploymentStatus::Complete, 1),
+        ("sleep", DeploymentStatus::Complete, 1),
     ] {
         let release = release_of(&app, behaviour);
         let release = world.platform.create_release(release).await.unwrap();
@@ -339,7 +339,7 @@ async fn a_deployment_that_cannot_succeed_is_cancelled_and_the_next_begins() {
     assert_eq!(client.release(&stuck_id).await.unwrap().served_at, None);
 
     let good = client
-        .create_release(&release_of(&app, "ok"))
+        .create_release(&release_of(&app, "sleep"))
         .await
         .unwrap();
     let deployment = client.deploy("blog", &good.id).await.unwrap();
@@ -369,7 +369,7 @@ async fn a_process_type_that_is_gone_stops_and_holds_up_nothing() {
     let world = World::with_hosts(1).await;
     let _controller = world.controller();
     let app = world.platform.create_app(App::named("blog")).await.unwrap();
-    let mut old = release_of(&app, "ok");
+    let mut old = release_of(&app, "sleep");
     let web = old.processes["web"].clone();
     old.processes.insert("worker".to_owned(), web);
     let old = world.platform.create_release(old).await.unwrap();
@@ -382,7 +382,7 @@ async fn a_process_type_that_is_gone_stops_and_holds_up_nothing() {
     ended(world.store(), &begun).await;
     let new = world
         .platform
-        .create_release(release_of(&app, "ok"))
+        .create_release(release_of(&app, "sleep"))
         .await
         .unwrap();
     let begun = world.platform.deploy("blog", &new.id).await.unwrap();
@@ -394,7 +394,7 @@ async fn a_process_type_that_is_gone_stops_and_holds_up_nothing() {
 
 /// Begins to deploy another release of the app, with this release command.
 async fn deploys_after(world: &World, app: &App, command: &str) -> (Release, Deployment) {
-    let mut release = release_of(app, "ok");
+    let mut release = release_of(app, "sleep");
     let command = ProcessType::command([command]);
     release.processes.insert("release".to_owned(), command);
     let release = world.platform.create_release(release).await.unwrap();
@@ -506,7 +506,7 @@ async fn a_paused_deployment_stays_as_it_is_until_it_is_resumed() {
     let controller = world.controller();
     let (app, old) = running(&world, "one-by-one", 2).await;
     controller.stop().await;
-    let (new, deployment) = deploys(&world, &app, "ok").await;
+    let (new, deployment) = deploys(&world, &app, "sleep").await;
     let paused = client.pause_deployment(&deployment.id).await.unwrap();
     assert_eq!(paused.status, DeploymentStatus::Paused);
 
@@ -598,7 +598,7 @@ async fn unreadable_volumes_of_another_app_stop_no_deployment() {
     let put = world.backend.put(&key, "{}".into(), Condition::Any);
     put.await.unwrap();
     let (app, _) = running(&world, "all-at-once", 1).await;
-    let (_, deployment) = deploys(&world, &app, "ok").await;
+    let (_, deployment) = deploys(&world, &app, "sleep").await;
     let events = ended(world.platform.store(), &deployment).await;
     assert_eq!(events.last().unwrap().status, DeploymentStatus::Complete);
 }

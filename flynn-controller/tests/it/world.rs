@@ -186,7 +186,7 @@ impl World {
     }
 }
 
-/// A release whose `web` does what its first argument says: `ok`, `crash`, `flap` (crashes after a second), `hang`,
+/// A release whose `web` does what its first argument says: `ok`, `sleep` (counts as up at once, not after 3 s), `crash`, `flap` (crashes after a second), `hang`,
 /// `finish`, `fail` (ends with status 3) or `deaf` (never opens its port).
 pub(crate) fn release_of(app: &App, behaviour: &str) -> Release {
     Release {

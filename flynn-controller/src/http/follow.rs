@@ -19,6 +19,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// How long a stream may be silent before it moves to a new connection. The time doubles until the next event.
 const FIRST_SILENCE: Duration = Duration::from_secs(1);
 
+/// A stream that lasts so long was served, even without an event. One that fails for lack of a store ends sooner.
+const SERVED: Duration = Duration::from_secs(40);
+
 impl Client {
     /// What has happened and what happens next, each event once and in order, over as many connections as it takes. An error
     /// says that the controller refuses, or that nobody was there for a minute.
@@ -94,9 +97,14 @@ struct Follow {
 
 impl Follow {
     async fn next(&mut self) -> Answer<Event> {
-        let deadline = Instant::now() + PATIENCE;
+        let mut deadline = Instant::now() + PATIENCE;
         loop {
-            match self.attempt().await {
+            let began = Instant::now();
+            let attempt = self.attempt().await;
+            if self.stream.is_some() && began.elapsed() >= SERVED {
+                deadline = Instant::now() + PATIENCE;
+            }
+            match attempt {
                 Ok(Some(event)) => {
                     self.query.since = Some(event.id);
                     return Ok(event);

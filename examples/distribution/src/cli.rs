@@ -519,6 +519,29 @@ fn operator(data_dir: &Path, settings: &Settings) -> Result<Operator> {
 mod tests {
     use std::net::TcpListener;
 
+    use clap::Parser as _;
+
+    use super::{Cli, Command, HostId, Network};
+
+    #[test]
+    fn a_joining_host_keeps_apps_apart_if_the_cell_does_unless_it_is_told_otherwise() {
+        let network = |keeps_apps_apart: bool, options: &str| {
+            let line = format!("flynn-host join 10.0.0.1 token --runtime runc {options}");
+            let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
+            let Command::Join { host, via, .. } = cli.command else {
+                panic!("it is `join`");
+            };
+            let cell = serde_json::json!({ "name": "demo", "voters": [], "keeps_apps_apart": keeps_apps_apart });
+            let cell = serde_json::from_value(cell).unwrap();
+            let id = HostId::parse("host2").unwrap();
+            host.settings(id, via, cell).network
+        };
+        assert_eq!(network(true, ""), Network::Own(None));
+        assert_eq!(network(true, "--network host"), Network::Host);
+        assert_eq!(network(false, ""), Network::Host);
+        assert_eq!(network(false, "--network own"), Network::Own(None));
+    }
+
     #[test]
     fn hosts_that_had_the_store_and_are_silent_are_named_with_what_to_do() {
         let living = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -360,6 +360,13 @@ mod tests {
         Admissions::new(backend, cluster, None, dir.path(), &settings, None)
     }
 
+    #[tokio::test]
+    async fn a_joining_host_is_told_that_this_one_keeps_apps_apart() {
+        let admissions = cell(&tempfile::tempdir().unwrap()).await;
+        let told = serde_json::to_value(admissions.cell()).unwrap();
+        assert_eq!(told["keeps_apps_apart"], true);
+    }
+
     /// The keys of these records that are left when `work1` is expelled.
     async fn left_by_expel(records: &[(&'static str, &'static str)]) -> Vec<String> {
         let store = MemoryBackend::new();

@@ -83,6 +83,16 @@ async fn a_repeated_bootstrap_with_other_options_is_refused() {
 }
 
 #[tokio::test]
+async fn a_repeated_bootstrap_may_leave_out_an_option_and_keeps_its_value() {
+    let world = World::with_hosts(1).await;
+    run(start(&world, "80")).await.unwrap();
+    let values = run(start(&world, "").with_new_keys()).await.unwrap();
+    assert!(values.contains_key("admin-key"));
+    let release = world.platform.current_release("part").await.unwrap();
+    assert_eq!(release.unwrap().env["PORT"], "80");
+}
+
+#[tokio::test]
 async fn a_later_manifest_changes_what_it_describes_and_keeps_what_was_made() {
     let world = World::with_hosts(1).await;
     let key = run(start(&world, "80")).await.unwrap()["part-key"].clone();

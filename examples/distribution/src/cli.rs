@@ -141,9 +141,10 @@ struct HostOptions {
     #[arg(long, value_enum)]
     runtime: Option<Runtime>,
     /// Where users' jobs are reached: `host` for ports of its address, `own` for an address each, which keeps apps apart. The
-    /// first host may name the range of all addresses instead, such as 10.213.0.0/16, which has room for 256 hosts.
-    #[arg(long, default_value = "host", value_name = "host|own|RANGE")]
-    network: Network,
+    /// first host may name the range of all addresses instead, such as 10.213.0.0/16, which has room for 256 hosts. If it is
+    /// left out, `init` takes `host`, and `join` does as the host that it joins.
+    #[arg(long, value_name = "host|own|RANGE")]
+    network: Option<Network>,
     /// Do not answer DNS on port 53 of the address. Jobs then do not find each other by names such as web.shop.discoverd.
     #[arg(long)]
     no_dns: bool,
@@ -174,6 +175,10 @@ impl HostOptions {
             }
             runtime
         });
+        let inherited = match cell.keeps_apps_apart {
+            true => Network::Own(None),
+            false => Network::Host,
+        };
         Settings {
             id,
             addr,
@@ -184,7 +189,7 @@ impl HostOptions {
             tags: self.tags.into_iter().collect(),
             zone: self.zone,
             runtime,
-            network: self.network,
+            network: self.network.unwrap_or(inherited),
             no_dns: self.no_dns,
         }
     }

@@ -44,7 +44,7 @@ pub(crate) use self::{
 };
 use crate::{
     access::first_of_subnet,
-    settings::{self, DISCOVERY_PORT, Settings},
+    settings::{self, DISCOVERY_PORT, Network, Settings},
 };
 
 /// The role that has all rights.
@@ -72,6 +72,9 @@ pub(crate) struct Cell {
     pub(crate) store: Option<StoreUrl>,
     /// Of the store's user.
     store_password: Option<String>,
+    /// The admitting host gives jobs addresses of their own. Jobs on a host that does not would be open to other apps.
+    #[serde(default)]
+    pub(crate) keeps_apps_apart: bool,
 }
 
 impl Cell {
@@ -82,6 +85,7 @@ impl Cell {
             voters: Vec::new(),
             store,
             store_password: None,
+            keeps_apps_apart: false,
         }
     }
 }
@@ -106,6 +110,7 @@ impl Admissions {
                 voters: Vec::new(),
                 store: settings.store.clone(),
                 store_password: store_password.map(|it| it.expose().to_owned()),
+                keeps_apps_apart: settings.network != Network::Host,
             },
             authority: OnceCell::new(),
         })

@@ -238,7 +238,7 @@ impl Settings {
         ensure!(
             self.network == Network::Host
                 || !matches!(self.runtime, Runtime::Process | Runtime::Docker),
-            "only jobs in containers of runc, crun or runsc can have addresses of their own: add --runtime runc, or leave out --network"
+            "only jobs in containers of runc, crun or runsc can have addresses of their own: add --runtime runc, or let apps reach each other here with --network host"
         );
         Ok(())
     }

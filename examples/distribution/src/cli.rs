@@ -5,11 +5,13 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
     process::ExitCode,
+    sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{CommandFactory as _, Parser, Subcommand};
+use flynn_controller::model::Volume;
 use flynn_discovery::{
     Identity, Secret,
     backend::StoreUrl,
@@ -417,9 +419,34 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
     if why.is_none_or(|why| why.is_some_and(is_unknown))
         && (identity::expel(store, &host).await? || was_admitted)
     {
+        let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
+        let volumes = apps.volumes().await;
+        let volumes = volumes.context("the host is removed, but its volumes cannot be listed")?;
+        if let Some(warning) = volumes_left(&volumes, &host) {
+            note(&warning);
+        }
         return Ok(ExitCode::SUCCESS);
     }
     removed
+}
+
+/// Warns of the volumes in use on a removed host. A volume knows its host only by name, so the next host of that name gets it.
+fn volumes_left(volumes: &BTreeMap<String, Vec<Volume>>, host: &HostId) -> Option<String> {
+    let mut left = Vec::new();
+    for (app, volumes) in volumes {
+        for volume in volumes {
+            if volume.host_id == host.as_str() && volume.decommissioned_at.is_none() {
+                left.push(format!("{} of {app}", volume.path));
+            }
+        }
+    }
+    (!left.is_empty()).then(|| {
+        format!(
+            "These volumes were on it: {}. Their apps wait, and start with EMPTY volumes when a new host joins as {host}, or after \
+             `flynn -a APP volume move PATH`. Put your last backup aside now: the next one will lack their data.",
+            left.join(", ")
+        )
+    })
 }
 
 /// What to do about the hosts that have or had the store, and cannot be reached.
@@ -525,8 +552,29 @@ mod tests {
     use std::net::TcpListener;
 
     use clap::Parser as _;
+    use flynn_controller::model::Time;
 
-    use super::{Cli, Command, HostId, Network};
+    use super::{BTreeMap, Cli, Command, HostId, Network, Volume, volumes_left};
+
+    #[test]
+    fn the_volumes_in_use_on_a_removed_host_are_named() {
+        let volume = |path: &str, host: &str, decommissioned_at: Option<Time>| Volume {
+            path: path.to_owned(),
+            host_id: host.to_owned(),
+            decommissioned_at,
+            ..Volume::default()
+        };
+        let of_shop = vec![
+            volume("/data", "host1", None),
+            volume("/removed", "host1", Some(Time::now())),
+            volume("/elsewhere", "host2", None),
+        ];
+        let volumes = BTreeMap::from([("shop".to_owned(), of_shop)]);
+        let left = |host: &str| volumes_left(&volumes, &HostId::parse(host).unwrap());
+        let warning = left("host1").unwrap();
+        assert!(warning.contains("on it: /data of shop. "), "{warning}");
+        assert_eq!(left("host3"), None);
+    }
 
     #[test]
     fn a_joining_host_keeps_apps_apart_if_the_cell_does_unless_it_is_told_otherwise() {

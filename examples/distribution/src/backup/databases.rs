@@ -1,14 +1,15 @@
 //! The cell's own databases in a backup of the platform: the blobs from which their servers begin anew.
 
-use std::{collections::BTreeSet, path::Path, sync::Arc};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use flynn_controller::model::{App, Provider, Release, Resource};
-use flynn_discovery::Secret;
+use flynn_discovery::{Backend, Registry, Secret};
 use flynn_host::{
     blob::{BlobName, BlobStore},
     operator::Operator,
 };
+use tokio::time::{Instant, sleep};
 
 use super::{PROVIDERS, RESOURCES, Store, values};
 use crate::components::datastores::{Cluster, Kind, MONGOD, SECRET};
@@ -83,4 +84,55 @@ pub(super) async fn blobs(
         }
     }
     Ok(names)
+}
+
+/// Waits until each database in use has a primary. The jobs of its servers are up before they have loaded the backup.
+pub(super) async fn all_answer(
+    databases: &[(Kind, Resource)],
+    store: &Arc<dyn Backend>,
+    limit: Duration,
+) -> Result<()> {
+    let (registry, deadline) = (Registry::new(Arc::clone(store)), Instant::now() + limit);
+    for (kind, resource) in databases {
+        let service = Cluster::service_of(*kind, &resource.external_id)?;
+        while resource.removed_at.is_none() && registry.leader(&service).await?.is_none() {
+            ensure!(
+                Instant::now() < deadline,
+                "after {limit:?}, {} has no primary: `flynn -a {} log` shows whether its servers still load the backup",
+                resource.name,
+                kind.name()
+            );
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use flynn_discovery::{Instance, RegisterOptions, ServiceName, backend::MemoryBackend};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_restore_waits_until_each_database_has_a_primary() {
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let resource = Resource {
+            name: "shop-postgres".to_owned(),
+            ..Resource::default()
+        };
+        let databases = [(Kind::Postgres, resource)];
+        let waited = all_answer(&databases, &store, Duration::ZERO).await;
+        let error = waited.unwrap_err().to_string();
+        assert!(error.contains("shop-postgres has no primary"), "{error}");
+
+        let registry = Registry::new(Arc::clone(&store));
+        let service = ServiceName::parse("postgres").unwrap();
+        let primary = Instance::new("one", "10.0.0.1:1114", "tcp").unwrap();
+        let registered = registry.register(&service, primary, RegisterOptions::default());
+        let _registration = registered.await.unwrap();
+        all_answer(&databases, &store, Duration::ZERO)
+            .await
+            .unwrap();
+    }
 }

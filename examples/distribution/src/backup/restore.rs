@@ -116,10 +116,11 @@ async fn restore_all(
     let is_repeated = begin(operator).await?;
     let volumes = place_volumes(&mut store, &*operator.state().await?)?;
     let apps: Vec<App> = values(&store, APPS);
+    let databases = databases::all(&store);
     let mut summary = Summary {
         apps: apps.len(),
         releases: values::<IgnoredAny>(&store, RELEASES).len(),
-        databases: databases::all(&store).len(),
+        databases: databases.len(),
         ..Summary::default()
     };
     let deployed = deployed_blobs(&store);
@@ -157,6 +158,8 @@ async fn restore_all(
     settle(operator, limit).await.context(not_up)?;
     platform.step(jobs).await.context(not_up)?;
     all_run(operator, limit).await.context(not_up)?;
+    let answering = databases::all_answer(&databases, backend, limit);
+    answering.await.context(not_up)?;
     Ok(summary)
 }
 

@@ -43,13 +43,11 @@ impl Cluster {
         secret: &Secret,
         blobs: &Arc<dyn BlobStore>,
     ) -> flynn_discovery::Result<Self> {
-        let (service, secret) = match kind {
+        let service = Self::service_of(kind, name)?;
+        let secret = match kind {
             // Apps must not pass for members.
-            Kind::Redis => (
-                super::redis::service(name)?,
-                Secret::new(derived(secret, &format!("members of {name}"))),
-            ),
-            _ => (ServiceName::parse(kind.name())?, secret.clone()),
+            Kind::Redis => Secret::new(derived(secret, &format!("members of {name}"))),
+            _ => secret.clone(),
         };
         let archive = Archive::new(Arc::clone(blobs), &service, secret.clone());
         Ok(Self {
@@ -58,6 +56,14 @@ impl Cluster {
             secret,
             archive,
         })
+    }
+
+    /// The service whose leader is the primary of the database `name`.
+    pub(crate) fn service_of(kind: Kind, name: &str) -> flynn_discovery::Result<ServiceName> {
+        match kind {
+            Kind::Redis => super::redis::service(name),
+            _ => ServiceName::parse(kind.name()),
+        }
     }
 
     /// Makes and restores backups without being a member. Spare servers run in `dir`; those of MongoDB are `mongod`, if it is named.

@@ -196,14 +196,15 @@ impl Bootstrap {
     /// Refuses other options than those that an app was deployed with: nothing would come of them.
     fn check_options(&self, step: &AppStep, deployed: &Release) -> Result<()> {
         for (name, value) in &step.env {
-            // Constants may have been changed since, and secrets are made anew.
+            // Constants may have been changed since, and secrets are made anew. An option that is left out is empty, and asks for nothing.
             if value.contains("${")
                 && let Ok(wanted) = manifest::fill(value, &self.options)
+                && !wanted.is_empty()
                 && let Some(present) = deployed.env.get(name)
                 && *present != wanted
             {
                 return Err(Error::refused(format!(
-                    "app {} is deployed with {name}={present}, and these options ask for {wanted}: repeat a bootstrap with the options of the first one",
+                    "app {} is deployed with {name}={present}, and these options ask for {wanted}: repeat a bootstrap with the values that are deployed",
                     step.id
                 )));
             }

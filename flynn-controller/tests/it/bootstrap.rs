@@ -78,7 +78,7 @@ async fn a_repeated_bootstrap_with_other_options_is_refused() {
     let error = run(start(&world, "81")).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "app part is deployed with PORT=80, and these options ask for 81: repeat a bootstrap with the options of the first one"
+        "app part is deployed with PORT=80, and these options ask for 81: repeat a bootstrap with the values that are deployed"
     );
 }
 

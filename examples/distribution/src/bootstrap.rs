@@ -150,6 +150,11 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
     if let Some(key) = key {
         cluster.key.clone_from(key);
         tell_users(&cluster, &options)?;
+        if options.new_key {
+            note(
+                "SSH keys, accounts, tokens and invitations that were made with the old key still work. If it has leaked, check `flynn key`, `flynn user` and `flynn audit --who admin`.",
+            );
+        }
     }
     if options.min_hosts > 1 {
         three_hosts_vote(&operator, limit).await?;
@@ -217,6 +222,9 @@ pub(crate) async fn invite_admin(operator: &Operator, name: String) -> Result<()
         Err(flynn_controller::Error::Exists { .. }) => {
             let invitation = platform.reset_account(&name).await?;
             platform.grant(&name, grant).await?;
+            note(&format!(
+                "The password, tokens and SSH keys of {name} have ended."
+            ));
             invitation
         }
         made => made?,

@@ -17,7 +17,7 @@ use flynn_host::{
     },
 };
 use flynn_sched::{
-    Job, JobSpec, Phase, Resources,
+    HostId, Job, JobSpec, Phase, Resources,
     spec::{Artifact, Check, CheckKind, Partition, Port, RestartPolicy, Volume},
 };
 use futures::StreamExt;
@@ -373,6 +373,31 @@ async fn a_volume_outlives_its_job() {
     let id = cell.place(spec("cat $FLYNN_VOLUME_MY_DATA/file")).await;
     cell.until_phase(&id, Phase::Done).await;
     cell.until_logged(&id, "kept").await;
+    cell.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_waits_for_a_pinned_volume_that_is_missing() {
+    let cell = Cell::start().await;
+    let spec = JobSpec {
+        volumes: vec![Volume {
+            name: "data".to_owned(),
+            owner: "app-1".to_owned(),
+            host: Some(HostId::parse("h1").unwrap()),
+            ..Volume::default()
+        }],
+        ..sh("exec sleep 1000")
+    };
+    let id = cell.place(spec).await;
+    let tried = cell.until(&id, "tried", |status| {
+        matches!(status.phase, Phase::Up | Phase::Restarting)
+    });
+    let error = tried.await.error.unwrap_or_default();
+    assert!(error.contains("volume data is missing on h1"), "{error}");
+    let dir = cell.dir.path().join("volumes/app-1/data");
+    assert!(!dir.exists());
+    std::fs::create_dir_all(dir).unwrap();
+    cell.until_phase(&id, Phase::Up).await;
     cell.end().await;
 }
 

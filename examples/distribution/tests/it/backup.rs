@@ -6,7 +6,7 @@ use std::{
     process::{Command, Output},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use flynn_discovery::{
     Backend as _,
     backend::{Condition, Key},
@@ -14,7 +14,7 @@ use flynn_discovery::{
 
 use crate::{
     Scenario,
-    fixture::{Cluster, checked, eventually, refused, says, web_app},
+    fixture::{Cluster, checked, eventually, pushed, refused, says, web_app},
     images,
 };
 
@@ -22,6 +22,7 @@ pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Own: a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app,
     Own: a_damaged_record_does_not_stop_a_backup,
     Own: an_incomplete_backup_replaces_no_file,
+    Own: a_missing_volume_is_reported_and_begins_empty_only_on_request,
 };
 
 fn a_damaged_record_does_not_stop_a_backup() -> Result<()> {
@@ -53,6 +54,33 @@ fn an_incomplete_backup_replaces_no_file() -> Result<()> {
     ensure!(fs::read(&file)? == b"complete", "it was replaced");
     refused(&output, &["has nothing of", "nightly.incomplete"])?;
     ensure!(file.with_extension("incomplete").exists(), "it is lost");
+    Ok(())
+}
+
+fn a_missing_volume_is_reported_and_begins_empty_only_on_request() -> Result<()> {
+    let cluster = Cluster::boot(1)?;
+    pushed(&cluster, "diary")?;
+    let on_diary = |args: &[&str]| cluster.flynn(&[&["-a", "diary"], args].concat());
+    on_diary(&["scale", "web=0"])?;
+    on_diary(&["volume", "add", "web", "/data"])?;
+    checked(back_up(&cluster, "nightly")?, "backup")?;
+
+    let listed = cluster.flynn_json(&["-a", "diary", "volume"])?;
+    let owner = listed[0]["app"].as_str().context("a volume has an app")?;
+    let volumes = cluster.bed.hosts()[0].data_dir.join("volumes");
+    fs::remove_dir_all(volumes.join(owner))?;
+    refused(
+        &back_up(&cluster, "nightly")?,
+        &["lacks volume /data of diary", "nightly.incomplete"],
+    )?;
+    // A new size is no request for an empty volume.
+    on_diary(&["volume", "add", "web", "/data", "2G"])?;
+    says(&on_diary(&["volume"])?, &["missing on"])?;
+
+    on_diary(&["volume", "remove", "/data"])?;
+    on_diary(&["volume", "add", "web", "/data"])?;
+    on_diary(&["scale", "web=1"])?;
+    checked(back_up(&cluster, "nightly")?, "backup")?;
     Ok(())
 }
 

@@ -141,7 +141,7 @@ impl Platform {
         }
     }
 
-    /// With the way to jobs' output; without it there are no logs and no attached jobs.
+    /// With the way to jobs' output; without it there are no logs and no attached jobs, and no volume is made on its host.
     #[must_use]
     pub fn with_streams(mut self, streams: Arc<dyn JobStreams>) -> Self {
         self.streams = Some(streams);

@@ -75,6 +75,22 @@ pub trait JobStreams: fmt::Debug + Send + Sync + 'static {
         Ok(Vec::new())
     }
 
+    /// Makes an empty volume, unless it is there. Hosts do not make an app's volume by themselves: it may be one that they have lost.
+    ///
+    /// # Errors
+    ///
+    /// When the host cannot be reached.
+    async fn make_volume(&self, host: &Host, volume: &Volume) -> Result<()>;
+
+    /// Is the volume on the host? `true` if the host cannot tell.
+    ///
+    /// # Errors
+    ///
+    /// When the host cannot be reached.
+    async fn has_volume(&self, _host: &Host, _volume: &Volume) -> Result<bool> {
+        Ok(true)
+    }
+
     /// Deletes a volume and what it holds. Deleting an absent one succeeds.
     ///
     /// # Errors

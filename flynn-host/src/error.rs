@@ -78,6 +78,16 @@ pub enum Error {
         /// The volume's name.
         volume: String,
     },
+    /// A volume that should be on this host is not. Its job starts when the directory is back.
+    #[error(
+        "its volume {volume} is missing on {host}: mount its disk or put its directory back. To go on without its data, remove the volume and add it again"
+    )]
+    VolumeMissing {
+        /// The volume's name.
+        volume: String,
+        /// This host.
+        host: String,
+    },
     /// A volume belongs to another user, as whom another job runs. Its job starts when that one has ended.
     #[error(
         "its volume {volume} is in use by job {other}, which runs as another user: stop that job first"
@@ -204,6 +214,7 @@ impl Error {
             | Self::NoPortFree { .. }
             | Self::VolumeFull { .. }
             | Self::VolumeGrew { .. }
+            | Self::VolumeMissing { .. }
             | Self::VolumeInUse { .. }
             | Self::Network { .. }
             | Self::NoEngine { .. } => true,

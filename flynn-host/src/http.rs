@@ -8,6 +8,7 @@
 //! | `PUT /host/jobs/<id>/signal/<n>` | signals it |
 //! | `GET /host/jobs/<id>/log?lines=&follow=&streams=&texts=&since_micros=&before_micros=` | its log, a [`LogEntry`] per line |
 //! | `GET /host/volumes/<owner>/<name>` | what the volume holds, as a tar archive; `PUT` replaces it by one, `DELETE` removes it |
+//! | `GET /host/volumes/<owner>/<name>/directory` | `true` if the volume is there; `PUT` makes it, unless it is |
 //! | `PUT /host/images/<sha256>` | keeps an image's archive, so that jobs need not fetch it |
 //! | `GET /host/status` | [`HostStatus`] |
 //! | `POST /attach` | becomes an [attach](crate::attach) connection |

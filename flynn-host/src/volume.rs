@@ -29,10 +29,10 @@ pub trait VolumeProvider: fmt::Debug + Send + Sync + 'static {
     /// [`Error::File`](crate::Error::File).
     async fn remove(&self, volume: &Volume) -> Result<()>;
 
-    /// All volumes.
+    /// The directory of a volume, if it is there. Nothing is made.
     ///
     /// # Errors
     ///
-    /// [`Error::File`](crate::Error::File).
-    async fn list(&self) -> Result<Vec<Volume>>;
+    /// As [`open`](Self::open).
+    async fn find(&self, volume: &Volume) -> Result<Option<PathBuf>>;
 }

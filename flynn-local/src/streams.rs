@@ -78,6 +78,16 @@ impl JobStreams for Streams {
         Ok(usages.collect())
     }
 
+    async fn make_volume(&self, host: &Host, volume: &Volume) -> Result<()> {
+        let host = self.handle(host)?;
+        host.make_volume(volume).await.map_err(unavailable)
+    }
+
+    async fn has_volume(&self, host: &Host, volume: &Volume) -> Result<bool> {
+        let host = self.handle(host)?;
+        host.has_volume(volume).await.map_err(unavailable)
+    }
+
     async fn remove_volume(&self, host: &Host, volume: &Volume) -> Result<()> {
         let host = self.handle(host)?;
         host.remove_volume(volume).await.map_err(unavailable)

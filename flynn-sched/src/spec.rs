@@ -240,7 +240,8 @@ pub struct Volume {
     /// How much it may hold. A job does not start with one that holds more while its host's disk is almost full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
-    /// The host that has it: the job runs nowhere else. `None`: each host has its own.
+    /// The host that has it: the job runs nowhere else, and waits while the volume is missing there. `None`: each host makes its
+    /// own when a job needs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<HostId>,
 }

@@ -262,15 +262,28 @@ async fn write<W: Write + Send>(
     for volume in &volumes {
         let host = client(operator, &state, &volume.host_id)?;
         let failed = || format!("volume {} on {}", volume.path, volume.host_id);
+        let is_there = host.has_volume(&volume.app, &volume.id).await;
+        if !is_there.with_context(failed)? {
+            // To remove a volume is how a person accepts its loss.
+            if volume.decommissioned_at.is_none() {
+                let app = apps.iter().find(|app| app.id == volume.app);
+                let app = app.map_or(&volume.app, |app| &app.name);
+                summary.problems.push(format!(
+                    "it lacks volume {} of {app}, which is missing on {}: put it back, or remove it",
+                    volume.path, volume.host_id
+                ));
+            }
+            continue;
+        }
         let content = host.read_volume(&volume.app, &volume.id).await;
         let content = content.with_context(failed)?;
         let written = file.add(&path_of(volume), content).await;
         written.with_context(failed)?;
+        summary.volumes += 1;
     }
     let summary = Summary {
         apps: apps.len(),
         releases: releases.len(),
-        volumes: volumes.len(),
         databases: databases.len(),
         bytes: file.bytes,
         seconds: started.elapsed().as_secs_f64(),

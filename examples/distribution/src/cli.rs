@@ -430,7 +430,7 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
     removed
 }
 
-/// Warns of the volumes in use on a removed host. A volume knows its host only by name, so the next host of that name gets it.
+/// Warns of the volumes in use on a removed host.
 fn volumes_left(volumes: &BTreeMap<String, Vec<Volume>>, host: &HostId) -> Option<String> {
     let mut left = Vec::new();
     for (app, volumes) in volumes {
@@ -442,8 +442,8 @@ fn volumes_left(volumes: &BTreeMap<String, Vec<Volume>>, host: &HostId) -> Optio
     }
     (!left.is_empty()).then(|| {
         format!(
-            "These volumes were on it: {}. Their apps wait, and start with EMPTY volumes when a new host joins as {host}, or after \
-             `flynn -a APP volume move PATH`. Put your last backup aside now: the next one will lack their data.",
+            "These volumes were on it: {}. Their apps wait, also for a new host that joins as {host}. \
+             `flynn -a APP volume move PATH` starts an app with an EMPTY volume: put your last backup aside before that.",
             left.join(", ")
         )
     })

@@ -1,11 +1,15 @@
 //! Volumes: directories of an app, each on one host, that outlive jobs, releases and, for a while, the app.
+//!
+//! A directory is made only when its volume is added or moved. A host that has lost one lets the jobs wait.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flynn_sched::{
     ClusterState, Group, HostId, Job,
     placement::{HostState, LeastLoaded, Need, Score as _, obstacle},
 };
+use futures::future::join_all;
+use tokio::time::timeout;
 
 use super::{PURGE_MARGIN, Platform};
 use crate::{
@@ -28,7 +32,9 @@ impl Platform {
         let mut own = self.store.volumes_of(app.first_name()).await?;
         // An earlier release kept here the volumes of a deleted app of the same name, which may have been another team's.
         own.retain(|it| it.app == app.id || self.has(Role::Operator, &Place::CLUSTER));
-        self.with_status(own).await
+        let mut own = self.with_status(own).await?;
+        self.mark_missing(&mut own).await?;
+        Ok(own)
     }
 
     /// One volume of an app, by id or path; one that is in use, if there is such a one.
@@ -144,7 +150,25 @@ impl Platform {
             ..Volume::default()
         };
         let add = |volumes: &mut Vec<Volume>| add(volumes, volume.clone());
+        // A trial, so that a refused volume leaves no directory.
+        let mut trial = present;
+        add(&mut trial)?;
+        self.make_directory(&state, &volume.host_id, &volume)
+            .await?;
         self.change_volume(app, &volume, &add).await
+    }
+
+    /// Makes a volume's directory on a host. Call it before the record names that host, or jobs would find the volume missing.
+    async fn make_directory(
+        &self,
+        state: &ClusterState,
+        host: &str,
+        volume: &Volume,
+    ) -> Result<()> {
+        match (&self.streams, host_of(state, host)) {
+            (Some(streams), Some(host)) => streams.make_volume(&host.host, &mounted(volume)).await,
+            _ => Ok(()),
+        }
     }
 
     /// Lets the jobs of a volume's process type run on another host, with all volumes of the type: on `host`, or if that is
@@ -167,6 +191,11 @@ impl Platform {
             )));
         }
         let host = choose_host(&state, &group, host, &volume.host_id)?;
+        for other in self.store.volumes_of(app.first_name()).await? {
+            if other.job_type == volume.job_type && other.decommissioned_at.is_none() {
+                self.make_directory(&state, &host, &other).await?;
+            }
+        }
         let change = |volumes: &mut Vec<Volume>| {
             relocate(volumes, &volume.job_type, &host);
             Ok(())
@@ -336,6 +365,30 @@ impl Platform {
         }
         Ok(volumes)
     }
+
+    /// Sets the error of each volume whose host says that it lacks the directory.
+    async fn mark_missing(&self, volumes: &mut [Volume]) -> Result<()> {
+        let Some(streams) = &self.streams else {
+            return Ok(());
+        };
+        let state = self.cluster.snapshot().await?;
+        let mut asked = Vec::new();
+        for volume in volumes {
+            if volume.host_error.is_none()
+                && let Some(host) = host_of(&state, &volume.host_id)
+            {
+                asked.push(async move {
+                    let seen = mounted(volume);
+                    let answer = timeout(HOST_DEADLINE, streams.has_volume(&host.host, &seen));
+                    if matches!(answer.await, Ok(Ok(false))) {
+                        volume.host_error = Some(format!("missing on {}", volume.host_id));
+                    }
+                });
+            }
+        }
+        join_all(asked).await;
+        Ok(())
+    }
 }
 
 /// The jobs of a process type, with these volumes, as the cell would see them.
@@ -458,6 +511,9 @@ fn forget(volumes: &mut Vec<Volume>, id: &str, purged: &[String]) {
         true
     });
 }
+
+/// How long a list of volumes waits for their hosts.
+const HOST_DEADLINE: Duration = Duration::from_secs(2);
 
 /// The size of a volume for which none is given.
 const DEFAULT_SIZE: u64 = 1 << 30;

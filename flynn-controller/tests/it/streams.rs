@@ -40,6 +40,8 @@ pub(crate) struct FakeStreams {
     refuses: bool,
     /// The host accepts who wants to attach, and says nothing more.
     is_silent: bool,
+    /// The volumes that were made, as `host/name`.
+    pub(crate) made: Mutex<Vec<String>>,
     /// The volumes that were deleted, as `host/name`.
     pub(crate) removed: Mutex<Vec<String>>,
     /// How full the disks are, and the addresses of the voters.
@@ -55,6 +57,7 @@ impl FakeStreams {
             executed: Mutex::default(),
             refuses: false,
             is_silent: false,
+            made: Mutex::default(),
             removed: Mutex::default(),
             machines: Mutex::default(),
         }
@@ -147,6 +150,12 @@ impl JobStreams for FakeStreams {
         let jobs = self.lines.lock();
         let jobs = jobs.keys().map(|job| (format!("{}-{job}", host.id), USAGE));
         Ok(jobs.collect())
+    }
+
+    async fn make_volume(&self, host: &Host, volume: &Volume) -> Result<()> {
+        let made = format!("{}/{}", host.id, volume.name);
+        self.made.lock().push(made);
+        Ok(())
     }
 
     async fn remove_volume(&self, host: &Host, volume: &Volume) -> Result<()> {

@@ -166,6 +166,8 @@ async fn a_removed_volume_can_be_restored_for_a_week_though_its_app_was_deleted(
     assert_eq!(client.volumes("blog").await.unwrap(), []);
     let both = ["host0", "host1"].map(|host| format!("{host}/{}", volume.id));
     assert_eq!(*streams.removed.lock(), both);
+    // By `add` and `move`, and not by the restore.
+    assert_eq!(*streams.made.lock(), both);
     // A volume on a lost host cannot be deleted yet, and does not count towards the limit.
     let old = Volume {
         decommissioned_at: Some(Time::from_millis(0)),

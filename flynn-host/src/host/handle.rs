@@ -285,6 +285,24 @@ impl HostHandle {
         }
     }
 
+    /// Makes an empty volume, unless it is there. Jobs wait for a volume with a [`Volume::host`] until it was made or written.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`]; [`Error::File`].
+    pub async fn make_volume(&self, volume: &Volume) -> Result<()> {
+        self.machine.volumes.open(volume).await.map(drop)
+    }
+
+    /// Is the volume on this host?
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`]; [`Error::File`].
+    pub async fn has_volume(&self, volume: &Volume) -> Result<bool> {
+        Ok(self.machine.volumes.find(volume).await?.is_some())
+    }
+
     /// Deletes a volume and what it holds. Deleting an absent one succeeds.
     ///
     /// # Errors
@@ -310,16 +328,16 @@ impl HostHandle {
     ///
     /// # Errors
     ///
-    /// [`Error::File`].
+    /// [`Error::VolumeMissing`]; [`Error::File`].
     pub async fn read_volume(
         &self,
         volume: &Volume,
     ) -> Result<impl Stream<Item = io::Result<Bytes>> + use<>> {
-        let dir = self.machine.volumes.open(volume).await?;
+        let dir = self.machine.existing_volume(volume).await?;
         archive::pack(&dir).map_err(|e| Error::file("read", dir, e))
     }
 
-    /// Replaces a volume's content with a tar archive. If the archive breaks off, the volume is left empty.
+    /// Replaces a volume's content with a tar archive. If the archive breaks off, the volume is deleted.
     ///
     /// # Errors
     ///

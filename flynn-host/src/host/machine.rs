@@ -135,7 +135,11 @@ impl Machine {
         }];
         let mut volumes = BTreeMap::new();
         for volume in &job.spec.volumes {
-            let source = self.volumes.open(volume).await?;
+            let source = match volume.host {
+                // It has the only copy of its data, so an empty one must not take its place.
+                Some(_) => self.existing_volume(volume).await?,
+                None => self.volumes.open(volume).await?,
+            };
             self.check_size(job, volume, &source).await?;
             // Joined with a path that begins with `/`, it is that path.
             let target = Path::new(ContainerSpec::VOLUMES).join(volume.label());
@@ -254,11 +258,20 @@ impl Machine {
         };
         let mut quotas = vec![own];
         for volume in &job.spec.volumes {
-            if let Ok(dir) = self.volumes.open(volume).await {
+            if let Ok(Some(dir)) = self.volumes.find(volume).await {
                 quotas.push(volume_quota(job, volume, dir));
             }
         }
         quotas
+    }
+
+    /// The directory of a volume that must be there already.
+    pub(super) async fn existing_volume(&self, volume: &Volume) -> Result<PathBuf> {
+        let found = self.volumes.find(volume).await?;
+        found.ok_or_else(|| Error::VolumeMissing {
+            volume: volume.label().to_owned(),
+            host: self.id.to_string(),
+        })
     }
 
     /// Refuses to start a job whose volume is over its size, or has grown too fast, while the disk is almost full. Volumes are never

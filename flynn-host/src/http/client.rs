@@ -184,6 +184,34 @@ impl Client {
         Ok(self.http.get("/host/log-drains").await?)
     }
 
+    /// Makes an empty volume, unless it is there.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Api`].
+    pub async fn make_volume(&self, owner: &str, name: &str) -> Result<()> {
+        let path = format!("{}/directory", volume(owner, name));
+        match self.http.request(Method::PUT, &path, None::<&()>).await {
+            Ok(IgnoredAny) => Ok(()),
+            // A host of the release before lacks the route, and makes each volume on its first use.
+            Err(error) if error.is_not_found() => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Is the volume on the host? A host of the release before cannot tell: its answer is `true`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Api`].
+    pub async fn has_volume(&self, owner: &str, name: &str) -> Result<bool> {
+        let path = format!("{}/directory", volume(owner, name));
+        match self.http.get(&path).await {
+            Err(error) if error.is_not_found() => Ok(true),
+            answer => Ok(answer?),
+        }
+    }
+
     /// Deletes a volume and what it holds. Deleting an absent one succeeds.
     ///
     /// # Errors
@@ -218,7 +246,7 @@ impl Client {
         Ok(chunks.boxed())
     }
 
-    /// Replaces a volume's content with a tar archive. If the archive breaks off, the volume is left empty.
+    /// Replaces a volume's content with a tar archive. If the archive breaks off, the volume is deleted.
     ///
     /// # Errors
     ///

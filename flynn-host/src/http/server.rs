@@ -47,6 +47,7 @@ pub fn router(host: HostHandle) -> Routes {
         _guard: ending.drop_guard(),
     });
     let (job, volume) = ("/host/jobs/{id}", "/host/volumes/{owner}/{name}");
+    let directory = "/host/volumes/{owner}/{name}/directory";
     let signalled = "/host/jobs/{id}/signal/{signal}";
     let routes = Routes::default()
         .on(Right::Observe, Method::GET, "/host/jobs", jobs)
@@ -58,6 +59,8 @@ pub fn router(host: HostHandle) -> Routes {
         .on(Right::Operate, Method::GET, volume, read_volume)
         .on(Right::Operate, Method::PUT, volume, write_volume)
         .on(Right::Control, Method::DELETE, volume, remove_volume)
+        .on(Right::Observe, Method::GET, directory, has_volume)
+        .on(Right::Control, Method::PUT, directory, make_volume)
         .on(
             Right::Operate,
             Method::PUT,
@@ -210,6 +213,22 @@ async fn usage(State(api): State<Arc<Api>>) -> Json<BTreeMap<String, JobUsage>> 
     let usages = api.host.usage().await.into_iter();
     let id = |job: JobId| format!("{}-{job}", api.host.id());
     Json(usages.map(|(job, usage)| (id(job), usage)).collect())
+}
+
+async fn has_volume(
+    State(api): State<Arc<Api>>,
+    Path(id): Path<(String, String)>,
+) -> Answer<Json<bool>> {
+    let is_there = api.host.has_volume(&volume(id)).await.map_err(refuse)?;
+    Ok(Json(is_there))
+}
+
+async fn make_volume(
+    State(api): State<Arc<Api>>,
+    Path(id): Path<(String, String)>,
+) -> Answer<Json<Empty>> {
+    api.host.make_volume(&volume(id)).await.map_err(refuse)?;
+    Ok(Json(Empty {}))
 }
 
 async fn read_volume(

@@ -1,10 +1,9 @@
 //! Volumes as plain directories.
 
 use std::{
-    fs::{self, DirBuilder},
-    io,
+    fs::{self, DirBuilder, File},
     os::unix::fs::DirBuilderExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 use async_trait::async_trait;
@@ -49,16 +48,21 @@ impl DirVolumes {
 #[async_trait]
 impl VolumeProvider for DirVolumes {
     async fn open(&self, volume: &Volume) -> Result<PathBuf> {
-        let path = self.path(volume)?;
-        // The user of a job may have to get through to its volume.
-        for (dir, mode) in [(path.parent().unwrap_or(&path), 0o711), (&path, 0o700)] {
-            DirBuilder::new()
-                .recursive(true)
-                .mode(mode)
-                .create(dir)
-                .map_err(|e| Error::file("create", dir, e))?;
+        if let Some(path) = self.find(volume).await? {
+            return Ok(path);
         }
-        Ok(path)
+        let path = self.path(volume)?;
+        blocking(move || {
+            // The user of a job may have to get through to its volume.
+            for (dir, mode) in [(path.parent().unwrap_or(&path), 0o711), (&path, 0o700)] {
+                let made = DirBuilder::new().recursive(true).mode(mode).create(dir);
+                // After a power cut, a volume that was not synced would count as lost.
+                made.and_then(|()| File::open(dir.join(".."))?.sync_all())
+                    .map_err(|e| Error::file("create", dir, e))?;
+            }
+            Ok(path)
+        })
+        .await
     }
 
     async fn remove(&self, volume: &Volume) -> Result<()> {
@@ -72,33 +76,12 @@ impl VolumeProvider for DirVolumes {
         .await
     }
 
-    async fn list(&self) -> Result<Vec<Volume>> {
-        let mut volumes = Vec::new();
-        for owner in names(&self.dir)? {
-            for name in names(&self.dir.join(&owner))? {
-                let owner = owner.clone();
-                volumes.push(Volume {
-                    name,
-                    owner,
-                    ..Volume::default()
-                });
-            }
-        }
-        Ok(volumes)
+    async fn find(&self, volume: &Volume) -> Result<Option<PathBuf>> {
+        let path = self.path(volume)?;
+        let is_there = path.try_exists();
+        let is_there = is_there.map_err(|e| Error::file("find", &path, e))?;
+        Ok(is_there.then_some(path))
     }
-}
-
-fn names(dir: &Path) -> Result<Vec<String>> {
-    let entries = match fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(e) => return Err(Error::file("list", dir, e)),
-    };
-    let mut names: Vec<String> = entries
-        .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-        .collect();
-    names.sort();
-    Ok(names)
 }
 
 #[cfg(test)]
@@ -121,12 +104,11 @@ mod tests {
         fs::write(data.join("file"), "kept").unwrap();
         assert_eq!(volumes.open(&volume("app", "data")).await.unwrap(), data);
         assert_ne!(volumes.open(&volume("other", "data")).await.unwrap(), data);
-        assert_eq!(
-            volumes.list().await.unwrap(),
-            [volume("app", "data"), volume("other", "data")]
-        );
+        let found = volumes.find(&volume("app", "data")).await.unwrap();
+        assert_eq!(found.as_ref(), Some(&data));
         volumes.remove(&volume("app", "data")).await.unwrap();
         volumes.remove(&volume("app", "data")).await.unwrap();
+        assert_eq!(volumes.find(&volume("app", "data")).await.unwrap(), None);
         assert!(!data.parent().unwrap().exists());
     }
 

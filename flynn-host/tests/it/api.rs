@@ -302,6 +302,22 @@ async fn who_waits_for_a_job_that_cannot_start_is_told_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_volume_is_made_on_request_and_not_by_reading_it() {
+    let cell = Cell::start().await;
+    let api = Api::start(&cell).await;
+    assert!(api.client.read_volume("app-1", "data").await.is_err());
+    assert!(!api.client.has_volume("app-1", "data").await.unwrap());
+    api.client.make_volume("app-1", "data").await.unwrap();
+    assert!(api.client.has_volume("app-1", "data").await.unwrap());
+    let file = cell.dir.path().join("volumes/app-1/data/file");
+    std::fs::write(&file, "kept").unwrap();
+    api.client.make_volume("app-1", "data").await.unwrap();
+    assert!(file.exists());
+    api.end().await;
+    cell.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_is_deleted_when_no_job_has_it() {
     let cell = Cell::start().await;
     let api = Api::start(&cell).await;

@@ -344,6 +344,10 @@ impl JobStreams for MiniHost {
         Ok(BTreeMap::new())
     }
 
+    async fn make_volume(&self, _: &Host, _: &Volume) -> flynn_controller::Result<()> {
+        Ok(())
+    }
+
     async fn remove_volume(&self, _: &Host, _: &Volume) -> flynn_controller::Result<()> {
         Ok(())
     }

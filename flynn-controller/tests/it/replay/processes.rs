@@ -69,6 +69,10 @@ impl JobStreams for Processes {
         Ok(BTreeMap::new())
     }
 
+    async fn make_volume(&self, _: &Host, _: &Volume) -> Result<()> {
+        Ok(())
+    }
+
     async fn remove_volume(&self, _: &Host, _: &Volume) -> Result<()> {
         Ok(())
     }

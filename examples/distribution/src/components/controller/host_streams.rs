@@ -134,6 +134,18 @@ impl JobStreams for HostStreams {
         Ok(peers.iter().map(|peer| peer.ip().to_string()).collect())
     }
 
+    async fn make_volume(&self, host: &Host, volume: &Volume) -> Result<()> {
+        let client = self.client(host).map_err(unavailable(host))?;
+        let made = client.make_volume(&volume.owner, &volume.name).await;
+        made.map_err(unavailable(host))
+    }
+
+    async fn has_volume(&self, host: &Host, volume: &Volume) -> Result<bool> {
+        let client = self.client(host).map_err(unavailable(host))?;
+        let is_there = client.has_volume(&volume.owner, &volume.name).await;
+        is_there.map_err(unavailable(host))
+    }
+
     async fn remove_volume(&self, host: &Host, volume: &Volume) -> Result<()> {
         let unavailable = unavailable(host);
         let client = self.client(host).map_err(&unavailable)?;

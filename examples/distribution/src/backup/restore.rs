@@ -9,7 +9,10 @@ use std::{
     io,
     net::IpAddr,
     path::PathBuf,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -319,7 +322,13 @@ async fn restore_contents(
 ) -> Result<()> {
     let blobs = blobs::of_cell(operator).await?;
     let state = operator.state().await?;
-    while let Some(item) = file.next().await? {
+    let total = Arc::new(AtomicU64::new(0));
+    while let Some(mut item) = file.next().await? {
+        let total = Arc::clone(&total);
+        let counted = item.content.inspect_ok(move |bytes| {
+            total.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        });
+        item.content = counted.boxed();
         let (name, restored) = match volumes.get(&item.name) {
             Some(volume) => {
                 let name = format!("volume {} of app {}", volume.path, volume.app);
@@ -341,6 +350,7 @@ async fn restore_contents(
             return Err(error.context(name));
         }
     }
+    summary.bytes = total.load(Ordering::Relaxed);
     Ok(())
 }
 
@@ -391,11 +401,10 @@ async fn restore_blob(
     };
     let content = item.content.map_err(failed).boxed();
     let name = BlobName::parse(name)?;
-    let info = blobs.put(&name, content, PutOptions::new()).await?;
+    blobs.put(&name, content, PutOptions::new()).await?;
     if deployed.contains(&name) {
         summary.count(&name);
     }
-    summary.bytes += info.size;
     Ok(())
 }
 

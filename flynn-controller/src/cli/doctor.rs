@@ -116,8 +116,10 @@ impl Findings {
             let request = limits.and_then(|limits| limits.request);
             request.and_then(|it| u64::try_from(it).ok()).unwrap_or(0)
         };
+        // An unhealthy host counts: it was named above, and scaling down would not mend it.
         let has_room = |host: &HostSummary| {
-            host.is_schedulable()
+            host.lost_since.is_none()
+                && !host.is_draining
                 && host.free_cpu_millis >= need(usual.cpu)
                 && host.free_memory_bytes >= need(usual.memory)
         };

@@ -5,11 +5,13 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
     process::ExitCode,
+    sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{CommandFactory as _, Parser, Subcommand};
+use flynn_controller::model::Volume;
 use flynn_discovery::{
     Identity, Secret,
     backend::StoreUrl,
@@ -141,9 +143,10 @@ struct HostOptions {
     #[arg(long, value_enum)]
     runtime: Option<Runtime>,
     /// Where users' jobs are reached: `host` for ports of its address, `own` for an address each, which keeps apps apart. The
-    /// first host may name the range of all addresses instead, such as 10.213.0.0/16, which has room for 256 hosts.
-    #[arg(long, default_value = "host", value_name = "host|own|RANGE")]
-    network: Network,
+    /// first host may name the range of all addresses instead, such as 10.213.0.0/16, which has room for 256 hosts. If it is
+    /// left out, `init` takes `host`, and `join` does as the host that it joins.
+    #[arg(long, value_name = "host|own|RANGE")]
+    network: Option<Network>,
     /// Do not answer DNS on port 53 of the address. Jobs then do not find each other by names such as web.shop.discoverd.
     #[arg(long)]
     no_dns: bool,
@@ -174,6 +177,10 @@ impl HostOptions {
             }
             runtime
         });
+        let inherited = match cell.keeps_apps_apart {
+            true => Network::Own(None),
+            false => Network::Host,
+        };
         Settings {
             id,
             addr,
@@ -184,7 +191,7 @@ impl HostOptions {
             tags: self.tags.into_iter().collect(),
             zone: self.zone,
             runtime,
-            network: self.network,
+            network: self.network.unwrap_or(inherited),
             no_dns: self.no_dns,
         }
     }
@@ -418,9 +425,34 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
                  server was neither its primary nor its synchronous copy: then restore a backup.",
             );
         }
+        let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
+        let volumes = apps.volumes().await;
+        let volumes = volumes.context("the host is removed, but its volumes cannot be listed")?;
+        if let Some(warning) = volumes_left(&volumes, &host) {
+            note(&warning);
+        }
         return Ok(ExitCode::SUCCESS);
     }
     removed
+}
+
+/// Warns of the volumes in use on a removed host.
+fn volumes_left(volumes: &BTreeMap<String, Vec<Volume>>, host: &HostId) -> Option<String> {
+    let mut left = Vec::new();
+    for (app, volumes) in volumes {
+        for volume in volumes {
+            if volume.host_id == host.as_str() && volume.decommissioned_at.is_none() {
+                left.push(format!("{} of {app}", volume.path));
+            }
+        }
+    }
+    (!left.is_empty()).then(|| {
+        format!(
+            "These volumes were on it: {}. Their apps wait, also for a new host that joins as {host}. \
+             `flynn -a APP volume move PATH` starts an app with an EMPTY volume: put your last backup aside before that.",
+            left.join(", ")
+        )
+    })
 }
 
 /// What to do about the hosts that have or had the store, and cannot be reached.
@@ -524,6 +556,50 @@ fn operator(data_dir: &Path, settings: &Settings) -> Result<Operator> {
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
+
+    use clap::Parser as _;
+    use flynn_controller::model::Time;
+
+    use super::{BTreeMap, Cli, Command, HostId, Network, Volume, volumes_left};
+
+    #[test]
+    fn the_volumes_in_use_on_a_removed_host_are_named() {
+        let volume = |path: &str, host: &str, decommissioned_at: Option<Time>| Volume {
+            path: path.to_owned(),
+            host_id: host.to_owned(),
+            decommissioned_at,
+            ..Volume::default()
+        };
+        let of_shop = vec![
+            volume("/data", "host1", None),
+            volume("/removed", "host1", Some(Time::now())),
+            volume("/elsewhere", "host2", None),
+        ];
+        let volumes = BTreeMap::from([("shop".to_owned(), of_shop)]);
+        let left = |host: &str| volumes_left(&volumes, &HostId::parse(host).unwrap());
+        let warning = left("host1").unwrap();
+        assert!(warning.contains("on it: /data of shop. "), "{warning}");
+        assert_eq!(left("host3"), None);
+    }
+
+    #[test]
+    fn a_joining_host_keeps_apps_apart_if_the_cell_does_unless_it_is_told_otherwise() {
+        let network = |keeps_apps_apart: bool, options: &str| {
+            let line = format!("flynn-host join 10.0.0.1 token --runtime runc {options}");
+            let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
+            let Command::Join { host, via, .. } = cli.command else {
+                panic!("it is `join`");
+            };
+            let cell = serde_json::json!({ "name": "demo", "voters": [], "keeps_apps_apart": keeps_apps_apart });
+            let cell = serde_json::from_value(cell).unwrap();
+            let id = HostId::parse("host2").unwrap();
+            host.settings(id, via, cell).network
+        };
+        assert_eq!(network(true, ""), Network::Own(None));
+        assert_eq!(network(true, "--network host"), Network::Host);
+        assert_eq!(network(false, ""), Network::Host);
+        assert_eq!(network(false, "--network own"), Network::Own(None));
+    }
 
     #[test]
     fn hosts_that_had_the_store_and_are_silent_are_named_with_what_to_do() {

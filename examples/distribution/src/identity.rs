@@ -44,7 +44,7 @@ pub(crate) use self::{
 };
 use crate::{
     access::first_of_subnet,
-    settings::{self, DISCOVERY_PORT, Settings},
+    settings::{self, DISCOVERY_PORT, Network, Settings},
 };
 
 /// The role that has all rights.
@@ -72,6 +72,9 @@ pub(crate) struct Cell {
     pub(crate) store: Option<StoreUrl>,
     /// Of the store's user.
     store_password: Option<String>,
+    /// The admitting host gives jobs addresses of their own. Jobs on a host that does not would be open to other apps.
+    #[serde(default)]
+    pub(crate) keeps_apps_apart: bool,
 }
 
 impl Cell {
@@ -82,6 +85,7 @@ impl Cell {
             voters: Vec::new(),
             store,
             store_password: None,
+            keeps_apps_apart: false,
         }
     }
 }
@@ -106,6 +110,7 @@ impl Admissions {
                 voters: Vec::new(),
                 store: settings.store.clone(),
                 store_password: store_password.map(|it| it.expose().to_owned()),
+                keeps_apps_apart: settings.network != Network::Host,
             },
             authority: OnceCell::new(),
         })
@@ -373,6 +378,13 @@ mod tests {
         let cluster = DiscoveryCluster::new(Arc::clone(&backend));
         let settings = Settings::of_test();
         Admissions::new(backend, cluster, None, dir.path(), &settings, None)
+    }
+
+    #[tokio::test]
+    async fn a_joining_host_is_told_that_this_one_keeps_apps_apart() {
+        let admissions = cell(&tempfile::tempdir().unwrap()).await;
+        let told = serde_json::to_value(admissions.cell()).unwrap();
+        assert_eq!(told["keeps_apps_apart"], true);
     }
 
     /// The keys of these records that are left when `work1` is expelled.

@@ -78,8 +78,18 @@ async fn a_repeated_bootstrap_with_other_options_is_refused() {
     let error = run(start(&world, "81")).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "app part is deployed with PORT=80, and these options ask for 81: repeat a bootstrap with the options of the first one"
+        "app part is deployed with PORT=80, and these options ask for 81: repeat a bootstrap with the values that are deployed"
     );
+}
+
+#[tokio::test]
+async fn a_repeated_bootstrap_may_leave_out_an_option_and_keeps_its_value() {
+    let world = World::with_hosts(1).await;
+    run(start(&world, "80")).await.unwrap();
+    let values = run(start(&world, "").with_new_keys()).await.unwrap();
+    assert!(values.contains_key("admin-key"));
+    let release = world.platform.current_release("part").await.unwrap();
+    assert_eq!(release.unwrap().env["PORT"], "80");
 }
 
 #[tokio::test]

@@ -9,7 +9,10 @@ use std::{
     io,
     net::IpAddr,
     path::PathBuf,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -115,10 +118,11 @@ async fn restore_all(
     let is_repeated = begin(operator).await?;
     let volumes = place_volumes(&mut store, &*operator.state().await?)?;
     let apps: Vec<App> = values(&store, APPS);
+    let databases = databases::all(&store);
     let mut summary = Summary {
         apps: apps.len(),
         releases: values::<IgnoredAny>(&store, RELEASES).len(),
-        databases: databases::all(&store).len(),
+        databases: databases.len(),
         ..Summary::default()
     };
     let deployed = deployed_blobs(&store);
@@ -156,6 +160,8 @@ async fn restore_all(
     settle(operator, limit).await.context(not_up)?;
     platform.step(jobs).await.context(not_up)?;
     all_run(operator, down, limit).await.context(not_up)?;
+    let answering = databases::all_answer(&databases, backend, limit);
+    answering.await.context(not_up)?;
     Ok(summary)
 }
 
@@ -299,7 +305,13 @@ async fn restore_contents(
 ) -> Result<()> {
     let blobs = blobs::of_cell(operator).await?;
     let state = operator.state().await?;
-    while let Some(item) = file.next().await? {
+    let total = Arc::new(AtomicU64::new(0));
+    while let Some(mut item) = file.next().await? {
+        let total = Arc::clone(&total);
+        let counted = item.content.inspect_ok(move |bytes| {
+            total.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        });
+        item.content = counted.boxed();
         let (name, restored) = match volumes.get(&item.name) {
             Some(volume) => {
                 let name = format!("volume {} of app {}", volume.path, volume.app);
@@ -321,6 +333,7 @@ async fn restore_contents(
             return Err(error.context(name));
         }
     }
+    summary.bytes = total.load(Ordering::Relaxed);
     Ok(())
 }
 
@@ -371,11 +384,10 @@ async fn restore_blob(
     };
     let content = item.content.map_err(failed).boxed();
     let name = BlobName::parse(name)?;
-    let info = blobs.put(&name, content, PutOptions::new()).await?;
+    blobs.put(&name, content, PutOptions::new()).await?;
     if deployed.contains(&name) {
         summary.count(&name);
     }
-    summary.bytes += info.size;
     Ok(())
 }
 

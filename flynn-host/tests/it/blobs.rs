@@ -261,6 +261,28 @@ async fn the_server_answers_as_the_original_does() {
 }
 
 #[tokio::test]
+async fn an_upload_that_outlasts_its_build_is_not_stored() {
+    let (store, _dir) = disk().await;
+    let signer = CapabilityKey::derive(b"cluster secret");
+    let server = BlobServer::new(Arc::new(store.clone()), keys()).with_capabilities(signer.clone());
+    let source = name("sources/build.tgz");
+    put(&store, source.as_str(), "source").await;
+    put(&store, "caches/app.tgz", "old").await;
+    let grant = Grant::Put("caches/app.tgz".to_owned());
+    let capability = signer.grant(grant, &source, Duration::from_secs(60), 5);
+    let receiver = store.clone();
+    let body = futures::stream::once(async move {
+        let deleted = receiver.delete(&source, DeleteOptions::default()).await;
+        deleted.map(|()| "late")
+    });
+    let request = http::Request::put(format!("/caches/app.tgz?{}", capability.to_query()));
+    let request = request.body(axum::body::Body::from_stream(body)).unwrap();
+    let answer = server.answer(request).await;
+    assert_eq!(answer.status(), http::StatusCode::FORBIDDEN);
+    assert_eq!(read(&store, "caches/app.tgz").await.unwrap(), "old");
+}
+
+#[tokio::test]
 async fn a_capability_opens_one_path_and_nothing_else() {
     let (store, _dir) = disk().await;
     put(&store, "caches/app.tgz", "old").await;

@@ -312,6 +312,23 @@ fn a_host_keeps_one_short_status_of_each_of_its_jobs() {
 }
 
 #[test]
+fn a_host_cannot_hide_a_job_by_deleting_its_status() {
+    let roles = roles_of_empty_cell();
+    let key = Key::parse("cell/status/host1/job1").unwrap();
+    let leased = Op::Put {
+        key: key.clone(),
+        value: "{}".into(),
+        lease: Some(flynn_discovery::backend::LeaseId(7)),
+    };
+    let worker = identity(Identity::WORKER, "host1");
+    let scheduler = identity("scheduler", "host1");
+    for op in [Op::delete(key), leased] {
+        assert_eq!(roles.claim(&worker, &op), Claim::Other);
+        assert_eq!(roles.claim(&scheduler, &op), Claim::Nothing);
+    }
+}
+
+#[test]
 fn a_lease_is_ended_by_its_host_and_by_operators() {
     let roles = roles_of_empty_cell();
     let may = |role: &str, lease_of| {

@@ -225,6 +225,33 @@ mod tests {
     use super::{super::tests::cell, *};
 
     #[tokio::test]
+    async fn a_new_host_does_not_get_the_name_of_one_that_had_a_volume() {
+        let admissions = cell(&tempfile::tempdir().unwrap()).await;
+        let key = Key::parse("controller/state/volumes/shop").unwrap();
+        let volumes = r#"[{"path":"/data","host_id":"host1","former_hosts":["host2"]}]"#;
+        let put = admissions.backend.put(&key, volumes.into(), Condition::Any);
+        put.await.unwrap();
+        let token = new_token(&*admissions.backend, false).await.unwrap();
+        let (name, secret) = token.split_at(TOKEN_NAME);
+        let own = KeyPair::generate();
+        let application = |id: &str| {
+            let id = HostId::parse(id).unwrap();
+            let proof = mac(secret, &id, own.public()).finalize().into_bytes();
+            Application {
+                id,
+                public_key: hex::encode(own.public()),
+                machine: None,
+                token: name.to_owned(),
+                proof: hex::encode(proof),
+            }
+        };
+        let refusal = admissions.admit(&application("host1")).await.err();
+        let why = refusal.map(|it| it.message).unwrap_or_default();
+        assert!(why.contains("`flynn -a shop volume move /data`"), "{why}");
+        assert!(admissions.admit(&application("host2")).await.is_ok());
+    }
+
+    #[tokio::test]
     async fn a_token_admits_one_host_with_one_key() {
         let admissions = cell(&tempfile::tempdir().unwrap()).await;
         for (host, other, role) in [

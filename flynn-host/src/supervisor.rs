@@ -331,12 +331,34 @@ impl Supervisor {
         }
         let mut starting = self.jobs.values().filter(|job| job.is_starting()).count();
         while starting < self.options.max_starts {
-            let Some(id) = self.queue.pop_front() else {
+            let next = self.queue.iter().position(|id| !self.awaits_volume(id));
+            let Some(id) = next.and_then(|next| self.queue.remove(next)) else {
                 return;
             };
             self.update(&id, None, now, out, JobState::begin);
             starting += 1;
         }
+    }
+
+    /// Does a stopping job still have one of this job's volumes? The cell does not wait for the jobs of a lost host, so a host that
+    /// was cut off hears of the old job's end and of the new job at once.
+    fn awaits_volume(&self, id: &JobId) -> bool {
+        let Some(queued) = self.jobs.get(id) else {
+            return false;
+        };
+        let mut volumes = queued
+            .job
+            .spec
+            .volumes
+            .iter()
+            .filter(|it| it.host.is_some());
+        volumes.any(|own| {
+            self.jobs
+                .values()
+                .filter(|other| other.is_stopping && other.may_run())
+                .flat_map(|other| &other.job.spec.volumes)
+                .any(|held| held.owner == own.owner && held.name == own.name)
+        })
     }
 }
 

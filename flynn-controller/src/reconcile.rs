@@ -18,7 +18,7 @@ pub use self::spec::{
 pub(crate) use self::spec::{launched, mounted, services, web_service};
 use crate::{
     Result,
-    deploy::Wait,
+    deploy::{DeployStrategy, Wait},
     model::{App, Artifact, Cron, Formation, NewJob, Overlap, ProcessType, Release, Volume},
     store::{Catalog, DeploymentRecord},
 };
@@ -333,7 +333,13 @@ pub(crate) fn group(
             })
             .collect();
     }
+    // A restart or a change of a volume is no deployment, but must not give the volume to two jobs either.
+    let strategy = DeployStrategy::named(&app.strategy, None);
+    let stops_first = matches!(strategy, Some(DeployStrategy::OneDownOneUp))
+        && count == 1
+        && volumes_of(volumes, name).next().is_some();
     Ok(Some(Group {
+        stops_first,
         priority: priority(app),
         scheduler: process.scheduler.clone(),
         owner: OWNER.to_owned(),

@@ -27,6 +27,10 @@ pub struct Group {
     /// [`Budget`](crate::scheduler::Budget) does the sums.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_unavailable: Option<u32>,
+    /// When the description of a service changes, all its jobs are stopped before new ones are placed. Otherwise each runs until
+    /// a new one is up.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stops_first: bool,
     /// How long it is kept once it is complete (see [`GroupStatus::is_complete`]); then its scheduler removes it and its
     /// jobs. `None`: until its writer removes it.
     #[serde(
@@ -62,6 +66,7 @@ impl Group {
             spec: spec.into(),
             priority: Self::PRIORITY,
             max_unavailable: None,
+            stops_first: false,
             keep: None,
             scheduler: None,
             owner: String::new(),

@@ -249,7 +249,7 @@ pub(crate) enum Command {
     },
     /// Replace the jobs of an app by new ones of the same release.
     ///
-    /// Each serves until a new one is up.
+    /// Each serves until a new one is up. With one-down-one-up, a single job with a volume stops first.
     Restart {
         /// Only this process type.
         #[arg(value_name = "TYPE")]

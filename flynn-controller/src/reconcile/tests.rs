@@ -136,6 +136,34 @@ fn a_process_type_becomes_a_group_with_all_a_host_needs() {
 }
 
 #[test]
+fn with_one_down_one_up_the_only_job_of_a_volume_stops_before_it_is_replaced() {
+    let volumes = [Volume {
+        job_type: "web".to_owned(),
+        ..Volume::default()
+    }];
+    let stops_first = |strategy: &str, count: u32, volumes: &[Volume]| {
+        let app = App {
+            strategy: strategy.to_owned(),
+            ..app()
+        };
+        let web = group(
+            &app,
+            &release(),
+            &[],
+            &Formation::default(),
+            "web",
+            count,
+            volumes,
+        );
+        web.unwrap().unwrap().stops_first
+    };
+    assert!(stops_first("one-down-one-up", 1, &volumes));
+    assert!(!stops_first("one-down-one-up", 2, &volumes));
+    assert!(!stops_first("one-down-one-up", 1, &[]));
+    assert!(!stops_first("all-at-once", 1, &volumes));
+}
+
+#[test]
 fn an_omni_type_runs_on_every_host_and_a_worker_gets_no_port() {
     let group = group_of(&reconcile(&catalog(&[("agent", 2)]), []), ".agent");
     assert_eq!(group.kind, GroupKind::Omni { per_host: 2 });
@@ -340,6 +368,7 @@ fn foreign() -> BTreeMap<GroupId, Arc<Group>> {
                 spec: Arc::new(JobSpec::default()),
                 priority: 50,
                 max_unavailable: None,
+                stops_first: false,
                 keep: None,
                 scheduler: None,
                 owner: owner.to_owned(),

@@ -10,7 +10,7 @@ use crate::{
         Proposal, ServiceScheduler,
         backoff::{Held, how_it_ended},
         preemption::{Scope, make_room},
-        roster::{Roster, by_expendability, must_leave},
+        roster::{Roster, by_expendability, is_current, must_leave},
     },
 };
 
@@ -23,7 +23,13 @@ pub(super) fn schedule(
     count: u32,
 ) {
     let count = usize::try_from(count).unwrap_or(usize::MAX);
-    let roster = Roster::of(cell, group, millis(scheduler.lost_grace), proposal);
+    let mut roster = Roster::of(cell, group, millis(scheduler.lost_grace), proposal);
+    if group.stops_first {
+        for job in roster.leaving.extract_if(.., |job| !is_current(job, group)) {
+            proposal.stop(&group.id, &job.id);
+            roster.giving_way += 1;
+        }
+    }
     stop_surplus(cell, proposal, &roster, count);
     let kept = release_leaving(cell, proposal, &roster, count);
     roster.clear_lost(cell, count == 0, proposal);

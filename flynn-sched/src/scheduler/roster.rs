@@ -20,7 +20,7 @@ pub(super) struct Roster<'s> {
     /// Jobs that run and are to be replaced: their host drains or has a taint against them, the cell moves them, or the
     /// group's description has changed.
     pub(super) leaving: Vec<&'s Arc<Job>>,
-    /// How many jobs this round preempts. They are replaced once the preemption is committed.
+    /// How many jobs this round preempts, or stops first. They are replaced once that is committed.
     pub(super) giving_way: usize,
     /// Their host has been lost for longer than the grace.
     pub(super) lost: Vec<&'s Arc<Job>>,
@@ -104,7 +104,7 @@ pub(super) fn must_leave(job: &Job, host: Option<&HostState>) -> bool {
     host.is_some_and(|host| host.host.is_draining || host.host.drives_out(&job.spec).is_some())
 }
 
-fn is_current(job: &Job, group: &Group) -> bool {
+pub(super) fn is_current(job: &Job, group: &Group) -> bool {
     Arc::ptr_eq(&job.spec, &group.spec) || job.spec == group.spec
 }
 

@@ -56,6 +56,7 @@ pub(crate) fn group(id: &str, kind: GroupKind, memory_mib: u64) -> Group {
         spec: spec(memory_mib),
         priority: 50,
         max_unavailable: None,
+        stops_first: false,
         keep: None,
         scheduler: None,
         owner: "test".to_owned(),

@@ -402,6 +402,31 @@ fn jobs_of_an_earlier_description_are_replaced_one_for_one() {
 }
 
 #[test]
+fn a_group_that_stops_first_never_has_an_old_job_beside_a_new_one() {
+    let cell = cell(1, &["a"]);
+    cell.put_group(service("g", 1));
+    run(&cell, SECOND);
+    let newer = Group {
+        stops_first: true,
+        ..group("g", GroupKind::Service { count: 1 }, 11)
+    };
+    let spec = Arc::clone(&newer.spec);
+    cell.put_group(newer);
+    let (mut scheduler, id) = (ServiceScheduler::new(), group_id("g"));
+    for _ in 0..200 {
+        cell.run(&mut [&mut scheduler], Duration::from_millis(10));
+        let state = cell.state();
+        let wanted = state.jobs_of(&id).filter(|job| !job.is_stopping);
+        assert!(wanted.count() <= 1, "{}", cell.log());
+    }
+    let state = cell.state();
+    let is_replaced = state
+        .jobs_of(&id)
+        .any(|job| job.spec == spec && job.status.phase == Phase::Up);
+    assert!(is_replaced, "{}", cell.log());
+}
+
+#[test]
 fn an_omni_group_has_a_job_on_each_matching_host_and_on_new_ones() {
     let cell = SimCluster::new(1);
     let tagged = |id: &str| {

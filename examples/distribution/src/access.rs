@@ -358,14 +358,18 @@ impl Policy for Roles {
         if let Some(NetworkKey::Subnet(addr) | NetworkKey::Job(_, addr)) = NetworkKey::parse(key) {
             return Claim::Named(NetworkKey::Subnet(first_of_subnet(addr)).key());
         }
-        let Some(value) = value else {
-            return Claim::Nothing;
-        };
         if let Some(job) = key.as_str().strip_prefix("cell/status/") {
+            // Schedulers take a deleted status for a removed job. They would place another, and never remove this one's record.
+            if !matches!(op, Op::Put { lease: None, .. }) {
+                return Claim::Other;
+            }
             // So a host has no more of them than jobs.
             let job = Key::parse(format!("cell/jobs/{job}"));
             return job.map_or(Claim::Other, Claim::Exists);
         }
+        let Some(value) = value else {
+            return Claim::Nothing;
+        };
         match key.as_str().contains("/instances/") && caller.role == Identity::WORKER {
             true => self.is_at(&caller.host, key, value),
             false => Claim::Nothing,

@@ -8,7 +8,7 @@ use std::{collections::HashMap, sync::Arc};
 
 use axum::{
     Router,
-    body::Body,
+    body::{Body, Bytes},
     extract::{Request, State},
     response::{IntoResponse, Response},
 };
@@ -16,7 +16,7 @@ use flynn_discovery::{
     Identity,
     http::{Failure, Health, Keys, Right, status_route},
 };
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
 use parking_lot::Mutex;
 use tracing::warn;
@@ -143,9 +143,18 @@ impl Api {
             }
             Method::PUT => {
                 let options = put_options(&head.headers, &permit)?;
+                // The build may end during the upload, which its sender can make as slow as it likes.
+                let (sources, during) = (Arc::clone(&self.store), permit.during.clone());
+                let end = stream::once(async move {
+                    if let Some(during) = during {
+                        check_build(&*sources, &during).await?;
+                    }
+                    Ok::<_, Error>(Bytes::new())
+                });
                 let body = body
                     .into_data_stream()
                     .map_err(|e| Error::upstream("the upload broke off", e))
+                    .chain(end)
                     .boxed();
                 let info = store.put(&name, body, options).await?;
                 if let Some(proof) = &permit.proof {
@@ -176,6 +185,7 @@ impl Api {
                 limit: MAX_BLOB_BYTES,
                 digest: None,
                 proof: None,
+                during: None,
             });
         }
         let denied = |why: &str| Error::Denied {
@@ -189,10 +199,7 @@ impl Api {
             });
         };
         key.check(&capability)?;
-        match self.store.head(&capability.during).await {
-            Err(Error::NotFound { .. }) => return Err(denied("the URL ended with its build")),
-            stored => stored?,
-        };
+        check_build(&*self.store, &capability.during).await?;
         // A capability writes one version after the other; it is not a replica.
         if headers.contains_key(SCOPE) || headers.contains_key(VERSION) {
             return Err(denied("a capability does not copy versions"));
@@ -201,6 +208,7 @@ impl Api {
             limit: capability.limit,
             digest: None,
             proof: None,
+            during: Some(capability.during.clone()),
         };
         let granted = match &capability.grant {
             Grant::Get(on) => method == Method::GET && on == path,
@@ -277,6 +285,16 @@ impl Api {
     }
 }
 
+/// Refuses a capability whose blob `during` is deleted.
+async fn check_build(store: &dyn BlobStore, during: &BlobName) -> Result<()> {
+    match store.head(during).await {
+        Err(Error::NotFound { .. }) => Err(Error::Denied {
+            why: "the URL ended with its build".to_owned(),
+        }),
+        stored => stored.map(drop),
+    }
+}
+
 /// What a caller with a certificate needs for this.
 fn right(method: &Method, path: &str) -> Right {
     let dir = path.split_once('/').map_or("", |(dir, _)| dir);
@@ -296,6 +314,8 @@ struct Permit {
     digest: Option<Digest>,
     /// The link or the receipt that an upload of these bytes earns.
     proof: Option<BlobName>,
+    /// The blob with which the caller's capability ends.
+    during: Option<BlobName>,
 }
 
 fn put_options(headers: &HeaderMap, permit: &Permit) -> Result<PutOptions> {

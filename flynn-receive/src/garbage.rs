@@ -176,6 +176,16 @@ pub async fn collect(
     Ok(deleted)
 }
 
+/// Is this blob the cache of a buildpack, or the tag of a cached step of a Dockerfile? Later builds trust both, and can do without.
+#[must_use]
+pub fn is_build_cache(name: &BlobName) -> bool {
+    match name.as_str().split_once('/') {
+        Some((CACHES, _)) => true,
+        Some((TAGS, _)) => registry::is_step(name),
+        _ => false,
+    }
+}
+
 /// The blobs that pushes stored before `horizon_ms`.
 async fn old_blobs(blobs: &dyn BlobStore, horizon_ms: u64) -> Result<Vec<BlobInfo>> {
     let mut old = Vec::new();
@@ -240,3 +250,18 @@ const INTERVAL: Duration = Duration::from_secs(3600);
 const STEP_AGE_MS: u64 = 7 * 24 * 3600 * 1000;
 /// Much longer than a push takes.
 const MIN_AGE: Duration = Duration::from_secs(24 * 3600);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn caches_and_steps_are_build_caches_and_nothing_that_releases_need() {
+        let is_cache = |name: &str| is_build_cache(&BlobName::parse(name).unwrap());
+        let digest = Digest::of(b"step");
+        assert!(is_cache("caches/app.tgz"));
+        assert!(is_cache(&format!("tags/app/{digest}")));
+        assert!(!is_cache("tags/app/latest"));
+        assert!(!is_cache(&format!("images/{digest}")));
+    }
+}

@@ -10,12 +10,13 @@ use flynn_discovery::{
 };
 use flynn_host::{
     blob::{
-        self, BlobName, BlobStore, Bucket, CapabilityKey, Digest, FsBlobStore, HttpBlobStore,
-        ListOptions, Peers as _, PutOptions, RegistryPeers, S3BlobStore, Servers, body_of,
-        copy_newer,
+        self, BlobName, BlobStore, Bucket, CapabilityKey, DeleteOptions, Digest, FsBlobStore,
+        HttpBlobStore, ListOptions, Peers as _, PutOptions, RegistryPeers, S3BlobStore, Servers,
+        body_of, copy_newer,
     },
     operator::Operator,
 };
+use flynn_receive::garbage::is_build_cache;
 
 use crate::{components::job_env::JobEnv, settings::HOST_PORT};
 
@@ -132,6 +133,22 @@ pub(crate) async fn names(operator: &Operator) -> Result<BTreeSet<BlobName>> {
         names.extend(names_in(&*server.store).await.unwrap_or_default());
     }
     Ok(names)
+}
+
+/// Deletes the build caches of all apps. A build's host can put programs into them, and nothing records where an app was built.
+pub(crate) async fn delete_build_caches(operator: &Operator) -> Result<()> {
+    let store = of_cell(operator).await?;
+    // The sources first: without them, builds that are under way cannot store a cache again.
+    let kinds: [fn(&BlobName) -> bool; 2] =
+        [|name| name.as_str().starts_with("sources/"), is_build_cache];
+    for is_of_kind in kinds {
+        for name in names(operator).await? {
+            if is_of_kind(&name) {
+                store.delete(&name, DeleteOptions::default()).await?;
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn names_in(store: &dyn BlobStore) -> Result<BTreeSet<BlobName>> {

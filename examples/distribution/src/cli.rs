@@ -401,6 +401,13 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
         }
         // Before its record is removed: otherwise the host would write it again.
         was_admitted = identity::expel(store, &host).await?;
+        if is_worker {
+            let deleted = blobs::delete_build_caches(&operator).await;
+            deleted.context("the worker is locked out, but its build caches are not deleted: type this command again")?;
+            note(
+                "The build caches of all apps are deleted. Builds that are under way fail: push again.",
+            );
+        }
     }
     let command = operator::Command::Remove {
         host: host.clone(),

@@ -238,6 +238,42 @@ async fn a_restored_database_has_its_settings_and_gives_its_owner_no_rights() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_never_ends_does_not_delay_that_of_another_database() {
+    let world = World::new(54, |disk| Arc::new(disk)).await;
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let kept = world.start(&backend, 1, true);
+    let addr = primary(&backend, &world.service).await;
+    for name in ["other", "shop"] {
+        create(&addr, name).await;
+    }
+    world.proven().await;
+    let shop = client(&addr, "shop", "x").await.unwrap();
+    let fill = "
+        CREATE FUNCTION stall(int) RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
+            PERFORM pg_sleep(3600) WHERE session_user <> 'shop';
+            RETURN true;
+        END $$;
+        CREATE TABLE sales (number int CHECK (stall(number)));
+        INSERT INTO sales VALUES (1);";
+    shop.batch_execute(fill).await.unwrap();
+    let before = now(&shop).await;
+
+    let other = async {
+        let loads = "SELECT FROM pg_stat_activity WHERE datname = 'shop.new'";
+        while shop.query(loads, &[]).await.unwrap().is_empty() {
+            sleep(Duration::from_millis(50)).await;
+        }
+        let restored = kept.server.restore_at(&addr, "other", &before);
+        timeout(DEADLINE, restored).await
+    };
+    tokio::select! {
+        ended = kept.server.restore_at(&addr, "shop", &before) => panic!("{ended:?}"),
+        restored = other => restored.expect("the other database is restored").unwrap(),
+    };
+    kept.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_log_that_lacks_a_file_is_not_backed_up_as_whole() {
     let world = World::new(4, |disk| Arc::new(disk)).await;
     let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());

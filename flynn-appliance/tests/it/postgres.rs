@@ -194,6 +194,61 @@ async fn a_client_that_takes_all_locks_or_too_much_memory_ends_no_other_connecti
     member.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grant_by_another_user_does_not_keep_a_user_from_being_removed() {
+    let dir = directory();
+    let server = alone(dir.path(), 55).await;
+    let (addr, all) = (server.addr().to_string(), connect(&server).await);
+    // The second role is that of a restore.
+    let roles = r#"CREATE ROLE other LOGIN; CREATE ROLE "other.new" LOGIN"#;
+    all.batch_execute(roles).await.unwrap();
+    let shop = client(&addr, "shop", "x").await.unwrap();
+    let grant = r#"CREATE TABLE sales (); GRANT SELECT ON sales TO "other.new""#;
+    shop.batch_execute(grant).await.unwrap();
+    let lock = "BEGIN; GRANT SELECT ON sales TO other";
+    shop.batch_execute(lock).await.unwrap();
+
+    let databases = PostgresDatabases::new(Secret::new(SECRET));
+    let removed = timeout(DEADLINE, databases.remove(&addr, "other", "other")).await;
+    removed.expect("it does not wait for the lock").unwrap();
+    let left = "SELECT FROM pg_roles WHERE rolname LIKE 'other%' \
+                OR rolcanlogin AND rolname NOT IN ('flynn', 'shop')";
+    assert!(all.query(left, &[]).await.unwrap().is_empty());
+    server.stop(Stop::AtOnce).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_other_user_gets_into_a_database_that_is_being_made() {
+    let dir = directory();
+    let server = alone(dir.path(), 56).await;
+    let addr = server.addr().to_string();
+    let (all, locker) = (connect(&server).await, connect(&server).await);
+    // This delays the statement that revokes the rights of others.
+    let lock = "BEGIN; ALTER DATABASE template1 CONNECTION LIMIT 9";
+    locker.batch_execute(lock).await.unwrap();
+    let databases = PostgresDatabases::new(Secret::new(SECRET));
+    let other = Database {
+        name: "other".to_owned(),
+        user: "other".to_owned(),
+        password: Secret::new("x"),
+    };
+    let look = async {
+        let is_open = "SELECT datallowconn AND has_database_privilege('shop', oid, 'CONNECT') \
+                       FROM pg_database WHERE datname = 'other'";
+        loop {
+            if let Some(row) = all.query_opt(is_open, &[]).await.unwrap() {
+                locker.batch_execute("ROLLBACK").await.unwrap();
+                return row.get::<_, bool>(0);
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let (made, was_open) = tokio::join!(databases.create(&addr, &other), timeout(DEADLINE, look));
+    made.unwrap();
+    assert!(!was_open.expect("the database is made"));
+    server.stop(Stop::AtOnce).await.unwrap();
+}
+
 /// Otherwise it keeps its place for ever, and the copies behind it get nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_whose_upstream_lacks_the_log_that_it_needs_is_copied_anew() {
@@ -341,6 +396,15 @@ async fn a_copy_that_is_past_the_fork_of_its_upstreams_timeline_is_not_attached(
     for server in [new, ahead, behind] {
         server.stop(Stop::AtOnce).await.unwrap();
     }
+}
+
+/// A primary without a member or copies, which has the database `shop`.
+async fn alone(dir: &Path, test: u8) -> Postgres {
+    let server = Postgres::new(dir.join("1"), address(test, 1), Secret::new(SECRET)).unwrap();
+    server.create().await.unwrap();
+    server.lead(&Writes::Alone).await.unwrap();
+    create_shop(&server.addr().to_string()).await;
+    server
 }
 
 fn peer(server: &Postgres) -> Peer {

@@ -286,6 +286,17 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn looking_for_damage_ends_while_a_large_item_waits() {
+        let large = vec![7; 2 * QUEUE * BLOCK];
+        let mut reader = open(written(VERSION, &large).await).await.unwrap();
+        while reader.items.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        let fault = tokio::time::timeout(std::time::Duration::from_secs(30), reader.fault()).await;
+        assert!(fault.expect("the reader ends").is_none());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_backup_of_a_later_version_is_refused() {
         let opened = open(written(VERSION + 1, &[]).await).await;
         let error = opened.err().unwrap().to_string();

@@ -150,6 +150,8 @@ impl Reader {
     /// The file's damage, if any. Call it when an item could not be read to its end.
     pub(super) async fn fault(&mut self) -> Option<anyhow::Error> {
         self.items.close();
+        // The reading thread may be blocked on the content of a queued item: drop that item.
+        while self.items.recv().await.is_some() {}
         let read = self.reading.take()?.await.map_err(io::Error::other);
         let error = read.and_then(|read| read).err()?;
         Some(anyhow::Error::new(error).context("the backup is damaged or cut off"))

@@ -60,6 +60,9 @@ pub struct RestoreOptions {
     /// How long the hosts, and then the jobs, may take to come up, in seconds.
     #[arg(short, long, default_value_t = 120)]
     timeout: u64,
+    /// Leave the volume with this id empty, if it cannot be restored; may be repeated.
+    #[arg(long, value_name = "ID")]
+    without_volume: Vec<String>,
 }
 
 /// Makes the platform in a backup anew, on hosts that have none. `own` is this host's address.
@@ -93,7 +96,8 @@ pub async fn restore(
         options.min_hosts,
         limit,
     );
-    let restored = restore_all(operator, own, &mut platform, file, limit).await;
+    let without = &options.without_volume;
+    let restored = restore_all(operator, own, &mut platform, file, without, limit).await;
     platform.finish().await;
     let mut summary = restored?;
     summary.seconds = started.elapsed().as_secs_f64();
@@ -105,6 +109,7 @@ async fn restore_all(
     own: IpAddr,
     platform: &mut Bootstrap,
     mut file: Reader,
+    without: &[String],
     limit: Duration,
 ) -> Result<Summary> {
     let [hosts, jobs] = &Step::parse_all(STEPS)?[..] else {
@@ -132,7 +137,14 @@ async fn restore_all(
     settle(operator, limit).await?;
     platform.step(jobs).await?;
 
-    let contents = restore_contents(operator, &mut file, &volumes, &deployed, &mut summary);
+    let contents = restore_contents(
+        operator,
+        &mut file,
+        &volumes,
+        without,
+        &deployed,
+        &mut summary,
+    );
     if let Err(error) = contents.await {
         let Summary { slugs, volumes, .. } = summary;
         return Err(error.context(format!(
@@ -307,10 +319,12 @@ fn shortfall(state: &ClusterState, group: &Group) -> Option<String> {
 }
 
 /// Sends blobs to the blob store, and contents of volumes to their hosts. Of blobs, the `deployed` ones are counted.
+/// The volumes whose ids are in `without` stay empty.
 async fn restore_contents(
     operator: &Operator,
     file: &mut Reader,
     volumes: &BTreeMap<String, Volume>,
+    without: &[String],
     deployed: &BTreeSet<BlobName>,
     summary: &mut Summary,
 ) -> Result<()> {
@@ -320,8 +334,13 @@ async fn restore_contents(
         let (name, restored) = match volumes.get(&item.name) {
             Some(volume) => {
                 let name = format!("volume {} of app {}", volume.path, volume.app);
-                let restored = restore_volume(operator, &state, volume, item, summary);
-                (name, restored.await)
+                let restored = if without.contains(&volume.id) {
+                    note(&format!("Left empty: {name}."));
+                    skip(item).await
+                } else {
+                    restore_volume(operator, &state, volume, item, summary).await
+                };
+                (name, restored)
             }
             None => {
                 let name = item.name.clone();
@@ -404,9 +423,18 @@ async fn restore_volume(
     summary: &mut Summary,
 ) -> Result<()> {
     let host = client(operator, state, &volume.host_id)?;
-    host.write_volume(&volume.app, &volume.id, item.content)
-        .await?;
+    let id = &volume.id;
+    let written = host.write_volume(&volume.app, id, item.content).await;
+    written.with_context(|| {
+        format!("it cannot be written (`--without-volume {id}` restores all else)")
+    })?;
     summary.volumes += 1;
+    Ok(())
+}
+
+/// Reads an item to its end. Dropping it would end the reading of the whole file.
+async fn skip(mut item: Item) -> Result<()> {
+    while item.content.try_next().await?.is_some() {}
     Ok(())
 }
 

@@ -16,6 +16,7 @@ use tokio::{
     time::timeout,
 };
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
+use uuid::Uuid;
 
 use super::settings::USER;
 use crate::{Database, Databases, Error, Result};
@@ -82,8 +83,7 @@ impl Databases for PostgresDatabases {
         let server = Connection::open(addr, &self.secret, "postgres").await?;
         server.drop_database(name).await?;
         server.drop_copies(name).await?;
-        let user = escape::escape_identifier(user);
-        server.run(&format!("DROP ROLE IF EXISTS {user}")).await
+        server.drop_role(user).await
     }
 }
 
@@ -161,8 +161,21 @@ impl Connection {
         let new = format!("{database}.new");
         self.drop_database(&new).await?;
         self.drop_database(&format!("{database}.old")).await?;
-        let new = escape::escape_identifier(&new);
-        self.run(&format!("DROP ROLE IF EXISTS {new}")).await
+        self.drop_role(&new).await
+    }
+
+    /// Drops a role, or else locks it out and frees its name. Any user can prevent the drop, by granting the role something.
+    async fn drop_role(&self, name: &str) -> Result<()> {
+        let role = escape::escape_identifier(name);
+        let remove = format!("SET LOCAL lock_timeout = '1s'; DROP ROLE IF EXISTS {role}");
+        if self.run(&remove).await.is_ok() {
+            return Ok(());
+        }
+        let retire = format!(
+            "ALTER ROLE {role} NOLOGIN PASSWORD NULL; ALTER ROLE {role} RENAME TO removed_{}",
+            Uuid::new_v4().simple()
+        );
+        self.run(&retire).await
     }
 
     async fn drop_database(&self, name: &str) -> Result<()> {

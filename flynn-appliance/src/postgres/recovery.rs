@@ -162,8 +162,14 @@ impl Postgres {
             self.runner.finish(&dump, dumping),
             self.runner.finish(&restore, restoring)
         )?;
-        // This fails if the role owns anything, and then the copy must not be used.
-        server.run(&format!("DROP ROLE {new}")).await
+        let owned = "pg_shdepend JOIN pg_database ON pg_database.oid = dbid JOIN pg_roles ON pg_roles.oid = refobjid \
+                     WHERE deptype = 'o' AND rolname = datname AND datname";
+        if server.has(owned, &copy).await? {
+            return Err(Error::backup(
+                "a function of the database made objects as the user that restores it",
+            ));
+        }
+        Ok(())
     }
 
     /// Makes the data directory from the newest backup and all that was stored since.

@@ -40,7 +40,6 @@ impl Databases for PostgresDatabases {
     async fn create(&self, addr: &str, database: &Database) -> Result<()> {
         let server = Connection::open(addr, &self.secret, "postgres").await?;
         let user = escape::escape_identifier(&database.user);
-        let name = escape::escape_identifier(&database.name);
         if !server.has("pg_roles WHERE rolname", &database.user).await? {
             server
                 .run(&format!(
@@ -51,15 +50,12 @@ impl Databases for PostgresDatabases {
         server
             .set_password(&database.user, &database.password)
             .await?;
-        if !server
-            .has("pg_database WHERE datname", &database.name)
-            .await?
-        {
-            let create = format!("CREATE DATABASE {name} OWNER {user} TEMPLATE template0");
-            server.run(&create).await?;
-        }
-        let revoke = format!("REVOKE ALL ON DATABASE {name}, postgres, template1 FROM PUBLIC");
-        server.run(&revoke).await
+        server
+            .create_database(&database.name, &database.user)
+            .await?;
+        server
+            .run("REVOKE ALL ON DATABASE postgres, template1 FROM PUBLIC")
+            .await
     }
 
     async fn set_password(&self, addr: &str, user: &str, password: &Secret) -> Result<()> {
@@ -154,6 +150,23 @@ impl Connection {
         let name = escape::escape_literal(name);
         let count = format!("SELECT count(*) FROM {what} = {name}");
         Ok(self.ask(&count).await? != "0")
+    }
+
+    /// Makes a database that only its owner gets into, if it is not there.
+    pub(super) async fn create_database(&self, name: &str, owner: &str) -> Result<()> {
+        let exists = self.has("pg_database WHERE datname", name).await?;
+        let [name, owner] = [name, owner].map(escape::escape_identifier);
+        if !exists {
+            // Closed at first: a user who connects before the `REVOKE` would stay connected.
+            let create = format!(
+                "CREATE DATABASE {name} OWNER {owner} TEMPLATE template0 ALLOW_CONNECTIONS false"
+            );
+            self.run(&create).await?;
+        }
+        let open = format!(
+            "REVOKE ALL ON DATABASE {name} FROM PUBLIC; ALTER DATABASE {name} ALLOW_CONNECTIONS true"
+        );
+        self.run(&open).await
     }
 
     /// Drops the leftovers of a restore of `database`: its new and old copy, and the role that loaded it.

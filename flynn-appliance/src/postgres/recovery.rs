@@ -116,15 +116,11 @@ impl Postgres {
     ) -> Result<()> {
         let copy = format!("{database}.new");
         let (new, role) = (escape_identifier(&copy), escape_identifier(owner));
+        server.create_database(&copy, owner).await?;
         // Constraints, indexes and triggers call the owner's functions, which can undo `--role`. So the user that
         // restores must have no more rights than the owner.
-        for statement in [
-            format!("CREATE DATABASE {new} OWNER {role} TEMPLATE template0"),
-            format!("REVOKE ALL ON DATABASE {new} FROM PUBLIC"),
-            format!("CREATE ROLE {new} LOGIN IN ROLE {role}"),
-        ] {
-            server.run(&statement).await?;
-        }
+        let create = format!("CREATE ROLE {new} LOGIN IN ROLE {role}");
+        server.run(&create).await?;
         server.set_password(&copy, &self.settings.secret).await?;
 
         // Use the primary's version of the tools: others may write statements that it does not know.

@@ -43,7 +43,7 @@ pub struct Postgres {
     /// Locked by each call that uses the server.
     running: Mutex<Running>,
     archive: Option<Archive>,
-    /// Locked while a database is restored.
+    /// Locked while a restore uses the spare server.
     restoring: Mutex<()>,
 }
 

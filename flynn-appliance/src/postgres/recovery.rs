@@ -1,6 +1,6 @@
 //! Restores from backups. A spare server beside ours replays the log up to the wanted time.
 
-use std::{convert::Infallible, process::Stdio};
+use std::{convert::Infallible, fs::File, process::Stdio};
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use rustix::fs::{CWD, Mode, mkfifoat};
@@ -37,8 +37,18 @@ impl Postgres {
         time: &str,
     ) -> Result<Restored> {
         let archive = self.archive.as_ref().ok_or_else(no_archive)?;
-        let _turn = self.restoring.lock().await;
         let server = Connection::open(primary, &self.settings.secret, "postgres").await?;
+        // The lock ends with the connection. Apps cannot take it, because they do not get into this database.
+        let lock = format!(
+            "SET LOCAL lock_timeout = '5s'; SELECT pg_advisory_lock(hashtextextended({}, 0))",
+            escape_literal(database)
+        );
+        if server.run(&lock).await.is_err() && !server.is_closed() {
+            return Err(Error::backup(
+                "another restore of this database has not ended: wait for it",
+            ));
+        }
+        let turn = self.restoring.lock().await;
         let time = format!("{}::timestamptz", escape_literal(time));
         let time = moment(&server, &time).await?;
         // Without a backup of the present data, the restore could not be undone.
@@ -57,15 +67,25 @@ impl Postgres {
         let past = self
             .recover(archive, PAST, &good.base, Some(&time.text))
             .await;
-        let undo = match past {
+        let dumped = match past {
             Ok(past) => {
-                let undo = self.replace(&server, primary, &past, database).await;
+                let dumped = self.dump(&server, &past, database).await;
                 past.stop(Stop::AtOnce).await?;
-                undo
+                dumped
             }
             Err(error) => Err(error),
         };
         clear(&self.settings.dir.join(PAST)).await?;
+        // Loading runs the owner's functions, which may never end. Restores of other databases must not wait for that.
+        drop(turn);
+        let (owner, dump) = dumped?;
+        server.drop_copies(database).await?;
+        let replaced = async {
+            self.fill(&server, primary, dump, database, &owner).await?;
+            swap(&server, database).await
+        };
+        let undo = replaced.await;
+        server.drop_copies(database).await?;
         Ok(Restored {
             to: time.text,
             undo: undo?,
@@ -73,14 +93,13 @@ impl Postgres {
         })
     }
 
-    /// Replaces `database` on the primary `server` by its content on `past`. Returns the time that undoes this.
-    async fn replace(
+    /// The owner of `database` on `past`, and its dump for the primary `server`. The open file outlives the directory of `past`.
+    async fn dump(
         &self,
         server: &Connection,
-        primary: &str,
         past: &Self,
         database: &str,
-    ) -> Result<String> {
+    ) -> Result<(String, File)> {
         let owner = format!(
             "SELECT pg_get_userbyid(datdba) FROM pg_database WHERE datname = {}",
             escape_literal(database)
@@ -95,22 +114,31 @@ impl Postgres {
                 "there was no database {database} at that time"
             )));
         }
-        server.drop_copies(database).await?;
-        let replaced = async {
-            self.fill(server, primary, past, database, &owner).await?;
-            swap(server, database).await
-        };
-        let replaced = replaced.await;
-        server.drop_copies(database).await?;
-        replaced
+        // Use the primary's version of the tools: others may write statements that it does not know.
+        let program = versions::program(server.version().await?, "pg_dump")?;
+        past.settings.write_credentials(&self.runner)?;
+        let from = past
+            .settings
+            .conninfo(&self.id, &past.settings.addr.to_string());
+        let path = past.settings.dir.join("dump");
+        let args = [
+            "--format=custom".to_owned(),
+            "--compress=1".to_owned(),
+            "--no-sync".to_owned(),
+            format!("--file={}", path.display()),
+            format!("--dbname={from} dbname={}", quoted(database)),
+        ];
+        self.runner.run(&program, args).await?;
+        let dump = File::open(&path).map_err(|source| file(&path, source))?;
+        Ok((owner, dump))
     }
 
-    /// Loads `database` from `past` into `<database>.new` on the primary.
+    /// Loads `dump` into `<database>.new` on the primary.
     async fn fill(
         &self,
         server: &Connection,
         primary: &str,
-        past: &Self,
+        dump: File,
         database: &str,
         owner: &str,
     ) -> Result<()> {
@@ -123,28 +151,10 @@ impl Postgres {
         server.run(&create).await?;
         server.set_password(&copy, &self.settings.secret).await?;
 
-        // Use the primary's version of the tools: others may write statements that it does not know.
-        let version = server.version().await?;
-        let dump = versions::program(version, "pg_dump")?;
-        let restore = versions::program(version, "pg_restore")?;
-        past.settings.write_credentials(&self.runner)?;
+        let restore = versions::program(server.version().await?, "pg_restore")?;
         self.settings.write_credentials(&self.runner)?;
-        let from = past
-            .settings
-            .conninfo(&self.id, &past.settings.addr.to_string());
-        let from = format!("--dbname={from} dbname={}", quoted(database));
         let to = self.settings.conninfo(&self.id, primary);
         let to = format!("--dbname={to} dbname={0} user={0}", quoted(&copy));
-        let args = [
-            "--format=custom".to_owned(),
-            "--compress=0".to_owned(),
-            from,
-        ];
-        let mut dumping = self
-            .runner
-            .spawn(&dump, args, (Stdio::null(), Stdio::piped()))?;
-        let content = dumping.stdout.take().expect("it is piped").into_owned_fd();
-        let content = content.map_err(|source| file(&dump, source))?;
         let args = [
             "--exit-on-error".to_owned(),
             "--no-owner".to_owned(),
@@ -153,11 +163,8 @@ impl Postgres {
         ];
         let restoring = self
             .runner
-            .spawn(&restore, args, (content.into(), Stdio::null()))?;
-        tokio::try_join!(
-            self.runner.finish(&dump, dumping),
-            self.runner.finish(&restore, restoring)
-        )?;
+            .spawn(&restore, args, (dump.into(), Stdio::null()))?;
+        self.runner.finish(&restore, restoring).await?;
         let owned = "pg_shdepend JOIN pg_database ON pg_database.oid = dbid JOIN pg_roles ON pg_roles.oid = refobjid \
                      WHERE deptype = 'o' AND rolname = datname AND datname";
         if server.has(owned, &copy).await? {

@@ -174,7 +174,11 @@ pub(super) async fn rewind(
     let cluster = provider.cluster(&name)?;
     let primary = cluster.primary(&provider.store).await.map_err(refused)?;
     let backups = provider.databases.backups(&cluster).map_err(refused)?;
-    let turn = provider.restoring.lock_owned().await;
+    let turn = match provider.kind {
+        // It takes turns by itself, and only for the part that an app cannot prolong.
+        Kind::Postgres => None,
+        _ => Some(provider.restoring.lock_owned().await),
+    };
     // In a task, so that a client that goes away leaves no database half restored.
     let restoring = tokio::spawn(async move {
         let restored = backups

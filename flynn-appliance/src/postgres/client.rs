@@ -16,6 +16,7 @@ use tokio::{
     time::timeout,
 };
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
+use uuid::Uuid;
 
 use super::settings::USER;
 use crate::{Database, Databases, Error, Result};
@@ -39,7 +40,6 @@ impl Databases for PostgresDatabases {
     async fn create(&self, addr: &str, database: &Database) -> Result<()> {
         let server = Connection::open(addr, &self.secret, "postgres").await?;
         let user = escape::escape_identifier(&database.user);
-        let name = escape::escape_identifier(&database.name);
         if !server.has("pg_roles WHERE rolname", &database.user).await? {
             server
                 .run(&format!(
@@ -50,15 +50,12 @@ impl Databases for PostgresDatabases {
         server
             .set_password(&database.user, &database.password)
             .await?;
-        if !server
-            .has("pg_database WHERE datname", &database.name)
-            .await?
-        {
-            let create = format!("CREATE DATABASE {name} OWNER {user} TEMPLATE template0");
-            server.run(&create).await?;
-        }
-        let revoke = format!("REVOKE ALL ON DATABASE {name}, postgres, template1 FROM PUBLIC");
-        server.run(&revoke).await
+        server
+            .create_database(&database.name, &database.user)
+            .await?;
+        server
+            .run("REVOKE ALL ON DATABASE postgres, template1 FROM PUBLIC")
+            .await
     }
 
     async fn set_password(&self, addr: &str, user: &str, password: &Secret) -> Result<()> {
@@ -82,8 +79,7 @@ impl Databases for PostgresDatabases {
         let server = Connection::open(addr, &self.secret, "postgres").await?;
         server.drop_database(name).await?;
         server.drop_copies(name).await?;
-        let user = escape::escape_identifier(user);
-        server.run(&format!("DROP ROLE IF EXISTS {user}")).await
+        server.drop_role(user).await
     }
 }
 
@@ -156,13 +152,43 @@ impl Connection {
         Ok(self.ask(&count).await? != "0")
     }
 
+    /// Makes a database that only its owner gets into, if it is not there.
+    pub(super) async fn create_database(&self, name: &str, owner: &str) -> Result<()> {
+        let exists = self.has("pg_database WHERE datname", name).await?;
+        let [name, owner] = [name, owner].map(escape::escape_identifier);
+        if !exists {
+            // Closed at first: a user who connects before the `REVOKE` would stay connected.
+            let create = format!(
+                "CREATE DATABASE {name} OWNER {owner} TEMPLATE template0 ALLOW_CONNECTIONS false"
+            );
+            self.run(&create).await?;
+        }
+        let open = format!(
+            "REVOKE ALL ON DATABASE {name} FROM PUBLIC; ALTER DATABASE {name} ALLOW_CONNECTIONS true"
+        );
+        self.run(&open).await
+    }
+
     /// Drops the leftovers of a restore of `database`: its new and old copy, and the role that loaded it.
     pub(super) async fn drop_copies(&self, database: &str) -> Result<()> {
         let new = format!("{database}.new");
         self.drop_database(&new).await?;
         self.drop_database(&format!("{database}.old")).await?;
-        let new = escape::escape_identifier(&new);
-        self.run(&format!("DROP ROLE IF EXISTS {new}")).await
+        self.drop_role(&new).await
+    }
+
+    /// Drops a role, or else locks it out and frees its name. Any user can prevent the drop, by granting the role something.
+    async fn drop_role(&self, name: &str) -> Result<()> {
+        let role = escape::escape_identifier(name);
+        let remove = format!("SET LOCAL lock_timeout = '1s'; DROP ROLE IF EXISTS {role}");
+        if self.run(&remove).await.is_ok() {
+            return Ok(());
+        }
+        let retire = format!(
+            "ALTER ROLE {role} NOLOGIN PASSWORD NULL; ALTER ROLE {role} RENAME TO removed_{}",
+            Uuid::new_v4().simple()
+        );
+        self.run(&retire).await
     }
 
     async fn drop_database(&self, name: &str) -> Result<()> {

@@ -156,6 +156,8 @@ impl Reader {
     /// The file's damage, if any. Call it when an item could not be read to its end.
     pub(super) async fn fault(&mut self) -> Option<anyhow::Error> {
         self.items.close();
+        // The reading thread may be blocked on the content of a queued item: drop that item.
+        while self.items.recv().await.is_some() {}
         let read = self.reading.take()?.await.map_err(io::Error::other);
         let error = read.and_then(|read| read).err()?;
         Some(anyhow::Error::new(error).context("the backup is damaged or cut off"))
@@ -295,6 +297,17 @@ mod tests {
         assert_eq!((&*item.name, read.concat()), ("large", large));
         assert_eq!(reader.json::<u32>("small").await.unwrap(), 1);
         assert!(reader.next().await.unwrap().is_none());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn looking_for_damage_ends_while_a_large_item_waits() {
+        let large = vec![7; 2 * QUEUE * BLOCK];
+        let mut reader = open(written(VERSION, &large).await).await.unwrap();
+        while reader.items.is_empty() {
+            tokio::task::yield_now().await;
+        }
+        let fault = tokio::time::timeout(std::time::Duration::from_secs(30), reader.fault()).await;
+        assert!(fault.expect("the reader ends").is_none());
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -61,6 +61,9 @@ pub struct RestoreOptions {
     /// How long the hosts, and then the jobs, may take to come up, in seconds.
     #[arg(short, long, default_value_t = 120)]
     timeout: u64,
+    /// Leave the volume with this id empty, if it cannot be restored; may be repeated.
+    #[arg(long, value_name = "ID")]
+    without_volume: Vec<String>,
 }
 
 /// Makes the platform in a backup anew, on hosts that have none. `own` is this host's address.
@@ -94,7 +97,17 @@ pub async fn restore(
         options.min_hosts,
         limit,
     );
-    let restored = restore_all(operator, own, &mut platform, file, &head.down, limit).await;
+    let without = &options.without_volume;
+    let restored = restore_all(
+        operator,
+        own,
+        &mut platform,
+        file,
+        &head.down,
+        without,
+        limit,
+    )
+    .await;
     platform.finish().await;
     let mut summary = restored?;
     summary.seconds = started.elapsed().as_secs_f64();
@@ -107,6 +120,7 @@ async fn restore_all(
     platform: &mut Bootstrap,
     mut file: Reader,
     down: &BTreeSet<GroupId>,
+    without: &[String],
     limit: Duration,
 ) -> Result<Summary> {
     let [hosts, jobs] = &Step::parse_all(STEPS)?[..] else {
@@ -135,7 +149,14 @@ async fn restore_all(
     settle(operator, limit).await?;
     platform.step(jobs).await?;
 
-    let contents = restore_contents(operator, &mut file, &volumes, &deployed, &mut summary);
+    let contents = restore_contents(
+        operator,
+        &mut file,
+        &volumes,
+        without,
+        &deployed,
+        &mut summary,
+    );
     if let Err(error) = contents.await {
         let Summary { slugs, volumes, .. } = summary;
         return Err(error.context(format!(
@@ -296,10 +317,12 @@ async fn all_run(operator: &Operator, down: &BTreeSet<GroupId>, limit: Duration)
 }
 
 /// Sends blobs to the blob store, and contents of volumes to their hosts. Of blobs, the `deployed` ones are counted.
+/// The volumes whose ids are in `without` stay empty.
 async fn restore_contents(
     operator: &Operator,
     file: &mut Reader,
     volumes: &BTreeMap<String, Volume>,
+    without: &[String],
     deployed: &BTreeSet<BlobName>,
     summary: &mut Summary,
 ) -> Result<()> {
@@ -315,8 +338,13 @@ async fn restore_contents(
         let (name, restored) = match volumes.get(&item.name) {
             Some(volume) => {
                 let name = format!("volume {} of app {}", volume.path, volume.app);
-                let restored = restore_volume(operator, &state, volume, item, summary);
-                (name, restored.await)
+                let restored = if without.contains(&volume.id) {
+                    note(&format!("Left empty: {name}."));
+                    leave_empty(operator, &state, volume, item).await
+                } else {
+                    restore_volume(operator, &state, volume, item, summary).await
+                };
+                (name, restored)
             }
             None => {
                 let name = item.name.clone();
@@ -399,10 +427,25 @@ async fn restore_volume(
     summary: &mut Summary,
 ) -> Result<()> {
     let host = client(operator, state, &volume.host_id)?;
-    host.write_volume(&volume.app, &volume.id, item.content)
-        .await?;
+    let id = &volume.id;
+    let written = host.write_volume(&volume.app, id, item.content).await;
+    written.with_context(|| {
+        format!("it cannot be written (`--without-volume {id}` restores all else)")
+    })?;
     summary.volumes += 1;
     Ok(())
+}
+
+async fn leave_empty(
+    operator: &Operator,
+    state: &ClusterState,
+    volume: &Volume,
+    mut item: Item,
+) -> Result<()> {
+    // Dropping the item would end the reading of the whole file.
+    while item.content.try_next().await?.is_some() {}
+    let host = client(operator, state, &volume.host_id)?;
+    Ok(host.make_volume(&volume.app, &volume.id).await?)
 }
 
 /// There while a restore goes on, or when it was interrupted.

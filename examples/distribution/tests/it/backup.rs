@@ -23,6 +23,7 @@ pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Own: a_damaged_record_does_not_stop_a_backup,
     Own: an_incomplete_backup_replaces_no_file,
     Own: a_restore_does_not_wait_for_what_was_down_at_the_backup,
+    Own: a_restore_can_leave_out_a_volume_that_cannot_be_written,
     Own: a_damaged_blob_does_not_stop_a_backup,
     Own: a_missing_volume_is_reported_and_begins_empty_only_on_request,
 };
@@ -91,6 +92,36 @@ fn a_restore_does_not_wait_for_what_was_down_at_the_backup() -> Result<()> {
     says(
         &String::from_utf8(restored.stderr)?,
         &["giant was down at the backup"],
+    )
+}
+
+fn a_restore_can_leave_out_a_volume_that_cannot_be_written() -> Result<()> {
+    let mut old = Cluster::boot(1)?;
+    pushed(&old, "diary")?;
+    old.flynn(&["-a", "diary", "volume", "add", "web", "/data"])?;
+    let listed = old.flynn_json(&["-a", "diary", "volume"])?;
+    let field = |name: &str| listed[0][name].as_str().context("a volume has it");
+    let (owner, id) = (field("app")?, field("id")?);
+    let volumes = old.bed.hosts()[0].data_dir.join("volumes");
+    // tar packs such a path, but cannot unpack it.
+    let mut deep = std::process::Command::new("mkdir");
+    deep.args(["-p", &format!("{}/", "x".repeat(250)).repeat(20)]);
+    checked(
+        deep.current_dir(volumes.join(owner).join(id)).output()?,
+        "mkdir",
+    )?;
+    checked(back_up(&old, "backup")?, "backup")?;
+    old.stop()?;
+
+    let new = Cluster::hosts(1)?;
+    let mut restore = new.flynn_host(0, &["restore", "backup"]);
+    restore.args(["--passphrase-file", "passphrase"]);
+    restore.current_dir(old.dir());
+    refused(&restore.output()?, &[&format!("--without-volume {id}")])?;
+    let restored = checked(restore.args(["--without-volume", id]).output()?, "restore")?;
+    says(
+        &String::from_utf8(restored.stderr)?,
+        &["Left empty: volume /data"],
     )
 }
 

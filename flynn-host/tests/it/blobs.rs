@@ -275,10 +275,10 @@ async fn an_upload_that_outlasts_its_build_is_not_stored() {
         let deleted = receiver.delete(&source, DeleteOptions::default()).await;
         deleted.map(|()| "late")
     });
-    let request = http::Request::put(format!("/caches/app.tgz?{}", capability.to_query()));
+    let request = ::http::Request::put(format!("/caches/app.tgz?{}", capability.to_query()));
     let request = request.body(axum::body::Body::from_stream(body)).unwrap();
     let answer = server.answer(request).await;
-    assert_eq!(answer.status(), http::StatusCode::FORBIDDEN);
+    assert_eq!(answer.status(), ::http::StatusCode::FORBIDDEN);
     assert_eq!(read(&store, "caches/app.tgz").await.unwrap(), "old");
 }
 

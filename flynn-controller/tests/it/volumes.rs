@@ -182,6 +182,32 @@ async fn a_removed_volume_can_be_restored_for_a_week_though_its_app_was_deleted(
 }
 
 #[tokio::test]
+async fn a_change_that_is_refused_during_a_deployment_leaves_no_directory() {
+    // Without a controller, the deployment does not end.
+    let world = World::with_hosts(2).await;
+    let streams = Arc::new(FakeStreams::new());
+    let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
+    let app = platform.create_app(App::named("blog")).await.unwrap();
+    let old = platform.create_release(release_of(&app, "ok"));
+    let old = old.await.unwrap();
+    platform.set_release("blog", &old.id).await.unwrap();
+    platform.scale(scale_to(&old, 1)).await.unwrap();
+    let added = platform.add_volume("blog", data("/data", "host0"));
+    let volume = added.await.unwrap();
+    let new = platform.create_release(release_of(&app, "sleep"));
+    let new = new.await.unwrap();
+    platform.deploy("blog", &new.id).await.unwrap();
+
+    let added = platform.add_volume("blog", data("/cache", "")).await;
+    let moved = platform.move_volume("blog", "/data", "host1").await;
+    for refused in [added, moved] {
+        let error = refused.unwrap_err().to_string();
+        assert!(error.contains("is in progress"), "{error}");
+    }
+    assert_eq!(*streams.made.lock(), [format!("host0/{}", volume.id)]);
+}
+
+#[tokio::test]
 async fn a_volume_is_given_another_size_and_removed_ones_of_one_path_are_told_apart() {
     let mut world = World::with_hosts(3).await;
     let _controller = world.controller();

@@ -617,22 +617,21 @@ fn a_job_over_its_limit_is_killed_at_once_also_while_it_stops_and_its_status_say
     assert_eq!(f.status("a").phase, Phase::Done);
 }
 
+fn with_volume(name: &str, volume: &str) -> Arc<Job> {
+    let volumes = vec![Volume {
+        name: volume.to_owned(),
+        host: HostId::parse("h").ok(),
+        ..Volume::default()
+    }];
+    let spec = JobSpec {
+        volumes,
+        ..JobSpec::default()
+    };
+    job(name, spec)
+}
+
 #[test]
 fn a_job_waits_until_a_stopping_job_has_left_its_volume() {
-    let with_volume = |name: &str, volume: &str| {
-        let volumes = vec![Volume {
-            name: volume.to_owned(),
-            host: HostId::parse("h").ok(),
-            ..Volume::default()
-        }];
-        job(
-            name,
-            JobSpec {
-                volumes,
-                ..JobSpec::default()
-            },
-        )
-    };
     let mut f = Fixture::new();
     f.run(0, &with_volume("old", "data"));
     // A host that was cut off hears of both changes at once.
@@ -646,4 +645,13 @@ fn a_job_waits_until_a_stopping_job_has_left_its_volume() {
     assert!(commands.contains(&Command::Prepare(other, 1)));
     f.at(2, Event::Exited(id("old"), 1, exit(0, 2)));
     assert!(f.at(3, Event::Deleted(id("old"), 1)).contains(&prepare));
+}
+
+#[test]
+fn a_job_that_is_stopped_while_it_fetches_its_files_holds_no_volume() {
+    let mut f = Fixture::new();
+    f.at(0, Event::Assigned(vec![with_volume("old", "data")]));
+    let new = with_volume("new", "data");
+    let commands = f.at(1, Event::Assigned(vec![Arc::clone(&new)]));
+    assert!(commands.contains(&Command::Prepare(new, 1)));
 }

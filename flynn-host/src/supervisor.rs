@@ -346,16 +346,14 @@ impl Supervisor {
         let Some(queued) = self.jobs.get(id) else {
             return false;
         };
-        let mut volumes = queued
-            .job
-            .spec
-            .volumes
-            .iter()
-            .filter(|it| it.host.is_some());
-        volumes.any(|own| {
+        // A job that is stopped while it fetches its files never starts, but the fetch may take minutes.
+        let is_leaving =
+            |job: &&JobState| job.is_stopping && job.may_run() && job.stage != Stage::Preparing;
+        let volumes = &queued.job.spec.volumes;
+        volumes.iter().filter(|it| it.host.is_some()).any(|own| {
             self.jobs
                 .values()
-                .filter(|other| other.is_stopping && other.may_run())
+                .filter(is_leaving)
                 .flat_map(|other| &other.job.spec.volumes)
                 .any(|held| held.owner == own.owner && held.name == own.name)
         })

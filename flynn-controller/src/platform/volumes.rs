@@ -150,25 +150,32 @@ impl Platform {
             ..Volume::default()
         };
         let add = |volumes: &mut Vec<Volume>| add(volumes, volume.clone());
-        // A trial, so that a refused volume leaves no directory.
-        let mut trial = present;
-        add(&mut trial)?;
-        self.make_directory(&state, &volume.host_id, &volume)
-            .await?;
-        self.change_volume(app, &volume, &add).await
+        self.place_volume(&state, app, &volume, &add).await
     }
 
-    /// Makes a volume's directory on a host. Call it before the record names that host, or jobs would find the volume missing.
-    async fn make_directory(
+    /// Makes a change that adds or moves volumes. Their directories are made first, or jobs would find them missing.
+    async fn place_volume(
         &self,
         state: &ClusterState,
-        host: &str,
+        app: &App,
         volume: &Volume,
-    ) -> Result<()> {
-        match (&self.streams, host_of(state, host)) {
-            (Some(streams), Some(host)) => streams.make_volume(&host.host, &mounted(volume)).await,
-            _ => Ok(()),
+        change: &VolumeChange<'_>,
+    ) -> Result<Volume> {
+        // A trial that writes nothing, so that a refused change leaves no directory.
+        let unchanged = |_: &mut Vec<Volume>| Ok(());
+        let before = self.store.change_volumes(app.first_name(), &unchanged);
+        let before = before.await?;
+        let mut after = before.clone();
+        change(&mut after)?;
+        after.retain(|it| !before.contains(it));
+        for placed in &after {
+            if let Some(streams) = &self.streams
+                && let Some(host) = host_of(state, &placed.host_id)
+            {
+                streams.make_volume(&host.host, &mounted(placed)).await?;
+            }
         }
+        self.change_volume(app, volume, change).await
     }
 
     /// Lets the jobs of a volume's process type run on another host, with all volumes of the type: on `host`, or if that is
@@ -191,16 +198,11 @@ impl Platform {
             )));
         }
         let host = choose_host(&state, &group, host, &volume.host_id)?;
-        for other in self.store.volumes_of(app.first_name()).await? {
-            if other.job_type == volume.job_type && other.decommissioned_at.is_none() {
-                self.make_directory(&state, &host, &other).await?;
-            }
-        }
         let change = |volumes: &mut Vec<Volume>| {
             relocate(volumes, &volume.job_type, &host);
             Ok(())
         };
-        self.change_volume(&app, &volume, &change).await
+        self.place_volume(&state, &app, &volume, &change).await
     }
 
     /// Takes a volume away from its app. It can be restored for [`Volume::KEPT`]; then its content is deleted.

@@ -239,3 +239,32 @@ fn a_name_that_got_no_answer_is_looked_up_again() {
         assert_eq!(service.view().endpoints.len(), 1);
     });
 }
+
+#[test]
+fn a_second_lookup_does_not_risk_the_instances_that_have_an_address() {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .max_blocking_threads(1)
+        .build()
+        .unwrap();
+    runtime.block_on(async {
+        let context = ServiceContext {
+            source: Arc::new(StaticSource::new().with(name(), ["localhost:1", "no-port"])),
+            balancer: Arc::new(LeastLoaded),
+            key: CookieKey::new([0; 32]),
+            zone: None,
+            counters: Arc::default(),
+        };
+        let service = Service::start(name(), context);
+        service.known().await;
+        assert_eq!(service.view().endpoints.len(), 1);
+        // From now on all lookups hang, as in an outage of DNS.
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        let _hanging = tokio::task::spawn_blocking(move || released.recv());
+        for _ in 0..600 {
+            tokio::time::advance(Duration::from_millis(100)).await;
+        }
+        assert_eq!(service.view().endpoints.len(), 1);
+    });
+}

@@ -215,6 +215,26 @@ async fn an_order_goes_on_when_the_worker_dies_in_the_middle() {
     assert_eq!(key.expose(), order);
 }
 
+#[tokio::test]
+async fn one_app_cannot_use_up_the_orders_of_the_account() {
+    let greedy = |n| auto(&format!("n{n}.{}", Pebble::BLOCKED)).with_parent_ref("greedy");
+    let edge = Edge::start((0..101).map(greedy).collect(), |_| {}).await;
+    let held_back = until("an order to be held back", async || {
+        let routes = edge.stage.routes.list().await.unwrap();
+        let rules = routes.iter().filter_map(|it| it.route.rule.as_http());
+        let mut problems = rules.filter_map(|rule| rule.tls_problem.as_deref());
+        let is_told = problems.any(|it| it.contains("many certificates"));
+        is_told.then_some(())
+    });
+    let held_back = timeout(Duration::from_secs(25), held_back).await;
+    held_back.expect("the app has a budget");
+
+    let other = auto("a.test").with_parent_ref("modest");
+    let added = edge.stage.routes.put(other, Condition::Absent);
+    added.await.unwrap();
+    edge.certificate("a.test").await;
+}
+
 /// Routes that somebody else always changes first.
 #[derive(Debug)]
 struct Contended(MemoryRouteStore);

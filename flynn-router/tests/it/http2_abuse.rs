@@ -159,6 +159,31 @@ async fn requests_count_as_connections_beyond_the_first_of_each() {
     assert_eq!(waiting.len(), 3);
 }
 
+#[tokio::test]
+async fn requests_count_for_the_share_of_their_address() {
+    let backend =
+        Backend::start(|mut conn| async move { while conn.request().await.is_some() {} }).await;
+    let stage = Stage::limited(&[backend.addr], |limits| {
+        limits.max_connections = 256;
+        limits.head_timeout = Duration::from_secs(600);
+    })
+    .await;
+    let mut silent = Vec::new();
+    for _ in 0..100 {
+        silent.push(stage.connect().await);
+    }
+    let mut client = Client::connect(stage.addr).await;
+    let mut waiting = Vec::new();
+    for _ in 0..40 {
+        let request = Request::get("http://test/").body(()).unwrap();
+        let send = client.ready().await.unwrap();
+        waiting.push(send.send_request(request, true).unwrap().0);
+    }
+    let last = tokio::time::timeout(Duration::from_secs(10), waiting.pop().unwrap()).await;
+    let refused = last.expect("an address gets only 128").unwrap_err();
+    assert_eq!(refused.reason(), Some(Reason::REFUSED_STREAM));
+}
+
 /// Frames that cost a client nothing: each kind must end in a refusal, or be answered as slowly as the client reads.
 #[tokio::test]
 async fn floods_of_frames_do_not_fill_the_memory() {

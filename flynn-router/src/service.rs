@@ -282,14 +282,15 @@ impl Follower {
         let mut retry: Option<(InstanceSet, Instant)> = None;
         loop {
             tokio::select! {
-                Some(set) = sets.next() => retry = self.apply(set).await,
+                Some(set) = sets.next() => retry = self.apply(set, &[]).await,
                 now = sweep.tick() => {
                     self.state.budget.age();
                     self.state.eject_outliers(now);
                     self.state.view.load().endpoints.iter().for_each(|e| e.pool().sweep(now));
                     self.state.leaving.lock().retain(|e| e.requests() > 0);
                     if let Some((set, _)) = retry.take_if(|(_, at)| *at <= now) {
-                        retry = self.apply(set).await;
+                        let view = self.state.view.load_full();
+                        retry = self.apply(set, &view.endpoints).await;
                     }
                 }
             }
@@ -297,12 +298,18 @@ impl Follower {
     }
 
     /// Puts `set` into use. If an instance had to be left out, returns the set and the time to apply it again.
-    async fn apply(&self, set: InstanceSet) -> Option<(InstanceSet, Instant)> {
+    ///
+    /// The instances in `known` keep their addresses, so that a second attempt cannot lose those that the first one found.
+    async fn apply(
+        &self,
+        set: InstanceSet,
+        known: &[Arc<Endpoint>],
+    ) -> Option<(InstanceSet, Instant)> {
         /// Long enough for lookups that timed out to give their threads back.
         const LOOK_AGAIN: Duration = Duration::from_secs(30);
         /// How many names are looked up at a time; each lookup takes a thread.
         const MAX_LOOKUPS: usize = 64;
-        let lookups: Vec<_> = set.instances.iter().map(resolve).collect();
+        let lookups: Vec<_> = set.instances.iter().map(|it| resolve(it, known)).collect();
         let addrs: Vec<_> = futures::stream::iter(lookups)
             .buffered(MAX_LOOKUPS)
             .collect()
@@ -352,11 +359,14 @@ impl Follower {
     }
 }
 
-/// The address of an instance, looked up if it is a name.
-async fn resolve(instance: &Instance) -> std::io::Result<SocketAddr> {
+/// The address of an instance, looked up if it is a name and not `known`.
+async fn resolve(instance: &Instance, known: &[Arc<Endpoint>]) -> std::io::Result<SocketAddr> {
     const LIMIT: Duration = Duration::from_secs(5);
     if let Ok(addr) = instance.addr.parse() {
         return Ok(addr);
+    }
+    if let Some(endpoint) = known.iter().find(|it| *it.id() == instance.id) {
+        return Ok(endpoint.addr());
     }
     let mut addrs = timeout(LIMIT, tokio::net::lookup_host(&instance.addr)).await??;
     addrs

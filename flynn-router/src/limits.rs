@@ -23,8 +23,8 @@ pub struct Limits {
     /// the others are dropped.
     ///
     /// One client address (for IPv6: one /64 network) also gets at most half of the HTTP and HTTPS connections that other addresses
-    /// leave free, as if there were at least 256. Its further connections are closed. This does not apply to
-    /// [trusted proxies](crate::Builder::with_trusted_proxies), but to the clients that they name with the PROXY protocol.
+    /// leave free, as if there were at least 256. Further HTTP/2 streams count as connections. Beyond that share, connections are closed
+    /// and streams refused. This does not apply to [trusted proxies](crate::Builder::with_trusted_proxies), but to the clients that they name with the PROXY protocol.
     ///
     /// Default 16,384, or a third of the files that the process may open, since each client takes a connection to a backend, too.
     pub max_connections: usize,

@@ -63,7 +63,7 @@ pub(crate) struct Proxy {
     pub(crate) drain: Arc<Drain>,
     /// One permit for each connection to an HTTP or HTTPS port, and each HTTP/2 stream beyond the first of its connection.
     pub(crate) permits: Arc<Semaphore>,
-    /// The same connections, by the client's address, so that one client cannot take all. Those of trusted proxies do not count.
+    /// The same connections and streams, by the client's address, so that one client cannot take all. Those of trusted proxies do not count.
     pub(crate) client_permits: Arc<FairPermits>,
     /// One permit for each connection or session of a TCP, UDP or TLS passthrough route. These may last for ever, so they have
     /// a bound of their own and cannot lock HTTP out.

@@ -10,7 +10,7 @@ use super::{
     origin::{Origin, is_in},
     preamble, tcp,
 };
-use crate::{filter::client_key, stream::Stream, tls};
+use crate::{stream::Stream, tls};
 
 /// Serves a client until it leaves or the router stops. With an `acceptor`, the client must use TLS.
 pub(crate) async fn serve(
@@ -35,16 +35,19 @@ pub(crate) async fn serve(
             }
         }
     }
-    let _share = if is_in(&proxy.trusted, peer.ip().to_canonical()) {
-        None
-    } else {
-        let client: Arc<str> = client_key(peer.ip()).to_string().into();
-        let Some(permit) = proxy.client_permits.try_acquire(&client) else {
-            tracing::debug!(%peer, "this address has its share of the connections");
-            return;
-        };
-        Some(permit)
+    let scheme = match acceptor {
+        Some(_) => "https",
+        None => "http",
     };
+    let origin = Origin::new(peer.ip(), local.port(), scheme, &proxy.trusted);
+    let origin = Arc::new(origin);
+    let share = origin
+        .share()
+        .map(|it| proxy.client_permits.try_acquire(&it));
+    if matches!(share, Some(None)) {
+        tracing::debug!(%peer, "this address has its share of the connections");
+        return;
+    }
     if acceptor.is_some()
         && let Some(table) = proxy.tls.load_full()
     {
@@ -59,12 +62,6 @@ pub(crate) async fn serve(
             return tcp::serve(Arc::clone(&proxy), target, stream, peer, local).await;
         }
     }
-    let scheme = match acceptor {
-        Some(_) => "https",
-        None => "http",
-    };
-    let origin = Origin::new(peer.ip(), local.port(), scheme, &proxy.trusted);
-    let origin = Arc::new(origin);
     let stream = match &acceptor {
         None => Stream::Tcp(stream),
         Some(acceptor) => {

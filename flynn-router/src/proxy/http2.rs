@@ -23,6 +23,7 @@ use h2::{
 use http::Request;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
+    sync::OwnedSemaphorePermit,
     time::{Instant, timeout},
 };
 
@@ -38,6 +39,7 @@ use super::{
     downstream::Downstream,
     exchange::{Exchange, Next},
     origin::Origin,
+    permits::FairPermit,
 };
 use crate::{body::Framing, forward::translate, limits::Limits, timer::Timer};
 
@@ -67,6 +69,7 @@ pub(super) async fn serve(
         exchanges: FuturesUnordered::new(),
         spare: Vec::new(),
         resets: 0,
+        share: origin.share(),
         proxy,
         origin,
     };
@@ -116,6 +119,8 @@ struct Streams {
     /// Exchanges of finished requests, for reuse.
     spare: Vec<Exchange>,
     resets: u32,
+    /// See [`Origin::share`].
+    share: Option<Arc<str>>,
     proxy: Arc<Proxy>,
     origin: Arc<Origin>,
 }
@@ -211,10 +216,10 @@ impl Streams {
     fn begin(&mut self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
         let permit = match self.exchanges.is_empty() {
             true => None,
-            false => match Arc::clone(&self.proxy.permits).try_acquire_owned() {
-                Ok(permit) => Some(permit),
+            false => match self.permits() {
+                Some(permits) => Some(permits),
                 // The request was not processed, so the client may retry it.
-                Err(_) => return respond.send_reset(Reason::REFUSED_STREAM),
+                None => return respond.send_reset(Reason::REFUSED_STREAM),
             },
         };
         let new = || Exchange::new(Arc::clone(&self.proxy), Arc::clone(&self.origin));
@@ -224,6 +229,16 @@ impl Streams {
             drop(permit);
             (was_answered, exchange)
         }));
+    }
+
+    /// Takes what a further connection of this client would need.
+    fn permits(&self) -> Option<(OwnedSemaphorePermit, Option<FairPermit>)> {
+        let share = match &self.share {
+            Some(client) => Some(self.proxy.client_permits.try_acquire(client)?),
+            None => None,
+        };
+        let permit = Arc::clone(&self.proxy.permits).try_acquire_owned().ok()?;
+        Some((permit, share))
     }
 }
 

@@ -1,9 +1,13 @@
 //! Where requests come from.
 
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use crate::{
     Network,
+    filter::client_key,
     head::{Fields, Role},
 };
 
@@ -31,6 +35,11 @@ impl Origin {
             scheme,
             is_trusted: is_in(trusted, addr),
         }
+    }
+
+    /// The peer's name in [`Proxy::client_permits`](super::Proxy::client_permits). A trusted proxy needs no such permits.
+    pub(super) fn share(&self) -> Option<Arc<str>> {
+        (!self.is_trusted).then(|| client_key(self.addr).to_string().into())
     }
 
     /// The client that this trusted proxy reports in `X-Forwarded-*`.

@@ -1,6 +1,9 @@
 //! When to obtain, renew or retry a certificate. Pure: no clock, no store, no network.
 
-use std::time::Duration;
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant},
+};
 
 use instant_acme::ChallengeType;
 use jiff::{SignedDuration, Timestamp};
@@ -173,6 +176,36 @@ impl Record {
     }
 }
 
+/// Limits the attempts of each `parent_ref`, because all routes share the limits of one account.
+///
+/// The backoff of a [`Record`] is not enough: a new route begins without one.
+#[derive(Default)]
+pub(super) struct Budgets {
+    /// When each owner's budget is full again. A full budget has no entry.
+    full_at: HashMap<String, Instant>,
+}
+
+impl Budgets {
+    /// Let's Encrypt allows an account 300 orders at once, and 100 more each hour. An owner gets about a third of both.
+    const BURST: u32 = 100;
+    /// The time in which an owner earns one more attempt.
+    pub(super) const REFILL: Duration = Duration::from_secs(120);
+
+    /// Counts an attempt, or returns `false` if `owner` has to wait. Routes without an owner are the operator's, and never wait.
+    pub(super) fn try_spend(&mut self, owner: &str, now: Instant) -> bool {
+        if owner.is_empty() {
+            return true;
+        }
+        self.full_at.retain(|_, at| *at > now);
+        let full_at = self.full_at.entry(owner.to_owned()).or_insert(now);
+        let is_allowed = *full_at + Self::REFILL <= now + Self::REFILL * Self::BURST;
+        if is_allowed {
+            *full_at += Self::REFILL;
+        }
+        is_allowed
+    }
+}
+
 /// The challenge types to try. A wildcard needs the DNS challenge, and so the operator's DNS command.
 pub(super) fn ways(is_wildcard: bool, has_dns: bool) -> &'static [ChallengeType] {
     match (is_wildcard, has_dns) {
@@ -323,6 +356,21 @@ mod tests {
         assert!(!record.may_ask(at(0), &DnsTarget::Here, None));
         record.failed(at(0), Fault::TooOften, &DnsTarget::Here, 1);
         assert!(record.order.is_none() && !record.may_ask(at(2 * HOUR), &DnsTarget::Here, None));
+    }
+
+    #[test]
+    fn an_owner_gets_many_attempts_at_once_and_then_one_at_a_time() {
+        let (mut budgets, begin) = (Budgets::default(), tokio::time::Instant::now().into_std());
+        let mut spend_all = |owner: &str, seconds: u64| {
+            let now = begin + Duration::from_secs(seconds);
+            (0..1000).filter(|_| budgets.try_spend(owner, now)).count()
+        };
+        assert_eq!(spend_all("a", 0), 100);
+        assert_eq!(spend_all("a", 119), 0);
+        assert_eq!(spend_all("b", 119), 100);
+        assert_eq!(spend_all("", 119), 1000);
+        assert_eq!(spend_all("a", 120), 1);
+        assert_eq!(spend_all("a", 86_400), 100);
     }
 
     #[test]

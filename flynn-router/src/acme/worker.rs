@@ -19,7 +19,7 @@ use super::{
     Acme,
     failure::Failure,
     order::Wanted,
-    schedule::{Record, Renewal, Step, ways},
+    schedule::{Budgets, Record, Renewal, Step, ways},
 };
 use crate::{
     Certificate, Domain, Error, HttpRule, PathPrefix, Result, Route, RouteId, Rule, StoredRoute,
@@ -32,6 +32,7 @@ pub(super) struct Worker<'a> {
     pub(super) lock: &'a Lock,
     /// Opened when it is needed first.
     pub(super) account: Mutex<Option<Account>>,
+    budgets: parking_lot::Mutex<Budgets>,
 }
 
 /// How many certificates are obtained at a time.
@@ -52,6 +53,7 @@ impl<'a> Worker<'a> {
             acme,
             lock,
             account: Mutex::default(),
+            budgets: parking_lot::Mutex::default(),
         }
     }
 
@@ -163,6 +165,12 @@ impl<'a> Worker<'a> {
             }
             return Ok(LOOK_AGAIN);
         }
+        // Renewals need no budget: an owner cannot hasten them, and they must not wait behind new domains.
+        if own.is_none() && !self.try_spend(&stored.route.parent_ref) {
+            let problem = dns_problem.as_deref().unwrap_or(OVER_BUDGET);
+            self.tell(id, problem).await?;
+            return Ok(Budgets::REFILL);
+        }
         let wanted = Wanted {
             route: id,
             domain,
@@ -196,6 +204,11 @@ impl<'a> Worker<'a> {
             }
         }
         Ok(Duration::ZERO)
+    }
+
+    fn try_spend(&self, owner: &str) -> bool {
+        let now = Instant::now().into_std();
+        self.budgets.lock().try_spend(owner, now)
     }
 
     async fn renewal(&self, certificate: Option<&Certificate>, present: &Renewal) -> Renewal {
@@ -260,5 +273,7 @@ fn closed() -> Error {
 }
 
 const NO_WILDCARDS: &str = "certificates for wildcards need a command of the operator's that sets DNS records: upload one, or name each domain";
+
+const OVER_BUDGET: &str = "the app has asked for many certificates in a short time; the rest are ordered one every two minutes";
 
 const TOO_SLOW: &str = "the authority did not finish in time; it is asked again in a few minutes";

@@ -8,12 +8,12 @@
 //!
 //! Everything happens before the ref changes, so that a push that fails can be pushed again.
 
-use std::{process::ExitStatus, sync::Arc, time::Duration};
+use std::{io, process::ExitStatus, sync::Arc, time::Duration};
 
 use flynn_controller::model::App;
 use tokio::{
-    io::{AsyncWrite, AsyncWriteExt},
-    time::timeout,
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt},
+    time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -149,11 +149,17 @@ impl Pushes {
                 std::future::pending::<()>().await;
             };
             let outgoing = async {
-                let _ = tokio::join!(
-                    tokio::io::copy(&mut stdout, to_client),
-                    tokio::io::copy(&mut stderr, to_person)
+                let passed = tokio::try_join!(
+                    pass_on(&mut stdout, to_client),
+                    pass_on(&mut stderr, to_person)
                 );
-                git.wait().await
+                match passed {
+                    Ok(_) => Some(git.wait().await),
+                    Err(error) => {
+                        info!(app = turn.app.name, %error, "the client takes no output");
+                        None
+                    }
+                }
             };
             tokio::select! {
                 status = outgoing => status,
@@ -165,12 +171,12 @@ impl Pushes {
         let mut is_working = true;
         let status = loop {
             tokio::select! {
-                status = &mut talking => break Some(status),
+                status = &mut talking => break status,
                 () = &mut working, if is_working => is_working = false,
-                () = gone.cancelled() => break None,
+                () = over.cancelled() => break None,
             }
         };
-        // Git has ended or the client has left: stop the build or deployment, and wait for that.
+        // Git has ended, or the client has left or stalls: stop the build or deployment, and wait for that.
         over.cancel();
         group.kill();
         if is_working {
@@ -182,7 +188,7 @@ impl Pushes {
         }
     }
 
-    /// Waits for the hook, deploys the push, and answers the hook.
+    /// Waits for the hook, deploys the push, and answers the hook. Cancels `over` if the push does not arrive in time.
     async fn answer_hook(
         &self,
         mut hook: Hook,
@@ -193,6 +199,11 @@ impl Pushes {
         let pushed = tokio::select! {
             pushed = hook.pushed() => pushed,
             () = over.cancelled() => return,
+            () = sleep(UPLOAD_TIMEOUT) => {
+                info!(app = turn.app.name, "the push did not arrive in time");
+                over.cancel();
+                return;
+            }
         };
         let (console, mut written) = Console::new();
         let work = async {
@@ -270,17 +281,70 @@ impl Pushes {
     }
 }
 
+/// Copies git's output to the client. Fails if the client stalls, because the push holds the app's turn.
+async fn pass_on(
+    from: &mut (impl AsyncRead + Send + Unpin),
+    to: &mut (impl AsyncWrite + Send + Unpin),
+) -> io::Result<()> {
+    let mut buffer = vec![0; 8 << 10];
+    loop {
+        let length = from.read(&mut buffer).await?;
+        if length == 0 {
+            return Ok(());
+        }
+        write_within(OUTPUT_TIMEOUT, to, &buffer[..length]).await?;
+    }
+}
+
 /// Writes a sentence to the pusher, outside git's protocol.
-async fn tell(stderr: &mut (impl AsyncWrite + Unpin), why: &str) {
+async fn tell(stderr: &mut (impl AsyncWrite + Send + Unpin), why: &str) {
     /// A client that takes no output must not keep its SSH session busy for ever.
     const PATIENCE: Duration = Duration::from_secs(5);
     let line = format!("flynn: {why}\n");
-    let telling = async {
-        stderr.write_all(line.as_bytes()).await?;
-        stderr.flush().await
-    };
-    let _ = timeout(PATIENCE, telling).await;
+    let _ = write_within(PATIENCE, stderr, line.as_bytes()).await;
 }
+
+async fn write_within(
+    limit: Duration,
+    to: &mut (impl AsyncWrite + Send + Unpin),
+    bytes: &[u8],
+) -> io::Result<()> {
+    let writing = async {
+        to.write_all(bytes).await?;
+        to.flush().await
+    };
+    timeout(limit, writing).await?
+}
+
+/// How long a client may take to send its push. It is no limit on silence: git is silent while its `pre-push` hook runs tests.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// How long a client may take for one piece of output. A person may have paused the terminal.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The answer to a clone or fetch.
 pub(crate) const NOTHING_TO_FETCH: &str = "code is not kept to be fetched from here, only `git push` works: clone from where the app's repository lives";
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_may_be_slow_to_take_output_but_not_stall() {
+        let (mut to, mut client) = duplex(1);
+        let mut output: &[u8] = b"ab";
+        let slow = async {
+            sleep(OUTPUT_TIMEOUT / 2).await;
+            client.read_u8().await.unwrap()
+        };
+        let (passed, first) = tokio::join!(pass_on(&mut output, &mut to), slow);
+        passed.unwrap();
+        assert_eq!(first, b'a');
+
+        let mut output: &[u8] = b"c";
+        let error = pass_on(&mut output, &mut to).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+}

@@ -421,4 +421,24 @@ mod tests {
         }
         assert_eq!(alone(Some(&state), &[peer(&copy)].into(), &copy), None);
     }
+
+    #[test]
+    fn a_stalled_sync_does_not_go_on_alone_and_is_no_successor() {
+        let [primary, sync, copy] = ["a", "b", "c"].map(|id| InstanceId::parse(id).unwrap());
+        let peer = |id: &InstanceId, is_stalled: bool| {
+            let json = serde_json::json!({"id": id, "addr": "", "is_online": true, "is_stalled": is_stalled});
+            (id.clone(), serde_json::from_value::<Peer>(json).unwrap())
+        };
+        let mut peers = BTreeMap::from([peer(&sync, true)]);
+        let state = State {
+            generation: 2,
+            primary,
+            sync: Some(sync.clone()),
+            asyncs: vec![copy.clone()],
+            is_singleton: false,
+        };
+        assert_eq!(alone(Some(&state), &peers, &sync), None);
+        peers.extend([peer(&copy, false)]);
+        assert!(!state.has_successors(&peers));
+    }
 }

@@ -209,6 +209,23 @@ async fn a_sync_of_mariadb_that_cannot_apply_a_write_is_stalled_until_it_is_copi
     .await;
 }
 
+/// The founder may die while another member copies the backup that the cluster began with.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_cluster_of_mariadb_begins_with_an_unfinished_copy() {
+    let dir = directory();
+    let founder = server(&dir.path().join("1"), 88, 1);
+    founder.create().await.unwrap();
+    founder.lead(&Writes::Alone).await.unwrap();
+    Kind::Mariadb.create(&address(&founder)).await.unwrap();
+    fs::write(dir.path().join("1/unfinished"), "").unwrap();
+
+    founder.create().await.unwrap();
+    founder.lead(&Writes::Alone).await.unwrap();
+    let mut all = log_in(&founder, "flynn", Some(SECRET)).await.unwrap();
+    let left: Vec<String> = all.query("SHOW DATABASES LIKE 'shop'").await.unwrap();
+    assert!(left.is_empty(), "{left:?}");
+}
+
 /// An app may do all this, and must not keep others from having copies.
 #[tokio::test(flavor = "multi_thread")]
 async fn mariadb_is_copied_with_a_broken_view_a_large_row_and_odd_tables() {

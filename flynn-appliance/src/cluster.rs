@@ -49,6 +49,9 @@ pub struct Peer {
     /// Is its disk full?
     #[serde(default)]
     pub is_full: bool,
+    /// Has its server stopped at a write that it cannot apply? It cannot lead then.
+    #[serde(default)]
+    pub is_stalled: bool,
     /// The major version to which it could upgrade its data.
     #[serde(default)]
     pub newer_version: Option<u32>,
@@ -248,7 +251,9 @@ pub(crate) fn alone(
     peers: &BTreeMap<InstanceId, Peer>,
     me: &InstanceId,
 ) -> Option<State> {
-    let own = peers.get(me).filter(|_| peers.len() == 1)?;
+    let own = peers
+        .get(me)
+        .filter(|it| peers.len() == 1 && !it.is_stalled)?;
     let generation = match state {
         Some(state) if state.is_singleton => return None,
         // No write was acknowledged yet: the cluster is founded anew.
@@ -312,10 +317,14 @@ impl State {
             .chain(&self.asyncs)
     }
 
-    /// Could the sync and another copy take writes without the primary? Both must be up and have room on their disks.
+    /// Could the sync and another copy take writes without the primary? Both must be up, not stalled, and have room on their disks.
     #[must_use]
     pub fn has_successors(&self, peers: &BTreeMap<InstanceId, Peer>) -> bool {
-        let is_fit = |id| peers.get(id).is_some_and(|it| it.is_online && !it.is_full);
+        let is_fit = |id| {
+            peers
+                .get(id)
+                .is_some_and(|it| it.is_online && !it.is_full && !it.is_stalled)
+        };
         self.sync.iter().any(is_fit) && self.asyncs.iter().any(is_fit)
     }
 

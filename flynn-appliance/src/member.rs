@@ -495,7 +495,7 @@ impl Worker {
     /// Updates this member's record, registers its server, and makes a primary the leader of the service.
     async fn announce(&mut self) -> Result<(), StoreError> {
         let record = self.record();
-        let changing = |it: &Peer| (it.is_online, it.is_full, it.newer_version);
+        let changing = |it: &Peer| (it.is_online, it.is_full, it.is_stalled, it.newer_version);
         if let Some(known) = self.view.peers.get(&self.local.id)
             && changing(known) != changing(&record)
         {
@@ -533,6 +533,7 @@ impl Worker {
             is_online: self.is_online,
             has_data: self.had_data,
             is_full: self.datastore.is_full(),
+            is_stalled: self.local.link == Some(Link::Stalled),
             newer_version: self.datastore.newer_version(),
             created: 0,
         }

@@ -63,6 +63,7 @@ fn peer(server: &Mariadb) -> Peer {
         is_online: true,
         has_data: true,
         is_full: false,
+        is_stalled: false,
         newer_version: None,
         created: 0,
     }

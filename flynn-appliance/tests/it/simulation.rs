@@ -158,6 +158,7 @@ impl World {
             is_online: true,
             has_data: false,
             is_full: false,
+            is_stalled: false,
             newer_version: None,
             created,
         };

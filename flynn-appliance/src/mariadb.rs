@@ -367,6 +367,12 @@ impl Datastore for Mariadb {
     }
 
     async fn create(&self) -> Result<()> {
+        // An interrupted copy of the first founder has only a part of the backup.
+        if self.unfinished().exists() {
+            self.stop(Stop::AtOnce).await?;
+            remove(&self.data())?;
+            remove(&self.unfinished())?;
+        }
         begin_from_backup(self).await?;
         if self.has_data() {
             return Ok(());

@@ -5,6 +5,8 @@
     reason = "a test that cannot go on ends, and says why"
 )]
 
+#[cfg(feature = "cli")]
+mod alone;
 mod backups;
 #[cfg(feature = "cli")]
 mod checker;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use flynn_appliance::{
-    Archive, Backups as _, Datastore, Link, Redis,
+    Archive, Backups as _, Datastore, Link, Redis, Stop,
     cluster::{Peer, Writes},
 };
 use flynn_discovery::{InstanceId, ServiceName, http::Secret};
@@ -136,4 +136,26 @@ async fn a_restore_of_redis_holds_few_large_values_at_a_time() {
     server.restore_at(&primary, "db", &before).await.unwrap();
     assert_eq!(ask(&server, &["dbsize"]), "12");
     assert_eq!(ask(&server, &["strlen", "large12"]), "1000000");
+}
+
+/// The founder may die before another member has copied the backup that the cluster began with.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_has_copied_nothing_begins_with_the_backup() {
+    let servers = Servers::new(87);
+    let blobs = FsBlobStore::open(servers.dir.path().join("blobs")).await;
+    let service = ServiceName::parse("db").unwrap();
+    let archive = Archive::new(Arc::new(blobs.unwrap()), &service, Secret::new(SECRET));
+    let founder = servers.server(1).await.with_archive(archive.clone());
+    founder.lead(&Writes::Alone).await.unwrap();
+    assert_eq!(ask(&founder, &["set", "kept", "yes"]), "OK");
+    let primary = founder.addr().to_string();
+    founder.back_up_now(&primary).await.unwrap();
+    founder.stop(Stop::AtOnce).await.unwrap();
+
+    let joiner = servers.server(2).await.with_archive(archive);
+    joiner.copy(&peer(&founder), true).await.unwrap();
+    joiner.follow(&peer(&founder), false).await.unwrap();
+    joiner.create().await.unwrap();
+    joiner.lead(&Writes::Alone).await.unwrap();
+    assert_eq!(ask(&joiner, &["get", "kept"]), "yes");
 }

@@ -427,6 +427,26 @@ fn a_group_that_stops_first_never_has_an_old_job_beside_a_new_one() {
 }
 
 #[test]
+fn a_group_that_stops_first_keeps_its_job_on_a_draining_host_that_is_the_only_one() {
+    let cell = cell(1, &["a"]);
+    cell.put_group(service("g", 1));
+    run(&cell, SECOND);
+    let drained = Host {
+        is_draining: true,
+        ..host("b", 10)
+    };
+    cell.join(drained).unwrap();
+    cell.put_group(Group {
+        stops_first: true,
+        ..group("g", GroupKind::Service { count: 1 }, 11)
+    });
+    run(&cell, SECOND);
+    let (state, id) = (cell.state(), group_id("g"));
+    let serving = state.jobs_of(&id).filter(|job| !job.is_stopping);
+    assert_eq!(serving.count(), 1, "{}", cell.log());
+}
+
+#[test]
 fn an_omni_group_has_a_job_on_each_matching_host_and_on_new_ones() {
     let cell = SimCluster::new(1);
     let tagged = |id: &str| {

@@ -25,7 +25,10 @@ pub(super) fn schedule(
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     let mut roster = Roster::of(cell, group, millis(scheduler.lost_grace), proposal);
     if group.stops_first {
-        for job in roster.leaving.extract_if(.., |job| !is_current(job, group)) {
+        // A job that must leave its host moves as usual: a new one may find no place.
+        let is_replaced_here =
+            |job: &Job| !is_current(job, group) && !must_leave(job, cell.host(&job.host));
+        for job in roster.leaving.extract_if(.., |job| is_replaced_here(job)) {
             proposal.stop(&group.id, &job.id);
             roster.giving_way += 1;
         }

@@ -133,6 +133,11 @@ impl Redis {
         self.dir.join("data")
     }
 
+    /// The file that exists from the start of a first copy until the copy is saved.
+    fn unfinished(&self) -> PathBuf {
+        self.dir.join("unfinished")
+    }
+
     /// Starts the server, if it does not run. It refuses writes until it is told otherwise.
     fn start(&self, running: &mut Running) -> Result<()> {
         if runs(running.server.as_ref()) {
@@ -260,11 +265,19 @@ impl Datastore for Redis {
     }
 
     async fn create(&self) -> Result<()> {
+        // The first founder died before this member had copied it.
+        if self.unfinished().exists() {
+            self.stop(Stop::AtOnce).await?;
+            remove(&self.data())?;
+            remove(&self.unfinished())?;
+        }
         begin_from_backup(self).await?;
         self.create_empty()
     }
 
     async fn lead(&self, writes: &Writes) -> Result<()> {
+        // What it has is now the cluster's data, which a later `create` must keep.
+        remove(&self.unfinished())?;
         let mut running = self.running.lock().await;
         self.start(&mut running)?;
         running.refused_at = None;
@@ -303,6 +316,10 @@ impl Datastore for Redis {
             self.stop(Stop::AtOnce).await?;
             remove(&self.data())?;
         }
+        if !self.has_data() {
+            self.runner.own_dir(&self.dir)?;
+            self.runner.write(&self.unfinished(), "")?;
+        }
         self.create_empty()
     }
 
@@ -321,6 +338,9 @@ impl Datastore for Redis {
             running.is_saved |= is_attached
                 && is("aof_rewrite_in_progress", "0")
                 && is("aof_rewrite_scheduled", "0");
+            if is_attached && running.is_saved {
+                remove(&self.unfinished())?;
+            }
             return Ok(Link::Follows {
                 is_attached: is_attached && running.is_saved,
             });

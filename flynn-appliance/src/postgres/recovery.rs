@@ -85,7 +85,10 @@ impl Postgres {
             swap(&server, database).await
         };
         let undo = replaced.await;
-        server.drop_copies(database).await?;
+        // The outcome matters more. The next restore or the removal of the database tries again.
+        if let Err(error) = server.drop_copies(database).await {
+            tracing::warn!(database, %error, "the copies of a restore are left behind");
+        }
         Ok(Restored {
             to: time.text,
             undo: undo?,

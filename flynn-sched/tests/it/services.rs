@@ -433,7 +433,7 @@ fn a_group_that_stops_first_keeps_its_job_on_a_draining_host_that_is_the_only_on
     run(&cell, SECOND);
     let drained = Host {
         is_draining: true,
-        ..host("b", 10)
+        ..host("a", 1000)
     };
     cell.join(drained).unwrap();
     cell.put_group(Group {

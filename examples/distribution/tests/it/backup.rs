@@ -104,7 +104,7 @@ fn a_restore_can_leave_out_a_volume_that_cannot_be_written() -> Result<()> {
     let (owner, id) = (field("app")?, field("id")?);
     let volumes = old.bed.hosts()[0].data_dir.join("volumes");
     // tar packs such a path, but cannot unpack it.
-    let mut deep = std::process::Command::new("mkdir");
+    let mut deep = Command::new("mkdir");
     deep.args(["-p", &format!("{}/", "x".repeat(250)).repeat(20)]);
     checked(
         deep.current_dir(volumes.join(owner).join(id)).output()?,

@@ -11,7 +11,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch},
+    sync::{Semaphore, oneshot, watch},
     time::Instant,
 };
 
@@ -54,7 +54,7 @@ struct Store {
     client: Client,
     /// From the first server that answered.
     limits: OnceLock<Limits>,
-    /// Commits that are not sent yet. While there are any, some task holds a permit to send them.
+    /// Commits that are not sent yet. Each of their callers also waits for a permit to send.
     waiting: Mutex<Vec<Waiting>>,
     /// Whether a watch has another server to move to.
     has_several_servers: bool,
@@ -116,34 +116,18 @@ impl Store {
         Ok(())
     }
 
-    /// Sends commits until none waits.
-    async fn send_all(self: Arc<Self>, mut permit: OwnedSemaphorePermit) {
-        while let Some((batch, kept)) = self.next_batch(permit) {
-            self.send(batch).await;
-            permit = kept;
-        }
-    }
-
     /// Takes the commits for one request, and drops those whose callers have gone.
-    fn next_batch(
-        &self,
-        permit: OwnedSemaphorePermit,
-    ) -> Option<(Vec<Waiting>, OwnedSemaphorePermit)> {
+    fn next_batch(&self) -> Option<Vec<Waiting>> {
         let mut waiting = self.waiting.lock();
         waiting.retain(|(_, answer)| !answer.is_closed());
-        if waiting.is_empty() {
-            // Under the lock: a caller that finds no free permit relies on another look at the queue.
-            drop(permit);
-            return None;
-        }
         let mut bytes = 0;
         let fitting = waiting.iter().take_while(|(commit, _)| {
             bytes += weight(commit);
             bytes <= MAX_BATCH_BYTES
         });
-        let count = fitting.take(MAX_BATCH_COMMITS).count().max(1);
-        let batch = waiting.drain(..count).collect();
-        Some((batch, permit))
+        let count = fitting.take(MAX_BATCH_COMMITS).count();
+        let count = count.max(1).min(waiting.len());
+        (count > 0).then(|| waiting.drain(..count).collect())
     }
 
     async fn send(&self, batch: Vec<Waiting>) {
@@ -241,12 +225,23 @@ impl Backend for RemoteBackend {
 
     async fn commit(&self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision> {
         self.store.learn_limits().await?;
-        let (answer, answered) = oneshot::channel();
+        let (answer, mut answered) = oneshot::channel();
         let commit = Commit { compares, ops };
         self.store.waiting.lock().push((commit, answer));
-        if let Ok(permit) = Arc::clone(&self.requests).try_acquire_owned() {
-            // In a task of its own: this call may be dropped, and the request carries other callers' commits, too.
-            tokio::spawn(Arc::clone(&self.store).send_all(permit));
+        tokio::select! {
+            biased;
+            result = &mut answered => return result.unwrap_or_else(|_| Err(unexpected_answer())),
+            permit = Arc::clone(&self.requests).acquire_owned() => {
+                let store = Arc::clone(&self.store);
+                // In a task of its own: this call may be dropped, and the request carries other callers' commits, too.
+                tokio::spawn(async move {
+                    // Until the queue is empty: the first batch may be full before this caller's commit is in it.
+                    while let Some(batch) = store.next_batch() {
+                        store.send(batch).await;
+                    }
+                    drop(permit);
+                });
+            }
         }
         answered.await.unwrap_or_else(|_| Err(unexpected_answer()))
     }
@@ -505,10 +500,11 @@ mod tests {
             remote.commit(Vec::new(), ["a", "b", "c"].map(put).into())
         };
         let all = u32::try_from(MAX_REQUESTS).unwrap();
-        // Only the first caller gets a permit.
-        let _busy = remote.requests.acquire_many(all - 1).await.unwrap();
+        let busy = remote.requests.acquire_many(all).await.unwrap();
         let (mut first, mut second) = (large(), large());
         assert!((&mut first).now_or_never().is_none());
+        assert!((&mut second).now_or_never().is_none());
+        drop(busy);
         assert!((&mut second).now_or_never().is_none());
         drop(first);
         let answer = tokio::time::timeout(2 * REQUEST_TIMEOUT, second).await;

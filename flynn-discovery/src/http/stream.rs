@@ -5,7 +5,6 @@
 //! is what web frameworks send to keep a connection alive. So the keep-alive here is `:` and *one* line feed.
 
 use std::{
-    io::Write,
     pin::Pin,
     task::{Context, Poll},
     time::Duration,
@@ -15,7 +14,7 @@ use axum::{
     body::Body,
     response::{IntoResponse, Response},
 };
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt, stream::BoxStream};
 use http::{HeaderValue, header};
 use serde::Serialize;
@@ -28,9 +27,6 @@ pub const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 /// Ready events are joined into one frame, so into one write, up to about this size.
 const FRAME_BYTES: usize = 64 * 1024;
-
-/// Room for a usual event, so that its frame is allocated once.
-const ITEM_BYTES: usize = 512;
 
 /// Marks a response that would never end by itself: the server ends it at shutdown.
 #[derive(Debug, Clone, Copy)]
@@ -65,7 +61,7 @@ pub fn events_with_id<T: Serialize + 'static>(
         stream,
         |item, out| match item {
             Ok((id, value)) => {
-                _ = writeln!(out, "id: {id}"); // a vector takes all
+                out.extend_from_slice(format!("id: {id}\n").as_bytes());
                 data(&value, out)
             }
             Err(failure) => error_event(&failure, out),
@@ -109,16 +105,16 @@ enum Next {
     End,
 }
 
-fn data<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Next {
+fn data<T: Serialize>(value: &T, out: &mut BytesMut) -> Next {
     out.extend_from_slice(b"data: ");
     let next = json(value, out);
     out.extend_from_slice(b"\n\n");
     next
 }
 
-fn json<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Next {
+fn json<T: Serialize>(value: &T, out: &mut BytesMut) -> Next {
     // serde_json's compact form has no line feed outside of strings, and escapes those inside.
-    match serde_json::to_writer(out, value) {
+    match serde_json::to_writer(bytes::BufMut::writer(&mut *out), value) {
         Ok(()) => Next::Go,
         Err(cause) => {
             tracing::error!(%cause, "an event is not JSON");
@@ -127,7 +123,7 @@ fn json<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Next {
     }
 }
 
-fn error_event(failure: &Failure, out: &mut Vec<u8>) -> Next {
+fn error_event(failure: &Failure, out: &mut BytesMut) -> Next {
     let line = failure.message.replace(['\r', '\n'], " ");
     out.extend_from_slice(format!("event: error\ndata: {line}\n\n").as_bytes());
     Next::End
@@ -138,7 +134,7 @@ fn respond<I: 'static>(
     idle: &'static str,
     keep_alive: Duration,
     stream: impl Stream<Item = I> + Send + 'static,
-    encode: impl Fn(I, &mut Vec<u8>) -> Next + Send + 'static,
+    encode: impl Fn(I, &mut BytesMut) -> Next + Send + 'static,
 ) -> Response {
     let body = Body::from_stream(Encoder {
         stream: Some(stream.boxed()),
@@ -157,7 +153,7 @@ fn respond<I: 'static>(
 }
 
 /// Appends one item to a frame.
-type Encode<I> = Box<dyn Fn(I, &mut Vec<u8>) -> Next + Send>;
+type Encode<I> = Box<dyn Fn(I, &mut BytesMut) -> Next + Send>;
 
 /// Turns items into frames: everything that is ready goes into one.
 struct Encoder<I> {
@@ -174,13 +170,12 @@ impl<I> Stream for Encoder<I> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
-        let mut frame = Vec::new();
+        let mut frame = BytesMut::new();
         while let Some(stream) = &mut this.stream
             && frame.len() < FRAME_BYTES
         {
             match stream.poll_next_unpin(cx) {
                 Poll::Ready(Some(item)) => {
-                    frame.reserve(ITEM_BYTES);
                     if (this.encode)(item, &mut frame) == Next::End {
                         this.stream = None;
                     }
@@ -197,7 +192,7 @@ impl<I> Stream for Encoder<I> {
             frame.extend_from_slice(this.idle.as_bytes());
         }
         this.timer.as_mut().reset(Instant::now() + this.keep_alive);
-        Poll::Ready(Some(Ok(frame.into())))
+        Poll::Ready(Some(Ok(frame.freeze())))
     }
 }
 

@@ -20,17 +20,17 @@ use crate::{
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
-    Own: hosts_keep_a_service_up_without_any_program_of_a_platform,
-    Own: a_bootstrap_can_be_repeated,
-    Own: a_demo_that_is_run_again_keeps_the_apps,
-    Own: the_receiver_of_a_single_host_can_be_updated,
+    Beside: hosts_keep_a_service_up_without_any_program_of_a_platform,
+    Beside: a_bootstrap_can_be_repeated,
+    Beside: a_demo_that_is_run_again_keeps_the_apps,
+    Beside: the_receiver_of_a_single_host_can_be_updated,
     Light: without_a_cluster_the_cli_says_what_to_do,
-    Own: a_daemon_that_is_missing_is_told_at_once,
+    Beside: a_daemon_that_is_missing_is_told_at_once,
     Light: a_service_that_ends_at_once_is_not_up,
-    Own: who_drains_a_host_does_not_wait_for_jobs_that_must_stay,
-    Own: no_host_is_upgraded_while_another_is_lost,
+    Beside: who_drains_a_host_does_not_wait_for_jobs_that_must_stay,
+    Beside: no_host_is_upgraded_while_another_is_lost,
     Light: a_second_daemon_in_one_directory_is_refused,
-    Own: a_host_that_waits_for_the_other_founders_stops_when_it_is_told_to,
+    Beside: a_host_that_waits_for_the_other_founders_stops_when_it_is_told_to,
 };
 
 fn no_host_is_upgraded_while_another_is_lost() -> Result<()> {

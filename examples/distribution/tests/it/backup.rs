@@ -19,13 +19,13 @@ use crate::{
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
-    Own: a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app,
-    Own: a_damaged_record_does_not_stop_a_backup,
-    Own: an_incomplete_backup_replaces_no_file,
-    Own: a_restore_does_not_wait_for_what_was_down_at_the_backup,
-    Own: a_restore_can_leave_out_a_volume_that_cannot_be_written,
-    Own: a_damaged_blob_does_not_stop_a_backup,
-    Own: a_missing_volume_is_reported_and_begins_empty_only_on_request,
+    Beside: a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app,
+    Beside: a_damaged_record_does_not_stop_a_backup,
+    Beside: an_incomplete_backup_replaces_no_file,
+    Beside: a_restore_does_not_wait_for_what_was_down_at_the_backup,
+    Beside: a_restore_can_leave_out_a_volume_that_cannot_be_written,
+    Beside: a_damaged_blob_does_not_stop_a_backup,
+    Beside: a_missing_volume_is_reported_and_begins_empty_only_on_request,
 };
 
 fn a_damaged_record_does_not_stop_a_backup() -> Result<()> {

@@ -14,7 +14,7 @@ use crate::{
 mod seaweedfs;
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
-    Own: they_move_into_a_bucket_and_pushes_go_on,
+    Beside: they_move_into_a_bucket_and_pushes_go_on,
 };
 
 /// The slugs that the cell has, as a host tells them.

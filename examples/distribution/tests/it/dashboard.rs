@@ -11,7 +11,7 @@ use crate::{
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
-    Own: an_upgrade_adds_it_when_no_user_has_its_name,
+    Beside: an_upgrade_adds_it_when_no_user_has_its_name,
 };
 
 fn an_upgrade_adds_it_when_no_user_has_its_name() -> Result<()> {

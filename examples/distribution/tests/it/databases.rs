@@ -18,7 +18,7 @@ pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Heavy: an_app_gets_a_mariadb_and_a_redis_beside_it,
     Heavy: django_and_rails_migrate_theirs_and_outlive_a_fail_over,
     Heavy: an_app_gets_a_mongodb_where_the_operator_has_named_one,
-    Own: they_take_writes_when_the_second_of_two_servers_is_removed,
+    Beside: they_take_writes_when_the_second_of_two_servers_is_removed,
 };
 
 fn an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies(

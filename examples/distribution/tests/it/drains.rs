@@ -10,7 +10,7 @@ use crate::{
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Light: an_app_has_its_requests_in_its_log_and_its_drain_and_no_others,
-    Own: no_line_is_lost_when_the_daemon_is_killed_or_the_power_is_cut,
+    Beside: no_line_is_lost_when_the_daemon_is_killed_or_the_power_is_cut,
 };
 
 /// Adds a drain to an rsyslog at an address that no host has.

@@ -14,13 +14,13 @@ use crate::{
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
-    Own: a_host_of_another_cell_is_refused,
-    Own: a_second_host_with_a_known_id_is_refused,
-    Own: a_truncated_raft_log_is_told_and_the_member_joins_anew,
-    Own: a_full_disk_is_told_and_nothing_acknowledged_is_lost,
-    Own: a_job_that_finds_no_room_is_told_so_and_the_others_go_on,
+    Beside: a_host_of_another_cell_is_refused,
+    Beside: a_second_host_with_a_known_id_is_refused,
+    Beside: a_truncated_raft_log_is_told_and_the_member_joins_anew,
+    Beside: a_full_disk_is_told_and_nothing_acknowledged_is_lost,
+    Beside: a_job_that_finds_no_room_is_told_so_and_the_others_go_on,
     Own: a_job_that_fills_the_disk_is_killed_and_the_store_goes_on,
-    Own: without_a_majority_it_is_said_who_answers_and_what_to_do,
+    Beside: without_a_majority_it_is_said_who_answers_and_what_to_do,
     Light: oversized_headers_and_smuggled_requests_are_refused_at_the_edge,
 };
 

@@ -13,6 +13,7 @@ macro_rules! scenarios {
 
 mod alerts;
 mod alone;
+mod apart;
 mod backup;
 mod blobs;
 mod builds;
@@ -42,13 +43,16 @@ mod upgrade;
 mod users;
 mod workers;
 
-use std::{process::ExitCode, thread};
+use std::{process::ExitCode, sync::Arc, thread};
 
 use anyhow::{Result, anyhow};
 use libtest_mimic::{Arguments, Failed, Trial};
 use tokio::time::Instant;
 
-use self::fixture::{Cluster, Shared};
+use self::{
+    apart::Apart,
+    fixture::{Cluster, Shared},
+};
 
 /// A sentence, and the function that shows that it is true.
 type Scenario = (&'static str, Run);
@@ -62,7 +66,10 @@ enum Run {
     Waiting(fn(&Cluster) -> Result<()>),
     /// Alone on the shared cluster: it needs the cores, or changes the platform.
     Heavy(fn(&Cluster) -> Result<()>),
-    /// Without the shared cluster, which is stopped by then.
+    /// On hosts of its own, which need no network but the loopback, and bear a busy machine. A second thread works through these
+    /// from the last to the first, and begins at once. Those that are left at their turn run then, still two at a time.
+    Beside(fn() -> Result<()>),
+    /// On hosts of its own, while nothing else runs: it needs the network, or what it shows depends on time.
     Own(fn() -> Result<()>),
 }
 
@@ -72,7 +79,9 @@ fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
     arguments.test_threads = Some(1);
     let mut scenarios = [
+        // Early: they need the cores, so the second thread comes to them last.
         package::SCENARIOS,
+        backup::SCENARIOS,
         alone::SCENARIOS,
         push::SCENARIOS,
         images::SCENARIOS,
@@ -91,7 +100,6 @@ fn main() -> ExitCode {
         operators::SCENARIOS,
         faults::SCENARIOS,
         recovery::SCENARIOS,
-        backup::SCENARIOS,
         blobs::SCENARIOS,
         store::SCENARIOS,
         names::SCENARIOS,
@@ -106,21 +114,33 @@ fn main() -> ExitCode {
         Run::Light(_) => 0,
         Run::Waiting(_) => 1,
         Run::Heavy(_) => 2,
-        Run::Own(_) => 3,
+        Run::Beside(_) => 3,
+        Run::Own(_) => 4,
     });
-    let trials = scenarios.into_iter().map(|it| trial(it, &arguments));
-    let conclusion = libtest_mimic::run(&arguments, trials.collect());
+    let mut beside = Vec::new();
+    let trials = scenarios.into_iter();
+    let trials = trials
+        .map(|it| trial(it, &arguments, &mut beside))
+        .collect();
+    thread::spawn(move || {
+        for scenario in beside.iter().rev() {
+            // Its trial tells the outcome.
+            let _ = scenario.outcome();
+        }
+    });
+    let conclusion = libtest_mimic::run(&arguments, trials);
     SHARED.stop();
     conclusion.exit_code()
 }
 
-fn trial((path, run): Scenario, arguments: &Arguments) -> Trial {
+/// Adds the scenario to `beside` if the second thread may run it.
+fn trial((path, run): Scenario, arguments: &Arguments, beside: &mut Vec<Arc<Apart>>) -> Trial {
     let name = path.trim_start_matches("it::");
     let carry_out = move || match run {
         Run::Light(scenario) | Run::Waiting(scenario) | Run::Heavy(scenario) => {
             scenario(&*SHARED.cluster()?)
         }
-        Run::Own(scenario) => {
+        Run::Beside(scenario) | Run::Own(scenario) => {
             SHARED.stop();
             scenario()
         }
@@ -133,6 +153,20 @@ fn trial((path, run): Scenario, arguments: &Arguments) -> Trial {
         return Trial::test(name, move || {
             let ended = timed(|| running.join()).map_err(|_| anyhow!("it panicked"));
             ended.flatten().map_err(failed)
+        });
+    }
+    // With `--exact` it is the only one, as in the process that `Apart` starts.
+    if is_chosen
+        && matches!(run, Run::Beside(_))
+        && !arguments.exact
+        && let Some(apart) = Apart::new(name).map(Arc::new)
+    {
+        beside.push(Arc::clone(&apart));
+        return Trial::test(name, move || {
+            SHARED.stop();
+            let note = timed(|| apart.outcome()).map_err(Failed::from)?;
+            eprint!("({note}) ");
+            Ok(())
         });
     }
     // `make upgrade-test` builds what it needs.

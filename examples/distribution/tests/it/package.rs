@@ -15,7 +15,7 @@ use crate::{
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
-    Own: a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs,
+    Beside: a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs,
 };
 
 fn a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs() -> Result<()> {

@@ -12,9 +12,9 @@ use crate::{
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Own: a_dead_host_goes_unnoticed_and_a_power_cut_is_survived,
-    Own: an_app_waits_for_the_host_of_its_volume_and_finds_its_data_there,
-    Own: a_host_joins_later_and_runs_jobs,
-    Own: jobs_outlive_their_daemon_and_are_found_again,
+    Beside: an_app_waits_for_the_host_of_its_volume_and_finds_its_data_there,
+    Beside: a_host_joins_later_and_runs_jobs,
+    Beside: jobs_outlive_their_daemon_and_are_found_again,
     Own: a_daemon_that_stood_still_does_not_end_the_leases_of_others,
 };
 

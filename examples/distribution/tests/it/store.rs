@@ -11,8 +11,8 @@ use crate::{
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
-    Own: hosts_choose_voters_by_themselves_and_a_dead_one_is_removed,
-    Own: one_survivor_makes_a_new_cell_and_an_emptied_founder_makes_none,
+    Beside: hosts_choose_voters_by_themselves_and_a_dead_one_is_removed,
+    Beside: one_survivor_makes_a_new_cell_and_an_emptied_founder_makes_none,
 };
 
 /// Waits until that many hosts are up, as this one sees it, of which some have a vote; where the others are in the testbed.

@@ -18,7 +18,7 @@ use crate::{
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
-    Own: a_worker_runs_apps_and_learns_nothing_but_what_they_need,
+    Beside: a_worker_runs_apps_and_learns_nothing_but_what_they_need,
 };
 
 fn a_worker_runs_apps_and_learns_nothing_but_what_they_need() -> Result<()> {

@@ -5,6 +5,10 @@
     reason = "a test that cannot go on ends, and says why"
 )]
 
+// Tests start in the order of their names. Under this name the longest one runs beside the others, not after them.
+#[cfg(feature = "cli")]
+#[path = "upgrades.rs"]
+mod a_major_upgrade;
 #[cfg(feature = "cli")]
 mod alone;
 mod backups;
@@ -26,8 +30,6 @@ mod postgres;
 #[cfg(feature = "cli")]
 mod redis;
 mod simulation;
-#[cfg(feature = "cli")]
-mod upgrades;
 #[cfg(feature = "cli")]
 #[path = "../../src/mongodb/wire.rs"]
 mod wire;

@@ -1,6 +1,6 @@
 //! Commands that run by a timetable, and counts that follow the load.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use flynn_controller::{
     Controller,
@@ -88,7 +88,9 @@ async fn the_count_of_a_process_type_follows_its_load() {
     // Each job that has written something uses a quarter of a processor.
     let streams = Arc::new(FakeStreams::new());
     let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
-    let _controller = Controller::new(platform.clone()).start();
+    let _controller = Controller::new(platform.clone())
+        .with_scale_every(Duration::from_secs(1))
+        .start();
     let client = world.client().await;
     let app = client.create_app(&App::named("blog")).await.unwrap();
     let release = client.create_release(&release_of(&app, "ok")).await;

@@ -157,17 +157,18 @@ async fn yarn_and_pnpm_install_what_their_lock_files_name() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uv_and_poetry_install_what_their_lock_files_name() {
-    let tools = tempfile::tempdir().unwrap();
-    let tools = tools.path().display();
-    let install =
-        format!("python3 -m venv {tools}; {tools}/bin/pip install --no-compile uv poetry");
+    // The developer's tools, which only write the lock files. They are installed once; each build installs its own.
+    let tools = concat!(env!("CARGO_TARGET_TMPDIR"), "/uv-and-poetry");
+    let install = format!(
+        "test -e '{tools}/installed' && exit; python3 -m venv --clear '{tools}'; '{tools}/bin/pip' install --no-compile uv poetry; touch '{tools}/installed'"
+    );
     develop(&Workshop::new(), &install);
     for manager in ["uv", "poetry"] {
         let workshop = Workshop::of_sample("python-web");
         let project = "[project]\nname = 'web'\nversion = '1'\nrequires-python = '>=3.9'\ndependencies = ['waitress']\n";
         workshop.file("pyproject.toml", project);
         let lock = format!(
-            "rm requirements.txt; POETRY_VIRTUALENVS_CREATE=false {tools}/bin/{manager} lock"
+            "rm requirements.txt; POETRY_VIRTUALENVS_CREATE=false '{tools}/bin/{manager}' lock"
         );
         develop(&workshop, &lock);
         let answer = answer_of(workshop, &format!("Installing packages with {manager}")).await;

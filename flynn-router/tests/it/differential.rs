@@ -4,7 +4,7 @@
 //! of a request than the router takes the rest for a request, or waits for more of it. Both are found by comparing the server's log
 //! with the router's.
 //!
-//! `FLYNN_SEED` chooses other requests, `FLYNN_REQUESTS` how many.
+//! `FLYNN_SEED` chooses other requests, `FLYNN_REQUESTS` how many: 20,000, or 100,000 with `FLYNN_SOAK`.
 
 mod hostile;
 #[rustfmt::skip]
@@ -33,7 +33,8 @@ const ROUTERS: u64 = 2;
 #[test]
 fn no_server_sees_a_request_that_the_router_did_not_send() {
     let setting = |name, default| env::var(name).map_or(default, |text| text.parse().unwrap());
-    let (seed, requests) = (setting("FLYNN_SEED", 1), setting("FLYNN_REQUESTS", 100_000));
+    let usual = env::var_os("FLYNN_SOAK").map_or(20_000, |_| 100_000);
+    let (seed, requests) = (setting("FLYNN_SEED", 1), setting("FLYNN_REQUESTS", usual));
     let started = Instant::now();
     let servers = Server::start_all();
     let shares: Vec<Share> = thread::scope(|scope| {

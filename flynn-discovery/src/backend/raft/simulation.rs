@@ -17,14 +17,15 @@ use parking_lot::Mutex;
 
 use self::world::{Score, World};
 
-/// The seeds that are tried; `FLYNN_SEEDS=1000..2000` tries others, `FLYNN_SEEDS=7..8` looks at one.
+/// The seeds that are tried, more with `FLYNN_SOAK`; `FLYNN_SEEDS=1000..2000` tries others, `FLYNN_SEEDS=7..8` looks at one.
 fn seeds() -> Range<u64> {
     let parse = |text: String| {
         let (first, end) = text.split_once("..")?;
         Some(first.parse().ok()?..end.parse().ok()?)
     };
     let asked = std::env::var("FLYNN_SEEDS").ok();
-    asked.map_or(0..60, |text| {
+    let usual = std::env::var_os("FLYNN_SOAK").map_or(0..20, |_| 0..60);
+    asked.map_or(usual, |text| {
         parse(text).expect("FLYNN_SEEDS is like 0..100")
     })
 }

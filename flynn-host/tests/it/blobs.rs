@@ -40,7 +40,7 @@ async fn disk() -> (FsBlobStore, TempDir) {
     (FsBlobStore::open(dir.path()).await.unwrap(), dir)
 }
 
-async fn in_s3() -> Result<Fixture<TempDir>, Skip> {
+pub(crate) async fn in_s3() -> Result<Fixture<TempDir>, Skip> {
     let bucket = tokio::task::spawn_blocking(seaweedfs::bucket);
     let (staging, dir) = disk().await;
     let store = S3BlobStore::new(&bucket.await.unwrap()?, staging).unwrap();
@@ -61,9 +61,6 @@ mod disk {
 }
 mod http {
     flynn_host::blob_store_conformance!(super::over_http());
-}
-mod s3 {
-    flynn_host::blob_store_conformance!(super::in_s3());
 }
 
 fn keys() -> Keys {

@@ -19,6 +19,7 @@ mod lifecycle;
 mod limits;
 mod network;
 mod recovery;
+mod s3;
 mod seaweedfs;
 mod slow;
 mod strangers;

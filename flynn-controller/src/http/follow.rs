@@ -18,6 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// How long a stream may be silent before it moves to a new connection. The time doubles until the next event.
 const FIRST_SILENCE: Duration = Duration::from_secs(1);
+const MAX_SILENCE: Duration = Duration::from_secs(60);
 
 /// A stream that lasts so long was served, even without an event. One that fails for lack of a store ends sooner.
 const SERVED: Duration = Duration::from_secs(40);
@@ -135,7 +136,7 @@ impl Follow {
             if let Ok(Ok(new)) = timeout(silence, self.client.events(&self.query, None)).await {
                 *stream = new;
             }
-            silence = silence.saturating_mul(2);
+            silence = MAX_SILENCE.min(silence * 2);
         }
     }
 }

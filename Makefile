@@ -91,7 +91,8 @@ soak:
 	@$(ROCKSDB); export FLYNN_SOAK=1; \
 	cargo test --locked -p flynn-host --all-features --test it churn -- --nocapture; \
 	cargo test --locked -p flynn-discovery --all-features --test it faults -- --nocapture; \
-	for name in in_a_row a_power_cut_of_all_hosts whatever_befalls stood_still; do \
+	$(TEST) --lib -- whatever_happens_acknowledged; \
+	for name in in_a_row a_power_cut_of_all_hosts whatever_befalls stood_still no_server_sees workflows:: rsyslog_misses memory_stays_bounded; do \
 	    $(TEST) --test it -- --nocapture $$name; \
 	done
 

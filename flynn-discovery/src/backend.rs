@@ -54,7 +54,8 @@ pub use self::{
 ///
 /// # Contract
 ///
-/// Each sentence below is a case of the conformance suite.
+/// Each sentence below is a case of the conformance suite. The provided methods only call the required ones, so a wrapper
+/// need not implement them.
 #[async_trait]
 pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// The kind of backend, for messages: `memory`, `raft`, `remote`, ….
@@ -152,12 +153,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// As [`commit`](Self::commit).
     async fn put(&self, key: &Key, value: Bytes, condition: Condition) -> Result<Revision> {
         let compares = condition.on(key).into_iter().collect();
-        let op = Op::Put {
-            key: key.clone(),
-            value,
-            lease: None,
-        };
-        self.commit(compares, vec![op]).await
+        self.commit(compares, vec![Op::put(key.clone(), value)])
+            .await
     }
 
     /// Deletes one key: [`commit`](Self::commit) with one delete.

@@ -3,12 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures::{StreamExt, stream, stream::BoxStream};
 
 use super::{
-    Backend, Change, Compare, Condition, Entry, Key, Lease, LeaseId, Limits, ListOptions, Op, Page,
-    Prefix, Revision, WatchEvent, in_one_piece,
+    Backend, Change, Compare, Entry, Key, Lease, LeaseId, Limits, ListOptions, Op, Page, Prefix,
+    Revision, WatchEvent,
 };
 use crate::{Error, Result};
 
@@ -48,7 +47,6 @@ impl PrefixedBackend {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods)]
 impl Backend for PrefixedBackend {
     fn name(&self) -> &'static str {
         self.inner.name()
@@ -106,7 +104,12 @@ impl Backend for PrefixedBackend {
                 })
             })
             .collect::<Result<_>>()?;
-        self.in_namespace(self.inner.commit(compares, ops).await)
+        match self.inner.commit(compares, ops).await {
+            Err(Error::Conflict { key }) => Err(Error::Conflict {
+                key: inner_key(&self.namespace, &key)?,
+            }),
+            other => other,
+        }
     }
 
     async fn grant(&self, ttl: Duration) -> Result<Lease> {
@@ -134,32 +137,6 @@ impl Backend for PrefixedBackend {
                 .map(move |event| inner_event(&namespace, event?))
                 .boxed(),
             Err(error) => stream::iter([Err(error)]).boxed(),
-        }
-    }
-
-    fn watch(&self, prefix: &Prefix) -> BoxStream<'static, Result<WatchEvent>> {
-        in_one_piece(self.watch_pages(prefix, None))
-    }
-
-    async fn put(&self, key: &Key, value: Bytes, condition: Condition) -> Result<Revision> {
-        let put = self.inner.put(&self.outer(key)?, value, condition).await;
-        self.in_namespace(put)
-    }
-
-    async fn delete(&self, key: &Key, condition: Condition) -> Result<Revision> {
-        let deleted = self.inner.delete(&self.outer(key)?, condition).await;
-        self.in_namespace(deleted)
-    }
-}
-
-impl PrefixedBackend {
-    /// Strips the namespace from the key of a conflict.
-    fn in_namespace<T>(&self, answer: Result<T>) -> Result<T> {
-        match answer {
-            Err(Error::Conflict { key }) => Err(Error::Conflict {
-                key: inner_key(&self.namespace, &key)?,
-            }),
-            other => other,
         }
     }
 }

@@ -3,13 +3,12 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures::{StreamExt, stream, stream::BoxStream};
 use serde::{Deserialize, Serialize};
 
 use super::{
     Backend, Compare, Condition, Entry, Key, Lease, LeaseId, Limits, ListOptions, Op, Page, Prefix,
-    Revision, WatchEvent, in_one_piece,
+    Revision, WatchEvent,
 };
 use crate::{Error, Result, registry::to_json};
 
@@ -145,7 +144,6 @@ fn lease_key(lease: LeaseId) -> Key {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods)]
 impl Backend for RestrictedBackend {
     fn name(&self) -> &'static str {
         self.inner.name()
@@ -246,21 +244,6 @@ impl Backend for RestrictedBackend {
             Err(error) => stream::iter([Err(error)]).boxed(),
         }
     }
-
-    fn watch(&self, prefix: &Prefix) -> BoxStream<'static, Result<WatchEvent>> {
-        in_one_piece(self.watch_pages(prefix, None))
-    }
-
-    async fn put(&self, key: &Key, value: Bytes, condition: Condition) -> Result<Revision> {
-        let compares = condition.on(key).into_iter().collect();
-        self.commit(compares, vec![Op::put(key.clone(), value)])
-            .await
-    }
-
-    async fn delete(&self, key: &Key, condition: Condition) -> Result<Revision> {
-        let compares = condition.on(key).into_iter().collect();
-        self.commit(compares, vec![Op::delete(key.clone())]).await
-    }
 }
 
 #[cfg(test)]
@@ -305,7 +288,7 @@ mod tests {
         let restricted = RestrictedBackend::new(Arc::clone(&store), Arc::new(ReadAllWriteOwn));
         let put = |key: &str| Op::Put {
             key: Key::parse(key).unwrap(),
-            value: Bytes::from("1"),
+            value: "1".into(),
             lease: None,
         };
         restricted.commit(vec![], vec![put("own/a")]).await.unwrap();

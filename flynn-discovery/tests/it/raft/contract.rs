@@ -46,10 +46,6 @@ impl Anyone {
 }
 
 #[async_trait]
-#[deny(
-    clippy::missing_trait_methods,
-    reason = "each call asks the next member"
-)]
 impl Backend for Anyone {
     fn name(&self) -> &'static str {
         self.next().name()
@@ -89,27 +85,6 @@ impl Backend for Anyone {
         after: Option<Revision>,
     ) -> BoxStream<'static, Result<WatchEvent>> {
         self.next().watch_pages(prefix, after)
-    }
-
-    fn watch(&self, prefix: &Prefix) -> BoxStream<'static, Result<WatchEvent>> {
-        self.next().watch(prefix)
-    }
-
-    async fn put(
-        &self,
-        key: &Key,
-        value: bytes::Bytes,
-        condition: flynn_discovery::backend::Condition,
-    ) -> Result<Revision> {
-        self.next().put(key, value, condition).await
-    }
-
-    async fn delete(
-        &self,
-        key: &Key,
-        condition: flynn_discovery::backend::Condition,
-    ) -> Result<Revision> {
-        self.next().delete(key, condition).await
     }
 }
 

@@ -57,59 +57,37 @@ impl Backend for PrefixedBackend {
     }
 
     async fn get(&self, key: &Key) -> Result<Option<Entry>> {
-        let entry = self.inner.get(&self.outer(key)?).await?;
-        entry
-            .map(|entry| inner_entry(&self.namespace, entry))
-            .transpose()
+        let mut entry = self.inner.get(&self.outer(key)?).await?;
+        strip(
+            &self.namespace,
+            entry.iter_mut().map(|entry| &mut entry.key),
+        )?;
+        Ok(entry)
     }
 
-    async fn list(&self, prefix: &Prefix, options: ListOptions) -> Result<Page> {
-        let after = options.after.as_ref().map(|key| self.outer(key));
-        let options = ListOptions {
-            after: after.transpose()?,
-            ..options
-        };
-        let page = self
-            .inner
-            .list(&self.namespace.prefix(prefix)?, options)
-            .await?;
-        Ok(Page {
-            entries: inner_entries(&self.namespace, page.entries)?,
-            ..page
-        })
-    }
-
-    async fn commit(&self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision> {
-        let compares = compares
-            .into_iter()
-            .map(|compare| {
-                Ok(Compare {
-                    key: self.outer(&compare.key)?,
-                    ..compare
-                })
-            })
-            .collect::<Result<_>>()?;
-        let ops = ops
-            .into_iter()
-            .map(|op| {
-                Ok(match op {
-                    Op::Put { key, value, lease } => Op::Put {
-                        key: self.outer(&key)?,
-                        value,
-                        lease,
-                    },
-                    Op::Delete { key } => Op::Delete {
-                        key: self.outer(&key)?,
-                    },
-                })
-            })
-            .collect::<Result<_>>()?;
-        match self.inner.commit(compares, ops).await {
-            Err(Error::Conflict { key }) => Err(Error::Conflict {
-                key: inner_key(&self.namespace, &key)?,
-            }),
-            other => other,
+    async fn list(&self, prefix: &Prefix, mut options: ListOptions) -> Result<Page> {
+        if let Some(after) = &mut options.after {
+            *after = self.outer(after)?;
         }
+        let prefix = self.namespace.prefix(prefix)?;
+        let mut page = self.inner.list(&prefix, options).await?;
+        let keys = page.entries.iter_mut().map(|entry| &mut entry.key);
+        strip(&self.namespace, keys)?;
+        Ok(page)
+    }
+
+    async fn commit(&self, mut compares: Vec<Compare>, mut ops: Vec<Op>) -> Result<Revision> {
+        for Compare { key, .. } in &mut compares {
+            *key = self.outer(key)?;
+        }
+        for Op::Put { key, .. } | Op::Delete { key } in &mut ops {
+            *key = self.outer(key)?;
+        }
+        let mut committed = self.inner.commit(compares, ops).await;
+        if let Err(Error::Conflict { key }) = &mut committed {
+            strip(&self.namespace, [key])?;
+        }
+        committed
     }
 
     async fn grant(&self, ttl: Duration) -> Result<Lease> {
@@ -141,55 +119,28 @@ impl Backend for PrefixedBackend {
     }
 }
 
-fn inner_key(namespace: &Prefix, key: &Key) -> Result<Key> {
-    match namespace.strip(key) {
-        Some(rest) => Key::parse(rest),
-        None => Err(Error::Protocol {
-            why: format!("the store answered with {key}, which is not below {namespace}"),
-        }),
+/// Takes the namespace off keys that the store has answered with.
+fn strip<'k>(namespace: &Prefix, keys: impl IntoIterator<Item = &'k mut Key>) -> Result<()> {
+    for key in keys {
+        let Some(rest) = namespace.strip(key) else {
+            let why = format!("the store answered with {key}, which is not below {namespace}");
+            return Err(Error::Protocol { why });
+        };
+        *key = Key::parse(rest)?;
     }
+    Ok(())
 }
 
-fn inner_entry(namespace: &Prefix, entry: Entry) -> Result<Entry> {
-    Ok(Entry {
-        key: inner_key(namespace, &entry.key)?,
-        ..entry
-    })
-}
-
-fn inner_entries(namespace: &Prefix, entries: Vec<Entry>) -> Result<Vec<Entry>> {
-    entries
-        .into_iter()
-        .map(|entry| inner_entry(namespace, entry))
-        .collect()
-}
-
-fn inner_event(namespace: &Prefix, event: WatchEvent) -> Result<WatchEvent> {
-    Ok(match event {
-        WatchEvent::Reset {
-            entries,
-            revision,
-            has_more,
-        } => WatchEvent::Reset {
-            entries: inner_entries(namespace, entries)?,
-            revision,
-            has_more,
-        },
-        WatchEvent::More { entries, has_more } => WatchEvent::More {
-            entries: inner_entries(namespace, entries)?,
-            has_more,
-        },
-        WatchEvent::Changes { changes, revision } => WatchEvent::Changes {
-            changes: changes
-                .into_iter()
-                .map(|change| {
-                    Ok(match change {
-                        Change::Put(entry) => Change::Put(inner_entry(namespace, entry)?),
-                        Change::Delete(key) => Change::Delete(inner_key(namespace, &key)?),
-                    })
-                })
-                .collect::<Result<_>>()?,
-            revision,
-        },
-    })
+fn inner_event(namespace: &Prefix, mut event: WatchEvent) -> Result<WatchEvent> {
+    match &mut event {
+        WatchEvent::Reset { entries, .. } | WatchEvent::More { entries, .. } => {
+            strip(namespace, entries.iter_mut().map(|entry| &mut entry.key))?;
+        }
+        WatchEvent::Changes { changes, .. } => {
+            for Change::Put(Entry { key, .. }) | Change::Delete(key) in changes {
+                strip(namespace, [key])?;
+            }
+        }
+    }
+    Ok(event)
 }

@@ -2,6 +2,7 @@
 //!
 //! Implement [`Backend`] to bring your own store; use `Registry` over it in an application.
 
+mod claim;
 pub mod deadlines;
 #[cfg(feature = "etcd")]
 mod etcd;
@@ -14,6 +15,7 @@ mod prefixed;
 pub mod raft;
 #[cfg(feature = "http")]
 mod remote;
+#[cfg(feature = "http")]
 mod restricted;
 #[cfg(any(feature = "etcd", feature = "zookeeper"))]
 mod url;
@@ -32,19 +34,19 @@ use crate::{Error, Result};
 
 #[cfg(feature = "etcd")]
 pub use self::etcd::EtcdBackend;
-#[cfg(feature = "http")]
-pub use self::remote::RemoteBackend;
 #[cfg(any(feature = "etcd", feature = "zookeeper"))]
 pub use self::url::{StoreOptions, StoreUrl};
 #[cfg(feature = "zookeeper")]
 pub use self::zookeeper::ZooKeeperBackend;
 pub use self::{
+    claim::{Access, Claim},
     key::{Key, Prefix},
     limits::Limits,
     memory::MemoryBackend,
     prefixed::PrefixedBackend,
-    restricted::{Access, Claim, RestrictedBackend, Rules},
 };
+#[cfg(feature = "http")]
+pub use self::{remote::RemoteBackend, restricted::RestrictedBackend};
 
 /// A consistent store of small values with leases, watches and transactions.
 ///

@@ -1,93 +1,40 @@
-//! Access control: a backend that enforces one caller's rules.
+//! Access control: a backend that enforces a policy for one caller.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use futures::{StreamExt, stream, stream::BoxStream};
-use serde::{Deserialize, Serialize};
 
 use super::{
-    Backend, Compare, Condition, Entry, Key, Lease, LeaseId, Limits, ListOptions, Op, Page, Prefix,
-    Revision, WatchEvent,
+    Access, Backend, Claim, Compare, Condition, Entry, Key, Lease, LeaseId, Limits, ListOptions,
+    Op, Page, Prefix, Revision, WatchEvent, claim::Owner,
 };
-use crate::{Error, Result, registry::to_json};
+use crate::{Error, Identity, Result, http::Policy, registry::to_json};
 
-/// A kind of access to keys.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Access {
-    /// They are read, watched or compared.
-    Read,
-    /// They are written.
-    Write,
-    /// They are deleted.
-    Delete,
-}
-
-/// One caller's permissions in a store.
-pub trait Rules: fmt::Debug + Send + Sync + 'static {
-    /// Whether the caller has this access to all keys that begin with `keys`.
-    fn may(&self, access: Access, keys: &str) -> bool;
-
-    /// The further condition for this change, beside the right to change its key.
-    fn claim(&self, op: &Op) -> Claim;
-
-    /// Whether the caller may renew and revoke a lease that was granted to the host `lease_of`; `None` if its host is
-    /// unknown.
-    fn may_end(&self, lease_of: Option<&str>) -> bool;
-
-    /// The host whose rules these are.
-    fn host(&self) -> &str;
-
-    /// The caller's name, for messages.
-    fn name(&self) -> String;
-}
-
-/// A further condition for a change, beside the right to change its key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Claim {
-    /// No further condition.
-    Nothing,
-    /// The caller's [host](Rules::host) must own this key: its value is a JSON object whose field `host` names that
-    /// host. If this is the changed key itself, it may also be absent.
-    Named(Key),
-    /// This key must exist.
-    Exists(Key),
-    /// The value is not allowed under this key: the change is denied.
-    Other,
-}
-
-impl Claim {
-    /// The host that owns a [named](Self::Named) key with this value.
-    ///
-    /// Use no other parser to learn the owner: a host can write a value that two parsers read differently.
-    #[must_use]
-    pub fn owner(value: &[u8]) -> Option<String> {
-        let owner: Owner = serde_json::from_slice(value).ok()?;
-        Some(owner.host)
-    }
-}
-
-/// Refuses what its rules do not allow. Nothing of a transaction is carried out if any part is refused.
+/// Refuses what the policy does not allow the caller. Nothing of a transaction is carried out if any part is refused.
 ///
-/// A [claim](Rules::claim) that does not hold is a [conflict](Error::Conflict), as if the transaction had a compare on
+/// A [claim](Policy::claim) that does not hold is a [conflict](Error::Conflict), as if the transaction had a compare on
 /// it. For each lease that it grants, the key `leases/<lease>` names the host until the lease ends.
 #[derive(Debug, Clone)]
 pub struct RestrictedBackend {
     inner: Arc<dyn Backend>,
-    rules: Arc<dyn Rules>,
+    policy: Arc<dyn Policy>,
+    caller: Identity,
 }
 
 impl RestrictedBackend {
-    /// Restricts `inner` by `rules`.
+    /// Restricts `inner` to what `policy` allows `caller`.
     #[must_use]
-    pub fn new(inner: Arc<dyn Backend>, rules: Arc<dyn Rules>) -> Self {
-        Self { inner, rules }
+    pub fn new(inner: Arc<dyn Backend>, policy: Arc<dyn Policy>, caller: Identity) -> Self {
+        Self {
+            inner,
+            policy,
+            caller,
+        }
     }
 
     fn check(&self, access: Access, keys: &str) -> Result<()> {
-        if self.rules.may(access, keys) {
+        if self.policy.may_touch(&self.caller, access, keys) {
             return Ok(());
         }
         let verb = match access {
@@ -100,12 +47,12 @@ impl RestrictedBackend {
 
     fn denied(&self, what: fmt::Arguments<'_>) -> Error {
         Error::Denied {
-            why: format!("the {} may not {what}", self.rules.name()),
+            why: format!("the {} may not {what}", self.caller),
         }
     }
 
     fn is_own(&self, value: &[u8]) -> bool {
-        Claim::owner(value).is_some_and(|host| host == self.rules.host())
+        Claim::owner(value).is_some_and(|host| host == self.caller.host)
     }
 
     /// Checks that the caller's host owns `claim`, and returns the compare that keeps this true until `key` is changed.
@@ -126,17 +73,11 @@ impl RestrictedBackend {
         let entry = self.inner.get(&lease_key(lease)).await?;
         let host = entry.and_then(|entry| Claim::owner(&entry.value));
         match host {
-            _ if self.rules.may_end(host.as_deref()) => Ok(true),
+            _ if self.policy.may_end(&self.caller, host.as_deref()) => Ok(true),
             Some(host) => Err(self.denied(format_args!("renew or end leases of {host}"))),
             None => Ok(false),
         }
     }
-}
-
-/// The field of a value that names its owner.
-#[derive(Serialize, Deserialize)]
-struct Owner {
-    host: String,
 }
 
 fn lease_key(lease: LeaseId) -> Key {
@@ -177,7 +118,7 @@ impl Backend for RestrictedBackend {
                 Op::Delete { .. } => Access::Delete,
             };
             self.check(access, key.as_str())?;
-            let claim = match self.rules.claim(op) {
+            let claim = match self.policy.claim(&self.caller, op) {
                 Claim::Nothing => continue,
                 Claim::Other => return Err(self.denied(format_args!("write this to {key}"))),
                 Claim::Exists(key) => {
@@ -206,7 +147,7 @@ impl Backend for RestrictedBackend {
 
     async fn grant(&self, ttl: Duration) -> Result<Lease> {
         let lease = self.inner.grant(ttl).await?;
-        let host = self.rules.host().to_owned();
+        let host = self.caller.host.clone();
         let put = Op::Put {
             key: lease_key(lease.id),
             value: to_json(&Owner { host }),
@@ -249,17 +190,24 @@ impl Backend for RestrictedBackend {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::{MemoryBackend, list_all};
+    use crate::{
+        backend::{MemoryBackend, list_all},
+        http::Right,
+    };
 
     #[derive(Debug)]
     struct ReadAllWriteOwn;
 
-    impl Rules for ReadAllWriteOwn {
-        fn may(&self, access: Access, keys: &str) -> bool {
+    impl Policy for ReadAllWriteOwn {
+        fn may(&self, _: &Identity, _: Right) -> bool {
+            true
+        }
+
+        fn may_touch(&self, _: &Identity, access: Access, keys: &str) -> bool {
             access == Access::Read || keys.starts_with("own/")
         }
 
-        fn claim(&self, op: &Op) -> Claim {
+        fn claim(&self, _: &Identity, op: &Op) -> Claim {
             match op {
                 Op::Put { value, .. } if value.len() > 1 => Claim::Other,
                 Op::Put { key, .. } if key.as_str().starts_with("own/of/") => {
@@ -269,28 +217,25 @@ mod tests {
             }
         }
 
-        fn may_end(&self, _: Option<&str>) -> bool {
+        fn may_end(&self, _: &Identity, _: Option<&str>) -> bool {
             false
         }
+    }
 
-        fn host(&self) -> &str {
-            "h1"
-        }
-
-        fn name(&self) -> String {
-            "host of h1".to_owned()
-        }
+    fn restrict(store: Arc<dyn Backend>) -> RestrictedBackend {
+        let caller = Identity {
+            role: "host".to_owned(),
+            host: "h1".to_owned(),
+            admission: 1,
+        };
+        RestrictedBackend::new(store, Arc::new(ReadAllWriteOwn), caller)
     }
 
     #[tokio::test]
     async fn a_transaction_with_one_forbidden_part_changes_nothing() {
         let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-        let restricted = RestrictedBackend::new(Arc::clone(&store), Arc::new(ReadAllWriteOwn));
-        let put = |key: &str| Op::Put {
-            key: Key::parse(key).unwrap(),
-            value: "1".into(),
-            lease: None,
-        };
+        let restricted = restrict(Arc::clone(&store));
+        let put = |key: &str| Op::put(Key::parse(key).unwrap(), "1");
         restricted.commit(vec![], vec![put("own/a")]).await.unwrap();
         let both = vec![put("own/b"), put("others/b")];
         let error = restricted.commit(vec![], both).await.unwrap_err();
@@ -305,7 +250,7 @@ mod tests {
     #[tokio::test]
     async fn a_change_may_rest_on_its_value_and_on_a_key_that_exists() {
         let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-        let restricted = RestrictedBackend::new(Arc::clone(&store), Arc::new(ReadAllWriteOwn));
+        let restricted = restrict(Arc::clone(&store));
         let [own, other] = ["own/of/a", "others/a"].map(|key| Key::parse(key).unwrap());
         let put = async |value: &'static str| {
             let put = restricted.put(&own, value.into(), Condition::Any);
@@ -323,7 +268,7 @@ mod tests {
         let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
         let forbidden = |i| Op::delete(Key::parse(format!("others/{i}")).unwrap());
         let ops = (0..=store.limits().ops).map(forbidden).collect();
-        let restricted = RestrictedBackend::new(store, Arc::new(ReadAllWriteOwn));
+        let restricted = restrict(store);
         let refused = restricted.commit(vec![], ops).await;
         assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
     }

@@ -27,11 +27,11 @@ use futures::{StreamExt, future::join_all};
 use serde::Deserialize;
 
 use self::wire::{Commit, Grant};
-use super::{Failure, Json, Right, Routes, read_body, stream::ndjson_every};
+use super::{Failure, Json, Right, Routes, read_body, routes::Restriction, stream::ndjson_every};
 use crate::{
     Backend, Error,
     backend::{
-        Entry, Key, LeaseId, Limits, ListOptions, Page, Prefix, RestrictedBackend, Revision, Rules,
+        Entry, Key, LeaseId, Limits, ListOptions, Page, Prefix, RestrictedBackend, Revision,
         kv::Outcome,
     },
 };
@@ -76,8 +76,10 @@ impl FromRequestParts<Arc<dyn Backend>> for Store {
         backend: &Arc<dyn Backend>,
     ) -> Result<Self, Infallible> {
         let backend = Arc::clone(backend);
-        Ok(Self(match parts.extensions.get::<Arc<dyn Rules>>() {
-            Some(rules) => Arc::new(RestrictedBackend::new(backend, Arc::clone(rules))),
+        Ok(Self(match parts.extensions.get::<Restriction>().cloned() {
+            Some(Restriction { policy, caller }) => {
+                Arc::new(RestrictedBackend::new(backend, policy, caller))
+            }
             None => backend,
         }))
     }

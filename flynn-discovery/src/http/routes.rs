@@ -15,7 +15,7 @@ use http::{Method, StatusCode};
 use super::{Failure, Keys, auth::unauthorized};
 use crate::{
     Identity,
-    backend::{Access, Claim, Op, Rules},
+    backend::{Access, Claim, Op},
 };
 
 /// What a route lets its callers do.
@@ -24,7 +24,7 @@ use crate::{
 pub enum Right {
     /// Learn where services are, and who leads the store.
     Discover,
-    /// Use the store, as far as its [`Rules`] let the caller.
+    /// Use the store, as far as the [`Policy`] lets the caller.
     Store,
     /// See the jobs of a host, and what they say.
     Observe,
@@ -179,39 +179,16 @@ async fn check(State(guard): State<Arc<Guard>>, mut request: Request, next: Next
             .into_response();
         }
     }
-    let rules = Arc::new(CallerRules {
-        caller,
-        policy: Arc::clone(policy),
-    });
-    request.extensions_mut().insert(rules as Arc<dyn Rules>);
+    let policy = Arc::clone(policy);
+    request
+        .extensions_mut()
+        .insert(Restriction { policy, caller });
     next.run(request).await
 }
 
-/// What one caller may do with the store.
-#[derive(Debug)]
-struct CallerRules {
-    caller: Identity,
-    policy: Arc<dyn Policy>,
-}
-
-impl Rules for CallerRules {
-    fn may(&self, access: Access, keys: &str) -> bool {
-        self.policy.may_touch(&self.caller, access, keys)
-    }
-
-    fn claim(&self, op: &Op) -> Claim {
-        self.policy.claim(&self.caller, op)
-    }
-
-    fn may_end(&self, lease_of: Option<&str>) -> bool {
-        self.policy.may_end(&self.caller, lease_of)
-    }
-
-    fn host(&self) -> &str {
-        &self.caller.host
-    }
-
-    fn name(&self) -> String {
-        self.caller.to_string()
-    }
+/// Marks the request of a caller that may use only a part of the store.
+#[derive(Clone)]
+pub(super) struct Restriction {
+    pub(super) policy: Arc<dyn Policy>,
+    pub(super) caller: Identity,
 }

@@ -58,7 +58,7 @@ impl JsonBackend {
         let (file, state) = unblocked(move || JsonFile::open(path)).await?;
         let mut deadlines = Deadlines::new();
         for lease in state.leases() {
-            deadlines.insert(lease.id, lease.ttl(), Instant::now());
+            deadlines.insert(lease.id, lease.ttl, Instant::now());
         }
         let shared = Arc::new(Shared {
             file: Arc::new(tokio::sync::Mutex::new(file)),

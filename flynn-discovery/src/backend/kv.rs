@@ -26,7 +26,7 @@ pub struct KvState {
 /// A lease and the keys that end with it: each key here has an entry that names the lease, and the other way round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LeasedKeys {
-    ttl_ms: u64,
+    ttl: Duration,
     keys: OrdSet<Key>,
 }
 
@@ -129,25 +129,7 @@ pub struct Header {
     /// The highest lease id ever given.
     pub last_lease: LeaseId,
     /// The leases that live.
-    pub leases: Vec<LeaseInfo>,
-}
-
-/// A lease without its keys.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct LeaseInfo {
-    /// The lease.
-    pub id: LeaseId,
-    /// Its time to live, in milliseconds.
-    pub ttl_ms: u64,
-}
-
-impl LeaseInfo {
-    /// Its time to live.
-    #[must_use]
-    pub fn ttl(&self) -> Duration {
-        Duration::from_millis(self.ttl_ms)
-    }
+    pub leases: Vec<Lease>,
 }
 
 impl KvState {
@@ -167,9 +149,8 @@ impl KvState {
             Command::Grant { ttl_ms } => {
                 self.last_lease = LeaseId(self.last_lease.0 + 1);
                 let keys = OrdSet::new();
-                let id = self.last_lease;
-                self.leases.insert(id, LeasedKeys { ttl_ms, keys });
-                let ttl = Duration::from_millis(ttl_ms);
+                let (id, ttl) = (self.last_lease, Duration::from_millis(ttl_ms));
+                self.leases.insert(id, LeasedKeys { ttl, keys });
                 Applied {
                     result: Ok(Outcome::Granted(Lease { id, ttl })),
                     changes: None,
@@ -252,16 +233,14 @@ impl KvState {
     /// The time to live of a lease; `None` when the lease is gone.
     #[must_use]
     pub fn ttl(&self, lease: LeaseId) -> Option<Duration> {
-        self.leases
-            .get(&lease)
-            .map(|lease| Duration::from_millis(lease.ttl_ms))
+        self.leases.get(&lease).map(|lease| lease.ttl)
     }
 
     /// All live leases.
-    pub fn leases(&self) -> impl Iterator<Item = LeaseInfo> {
-        self.leases.iter().map(|(id, lease)| LeaseInfo {
+    pub fn leases(&self) -> impl Iterator<Item = Lease> {
+        self.leases.iter().map(|(id, lease)| Lease {
             id: *id,
-            ttl_ms: lease.ttl_ms,
+            ttl: lease.ttl,
         })
     }
 
@@ -292,14 +271,14 @@ impl KvState {
             last_lease: header.last_lease,
             ..Self::default()
         };
-        for LeaseInfo { id, ttl_ms } in header.leases {
+        for Lease { id, ttl } in header.leases {
             if id > header.last_lease {
                 return refuse(format!(
                     "a snapshot holds lease {id}, which was never given"
                 ));
             }
             let keys = OrdSet::new();
-            state.leases.insert(id, LeasedKeys { ttl_ms, keys });
+            state.leases.insert(id, LeasedKeys { ttl, keys });
         }
         for entry in entries {
             if entry.created > entry.version || entry.version > header.revision {

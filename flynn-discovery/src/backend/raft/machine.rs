@@ -14,7 +14,7 @@ use crate::{
     Error, Result,
     backend::{
         Change, Entry, Key, Lease, LeaseId, Revision,
-        kv::{Applied, Command, Header, KvState, LeaseInfo, Outcome},
+        kv::{Applied, Command, Header, KvState, Outcome},
     },
 };
 
@@ -101,7 +101,7 @@ impl Machine {
 
     /// All of it, as a store or a snapshot holds it.
     pub(crate) fn export(&self) -> Vec<StateChange> {
-        let leases = self.kv.leases().map(|l| put_lease(l.id, l.ttl()));
+        let leases = self.kv.leases().map(|l| put_lease(l.id, l.ttl));
         let sessions = self.sessions.members().map(|m| self.put_sessions(m));
         let format = StateChange::Put(vec![FORMAT], encode(&FORMAT_NUMBER));
         let (header, membership) = (self.put_header(), self.put_membership());
@@ -146,9 +146,9 @@ impl Machine {
                 }
                 MEMBERSHIP => machine.membership = postcard::from_bytes(&value).map_err(read)?,
                 CLUSTER => machine.cluster = postcard::from_bytes(&value).map_err(read)?,
-                LEASE => header.leases.push(LeaseInfo {
+                LEASE => header.leases.push(Lease {
                     id: LeaseId(id().ok_or_else(|| unreadable(&key))?),
-                    ttl_ms: postcard::from_bytes(&value).map_err(read)?,
+                    ttl: Duration::from_millis(postcard::from_bytes(&value).map_err(read)?),
                 }),
                 SESSIONS => {
                     let member = id().ok_or_else(|| unreadable(&key))?;

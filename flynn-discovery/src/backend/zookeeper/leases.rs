@@ -8,7 +8,7 @@ use std::{collections::HashMap, time::Duration};
 
 use tokio::time::Instant;
 
-use crate::backend::{LeaseId, deadlines::Deadlines, kv::LeaseInfo};
+use crate::backend::{Lease, LeaseId, deadlines::Deadlines};
 
 /// The version of a lease's znode. It has none until the lease is renewed.
 pub(super) type Version = Option<i32>;
@@ -28,14 +28,14 @@ impl Leases {
     /// Takes in which leases there are. Returns those that are gone, whose znodes are not needed any more.
     pub(super) fn update(
         &mut self,
-        present: impl Iterator<Item = LeaseInfo>,
+        present: impl Iterator<Item = Lease>,
         now: Instant,
     ) -> Vec<LeaseId> {
         let mut gone = std::mem::take(&mut self.versions);
         for lease in present {
             let version = gone.remove(&lease.id).unwrap_or_else(|| {
-                self.ends.insert(lease.id, lease.ttl(), now);
-                self.readings.insert(lease.id, lease.ttl() / READINGS, now);
+                self.ends.insert(lease.id, lease.ttl, now);
+                self.readings.insert(lease.id, lease.ttl / READINGS, now);
                 self.unread.push(lease.id);
                 None
             });
@@ -100,14 +100,14 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn lease(id: u64, seconds: u64) -> LeaseInfo {
+    fn lease(id: u64, seconds: u64) -> Lease {
         serde_json::from_value(serde_json::json!({"id": id, "ttl_ms": seconds * 1000})).unwrap()
     }
 
     /// Reads these versions every half second, for so many seconds; when did which lease end?
     fn follow(
         leases: &mut Leases,
-        present: &[LeaseInfo],
+        present: &[Lease],
         from: Instant,
         seconds: u32,
         version: impl Fn(LeaseId, u32) -> Version,

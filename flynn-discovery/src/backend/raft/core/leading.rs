@@ -31,7 +31,7 @@ impl Core {
         (self.leader, self.term) = (leader, raft.term);
         if leads && !mem::replace(&mut self.leads, leads) {
             self.leads_since = self.ticks;
-            let leases = machine.kv.leases().map(|lease| (lease.id, lease.ttl()));
+            let leases = machine.kv.leases().map(|lease| (lease.id, lease.ttl));
             // A tick more, since the clock was read a little before the votes came.
             self.leases.restart(leases, self.now + self.settings.tick);
         } else if !leads && mem::replace(&mut self.leads, leads) {

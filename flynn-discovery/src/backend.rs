@@ -27,7 +27,10 @@ use std::{fmt, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{StreamExt, future, stream::BoxStream};
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{Error, Result};
@@ -227,44 +230,38 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 fn in_one_piece(
     pages: BoxStream<'static, Result<WatchEvent>>,
 ) -> BoxStream<'static, Result<WatchEvent>> {
-    let whole = pages.scan(None, |begun: &mut Option<WatchEvent>, event| {
-        let event = match event {
-            Ok(event) => event,
-            Err(error) => return future::ready(Some(Some(Err(error)))),
-        };
-        let (event, is_whole) = match (begun.take(), event) {
-            (
-                Some(WatchEvent::Reset {
-                    mut entries,
-                    revision,
-                    ..
-                }),
-                WatchEvent::More {
-                    entries: page,
-                    has_more,
-                },
-            ) => {
-                entries.extend(page);
-                let reset = WatchEvent::Reset {
-                    entries,
-                    revision,
-                    has_more,
-                };
-                (reset, !has_more)
+    let whole = stream::try_unfold(pages, async |mut pages| {
+        let mut reset = None;
+        while let Some(event) = pages.try_next().await? {
+            let event = match (reset.take(), event) {
+                (
+                    Some(WatchEvent::Reset {
+                        mut entries,
+                        revision,
+                        ..
+                    }),
+                    WatchEvent::More {
+                        entries: page,
+                        has_more,
+                    },
+                ) => {
+                    entries.extend(page);
+                    WatchEvent::Reset {
+                        entries,
+                        revision,
+                        has_more,
+                    }
+                }
+                (_, event) => event,
+            };
+            match event {
+                WatchEvent::Reset { has_more: true, .. } => reset = Some(event),
+                _ => return Ok(Some((event, pages))),
             }
-            (_, event) => {
-                let has_more = matches!(event, WatchEvent::Reset { has_more: true, .. });
-                (event, !has_more)
-            }
-        };
-        future::ready(Some(if is_whole {
-            Some(Ok(event))
-        } else {
-            *begun = Some(event);
-            None
-        }))
+        }
+        Ok::<_, Error>(None)
     });
-    whole.filter_map(future::ready).boxed()
+    whole.boxed()
 }
 
 /// A position in the store's history. Zero is before every change.

@@ -293,11 +293,8 @@ impl Backend for RemoteBackend {
             lines: None,
             backoff: Backoff::new(FIRST_WAIT, LONGEST_WAIT),
         };
-        stream::unfold(Some(watch), async |watch| {
-            let mut watch = watch?;
-            let event = watch.next().await;
-            let rest = event.is_ok().then_some(watch);
-            Some((event, rest))
+        stream::try_unfold(watch, async |mut watch| {
+            Ok::<_, Error>(Some((watch.next().await?, watch)))
         })
         .boxed()
     }

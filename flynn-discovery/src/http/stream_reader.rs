@@ -154,20 +154,16 @@ pub(crate) fn items<T: DeserializeOwned + Send + 'static>(
         target,
         silence,
     };
-    stream::unfold(Some(lines), move |lines| async move {
-        let mut lines = lines?;
+    stream::try_unfold(lines, move |mut lines| async move {
         let next = match format {
-            Format::Events => lines.next_event().await,
-            Format::Lines => lines.next_json().await,
+            Format::Events => lines.next_event().await?,
+            Format::Lines => lines.next_json().await?,
         };
-        let item = match next {
-            Ok(None) => return None,
-            Ok(Some(text)) => serde_json::from_str(&text)
-                .map_err(|e| lines.target.protocol(format!("{e} in the stream"))),
-            Err(e) => Err(e),
-        };
-        let lines = item.is_ok().then_some(lines);
-        Some((item, lines))
+        let Some(text) = next else { return Ok(None) };
+        match serde_json::from_str(&text) {
+            Ok(item) => Ok(Some((item, lines))),
+            Err(e) => Err(lines.target.protocol(format!("{e} in the stream"))),
+        }
     })
     .boxed()
 }

@@ -45,11 +45,8 @@ impl Watch {
             stage: Stage::Lost(after),
             backoff: Backoff::new(Duration::from_millis(20), Duration::from_secs(2)),
         };
-        stream::unfold(Some(watch), async |watch| {
-            let mut watch = watch?;
-            let event = watch.next().await;
-            let rest = event.is_ok().then_some(watch);
-            Some((event, rest))
+        stream::try_unfold(watch, async |mut watch| {
+            Ok::<_, Error>(Some((watch.next().await?, watch)))
         })
         .boxed()
     }

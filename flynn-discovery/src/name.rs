@@ -81,6 +81,7 @@ impl InstanceId {
     }
 }
 
+/// Conversions from and to text, for a type that holds an `Arc<str>` and has `parse`.
 macro_rules! text_like {
     ($($name:ident),*) => {$(
         impl fmt::Display for $name {
@@ -112,4 +113,6 @@ macro_rules! text_like {
         }
     )*};
 }
+pub(crate) use text_like;
+
 text_like!(ServiceName, InstanceId);

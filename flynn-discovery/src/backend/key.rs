@@ -4,7 +4,7 @@ use std::{borrow::Borrow, fmt, str::FromStr, sync::Arc};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::{Error, Result};
+use crate::{Error, Result, name::text_like};
 
 /// A key: one or more segments joined by `/`, each 1 or more of visible ASCII except `/`; at most 512 bytes.
 ///
@@ -116,35 +116,10 @@ fn is_key(key: &str) -> bool {
         })
 }
 
-macro_rules! text_like {
+text_like!(Key, Prefix);
+
+macro_rules! stored_as_text {
     ($($name:ident),*) => {$(
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{:?}", &*self.0)
-            }
-        }
-        impl FromStr for $name {
-            type Err = Error;
-            fn from_str(text: &str) -> Result<Self> {
-                Self::parse(text)
-            }
-        }
-        impl TryFrom<String> for $name {
-            type Error = Error;
-            fn try_from(text: String) -> Result<Self> {
-                Self::parse(text)
-            }
-        }
-        impl From<$name> for String {
-            fn from(name: $name) -> Self {
-                name.0.as_ref().to_owned()
-            }
-        }
         // Equality, order and hash are those of the text, so maps can be searched by text.
         impl Borrow<str> for $name {
             fn borrow(&self) -> &str {
@@ -174,4 +149,4 @@ macro_rules! text_like {
         }
     )*};
 }
-text_like!(Key, Prefix);
+stored_as_text!(Key, Prefix);

@@ -3,41 +3,38 @@
 use std::borrow::Cow;
 
 use axum::response::{IntoResponse, Response};
-use http::{HeaderValue, StatusCode, header};
+use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::{ClientError, Json};
 use crate::Error;
 
 /// An error answer: a status and `{"code","message","detail"?,"retry"}`.
 ///
 /// `message` is one sentence for a person; `code` is for programs.
-#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, thiserror::Error, Serialize, Deserialize)]
 #[error("{message}")]
 pub struct Failure {
-    /// The HTTP status.
+    /// The HTTP status. It is not part of the JSON, from which a failure is read with status 500.
+    #[serde(skip, default = "server_error")]
     pub status: StatusCode,
     /// What happened, for programs: `object_not_found`, `validation_error`, ….
+    #[serde(default)]
     pub code: Cow<'static, str>,
     /// What happened, for people.
+    #[serde(default)]
     pub message: String,
     /// More for programs, for example `{"field": "name"}`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<Value>,
     /// May the client send the same request again, with a chance to succeed?
+    #[serde(default)]
     pub retry: bool,
 }
 
-/// The envelope as it is on the wire.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Envelope {
-    #[serde(default)]
-    pub(crate) code: String,
-    #[serde(default)]
-    pub(crate) message: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) detail: Option<Value>,
-    #[serde(default)]
-    pub(crate) retry: bool,
+fn server_error() -> StatusCode {
+    StatusCode::INTERNAL_SERVER_ERROR
 }
 
 impl Failure {
@@ -88,16 +85,10 @@ impl Failure {
     /// 400: a field is not acceptable; the message is `<field> <text>`.
     #[must_use]
     pub fn validation(field: &str, text: &str) -> Self {
-        let message = if field.is_empty() {
-            text.to_owned()
-        } else {
-            format!("{field} {text}")
-        };
-        let failure = Self::new(StatusCode::BAD_REQUEST, "validation_error", message);
-        if field.is_empty() {
-            failure
-        } else {
-            failure.with_detail(json!({ "field": field }))
+        let failure = |message| Self::new(StatusCode::BAD_REQUEST, "validation_error", message);
+        match field {
+            "" => failure(text.to_owned()),
+            _ => failure(format!("{field} {text}")).with_detail(json!({ "field": field })),
         }
     }
 
@@ -137,11 +128,13 @@ impl Failure {
         self
     }
 
-    pub(crate) fn envelope(&self) -> Envelope {
-        Envelope {
-            code: self.code.clone().into_owned(),
-            message: self.message.clone(),
-            detail: self.detail.clone(),
+    /// This answer as a client's error.
+    pub(super) fn received(self) -> ClientError {
+        ClientError::Status {
+            status: self.status,
+            code: self.code.into_owned(),
+            message: self.message,
+            detail: self.detail,
             retry: self.retry,
         }
     }
@@ -149,9 +142,7 @@ impl Failure {
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        let body = serde_json::to_vec(&self.envelope()).expect("strings and values are JSON");
-        let json = HeaderValue::from_static("application/json");
-        (self.status, [(header::CONTENT_TYPE, json)], body).into_response()
+        (self.status, Json(self)).into_response()
     }
 }
 

@@ -86,7 +86,7 @@ pub(crate) fn ndjson_every<T: Serialize + 'static>(
         let written = match item {
             Ok(value) => json(&value, out),
             Err(failure) => {
-                json(&serde_json::json!({ "error": failure.envelope() }), out);
+                json(&serde_json::json!({ "error": failure }), out);
                 Next::End
             }
         };

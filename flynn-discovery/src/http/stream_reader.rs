@@ -14,7 +14,7 @@ use tokio_util::{
     io::StreamReader,
 };
 
-use super::{ClientError, client_error::root_cause, envelope::Envelope};
+use super::{ClientError, Failure, client_error::root_cause};
 
 /// The longest line of a stream.
 pub const MAX_LINE_BYTES: usize = 16 * 1024 * 1024;
@@ -78,13 +78,8 @@ impl Lines {
                 match data.take() {
                     None => is_error = false,
                     Some(text) if is_error => {
-                        return Err(ClientError::Status {
-                            status: http::StatusCode::INTERNAL_SERVER_ERROR,
-                            code: "stream_error".to_owned(),
-                            message: text,
-                            detail: None,
-                            retry: false,
-                        });
+                        let status = http::StatusCode::INTERNAL_SERVER_ERROR;
+                        return Err(Failure::new(status, "stream_error", text).received());
                     }
                     Some(text) => return Ok(Some(text)),
                 }
@@ -114,13 +109,7 @@ impl Lines {
             if line.starts_with("{\"error\":{")
                 && let Ok(ErrorLine { error }) = serde_json::from_str(&line)
             {
-                return Err(ClientError::Status {
-                    status: http::StatusCode::INTERNAL_SERVER_ERROR,
-                    code: error.code,
-                    message: error.message,
-                    detail: error.detail,
-                    retry: error.retry,
-                });
+                return Err(error.received());
             }
             return Ok(Some(line));
         }
@@ -131,7 +120,7 @@ impl Lines {
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ErrorLine {
-    error: Envelope,
+    error: Failure,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,9 +9,7 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, error::Elapsed};
 
 use super::{Client, payload::Payload};
-use crate::http::{
-    ClientError, client_error::root_cause, envelope::Envelope, stream_reader::Target,
-};
+use crate::http::{ClientError, Failure, client_error::root_cause, stream_reader::Target};
 
 impl Client {
     /// Sends a request to the endpoints in turn until one answers it.
@@ -219,32 +217,18 @@ impl Client {
             Ok(body) => body,
             Err(error) => return error,
         };
-        match serde_json::from_slice::<Envelope>(&body) {
-            Ok(envelope) if is_json => ClientError::Status {
-                status,
-                code: envelope.code,
-                message: envelope.message,
-                detail: envelope.detail,
-                retry: envelope.retry,
-            },
-            _ => {
-                let text = String::from_utf8_lossy(&body);
-                let line = text.lines().next().unwrap_or_default();
-                ClientError::Status {
-                    status,
-                    code: String::new(),
-                    message: format!(
-                        "the {} answered {} with {status}{}{}",
-                        self.noun,
-                        target.request,
-                        if line.is_empty() { "" } else { ": " },
-                        line.chars().take(300).collect::<String>()
-                    ),
-                    detail: None,
-                    retry: false,
-                }
-            }
+        if is_json && let Ok(failure) = serde_json::from_slice::<Failure>(&body) {
+            return Failure { status, ..failure }.received();
         }
+        let text = String::from_utf8_lossy(&body);
+        let line = text.lines().next().unwrap_or_default();
+        let message = format!(
+            "the {} answered {} with {status}{}{line:.300}",
+            self.noun,
+            target.request,
+            if line.is_empty() { "" } else { ": " },
+        );
+        Failure::new(status, "", message).received()
     }
 }
 

@@ -99,11 +99,7 @@ impl ClientError {
     /// Does the object not exist (bare 404 or 404 with an envelope)?
     #[must_use]
     pub fn is_not_found(&self) -> bool {
-        match self {
-            Self::NotFound { .. } => true,
-            Self::Status { status, .. } => *status == StatusCode::NOT_FOUND,
-            _ => false,
-        }
+        self.status() == Some(StatusCode::NOT_FOUND)
     }
 
     /// Did something else change first (409)? Look at what is there now, and begin again from it.

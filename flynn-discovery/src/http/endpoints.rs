@@ -83,15 +83,12 @@ fn parse(endpoint: &str) -> Result<String, ClientError> {
         Some("https") if cfg!(feature = "tls") => {}
         _ => return Err(invalid("only http:// is supported here")),
     }
-    match uri.authority() {
-        None => return Err(invalid("it names no host")),
-        Some(authority) if authority.as_str().contains('@') => {
-            return Err(invalid("a URL must not hold a key; give the key apart"));
-        }
-        Some(authority) if authority.host().is_empty() => {
-            return Err(invalid("it names no host"));
-        }
-        Some(_) => {}
+    let authority = uri.authority();
+    if authority.is_some_and(|it| it.as_str().contains('@')) {
+        return Err(invalid("a URL must not hold a key; give the key apart"));
+    }
+    if authority.is_none_or(|it| it.host().is_empty()) {
+        return Err(invalid("it names no host"));
     }
     if uri.query().is_some() {
         return Err(invalid("it must not have a query"));

@@ -20,7 +20,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use ::http::{Method, request::Parts};
 use axum::{
-    extract::{DefaultBodyLimit, FromRequestParts, Path, Query, Request},
+    extract::{FromRequestParts, Path, Query, Request},
     response::{IntoResponse, Response},
 };
 use futures::{StreamExt, future::join_all};
@@ -57,12 +57,7 @@ pub fn kv_router(backend: Arc<dyn Backend>) -> Routes {
         .on(Right::Store, Method::DELETE, "/kv/leases/{id}", revoke)
         .on(Right::Store, Method::GET, "/kv/watch", watch)
         .on(Right::Store, Method::GET, "/kv/limits", limits);
-    // `Json` and `read_body` have limits of their own.
-    routes.map(|router| {
-        router
-            .layer(DefaultBodyLimit::disable())
-            .with_state(backend)
-    })
+    routes.map(|router| router.with_state(backend))
 }
 
 /// The store, as far as the caller may use it.
@@ -100,13 +95,12 @@ struct ListQuery {
 
 async fn get_entry(
     Store(store): Store,
-    Params(Query(KeyQuery { key })): Params<KeyQuery>,
+    Params(KeyQuery { key }): Params<KeyQuery>,
 ) -> Answer<Json<Option<Entry>>> {
     Ok(Json(store.get(&key).await?))
 }
 
-async fn list(Store(store): Store, query: Params<ListQuery>) -> Answer<Json<Page>> {
-    let Params(Query(query)) = query;
+async fn list(Store(store): Store, Params(query): Params<ListQuery>) -> Answer<Json<Page>> {
     let options = ListOptions {
         after: query.after,
         limit: query.limit.unwrap_or(ListOptions::MAX_LIMIT),
@@ -163,11 +157,8 @@ struct WatchQuery {
     after: Option<Revision>,
 }
 
-async fn watch(
-    Store(store): Store,
-    Params(Query(WatchQuery { prefix, after })): Params<WatchQuery>,
-) -> Response {
-    let lines = store.watch_pages(&prefix, after);
+async fn watch(Store(store): Store, Params(query): Params<WatchQuery>) -> Response {
+    let lines = store.watch_pages(&query.prefix, query.after);
     let lines = lines.map(|event| event.map_err(Failure::from));
     ndjson_every(WATCH_KEEP_ALIVE, lines)
 }
@@ -179,7 +170,7 @@ async fn limits(Store(store): Store) -> Json<Limits> {
 type Answer<T> = Result<T, Failure>;
 
 /// A query whose errors have our envelope.
-struct Params<T>(Query<T>);
+struct Params<T>(T);
 
 impl<T: serde::de::DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
     type Rejection = Failure;
@@ -187,7 +178,7 @@ impl<T: serde::de::DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Par
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
         Query::from_request_parts(parts, state)
             .await
-            .map(Self)
+            .map(|Query(query)| Self(query))
             .map_err(|e| Failure::validation("", &e.body_text()))
     }
 }

@@ -218,12 +218,8 @@ impl Connection {
             .with_upgrades();
         tokio::pin!(connection);
         let ended = tokio::select! {
-            ended = connection.as_mut() => Some(ended),
-            () = closed(self.is_closing.clone()) => None,
-        };
-        let ended = match ended {
-            Some(ended) => ended,
-            None => {
+            ended = connection.as_mut() => ended,
+            () = closed(self.is_closing.clone()) => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }

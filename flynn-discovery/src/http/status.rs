@@ -11,27 +11,21 @@ use serde_json::{Value, json};
 /// The health of a service.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Health {
-    is_healthy: bool,
-    detail: Option<Value>,
+    problem: Option<Value>,
 }
 
 impl Health {
     /// All is well: 200.
     #[must_use]
     pub fn healthy() -> Self {
-        Self {
-            is_healthy: true,
-            detail: None,
-        }
+        Self { problem: None }
     }
 
     /// Something is wrong: 500, with what.
     #[must_use]
     pub fn unhealthy(detail: impl Into<Value>) -> Self {
-        Self {
-            is_healthy: false,
-            detail: Some(detail.into()),
-        }
+        let problem = Some(detail.into());
+        Self { problem }
     }
 }
 
@@ -48,15 +42,16 @@ where
 }
 
 fn render(version: &str, health: Health) -> Response {
-    let (status, word) = if health.is_healthy {
-        (StatusCode::OK, "healthy")
-    } else {
-        (StatusCode::INTERNAL_SERVER_ERROR, "unhealthy")
+    let (status, data) = match health.problem {
+        None => (
+            StatusCode::OK,
+            json!({ "status": "healthy", "version": version }),
+        ),
+        Some(detail) => (
+            StatusCode::INTERNAL_SERVER_ERROR,
+            json!({ "status": "unhealthy", "version": version, "detail": detail }),
+        ),
     };
-    let mut data = json!({ "status": word, "version": version });
-    if let Some(detail) = health.detail {
-        data["detail"] = detail;
-    }
     let body = serde_json::to_string_pretty(&json!({ "data": data })).expect("values are JSON");
     let json = HeaderValue::from_static("application/json");
     (status, [(header::CONTENT_TYPE, json)], body).into_response()

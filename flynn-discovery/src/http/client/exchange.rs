@@ -45,18 +45,8 @@ impl Client {
                 Err(Attempt::Next(error)) if payload.can_be_sent() => {
                     self.endpoints.failed(index);
                     // Report the error of a server that was reached rather than a refused connection.
-                    let keep = matches!(
-                        (&failed, &error),
-                        (
-                            Some(
-                                ClientError::Status { .. }
-                                    | ClientError::Timeout { .. }
-                                    | ClientError::Lost { .. }
-                            ),
-                            ClientError::Refused { .. }
-                        )
-                    );
-                    if !keep {
+                    let is_refused = |it: &ClientError| matches!(it, ClientError::Refused { .. });
+                    if !is_refused(&error) || failed.as_ref().is_none_or(is_refused) {
                         failed = Some(error);
                     }
                 }

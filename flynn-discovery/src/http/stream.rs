@@ -38,35 +38,37 @@ pub(crate) struct Endless;
 pub fn events<T: Serialize + 'static>(
     stream: impl Stream<Item = Result<T, Failure>> + Send + 'static,
 ) -> Response {
-    respond(
-        EVENT_STREAM,
-        ":\n",
-        KEEP_ALIVE,
-        stream,
-        |item, out| match item {
-            Ok(value) => data(&value, out),
-            Err(failure) => error_event(&failure, out),
-        },
-    )
+    sent_events(stream.map(|item| item.map(|value| (None, value))))
 }
 
 /// As [`events`], with a line `id: N` before each event.
 pub fn events_with_id<T: Serialize + 'static>(
     stream: impl Stream<Item = Result<(i64, T), Failure>> + Send + 'static,
 ) -> Response {
-    respond(
-        EVENT_STREAM,
-        ":\n",
-        KEEP_ALIVE,
-        stream,
-        |item, out| match item {
+    sent_events(stream.map(|item| item.map(|(id, value)| (Some(id), value))))
+}
+
+fn sent_events<T: Serialize + 'static>(
+    stream: impl Stream<Item = Result<(Option<i64>, T), Failure>> + Send + 'static,
+) -> Response {
+    respond(EVENT_STREAM, ":\n", KEEP_ALIVE, stream, |item, out| {
+        let next = match item {
             Ok((id, value)) => {
-                out.extend_from_slice(format!("id: {id}\n").as_bytes());
-                data(&value, out)
+                if let Some(id) = id {
+                    out.extend_from_slice(format!("id: {id}\n").as_bytes());
+                }
+                out.extend_from_slice(b"data: ");
+                json(&value, out)
             }
-            Err(failure) => error_event(&failure, out),
-        },
-    )
+            Err(failure) => {
+                let line = failure.message.replace(['\r', '\n'], " ");
+                out.extend_from_slice(format!("event: error\ndata: {line}").as_bytes());
+                Next::End
+            }
+        };
+        out.extend_from_slice(b"\n\n");
+        next
+    })
 }
 
 /// Answers with one line of JSON for each item. An `Err` becomes the last line, `{"error": {envelope}}`; silence is
@@ -105,13 +107,6 @@ enum Next {
     End,
 }
 
-fn data<T: Serialize>(value: &T, out: &mut BytesMut) -> Next {
-    out.extend_from_slice(b"data: ");
-    let next = json(value, out);
-    out.extend_from_slice(b"\n\n");
-    next
-}
-
 fn json<T: Serialize>(value: &T, out: &mut BytesMut) -> Next {
     // serde_json's compact form has no line feed outside of strings, and escapes those inside.
     match serde_json::to_writer(bytes::BufMut::writer(&mut *out), value) {
@@ -121,12 +116,6 @@ fn json<T: Serialize>(value: &T, out: &mut BytesMut) -> Next {
             Next::End
         }
     }
-}
-
-fn error_event(failure: &Failure, out: &mut BytesMut) -> Next {
-    let line = failure.message.replace(['\r', '\n'], " ");
-    out.extend_from_slice(format!("event: error\ndata: {line}\n\n").as_bytes());
-    Next::End
 }
 
 fn respond<I: 'static>(

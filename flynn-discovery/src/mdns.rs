@@ -170,8 +170,9 @@ pub(crate) async fn register(service: &ServiceName, instance: Instance) -> Resul
         }
     }
     let id = instance.id.clone();
-    Ok(Registration::kept_by(service, id, |orders, status| {
-        keep(announced, service.clone(), instance, orders, status)
+    let (told, status) = watch::channel(RegistrationStatus::Registered);
+    Ok(Registration::kept_by(service, id, status, |orders| {
+        keep(announced, service.clone(), instance, orders, told)
     }))
 }
 

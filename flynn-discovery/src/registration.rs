@@ -53,17 +53,19 @@ pub enum RegistrationStatus {
     Deregistered,
 }
 
+type Answer = oneshot::Sender<Result<()>>;
+
 pub(crate) enum Order {
     Update {
         attributes: BTreeMap<String, String>,
-        answer: oneshot::Sender<Result<()>>,
+        answer: Answer,
     },
     Deregister {
-        answer: oneshot::Sender<Result<()>>,
+        answer: Answer,
     },
     Abandon {
         ttl: Duration,
-        answer: oneshot::Sender<Result<()>>,
+        answer: Answer,
     },
 }
 
@@ -77,7 +79,6 @@ impl Registration {
         let keys = ServiceKeys::new(service);
         let Lease { id: lease, ttl } = backend.grant(ttl).await?;
         let id = instance.id.clone();
-        let (orders, received) = mpsc::channel(ORDERS);
         let (told, status) = watch::channel(RegistrationStatus::Registered);
         let keeper = Keeper {
             key: keys.instance(&instance.id),
@@ -96,25 +97,20 @@ impl Registration {
             let _ = keeper.backend.revoke(lease).await;
             return Err(error);
         }
-        tokio::spawn(keeper.run(received));
-        Ok(Self {
-            service: service.clone(),
-            id,
-            orders,
-            status,
-        })
+        Ok(Self::kept_by(service, id, status, |orders| {
+            keeper.run(orders)
+        }))
     }
 
-    /// A registration whose task is `keep`, which receives the orders and reports the status.
-    #[cfg(feature = "mdns")]
+    /// A registration whose task is `keep`, which receives the orders and reports to `status`.
     pub(crate) fn kept_by<F: Future<Output = ()> + Send + 'static>(
         service: &ServiceName,
         id: InstanceId,
-        keep: impl FnOnce(mpsc::Receiver<Order>, watch::Sender<RegistrationStatus>) -> F,
+        status: watch::Receiver<RegistrationStatus>,
+        keep: impl FnOnce(mpsc::Receiver<Order>) -> F,
     ) -> Self {
         let (orders, received) = mpsc::channel(ORDERS);
-        let (told, status) = watch::channel(RegistrationStatus::Registered);
-        tokio::spawn(keep(received, told));
+        tokio::spawn(keep(received));
         Self {
             service: service.clone(),
             id,
@@ -161,8 +157,7 @@ impl Registration {
     /// [`Error::Conflict`] when another registration has taken the id; and as [`Backend::commit`]: the attributes are
     /// as they were then, or, after [`Error::Unknown`], may be either.
     pub async fn update(&self, attributes: BTreeMap<String, String>) -> Result<()> {
-        let (answer, answered) = oneshot::channel();
-        self.order(Order::Update { attributes, answer }, answered)
+        self.order(|answer| Order::Update { attributes, answer })
             .await
     }
 
@@ -172,8 +167,7 @@ impl Registration {
     ///
     /// As [`Backend::revoke`]; the lease ends it later then.
     pub async fn deregister(self) -> Result<()> {
-        let (answer, answered) = oneshot::channel();
-        self.order(Order::Deregister { answer }, answered).await
+        self.order(|answer| Order::Deregister { answer }).await
     }
 
     /// Ends the registration but leaves the instance listed for `ttl`. If the program restarts and registers within
@@ -183,16 +177,19 @@ impl Registration {
     ///
     /// As [`update`](Self::update); the instance stays for its former time to live then.
     pub async fn abandon(self, ttl: Duration) -> Result<()> {
-        let (answer, answered) = oneshot::channel();
-        self.order(Order::Abandon { ttl, answer }, answered).await
+        self.order(|answer| Order::Abandon { ttl, answer }).await
     }
 
-    async fn order(&self, order: Order, answered: oneshot::Receiver<Result<()>>) -> Result<()> {
+    async fn order(&self, order: impl FnOnce(Answer) -> Order + Send) -> Result<()> {
+        let (answer, answered) = oneshot::channel();
         // The task ends only with its runtime, or after it has carried out the last order.
         let closed = || Error::Closed {
             backend: "registration",
         };
-        self.orders.send(order).await.map_err(|_| closed())?;
+        self.orders
+            .send(order(answer))
+            .await
+            .map_err(|_| closed())?;
         answered.await.map_err(|_| closed())?
     }
 }
@@ -243,7 +240,8 @@ impl Keeper {
                         self.renewal_interval()
                     }
                     Err(error) => {
-                        self.unconfirmed(&error);
+                        tracing::warn!(key = %self.key, %error, "the registration could not be renewed, trying again");
+                        self.tell(RegistrationStatus::Unconfirmed);
                         backoff.next().unwrap_or(self.ttl)
                     }
                 };
@@ -460,11 +458,6 @@ impl Keeper {
         if revoked.await.is_err() {
             tracing::debug!(key = %self.key, "not deregistered: its lease will");
         }
-    }
-
-    fn unconfirmed(&self, error: &Error) {
-        tracing::warn!(key = %self.key, %error, "the registration could not be renewed, trying again");
-        self.tell(RegistrationStatus::Unconfirmed);
     }
 
     fn tell(&self, status: RegistrationStatus) {

@@ -13,7 +13,11 @@ use crate::mdns::{self, LocalNetwork};
 use crate::{
     Error, Instance, InstanceId, LeaderPolicy, Metadata, Registration, Result, ServiceConfig,
     ServiceEvent, ServiceName,
-    backend::{Backend, Condition, Entry, Key, LeaseId, ListOptions, Op, Prefix, list_all},
+    backend::{
+        Backend,
+        Condition::{self, Absent, Any, Present, Version},
+        Entry, Key, LeaseId, ListOptions, Op, Prefix, Revision, list_all,
+    },
     service::{ServiceKeys, ServiceState, read_instance, read_json, read_metadata},
 };
 
@@ -123,11 +127,7 @@ impl Registry {
     pub async fn create_service(&self, service: &ServiceName, leader: LeaderPolicy) -> Result<()> {
         let keys = ServiceKeys::new(service);
         let config = to_json(&ServiceConfig::new(leader));
-        match self
-            .backend
-            .put(&keys.config, config, Condition::Absent)
-            .await
-        {
+        match self.backend.put(&keys.config, config, Absent).await {
             Err(Error::Conflict { .. }) => Err(Error::Exists {
                 what: format!("service {service}"),
             }),
@@ -145,7 +145,7 @@ impl Registry {
     /// [`Error::NotFound`]; and as [`Backend::commit`].
     pub async fn remove_service(&self, service: &ServiceName) -> Result<()> {
         let keys = ServiceKeys::new(service);
-        let mut condition = Condition::Present;
+        let mut condition = Present;
         loop {
             // Again until nothing is left: an instance may be registered between the list and the transaction.
             let entries = list_all(&*self.backend, &keys.prefix).await?;
@@ -154,13 +154,12 @@ impl Registry {
                 .map(|entry| Op::delete(entry.key))
                 .take(self.backend.limits().ops - 1)
                 .collect();
-            if ops.is_empty() && condition == Condition::Absent {
+            if ops.is_empty() && condition == Absent {
                 return Ok(());
             }
-            let compares = condition.on(&keys.config).into_iter().collect();
-            match self.backend.commit(compares, ops).await {
-                Ok(_) => condition = Condition::Absent,
-                Err(Error::Conflict { .. }) if condition == Condition::Present => {
+            match self.commit(&[(&keys.config, condition)], ops).await {
+                Ok(_) => condition = Absent,
+                Err(Error::Conflict { .. }) if condition == Present => {
                     return Err(no_service(service));
                 }
                 // Somebody has created it anew.
@@ -275,9 +274,8 @@ impl Registry {
     /// [`Error::NotFound`] when there is no such service; and as [`Backend::commit`].
     pub async fn remove_instance(&self, service: &ServiceName, id: &InstanceId) -> Result<()> {
         let keys = ServiceKeys::new(service);
-        let compares = Condition::Present.on(&keys.config).into_iter().collect();
         let ops = vec![Op::delete(keys.instance(id))];
-        match self.backend.commit(compares, ops).await {
+        match self.commit(&[(&keys.config, Present)], ops).await {
             Err(Error::Conflict { .. }) => Err(no_service(service)),
             other => other.map(drop),
         }
@@ -327,7 +325,7 @@ impl Registry {
     pub async fn set_leader(&self, service: &ServiceName, leader: &InstanceId) -> Result<()> {
         let keys = ServiceKeys::new(service);
         let choose = Op::put(keys.leader.clone(), leader.to_string());
-        self.commit_to_manual(service, &keys, Condition::Any, vec![choose])
+        self.commit_to_manual(service, &keys, Any, vec![choose])
             .await?;
         Ok(())
     }
@@ -356,15 +354,9 @@ impl Registry {
         expected: u64,
     ) -> Result<u64> {
         let keys = ServiceKeys::new(service);
-        let compares = [
-            Condition::Present.on(&keys.config),
-            at(expected).on(&keys.meta),
-        ];
+        let compares = [(&keys.config, Present), (&keys.meta, at(expected))];
         let ops = vec![Op::put(keys.meta.clone(), to_json(data))];
-        let committed = self
-            .backend
-            .commit(compares.into_iter().flatten().collect(), ops)
-            .await;
+        let committed = self.commit(&compares, ops).await;
         explain(service, &keys, expected, committed)
     }
 
@@ -425,13 +417,11 @@ impl Registry {
         });
         if !is_same {
             let compares = [
-                Condition::Present.on(&keys.config),
-                Condition::Version(entry.version).on(&entry.key),
+                (&keys.config, Present),
+                (&entry.key, Version(entry.version)),
             ];
             let op = put_instance(entry.key.clone(), instance, entry.lease);
-            self.backend
-                .commit(compares.into_iter().flatten().collect(), vec![op])
-                .await?;
+            self.commit(&compares, vec![op]).await?;
         }
         if let Some(lease) = entry.lease {
             self.backend.keep_alive(lease).await?;
@@ -447,16 +437,10 @@ impl Registry {
         ttl: Duration,
     ) -> Result<u64> {
         let key = keys.instance(&instance.id);
-        let compares = [
-            Condition::Present.on(&keys.config),
-            Condition::Absent.on(&key),
-        ];
+        let compares = [(&keys.config, Present), (&key, Absent)];
         let lease = self.backend.grant(ttl).await?.id;
-        let op = put_instance(key, instance, Some(lease));
-        let committed = self
-            .backend
-            .commit(compares.into_iter().flatten().collect(), vec![op])
-            .await;
+        let op = put_instance(key.clone(), instance, Some(lease));
+        let committed = self.commit(&compares, vec![op]).await;
         if committed.is_err() {
             // If this fails, the lease expires by itself.
             let _ = self.backend.revoke(lease).await;
@@ -471,7 +455,7 @@ impl Registry {
         keys: &ServiceKeys,
         meta: Condition,
         ops: Vec<Op>,
-    ) -> Result<crate::backend::Revision> {
+    ) -> Result<Revision> {
         let Some(entry) = self.backend.get(&keys.config).await? else {
             return Err(no_service(service));
         };
@@ -482,13 +466,13 @@ impl Registry {
                 why: "its oldest instance leads: create it with the leader type manual".to_owned(),
             });
         }
-        let compares = [
-            Condition::Version(entry.version).on(&keys.config),
-            meta.on(&keys.meta),
-        ];
-        self.backend
-            .commit(compares.into_iter().flatten().collect(), ops)
-            .await
+        let compares = [(&keys.config, Version(entry.version)), (&keys.meta, meta)];
+        self.commit(&compares, ops).await
+    }
+
+    async fn commit(&self, compares: &[(&Key, Condition)], ops: Vec<Op>) -> Result<Revision> {
+        let compares = compares.iter().filter_map(|(key, it)| it.on(key)).collect();
+        self.backend.commit(compares, ops).await
     }
 }
 
@@ -506,7 +490,7 @@ pub(crate) fn to_json(value: &impl serde::Serialize) -> bytes::Bytes {
     json.into()
 }
 
-pub(crate) fn no_service(service: &ServiceName) -> Error {
+fn no_service(service: &ServiceName) -> Error {
     Error::NotFound {
         what: format!("service {service}"),
     }
@@ -515,8 +499,8 @@ pub(crate) fn no_service(service: &ServiceName) -> Error {
 /// The condition that the metadata has the index `expected`.
 fn at(expected: u64) -> Condition {
     match expected {
-        0 => Condition::Absent,
-        index => Condition::Version(crate::backend::Revision(index)),
+        0 => Absent,
+        index => Version(Revision(index)),
     }
 }
 
@@ -525,7 +509,7 @@ fn explain(
     service: &ServiceName,
     keys: &ServiceKeys,
     expected: u64,
-    committed: Result<crate::backend::Revision>,
+    committed: Result<Revision>,
 ) -> Result<u64> {
     match committed {
         Ok(revision) => Ok(revision.0),

@@ -88,6 +88,8 @@ fn the_leader_is_told_after_what_made_it_one() {
     assert_eq!(www.commit(vec![www.up("b", "h:1")]), ["up b 2", "leader b"]);
     assert_eq!(www.commit(vec![www.up("a", "h:2")]), ["up a 3"]);
     assert_eq!(www.commit(vec![www.up("b", "h:3")]), ["update b h:3"]);
+    // A choice counts only in a service that is led by hand.
+    assert_eq!(www.commit(vec![www.choose("a")]), ["leader b"]);
     assert_eq!(www.commit(vec![www.down("b")]), ["down b 2", "leader a"]);
     assert_eq!(www.commit(vec![www.down("a")]), ["down a 3", "leader none"]);
 }

@@ -32,12 +32,8 @@ use futures::{
     stream::{self, BoxStream},
 };
 
-pub use self::{
-    exec::ExecCheck,
-    http::HttpCheck,
-    monitor::{Health, Monitor, MonitorConfig},
-    tcp::TcpCheck,
-};
+use self::monitor::Monitor;
+pub use self::{exec::ExecCheck, http::HttpCheck, monitor::MonitorConfig, tcp::TcpCheck};
 
 /// One way to find out whether an instance is fit to serve.
 #[async_trait]
@@ -95,7 +91,7 @@ pub fn watch(
     stream::unfold(first, |(check, mut monitor, mut wait)| async move {
         loop {
             tokio::time::sleep(wait).await;
-            let result = within(monitor.config().timeout, &*check).await;
+            let result = within(monitor.config.timeout, &*check).await;
             let flipped = monitor.record(result.is_ok());
             wait = monitor.interval();
             if flipped {

@@ -6,9 +6,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MonitorConfig {
-    /// The time between checks until the first success: an instance that has just started is found soon.
-    pub start_interval: Duration,
-    /// The time between checks after that.
+    /// The time between checks after the first success. Until then it is 100 ms.
     pub interval: Duration,
     /// How many results in a row change the state; at least one.
     pub threshold: u32,
@@ -19,7 +17,6 @@ pub struct MonitorConfig {
 impl Default for MonitorConfig {
     fn default() -> Self {
         Self {
-            start_interval: Duration::from_millis(100),
             interval: Duration::from_secs(2),
             threshold: 2,
             timeout: Duration::from_secs(2),
@@ -47,15 +44,10 @@ impl MonitorConfig {
     }
 }
 
-/// The state of an instance, as the monitor sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Health {
-    /// It has never answered yet.
+enum Health {
     Starting,
-    /// It is fit to serve.
     Up,
-    /// It was up before, and is not fit to serve now.
     Down,
 }
 
@@ -67,18 +59,16 @@ pub enum Health {
 ///   ↺ failures                    ◀──────────────────────────────────────
 ///                                          threshold successes in a row
 /// ```
-#[derive(Debug, Clone)]
-pub struct Monitor {
-    config: MonitorConfig,
+#[derive(Debug)]
+pub(super) struct Monitor {
+    pub(super) config: MonitorConfig,
     health: Health,
     /// Results in a row that contradict `health`.
     contrary: u32,
 }
 
 impl Monitor {
-    /// A monitor in the state [`Health::Starting`].
-    #[must_use]
-    pub fn new(config: MonitorConfig) -> Self {
+    pub(super) fn new(config: MonitorConfig) -> Self {
         Self {
             config,
             health: Health::Starting,
@@ -87,7 +77,7 @@ impl Monitor {
     }
 
     /// Takes the result of one check, and returns whether the state changed.
-    pub fn record(&mut self, is_healthy: bool) -> bool {
+    pub(super) fn record(&mut self, is_healthy: bool) -> bool {
         let (needed, other) = match (self.health, is_healthy) {
             (Health::Starting, true) => (1, Health::Up),
             (Health::Up, false) => (self.config.threshold, Health::Down),
@@ -106,27 +96,17 @@ impl Monitor {
         true
     }
 
-    /// The present state.
-    #[must_use]
-    pub fn health(&self) -> Health {
-        self.health
-    }
-
     /// How long to wait before the next check.
-    #[must_use]
-    pub fn interval(&self) -> Duration {
+    pub(super) fn interval(&self) -> Duration {
         match self.health {
-            Health::Starting => self.config.start_interval,
+            Health::Starting => START_INTERVAL,
             Health::Up | Health::Down => self.config.interval,
         }
     }
-
-    /// How it was configured.
-    #[must_use]
-    pub fn config(&self) -> &MonitorConfig {
-        &self.config
-    }
 }
+
+/// An instance that has just started is found soon.
+const START_INTERVAL: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
 mod tests {
@@ -138,10 +118,10 @@ mod tests {
     fn believed(threshold: u32, results: &str) -> String {
         let mut monitor = Monitor::new(MonitorConfig::default().with_threshold(threshold));
         let believe = |result| {
-            let before = monitor.health();
+            let before = monitor.health;
             let flipped = monitor.record(result == 's');
-            assert_eq!(flipped, before != monitor.health());
-            match monitor.health() {
+            assert_eq!(flipped, before != monitor.health);
+            match monitor.health {
                 Health::Starting => '.',
                 Health::Up => '+',
                 Health::Down => '-',
@@ -170,7 +150,7 @@ mod tests {
         monitor.record(false);
         monitor.record(false);
         assert_eq!(
-            (monitor.health(), monitor.interval()),
+            (monitor.health, monitor.interval()),
             (Health::Down, Duration::from_secs(2))
         );
     }
@@ -182,7 +162,7 @@ mod tests {
             let mut monitor = Monitor::new(MonitorConfig::default().with_threshold(threshold));
             for result in results { monitor.record(result); }
             for _ in 0..threshold { monitor.record(last); }
-            prop_assert_eq!(monitor.health() == Health::Up, last);
+            prop_assert_eq!(monitor.health == Health::Up, last);
         }
     }
 }

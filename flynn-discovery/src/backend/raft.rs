@@ -35,7 +35,7 @@ mod wire;
 
 use std::{
     fmt,
-    sync::{Arc, atomic::AtomicUsize, mpsc},
+    sync::{Arc, mpsc},
     time::Duration,
 };
 
@@ -123,10 +123,9 @@ impl RaftBackend {
                 problem: None,
             }),
         });
-        let waiting = Arc::new(AtomicUsize::new(0));
         let refusals = Refusals::default();
         let transport: Arc<dyn Transport> = Arc::new(transport);
-        let inbox = Inbox::new(events.clone(), Arc::clone(&waiting), Arc::clone(&refusals));
+        let inbox = Inbox::new(events.clone(), Arc::clone(&refusals));
         let driver = Driver::new(
             config,
             Box::new(store),
@@ -134,8 +133,6 @@ impl RaftBackend {
             inbox,
             Arc::clone(&shared),
             receiver,
-            events.clone(),
-            waiting,
         );
         let (opened, is_open) = oneshot::channel();
         let (end, ended) = watch::channel(None);
@@ -342,10 +339,6 @@ impl RaftBackend {
             None => unreachable!("a command is answered with an outcome"),
         }
     }
-
-    async fn revise(&self, command: Command) -> Result<Revision> {
-        Ok(self.command(command).await?.revision())
-    }
 }
 
 #[async_trait]
@@ -371,7 +364,8 @@ impl Backend for RaftBackend {
 
     async fn commit(&self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision> {
         LIMITS.check(&compares, &ops)?;
-        self.revise(Command::Commit { compares, ops }).await
+        let command = Command::Commit { compares, ops };
+        Ok(self.command(command).await?.revision())
     }
 
     async fn grant(&self, ttl: Duration) -> Result<Lease> {
@@ -384,7 +378,7 @@ impl Backend for RaftBackend {
     }
 
     async fn revoke(&self, lease: LeaseId) -> Result<()> {
-        self.revise(Command::Revoke { lease }).await.map(drop)
+        self.command(Command::Revoke { lease }).await.map(drop)
     }
 
     fn watch_pages(

@@ -9,8 +9,7 @@ use std::{
     collections::HashMap,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
-        mpsc::{Receiver, RecvTimeoutError, Sender},
+        mpsc::{Receiver, RecvTimeoutError},
     },
     time::Duration,
 };
@@ -55,13 +54,12 @@ pub(crate) struct Driver {
     me: MemberId,
     store: Box<dyn LogStore>,
     transport: Arc<dyn Transport>,
-    /// The transport's inbox and runtime, until the store is open: the handshake needs the member's id.
-    starting: Option<(Inbox, Handle)>,
+    /// The transport's runtime, until the store is open: the handshake needs the member's id.
+    starting: Option<Handle>,
     shared: Arc<Shared>,
     events: Receiver<Event>,
-    /// For events that this driver causes itself.
-    sender: Sender<Event>,
-    waiting_frames: Arc<AtomicUsize>,
+    /// The other end of `events`.
+    inbox: Inbox,
     calls: HashMap<Ticket, Reply>,
     next_ticket: u64,
     addresses: Addresses,
@@ -88,7 +86,6 @@ enum Ended {
 }
 
 impl Driver {
-    #[expect(clippy::too_many_arguments, reason = "it is made in one place")]
     pub(crate) fn new(
         config: RaftConfig,
         store: Box<dyn LogStore>,
@@ -96,8 +93,6 @@ impl Driver {
         inbox: Inbox,
         shared: Arc<Shared>,
         events: Receiver<Event>,
-        sender: Sender<Event>,
-        waiting_frames: Arc<AtomicUsize>,
     ) -> Self {
         let me = shared.status.borrow().member;
         Self {
@@ -105,11 +100,10 @@ impl Driver {
             me,
             store,
             transport,
-            starting: Some((inbox, Handle::current())),
+            starting: Some(Handle::current()),
             shared,
             events,
-            sender,
-            waiting_frames,
+            inbox,
             calls: HashMap::new(),
             next_ticket: 0,
             addresses: Addresses::default(),
@@ -140,7 +134,7 @@ impl Driver {
         // Frames that arrived before the transport knew the cluster's id may be from another cluster.
         while let Ok(event) = self.events.try_recv() {
             if matches!(event, Event::Frame(..)) {
-                self.waiting_frames.fetch_sub(1, Ordering::Relaxed);
+                self.inbox.frame_taken();
             }
         }
         if opened.send(Ok(self.me)).is_err() {
@@ -192,14 +186,14 @@ impl Driver {
         let now = Instant::now();
         let replica = Replica::open(settings, &config, recovered, &shared.machine, self, now)?;
         self.shared.hub.reset();
-        if let Some((inbox, runtime)) = self.starting.take() {
+        if let Some(runtime) = self.starting.take() {
             let _guard = runtime.enter();
             let local = Local {
                 id: self.me,
                 cell: self.config.cell.clone(),
                 incarnation: rand::random(),
             };
-            self.transport.start(local, inbox);
+            self.transport.start(local, self.inbox.clone());
         }
         self.set_peers();
         self.publish(&replica.core);
@@ -272,7 +266,7 @@ impl Driver {
     fn take(&mut self, core: &mut Core, event: Event, now: Instant) {
         match event {
             Event::Frame(from, frame) => {
-                self.waiting_frames.fetch_sub(1, Ordering::Relaxed);
+                self.inbox.frame_taken();
                 core.receive(from, frame);
             }
             Event::Unreachable(peer) => core.unreachable(peer),
@@ -307,10 +301,10 @@ impl Driver {
     /// Packs a copy of the state on a thread of its own; the copy itself costs nothing.
     fn build_snapshot(&self) {
         let machine = self.shared.machine.read().clone();
-        let sender = self.sender.clone();
+        let inbox = self.inbox.clone();
         let build = move || {
             let snapshot = snapshot_of(&machine);
-            let _ = sender.send(Event::SnapshotBuilt(Box::new(snapshot)));
+            let _ = inbox.push(Event::SnapshotBuilt(Box::new(snapshot)));
         };
         let thread = std::thread::Builder::new().name("raft-snapshot".to_owned());
         if let Err(error) = thread.spawn(build.clone()) {

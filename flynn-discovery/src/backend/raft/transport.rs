@@ -81,16 +81,17 @@ pub struct Inbox {
 pub(crate) type Refusals = Arc<Mutex<BTreeMap<MemberId, String>>>;
 
 impl Inbox {
-    pub(crate) fn new(
-        events: mpsc::Sender<Event>,
-        waiting: Arc<AtomicUsize>,
-        refusals: Refusals,
-    ) -> Self {
+    pub(crate) fn new(events: mpsc::Sender<Event>, refusals: Refusals) -> Self {
         Self {
             events,
-            waiting,
+            waiting: Arc::default(),
             refusals,
         }
+    }
+
+    /// Makes room for one more frame: the driver has taken one from the queue.
+    pub(crate) fn frame_taken(&self) {
+        self.waiting.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Delivers a frame, or drops it if the queue is full. After an error, close the connection.
@@ -116,19 +117,13 @@ impl Inbox {
     ///
     /// As [`deliver`](Self::deliver).
     pub fn deliver_snapshot(&self, from: MemberId, snapshot: SnapshotFrame) -> crate::Result<()> {
-        let frame = match Frame::decode(snapshot.frame)? {
-            Frame::Raft(mut message) => {
-                message.mut_snapshot().data = snapshot.data;
-                Frame::Raft(message)
-            }
-            _ => {
-                return Err(Error::Protocol {
-                    why: "a snapshot without its message".to_owned(),
-                });
-            }
+        let Frame::Raft(mut message) = Frame::decode(snapshot.frame)? else {
+            let why = "a snapshot without its message".to_owned();
+            return Err(Error::Protocol { why });
         };
+        message.mut_snapshot().data = snapshot.data;
         self.waiting.fetch_add(1, Ordering::Relaxed);
-        self.push(Event::Frame(from, frame))
+        self.push(Event::Frame(from, Frame::Raft(message)))
     }
 
     /// A frame to this member was dropped, or the connection broke.
@@ -156,7 +151,7 @@ impl Inbox {
         let _ = self.push(Event::Frame(peer, Frame::Removed));
     }
 
-    fn push(&self, event: Event) -> crate::Result<()> {
+    pub(crate) fn push(&self, event: Event) -> crate::Result<()> {
         self.events.send(event).map_err(|_| Error::Closed {
             backend: super::NAME,
         })

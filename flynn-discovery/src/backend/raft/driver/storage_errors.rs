@@ -1,9 +1,6 @@
 //! Handles a store that is full, damaged, in use or of another cell, and words the errors for the operator.
 
-use std::{
-    sync::{atomic::Ordering, mpsc::RecvTimeoutError},
-    time::Duration,
-};
+use std::{sync::mpsc::RecvTimeoutError, time::Duration};
 
 use tokio::time::Instant;
 
@@ -27,10 +24,10 @@ impl Driver {
         core: &mut Core,
         error: &LogError,
     ) -> Result<Option<Replica>> {
-        tracing::error!(member = %self.me, error = %Chain(error), "the disk is full: nothing is acknowledged until there is room");
+        tracing::error!(member = %self.me, error = %chain(error), "the disk is full: nothing is acknowledged until there is room");
         core.give_up_all();
         self.perform(core.effects());
-        let problem = format!("{}: make room, this member goes on by itself", Chain(error));
+        let problem = format!("{}: make room, this member goes on by itself", chain(error));
         self.shared.status.send_modify(|status| {
             status.problem = Some(problem.clone());
             status.leader = None;
@@ -40,9 +37,7 @@ impl Driver {
             let until = Instant::now() + ROOM_INTERVAL;
             while let Some(left) = until.checked_duration_since(Instant::now()) {
                 match self.events.recv_timeout(left.max(Duration::from_millis(1))) {
-                    Ok(Event::Frame(..)) => {
-                        self.waiting_frames.fetch_sub(1, Ordering::Relaxed);
-                    }
+                    Ok(Event::Frame(..)) => self.inbox.frame_taken(),
                     Ok(Event::Call(_, reply)) => {
                         reply.send(Err(unavailable(problem.as_str())));
                     }
@@ -103,11 +98,11 @@ impl Driver {
             ),
             LogError::Full { .. } => format!(
                 "member {member}: {}. Make room and start it again",
-                Chain(&error)
+                chain(&error)
             ),
             LogError::InUse { .. } => format!("member {member}: {error}. Stop that one first"),
             LogError::Failed { .. } => {
-                format!("member {member}: {}. Check the disk", Chain(&error))
+                format!("member {member}: {}. Check the disk", chain(&error))
             }
         };
         Error::Storage {
@@ -119,17 +114,10 @@ impl Driver {
 }
 
 /// An error with its causes, in one line.
-struct Chain<'a>(&'a LogError);
-
-impl std::fmt::Display for Chain<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}", self.0)?;
-        let mut source = std::error::Error::source(self.0);
-        while let Some(error) = source {
-            write!(f, ": {error}")?;
-            source = error.source();
-        }
-        Ok(())
+fn chain(error: &(dyn std::error::Error + 'static)) -> String {
+    match error.source() {
+        Some(source) => format!("{error}: {}", chain(source)),
+        None => error.to_string(),
     }
 }
 

@@ -1,4 +1,4 @@
-use std::sync::{atomic::AtomicUsize, mpsc};
+use std::sync::mpsc;
 
 use super::*;
 use crate::Secret;
@@ -24,7 +24,7 @@ impl End {
         let transport = TcpTransport::new(listener, credentials);
         let (sender, events) = mpsc::channel();
         let refusals = Refusals::default();
-        let inbox = Inbox::new(sender, Arc::new(AtomicUsize::new(0)), Arc::clone(&refusals));
+        let inbox = Inbox::new(sender, Arc::clone(&refusals));
         let local = Local {
             id,
             cell: "cell".to_owned(),

@@ -226,27 +226,19 @@ async fn greet(stream: TcpStream, greeter: &Greeter) -> Result<(Box<dyn Stream>,
 
 /// Receives from one peer until the connection ends.
 async fn serve(
-    stream: Box<dyn Stream>,
+    mut stream: Box<dyn Stream>,
     greeted: &Greeted,
     greeter: &Greeter,
     inbox: &Inbox,
 ) -> Result<()> {
     match greeted.purpose {
         Purpose::Frames => receive(stream, greeted, greeter, inbox).await,
-        Purpose::Snapshot => receive_snapshot(stream, greeted, greeter, inbox).await,
+        Purpose::Snapshot => {
+            let snapshot = snapshots::receive(&mut stream, || greeter.hears(greeted)).await?;
+            inbox.deliver_snapshot(greeted.peer, snapshot)?;
+            snapshots::acknowledge(&mut stream).await
+        }
     }
-}
-
-async fn receive_snapshot<S: AsyncRead + AsyncWrite + Unpin + Send>(
-    mut stream: S,
-    greeted: &Greeted,
-    greeter: &Greeter,
-    inbox: &Inbox,
-) -> Result<()> {
-    let alive = || greeter.hears(greeted);
-    let snapshot = snapshots::receive(&mut stream, alive).await?;
-    inbox.deliver_snapshot(greeted.peer, snapshot)?;
-    snapshots::acknowledge(&mut stream).await
 }
 
 async fn receive<S: AsyncRead + Unpin + Send>(
@@ -331,14 +323,6 @@ impl Link {
                     }
                 }
             }
-            // Drop the queued frames: they will be stale, and raft-rs sends them again.
-            loop {
-                match frames.try_recv() {
-                    Ok(_) => {}
-                    Err(mpsc::error::TryRecvError::Empty) => break,
-                    Err(mpsc::error::TryRecvError::Disconnected) => return,
-                }
-            }
             tokio::select! {
                 () = backoff.wait() => {}
                 () = self.greeter.accepted() => {}
@@ -348,7 +332,8 @@ impl Link {
     }
 }
 
-/// Drops frames while there is no connection; returns when nobody sends any more.
+/// Drops frames while there is no connection: they will be stale, and raft-rs sends them again. Returns when nobody sends
+/// any more.
 async fn frames_closed(frames: &mut mpsc::Receiver<Bytes>) {
     while frames.recv().await.is_some() {}
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     time::timeout,
@@ -22,13 +22,9 @@ pub(super) async fn send(
         return Err(Error::Denied { why });
     }
     let mut head = BytesMut::new();
-    head.extend_from_slice(
-        &u32::try_from(snapshot.frame.len())
-            .unwrap_or(u32::MAX)
-            .to_be_bytes(),
-    );
-    head.extend_from_slice(&snapshot.frame);
-    head.extend_from_slice(&(snapshot.data.len() as u64).to_be_bytes());
+    head.put_u32(u32::try_from(snapshot.frame.len()).unwrap_or(u32::MAX));
+    head.put_slice(&snapshot.frame);
+    head.put_u64(snapshot.data.len() as u64);
     step(stream.write_all(&head)).await?;
     for chunk in snapshot.data.chunks(CHUNK_BYTES) {
         step(stream.write_all(chunk)).await?;

@@ -5,6 +5,7 @@
 
 use std::{cell::Cell, collections::VecDeque};
 
+use protobuf::ProtobufEnum as _;
 use raft::{
     GetEntriesContext, RaftState, Result, Storage, StorageError,
     eraftpb::{self, ConfState, Entry, Snapshot},
@@ -237,11 +238,7 @@ pub(crate) fn position(entry: &Entry) -> Position {
 pub(crate) fn to_stored(entry: &Entry) -> LogEntry {
     LogEntry {
         position: position(entry),
-        kind: match entry.entry_type {
-            eraftpb::EntryType::EntryNormal => 0,
-            eraftpb::EntryType::EntryConfChange => 1,
-            eraftpb::EntryType::EntryConfChangeV2 => 2,
-        },
+        kind: entry.entry_type as u8,
         data: entry.data.clone(),
         context: entry.context.clone(),
     }
@@ -250,12 +247,7 @@ pub(crate) fn to_stored(entry: &Entry) -> LogEntry {
 /// As the core wants it; `None` for an unknown kind.
 pub(crate) fn from_stored(entry: LogEntry) -> Option<Entry> {
     Some(Entry {
-        entry_type: match entry.kind {
-            0 => eraftpb::EntryType::EntryNormal,
-            1 => eraftpb::EntryType::EntryConfChange,
-            2 => eraftpb::EntryType::EntryConfChangeV2,
-            _ => return None,
-        },
+        entry_type: eraftpb::EntryType::from_i32(entry.kind.into())?,
         term: entry.position.term,
         index: entry.position.index,
         data: entry.data,

@@ -222,20 +222,14 @@ pub(crate) fn unpack(mut data: Bytes) -> Result<Vec<(Bytes, Bytes)>> {
         let len = data.try_get_u32().ok()? as usize;
         (len <= data.len()).then(|| data.split_to(len))
     };
+    let torn = || Error::Protocol {
+        why: "a snapshot that ends within a record".to_owned(),
+    };
     let mut pairs = Vec::new();
     while let Some(key) = part() {
-        let value = part().ok_or_else(|| Error::Protocol {
-            why: "a snapshot that ends within a record".to_owned(),
-        })?;
-        pairs.push((key, value));
+        pairs.push((key, part().ok_or_else(torn)?));
     }
-    if data.is_empty() {
-        Ok(pairs)
-    } else {
-        Err(Error::Protocol {
-            why: "a snapshot that ends within a record".to_owned(),
-        })
-    }
+    data.is_empty().then_some(pairs).ok_or_else(torn)
 }
 
 fn put_entry(entry: &Entry) -> StateChange {
@@ -261,16 +255,11 @@ fn put_lease(lease: LeaseId, ttl: Duration) -> StateChange {
 }
 
 fn entry_key(key: &Key) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(1 + key.as_str().len());
-    bytes.push(ENTRY);
-    bytes.extend_from_slice(key.as_str().as_bytes());
-    bytes
+    [&[ENTRY][..], key.as_str().as_bytes()].concat()
 }
 
 fn numbered(kind: u8, number: u64) -> Vec<u8> {
-    let mut bytes = vec![kind];
-    bytes.extend_from_slice(&number.to_be_bytes());
-    bytes
+    [&[kind][..], &number.to_be_bytes()].concat()
 }
 
 pub(crate) fn encode<T: serde::Serialize + ?Sized>(value: &T) -> Vec<u8> {

@@ -30,19 +30,19 @@ impl MemberId {
 
     /// The identity of a new member on this host. Half of it is the host's, so that a certificate shows whose it is.
     pub(crate) fn new_on(host: &str) -> Self {
-        Self(Self::half_of(host) | u64::from(rand::random::<u32>().max(1)))
+        Self((Self::hash_of(host) & Self::HALF) | u64::from(rand::random::<u32>().max(1)))
     }
 
     /// Whether this id belongs to the host with this name, as a certificate names it.
     #[must_use]
     pub fn is_on(self, host: &str) -> bool {
-        self.0 & Self::HALF == Self::half_of(host)
+        self.0 & Self::HALF == Self::hash_of(host) & Self::HALF
     }
 
-    fn half_of(host: &str) -> u64 {
-        let digest = Sha256::digest(host.as_bytes());
+    fn hash_of(name: &str) -> u64 {
+        let digest = Sha256::digest(name.as_bytes());
         let bytes = digest.iter().take(8);
-        bytes.fold(0, |id, byte| id << 8 | u64::from(*byte)) & Self::HALF
+        bytes.fold(0, |id, byte| id << 8 | u64::from(*byte))
     }
 
     const HALF: u64 = 0xffff_ffff_0000_0000;
@@ -50,12 +50,7 @@ impl MemberId {
     /// The same name gives the same id.
     #[cfg(test)]
     pub(crate) fn from_name(name: &str) -> Self {
-        let digest = Sha256::digest(name.as_bytes());
-        let id = digest
-            .iter()
-            .take(8)
-            .fold(0, |id, byte| id << 8 | u64::from(*byte));
-        Self(id.max(1))
+        Self(Self::hash_of(name).max(1))
     }
 
     /// The number.

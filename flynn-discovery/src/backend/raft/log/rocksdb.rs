@@ -103,36 +103,25 @@ impl RocksLog {
         if text.contains("lock file") || text.contains("lock hold by current process") {
             return LogError::InUse { place };
         }
-        match error.kind() {
-            rocksdb::ErrorKind::Corruption | rocksdb::ErrorKind::InvalidArgument => {
-                LogError::Damaged {
-                    place,
-                    what: error.into_string(),
-                }
-            }
+        let is_damaged = match error.kind() {
+            rocksdb::ErrorKind::Corruption | rocksdb::ErrorKind::InvalidArgument => true,
             // A missing file was deleted by somebody; the disk has not failed.
-            rocksdb::ErrorKind::IOError if text.contains("No such file") => LogError::Damaged {
-                place,
-                what: error.into_string(),
-            },
-            _ => LogError::Failed {
-                place,
-                source: error.into(),
-            },
+            rocksdb::ErrorKind::IOError => text.contains("No such file"),
+            _ => false,
+        };
+        if is_damaged {
+            return self.damaged(error.into_string());
         }
+        let source = error.into();
+        LogError::Failed { place, source }
     }
 
     fn io(&self, error: io::Error) -> LogError {
-        let place = self.place();
-        match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => LogError::Full {
-                place,
-                source: error.into(),
-            },
-            _ => LogError::Failed {
-                place,
-                source: error.into(),
-            },
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        let (kind, place, source) = (error.kind(), self.place(), error.into());
+        match kind {
+            StorageFull | QuotaExceeded => LogError::Full { place, source },
+            _ => LogError::Failed { place, source },
         }
     }
 
@@ -221,22 +210,18 @@ impl LogStore for RocksLog {
             });
         };
         // Only a store whose writes all succeeded stays open: after a failure it has to be recovered first.
-        open.write(batch, sync).map_err(|error| match error {
-            WriteError::Rocks(error) => self.failed(error),
-            WriteError::Io(error) => self.io(error),
-        })?;
+        open.write(batch, sync)
+            .map_err(|error| self.failed(error))?;
+        if sync {
+            open.highwater.set(open.writes).map_err(|e| self.io(e))?;
+        }
         self.open = Some(open);
         Ok(())
     }
 }
 
-enum WriteError {
-    Rocks(rocksdb::Error),
-    Io(io::Error),
-}
-
 impl Open {
-    fn write(&mut self, batch: Batch, sync: bool) -> Result<(), WriteError> {
+    fn write(&mut self, batch: Batch, sync: bool) -> Result<(), rocksdb::Error> {
         let db = &self.db;
         let (log, state, meta) = (family(db, LOG), family(db, STATE), family(db, META));
         let mut to = WriteBatch::default();
@@ -285,11 +270,7 @@ impl Open {
         to.put_cf(meta, WRITES, encode(&self.writes));
         let mut options = WriteOptions::default();
         options.set_sync(sync);
-        self.db.write_opt(to, &options).map_err(WriteError::Rocks)?;
-        if sync {
-            self.highwater.set(self.writes).map_err(WriteError::Io)?;
-        }
-        Ok(())
+        self.db.write_opt(to, &options)
     }
 }
 

@@ -104,18 +104,6 @@ impl Deadlines {
     pub fn next(&self) -> Option<Instant> {
         self.queue.first().map(|(at, _)| *at)
     }
-
-    /// How many leases there are.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.by_lease.len()
-    }
-
-    /// Are there no leases?
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.by_lease.is_empty()
-    }
 }
 
 #[cfg(test)]
@@ -140,7 +128,7 @@ mod tests {
         deadlines.remove(LeaseId(1));
         assert!(!deadlines.renew(LeaseId(1), now));
         assert_eq!(due(&deadlines, now + 4 * second), [2]);
-        assert_eq!(deadlines.len(), 2);
+        assert_eq!(due(&deadlines, now + 60 * second), [2, 3]);
     }
 
     #[tokio::test(start_paused = true)]

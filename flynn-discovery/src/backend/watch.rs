@@ -85,9 +85,7 @@ impl WatchHub {
         Self::with_queue_bytes(backend, Self::QUEUE_BYTES)
     }
 
-    /// A hub with another bound than [`QUEUE_BYTES`](Self::QUEUE_BYTES).
-    #[must_use]
-    pub fn with_queue_bytes(backend: &'static str, queue_bytes: usize) -> Self {
+    fn with_queue_bytes(backend: &'static str, queue_bytes: usize) -> Self {
         Self {
             shared: Arc::new(Shared {
                 backend,
@@ -153,9 +151,7 @@ impl WatchHub {
         }
     }
 
-    /// How many watches there are.
-    #[must_use]
-    pub fn watchers(&self) -> usize {
+    fn watchers(&self) -> usize {
         self.shared.registry.lock().queues().count()
     }
 

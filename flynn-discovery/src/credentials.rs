@@ -124,23 +124,16 @@ impl Credentials {
         }
     }
 
-    /// Connects to a server of this role, and returns its identity if it has shown a certificate.
+    /// Connects to a host's daemon, and returns its identity if it has shown a certificate.
     #[cfg(feature = "raft")]
     pub(crate) async fn connect(
         &self,
         stream: TcpStream,
-        role: &'static str,
     ) -> io::Result<(Box<dyn Stream>, Option<Identity>)> {
         match self {
-            Self::Secret(_) => {
-                let _ = role;
-                Ok((Box::new(stream), None))
-            }
+            Self::Secret(_) => Ok((Box::new(stream), None)),
             #[cfg(feature = "tls")]
-            Self::Certificate(certificate) => {
-                let (stream, other) = certificate.connect(stream, role).await?;
-                Ok((stream, Some(other)))
-            }
+            Self::Certificate(certificate) => certificate.connect(stream).await,
             #[cfg(feature = "tls")]
             Self::Fingerprint(_) => Err(io::Error::other(NO_CERTIFICATE)),
         }

@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData,
-    SignatureAlgorithm, date_time_ymd,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm,
+    date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
 
@@ -36,9 +36,7 @@ impl Authority {
     #[must_use]
     pub fn generate() -> Self {
         let key = new_key();
-        let issuer = CertifiedIssuer::self_signed(params(), key).expect(KEYS_SIGN);
-        let certificate = issuer.pem();
-        let key = rcgen::KeyPair::from_pem(&issuer.key().serialize_pem()).expect(KEYS_SIGN);
+        let certificate = params().self_signed(&key).expect("a new key signs").pem();
         Self {
             issuer: Issuer::new(params(), key),
             certificate,
@@ -104,25 +102,23 @@ impl Authority {
         public_key: &[u8],
         lifetime: Option<Duration>,
     ) -> Result<String> {
-        let invalid = |error: rcgen::Error| Error::Invalid {
+        let invalid = |why: String| Error::Invalid {
             what: format!("a certificate for the {identity}"),
-            why: error.to_string(),
+            why,
         };
-        if [&identity.role, &identity.host]
-            .iter()
-            .any(|name| name.is_empty() || name.contains('.'))
-        {
-            return Err(Error::Invalid {
-                what: format!("a certificate for the {identity}"),
-                why: "roles and hosts have names without dots".to_owned(),
-            });
-        }
-        // The second name is for clients that accept any server of this role.
         let Identity {
             role,
             host,
             admission,
         } = identity;
+        if [role, host]
+            .iter()
+            .any(|it| it.is_empty() || it.contains('.'))
+        {
+            return Err(invalid("roles and hosts have names without dots".into()));
+        }
+        let invalid = |error: rcgen::Error| invalid(error.to_string());
+        // The second name is for clients that accept any server of this role.
         let names = [format!("{admission:x}.{host}.{role}"), role.clone()];
         let mut params = CertificateParams::new(names).map_err(invalid)?;
         params.distinguished_name = named(&identity.to_string());
@@ -283,8 +279,6 @@ const IN_2000: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
 
 /// The length of a P-256 point, which is the end of a `SubjectPublicKeyInfo`.
 const PUBLIC_KEY_BYTES: usize = 65;
-
-const KEYS_SIGN: &str = "a new key signs";
 
 /// Where the key begins after the certificate.
 const BETWEEN: &str = "-----BEGIN PRIVATE";

@@ -11,8 +11,7 @@ use std::{
 };
 
 use rustls::{
-    ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig,
-    SignatureScheme,
+    ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
     client::{
         ResolvesClientCert, Resumption, WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
@@ -45,7 +44,6 @@ struct Inner {
     shown: Arc<CurrentKey>,
     identity: Identity,
     authority: Fingerprint,
-    client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
     admitted: Arc<Admitted>,
 }
@@ -119,20 +117,6 @@ impl Certificate {
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone()).map_err(invalid)?;
         let roots = Arc::new(roots);
-        let admitted = Arc::default();
-        let servers = CellVerifier {
-            authority: fingerprint,
-            admitted: Arc::clone(&admitted),
-            host: None,
-        };
-        let mut client = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&TLS13])
-            .map_err(invalid)?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(servers))
-            .with_client_cert_resolver(Arc::clone(&shown) as _);
-        // A resumed session would skip the check of the server's certificate.
-        client.resumption = Resumption::disabled();
         // A joining host has no certificate yet.
         let clients = WebPkiClientVerifier::builder_with_provider(roots, provider())
             .allow_unauthenticated()
@@ -148,9 +132,8 @@ impl Certificate {
             shown,
             identity,
             authority: fingerprint,
-            client: Arc::new(client),
             server: Arc::new(server),
-            admitted,
+            admitted: Arc::default(),
         })))
     }
 
@@ -224,36 +207,24 @@ impl Certificate {
         Ok((Box::new(stream), Some(caller)))
     }
 
-    /// Connects to a server of this role, and returns its identity.
+    /// Connects to a host's daemon, and returns its identity.
     #[cfg(feature = "raft")]
     pub(super) async fn connect(
         &self,
         stream: TcpStream,
-        role: &'static str,
-    ) -> io::Result<(Box<dyn Stream>, Identity)> {
-        let role = ServerName::try_from(role).map_err(io::Error::other)?;
-        let greeting =
-            tokio_rustls::TlsConnector::from(Arc::clone(&self.0.client)).connect(role, stream);
-        let stream = within(greeting).await?;
+    ) -> io::Result<(Box<dyn Stream>, Option<Identity>)> {
+        let role = ServerName::try_from(Identity::HOST).map_err(io::Error::other)?;
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(self.client(None)));
+        let stream = within(connector.connect(role, stream)).await?;
         let chain = stream.get_ref().1.peer_certificates();
         let other = chain.and_then(|chain| identity(chain.first()?));
-        let other = other.ok_or_else(|| io::Error::other("the certificate names nobody"))?;
         Ok((Box::new(stream), other))
     }
 
     /// TLS with servers of the cell, or only with those on `host`.
-    #[cfg(feature = "http")]
     pub(crate) fn client(&self, host: Option<&str>) -> ClientConfig {
-        let mut client = ClientConfig::clone(&self.0.client);
-        if let Some(host) = host {
-            let servers = CellVerifier {
-                authority: self.0.authority,
-                admitted: Arc::clone(&self.0.admitted),
-                host: Some(host.to_owned()),
-            };
-            let mut verifier = client.dangerous();
-            verifier.set_certificate_verifier(Arc::new(servers));
-        }
+        let mut client = cell_client(self.0.authority, Arc::clone(&self.0.admitted), host);
+        client.client_auth_cert_resolver = Arc::clone(&self.0.shown) as _;
         client
     }
 }
@@ -317,18 +288,7 @@ impl Fingerprint {
     /// TLS without a client certificate, with any server of this authority or only with those on `host`.
     #[cfg(feature = "http")]
     pub(crate) fn client(self, host: Option<&str>) -> ClientConfig {
-        let mut client = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&TLS13])
-            .expect(HAS_TLS13)
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(CellVerifier {
-                authority: self,
-                admitted: Arc::default(),
-                host: host.map(str::to_owned),
-            }))
-            .with_no_client_auth();
-        client.resumption = Resumption::disabled();
-        client
+        cell_client(self, Arc::default(), host)
     }
 }
 
@@ -342,22 +302,36 @@ impl FromStr for Fingerprint {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let mut hash = [0; 32];
-        let digits = text.as_bytes();
-        let is_hash = digits.len() == 64
-            && hash.iter_mut().zip(digits.chunks(2)).all(|(byte, digits)| {
-                let digits = std::str::from_utf8(digits).ok();
-                let value = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-                value.is_some_and(|value| {
-                    *byte = value;
-                    true
-                })
-            });
-        is_hash.then_some(Self(hash)).ok_or_else(|| Error::Invalid {
+        let byte = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
+        let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
+        let hash = bytes.and_then(|bytes| bytes.try_into().ok());
+        hash.map(Self).ok_or_else(|| Error::Invalid {
             what: format!("fingerprint {text:?}"),
             why: "64 hexadecimal digits are expected".to_owned(),
         })
     }
+}
+
+/// TLS of a client that shows no certificate, and trusts as a [`CellVerifier`] does.
+fn cell_client(
+    authority: Fingerprint,
+    admitted: Arc<Admitted>,
+    host: Option<&str>,
+) -> ClientConfig {
+    let servers = CellVerifier {
+        authority,
+        admitted,
+        host: host.map(str::to_owned),
+    };
+    let mut client = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])
+        .expect(HAS_TLS13)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(servers))
+        .with_no_client_auth();
+    // A resumed session would skip the check of the server's certificate.
+    client.resumption = Resumption::disabled();
+    client
 }
 
 /// Trusts servers that show a certificate of this authority and the authority's own, as long as their hosts are in the cell.
@@ -431,10 +405,6 @@ impl ServerCertVerifier for CellVerifier {
             .signature_verification_algorithms
             .supported_schemes()
     }
-
-    fn root_hint_subjects(&self) -> Option<&[DistinguishedName]> {
-        None
-    }
 }
 
 /// The identity in a certificate. This does not verify the certificate.
@@ -469,7 +439,6 @@ fn invalid(error: impl fmt::Display) -> Error {
     }
 }
 
-#[cfg(feature = "http")]
 const HAS_TLS13: &str = "the provider has TLS 1.3";
 
 /// The timeout of a TLS handshake.

@@ -26,7 +26,7 @@ use super::{
     handshake::{Greeted, Greeter, Purpose, Welcome},
 };
 use crate::{
-    Backoff, Credentials, Error, Identity, Result,
+    Backoff, Credentials, Error, Result,
     backend::raft::{
         member::{MemberId, Peer},
         wire::Frame,
@@ -349,7 +349,7 @@ async fn connect(
         .map_err(|_| protocol(&"connecting took too long"))?
         .map_err(|e| protocol(&e))?;
     prepare(&stream).map_err(|e| protocol(&e))?;
-    let connected = greeter.credentials.connect(stream, Identity::HOST).await;
+    let connected = greeter.credentials.connect(stream).await;
     let (mut stream, other) = connected.map_err(|error| match error.kind() {
         // Neither side can know which of them is wrong.
         ErrorKind::InvalidData => Error::Denied {

@@ -97,8 +97,8 @@ async fn a_member_that_missed_its_removal_is_told_though_nobody_speaks_to_it_any
 async fn a_member_is_the_host_that_its_certificate_names() {
     let authority = crate::credentials::Authority::generate();
     let start = async |name: &str, certified: &str| {
-        let identity = Identity {
-            role: Identity::HOST.to_owned(),
+        let identity = crate::Identity {
+            role: crate::Identity::HOST.to_owned(),
             host: certified.to_owned(),
             admission: 1,
         };

@@ -199,10 +199,7 @@ pub async fn heartbeats_keep_an_instance_and_its_place(backend: Arc<dyn Backend>
         matches!(unknown, Err(Error::NotFound { .. })),
         "{unknown:?}"
     );
-    registry
-        .create_service(&www(), LeaderPolicy::Oldest)
-        .await
-        .unwrap();
+    create_www(&registry, LeaderPolicy::Oldest).await;
     let a = beat(instance("a")).await.unwrap();
     let b = beat(instance("b")).await.unwrap();
     assert!(a.created > 0 && a.created < b.created);
@@ -219,10 +216,7 @@ pub async fn heartbeats_keep_an_instance_and_its_place(backend: Arc<dyn Backend>
 /// An instance whose heartbeats stop goes down.
 pub async fn an_instance_without_heartbeats_goes_down(backend: Arc<dyn Backend>) {
     let registry = Registry::new(backend);
-    registry
-        .create_service(&www(), LeaderPolicy::Oldest)
-        .await
-        .unwrap();
+    create_www(&registry, LeaderPolicy::Oldest).await;
     let mut watch = registry.watch(&www());
     assert_eq!(tell(&mut watch, 1).await, ["reset"]);
     let ttl = Duration::from_millis(300);
@@ -312,10 +306,7 @@ pub async fn what_is_unknown_is_said_to_be(backend: Arc<dyn Backend>) {
 /// A manual service is led by whom was chosen, while that is registered.
 pub async fn a_manual_service_is_led_by_whom_was_chosen(backend: Arc<dyn Backend>) {
     let registry = Registry::new(backend);
-    registry
-        .create_service(&www(), LeaderPolicy::Manual)
-        .await
-        .unwrap();
+    create_www(&registry, LeaderPolicy::Manual).await;
     let _a = register(&registry, "a").await;
     let b = register(&registry, "b").await;
     assert_eq!(leader(&registry).await, None);
@@ -339,10 +330,7 @@ pub async fn a_manual_service_is_led_by_whom_was_chosen(backend: Arc<dyn Backend
 /// Metadata changes only from the index that was expected.
 pub async fn metadata_is_compared_and_set(backend: Arc<dyn Backend>) {
     let registry = Registry::new(backend);
-    registry
-        .create_service(&www(), LeaderPolicy::Oldest)
-        .await
-        .unwrap();
+    create_www(&registry, LeaderPolicy::Oldest).await;
     let set = |data, expected| {
         let registry = registry.clone();
         async move { registry.set_metadata(&WWW, &data, expected).await }
@@ -361,10 +349,7 @@ pub async fn metadata_is_compared_and_set(backend: Arc<dyn Backend>) {
 /// Metadata and leader change together or not at all.
 pub async fn metadata_and_leader_change_together(backend: Arc<dyn Backend>) {
     let registry = Registry::new(backend);
-    registry
-        .create_service(&www(), LeaderPolicy::Manual)
-        .await
-        .unwrap();
+    create_www(&registry, LeaderPolicy::Manual).await;
     let _a = register(&registry, "a").await;
     let _b = register(&registry, "b").await;
     let mut watch = registry.watch(&www());
@@ -437,6 +422,10 @@ async fn tell(watch: &mut BoxStream<'static, Result<ServiceEvent>>, count: usize
         });
     }
     told
+}
+
+async fn create_www(registry: &Registry, leader: LeaderPolicy) {
+    registry.create_service(&www(), leader).await.unwrap();
 }
 
 async fn register(registry: &Registry, id: &str) -> Registration {

@@ -37,23 +37,6 @@ impl Announcement {
         }
     }
 
-    /// Adds attributes.
-    #[must_use]
-    pub fn with_attributes(
-        mut self,
-        attributes: impl IntoIterator<Item = (String, String)>,
-    ) -> Self {
-        self.attributes.extend(attributes);
-        self
-    }
-
-    /// Sets the health check.
-    #[must_use]
-    pub fn with_check(mut self, check: Option<CheckSpec>) -> Self {
-        self.check = check;
-        self
-    }
-
     /// Validates the announcement, so that mistakes show before a program is started.
     pub(crate) fn prepare(&self, registry: &Registry) -> Result<Vec<Keeper>> {
         let mut keepers = Vec::with_capacity(self.targets.len());

@@ -75,7 +75,7 @@ enum Command {
         #[arg(short, long = "attribute", value_name = "KEY=VALUE", value_parser = attribute)]
         attributes: Vec<(String, String)>,
         /// How many seconds to wait for one
-        #[arg(long, value_name = "SECONDS", default_value_t = Query::TIMEOUT.as_secs())]
+        #[arg(long, value_name = "SECONDS", default_value_t = 10)]
         timeout: u64,
         /// The service
         service: ServiceName,
@@ -121,6 +121,7 @@ enum Command {
         #[arg(long, value_name = "COMMAND")]
         reload: Option<String>,
         /// Replaces and reloads at most once in so many seconds
+        // A host stops a job 1 s after the job left discovery: by then no proxy should send it new requests.
         #[arg(long, value_name = "SECONDS", value_parser = seconds, default_value = "0.5")]
         every: Duration,
         /// Renders once and ends
@@ -226,9 +227,11 @@ async fn run(cli: Cli) -> Result<u8> {
             timeout,
             service,
         } => {
-            let query = Query::new(service)
-                .with_attributes(attributes)
-                .with_timeout(Duration::from_secs(timeout));
+            let query = Query {
+                service,
+                attributes: attributes.into_iter().collect(),
+                timeout: Duration::from_secs(timeout),
+            };
             let mut found = services(&registry, &query).await?;
             if first {
                 found.truncate(1);
@@ -274,10 +277,13 @@ async fn run(cli: Cli) -> Result<u8> {
             every,
             once,
         } => {
-            let rendering = Rendering::new(Template::read(&template)?, output)
-                .with_check(check)
-                .with_reload(reload)
-                .with_every(every);
+            let rendering = Rendering {
+                template: Template::read(&template)?,
+                output,
+                check,
+                reload,
+                every,
+            };
             if once {
                 render_once(&registry, rendering).await?;
             } else {
@@ -328,10 +334,10 @@ impl InstanceArgs {
         let inherited = INHERITED
             .iter()
             .filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?)));
-        Ok(Announcement::new(targets, address.resolve()?)
-            .with_attributes(inherited)
-            .with_attributes(self.attributes)
-            .with_check(self.check))
+        let mut announcement = Announcement::new(targets, address.resolve()?);
+        announcement.attributes = inherited.chain(self.attributes).collect();
+        announcement.check = self.check;
+        Ok(announcement)
     }
 }
 

@@ -20,7 +20,6 @@ use crate::{Error, Result, Signals};
 
 /// A file that is rendered from a template.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Rendering {
     /// The template.
     pub template: Template,
@@ -32,45 +31,6 @@ pub struct Rendering {
     pub reload: Option<String>,
     /// The file is replaced and reloaded at most once in this time.
     pub every: Duration,
-}
-
-impl Rendering {
-    /// How often a file may be replaced, if nothing else is said: a host stops a job 1 s after the job left discovery,
-    /// and by then no proxy should send it new requests.
-    pub const EVERY: Duration = Duration::from_millis(500);
-
-    /// Renders `template` to `output`.
-    #[must_use]
-    pub fn new(template: Template, output: impl Into<PathBuf>) -> Self {
-        Self {
-            template,
-            output: output.into(),
-            check: None,
-            reload: None,
-            every: Self::EVERY,
-        }
-    }
-
-    /// With a [`check`](Self::check).
-    #[must_use]
-    pub fn with_check(mut self, command: Option<String>) -> Self {
-        self.check = command;
-        self
-    }
-
-    /// With a [`reload`](Self::reload).
-    #[must_use]
-    pub fn with_reload(mut self, command: Option<String>) -> Self {
-        self.reload = command;
-        self
-    }
-
-    /// With another [`every`](Self::every).
-    #[must_use]
-    pub fn with_every(mut self, every: Duration) -> Self {
-        self.every = every;
-        self
-    }
 }
 
 /// Renders a file once, and reloads it if it changed.

@@ -12,7 +12,6 @@ use crate::{Error, Result};
 
 /// Which instances are looked for.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Query {
     /// The service.
     pub service: ServiceName,
@@ -23,36 +22,6 @@ pub struct Query {
 }
 
 impl Query {
-    /// The default [`timeout`](Self::timeout).
-    pub const TIMEOUT: Duration = Duration::from_secs(10);
-
-    /// All instances of `service`.
-    #[must_use]
-    pub fn new(service: ServiceName) -> Self {
-        Self {
-            service,
-            attributes: BTreeMap::new(),
-            timeout: Self::TIMEOUT,
-        }
-    }
-
-    /// Only those with these attributes.
-    #[must_use]
-    pub fn with_attributes(
-        mut self,
-        attributes: impl IntoIterator<Item = (String, String)>,
-    ) -> Self {
-        self.attributes.extend(attributes);
-        self
-    }
-
-    /// With another [`timeout`](Self::timeout).
-    #[must_use]
-    pub fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
-        self
-    }
-
     fn matching(&self, mut set: InstanceSet) -> Vec<Instance> {
         for (name, value) in &self.attributes {
             set = set.with_attribute(name, value);

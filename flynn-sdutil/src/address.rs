@@ -1,71 +1,43 @@
 //! Finds the address to register for this host.
 
-use std::net::{IpAddr, UdpSocket};
+use std::{
+    io,
+    net::{IpAddr, UdpSocket},
+};
 
 use nix::ifaddrs::getifaddrs;
 
 use crate::{Error, Result};
 
-/// Where the address to register comes from.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Address {
-    /// This host name or address.
-    Host(String),
-    /// The address of this network interface.
-    Interface(String),
-    /// The address this host has towards the discovery service at `host:port`.
-    Towards(String),
-}
-
-impl Address {
-    /// Chooses by the options `-h` and `-i`; without either, by `external` (the variable `EXTERNAL_IP`) or by the way to
-    /// `discovery`.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Usage`] when both are given.
-    pub fn choose(
-        host: Option<String>,
-        interface: Option<String>,
-        external: Option<String>,
-        discovery: &str,
-    ) -> Result<Self> {
-        match (host.filter(|host| !host.is_empty()), interface) {
-            (Some(_), Some(_)) => Err(Error::Usage {
+/// The host part of the address to register; IPv6 addresses are in brackets. It is `host` (`-h`), or the address of
+/// `interface` (`-i`), or `external` (`EXTERNAL_IP`), or this host's address towards `discovery` (`host:port`).
+///
+/// # Errors
+///
+/// [`Error::Usage`] when both `host` and `interface` are given; [`Error::NoAddress`] for an interface that is not there or
+/// has no address; [`Error::System`] when there is no way to the discovery service.
+pub fn own_host(
+    host: Option<&str>,
+    interface: Option<&str>,
+    external: Option<&str>,
+    discovery: &str,
+) -> Result<String> {
+    let [host, external] = [host, external].map(|it| it.filter(|text| !text.is_empty()));
+    let host = match (host, interface, external) {
+        (Some(_), Some(_), _) => {
+            return Err(Error::Usage {
                 what: "-h and -i".to_owned(),
                 why: "give the host or the interface, not both".to_owned(),
-            }),
-            (Some(host), None) => Ok(Self::Host(host)),
-            (None, Some(interface)) => Ok(Self::Interface(interface)),
-            (None, None) => Ok(match external.filter(|ip| !ip.is_empty()) {
-                Some(ip) => Self::Host(ip),
-                None => Self::Towards(discovery.to_owned()),
-            }),
+            });
         }
-    }
-
-    /// The host part of the address to register; IPv6 addresses are in brackets.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NoAddress`] for an interface that is not there or has no address; [`Error::System`] when there is no way
-    /// to the discovery service.
-    pub fn resolve(&self) -> Result<String> {
-        match self {
-            Self::Host(host) => Ok(bracketed(host)),
-            Self::Interface(name) => Ok(bracketed(&interface_address(name)?.to_string())),
-            Self::Towards(peer) => Ok(bracketed(&local_address(peer)?.to_string())),
-        }
-    }
-}
-
-fn bracketed(host: &str) -> String {
+        (Some(host), None, _) | (None, None, Some(host)) => host.to_owned(),
+        (None, Some(interface), _) => interface_address(interface)?.to_string(),
+        (None, None, None) => local_address(discovery)?.to_string(),
+    };
     if host.contains(':') && !host.starts_with('[') {
-        format!("[{host}]")
-    } else {
-        host.to_owned()
+        return Ok(format!("[{host}]"));
     }
+    Ok(host)
 }
 
 /// The address of a network interface: the first IPv4 address, else the first IPv6 address that others can use.
@@ -102,23 +74,13 @@ fn interface_address(name: &str) -> Result<IpAddr> {
 
 /// The local address of the route to `peer`. Connecting a UDP socket sends nothing.
 fn local_address(peer: &str) -> Result<IpAddr> {
-    let find = || {
-        let unspecified: &[std::net::SocketAddr] = &[
-            (std::net::Ipv4Addr::UNSPECIFIED, 0).into(),
-            (std::net::Ipv6Addr::UNSPECIFIED, 0).into(),
-        ];
-        let mut found = Err(std::io::ErrorKind::AddrNotAvailable.into());
-        for address in unspecified {
-            let socket = UdpSocket::bind(address)?;
-            found = socket.connect(peer).and_then(|()| socket.local_addr());
-            if found.is_ok() {
-                break;
-            }
-        }
-        found
+    let from = |any: &str| -> io::Result<IpAddr> {
+        let socket = UdpSocket::bind(any)?;
+        socket.connect(peer)?;
+        Ok(socket.local_addr()?.ip())
     };
-    find()
-        .map(|address| address.ip())
+    from("0.0.0.0:0")
+        .or_else(|_| from("[::]:0"))
         .map_err(|source| Error::System {
             operation: "find this host's address (give it with -h or -i)",
             source,
@@ -129,57 +91,40 @@ fn local_address(peer: &str) -> Result<IpAddr> {
 mod tests {
     use super::*;
 
-    fn choose(
-        host: Option<&str>,
-        interface: Option<&str>,
-        external: Option<&str>,
-    ) -> Result<Address> {
-        let own = |text: Option<&str>| text.map(str::to_owned);
-        Address::choose(own(host), own(interface), own(external), "127.0.0.1:1111")
+    fn find(host: Option<&str>, interface: Option<&str>, external: Option<&str>) -> Result<String> {
+        own_host(host, interface, external, "127.0.0.1:1111")
     }
 
     #[test]
     fn a_host_or_an_interface_but_not_both() {
-        assert_eq!(
-            choose(Some("a"), None, Some("b")).unwrap(),
-            Address::Host("a".into())
-        );
-        assert_eq!(
-            choose(None, None, Some("b")).unwrap(),
-            Address::Host("b".into())
-        );
-        let error = choose(Some("a"), Some("lo"), None).unwrap_err();
+        assert_eq!(find(Some("a"), None, Some("b")).unwrap(), "a");
+        assert_eq!(find(None, None, Some("b")).unwrap(), "b");
+        let error = find(Some("a"), Some("lo"), None).unwrap_err();
         assert_eq!(error.exit_status(), 1);
     }
 
     #[test]
     fn an_empty_host_counts_as_not_given() {
-        let address = choose(Some(""), None, Some("b")).unwrap();
-        assert_eq!(address, Address::Host("b".into()));
+        assert_eq!(find(Some(""), None, Some("b")).unwrap(), "b");
     }
 
     #[test]
     fn ipv6_addresses_get_brackets() {
-        let resolve = |host: &str| Address::Host(host.into()).resolve().unwrap();
-        assert_eq!(resolve("::1"), "[::1]");
-        assert_eq!(resolve("[::1]"), "[::1]");
-        assert_eq!(resolve("a.example"), "a.example");
+        assert_eq!(find(Some("::1"), None, None).unwrap(), "[::1]");
+        assert_eq!(find(Some("[::1]"), None, None).unwrap(), "[::1]");
+        assert_eq!(find(Some("a.example"), None, None).unwrap(), "a.example");
     }
 
     #[test]
     fn an_interface_has_an_address_or_the_exit_status_is_65() {
-        assert_eq!(
-            Address::Interface("lo".into()).resolve().unwrap(),
-            "127.0.0.1"
-        );
-        let error = Address::Interface("nosuch0".into()).resolve().unwrap_err();
+        assert_eq!(find(None, Some("lo"), None).unwrap(), "127.0.0.1");
+        let error = find(None, Some("nosuch0"), None).unwrap_err();
         assert_eq!(error.exit_status(), 65);
         assert_eq!(error.to_string(), "interface nosuch0 does not exist");
     }
 
     #[test]
     fn without_options_it_is_the_address_towards_discovery() {
-        let address = choose(None, None, None).unwrap();
-        assert_eq!(address.resolve().unwrap(), "127.0.0.1");
+        assert_eq!(find(None, None, None).unwrap(), "127.0.0.1");
     }
 }

@@ -12,7 +12,7 @@ mod services;
 mod signals;
 mod target;
 
-pub use address::Address;
+pub use address::own_host;
 pub use announce::{Announcement, register};
 pub use check::CheckSpec;
 pub use error::{Error, Result};

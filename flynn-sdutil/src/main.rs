@@ -5,9 +5,8 @@ use std::{ffi::OsString, io::Write, path::PathBuf, process::ExitCode, sync::Arc,
 use clap::{ArgAction, Args, Parser, Subcommand};
 use flynn_discovery::{Credentials, Registry, ServiceName, backend::RemoteBackend, http::Secret};
 use flynn_sdutil::{
-    Address, Announcement, CheckSpec, Dependency, Error, Program, Query, Rendering, Result,
-    Signals, Target, Template, attribute, exec, expose, ping, register, render, render_once,
-    services,
+    Announcement, CheckSpec, Dependency, Error, Program, Query, Rendering, Result, Signals, Target,
+    Template, attribute, exec, expose, own_host, ping, register, render, render_once, services,
 };
 
 /// Plumbs any TCP server into service discovery
@@ -329,12 +328,13 @@ impl Discovery {
 impl InstanceArgs {
     fn announcement(self, targets: Vec<Target>, endpoints: &[String]) -> Result<Announcement> {
         let discovery = host_and_port(endpoints.first().map_or("", String::as_str));
-        let address = Address::choose(self.host, self.interface, self.external_ip, &discovery)?;
+        let (host, interface) = (self.host.as_deref(), self.interface.as_deref());
+        let host = own_host(host, interface, self.external_ip.as_deref(), &discovery)?;
         // What a job knows about itself is an attribute of its instances, as in every Flynn client.
         let inherited = INHERITED
             .iter()
             .filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?)));
-        let mut announcement = Announcement::new(targets, address.resolve()?);
+        let mut announcement = Announcement::new(targets, host);
         announcement.attributes = inherited.chain(self.attributes).collect();
         announcement.check = self.check;
         Ok(announcement)

@@ -41,7 +41,6 @@ const DEFAULT_DISCOVERD: &str = "http://127.0.0.1:1111";
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Runs a program and registers it while it runs: exec -s www:8080 program, or exec www:8080 program
-    #[command(disable_help_flag = true)]
     Exec {
         #[command(flatten)]
         instance: InstanceArgs,
@@ -53,7 +52,6 @@ enum Command {
         command: Vec<OsString>,
     },
     /// Registers something that runs already, until interrupted
-    #[command(disable_help_flag = true)]
     Register {
         #[command(flatten)]
         instance: InstanceArgs,
@@ -62,7 +60,6 @@ enum Command {
         service: Vec<Target>,
     },
     /// Prints the addresses of a service, the oldest instance first; waits for one
-    #[command(disable_help_flag = true)]
     Services {
         /// Only the first
         #[arg(short = '1')]
@@ -80,14 +77,12 @@ enum Command {
         service: ServiceName,
     },
     /// Checks that the discovery service can be reached
-    #[command(disable_help_flag = true)]
     Check {
         /// Says nothing; the exit status tells
         #[arg(short)]
         silent: bool,
     },
     /// Runs a program with the addresses of services in its environment, while they have a leader
-    #[command(disable_help_flag = true)]
     Expose {
         /// A service the program needs, and the variable that tells where it is (like the service, if not given)
         #[arg(
@@ -105,7 +100,6 @@ enum Command {
     ///
     /// The two commands are given to /bin/sh -c as they are; $FILE is the file to check, or the one to load. They may
     /// take 30 seconds. A file that the check refuses replaces nothing.
-    #[command(disable_help_flag = true)]
     Render {
         /// A template file; or haproxy or nginx, which serve the router's routes
         #[arg(short, long, value_name = "TEMPLATE")]

@@ -2,6 +2,7 @@
 //!
 //! Implement [`Backend`] to bring your own store; use `Registry` over it in an application.
 
+mod claim;
 pub mod deadlines;
 #[cfg(feature = "etcd")]
 mod etcd;
@@ -14,6 +15,7 @@ mod prefixed;
 pub mod raft;
 #[cfg(feature = "http")]
 mod remote;
+#[cfg(feature = "http")]
 mod restricted;
 #[cfg(any(feature = "etcd", feature = "zookeeper"))]
 mod url;
@@ -25,26 +27,29 @@ use std::{fmt, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{StreamExt, future, stream::BoxStream};
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{Error, Result};
 
 #[cfg(feature = "etcd")]
 pub use self::etcd::EtcdBackend;
-#[cfg(feature = "http")]
-pub use self::remote::RemoteBackend;
 #[cfg(any(feature = "etcd", feature = "zookeeper"))]
 pub use self::url::{StoreOptions, StoreUrl};
 #[cfg(feature = "zookeeper")]
 pub use self::zookeeper::ZooKeeperBackend;
 pub use self::{
+    claim::{Access, Claim},
     key::{Key, Prefix},
     limits::Limits,
     memory::MemoryBackend,
     prefixed::PrefixedBackend,
-    restricted::{Access, Claim, RestrictedBackend, Rules},
 };
+#[cfg(feature = "http")]
+pub use self::{remote::RemoteBackend, restricted::RestrictedBackend};
 
 /// A consistent store of small values with leases, watches and transactions.
 ///
@@ -54,7 +59,8 @@ pub use self::{
 ///
 /// # Contract
 ///
-/// Each sentence below is a case of the conformance suite.
+/// Each sentence below is a case of the conformance suite. The provided methods only call the required ones, so a wrapper
+/// need not implement them.
 #[async_trait]
 pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// The kind of backend, for messages: `memory`, `raft`, `remote`, ….
@@ -152,12 +158,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// As [`commit`](Self::commit).
     async fn put(&self, key: &Key, value: Bytes, condition: Condition) -> Result<Revision> {
         let compares = condition.on(key).into_iter().collect();
-        let op = Op::Put {
-            key: key.clone(),
-            value,
-            lease: None,
-        };
-        self.commit(compares, vec![op]).await
+        self.commit(compares, vec![Op::put(key.clone(), value)])
+            .await
     }
 
     /// Deletes one key: [`commit`](Self::commit) with one delete.
@@ -228,44 +230,38 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 fn in_one_piece(
     pages: BoxStream<'static, Result<WatchEvent>>,
 ) -> BoxStream<'static, Result<WatchEvent>> {
-    let whole = pages.scan(None, |begun: &mut Option<WatchEvent>, event| {
-        let event = match event {
-            Ok(event) => event,
-            Err(error) => return future::ready(Some(Some(Err(error)))),
-        };
-        let (event, is_whole) = match (begun.take(), event) {
-            (
-                Some(WatchEvent::Reset {
-                    mut entries,
-                    revision,
-                    ..
-                }),
-                WatchEvent::More {
-                    entries: page,
-                    has_more,
-                },
-            ) => {
-                entries.extend(page);
-                let reset = WatchEvent::Reset {
-                    entries,
-                    revision,
-                    has_more,
-                };
-                (reset, !has_more)
+    let whole = stream::try_unfold(pages, async |mut pages| {
+        let mut reset = None;
+        while let Some(event) = pages.try_next().await? {
+            let event = match (reset.take(), event) {
+                (
+                    Some(WatchEvent::Reset {
+                        mut entries,
+                        revision,
+                        ..
+                    }),
+                    WatchEvent::More {
+                        entries: page,
+                        has_more,
+                    },
+                ) => {
+                    entries.extend(page);
+                    WatchEvent::Reset {
+                        entries,
+                        revision,
+                        has_more,
+                    }
+                }
+                (_, event) => event,
+            };
+            match event {
+                WatchEvent::Reset { has_more: true, .. } => reset = Some(event),
+                _ => return Ok(Some((event, pages))),
             }
-            (_, event) => {
-                let has_more = matches!(event, WatchEvent::Reset { has_more: true, .. });
-                (event, !has_more)
-            }
-        };
-        future::ready(Some(if is_whole {
-            Some(Ok(event))
-        } else {
-            *begun = Some(event);
-            None
-        }))
+        }
+        Ok::<_, Error>(None)
     });
-    whole.filter_map(future::ready).boxed()
+    whole.boxed()
 }
 
 /// A position in the store's history. Zero is before every change.

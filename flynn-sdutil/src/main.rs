@@ -5,9 +5,8 @@ use std::{ffi::OsString, io::Write, path::PathBuf, process::ExitCode, sync::Arc,
 use clap::{ArgAction, Args, Parser, Subcommand};
 use flynn_discovery::{Credentials, Registry, ServiceName, backend::RemoteBackend, http::Secret};
 use flynn_sdutil::{
-    Address, Announcement, CheckSpec, Dependency, Error, Program, Query, Rendering, Result,
-    Signals, Target, Template, attribute, exec, expose, ping, register, render, render_once,
-    services,
+    Announcement, CheckSpec, Dependency, Error, Program, Query, Rendering, Result, Signals, Target,
+    Template, attribute, exec, expose, own_host, ping, register, render, render_once, services,
 };
 
 /// Plumbs any TCP server into service discovery
@@ -42,7 +41,6 @@ const DEFAULT_DISCOVERD: &str = "http://127.0.0.1:1111";
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Runs a program and registers it while it runs: exec -s www:8080 program, or exec www:8080 program
-    #[command(disable_help_flag = true)]
     Exec {
         #[command(flatten)]
         instance: InstanceArgs,
@@ -54,7 +52,6 @@ enum Command {
         command: Vec<OsString>,
     },
     /// Registers something that runs already, until interrupted
-    #[command(disable_help_flag = true)]
     Register {
         #[command(flatten)]
         instance: InstanceArgs,
@@ -63,7 +60,6 @@ enum Command {
         service: Vec<Target>,
     },
     /// Prints the addresses of a service, the oldest instance first; waits for one
-    #[command(disable_help_flag = true)]
     Services {
         /// Only the first
         #[arg(short = '1')]
@@ -75,20 +71,18 @@ enum Command {
         #[arg(short, long = "attribute", value_name = "KEY=VALUE", value_parser = attribute)]
         attributes: Vec<(String, String)>,
         /// How many seconds to wait for one
-        #[arg(long, value_name = "SECONDS", default_value_t = Query::TIMEOUT.as_secs())]
+        #[arg(long, value_name = "SECONDS", default_value_t = 10)]
         timeout: u64,
         /// The service
         service: ServiceName,
     },
     /// Checks that the discovery service can be reached
-    #[command(disable_help_flag = true)]
     Check {
         /// Says nothing; the exit status tells
         #[arg(short)]
         silent: bool,
     },
     /// Runs a program with the addresses of services in its environment, while they have a leader
-    #[command(disable_help_flag = true)]
     Expose {
         /// A service the program needs, and the variable that tells where it is (like the service, if not given)
         #[arg(
@@ -106,7 +100,6 @@ enum Command {
     ///
     /// The two commands are given to /bin/sh -c as they are; $FILE is the file to check, or the one to load. They may
     /// take 30 seconds. A file that the check refuses replaces nothing.
-    #[command(disable_help_flag = true)]
     Render {
         /// A template file; or haproxy or nginx, which serve the router's routes
         #[arg(short, long, value_name = "TEMPLATE")]
@@ -121,6 +114,7 @@ enum Command {
         #[arg(long, value_name = "COMMAND")]
         reload: Option<String>,
         /// Replaces and reloads at most once in so many seconds
+        // A host stops a job 1 s after the job left discovery: by then no proxy should send it new requests.
         #[arg(long, value_name = "SECONDS", value_parser = seconds, default_value = "0.5")]
         every: Duration,
         /// Renders once and ends
@@ -226,9 +220,11 @@ async fn run(cli: Cli) -> Result<u8> {
             timeout,
             service,
         } => {
-            let query = Query::new(service)
-                .with_attributes(attributes)
-                .with_timeout(Duration::from_secs(timeout));
+            let query = Query {
+                service,
+                attributes: attributes.into_iter().collect(),
+                timeout: Duration::from_secs(timeout),
+            };
             let mut found = services(&registry, &query).await?;
             if first {
                 found.truncate(1);
@@ -274,10 +270,13 @@ async fn run(cli: Cli) -> Result<u8> {
             every,
             once,
         } => {
-            let rendering = Rendering::new(Template::read(&template)?, output)
-                .with_check(check)
-                .with_reload(reload)
-                .with_every(every);
+            let rendering = Rendering {
+                template: Template::read(&template)?,
+                output,
+                check,
+                reload,
+                every,
+            };
             if once {
                 render_once(&registry, rendering).await?;
             } else {
@@ -323,15 +322,16 @@ impl Discovery {
 impl InstanceArgs {
     fn announcement(self, targets: Vec<Target>, endpoints: &[String]) -> Result<Announcement> {
         let discovery = host_and_port(endpoints.first().map_or("", String::as_str));
-        let address = Address::choose(self.host, self.interface, self.external_ip, &discovery)?;
+        let (host, interface) = (self.host.as_deref(), self.interface.as_deref());
+        let host = own_host(host, interface, self.external_ip.as_deref(), &discovery)?;
         // What a job knows about itself is an attribute of its instances, as in every Flynn client.
         let inherited = INHERITED
             .iter()
             .filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?)));
-        Ok(Announcement::new(targets, address.resolve()?)
-            .with_attributes(inherited)
-            .with_attributes(self.attributes)
-            .with_check(self.check))
+        let mut announcement = Announcement::new(targets, host);
+        announcement.attributes = inherited.chain(self.attributes).collect();
+        announcement.check = self.check;
+        Ok(announcement)
     }
 }
 

@@ -3,12 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures::{StreamExt, stream, stream::BoxStream};
 
 use super::{
-    Backend, Change, Compare, Condition, Entry, Key, Lease, LeaseId, Limits, ListOptions, Op, Page,
-    Prefix, Revision, WatchEvent, in_one_piece,
+    Backend, Change, Compare, Entry, Key, Lease, LeaseId, Limits, ListOptions, Op, Page, Prefix,
+    Revision, WatchEvent,
 };
 use crate::{Error, Result};
 
@@ -48,7 +47,6 @@ impl PrefixedBackend {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods)]
 impl Backend for PrefixedBackend {
     fn name(&self) -> &'static str {
         self.inner.name()
@@ -59,54 +57,37 @@ impl Backend for PrefixedBackend {
     }
 
     async fn get(&self, key: &Key) -> Result<Option<Entry>> {
-        let entry = self.inner.get(&self.outer(key)?).await?;
-        entry
-            .map(|entry| inner_entry(&self.namespace, entry))
-            .transpose()
+        let mut entry = self.inner.get(&self.outer(key)?).await?;
+        strip(
+            &self.namespace,
+            entry.iter_mut().map(|entry| &mut entry.key),
+        )?;
+        Ok(entry)
     }
 
-    async fn list(&self, prefix: &Prefix, options: ListOptions) -> Result<Page> {
-        let after = options.after.as_ref().map(|key| self.outer(key));
-        let options = ListOptions {
-            after: after.transpose()?,
-            ..options
-        };
-        let page = self
-            .inner
-            .list(&self.namespace.prefix(prefix)?, options)
-            .await?;
-        Ok(Page {
-            entries: inner_entries(&self.namespace, page.entries)?,
-            ..page
-        })
+    async fn list(&self, prefix: &Prefix, mut options: ListOptions) -> Result<Page> {
+        if let Some(after) = &mut options.after {
+            *after = self.outer(after)?;
+        }
+        let prefix = self.namespace.prefix(prefix)?;
+        let mut page = self.inner.list(&prefix, options).await?;
+        let keys = page.entries.iter_mut().map(|entry| &mut entry.key);
+        strip(&self.namespace, keys)?;
+        Ok(page)
     }
 
-    async fn commit(&self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision> {
-        let compares = compares
-            .into_iter()
-            .map(|compare| {
-                Ok(Compare {
-                    key: self.outer(&compare.key)?,
-                    ..compare
-                })
-            })
-            .collect::<Result<_>>()?;
-        let ops = ops
-            .into_iter()
-            .map(|op| {
-                Ok(match op {
-                    Op::Put { key, value, lease } => Op::Put {
-                        key: self.outer(&key)?,
-                        value,
-                        lease,
-                    },
-                    Op::Delete { key } => Op::Delete {
-                        key: self.outer(&key)?,
-                    },
-                })
-            })
-            .collect::<Result<_>>()?;
-        self.in_namespace(self.inner.commit(compares, ops).await)
+    async fn commit(&self, mut compares: Vec<Compare>, mut ops: Vec<Op>) -> Result<Revision> {
+        for Compare { key, .. } in &mut compares {
+            *key = self.outer(key)?;
+        }
+        for Op::Put { key, .. } | Op::Delete { key } in &mut ops {
+            *key = self.outer(key)?;
+        }
+        let mut committed = self.inner.commit(compares, ops).await;
+        if let Err(Error::Conflict { key }) = &mut committed {
+            strip(&self.namespace, [key])?;
+        }
+        committed
     }
 
     async fn grant(&self, ttl: Duration) -> Result<Lease> {
@@ -136,83 +117,30 @@ impl Backend for PrefixedBackend {
             Err(error) => stream::iter([Err(error)]).boxed(),
         }
     }
-
-    fn watch(&self, prefix: &Prefix) -> BoxStream<'static, Result<WatchEvent>> {
-        in_one_piece(self.watch_pages(prefix, None))
-    }
-
-    async fn put(&self, key: &Key, value: Bytes, condition: Condition) -> Result<Revision> {
-        let put = self.inner.put(&self.outer(key)?, value, condition).await;
-        self.in_namespace(put)
-    }
-
-    async fn delete(&self, key: &Key, condition: Condition) -> Result<Revision> {
-        let deleted = self.inner.delete(&self.outer(key)?, condition).await;
-        self.in_namespace(deleted)
-    }
 }
 
-impl PrefixedBackend {
-    /// Strips the namespace from the key of a conflict.
-    fn in_namespace<T>(&self, answer: Result<T>) -> Result<T> {
-        match answer {
-            Err(Error::Conflict { key }) => Err(Error::Conflict {
-                key: inner_key(&self.namespace, &key)?,
-            }),
-            other => other,
+/// Takes the namespace off keys that the store has answered with.
+fn strip<'k>(namespace: &Prefix, keys: impl IntoIterator<Item = &'k mut Key>) -> Result<()> {
+    for key in keys {
+        let Some(rest) = namespace.strip(key) else {
+            let why = format!("the store answered with {key}, which is not below {namespace}");
+            return Err(Error::Protocol { why });
+        };
+        *key = Key::parse(rest)?;
+    }
+    Ok(())
+}
+
+fn inner_event(namespace: &Prefix, mut event: WatchEvent) -> Result<WatchEvent> {
+    match &mut event {
+        WatchEvent::Reset { entries, .. } | WatchEvent::More { entries, .. } => {
+            strip(namespace, entries.iter_mut().map(|entry| &mut entry.key))?;
+        }
+        WatchEvent::Changes { changes, .. } => {
+            for Change::Put(Entry { key, .. }) | Change::Delete(key) in changes {
+                strip(namespace, [key])?;
+            }
         }
     }
-}
-
-fn inner_key(namespace: &Prefix, key: &Key) -> Result<Key> {
-    match namespace.strip(key) {
-        Some(rest) => Key::parse(rest),
-        None => Err(Error::Protocol {
-            why: format!("the store answered with {key}, which is not below {namespace}"),
-        }),
-    }
-}
-
-fn inner_entry(namespace: &Prefix, entry: Entry) -> Result<Entry> {
-    Ok(Entry {
-        key: inner_key(namespace, &entry.key)?,
-        ..entry
-    })
-}
-
-fn inner_entries(namespace: &Prefix, entries: Vec<Entry>) -> Result<Vec<Entry>> {
-    entries
-        .into_iter()
-        .map(|entry| inner_entry(namespace, entry))
-        .collect()
-}
-
-fn inner_event(namespace: &Prefix, event: WatchEvent) -> Result<WatchEvent> {
-    Ok(match event {
-        WatchEvent::Reset {
-            entries,
-            revision,
-            has_more,
-        } => WatchEvent::Reset {
-            entries: inner_entries(namespace, entries)?,
-            revision,
-            has_more,
-        },
-        WatchEvent::More { entries, has_more } => WatchEvent::More {
-            entries: inner_entries(namespace, entries)?,
-            has_more,
-        },
-        WatchEvent::Changes { changes, revision } => WatchEvent::Changes {
-            changes: changes
-                .into_iter()
-                .map(|change| {
-                    Ok(match change {
-                        Change::Put(entry) => Change::Put(inner_entry(namespace, entry)?),
-                        Change::Delete(key) => Change::Delete(inner_key(namespace, &key)?),
-                    })
-                })
-                .collect::<Result<_>>()?,
-            revision,
-        },
-    })
+    Ok(event)
 }

@@ -14,7 +14,7 @@ use tokio_util::{
     io::StreamReader,
 };
 
-use super::{ClientError, client_error::root_cause, envelope::Envelope};
+use super::{ClientError, Failure, client_error::root_cause};
 
 /// The longest line of a stream.
 pub const MAX_LINE_BYTES: usize = 16 * 1024 * 1024;
@@ -78,13 +78,8 @@ impl Lines {
                 match data.take() {
                     None => is_error = false,
                     Some(text) if is_error => {
-                        return Err(ClientError::Status {
-                            status: http::StatusCode::INTERNAL_SERVER_ERROR,
-                            code: "stream_error".to_owned(),
-                            message: text,
-                            detail: None,
-                            retry: false,
-                        });
+                        let status = http::StatusCode::INTERNAL_SERVER_ERROR;
+                        return Err(Failure::new(status, "stream_error", text).received());
                     }
                     Some(text) => return Ok(Some(text)),
                 }
@@ -114,13 +109,7 @@ impl Lines {
             if line.starts_with("{\"error\":{")
                 && let Ok(ErrorLine { error }) = serde_json::from_str(&line)
             {
-                return Err(ClientError::Status {
-                    status: http::StatusCode::INTERNAL_SERVER_ERROR,
-                    code: error.code,
-                    message: error.message,
-                    detail: error.detail,
-                    retry: error.retry,
-                });
+                return Err(error.received());
             }
             return Ok(Some(line));
         }
@@ -131,7 +120,7 @@ impl Lines {
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ErrorLine {
-    error: Envelope,
+    error: Failure,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,20 +143,16 @@ pub(crate) fn items<T: DeserializeOwned + Send + 'static>(
         target,
         silence,
     };
-    stream::unfold(Some(lines), move |lines| async move {
-        let mut lines = lines?;
+    stream::try_unfold(lines, move |mut lines| async move {
         let next = match format {
-            Format::Events => lines.next_event().await,
-            Format::Lines => lines.next_json().await,
+            Format::Events => lines.next_event().await?,
+            Format::Lines => lines.next_json().await?,
         };
-        let item = match next {
-            Ok(None) => return None,
-            Ok(Some(text)) => serde_json::from_str(&text)
-                .map_err(|e| lines.target.protocol(format!("{e} in the stream"))),
-            Err(e) => Err(e),
-        };
-        let lines = item.is_ok().then_some(lines);
-        Some((item, lines))
+        let Some(text) = next else { return Ok(None) };
+        match serde_json::from_str(&text) {
+            Ok(item) => Ok(Some((item, lines))),
+            Err(e) => Err(lines.target.protocol(format!("{e} in the stream"))),
+        }
     })
     .boxed()
 }

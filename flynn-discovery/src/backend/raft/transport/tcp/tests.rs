@@ -1,4 +1,4 @@
-use std::sync::{atomic::AtomicUsize, mpsc};
+use std::sync::mpsc;
 
 use super::*;
 use crate::Secret;
@@ -24,7 +24,7 @@ impl End {
         let transport = TcpTransport::new(listener, credentials);
         let (sender, events) = mpsc::channel();
         let refusals = Refusals::default();
-        let inbox = Inbox::new(sender, Arc::new(AtomicUsize::new(0)), Arc::clone(&refusals));
+        let inbox = Inbox::new(sender, Arc::clone(&refusals));
         let local = Local {
             id,
             cell: "cell".to_owned(),
@@ -97,8 +97,8 @@ async fn a_member_that_missed_its_removal_is_told_though_nobody_speaks_to_it_any
 async fn a_member_is_the_host_that_its_certificate_names() {
     let authority = crate::credentials::Authority::generate();
     let start = async |name: &str, certified: &str| {
-        let identity = Identity {
-            role: Identity::HOST.to_owned(),
+        let identity = crate::Identity {
+            role: crate::Identity::HOST.to_owned(),
             host: certified.to_owned(),
             admission: 1,
         };

@@ -18,7 +18,7 @@ use flynn_discovery::{
 use flynn_host::{
     blob::{
         BlobName, BlobServer, BlobStore, Bucket, CapabilityKey, DeleteOptions, Digest, Error,
-        FsBlobStore, Grant, HttpBlobStore, PutOptions, Result, S3BlobStore, body_of,
+        FsBlobStore, Grant, HttpBlobStore, PutOptions, Result, S3BlobStore, body_of, copy_newer,
     },
     conformance::Skip,
 };
@@ -144,6 +144,20 @@ async fn a_flipped_bit_is_never_read_as_if_it_were_sound() {
     flip_last_byte(&file_of(dir.path(), "a"));
     let error = read(&store, "a").await.unwrap_err();
     assert!(matches!(error, Error::Corrupt { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn damaged_blobs_of_a_server_keep_no_other_from_being_copied() {
+    let (from, (_server, dir)) = over_http().await.unwrap();
+    // As many as are copied at a time, and the first in the list.
+    for at in ["damaged0", "damaged1", "damaged2", "damaged3"] {
+        put(&*from, at, vec![1; 1 << 20]).await;
+        flip_last_byte(&file_of(dir.path(), at));
+    }
+    put(&*from, "sound", "whole").await;
+    let (to, _dir) = disk().await;
+    copy_newer(&*from, &to).await.unwrap_err();
+    assert_eq!(read(&to, "sound").await.unwrap(), "whole");
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use super::{
 ///
 /// # Errors
 ///
-/// The first error met; what was copied before stays.
+/// The first error met; what was copied stays. After [`Error::Upstream`], the other blobs are still copied.
 pub async fn copy_newer(from: &dyn BlobStore, to: &dyn BlobStore) -> Result<usize> {
     let known = &versions(to).await?;
     let newer = all(from, with_deleted()).await?.into_iter();
@@ -21,11 +21,15 @@ pub async fn copy_newer(from: &dyn BlobStore, to: &dyn BlobStore) -> Result<usiz
     let mut copies = futures::stream::iter(newer)
         .map(|blob| catch_up(from, to, blob))
         .buffer_unordered(CONCURRENCY);
-    let mut copied = 0;
+    let (mut copied, mut failed) = (0, None);
     while let Some(done) = copies.next().await {
-        copied += usize::from(done?);
+        match done {
+            // A server breaks off the body of a damaged blob, and would do so in every later pass.
+            Err(error @ Error::Upstream { .. }) => failed = failed.or(Some(error)),
+            done => copied += usize::from(done?),
+        }
     }
-    Ok(copied)
+    failed.map_or(Ok(copied), Err)
 }
 
 /// The versions of all blobs and tombstones of a store.

@@ -2,8 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io,
-    os::unix::fs::FileExt,
+    io::{self, Read as _, Seek as _, SeekFrom},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -46,7 +45,7 @@ impl FileLogs {
         }
     }
 
-    /// Keeps `files` files of at most `file_bytes` for each job.
+    /// Keeps `files` files of at most `file_bytes` for each job. A reader may hold a whole file in memory.
     #[must_use]
     pub fn with_limits(mut self, files: u64, file_bytes: u64) -> Self {
         self.files = files.max(1);
@@ -168,36 +167,27 @@ impl LogSink for FileLogs {
     }
 }
 
-/// Reads the newest lines, from the end backwards, block by block, until there are enough.
+/// Reads the newest lines, from the last file backwards, until there are enough.
 fn tail(dir: &Path, options: &TailOptions) -> io::Result<Tail> {
     let wanted = options.lines.unwrap_or(usize::MAX);
     let mut newest_first: Vec<LogLine> = Vec::new();
     let mut end: Option<Cursor> = None;
-    for number in file_numbers(dir)?.into_iter().rev() {
-        if options.until.is_some_and(|until| number > until.file) {
-            continue;
-        }
-        let Some((file, mut length)) = open(dir, number)? else {
-            continue;
+    for file in file_numbers(dir)?.into_iter().rev() {
+        let max_bytes = match options.until {
+            Some(until) if file > until.file => continue,
+            Some(until) if file == until.file => until.offset,
+            _ => u64::MAX,
         };
-        if let Some(until) = options.until.filter(|until| until.file == number) {
-            length = length.min(until.offset);
+        let records = read_records(dir, Cursor { file, offset: 0 }, max_bytes)?;
+        if records.is_empty() {
+            continue;
         }
-        let mut blocks = BackwardLines::new(&file, length);
-        while newest_first.len() < wanted || end.is_none() {
-            let Some((record, offset)) = blocks.next_record()? else {
-                break;
-            };
-            end.get_or_insert(Cursor {
-                file: number,
-                offset,
-            });
-            let line = decode(&record).filter(|line| options.wants(line));
-            if newest_first.len() < wanted {
-                newest_first.extend(line);
-            }
-        }
-        if newest_first.len() >= wanted && end.is_some() {
+        let offset = records.len() as u64;
+        end.get_or_insert(Cursor { file, offset });
+        let lines = records.rsplit(|b| *b == b'\n').filter_map(decode);
+        let missing = wanted - newest_first.len();
+        newest_first.extend(lines.filter(|line| options.wants(line)).take(missing));
+        if newest_first.len() == wanted {
             break;
         }
     }
@@ -208,135 +198,47 @@ fn tail(dir: &Path, options: &TailOptions) -> io::Result<Tail> {
     })
 }
 
-/// Reads complete lines from a point on, at most one block of them; says where to go on.
+/// Reads at most one block of lines. Returns them with the cursor for the next call.
 fn read_on(dir: &Path, from: Cursor) -> io::Result<(Vec<LogLine>, Cursor)> {
-    let numbers = file_numbers(dir)?;
-    let Some(&oldest) = numbers.first() else {
-        return Ok((Vec::new(), from));
-    };
-    if from.file < oldest {
-        let start = Cursor {
-            file: oldest,
-            offset: 0,
-        };
+    let (records, later) = read_block(dir, from)?;
+    if let Some(file) = later {
         // A cursor of zero is the beginning, wherever that is by now.
-        let lines = if from == Cursor::default() {
-            Vec::new()
-        } else {
-            vec![LogLine::host(
-                wall_ms(),
-                "lines were dropped here: the log was written faster than it was read",
-            )]
-        };
-        return Ok((lines, start));
+        let is_gap = from != Cursor::default() && !file_path(dir, from.file).exists();
+        let text = "lines were dropped here: the log was written faster than it was read";
+        let notice = is_gap.then(|| LogLine::host(wall_ms(), text));
+        return Ok((notice.into_iter().collect(), Cursor { file, offset: 0 }));
     }
-    let Some((file, length)) = open(dir, from.file)? else {
-        return Ok((Vec::new(), from));
+    let lines = records.split(|b| *b == b'\n').filter_map(decode).collect();
+    let offset = from.offset + records.len() as u64;
+    Ok((lines, Cursor { offset, ..from }))
+}
+
+/// Reads at most one block of records. If the cursor's file has no more and never will, also returns the number of the next file.
+pub(super) fn read_block(dir: &Path, from: Cursor) -> io::Result<(Vec<u8>, Option<u64>)> {
+    // Listed first: a file is complete once a later one exists.
+    let later = file_numbers(dir)?.into_iter().find(|n| *n > from.file);
+    let records = read_records(dir, from, BLOCK as u64)?;
+    let later = later.filter(|_| records.is_empty());
+    Ok((records, later))
+}
+
+/// Reads the whole records within `max_bytes` of the cursor. A file that was rotated away has none.
+pub(super) fn read_records(dir: &Path, from: Cursor, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut file = match File::open(file_path(dir, from.file)) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        opened => opened?,
     };
-    let mut block = vec![0; BLOCK];
-    let count = file.read_at(&mut block, from.offset)?;
-    let complete = block[..count]
-        .iter()
-        .rposition(|b| *b == b'\n')
-        .map_or(0, |i| i + 1);
-    let lines = block[..complete]
-        .split(|b| *b == b'\n')
-        .filter_map(decode)
-        .collect();
-    let offset = from.offset + complete as u64;
-    let next = numbers.into_iter().find(|n| *n > from.file);
-    // A later file exists only once this one is complete; a torn record may be its end.
-    let cursor = match next {
-        Some(next) if complete == 0 && from.offset + count as u64 >= length => Cursor {
-            file: next,
-            offset: 0,
-        },
-        _ => Cursor {
-            file: from.file,
-            offset,
-        },
-    };
-    Ok((lines, cursor))
-}
-
-/// Opens a file of the log; `None` if it has been rotated away.
-pub(super) fn open(dir: &Path, number: u64) -> io::Result<Option<(File, u64)>> {
-    match File::open(file_path(dir, number)) {
-        Ok(file) => {
-            let length = file.metadata()?.len();
-            Ok(Some((file, length)))
-        }
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e),
-    }
-}
-
-/// The records of a file, last first.
-pub(super) struct BackwardLines<'a> {
-    file: &'a File,
-    /// Where `buffer` begins in the file.
-    start: u64,
-    /// Not yet returned bytes; ends with the newline of the next record to return.
-    buffer: Vec<u8>,
-    is_aligned: bool,
-}
-
-impl<'a> BackwardLines<'a> {
-    pub(super) fn new(file: &'a File, length: u64) -> Self {
-        Self {
-            file,
-            start: length,
-            buffer: Vec::new(),
-            is_aligned: false,
-        }
-    }
-
-    /// The record before the last returned one, without its newline, and the offset of its end.
-    pub(super) fn next_record(&mut self) -> io::Result<Option<(Vec<u8>, u64)>> {
-        // What stands after the last newline is still being written.
-        while !self.is_aligned {
-            if let Some(newline) = self.buffer.iter().rposition(|b| *b == b'\n') {
-                self.buffer.truncate(newline + 1);
-                self.is_aligned = true;
-            } else if !self.read_block()? {
-                return Ok(None);
-            }
-        }
-        loop {
-            let Some(body) = self.buffer.len().checked_sub(1) else {
-                if self.read_block()? {
-                    continue;
-                }
-                return Ok(None);
-            };
-            let begin = match self.buffer[..body].iter().rposition(|b| *b == b'\n') {
-                Some(newline) => newline + 1,
-                None if self.read_block()? => continue,
-                None => 0,
-            };
-            let end = self.start + self.buffer.len() as u64;
-            let record = self.buffer[begin..self.buffer.len() - 1].to_vec();
-            self.buffer.truncate(begin);
-            return Ok(Some((record, end)));
-        }
-    }
-
-    fn read_block(&mut self) -> io::Result<bool> {
-        let size = self.start.min(BLOCK as u64);
-        if size == 0 {
-            return Ok(false);
-        }
-        self.start -= size;
-        let mut block = vec![0; usize::try_from(size).expect("at most a block")];
-        self.file.read_exact_at(&mut block, self.start)?;
-        block.extend_from_slice(&self.buffer);
-        self.buffer = block;
-        Ok(true)
-    }
+    file.seek(SeekFrom::Start(from.offset))?;
+    let mut bytes = Vec::with_capacity(BLOCK);
+    file.take(max_bytes).read_to_end(&mut bytes)?;
+    // The bytes after the last newline are torn, or still being written.
+    let whole = memchr::memrchr(b'\n', &bytes).map_or(0, |last| last + 1);
+    bytes.truncate(whole);
+    Ok(bytes)
 }
 
 /// How much is read at once.
-pub(super) const BLOCK: usize = 64 * 1024;
+const BLOCK: usize = 64 * 1024;
 
 /// How often a follower polls for new lines.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,14 +1,14 @@
 //! Reading a log by line numbers, which stay the same when its oldest files are deleted.
 
-use std::{io, os::unix::fs::FileExt as _, path::Path};
+use std::{io, path::Path};
 
 use serde::{Deserialize, Serialize};
 
 use super::{
     Cursor,
-    file::{BLOCK, BackwardLines, open},
+    file::{read_block, read_records},
     record::{Record, parse},
-    writer::{file_numbers, lines_before},
+    writer::{file_numbers, file_path, lines_before},
 };
 
 /// A point between two lines of a log.
@@ -36,15 +36,9 @@ pub(super) fn measure(dir: &Path, known: Extent) -> io::Result<Option<Extent>> {
     };
     let start = enter(dir, known.start, oldest);
     let mut end = enter(dir, known.end, newest);
-    let Some((file, length)) = open(dir, newest)? else {
-        return Ok(Some(known));
-    };
-    let new = length.saturating_sub(end.cursor.offset);
-    let mut bytes = vec![0; usize::try_from(new).map_err(io::Error::other)?];
-    let count = file.read_at(&mut bytes, end.cursor.offset)?;
-    let whole = whole_lines(&bytes[..count]);
-    end.cursor.offset += whole.len() as u64;
-    end.line += memchr::memchr_iter(b'\n', whole).count() as u64;
+    let new = read_records(dir, end.cursor, u64::MAX)?;
+    end.cursor.offset += new.len() as u64;
+    end.line += memchr::memchr_iter(b'\n', &new).count() as u64;
     Ok(Some(Extent { start, end }))
 }
 
@@ -55,25 +49,16 @@ pub(super) fn read(
     from: Position,
     mut take: impl FnMut(u64, Record<'_>) -> bool,
 ) -> io::Result<Position> {
-    // Listed first: a file is complete once a later one exists.
-    let later = file_numbers(dir)?
-        .into_iter()
-        .find(|n| *n > from.cursor.file);
-    let mut block = vec![0; BLOCK];
-    let count = match open(dir, from.cursor.file)? {
-        Some((file, _)) => file.read_at(&mut block, from.cursor.offset)?,
-        None => 0,
-    };
-    let whole = whole_lines(&block[..count]);
-    if whole.is_empty() {
-        let Some(later) = later else { return Ok(from) };
+    let (records, later) = read_block(dir, from.cursor)?;
+    if let Some(later) = later {
         // The writer deletes a file before its count. If the file is still there, the count that was read is right.
         let entered = enter(dir, from, later);
-        return Ok(open(dir, later)?.map_or(from, |_| entered));
+        let is_there = file_path(dir, later).exists();
+        return Ok(if is_there { entered } else { from });
     }
     let (mut at, mut begin) = (from, 0);
-    for end in memchr::memchr_iter(b'\n', whole) {
-        let record = parse(&whole[begin..end]);
+    for end in memchr::memchr_iter(b'\n', &records) {
+        let record = parse(&records[begin..end]);
         begin = end + 1;
         at.cursor.offset = from.cursor.offset + begin as u64;
         at.line += 1;
@@ -91,16 +76,10 @@ pub(super) fn recover(dir: &Path, saved: Position) -> io::Result<Position> {
     let Some(kept) = file_numbers(dir)?.into_iter().rfind(|n| *n <= file) else {
         return Ok(saved);
     };
-    let is_intact = match open(dir, file)? {
-        Some(_) if offset == 0 => true,
-        Some((file, length)) if offset <= length => {
-            let last = BackwardLines::new(&file, offset).next_record()?;
-            last.is_some_and(|(record, end)| {
-                end == offset && parse(&record).map_or(0, |it| it.at_micros) == saved.at_micros
-            })
-        }
-        _ => false,
-    };
+    let records = read_records(dir, Cursor { file, offset: 0 }, offset)?;
+    let last = records.rsplit(|b| *b == b'\n').nth(1).and_then(parse);
+    let is_same = offset == 0 || last.map_or(0, |it| it.at_micros) == saved.at_micros;
+    let is_intact = kept == file && records.len() as u64 == offset && is_same;
     Ok(match is_intact {
         true => saved,
         false => enter(dir, Position::default(), kept),
@@ -120,17 +99,10 @@ fn enter(dir: &Path, from: Position, file: u64) -> Position {
     }
 }
 
-fn whole_lines(bytes: &[u8]) -> &[u8] {
-    &bytes[..memchr::memrchr(b'\n', bytes).map_or(0, |last| last + 1)]
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::{
-        LogTarget,
-        writer::{LogWriter, file_path},
-    };
+    use crate::log::{LogTarget, writer::LogWriter};
 
     /// Appends lines whose time and text are their number.
     fn write(dir: &Path, numbers: std::ops::RangeInclusive<u64>) {

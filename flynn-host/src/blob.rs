@@ -21,7 +21,10 @@ use std::fmt;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{StreamExt, stream::BoxStream};
+use futures::{
+    StreamExt,
+    stream::{BoxStream, try_unfold},
+};
 use serde::{Deserialize, Serialize};
 
 use crate::clock::wall_ms;
@@ -253,6 +256,29 @@ pub struct Blob {
 }
 
 impl Blob {
+    /// A blob whose `body` ends in an error unless it is what `info` says. The last bytes are passed on only after the check, because a
+    /// reader that knows the size may not wait for the end.
+    fn checked(info: BlobInfo, body: BlobStream) -> Self {
+        let state = (body, Hasher::default(), 0_u64, info.clone());
+        let body = try_unfold(state, |(mut body, mut hasher, mut size, info)| async move {
+            let chunk = body.next().await.transpose()?;
+            if let Some(chunk) = &chunk {
+                hasher.update(chunk);
+                size += chunk.len() as u64;
+            }
+            let is_last = chunk.is_none() || size >= info.size;
+            if is_last && (size != info.size || hasher.clone().finish() != info.sha256) {
+                return Err(Error::Corrupt {
+                    name: info.name,
+                    why: format!("the {size} bytes that were read do not match its SHA-256"),
+                });
+            }
+            Ok(chunk.map(|chunk| (chunk, (body, hasher, size, info))))
+        });
+        let body = body.boxed();
+        Self { info, body }
+    }
+
     /// Reads all of it into memory.
     ///
     /// # Errors
@@ -329,6 +355,7 @@ impl Digest {
 
 /// Computes a [`Digest`] piece by piece.
 // On processors without SHA instructions, AWS-LC is more than twice as fast as the crate sha2.
+#[derive(Clone)]
 pub struct Hasher(aws_lc_rs::digest::Context);
 
 impl Hasher {
@@ -407,9 +434,14 @@ pub async fn body_of_file(path: &std::path::Path) -> Result<BlobStream> {
     let file = tokio::fs::File::open(path)
         .await
         .map_err(Error::storage(operation.clone()))?;
-    Ok(tokio_util::io::ReaderStream::with_capacity(file, CHUNK)
-        .map(move |chunk| chunk.map_err(Error::storage(operation.clone())))
-        .boxed())
+    Ok(chunks(file, operation))
+}
+
+/// The rest of a file. Errors name the `operation`.
+fn chunks(file: tokio::fs::File, operation: String) -> BlobStream {
+    tokio_util::io::ReaderStream::with_capacity(file, CHUNK)
+        .map(move |chunk| chunk.map_err(|e| Error::storage(operation.as_str())(e)))
+        .boxed()
 }
 
 /// The name of the blob whose presence permits the app with this id to use `images/<digest>`.

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::{
     Blob, BlobInfo, BlobName, BlobStore, BlobStream, Capability, DeleteOptions, Digest, Error,
-    Hasher, ListOptions, Page, PutOptions, Result, Version,
+    ListOptions, Page, PutOptions, Result, Version,
     wire::{LIMIT, SCOPE, SHA256, SIZE, VERSION},
 };
 
@@ -140,10 +140,7 @@ impl BlobStore for HttpBlobStore {
             .into_data_stream()
             .map(move |chunk| chunk.map_err(|e| Error::upstream(lost.clone(), e)))
             .boxed();
-        Ok(Blob {
-            body: checked(until_silent(body), &info),
-            info,
-        })
+        Ok(Blob::checked(info, until_silent(body)))
     }
 
     async fn head(&self, name: &BlobName) -> Result<BlobInfo> {
@@ -242,26 +239,6 @@ fn until_silent(body: BlobStream) -> BlobStream {
             });
         };
         Ok(chunk.transpose()?.map(|chunk| (chunk, body)))
-    })
-    .boxed()
-}
-
-/// Passes `body` on and ends in an error unless it is what `info` says.
-pub(super) fn checked(body: BlobStream, info: &BlobInfo) -> BlobStream {
-    let state = (body, Hasher::default(), 0, info.clone());
-    futures::stream::try_unfold(state, |(mut body, mut hasher, mut size, info)| async move {
-        if let Some(chunk) = body.next().await.transpose()? {
-            hasher.update(&chunk);
-            size += chunk.len() as u64;
-            return Ok(Some((chunk, (body, hasher, size, info))));
-        }
-        if size == info.size && hasher.finish() == info.sha256 {
-            return Ok(None);
-        }
-        Err(Error::Corrupt {
-            name: info.name,
-            why: format!("{size} bytes arrived that are not those sent"),
-        })
     })
     .boxed()
 }

@@ -13,7 +13,6 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::BytesMut;
 use futures::StreamExt;
 use tokio::{
     fs::{self, File},
@@ -23,8 +22,8 @@ use tokio::{
 use tracing::{debug, warn};
 
 use super::{
-    Blob, BlobInfo, BlobName, BlobStore, BlobStream, CHUNK, DeleteOptions, Digest, Error, Hasher,
-    ListOptions, MAX_BLOB_BYTES, Page, PutOptions, Result, Version,
+    Blob, BlobInfo, BlobName, BlobStore, BlobStream, DeleteOptions, Digest, Error, Hasher,
+    ListOptions, MAX_BLOB_BYTES, Page, PutOptions, Result, Version, chunks,
     copy::{self, copy_newer},
 };
 use crate::clock::wall_ms;
@@ -319,14 +318,8 @@ impl BlobStore for FsBlobStore {
         if info.deleted {
             return Err(Error::NotFound { name: name.clone() });
         }
-        let state = Reading {
-            file,
-            hasher: Hasher::default(),
-            left: info.size,
-            info: info.clone(),
-        };
-        let body = futures::stream::try_unfold(Some(state), read_chunk).boxed();
-        Ok(Blob { info, body })
+        let body = chunks(file, format!("read blob {name}"));
+        Ok(Blob::checked(info, body))
     }
 
     async fn head(&self, name: &BlobName) -> Result<BlobInfo> {
@@ -382,49 +375,6 @@ impl BlobStore for FsBlobStore {
         }
         Ok(Page { blobs, more: false })
     }
-}
-
-struct Reading {
-    file: File,
-    hasher: Hasher,
-    left: u64,
-    info: BlobInfo,
-}
-
-/// The next bytes. The last ones are given out only when the checksum of all is right.
-async fn read_chunk(state: Option<Reading>) -> Result<Option<(bytes::Bytes, Option<Reading>)>> {
-    let Some(mut state) = state else {
-        return Ok(None);
-    };
-    let corrupt = |why: &str| Error::Corrupt {
-        name: state.info.name.clone(),
-        why: why.to_owned(),
-    };
-    let want = usize::try_from(state.left).unwrap_or(CHUNK).min(CHUNK);
-    let mut chunk = BytesMut::with_capacity(want);
-    while chunk.len() < want {
-        let read = (&mut state.file)
-            .take((want - chunk.len()) as u64)
-            .read_buf(&mut chunk)
-            .await
-            .map_err(Error::storage(format!("read blob {}", state.info.name)))?;
-        if read == 0 {
-            return Err(corrupt("it ends early"));
-        }
-    }
-    state.hasher.update(&chunk);
-    state.left -= chunk.len() as u64;
-    if state.left > 0 {
-        return Ok(Some((chunk.freeze(), Some(state))));
-    }
-    let sha256 = std::mem::take(&mut state.hasher).finish();
-    if sha256 != state.info.sha256 {
-        return Err(corrupt(&format!(
-            "its SHA-256 is {sha256} where {} was written",
-            state.info.sha256
-        )));
-    }
-    Ok((!chunk.is_empty()).then(|| (chunk.freeze(), None)))
 }
 
 /// A blob on its way in; dropped before its commit, it leaves nothing.

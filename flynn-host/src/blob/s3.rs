@@ -19,7 +19,6 @@ use tracing::{debug, warn};
 use super::{
     Blob, BlobInfo, BlobName, BlobStore, BlobStream, DeleteOptions, Digest, Error, FsBlobStore,
     ListOptions, MEMORY_OF_DELETED, Page, PutOptions, Result, SYNC_INTERVAL, Version,
-    client::checked,
 };
 use crate::clock::wall_ms;
 
@@ -239,8 +238,7 @@ impl BlobStore for S3BlobStore {
                 got => {
                     let body = got.map_err(failed(name))?.into_stream();
                     let body = body.map_err(failed(name)).boxed();
-                    let body = checked(body, &info);
-                    return Ok(Blob { info, body });
+                    return Ok(Blob::checked(info, body));
                 }
             }
         }

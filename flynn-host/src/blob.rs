@@ -245,6 +245,12 @@ impl BlobInfo {
             deleted: true,
         }
     }
+
+    /// Is this a tombstone older than [`MEMORY_OF_DELETED`]?
+    fn is_expired(&self) -> bool {
+        let age_ms = wall_ms().saturating_sub(self.version.0);
+        self.deleted && u128::from(age_ms) > MEMORY_OF_DELETED.as_millis()
+    }
 }
 
 /// A blob opened for reading.

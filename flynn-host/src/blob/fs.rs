@@ -26,7 +26,6 @@ use super::{
     ListOptions, MAX_BLOB_BYTES, Page, PutOptions, Result, Version, chunks,
     copy::{self, copy_newer},
 };
-use crate::clock::wall_ms;
 
 /// Blobs as files in one directory, checksummed, written whole or not at all.
 ///
@@ -100,38 +99,19 @@ impl FsBlobStore {
         Ok(moved)
     }
 
-    /// The metadata of `name`, also of a tombstone; `None` if there is no readable header.
-    pub(crate) async fn remembered(&self, name: &BlobName) -> Option<BlobInfo> {
-        self.header(name).await.ok()
-    }
-
-    /// Forgets blobs that were deleted longer ago than [`MEMORY_OF_DELETED`]. Returns how many.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Storage`] when the disk failed.
-    pub async fn forget_deleted(&self) -> Result<usize> {
-        let horizon = wall_ms()
-            .saturating_sub(u64::try_from(MEMORY_OF_DELETED.as_millis()).unwrap_or(u64::MAX));
-        self.forget(|info| info.deleted && info.version.0 < horizon)
-            .await
-    }
-
-    async fn forget(&self, is_over: impl Fn(&BlobInfo) -> bool + Send + Sync) -> Result<usize> {
-        let mut forgotten = 0;
+    /// Removes the blobs and tombstones that are over.
+    pub(super) async fn forget(
+        &self,
+        is_over: impl Fn(&BlobInfo) -> bool + Send + Sync,
+    ) -> Result<()> {
         for name in self.names("").await? {
             let _lock = self.lock().await?;
-            match self.header(&name).await {
-                Ok(info) if is_over(&info) => {
-                    fs::remove_file(self.path(&name))
-                        .await
-                        .map_err(Error::storage(format!("forget blob {name}")))?;
-                    forgotten += 1;
-                }
-                _ => {}
+            if self.header(&name).await.is_ok_and(|info| is_over(&info)) {
+                let removed = fs::remove_file(self.path(&name)).await;
+                removed.map_err(Error::storage(format!("forget blob {name}")))?;
             }
         }
-        Ok(forgotten)
+        Ok(())
     }
 
     fn path(&self, name: &BlobName) -> PathBuf {
@@ -156,7 +136,8 @@ impl FsBlobStore {
         Ok(names)
     }
 
-    async fn header(&self, name: &BlobName) -> Result<BlobInfo> {
+    /// The metadata of `name`, also of a tombstone.
+    pub(super) async fn header(&self, name: &BlobName) -> Result<BlobInfo> {
         Ok(self.open_file(name).await?.1)
     }
 

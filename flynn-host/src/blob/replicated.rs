@@ -72,7 +72,7 @@ impl ReplicatedBlobStore {
                     Ok(fetched) => info!(fetched, "fetched blobs that peers had"),
                     Err(error) => warn!(%error, "could not compare blobs with the peers"),
                 }
-                if let Err(error) = self.local.forget_deleted().await {
+                if let Err(error) = self.local.forget(|info| info.is_expired()).await {
                     warn!(%error, "could not forget deleted blobs");
                 }
                 tokio::time::sleep(SYNC_INTERVAL).await;
@@ -240,8 +240,8 @@ impl BlobStore for ReplicatedBlobStore {
             Err(error) => return Err(error),
         };
         // What was deleted here must not come back from a peer that does not know yet.
-        let deleted = match self.local.remembered(name).await {
-            Some(info) if info.deleted => Some(info.version),
+        let deleted = match self.local.header(name).await {
+            Ok(info) if info.deleted => Some(info.version),
             _ => None,
         };
         // All peers are asked at once, so that a frozen one does not hide the others.
@@ -300,7 +300,7 @@ impl BlobStore for ReplicatedBlobStore {
     }
 
     async fn delete(&self, name: &BlobName, options: DeleteOptions) -> Result<()> {
-        let present = self.local.remembered(name).await.map(|info| info.version);
+        let present = self.local.header(name).await.ok().map(|info| info.version);
         let version = options.version.unwrap_or_else(|| Version::next(present));
         let options = DeleteOptions::default().with_version(version);
         self.local.delete(name, options.clone()).await?;

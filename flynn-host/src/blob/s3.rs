@@ -18,9 +18,8 @@ use tracing::{debug, warn};
 
 use super::{
     Blob, BlobInfo, BlobName, BlobStore, BlobStream, DeleteOptions, Digest, Error, FsBlobStore,
-    ListOptions, MEMORY_OF_DELETED, Page, PutOptions, Result, SYNC_INTERVAL, Version,
+    ListOptions, Page, PutOptions, Result, SYNC_INTERVAL, Version,
 };
-use crate::clock::wall_ms;
 
 /// Where a bucket is, and who may use it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,10 +117,8 @@ impl S3BlobStore {
         }
     }
 
-    /// Removes what an interrupted writer left, and forgets what was deleted longer ago than [`MEMORY_OF_DELETED`].
+    /// Removes what an interrupted writer left, and expired tombstones.
     async fn tidy(&self) -> Result<()> {
-        let memory = u64::try_from(MEMORY_OF_DELETED.as_millis()).unwrap_or(u64::MAX);
-        let horizon = wall_ms().saturating_sub(memory);
         let newest = self.newest_below(None).await?;
         let mut objects = self.bucket.list(None);
         while let Some(object) = objects.try_next().await.map_err(failed(&"list"))? {
@@ -129,7 +126,7 @@ impl S3BlobStore {
             let is_replaced = newest
                 .get(&info.name)
                 .is_some_and(|newest| order(newest) > order(&info));
-            if is_replaced || info.deleted && info.version.0 < horizon {
+            if is_replaced || info.is_expired() {
                 self.remove(&info).await?;
             }
         }

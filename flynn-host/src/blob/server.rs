@@ -32,11 +32,6 @@ use crate::clock::wall_ms;
 /// The HTTP API over a blob store.
 #[derive(Debug, Clone)]
 pub struct BlobServer {
-    api: Arc<Api>,
-}
-
-#[derive(Debug, Clone)]
-struct Api {
     /// What clients see.
     store: Arc<dyn BlobStore>,
     /// What this replica alone has.
@@ -46,7 +41,7 @@ struct Api {
     uploads: Uploads,
 }
 
-/// How much was uploaded below a directory with each capability, and when that ends, in milliseconds since 1970.
+/// For each build: the bytes that it has uploaded, and when its capability expires, in milliseconds since 1970.
 type Uploads = Arc<Mutex<HashMap<BlobName, (u64, u64)>>>;
 
 impl BlobServer {
@@ -54,36 +49,33 @@ impl BlobServer {
     #[must_use]
     pub fn new(store: Arc<dyn BlobStore>, keys: Keys) -> Self {
         Self {
-            api: Arc::new(Api {
-                local: Arc::clone(&store),
-                store,
-                keys,
-                capabilities: None,
-                uploads: Uploads::default(),
-            }),
+            local: Arc::clone(&store),
+            store,
+            keys,
+            capabilities: None,
+            uploads: Uploads::default(),
         }
     }
 
     /// Sets the store that other replicas access: this replica's own, without replication.
     #[must_use]
     pub fn with_local(mut self, local: Arc<dyn BlobStore>) -> Self {
-        Arc::make_mut(&mut self.api).local = local;
+        self.local = local;
         self
     }
 
     /// Accepts capabilities signed with `key`.
     #[must_use]
     pub fn with_capabilities(mut self, key: CapabilityKey) -> Self {
-        Arc::make_mut(&mut self.api).capabilities = Some(key);
+        self.capabilities = Some(key);
         self
     }
 
     /// The routes, for [`flynn_discovery::http::serve`].
     pub fn router(&self) -> Router {
-        let api = Arc::clone(&self.api);
         Router::new()
             .fallback(handle)
-            .with_state(api)
+            .with_state(Arc::new(self.clone()))
             .merge(status_route(env!("CARGO_PKG_VERSION"), || async {
                 Health::healthy()
             }))
@@ -91,8 +83,7 @@ impl BlobServer {
 
     /// Answers one request, whose path is the name of a blob.
     pub async fn answer(&self, request: Request) -> Response {
-        let answer = self.api.answer(request).await;
-        answer.unwrap_or_else(refuse)
+        self.try_answer(request).await.unwrap_or_else(refuse)
     }
 
     /// The right that a certificate needs for each route below [`HttpBlobStore::PATH`].
@@ -107,14 +98,8 @@ impl BlobServer {
             (method, format!("{}/{name}", HttpBlobStore::PATH), right)
         })
     }
-}
 
-async fn handle(State(api): State<Arc<Api>>, request: Request) -> Response {
-    BlobServer { api }.answer(request).await
-}
-
-impl Api {
-    async fn answer(&self, request: Request) -> Result<Response> {
+    async fn try_answer(&self, request: Request) -> Result<Response> {
         let (head, body) = request.into_parts();
         let query = head.uri.query().unwrap_or_default();
         let path = head.uri.path().strip_prefix('/').unwrap_or_default();
@@ -285,6 +270,10 @@ impl Api {
     }
 }
 
+async fn handle(State(server): State<Arc<BlobServer>>, request: Request) -> Response {
+    server.answer(request).await
+}
+
 /// Refuses a capability whose blob `during` is deleted.
 async fn check_build(store: &dyn BlobStore, during: &BlobName) -> Result<()> {
     match store.head(during).await {
@@ -304,7 +293,7 @@ fn right(method: &Method, path: &str) -> Right {
     }
 }
 
-/// What a blob takes at least.
+/// The least that one upload of an image counts, in bytes.
 const SMALLEST: u64 = 4096;
 
 #[derive(Debug)]
@@ -388,7 +377,7 @@ fn number(headers: &HeaderMap, name: HeaderName) -> Result<Option<u64>> {
 }
 
 fn refuse(error: Error) -> Response {
-    let status = match &error {
+    let (status, code) = match &error {
         Error::NotFound { .. } => {
             return (StatusCode::NOT_FOUND, "NotFound\n").into_response();
         }
@@ -400,26 +389,20 @@ fn refuse(error: Error) -> Response {
             )
                 .into_response();
         }
-        Error::Denied { .. } => StatusCode::FORBIDDEN,
+        Error::Denied { .. } => (StatusCode::FORBIDDEN, "unauthorized"),
         Error::Invalid { .. } => {
             return Failure::validation("", &error.to_string()).into_response();
         }
-        Error::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
+        Error::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "request_body_too_big"),
         Error::Unavailable { .. } => {
             return Failure::unavailable(error.to_string()).into_response();
         }
         Error::Storage { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
-            StatusCode::INSUFFICIENT_STORAGE
+            (StatusCode::INSUFFICIENT_STORAGE, "storage_full")
         }
         Error::Storage { .. } | Error::Corrupt { .. } | Error::Upstream { .. } => {
-            StatusCode::INTERNAL_SERVER_ERROR
+            (StatusCode::INTERNAL_SERVER_ERROR, "unknown_error")
         }
-    };
-    let code = match status {
-        StatusCode::FORBIDDEN => "unauthorized",
-        StatusCode::PAYLOAD_TOO_LARGE => "request_body_too_big",
-        StatusCode::INSUFFICIENT_STORAGE => "storage_full",
-        _ => "unknown_error",
     };
     let message = match &error {
         Error::Upstream {

@@ -22,8 +22,6 @@ mod server;
 mod wire;
 
 pub use client::{Client, LogQuery};
-#[cfg(feature = "operator")]
-pub(crate) use server::refuse;
 pub use server::router;
 pub use wire::{
     ActiveJob, AttachBody, ExecBody, HostStatus, JobEvent, LogEntry, WireCheck, WireConfig,

@@ -84,6 +84,8 @@ struct Api {
     _guard: DropGuard,
 }
 
+type Shared = State<Arc<Api>>;
+type VolumePath = Path<(String, String)>;
 type Answer<T> = Result<T, Failure>;
 
 #[derive(Deserialize)]
@@ -92,11 +94,7 @@ struct JobsQuery {
     active: bool,
 }
 
-async fn jobs(
-    State(api): State<Arc<Api>>,
-    Query(query): Query<JobsQuery>,
-    headers: HeaderMap,
-) -> Response {
+async fn jobs(State(api): Shared, Query(query): Query<JobsQuery>, headers: HeaderMap) -> Response {
     if wants_events(&headers) {
         return events(job_events(&api.host, None));
     }
@@ -111,34 +109,30 @@ async fn jobs(
     Json(jobs).into_response()
 }
 
-async fn job(
-    State(api): State<Arc<Api>>,
-    Path(id): Path<String>,
-    headers: HeaderMap,
-) -> Answer<Response> {
+async fn job(State(api): Shared, Path(id): Path<String>, headers: HeaderMap) -> Answer<Response> {
     let id = api.job_id(&id)?;
     if wants_events(&headers) {
         return Ok(events(job_events(&api.host, Some(id))));
     }
-    let view = api.host.job(&id).map_err(refuse)?;
+    let view = api.host.job(&id)?;
     Ok(Json(ActiveJob::new(&view, api.host.addr())).into_response())
 }
 
-async fn stop(State(api): State<Arc<Api>>, Path(id): Path<String>) -> Answer<Json<Empty>> {
-    api.host.stop(&api.job_id(&id)?).await.map_err(refuse)?;
+async fn stop(State(api): Shared, Path(id): Path<String>) -> Answer<Json<Empty>> {
+    api.host.stop(&api.job_id(&id)?).await?;
     Ok(Json(Empty {}))
 }
 
 async fn signal(
-    State(api): State<Arc<Api>>,
+    State(api): Shared,
     Path((id, signal)): Path<(String, String)>,
 ) -> Answer<Json<Empty>> {
     let number = signal
         .parse()
         .map_err(|_| Failure::validation("signal", "is not a number"))?;
-    let signal = Signal::parse(number).map_err(refuse)?;
+    let signal = Signal::parse(number)?;
     let id = api.job_id(&id)?;
-    api.host.signal(&id, signal).await.map_err(refuse)?;
+    api.host.signal(&id, signal).await?;
     Ok(Json(Empty {}))
 }
 
@@ -161,7 +155,7 @@ struct LogParameters {
 }
 
 async fn log(
-    State(api): State<Arc<Api>>,
+    State(api): Shared,
     Path(id): Path<String>,
     Query(query): Query<LogParameters>,
 ) -> Answer<Response> {
@@ -185,9 +179,9 @@ async fn log(
         since_micros: query.since_micros,
         before_micros: query.before_micros,
     };
-    let tail = api.host.log(&id, options.clone()).await.map_err(refuse)?;
+    let tail = api.host.log(&id, options.clone()).await?;
     if tail.lines.is_empty() && api.host.job(&id).is_err() && !query.follow {
-        return Err(refuse(Error::UnknownJob { job: id }));
+        return Err(Error::UnknownJob { job: id }.into());
     }
     let read: Vec<_> = tail
         .lines
@@ -202,76 +196,57 @@ async fn log(
         let entry = match line {
             Ok(line) if options.wants(&line) => Some(Ok(LogEntry::from(&line))),
             Ok(_) => None,
-            Err(error) => Some(Err(refuse(error))),
+            Err(error) => Some(Err(Failure::from(error))),
         };
         std::future::ready(entry)
     });
     Ok(ndjson(read.chain(followed)))
 }
 
-async fn usage(State(api): State<Arc<Api>>) -> Json<BTreeMap<String, JobUsage>> {
+async fn usage(State(api): Shared) -> Json<BTreeMap<String, JobUsage>> {
     let usages = api.host.usage().await.into_iter();
     let id = |job: JobId| format!("{}-{job}", api.host.id());
     Json(usages.map(|(job, usage)| (id(job), usage)).collect())
 }
 
-async fn has_volume(
-    State(api): State<Arc<Api>>,
-    Path(id): Path<(String, String)>,
-) -> Answer<Json<bool>> {
-    let is_there = api.host.has_volume(&volume(id)).await.map_err(refuse)?;
-    Ok(Json(is_there))
+async fn has_volume(State(api): Shared, id: VolumePath) -> Answer<Json<bool>> {
+    Ok(Json(api.host.has_volume(&volume(id)).await?))
 }
 
-async fn make_volume(
-    State(api): State<Arc<Api>>,
-    Path(id): Path<(String, String)>,
-) -> Answer<Json<Empty>> {
-    api.host.make_volume(&volume(id)).await.map_err(refuse)?;
+async fn make_volume(State(api): Shared, id: VolumePath) -> Answer<Json<Empty>> {
+    api.host.make_volume(&volume(id)).await?;
     Ok(Json(Empty {}))
 }
 
-async fn read_volume(
-    State(api): State<Arc<Api>>,
-    Path(id): Path<(String, String)>,
-) -> Answer<Response> {
-    let archive = api.host.read_volume(&volume(id)).await.map_err(refuse)?;
+async fn read_volume(State(api): Shared, id: VolumePath) -> Answer<Response> {
+    let archive = api.host.read_volume(&volume(id)).await?;
     Ok(Body::from_stream(archive).into_response())
 }
 
-async fn write_volume(
-    State(api): State<Arc<Api>>,
-    Path(id): Path<(String, String)>,
-    request: Request,
-) -> Answer<Json<Empty>> {
+async fn write_volume(State(api): Shared, id: VolumePath, request: Request) -> Answer<Json<Empty>> {
     let archive = request.into_body().into_data_stream();
     let archive = archive.map_err(std::io::Error::other);
-    let written = api.host.write_volume(&volume(id), archive).await;
-    written.map_err(refuse)?;
+    api.host.write_volume(&volume(id), archive).await?;
     Ok(Json(Empty {}))
 }
 
-async fn remove_volume(
-    State(api): State<Arc<Api>>,
-    Path(id): Path<(String, String)>,
-) -> Answer<Json<Empty>> {
-    api.host.remove_volume(&volume(id)).await.map_err(refuse)?;
+async fn remove_volume(State(api): Shared, id: VolumePath) -> Answer<Json<Empty>> {
+    api.host.remove_volume(&volume(id)).await?;
     Ok(Json(Empty {}))
 }
 
 async fn keep_image(
-    State(api): State<Arc<Api>>,
+    State(api): Shared,
     Path(sha256): Path<String>,
     request: Request,
 ) -> Answer<Json<Empty>> {
     let archive = request.into_body().into_data_stream();
     let archive = StreamReader::new(archive.map_err(std::io::Error::other));
-    let kept = api.host.keep_image(&sha256, Box::new(archive)).await;
-    kept.map_err(refuse)?;
+    api.host.keep_image(&sha256, Box::new(archive)).await?;
     Ok(Json(Empty {}))
 }
 
-fn volume((owner, name): (String, String)) -> Volume {
+fn volume(Path((owner, name)): VolumePath) -> Volume {
     Volume {
         name,
         owner,
@@ -279,7 +254,7 @@ fn volume((owner, name): (String, String)) -> Volume {
     }
 }
 
-async fn status(State(api): State<Arc<Api>>) -> Json<HostStatus> {
+async fn status(State(api): Shared) -> Json<HostStatus> {
     let jobs = api.host.jobs();
     Json(HostStatus {
         id: api.host.id().to_string(),
@@ -295,23 +270,23 @@ async fn status(State(api): State<Arc<Api>>) -> Json<HostStatus> {
     })
 }
 
-async fn drain(State(api): State<Arc<Api>>, request: Request) -> Answer<Json<Empty>> {
+async fn drain(State(api): Shared, request: Request) -> Answer<Json<Empty>> {
     let body = read_body(request.into_body(), MAX_JSON_BYTES).await?;
     let drain = if body.is_empty() {
         Drain::default()
     } else {
         serde_json::from_slice(&body).map_err(|e| Failure::validation("", &e.to_string()))?
     };
-    api.host.set_drain(Some(drain)).await.map_err(refuse)?;
+    api.host.set_drain(Some(drain)).await?;
     Ok(Json(Empty {}))
 }
 
-async fn undrain(State(api): State<Arc<Api>>) -> Answer<Json<Empty>> {
-    api.host.set_drain(None).await.map_err(refuse)?;
+async fn undrain(State(api): Shared) -> Answer<Json<Empty>> {
+    api.host.set_drain(None).await?;
     Ok(Json(Empty {}))
 }
 
-async fn attach(State(api): State<Arc<Api>>, request: Request) -> Answer<Response> {
+async fn attach(State(api): Shared, request: Request) -> Answer<Response> {
     let (response, body, connection) = accept_upgrade(request, PROTOCOL)?;
     let body = read_body(body, MAX_JSON_BYTES).await?;
     let body: AttachBody = serde_json::from_slice(&body)
@@ -327,11 +302,7 @@ async fn attach(State(api): State<Arc<Api>>, request: Request) -> Answer<Respons
     Ok(response)
 }
 
-async fn exec(
-    State(api): State<Arc<Api>>,
-    Path(id): Path<String>,
-    request: Request,
-) -> Answer<Response> {
+async fn exec(State(api): Shared, Path(id): Path<String>, request: Request) -> Answer<Response> {
     let (response, body, connection) = accept_upgrade(request, PROTOCOL)?;
     let body = read_body(body, MAX_JSON_BYTES).await?;
     let body: ExecBody = serde_json::from_slice(&body)
@@ -513,7 +484,7 @@ impl Api {
             .strip_prefix(self.host.id().as_str())
             .and_then(|rest| rest.strip_prefix('-'))
             .unwrap_or(id);
-        JobId::parse(own).map_err(|e| refuse(e.into()))
+        Ok(JobId::parse(own).map_err(Error::from)?)
     }
 }
 
@@ -523,19 +494,23 @@ fn wants_events(headers: &HeaderMap) -> bool {
         .is_some_and(|accept| accept.as_bytes().starts_with(b"text/event-stream"))
 }
 
-pub(crate) fn refuse(error: Error) -> Failure {
-    match &error {
-        Error::UnknownJob { .. } | Error::NotInCell { .. } => Failure::not_found(error.to_string()),
-        Error::NotRunning { .. }
-        | Error::AlreadyAttached { .. }
-        | Error::Exists { .. }
-        | Error::Refused { .. } => Failure::conflict(error.to_string()),
-        Error::Invalid { .. } | Error::Cluster(flynn_sched::Error::Invalid { .. }) => {
-            Failure::validation("", &error.to_string())
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        match &error {
+            Error::UnknownJob { .. } | Error::NotInCell { .. } => {
+                Self::not_found(error.to_string())
+            }
+            Error::NotRunning { .. }
+            | Error::AlreadyAttached { .. }
+            | Error::Exists { .. }
+            | Error::Refused { .. } => Self::conflict(error.to_string()),
+            Error::Invalid { .. } | Error::Cluster(flynn_sched::Error::Invalid { .. }) => {
+                Self::validation("", &error.to_string())
+            }
+            Error::Closed | Error::Ended { .. } => Self::unavailable(error.to_string()),
+            Error::Cluster(cause) if cause.is_transient() => Self::unavailable(error.to_string()),
+            _ => Self::unknown(&error),
         }
-        Error::Closed | Error::Ended { .. } => Failure::unavailable(error.to_string()),
-        Error::Cluster(cause) if cause.is_transient() => Failure::unavailable(error.to_string()),
-        _ => Failure::unknown(&error),
     }
 }
 

@@ -11,7 +11,7 @@ use flynn_discovery::{
 use flynn_sched::{Cluster, snapshot::CellSnapshot};
 
 use super::run::{self, Service, ServiceStatus};
-use crate::http::refuse;
+use crate::Error;
 
 /// The part of the host API that is about the whole cell.
 ///
@@ -31,40 +31,32 @@ pub fn cell_router(cluster: Arc<dyn Cluster>) -> Routes {
         .map(|router| router.with_state(cluster))
 }
 
+type Shared = State<Arc<dyn Cluster>>;
 type Answer<T> = Result<Json<T>, Failure>;
 
-async fn cell(State(cluster): State<Arc<dyn Cluster>>) -> Answer<CellSnapshot> {
-    let state = cluster.snapshot().await.map_err(|e| refuse(e.into()))?;
+async fn cell(State(cluster): Shared) -> Answer<CellSnapshot> {
+    let state = cluster.snapshot().await.map_err(Error::from)?;
     Ok(Json(CellSnapshot::redacted(&state)))
 }
 
-async fn status(
-    State(cluster): State<Arc<dyn Cluster>>,
-    Path(name): Path<String>,
-) -> Answer<ServiceStatus> {
-    let state = cluster.snapshot().await.map_err(|e| refuse(e.into()))?;
-    let status = ServiceStatus::of(&state, &parse(name)?);
-    Ok(Json(status.map_err(refuse)?))
+async fn status(State(cluster): Shared, Path(name): Path<String>) -> Answer<ServiceStatus> {
+    let state = cluster.snapshot().await.map_err(Error::from)?;
+    Ok(Json(ServiceStatus::of(&state, &parse(name)?)?))
 }
 
 async fn put(
-    State(cluster): State<Arc<dyn Cluster>>,
+    State(cluster): Shared,
     Path(name): Path<String>,
     request: Request,
 ) -> Answer<ServiceStatus> {
     let body = read_body(request.into_body(), MAX_JSON_BYTES).await?;
     let service: Service =
         serde_json::from_slice(&body).map_err(|e| Failure::validation("", &e.to_string()))?;
-    let status = service.run(&*cluster, &parse(name)?).await;
-    Ok(Json(status.map_err(refuse)?))
+    Ok(Json(service.run(&*cluster, &parse(name)?).await?))
 }
 
-async fn stop(
-    State(cluster): State<Arc<dyn Cluster>>,
-    Path(name): Path<String>,
-) -> Answer<serde_json::Value> {
-    let stopped = run::stop(&*cluster, &parse(name)?).await;
-    stopped.map_err(refuse)?;
+async fn stop(State(cluster): Shared, Path(name): Path<String>) -> Answer<serde_json::Value> {
+    run::stop(&*cluster, &parse(name)?).await?;
     Ok(Json(serde_json::json!({})))
 }
 

@@ -4,21 +4,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use flynn_discovery::Backoff;
 use flynn_sched::{HostId, HostLink, JobId, JobStatus};
-use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 /// Statuses that the cell does not know yet: the newest of each job, however long the store is away.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
-    pending: Mutex<Pending>,
-    changed: Notify,
-    sent: Notify,
-}
-
-#[derive(Debug, Default)]
-struct Pending {
-    statuses: BTreeMap<JobId, JobStatus>,
-    is_sending: bool,
+    /// A status stays here until the cell has taken it.
+    pending: watch::Sender<BTreeMap<JobId, JobStatus>>,
 }
 
 impl Reports {
@@ -27,52 +19,30 @@ impl Reports {
         if let Some(error) = &mut status.error {
             error.truncate(error.floor_char_boundary(MAX_ERROR_BYTES));
         }
-        self.pending.lock().statuses.insert(id, status);
-        self.changed.notify_one();
+        self.pending.send_modify(|all| drop(all.insert(id, status)));
     }
 
     /// Waits until all statuses are reported.
     pub(super) async fn flushed(&self) {
-        loop {
-            let sent = self.sent.notified();
-            {
-                let pending = self.pending.lock();
-                if pending.statuses.is_empty() && !pending.is_sending {
-                    return;
-                }
-            }
-            sent.await;
-        }
+        let mut pending = self.pending.subscribe();
+        let _ = pending.wait_for(|all| all.is_empty()).await;
     }
 
     /// Runs for ever: sends the pending statuses in batches.
     pub(super) async fn run(self: Arc<Self>, host: HostId, link: Arc<dyn HostLink>) {
         let mut backoff = Backoff::default();
-        loop {
-            let batch = {
-                let mut pending = self.pending.lock();
-                pending.is_sending = !pending.statuses.is_empty();
-                std::mem::take(&mut pending.statuses)
-            };
-            if batch.is_empty() {
-                self.sent.notify_waiters();
-                self.changed.notified().await;
-                continue;
-            }
-            let statuses: Vec<_> = batch
-                .iter()
-                .map(|(id, status)| (id.clone(), status.clone()))
-                .collect();
+        let mut pending = self.pending.subscribe();
+        while pending.wait_for(|all| !all.is_empty()).await.is_ok() {
+            let batch = pending.borrow().clone();
+            let statuses: Vec<_> = batch.clone().into_iter().collect();
             match link.report(&host, statuses).await {
-                Ok(()) => backoff.reset(),
+                Ok(()) => {
+                    backoff.reset();
+                    self.pending
+                        .send_modify(|all| all.retain(|id, now| batch.get(id) != Some(&*now)));
+                }
                 Err(error) => {
                     tracing::warn!(%error, jobs = batch.len(), "could not report, trying again");
-                    {
-                        let mut pending = self.pending.lock();
-                        for (id, status) in batch {
-                            pending.statuses.entry(id).or_insert(status);
-                        }
-                    }
                     backoff.wait().await;
                 }
             }
@@ -96,8 +66,8 @@ mod tests {
             ..JobStatus::default()
         };
         reports.add(id.clone(), status);
-        let pending = reports.pending.lock();
-        let told = pending.statuses[&id].error.as_ref().unwrap();
+        let pending = reports.pending.borrow();
+        let told = pending[&id].error.as_ref().unwrap();
         assert_eq!(told.len(), MAX_ERROR_BYTES - 1);
     }
 }

@@ -24,8 +24,8 @@ pub(super) struct PortAllocator {
     range: RangeInclusive<u16>,
     /// Where the search begins. Ports are not handed out again at once: clients of the last owner may still come.
     next: u16,
-    by_job: BTreeMap<JobId, Vec<u16>>,
-    taken: BTreeMap<u16, Owners>,
+    /// The ports of each job, each with the service that it is registered as. A port without a service cannot be shared.
+    by_job: BTreeMap<JobId, Vec<(u16, Option<String>)>>,
 }
 
 /// The range of the host at `addr`, if nothing else is said. Hosts on loopback addresses share one machine: each has a
@@ -46,14 +46,6 @@ pub fn default_range(addr: IpAddr) -> RangeInclusive<u16> {
     first..=first + EACH - 1
 }
 
-/// The jobs that have a port.
-#[derive(Debug)]
-struct Owners {
-    jobs: usize,
-    /// The service that all of them register the port as. `None`: the port cannot be shared.
-    service: Option<String>,
-}
-
 impl PortAllocator {
     pub(super) fn new(addr: IpAddr, range: RangeInclusive<u16>, seed: &str) -> Self {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(seed);
@@ -64,7 +56,6 @@ impl PortAllocator {
             next: range.start() + offset,
             range,
             by_job: BTreeMap::new(),
-            taken: BTreeMap::new(),
         }
     }
 
@@ -76,11 +67,9 @@ impl PortAllocator {
 
     /// Reserves the ports that a job had before the daemon restarted, in the order of `wanted`.
     pub(super) fn restore(&mut self, job: &JobId, wanted: &[Port], ports: &[u16]) {
-        self.release(job);
-        for (index, port) in ports.iter().enumerate() {
-            self.take(*port, wanted.get(index).and_then(service));
-        }
-        self.by_job.insert(job.clone(), ports.to_vec());
+        let held = ports.iter().enumerate();
+        let held = held.map(|(index, port)| (*port, wanted.get(index).and_then(service)));
+        self.by_job.insert(job.clone(), held.collect());
     }
 
     /// The job's ports, in the order of `wanted`: those it has, or new ones that nobody listens on.
@@ -89,63 +78,38 @@ impl PortAllocator {
     ///
     /// [`Error::PortInUse`] when a fixed port is taken and cannot be shared; [`Error::NoPortFree`] when all others are.
     pub(super) fn allocate(&mut self, job: &JobId, wanted: &[Port]) -> Result<Vec<u16>> {
-        if let Some(ports) = self.by_job.get(job).filter(|p| p.len() == wanted.len()) {
-            return Ok(ports.clone());
-        }
-        self.release(job);
-        let mut ports = Vec::with_capacity(wanted.len());
-        for port in wanted {
-            let chosen = match port.port {
-                Some(fixed) => self.fixed(fixed, service(port)),
-                None => self.free(),
-            };
-            match chosen {
-                Ok(number) => {
-                    self.take(number, service(port));
-                    ports.push(number);
-                }
-                Err(error) => {
-                    for port in ports {
-                        self.give_back(port);
-                    }
-                    return Err(error);
-                }
+        if self.by_job.get(job).map(Vec::len) != Some(wanted.len()) {
+            self.by_job.insert(job.clone(), Vec::new());
+            for port in wanted {
+                let service = service(port);
+                let chosen = match port.port {
+                    Some(fixed) => self.fixed(fixed, service.as_deref()),
+                    None => self.free(),
+                };
+                let number = chosen.inspect_err(|_| self.release(job))?;
+                let held = self.by_job.entry(job.clone()).or_default();
+                held.push((number, service));
             }
         }
-        self.by_job.insert(job.clone(), ports.clone());
-        Ok(ports)
+        Ok(self.by_job[job].iter().map(|(port, _)| *port).collect())
     }
 
     /// Takes a job's ports back.
     pub(super) fn release(&mut self, job: &JobId) {
-        for port in self.by_job.remove(job).unwrap_or_default() {
-            self.give_back(port);
-        }
+        self.by_job.remove(job);
     }
 
-    fn take(&mut self, port: u16, service: Option<&str>) {
-        let owners = self.taken.entry(port).or_insert_with(|| Owners {
-            jobs: 0,
-            service: service.map(str::to_owned),
-        });
-        owners.jobs += 1;
-    }
-
-    fn give_back(&mut self, port: u16) {
-        if let Some(owners) = self.taken.get_mut(&port) {
-            owners.jobs -= 1;
-            if owners.jobs == 0 {
-                self.taken.remove(&port);
-            }
-        }
+    /// The port with its service, if a job has it.
+    fn held(&self, port: u16) -> Option<&(u16, Option<String>)> {
+        self.by_job.values().flatten().find(|it| it.0 == port)
     }
 
     fn fixed(&self, port: u16, service: Option<&str>) -> Result<u16> {
-        let is_free = match self.taken.get(&port) {
+        let is_free = match self.held(port) {
             None => can_bind(self.addr, port),
-            Some(owners) => {
+            Some((_, held_as)) => {
                 service.is_some()
-                    && owners.service.as_deref() == service
+                    && held_as.as_deref() == service
                     && can_share(self.addr, port).is_ok()
             }
         };
@@ -169,7 +133,7 @@ impl PortAllocator {
             } else {
                 IpAddr::from([0; 4])
             };
-            if !self.taken.contains_key(&port) && can_bind(everywhere, port) {
+            if self.held(port).is_none() && can_bind(everywhere, port) {
                 return Ok(port);
             }
         }
@@ -177,8 +141,8 @@ impl PortAllocator {
     }
 }
 
-fn service(port: &Port) -> Option<&str> {
-    port.service.as_ref().map(|service| &*service.name)
+fn service(port: &Port) -> Option<String> {
+    port.service.as_ref().map(|service| service.name.clone())
 }
 
 fn can_bind(addr: IpAddr, port: u16) -> bool {

@@ -22,7 +22,7 @@ use self::{
 use crate::{journal::Record, runtime::ContainerState};
 
 /// The jobs of a host.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Supervisor {
     options: Options,
     jobs: BTreeMap<JobId, JobState>,
@@ -43,12 +43,7 @@ impl Supervisor {
     pub(crate) fn new(options: Options) -> Self {
         Self {
             options,
-            jobs: BTreeMap::new(),
-            queue: VecDeque::new(),
-            past: VecDeque::new(),
-            unrecorded: BTreeMap::new(),
-            may_start: false,
-            is_closing: false,
+            ..Self::default()
         }
     }
 
@@ -330,7 +325,7 @@ impl Supervisor {
             return;
         }
         let mut starting = self.jobs.values().filter(|job| job.is_starting()).count();
-        while starting < self.options.max_starts {
+        while starting < MAX_STARTS {
             let next = self.queue.iter().position(|id| !self.awaits_volume(id));
             let Some(id) = next.and_then(|next| self.queue.remove(next)) else {
                 return;
@@ -359,6 +354,9 @@ impl Supervisor {
         })
     }
 }
+
+/// How many jobs are started at once.
+const MAX_STARTS: usize = 4;
 
 #[cfg(test)]
 mod tests;

@@ -18,18 +18,6 @@ pub(crate) struct Options {
     pub(crate) drain_delay: Duration,
     /// How long deregistration may take, including the wait for the job's callers.
     pub(crate) leave_timeout: Duration,
-    pub(crate) first_back_off: Duration,
-    pub(crate) max_back_off: Duration,
-    /// A run of this length resets the back-off.
-    pub(crate) settled_after: Duration,
-    /// How long a job that waits for a client waits.
-    pub(crate) attach_timeout: Duration,
-    /// How many jobs are started at once.
-    pub(crate) max_starts: usize,
-    /// How often a job that is never restarted is tried after transient failures of the host.
-    pub(crate) transient_attempts: u32,
-    /// How often a job is tried after permanent failures of the host.
-    pub(crate) permanent_attempts: u32,
     /// How many jobs of the past are remembered.
     pub(crate) past_jobs: usize,
 }
@@ -40,28 +28,8 @@ impl Default for Options {
             stop_grace: Duration::from_secs(30),
             drain_delay: Duration::from_secs(1),
             leave_timeout: Duration::from_secs(5),
-            first_back_off: Duration::from_millis(100),
-            max_back_off: Duration::from_secs(30),
-            settled_after: Duration::from_secs(60),
-            attach_timeout: Duration::from_secs(600),
-            max_starts: 4,
-            transient_attempts: 10,
-            permanent_attempts: 5,
             past_jobs: 100,
         }
-    }
-}
-
-impl Options {
-    /// The delay after so many failures in a row.
-    pub(crate) fn back_off(&self, failures: u32) -> Duration {
-        let factor = 1u32.checked_shl(failures.saturating_sub(1)).unwrap_or(0);
-        if factor == 0 {
-            return self.max_back_off;
-        }
-        self.first_back_off
-            .saturating_mul(factor)
-            .min(self.max_back_off)
     }
 }
 

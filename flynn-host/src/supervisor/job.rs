@@ -210,7 +210,7 @@ impl JobState {
             self.delete(Then::End, cx);
         } else if self.job.spec.waits_for_attach {
             self.stage = Stage::Waiting {
-                until: cx.now.at + cx.options.attach_timeout,
+                until: cx.now.at + ATTACH_TIMEOUT,
             };
         } else {
             self.stage = Stage::Starting;
@@ -346,7 +346,7 @@ impl JobState {
                 return true;
             }
             Stage::Waiting { .. } => {
-                let timeout = seconds(cx.options.attach_timeout);
+                let timeout = seconds(ATTACH_TIMEOUT);
                 self.fail(format!("no client attached within {timeout}"), cx);
             }
             Stage::Running(running) => {
@@ -406,3 +406,6 @@ pub(crate) fn seconds(duration: Duration) -> String {
         format!("{}.{} s", tenths / 10, tenths % 10)
     }
 }
+
+/// How long a job waits for its first client.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(600);

@@ -140,7 +140,7 @@ impl JobState {
             .map_or(0, |started| exit.at_ms.saturating_sub(started));
         let ran = Duration::from_millis(ran_ms);
         self.status.exit_status = Some(exit.code);
-        if ran >= cx.options.settled_after {
+        if ran >= SETTLED {
             self.failures = 0;
         }
         self.status.exceeded = match (&why, self.status.exceeded.take()) {
@@ -186,8 +186,8 @@ impl JobState {
                 return self.end_run(&failure.error, &failure.error, cx);
             }
             (FailureKind::Transient, RestartPolicy::Always) => u32::MAX,
-            (FailureKind::Transient, _) => cx.options.transient_attempts,
-            (FailureKind::Permanent, _) => cx.options.permanent_attempts,
+            (FailureKind::Transient, _) => TRANSIENT_ATTEMPTS,
+            (FailureKind::Permanent, _) => PERMANENT_ATTEMPTS,
         };
         if self.failures + 1 < attempts {
             self.restart(&failure.error, &failure.error, cx);
@@ -215,8 +215,9 @@ impl JobState {
     }
 
     fn restart(&mut self, error: &str, note: &str, cx: &mut Context<'_>) {
+        let factor = 2_u32.saturating_pow(self.failures);
+        let delay = FIRST_BACK_OFF.saturating_mul(factor).min(MAX_BACK_OFF);
         self.failures = self.failures.saturating_add(1);
-        let delay = cx.options.back_off(self.failures);
         let text = format!("{note}; started again in {}", seconds(delay));
         self.note(text, cx);
         self.status.error = Some(error.to_owned());
@@ -261,4 +262,12 @@ impl JobState {
     }
 }
 
+const FIRST_BACK_OFF: Duration = Duration::from_millis(100);
+const MAX_BACK_OFF: Duration = Duration::from_secs(30);
+/// A run of this length resets the back-off.
+const SETTLED: Duration = Duration::from_secs(60);
+/// How often a job that is never restarted is tried after transient failures of the host.
+const TRANSIENT_ATTEMPTS: u32 = 10;
+/// How often a job is tried after permanent failures of the host.
+const PERMANENT_ATTEMPTS: u32 = 5;
 const KILL_AGAIN: Duration = Duration::from_secs(5);

@@ -40,9 +40,7 @@ impl JobState {
                 state.exited(&exit, cx);
             }
             _ => {
-                let was_lost = state.status.started_at_ms.is_some()
-                    && !state.is_stopping
-                    && !state.status.phase.is_final();
+                let was_lost = state.status.started_at_ms.is_some();
                 let then = if state.status.phase.is_final() || state.is_stopping {
                     if !state.status.phase.is_final() {
                         state.status.phase = Phase::Done;

@@ -384,7 +384,11 @@ impl HostBuilder {
             _lock: lock,
         };
         Ok(Host {
-            handle: HostHandle::new(machine, event_sender, watched_jobs),
+            handle: HostHandle {
+                machine,
+                events: event_sender,
+                jobs: watched_jobs,
+            },
             shutdown,
             shell: tokio::spawn(shell.run(survivors)),
             failure,

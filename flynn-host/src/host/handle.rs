@@ -32,8 +32,8 @@ use crate::{
 #[derive(Clone)]
 pub struct HostHandle {
     pub(super) machine: Arc<Machine>,
-    events: mpsc::Sender<Event>,
-    jobs: watch::Receiver<Arc<Jobs>>,
+    pub(super) events: mpsc::Sender<Event>,
+    pub(super) jobs: watch::Receiver<Arc<Jobs>>,
 }
 
 /// A host's current jobs, and its most recent past ones.
@@ -73,18 +73,6 @@ pub struct AttachSession {
 }
 
 impl HostHandle {
-    pub(super) fn new(
-        machine: Arc<Machine>,
-        events: mpsc::Sender<Event>,
-        jobs: watch::Receiver<Arc<Jobs>>,
-    ) -> Self {
-        Self {
-            machine,
-            events,
-            jobs,
-        }
-    }
-
     /// The host's identity.
     #[must_use]
     pub fn id(&self) -> &HostId {
@@ -237,9 +225,9 @@ impl HostHandle {
                     .with_size(request.size);
                 match self.machine.runtime.attach(id, options).await {
                     Ok(Attachment { streams, log_end }) => {
-                        let replay = match log_end {
-                            Some(end) if has(flags::LOGS) => self.replay(id, request, end).await?,
-                            _ => Vec::new(),
+                        let replay = match log_end.is_some() && has(flags::LOGS) {
+                            true => self.replay(id, request, log_end).await?,
+                            false => Vec::new(),
                         };
                         self.tell(Event::Attached(id.clone())).await?;
                         return Ok(AttachSession {
@@ -259,28 +247,24 @@ impl HostHandle {
             if !has(flags::LOGS) {
                 return Err(Error::NotRunning { job: id.clone() });
             }
-            let JobStatus {
-                phase,
-                exit_status,
-                error,
-                ..
-            } = view.status;
-            let mut replay = self.replay(id, request, LOG_END).await?;
+            let status = view.status;
+            let mut replay = self.replay(id, request, None).await?;
             // A job that never ran has no exit status, and must not look like one that ended well.
-            if let (Phase::Failed, None) = (phase, exit_status) {
-                let why = error.unwrap_or_else(|| "the job could not be run".to_owned());
-                replay.push(Frame::Error(why));
-                return Ok(AttachSession {
-                    replay,
-                    live: None,
-                    exit: None,
-                });
-            }
-            let code = u32::try_from(exit_status.unwrap_or(0)).unwrap_or(255);
+            let exit = if status.phase == Phase::Failed && status.exit_status.is_none() {
+                let why = status
+                    .error
+                    .as_deref()
+                    .unwrap_or("the job could not be run");
+                replay.push(Frame::Error(why.to_owned()));
+                None
+            } else {
+                let code = u32::try_from(status.exit_status.unwrap_or(0)).unwrap_or(255);
+                status.phase.is_final().then_some(code)
+            };
             return Ok(AttachSession {
                 replay,
                 live: None,
-                exit: phase.is_final().then_some(code),
+                exit,
             });
         }
     }
@@ -311,10 +295,9 @@ impl HostHandle {
     pub async fn remove_volume(&self, volume: &Volume) -> Result<()> {
         let is_it = |other: &Volume| (&other.owner, &other.name) == (&volume.owner, &volume.name);
         let jobs = self.jobs();
-        let mut users = jobs.iter().filter(|(_, view)| {
-            let is_over = view.status.phase.is_final() && !view.has_container;
-            !is_over && view.job.spec.volumes.iter().any(is_it)
-        });
+        let mut users = jobs
+            .iter()
+            .filter(|(_, view)| !view.is_over() && view.job.spec.volumes.iter().any(is_it));
         if let Some((job, _)) = users.next() {
             return Err(Error::Invalid {
                 what: format!("volume {}/{}", volume.owner, volume.name),
@@ -411,8 +394,7 @@ impl HostHandle {
         let over = async move {
             let arrived = handle.wait_for(&job, |_| true);
             if timeout(ARRIVAL_TIMEOUT, arrived).await.is_ok() {
-                let is_over = |view: &JobView| view.status.phase.is_final() && !view.has_container;
-                let _ = handle.wait_for(&job, is_over).await;
+                let _ = handle.wait_for(&job, |view| view.is_over()).await;
             }
         };
         let state = (self.machine.logs.follow(id, from), over.boxed().shared());
@@ -435,7 +417,12 @@ impl HostHandle {
         &self.machine.logs
     }
 
-    async fn replay(&self, id: &JobId, request: AttachRequest, end: Cursor) -> Result<Vec<Frame>> {
+    async fn replay(
+        &self,
+        id: &JobId,
+        request: AttachRequest,
+        until: Option<Cursor>,
+    ) -> Result<Vec<Frame>> {
         let wanted = [
             (flags::STDOUT, LogStream::Stdout),
             (flags::STDERR, LogStream::Stderr),
@@ -450,9 +437,7 @@ impl HostHandle {
             return Ok(Vec::new());
         }
         let mut options = TailOptions::default().with_streams(streams);
-        if end != LOG_END {
-            options = options.with_until(end);
-        }
+        options.until = until;
         let tail = self.machine.logs.tail(id, options).await?;
         Ok(tail.lines.iter().map(frame).collect())
     }
@@ -479,6 +464,11 @@ impl fmt::Debug for HostHandle {
 }
 
 impl JobView {
+    /// Has it ended for good, with no process left?
+    fn is_over(&self) -> bool {
+        self.status.phase.is_final() && !self.has_container
+    }
+
     /// The number that Flynn's host API has for the job's state: starting, running, done, crashed, failed.
     #[must_use]
     pub fn status_number(&self) -> u8 {
@@ -507,11 +497,6 @@ fn frame(line: &LogLine) -> Frame {
     };
     Frame::Data(channel, Bytes::from(bytes))
 }
-
-const LOG_END: Cursor = Cursor {
-    file: u64::MAX,
-    offset: u64::MAX,
-};
 
 /// For how long processor time is measured.
 const SAMPLE: Duration = Duration::from_millis(100);

@@ -16,7 +16,7 @@ mod registrar;
 mod reporter;
 mod shell;
 
-use std::{fmt, future::Future, sync::Arc};
+use std::{fmt, sync::Arc};
 
 use flynn_sched::HostId;
 use tokio::{
@@ -100,20 +100,6 @@ impl Host {
             },
             None => Error::Closed,
         }
-    }
-
-    /// Works until `shutdown`, then leaves the jobs running.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Ended`] when the host cannot go on.
-    pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<()> {
-        let failure = tokio::select! {
-            error = self.failed() => Some(error),
-            () = shutdown => None,
-        };
-        self.shutdown(Shutdown::LeaveJobs).await;
-        failure.map_or(Ok(()), Err)
     }
 
     /// Ends the host.

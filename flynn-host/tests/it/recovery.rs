@@ -375,10 +375,8 @@ async fn a_second_host_with_the_same_id_is_refused_in_one_sentence() {
             .contains("host id h1 is taken by the host at 127.0.0.1"),
         "{error}"
     );
-    let error = timeout(DEADLINE, second.run_until(std::future::pending()))
-        .await
-        .unwrap()
-        .unwrap_err();
+    let error = timeout(DEADLINE, second.failed()).await.unwrap();
+    second.shutdown(Shutdown::LeaveJobs).await;
     assert!(matches!(error, Error::Ended { .. }), "{error}");
     // The first is not disturbed.
     let id = cell.place(sh("exec sleep 1000")).await;

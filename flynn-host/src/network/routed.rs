@@ -127,16 +127,16 @@ impl RoutedNetwork {
         range: Option<AddressRange>,
     ) -> Result<Self> {
         let mut devices = Devices::new(dir)?;
-        rules::try_out(devices.name(), host.addr).await?;
+        rules::try_out(&devices.name, host.addr).await?;
         let wireguard = match host.addr.is_loopback() {
             true => None,
-            false => Some(WireGuard::new(dir, devices.name(), host.addr).await?),
+            false => Some(WireGuard::new(dir, &devices.name, host.addr).await?),
         };
-        let peer = wireguard.as_ref().map(WireGuard::me);
-        let subnet = Subnet::lease(backend, id, range, &devices, peer).await?;
-        let (first, range) = (subnet.first(), subnet.range());
+        let peer = wireguard.as_ref().map(|it| &it.me);
+        let subnet = Subnet::lease(Arc::clone(&backend), id, range, &devices, peer).await?;
+        let (first, range) = (subnet.first, subnet.range);
         let layout = Layout {
-            name: devices.name().to_owned(),
+            name: devices.name.clone(),
             range,
             subnet: first,
             host: host.addr,
@@ -158,11 +158,14 @@ impl RoutedNetwork {
                     .link(layout.range, layout.gateway(), &nobody)
                     .await?;
             }
-            tasks.spawn(servers::follow(subnet.backend(), Arc::clone(&plan)));
-            tasks.spawn(reconcile::link(subnet.backend(), layout.clone(), wireguard));
+            tasks.spawn(servers::follow(Arc::clone(&backend), Arc::clone(&plan)));
+            tasks.spawn(reconcile::link(
+                Arc::clone(&backend),
+                layout.clone(),
+                wireguard,
+            ));
         }
-        let (backend, plans) = (subnet.backend(), plan.subscribe());
-        tasks.spawn(reconcile::enforce(backend, layout, plans, told));
+        tasks.spawn(reconcile::enforce(backend, layout, plan.subscribe(), told));
         tasks.spawn(reconcile::publish(
             subnet,
             devices.clone(),

@@ -21,8 +21,9 @@ use crate::{Error, Result, error::blocking};
 #[derive(Debug, Clone)]
 pub(super) struct Devices {
     /// Six hexadecimal digits, made of the host's directory.
-    name: String,
-    number: u32,
+    pub(super) name: String,
+    /// The same as a number.
+    pub(super) number: u32,
     gateway: Ipv4Addr,
 }
 
@@ -36,15 +37,6 @@ impl Devices {
             number,
             gateway: Ipv4Addr::UNSPECIFIED,
         })
-    }
-
-    pub(super) fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// A number that tells hosts apart.
-    pub(super) fn number(&self) -> u32 {
-        self.number
     }
 
     /// Does this machine have routes into the subnet? Then somebody else uses it.

@@ -16,8 +16,8 @@ use crate::{Error, Result};
 #[derive(Debug)]
 pub(super) struct Subnet {
     backend: Arc<dyn Backend>,
-    range: AddressRange,
-    first: Ipv4Addr,
+    pub(super) range: AddressRange,
+    pub(super) first: Ipv4Addr,
     lease: LeaseId,
     holder: Holder,
 }
@@ -111,7 +111,7 @@ impl Subnet {
             .collect();
         for number in 0..range.hosts() {
             // Hosts of other cells on this machine begin elsewhere.
-            subnet.first = range.subnet(devices.number().wrapping_add(number));
+            subnet.first = range.subnet(devices.number.wrapping_add(number));
             if taken.contains(&subnet.first) || devices.is_in_use(subnet.first).await? {
                 continue;
             }
@@ -154,18 +154,6 @@ impl Subnet {
 
     fn key(&self) -> Key {
         NetworkKey::Subnet(self.first).key()
-    }
-
-    pub(super) fn backend(&self) -> Arc<dyn Backend> {
-        Arc::clone(&self.backend)
-    }
-
-    pub(super) fn range(&self) -> AddressRange {
-        self.range
-    }
-
-    pub(super) fn first(&self) -> Ipv4Addr {
-        self.first
     }
 
     /// Tells other hosts of jobs: those that have come, and those that have gone.

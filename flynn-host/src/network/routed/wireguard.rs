@@ -34,7 +34,7 @@ pub(super) struct WireGuard {
     /// machine: each host needs one of its own.
     name: String,
     key_file: PathBuf,
-    me: Peer,
+    pub(super) me: Peer,
     mtu: u32,
 }
 
@@ -64,10 +64,6 @@ impl WireGuard {
             },
             mtu: mtu.unwrap_or(1500) - OVERHEAD,
         })
-    }
-
-    pub(super) fn me(&self) -> &Peer {
-        &self.me
     }
 
     /// A device of `wireguard-go` goes with its process.

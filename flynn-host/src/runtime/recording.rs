@@ -74,6 +74,21 @@ impl RecordingRuntime {
     }
 }
 
+impl Shared {
+    fn container(&self, id: &JobId) -> Result<&watch::Sender<ContainerState>> {
+        let container = self.containers.get(id);
+        container.ok_or_else(|| Error::UnknownJob { job: id.clone() })
+    }
+
+    fn running(&self, id: &JobId) -> Result<&watch::Sender<ContainerState>> {
+        let container = self.container(id)?;
+        if !matches!(&*container.borrow(), ContainerState::Running(_)) {
+            return Err(Error::NotRunning { job: id.clone() });
+        }
+        Ok(container)
+    }
+}
+
 fn end(container: &watch::Sender<ContainerState>, code: i32, signal: Option<i32>) {
     container.send_replace(ContainerState::Exited(ExitStatus::now(code, signal)));
 }
@@ -104,9 +119,7 @@ impl ContainerRuntime for RecordingRuntime {
     async fn start(&self, id: &JobId) -> Result<Started> {
         let mut shared = self.shared.lock();
         shared.calls.push(Call::Start(id.clone()));
-        let Some(container) = shared.containers.get(id) else {
-            return Err(Error::UnknownJob { job: id.clone() });
-        };
+        let container = shared.container(id)?;
         let started = Started {
             pid: None,
             at_ms: wall_ms(),
@@ -116,9 +129,7 @@ impl ContainerRuntime for RecordingRuntime {
     }
 
     async fn attach(&self, id: &JobId, _options: AttachOptions) -> Result<Attachment> {
-        if !self.shared.lock().containers.contains_key(id) {
-            return Err(Error::UnknownJob { job: id.clone() });
-        }
+        self.shared.lock().container(id)?;
         Ok(Attachment {
             streams: Attached::new(tokio::io::empty(), tokio::io::sink()),
             log_end: None,
@@ -126,12 +137,7 @@ impl ContainerRuntime for RecordingRuntime {
     }
 
     async fn exec(&self, id: &JobId, _: &Process, _: AttachOptions) -> Result<Attached> {
-        let shared = self.shared.lock();
-        let container = shared.containers.get(id);
-        let container = container.ok_or_else(|| Error::UnknownJob { job: id.clone() })?;
-        if !matches!(&*container.borrow(), ContainerState::Running(_)) {
-            return Err(Error::NotRunning { job: id.clone() });
-        }
+        self.shared.lock().running(id)?;
         let mut end = BytesMut::new();
         Frame::Exit(0).encode(&mut end);
         Ok(Attached::new(io::Cursor::new(end), tokio::io::sink()))
@@ -140,12 +146,7 @@ impl ContainerRuntime for RecordingRuntime {
     async fn kill(&self, id: &JobId, signal: Signal) -> Result<()> {
         let mut shared = self.shared.lock();
         shared.calls.push(Call::Kill(id.clone(), signal));
-        let Some(container) = shared.containers.get(id) else {
-            return Err(Error::UnknownJob { job: id.clone() });
-        };
-        if !matches!(&*container.borrow(), ContainerState::Running(_)) {
-            return Err(Error::NotRunning { job: id.clone() });
-        }
+        let container = shared.running(id)?;
         if !shared.ignored.contains(&signal) {
             end(container, 128 + signal.number(), Some(signal.number()));
         }
@@ -154,10 +155,7 @@ impl ContainerRuntime for RecordingRuntime {
 
     async fn wait(&self, id: &JobId) -> Result<ExitStatus> {
         let unknown = || Error::UnknownJob { job: id.clone() };
-        let mut states = {
-            let shared = self.shared.lock();
-            shared.containers.get(id).ok_or_else(unknown)?.subscribe()
-        };
+        let mut states = self.shared.lock().container(id)?.subscribe();
         let ended = states
             .wait_for(|state| matches!(state, ContainerState::Exited(_)))
             .await
@@ -176,16 +174,8 @@ impl ContainerRuntime for RecordingRuntime {
     }
 
     async fn usage(&self, id: &JobId) -> Result<Usage> {
-        let shared = self.shared.lock();
-        match shared
-            .containers
-            .get(id)
-            .map(|state| state.borrow().clone())
-        {
-            Some(ContainerState::Running(_)) => Ok(Usage::default()),
-            Some(_) => Err(Error::NotRunning { job: id.clone() }),
-            None => Err(Error::UnknownJob { job: id.clone() }),
-        }
+        self.shared.lock().running(id)?;
+        Ok(Usage::default())
     }
 
     async fn list(&self) -> Result<Vec<Container>> {

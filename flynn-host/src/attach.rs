@@ -220,14 +220,10 @@ impl Greeting {
 #[derive(Debug, Clone, Copy, Default)]
 struct FrameCodec;
 
-/// An [`Error`] that framed readers and writers can make of their own.
-#[derive(Debug)]
-struct CodecError(Error);
-
 impl Encoder<Frame> for FrameCodec {
-    type Error = CodecError;
+    type Error = io::Error;
 
-    fn encode(&mut self, frame: Frame, to: &mut BytesMut) -> Result<(), CodecError> {
+    fn encode(&mut self, frame: Frame, to: &mut BytesMut) -> io::Result<()> {
         frame.encode(to);
         Ok(())
     }
@@ -235,17 +231,17 @@ impl Encoder<Frame> for FrameCodec {
 
 impl Decoder for FrameCodec {
     type Item = Frame;
-    type Error = CodecError;
+    type Error = io::Error;
 
-    fn decode(&mut self, from: &mut BytesMut) -> Result<Option<Frame>, CodecError> {
-        Frame::decode(from).map_err(CodecError)
+    fn decode(&mut self, from: &mut BytesMut) -> io::Result<Option<Frame>> {
+        Frame::decode(from).map_err(io::Error::other)
     }
 }
 
-impl From<io::Error> for CodecError {
-    fn from(error: io::Error) -> Self {
-        Self(broken(format!("the connection failed: {error}")))
-    }
+/// The decoder's own error, or else that of the connection.
+fn failed(error: io::Error) -> Error {
+    let own = error.downcast::<Error>();
+    own.unwrap_or_else(|error| broken(format!("the connection failed: {error}")))
 }
 
 type Reader = Box<dyn AsyncRead + Send + Unpin>;
@@ -311,7 +307,7 @@ impl AttachedSender {
     ///
     /// [`Error::Protocol`] when the connection is gone.
     pub async fn send(&mut self, frame: Frame) -> Result<()> {
-        self.0.send(frame).await.map_err(|e| e.0)
+        self.0.send(frame).await.map_err(failed)
     }
 
     /// Closes the connection, once all that was sent is on its way. The end of a job's input is an empty
@@ -321,7 +317,7 @@ impl AttachedSender {
     ///
     /// [`Error::Protocol`] when the connection is gone.
     pub async fn close(&mut self) -> Result<()> {
-        SinkExt::<Frame>::close(&mut self.0).await.map_err(|e| e.0)
+        SinkExt::<Frame>::close(&mut self.0).await.map_err(failed)
     }
 }
 
@@ -336,7 +332,7 @@ impl AttachedReceiver {
     ///
     /// A dropped call loses nothing.
     pub async fn recv(&mut self) -> Result<Option<Frame>> {
-        self.0.next().await.transpose().map_err(|e| e.0)
+        self.0.next().await.transpose().map_err(failed)
     }
 }
 

@@ -9,6 +9,7 @@ pub mod blob;
 mod clock;
 #[cfg(feature = "dial")]
 pub mod dial;
+mod durable;
 mod error;
 #[cfg(feature = "http")]
 pub mod http;

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Write as _},
+    io,
     path::{Path, PathBuf},
 };
 
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::{Error, Result};
+use crate::{Error, Result, durable};
 
 /// A request to move all jobs off a host, and to place no new ones there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -64,26 +64,20 @@ impl Draining {
     /// [`Error::File`], [`Error::DiskFull`]; watchers then see no change.
     pub(super) fn set(&self, drain: Option<Drain>) -> Result<()> {
         let _changing = self.changing.lock();
-        let written = match drain {
-            Some(drain) => self.write(drain),
-            None => match fs::remove_file(&self.file) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                _ => Ok(()),
-            },
-        };
-        written
-            .and_then(|()| File::open(&self.dir)?.sync_all())
-            .map_err(|e| Error::file("write", &self.file, e))?;
+        let written = self.write(drain);
+        written.map_err(|e| Error::file("write", &self.file, e))?;
         self.drain.send_replace(drain);
         Ok(())
     }
 
-    fn write(&self, drain: Drain) -> io::Result<()> {
-        let temporary = self.file.with_extension("new");
-        let mut file = File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec(&drain)?)?;
-        file.sync_all()?;
-        fs::rename(temporary, &self.file)
+    fn write(&self, drain: Option<Drain>) -> io::Result<()> {
+        if let Some(drain) = drain {
+            return durable::replace(&self.file, &serde_json::to_vec(&drain)?).map(drop);
+        }
+        match fs::remove_file(&self.file) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => File::open(&self.dir)?.sync_all(),
+        }
     }
 }
 

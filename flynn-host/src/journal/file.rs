@@ -2,9 +2,8 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -17,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Change, Journal, Record};
-use crate::{Error, Result, error::blocking};
+use crate::{Error, Result, durable, error::blocking};
 
 /// A journal in one file: a line of JSON per change, synced before it is acknowledged. The file is compacted when most lines are
 /// outdated.
@@ -204,7 +203,6 @@ impl Inner {
     fn rewrite(&mut self) -> io::Result<()> {
         let dir = self.path.parent().unwrap_or_else(|| Path::new("."));
         fs::create_dir_all(dir)?;
-        let temporary = self.path.with_extension("tmp");
         let header = serde_json::to_vec(&Header {
             version: FileJournal::VERSION,
         })?;
@@ -219,18 +217,8 @@ impl Inner {
             text.extend_from_slice(line);
             text.push(b'\n');
         }
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&temporary)?;
-        file.write_all(&text)?;
-        file.sync_data()?;
-        fs::rename(&temporary, &self.path)?;
-        File::open(dir)?.sync_all()?;
+        self.file = Some(durable::replace(&self.path, &text)?);
         self.lines = all.len();
-        self.file = Some(file);
         Ok(())
     }
 }

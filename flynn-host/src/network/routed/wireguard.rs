@@ -4,16 +4,14 @@ use std::{
     collections::BTreeMap,
     fmt::Write as _,
     fs,
-    io::{self, Write as _},
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
 
 use super::{AddressRange, devices::run};
-use crate::{Error, Result};
+use crate::{Error, Result, durable};
 
 /// What a host tells others, so that they reach it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +46,8 @@ impl WireGuard {
             // There is none yet, or it is damaged. The others are told of the new one.
             Err(_) => {
                 let new = run("wg", &["genkey"], "").await?;
-                write_key(&key_file, &new).map_err(|e| Error::file("write", &key_file, e))?;
+                durable::replace(&key_file, new.as_bytes())
+                    .map_err(|e| Error::file("write", &key_file, e))?;
                 run("wg", &["pubkey"], &new).await?
             }
         };
@@ -155,17 +154,6 @@ fn exists(device: &str) -> bool {
 
 fn read(key_file: &Path) -> Result<String> {
     fs::read_to_string(key_file).map_err(|e| Error::file("read", key_file, e))
-}
-
-/// All of it or nothing.
-fn write_key(path: &Path, key: &str) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let mut options = fs::OpenOptions::new();
-    let options = options.write(true).create(true).truncate(true).mode(0o600);
-    let mut file = options.open(&temporary)?;
-    file.write_all(key.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(temporary, path)
 }
 
 /// The rules let through what comes from devices whose names begin like this.

@@ -223,6 +223,19 @@ impl Error {
         }
     }
 
+    pub(crate) fn invalid(what: impl Into<String>, why: impl Into<String>) -> Self {
+        let (what, why) = (what.into(), why.into());
+        Self::Invalid { what, why }
+    }
+
+    pub(crate) fn artifact(uri: &str, why: impl Into<String>, is_transient: bool) -> Self {
+        Self::Artifact {
+            uri: uri.to_owned(),
+            why: why.into(),
+            is_transient,
+        }
+    }
+
     /// The error of a file operation; [`Error::DiskFull`] if the disk is full.
     pub(crate) fn file(what: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         let path = path.into();

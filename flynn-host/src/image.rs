@@ -59,11 +59,11 @@ pub trait ImageStore: fmt::Debug + Send + Sync + 'static {
     /// [`Error::Artifact`] when it breaks off, or this store keeps none;
     /// [`Error::DiskFull`].
     async fn keep(&self, image: &Artifact, _archive: ArtifactReader) -> Result<()> {
-        Err(Error::Artifact {
-            uri: image.uri.clone(),
-            why: "this host keeps no images".to_owned(),
-            is_transient: false,
-        })
+        Err(Error::artifact(
+            &image.uri,
+            "this host keeps no images",
+            false,
+        ))
     }
 
     /// Removes the leftovers of an interrupted daemon. Called once, before anything is prepared.

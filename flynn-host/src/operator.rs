@@ -125,10 +125,9 @@ impl Operator {
         let discovery = HttpClient::new(urls.clone())?;
         let discovery = discovery.with_credentials(credentials.clone(), Identity::HOST);
         let backend = RemoteBackend::new(urls, Some(credentials.clone()));
-        let backend: Arc<dyn Backend> = Arc::new(backend.map_err(|error| Error::Invalid {
-            what: "the discovery API".to_owned(),
-            why: error.to_string(),
-        })?);
+        let backend: Arc<dyn Backend> = Arc::new(
+            backend.map_err(|error| Error::invalid("the discovery API", error.to_string()))?,
+        );
         Ok(Self {
             discovery: discovery.with_timeout(TIMEOUT),
             credentials,

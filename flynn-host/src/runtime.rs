@@ -452,10 +452,10 @@ impl Signal {
         if (1..=64).contains(&number) {
             Ok(Self(number))
         } else {
-            Err(Error::Invalid {
-                what: format!("signal {number}"),
-                why: "use a number from 1 to 64".to_owned(),
-            })
+            Err(Error::invalid(
+                format!("signal {number}"),
+                "use a number from 1 to 64",
+            ))
         }
     }
 

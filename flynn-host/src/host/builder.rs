@@ -264,10 +264,7 @@ impl HostBuilder {
         let default_ports = || network::default_range(self.addr);
         let ports = self.ports.unwrap_or_else(default_ports);
         if ports.is_empty() {
-            return Err(Error::Invalid {
-                what: "ports".to_owned(),
-                why: "the range is empty".to_owned(),
-            });
+            return Err(Error::invalid("ports", "the range is empty"));
         }
         let dir = std::path::absolute(&dir).map_err(|e| Error::file("find", dir, e))?;
         make_dir(&dir, 0o700)?;
@@ -417,10 +414,7 @@ pub fn detect_capacity() -> Resources {
 }
 
 fn required<T>(value: Option<T>, what: &str) -> Result<T> {
-    value.ok_or_else(|| Error::Invalid {
-        what: what.to_owned(),
-        why: "a host cannot do without it".to_owned(),
-    })
+    value.ok_or_else(|| Error::invalid(what, "a host cannot do without it"))
 }
 
 /// Takes the data directory. A daemon that was just told to end may still hold it for a moment.

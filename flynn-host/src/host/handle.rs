@@ -299,10 +299,10 @@ impl HostHandle {
             .iter()
             .filter(|(_, view)| !view.is_over() && view.job.spec.volumes.iter().any(is_it));
         if let Some((job, _)) = users.next() {
-            return Err(Error::Invalid {
-                what: format!("volume {}/{}", volume.owner, volume.name),
-                why: format!("job {job} has it: stop that first"),
-            });
+            return Err(Error::invalid(
+                format!("volume {}/{}", volume.owner, volume.name),
+                format!("job {job} has it: stop that first"),
+            ));
         }
         self.machine.volumes.remove(volume).await
     }
@@ -351,10 +351,10 @@ impl HostHandle {
             size: None,
         };
         if !is_sha256(sha256) {
-            return Err(Error::Invalid {
-                what: format!("image {sha256:?}"),
-                why: "its SHA-256 has 64 hexadecimal digits".to_owned(),
-            });
+            return Err(Error::invalid(
+                format!("image {sha256:?}"),
+                "its SHA-256 has 64 hexadecimal digits",
+            ));
         }
         self.machine.images.keep(&image, archive).await
     }

@@ -99,14 +99,9 @@ impl Machine {
         let prepared = self.images.prepare(artifacts, root);
         let Ok(files) = tokio::time::timeout(PREPARE_TIMEOUT, prepared).await else {
             let seconds = PREPARE_TIMEOUT.as_secs();
-            return Err(Error::Artifact {
-                uri: artifacts
-                    .first()
-                    .map(|it| it.uri.clone())
-                    .unwrap_or_default(),
-                why: format!("fetching and unpacking took more than {seconds} s"),
-                is_transient: true,
-            });
+            let uri = artifacts.first().map_or("", |it| it.uri.as_str());
+            let why = format!("fetching and unpacking took more than {seconds} s");
+            return Err(Error::artifact(uri, why, true));
         };
         let path = self.files(&job.id);
         let json = serde_json::to_vec(&files?).map_err(io::Error::from);
@@ -232,10 +227,7 @@ impl Machine {
         } else {
             return Ok(());
         };
-        Err(Error::Invalid {
-            what: format!("image {uri}"),
-            why,
-        })
+        Err(Error::invalid(format!("image {uri}"), why))
     }
 
     /// The file in which `prepare` records the job's artifacts for `create`.

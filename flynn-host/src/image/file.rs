@@ -12,11 +12,7 @@ pub struct FileSource;
 #[async_trait]
 impl ArtifactSource for FileSource {
     async fn open(&self, uri: &str) -> Result<ArtifactReader> {
-        let failed = |why: String| Error::Artifact {
-            uri: uri.to_owned(),
-            why,
-            is_transient: false,
-        };
+        let failed = |why: String| Error::artifact(uri, why, false);
         let path = uri
             .strip_prefix("file://")
             .filter(|path| path.starts_with('/'))

@@ -37,10 +37,7 @@ impl ArtifactSource for HttpSource {
 }
 
 fn failed(uri: &str, error: &ClientError) -> Error {
-    Error::Artifact {
-        uri: uri.to_owned(),
-        why: error.to_string(),
-        // What is not there yet may be there soon.
-        is_transient: error.is_transient() || error.is_not_found(),
-    }
+    // What is not there yet may be there soon.
+    let is_transient = error.is_transient() || error.is_not_found();
+    Error::artifact(uri, error.to_string(), is_transient)
 }

@@ -157,21 +157,16 @@ fn cause_in(stderr_bytes: &[u8]) -> String {
 }
 
 fn failed(uri: &str, error: &io::Error) -> Error {
-    let (why, is_transient) = match error.kind() {
+    match error.kind() {
         io::ErrorKind::NotFound => {
             let why = "skopeo is missing, which fetches images: install the package skopeo";
-            (why.to_owned(), false)
+            Error::artifact(uri, why, false)
         }
         io::ErrorKind::TimedOut => {
             let why = format!("its registry did not answer for {} s", TIMEOUT.as_secs());
-            (why, true)
+            Error::artifact(uri, why, true)
         }
-        _ => (error.to_string(), false),
-    };
-    Error::Artifact {
-        uri: uri.to_owned(),
-        why,
-        is_transient,
+        _ => Error::artifact(uri, error.to_string(), false),
     }
 }
 

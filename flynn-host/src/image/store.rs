@@ -437,11 +437,7 @@ fn part_of_cell(sha256: &str, size: Option<u64>) -> Artifact {
 }
 
 fn failed(artifact: &Artifact, why: String, is_transient: bool) -> Error {
-    Error::Artifact {
-        uri: artifact.uri.clone(),
-        why,
-        is_transient,
-    }
+    Error::artifact(&artifact.uri, why, is_transient)
 }
 
 /// The name prefix of files that are being fetched.

@@ -71,13 +71,13 @@ impl Service {
             group.id != id && services.into_iter().any(|it| it.name == name.as_str())
         };
         if let Some(other) = state.groups().find(announces) {
-            return Err(Error::Invalid {
-                what: format!("service {name}"),
-                why: format!(
+            return Err(Error::invalid(
+                format!("service {name}"),
+                format!(
                     "{} has this name already: choose another",
                     super::name(other)
                 ),
-            });
+            ));
         }
         if let Some(port) = self.job.ports.first_mut() {
             port.service.get_or_insert_with(|| spec::Service {
@@ -242,10 +242,10 @@ async fn find_image(job: &mut JobSpec) -> Result<()> {
             job.args.remove(0);
             Ok(())
         }
-        None if job.artifacts.is_empty() => Err(Error::Invalid {
-            what: "args".to_owned(),
-            why: "name the command or the image to run".to_owned(),
-        }),
+        None if job.artifacts.is_empty() => Err(Error::invalid(
+            "args",
+            "name the command or the image to run",
+        )),
         _ => Ok(()),
     }
 }

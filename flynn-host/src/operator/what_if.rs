@@ -115,10 +115,7 @@ pub fn what_if(
 }
 
 fn invalid(sentence: &str, why: impl Into<String>) -> Error {
-    Error::Invalid {
-        what: format!("{sentence:?}"),
-        why: why.into(),
-    }
+    Error::invalid(format!("{sentence:?}"), why)
 }
 
 /// The cell right after this, before any scheduler has seen it.

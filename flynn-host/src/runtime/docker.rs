@@ -94,11 +94,10 @@ impl DockerRuntime {
         let client = client.into();
         let program = fs::metadata(&client).map_err(|e| Error::file("find", &client, e))?;
         if program.mode() & 0o001 == 0 {
-            return Err(Error::Invalid {
-                what: format!("the program {}", client.display()),
-                why: "jobs begin with it, and have users of their own: run `chmod o+x` on it"
-                    .to_owned(),
-            });
+            return Err(Error::invalid(
+                format!("the program {}", client.display()),
+                "jobs begin with it, and have users of their own: run `chmod o+x` on it",
+            ));
         }
         let stack = Stack::make(NAME, shared)?;
         let image = Image::of(&stack).map_err(|e| Error::file("read", &stack.dir, e))?;
@@ -309,10 +308,10 @@ impl ContainerRuntime for DockerRuntime {
             ("build no images", spec.makes_containers),
         ];
         if let Some((what, _)) = refused.into_iter().find(|(_, is_wanted)| *is_wanted) {
-            return Err(Error::Invalid {
-                what: format!("job {id}"),
-                why: format!("hosts that use a Docker Engine {what}; set one up with runc"),
-            });
+            return Err(Error::invalid(
+                format!("job {id}"),
+                format!("hosts that use a Docker Engine {what}; set one up with runc"),
+            ));
         }
         let engine = self.engine().await?;
         let prepare = self.prepare(&engine, id, spec);

@@ -33,12 +33,10 @@ impl DirVolumes {
                     .bytes()
                     .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'));
             if !fits {
-                return Err(Error::Invalid {
-                    what: format!("volume {what} {name:?}"),
-                    why:
-                        "use 1 to 128 of letters, digits, '-', '_' and '.', not beginning with '.'"
-                            .to_owned(),
-                });
+                return Err(Error::invalid(
+                    format!("volume {what} {name:?}"),
+                    "use 1 to 128 of letters, digits, '-', '_' and '.', not beginning with '.'",
+                ));
             }
         }
         Ok(self.dir.join(&volume.owner).join(&volume.name))

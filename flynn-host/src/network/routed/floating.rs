@@ -38,10 +38,10 @@ impl FloatingAddress {
         if addr.is_ipv4() == host.is_ipv4() {
             return Ok(Self { addr, host });
         }
-        Err(Error::Invalid {
-            what: format!("the floating address {addr}"),
-            why: format!("the hosts have addresses such as {host}"),
-        })
+        Err(Error::invalid(
+            format!("the floating address {addr}"),
+            format!("the hosts have addresses such as {host}"),
+        ))
     }
 
     /// Installs the rules that redirect connections from the floating address to the host's own.

@@ -74,9 +74,11 @@ impl FromStr for AddressRange {
                 && u32::from(first).trailing_zeros() >= u32::from(32 - prefix_len);
             is_range.then_some(Self { first, prefix_len })
         };
-        parse().ok_or_else(|| Error::Invalid {
-            what: format!("range of addresses {text:?}"),
-            why: "use the first address and a length from 8 to 24, as in 10.213.0.0/16".to_owned(),
+        parse().ok_or_else(|| {
+            Error::invalid(
+                format!("range of addresses {text:?}"),
+                "use the first address and a length from 8 to 24, as in 10.213.0.0/16",
+            )
         })
     }
 }

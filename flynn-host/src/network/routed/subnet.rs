@@ -72,13 +72,13 @@ impl Subnet {
     ) -> Result<Self> {
         let range = agree(&**backend, range).await?;
         if let Some(peer) = peer.filter(|peer| range.contains(peer.addr)) {
-            return Err(Error::Invalid {
-                what: format!("range of addresses {range}"),
-                why: format!(
+            return Err(Error::invalid(
+                format!("range of addresses {range}"),
+                format!(
                     "this host has one of them in another network, {}: begin the cell anew with another range, as in --network 10.64.0.0/16",
                     peer.addr
                 ),
-            });
+            ));
         }
         let taken = list_all(&**backend, &NetworkKey::subnets()).await;
         let taken = taken.map_err(failed)?;
@@ -120,13 +120,13 @@ impl Subnet {
                 written => return written.map(|()| subnet).map_err(failed),
             }
         }
-        Err(Error::Invalid {
-            what: format!("range of addresses {range}"),
-            why: format!(
+        Err(Error::invalid(
+            format!("range of addresses {range}"),
+            format!(
                 "all {} subnets are taken: it has room for no more hosts",
                 range.hosts()
             ),
-        })
+        ))
     }
 
     /// Takes a new lease, and the subnet with it.
@@ -232,12 +232,10 @@ async fn agree(backend: &dyn Backend, wanted: Option<AddressRange>) -> Result<Ad
     let text = entry.map(|entry| String::from_utf8_lossy(&entry.value).into_owned());
     let agreed: AddressRange = text.unwrap_or_default().parse()?;
     match wanted {
-        Some(wanted) if wanted != agreed => Err(Error::Invalid {
-            what: format!("range of addresses {wanted}"),
-            why: format!(
-                "the jobs of this cell have addresses of {agreed}: give the host the same"
-            ),
-        }),
+        Some(wanted) if wanted != agreed => Err(Error::invalid(
+            format!("range of addresses {wanted}"),
+            format!("the jobs of this cell have addresses of {agreed}: give the host the same"),
+        )),
         _ => Ok(agreed),
     }
 }

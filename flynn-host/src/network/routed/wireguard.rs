@@ -140,10 +140,10 @@ impl TryFrom<String> for PublicKey {
             && digits.ends_with(|last| "AEIMQUYcgkosw048".contains(last));
         match is_key {
             true => Ok(Self(text)),
-            false => Err(Error::Invalid {
-                what: format!("WireGuard's public key {text:?}"),
-                why: "it is not 32 bytes in base64".to_owned(),
-            }),
+            false => Err(Error::invalid(
+                format!("WireGuard's public key {text:?}"),
+                "it is not 32 bytes in base64",
+            )),
         }
     }
 }

@@ -13,7 +13,6 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::BytesMut;
 use futures::StreamExt;
 use tokio::{
     fs::{self, File},
@@ -23,11 +22,10 @@ use tokio::{
 use tracing::{debug, warn};
 
 use super::{
-    Blob, BlobInfo, BlobName, BlobStore, BlobStream, CHUNK, DeleteOptions, Digest, Error, Hasher,
-    ListOptions, MAX_BLOB_BYTES, Page, PutOptions, Result, Version,
+    Blob, BlobInfo, BlobName, BlobStore, BlobStream, DeleteOptions, Digest, Error, Hasher,
+    ListOptions, MAX_BLOB_BYTES, Page, PutOptions, Result, Version, chunks,
     copy::{self, copy_newer},
 };
-use crate::clock::wall_ms;
 
 /// Blobs as files in one directory, checksummed, written whole or not at all.
 ///
@@ -101,38 +99,19 @@ impl FsBlobStore {
         Ok(moved)
     }
 
-    /// The metadata of `name`, also of a tombstone; `None` if there is no readable header.
-    pub(crate) async fn remembered(&self, name: &BlobName) -> Option<BlobInfo> {
-        self.header(name).await.ok()
-    }
-
-    /// Forgets blobs that were deleted longer ago than [`MEMORY_OF_DELETED`]. Returns how many.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Storage`] when the disk failed.
-    pub async fn forget_deleted(&self) -> Result<usize> {
-        let horizon = wall_ms()
-            .saturating_sub(u64::try_from(MEMORY_OF_DELETED.as_millis()).unwrap_or(u64::MAX));
-        self.forget(|info| info.deleted && info.version.0 < horizon)
-            .await
-    }
-
-    async fn forget(&self, is_over: impl Fn(&BlobInfo) -> bool + Send + Sync) -> Result<usize> {
-        let mut forgotten = 0;
+    /// Removes the blobs and tombstones that are over.
+    pub(super) async fn forget(
+        &self,
+        is_over: impl Fn(&BlobInfo) -> bool + Send + Sync,
+    ) -> Result<()> {
         for name in self.names("").await? {
             let _lock = self.lock().await?;
-            match self.header(&name).await {
-                Ok(info) if is_over(&info) => {
-                    fs::remove_file(self.path(&name))
-                        .await
-                        .map_err(Error::storage(format!("forget blob {name}")))?;
-                    forgotten += 1;
-                }
-                _ => {}
+            if self.header(&name).await.is_ok_and(|info| is_over(&info)) {
+                let removed = fs::remove_file(self.path(&name)).await;
+                removed.map_err(Error::storage(format!("forget blob {name}")))?;
             }
         }
-        Ok(forgotten)
+        Ok(())
     }
 
     fn path(&self, name: &BlobName) -> PathBuf {
@@ -157,7 +136,8 @@ impl FsBlobStore {
         Ok(names)
     }
 
-    async fn header(&self, name: &BlobName) -> Result<BlobInfo> {
+    /// The metadata of `name`, also of a tombstone.
+    pub(super) async fn header(&self, name: &BlobName) -> Result<BlobInfo> {
         Ok(self.open_file(name).await?.1)
     }
 
@@ -319,14 +299,8 @@ impl BlobStore for FsBlobStore {
         if info.deleted {
             return Err(Error::NotFound { name: name.clone() });
         }
-        let state = Reading {
-            file,
-            hasher: Hasher::default(),
-            left: info.size,
-            info: info.clone(),
-        };
-        let body = futures::stream::try_unfold(Some(state), read_chunk).boxed();
-        Ok(Blob { info, body })
+        let body = chunks(file, format!("read blob {name}"));
+        Ok(Blob::checked(info, body))
     }
 
     async fn head(&self, name: &BlobName) -> Result<BlobInfo> {
@@ -382,49 +356,6 @@ impl BlobStore for FsBlobStore {
         }
         Ok(Page { blobs, more: false })
     }
-}
-
-struct Reading {
-    file: File,
-    hasher: Hasher,
-    left: u64,
-    info: BlobInfo,
-}
-
-/// The next bytes. The last ones are given out only when the checksum of all is right.
-async fn read_chunk(state: Option<Reading>) -> Result<Option<(bytes::Bytes, Option<Reading>)>> {
-    let Some(mut state) = state else {
-        return Ok(None);
-    };
-    let corrupt = |why: &str| Error::Corrupt {
-        name: state.info.name.clone(),
-        why: why.to_owned(),
-    };
-    let want = usize::try_from(state.left).unwrap_or(CHUNK).min(CHUNK);
-    let mut chunk = BytesMut::with_capacity(want);
-    while chunk.len() < want {
-        let read = (&mut state.file)
-            .take((want - chunk.len()) as u64)
-            .read_buf(&mut chunk)
-            .await
-            .map_err(Error::storage(format!("read blob {}", state.info.name)))?;
-        if read == 0 {
-            return Err(corrupt("it ends early"));
-        }
-    }
-    state.hasher.update(&chunk);
-    state.left -= chunk.len() as u64;
-    if state.left > 0 {
-        return Ok(Some((chunk.freeze(), Some(state))));
-    }
-    let sha256 = std::mem::take(&mut state.hasher).finish();
-    if sha256 != state.info.sha256 {
-        return Err(corrupt(&format!(
-            "its SHA-256 is {sha256} where {} was written",
-            state.info.sha256
-        )));
-    }
-    Ok((!chunk.is_empty()).then(|| (chunk.freeze(), None)))
 }
 
 /// A blob on its way in; dropped before its commit, it leaves nothing.

@@ -16,8 +16,8 @@ use crate::{Error, Result};
 #[derive(Debug)]
 pub(super) struct Subnet {
     backend: Arc<dyn Backend>,
-    range: AddressRange,
-    first: Ipv4Addr,
+    pub(super) range: AddressRange,
+    pub(super) first: Ipv4Addr,
     lease: LeaseId,
     holder: Holder,
 }
@@ -72,13 +72,13 @@ impl Subnet {
     ) -> Result<Self> {
         let range = agree(&**backend, range).await?;
         if let Some(peer) = peer.filter(|peer| range.contains(peer.addr)) {
-            return Err(Error::Invalid {
-                what: format!("range of addresses {range}"),
-                why: format!(
+            return Err(Error::invalid(
+                format!("range of addresses {range}"),
+                format!(
                     "this host has one of them in another network, {}: begin the cell anew with another range, as in --network 10.64.0.0/16",
                     peer.addr
                 ),
-            });
+            ));
         }
         let taken = list_all(&**backend, &NetworkKey::subnets()).await;
         let taken = taken.map_err(failed)?;
@@ -111,7 +111,7 @@ impl Subnet {
             .collect();
         for number in 0..range.hosts() {
             // Hosts of other cells on this machine begin elsewhere.
-            subnet.first = range.subnet(devices.number().wrapping_add(number));
+            subnet.first = range.subnet(devices.number.wrapping_add(number));
             if taken.contains(&subnet.first) || devices.is_in_use(subnet.first).await? {
                 continue;
             }
@@ -120,13 +120,13 @@ impl Subnet {
                 written => return written.map(|()| subnet).map_err(failed),
             }
         }
-        Err(Error::Invalid {
-            what: format!("range of addresses {range}"),
-            why: format!(
+        Err(Error::invalid(
+            format!("range of addresses {range}"),
+            format!(
                 "all {} subnets are taken: it has room for no more hosts",
                 range.hosts()
             ),
-        })
+        ))
     }
 
     /// Takes a new lease, and the subnet with it.
@@ -154,18 +154,6 @@ impl Subnet {
 
     fn key(&self) -> Key {
         NetworkKey::Subnet(self.first).key()
-    }
-
-    pub(super) fn backend(&self) -> Arc<dyn Backend> {
-        Arc::clone(&self.backend)
-    }
-
-    pub(super) fn range(&self) -> AddressRange {
-        self.range
-    }
-
-    pub(super) fn first(&self) -> Ipv4Addr {
-        self.first
     }
 
     /// Tells other hosts of jobs: those that have come, and those that have gone.
@@ -244,12 +232,10 @@ async fn agree(backend: &dyn Backend, wanted: Option<AddressRange>) -> Result<Ad
     let text = entry.map(|entry| String::from_utf8_lossy(&entry.value).into_owned());
     let agreed: AddressRange = text.unwrap_or_default().parse()?;
     match wanted {
-        Some(wanted) if wanted != agreed => Err(Error::Invalid {
-            what: format!("range of addresses {wanted}"),
-            why: format!(
-                "the jobs of this cell have addresses of {agreed}: give the host the same"
-            ),
-        }),
+        Some(wanted) if wanted != agreed => Err(Error::invalid(
+            format!("range of addresses {wanted}"),
+            format!("the jobs of this cell have addresses of {agreed}: give the host the same"),
+        )),
         _ => Ok(agreed),
     }
 }

@@ -135,7 +135,7 @@ kinds! {
     Drain = "drain",
     /// A log drain was removed; [`Drain`](super::Drain).
     DrainDeletion = "drain_deletion",
-    /// The roles or tokens of an account have changed.
+    /// The roles or tokens of an account have changed; its open streams check their rights.
     Access = "access",
     /// An app has moved to another team; its [`Place`](super::Place)s before and after.
     AppMove = "app_move",

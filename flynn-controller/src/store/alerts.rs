@@ -3,7 +3,7 @@
 use flynn_discovery::backend::{Condition, Key, Prefix};
 use serde::{Deserialize, Serialize};
 
-use super::{NewEvent, Store, Txn, key, prefix, values};
+use super::{Store, Txn, key, prefix, values};
 use crate::{
     Error, Result,
     alert::{Target, ledger::Ledger},
@@ -62,11 +62,10 @@ impl Store {
             if let Some(app) = app {
                 self.expect_alive(&mut txn, app).await?;
             }
-            let event = NewEvent::new(EventKind::AlertReceiver, &shown.app, &shown.id, shown);
             txn.expect(&key, Condition::Absent)
                 .put(key.clone(), new)
                 .changed("alert receiver", (), &shown.url)
-                .event(event);
+                .event(EventKind::AlertReceiver, &shown.app, &shown.id, shown);
             Ok((txn, ()))
         })
         .await
@@ -77,11 +76,10 @@ impl Store {
         self.change("the receivers", || async {
             let stored = self.read::<Receiver>(&key).await?.ok_or_else(missing)?;
             let shown = stored.value.shown.clone();
-            let event = NewEvent::new(EventKind::AlertReceiverDeletion, app, id, &shown);
             let mut txn = Txn::default();
             txn.unchanged(&stored)
                 .delete(key.clone())
-                .event(event)
+                .event(EventKind::AlertReceiverDeletion, app, id, &shown)
                 .changed("alert receiver", &shown.url, ());
             Ok((txn, shown))
         })

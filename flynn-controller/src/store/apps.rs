@@ -4,7 +4,7 @@ use flynn_discovery::backend::{Condition, Key};
 use flynn_router::Route;
 
 use super::{
-    NewEvent, Store, Stored, Txn,
+    Store, Stored, Txn,
     deployments::{self, deploying_key, plan_failure},
     drains::{DrainScope, drains_prefix},
     key, prefix,
@@ -282,7 +282,7 @@ impl Store {
                 .delete(name_key(stored.value.first_name())?)
                 .delete(deploying_key(id)?)
                 .delete(deletion_key(id)?)
-                .event(NewEvent::new(EventKind::AppDeletion, id, id, &deletion));
+                .event(EventKind::AppDeletion, id, id, &deletion);
             Ok((txn, ()))
         })
         .await
@@ -294,14 +294,14 @@ impl Txn {
     pub(super) fn app_changed(&mut self, before: Option<&App>, after: &App) {
         let told = after.clone().without_webhook();
         self.changed("app", before.cloned().map(App::without_webhook), &told)
-            .event(NewEvent::new(EventKind::App, &after.id, &after.id, &told));
+            .event(EventKind::App, &after.id, &after.id, &told);
         let Some(before) = before else { return };
         if before.meta.get(App::WEBHOOK) != after.meta.get(App::WEBHOOK) {
             self.changed("app.webhook", (), "changed");
         }
         if before.team != after.team {
             let places = [before, after].map(Place::from);
-            self.event(NewEvent::new(EventKind::AppMove, "", &after.id, &places));
+            self.event(EventKind::AppMove, "", &after.id, &places);
         }
     }
 }

@@ -11,16 +11,16 @@ use flynn_sched::remote::log_drain::LogDrain;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    NewEvent, Store, Stored, Txn,
+    Store, Stored, Txn,
     apps::{app_key, name_key},
     drains::{DrainScope, drains_prefix, is_copy},
-    formations::{formation_key, scale_event},
+    formations::formation_key,
     key, prefix,
     releases::{index_key, last_number_key},
 };
 use crate::{
     Error, Result,
-    model::{App, EventKind, Formation, Release, Resource, Scale, Time, Volume},
+    model::{App, Counts, EventKind, Formation, Release, Resource, Time, Volume},
     reconcile::{services, web_service},
     secret,
 };
@@ -215,13 +215,8 @@ impl Store {
                 }
             }
             for formation in &tombstone.formations {
-                let scale = Scale {
-                    processes: formation.processes.clone(),
-                    release: formation.release.clone(),
-                    ..Scale::default()
-                };
                 txn.put(formation_key(&app.id, &formation.release)?, formation)
-                    .event(scale_event(&app.id, &scale));
+                    .scaled(formation, &Counts::new());
             }
             self.plan_team_drains(&mut txn, app).await?;
             for drain in tombstone.drains.iter().filter(|it| !is_copy(&it.id)) {
@@ -311,7 +306,7 @@ impl Store {
             };
             self.plan_volumes(&mut txn, &app.id, &expire).await?;
             let told = app.clone().without_webhook();
-            txn.event(NewEvent::new(EventKind::AppPurge, &app.id, &app.id, &told));
+            txn.event(EventKind::AppPurge, &app.id, &app.id, &told);
             Ok((txn, ()))
         })
         .await

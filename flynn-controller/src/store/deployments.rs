@@ -5,9 +5,9 @@ use std::collections::btree_map::Entry;
 use flynn_discovery::backend::{Condition, Key, Revision};
 
 use super::{
-    MAX_FINISHED_DEPLOYMENTS, NewEvent, Store, Stored, Txn,
+    MAX_FINISHED_DEPLOYMENTS, Store, Stored, Txn,
     claims::claim_key,
-    formations::{check_types, empty_formation, formation_key, scale_event},
+    formations::{check_types, empty_formation, formation_key},
     key, prefix,
 };
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
     deploy::{CANARY, DEFAULT_STRATEGY, DEFAULT_TIMEOUT, Rollout, Wait, has_jobs},
     model::{
         App, Counts, Deployment, DeploymentEvent, DeploymentStatus, EventKind, Formation,
-        NewDeployment, ProcessType, Release, Scale, Time,
+        NewDeployment, ProcessType, Release, Time,
     },
     store::{Claim, DeploymentRecord},
 };
@@ -126,7 +126,7 @@ let present = old.as_ref().map(|old| old.value.clone());
             }
             txn.put(index_key(&deployment.id)?, &app.id)
                 .put(record_key(&app.id, &deployment.id)?, &record)
-                .event(status_event(deployment));
+                .status_changed(deployment);
             Ok((txn, record.deployment))
         })
         .await
@@ -193,12 +193,7 @@ let present = old.as_ref().map(|old| old.value.clone());
             }
             txn.put(stored.key, &record);
             for event in &events {
-                txn.event(NewEvent::new(
-                    EventKind::Deployment,
-                    app,
-                    &deployment.id,
-                    event,
-                ));
+                txn.event(EventKind::Deployment, app, &deployment.id, event);
             }
             if deployment.status == DeploymentStatus::Complete {
                 if let Some(old) = &deployment.old_release {
@@ -256,7 +251,7 @@ let present = old.as_ref().map(|old| old.value.clone());
             let mut txn = Txn::default();
             txn.unchanged(&stored)
                 .put(stored.key.clone(), &record)
-                .event(status_event(&record.deployment));
+                .status_changed(&record.deployment);
             Ok((txn, record.deployment))
         })
         .await
@@ -291,12 +286,8 @@ let present = old.as_ref().map(|old| old.value.clone());
                 .await?;
             if let Some(before) = &stored.value.before {
                 let key = formation_key(app, &before.release)?;
-                let scale = Scale {
-                    prev_processes: stored.value.rollout.old.clone(),
-                    processes: before.processes.clone(),
-                    release: before.release.clone(),
-                };
-                txn.put(key, before).event(scale_event(app, &scale));
+                txn.put(key, before)
+                    .scaled(before, &stored.value.rollout.old);
             }
             Ok((txn, failed))
         })
@@ -359,13 +350,9 @@ let present = old.as_ref().map(|old| old.value.clone());
         if release == deployment.new_release {
             formation.tags = deployment.tags.clone();
         }
-        let scale = Scale {
-            prev_processes: std::mem::replace(&mut formation.processes, counts.clone()),
-            processes: counts.clone(),
-            release: release.to_owned(),
-        };
+        let before = std::mem::replace(&mut formation.processes, counts.clone());
         formation.updated_at = Some(now);
-        txn.put(key, &formation).event(scale_event(app, &scale));
+        txn.put(key, &formation).scaled(&formation, &before);
         Ok(())
     }
 }
@@ -386,7 +373,7 @@ pub(super) fn plan_failure(
     txn.unchanged(stored)
         .put(stored.key.clone(), &record)
         .delete(deploying_key(&record.deployment.app)?)
-        .event(status_event(&record.deployment));
+        .status_changed(&record.deployment);
     Ok(record.deployment)
 }
 
@@ -458,22 +445,20 @@ fn new_record(
     }
 }
 
-fn status_event(deployment: &Deployment) -> NewEvent {
-    let event = DeploymentEvent {
-        app: deployment.app.clone(),
-        deployment: deployment.id.clone(),
-        release: deployment.new_release.clone(),
-        status: deployment.status,
-        error: deployment.error.clone().unwrap_or_default(),
-        last_lines: deployment.last_lines.clone(),
-        ..DeploymentEvent::default()
-    };
-    NewEvent::new(
-        EventKind::Deployment,
-        &deployment.app,
-        &deployment.id,
-        &event,
-    )
+impl Txn {
+    fn status_changed(&mut self, deployment: &Deployment) {
+        let event = DeploymentEvent {
+            app: deployment.app.clone(),
+            deployment: deployment.id.clone(),
+            release: deployment.new_release.clone(),
+            status: deployment.status,
+            error: deployment.error.clone().unwrap_or_default(),
+            last_lines: deployment.last_lines.clone(),
+            ..DeploymentEvent::default()
+        };
+        let Deployment { app, id, .. } = deployment;
+        self.event(EventKind::Deployment, app, id, &event);
+    }
 }
 
 pub(super) fn index_key(id: &str) -> Result<Key> {

@@ -8,7 +8,7 @@ use flynn_sched::{
     remote::log_drain::{DrainedApp, LogDrain},
 };
 
-use super::{NewEvent, Store, Txn, prefix, values};
+use super::{Store, Txn, prefix, values};
 use crate::{
     Error, Result,
     model::{App, Drain, EventKind, Time},
@@ -49,10 +49,11 @@ impl Store {
             if let DrainScope::App(app) = of {
                 self.expect_alive(&mut txn, app).await?;
             }
+            let told = shown(drain);
             txn.expect(&key, Condition::Absent)
                 .put(key.clone(), drain)
                 .changed("drain", (), &drain.shown_url)
-                .event(event(EventKind::Drain, drain));
+                .event(EventKind::Drain, &told.app, &told.id, &told);
             Ok((txn, ()))
         })
         .await
@@ -67,11 +68,11 @@ impl Store {
         let key = drains_prefix(of)?.key(id).map_err(|_| missing())?;
         self.change("the drains", || async {
             let stored = self.read::<LogDrain>(&key).await?.ok_or_else(missing)?;
-            let mut txn = Txn::default();
+            let (mut txn, told) = (Txn::default(), shown(&stored.value));
             txn.unchanged(&stored)
                 .delete(key.clone())
                 .changed("drain", &stored.value.shown_url, ())
-                .event(event(EventKind::DrainDeletion, &stored.value));
+                .event(EventKind::DrainDeletion, &told.app, &told.id, &told);
             Ok((txn, stored.value))
         })
         .await
@@ -148,11 +149,6 @@ pub(crate) fn shown(drain: &LogDrain) -> Drain {
         created_at: Some(Time::from_millis(drain.created_ms)),
         ..Drain::default()
     }
-}
-
-fn event(kind: EventKind, drain: &LogDrain) -> NewEvent {
-    let drain = shown(drain);
-    NewEvent::new(kind, &drain.app, &drain.id, &drain)
 }
 
 pub(super) fn drains_prefix(of: DrainScope<'_>) -> Result<Prefix> {

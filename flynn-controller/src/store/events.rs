@@ -29,7 +29,7 @@ impl Store {
     /// Records what happened to something that is kept elsewhere, such as a route.
     pub async fn record(&self, event: NewEvent) -> Result<Event> {
         let mut txn = Txn::default();
-        txn.event(event);
+        txn.events.push(event);
         match self.commit(&txn).await? {
             Outcome::Done(events) => Ok(events.into_iter().next().expect("one event was written")),
             Outcome::Stale => unreachable!("nothing was expected of any key"),

@@ -3,7 +3,7 @@
 use flynn_discovery::backend::{Condition, Key};
 
 use super::{
-    NewEvent, Store, Stored, Txn,
+    Store, Stored, Txn,
     deployments::{deploying_key, mark_served},
     key,
     releases::release_key,
@@ -112,25 +112,16 @@ impl Store {
         }
         let formation_key = formation_key(&app.id, &release.id)?;
         txn.unchanged_or_absent(&formation_key, stored.as_ref());
-        let scale = Scale {
-            prev_processes: request.old_processes.clone().unwrap_or_default(),
-            processes: formation.processes.clone(),
-            release: release.id.clone(),
-        };
-        txn.changed("scale", &scale.prev_processes, &scale.processes)
-            .changed("tags", &request.old_tags, &formation.tags);
+        let before = request.old_processes.clone().unwrap_or_default();
+        txn.changed("scale", &before, &formation.processes);
+        txn.changed("tags", &request.old_tags, &formation.tags);
         for name in &request.restart {
             txn.changed("restart", (), name);
         }
         txn.put(last_key, &request)
             .put(formation_key, &formation)
-            .event(NewEvent::new(
-                EventKind::ScaleRequest,
-                &app.id,
-                &request.id,
-                &request,
-            ))
-            .event(scale_event(&app.id, &scale));
+            .event(EventKind::ScaleRequest, &app.id, &request.id, &request)
+            .scaled(&formation, &before);
         Ok(request)
     }
 
@@ -170,14 +161,8 @@ impl Store {
             let mut release = self.release_of(&done.app, &done.release).await?;
             mark_served(&mut txn, &mut release);
         }
-        txn.unchanged(&stored)
-            .put(stored.key.clone(), &done)
-            .event(NewEvent::new(
-                EventKind::ScaleRequest,
-                &done.app,
-                &done.id,
-                &done,
-            ));
+        txn.unchanged(&stored).put(stored.key.clone(), &done);
+        txn.event(EventKind::ScaleRequest, &done.app, &done.id, &done);
         // On a conflict the other writer has recorded the event.
         self.commit(&txn).await.map(|_| ())
     }
@@ -220,13 +205,9 @@ impl Store {
                 cancel(txn, last.value, Time::now());
             }
         }
-        let scale = Scale {
-            prev_processes: stored.value.processes.clone(),
-            processes: Counts::new(),
-            release: release.clone(),
-        };
+        let nothing = empty_formation(app, release, Time::now());
         txn.delete(stored.key.clone())
-            .event(scale_event(app, &scale));
+            .scaled(&nothing, &stored.value.processes);
         Ok(())
     }
 
@@ -266,7 +247,7 @@ fn cancel(txn: &mut Txn, mut request: ScaleRequest, now: Time) {
     request.state = ScaleState::Cancelled;
     request.updated_at = Some(now);
     for kind in [EventKind::ScaleRequestCancelation, EventKind::ScaleRequest] {
-        txn.event(NewEvent::new(kind, &request.app, &request.id, &request));
+        txn.event(kind, &request.app, &request.id, &request);
     }
 }
 
@@ -279,9 +260,17 @@ pub(super) fn empty_formation(app: &str, release: &str, now: Time) -> Formation 
     }
 }
 
-pub(super) fn scale_event(app: &str, scale: &Scale) -> NewEvent {
-    let object_id = format!("{app}:{}", scale.release);
-    NewEvent::new(EventKind::Scale, app, object_id, scale)
+impl Txn {
+    /// Adds the event that a formation has other counts than `before`.
+    pub(super) fn scaled(&mut self, formation: &Formation, before: &Counts) -> &mut Self {
+        let Formation { app, release, .. } = formation;
+        let scale = Scale {
+            prev_processes: before.clone(),
+            processes: formation.processes.clone(),
+            release: release.clone(),
+        };
+        self.event(EventKind::Scale, app, &format!("{app}:{release}"), &scale)
+    }
 }
 
 /// All these process types must be those of the release.

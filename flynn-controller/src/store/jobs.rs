@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flynn_discovery::backend::{Condition, Key};
 
-use super::{MAX_FINISHED_JOBS, NewEvent, Store, Stored, Txn, apps::app_key, key, prefix};
+use super::{MAX_FINISHED_JOBS, Store, Stored, Txn, apps::app_key, key, prefix};
 use crate::{
     Result,
     model::{EventKind, Job, JobState},
@@ -64,13 +64,13 @@ impl Store {
                         // However soon a job was started, clients are told of it from its beginning.
                         if !matches!(job.state, JobState::Pending | JobState::Blocked) {
                             let pending = pending(job);
-                            txn.event(NewEvent::new(EventKind::Job, app, &job.uuid, &pending));
+                            txn.event(EventKind::Job, app, &job.uuid, &pending);
                         }
                     }
                 }
                 is_changed = true;
                 txn.put(key, *job)
-                    .event(NewEvent::new(EventKind::Job, app, &job.uuid, *job));
+                    .event(EventKind::Job, app, &job.uuid, *job);
             }
             if !is_changed {
                 return Ok((Txn::default(), ()));

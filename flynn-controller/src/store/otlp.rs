@@ -3,7 +3,7 @@
 use flynn_sched::remote::log_drain::Resource;
 use serde::{Deserialize, Serialize};
 
-use super::{NewEvent, Store, Txn, key};
+use super::{Store, Txn, key};
 use crate::{
     Error, Result,
     model::{EventKind, MetricsExport, Time},
@@ -37,7 +37,7 @@ impl Store {
             let shown = export.map(|export| &export.shown);
             let before = self.export().await?.map(|it| it.shown.url);
             txn.changed("otlp", before, shown.map(|it| &it.url));
-            txn.event(NewEvent::new(EventKind::MetricsExport, "", "otlp", &shown));
+            txn.event(EventKind::MetricsExport, "", "otlp", &shown);
             Ok((txn, ()))
         })
         .await

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    NewEvent, Store, Txn,
+    Store, Txn,
     drains::{DrainScope, drains_prefix},
     key, prefix,
     quotas::quota_key,
@@ -102,7 +102,8 @@ impl Store {
                 txn.changed(&format!("{what}.password"), (), "changed");
             }
             if before != after {
-                txn.changed(&what, before, after).event(access_event(name));
+                txn.changed(&what, before, after)
+                    .event(EventKind::Access, "", name, &());
             }
             Ok((txn, changed.account))
         })
@@ -125,7 +126,7 @@ impl Store {
             txn.unchanged(&stored)
                 .delete(key.clone())
                 .changed(&what, stored.value.audited(), ())
-                .event(access_event(name));
+                .event(EventKind::Access, "", name, &());
             Ok((txn, ()))
         })
         .await
@@ -174,11 +175,6 @@ impl Store {
             .changed("team", name, ());
         self.commit(&txn).await.map(drop)
     }
-}
-
-/// Tells the open streams of an account to check their rights.
-fn access_event(account: &str) -> NewEvent {
-    NewEvent::new(EventKind::Access, "", account, &())
 }
 
 fn account_key(name: &str) -> Result<Key> {

@@ -4,7 +4,7 @@ use flynn_discovery::backend::Key;
 use flynn_sched::GroupId;
 use serde::{Deserialize, Serialize};
 
-use super::{NewEvent, Store, Txn, key};
+use super::{Store, Txn, key};
 use crate::{
     Result,
     model::{EventKind, Refusal, TeamLimits, TeamUsage, Time},
@@ -58,7 +58,7 @@ impl Store {
             }
             if after.limits != before.limits {
                 txn.changed("quota", before.limits, after.limits);
-                txn.event(NewEvent::new(EventKind::Quota, "", team, &after.limits));
+                txn.event(EventKind::Quota, "", team, &after.limits);
             }
             Ok((txn, ()))
         })

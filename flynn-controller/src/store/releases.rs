@@ -6,7 +6,7 @@ use flynn_discovery::backend::{Condition, Key};
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
-use super::{NewEvent, Store, Stored, Txn, apps::app_key, key, prefix, values};
+use super::{Store, Stored, Txn, apps::app_key, key, prefix, values};
 use crate::{
     Error, Result,
     model::{
@@ -49,12 +49,7 @@ impl Store {
             txn.expect(&unique, Condition::Absent)
                 .put(unique.clone(), &artifact.id)
                 .put(own, &artifact)
-                .event(NewEvent::new(
-                    EventKind::Artifact,
-                    "",
-                    &artifact.id,
-                    &artifact,
-                ));
+                .event(EventKind::Artifact, "", &artifact.id, &artifact);
             Ok((txn, artifact.clone()))
         })
         .await
@@ -131,12 +126,12 @@ impl Store {
             txn.put(last_number, &number)
                 .put(index.clone(), &app.id)
                 .put(release_key(&app.id, &release.id)?, &release)
-                .event(NewEvent::new(
+                .event(
                     EventKind::Release,
                     &app.id,
                     &release.id,
                     &release.without_env(),
-                ));
+                );
             Ok((txn, release))
         })
         .await
@@ -177,14 +172,8 @@ impl Store {
         };
         let before = told.prev_release.as_ref().map(Release::name);
         txn.changed("release", before, release.name());
-        txn.unchanged(stored)
-            .put(app_key(&app.id)?, &app)
-            .event(NewEvent::new(
-                EventKind::AppRelease,
-                &app.id,
-                &release.id,
-                &told,
-            ));
+        txn.unchanged(stored).put(app_key(&app.id)?, &app);
+        txn.event(EventKind::AppRelease, &app.id, &release.id, &told);
         Ok(())
     }
 
@@ -218,12 +207,7 @@ impl Store {
                 .unchanged(&target)
                 .delete(target.key.clone())
                 .delete(index_key(&target.value.id)?)
-                .event(NewEvent::new(
-                    EventKind::ReleaseDeletion,
-                    id,
-                    &target.value.id,
-                    &deletion,
-                ));
+                .event(EventKind::ReleaseDeletion, id, &target.value.id, &deletion);
             Ok((txn, ()))
         })
         .await

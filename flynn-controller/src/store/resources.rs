@@ -2,7 +2,7 @@
 
 use flynn_discovery::backend::{Condition, Key};
 
-use super::{NewEvent, Store, Stored, Txn, key, prefix, values};
+use super::{Store, Stored, Txn, key, prefix, values};
 use crate::{
     Error, Result,
     model::{EventKind, Provider, Resource, Time},
@@ -27,12 +27,8 @@ impl Store {
             let what = format!("provider {}", provider.name);
             self.expect_new(&mut txn, &path, &what).await?;
             txn.changed("provider", (), &provider.name);
-            txn.put(path.clone(), &provider).event(NewEvent::new(
-                EventKind::Provider,
-                "",
-                &provider.id,
-                &provider,
-            ));
+            txn.put(path.clone(), &provider);
+            txn.event(EventKind::Provider, "", &provider.id, &provider);
             Ok((txn, provider.clone()))
         })
         .await
@@ -175,7 +171,7 @@ fn plan_write(txn: &mut Txn, stored: &Stored<Resource>, after: &Resource, app: &
     txn.unchanged(stored)
         .changed(&what, stored.value.without_env(), after.without_env())
         .put(stored.key.clone(), after)
-        .event(NewEvent::new(kind, app, &after.id, &after.without_env()));
+        .event(kind, app, &after.id, &after.without_env());
 }
 
 fn resource_key(name: &str) -> Result<Key> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use flynn_discovery::backend::Condition;
 use flynn_router::{DiscoveryRouteStore, Route, RouteStore as _};
 
-use super::{NewEvent, Store, Txn, apps::deletion_key};
+use super::{Store, Txn, apps::deletion_key};
 use crate::{Error, Result, model::EventKind, store::Deletion};
 
 impl Store {
@@ -42,20 +42,22 @@ impl Store {
     /// Removes a route of an app, if it is there. That of an app which is being deleted is noted for the event of the end.
     pub(crate) async fn remove_route(&self, app: &str, route: &Route) -> Result<()> {
         let routes = self.routes();
-        let removed = event(EventKind::RouteDeletion, app, route);
+        let id = route.id.uuid.to_string();
+        let removed = serde_json::to_value(route).expect("a route is JSON");
         self.change(app, || async {
             let change = routes.plan_removal(&route.id, Condition::Any).await?;
             if change.ops.is_empty() {
                 return Ok((Txn::default(), ()));
             }
             let mut txn = Txn::default();
-            txn.route(change).event(removed.clone());
+            txn.route(change)
+                .event(EventKind::RouteDeletion, app, &id, route);
             txn.changed("route", route.rule.to_string(), ());
             if let Some(mut deletion) = self.read::<Deletion>(&deletion_key(app)?).await? {
                 self.plan_kept_route(&mut txn, app, route).await?;
                 // The record must stay small enough to be stored, or the deletion would never end.
-                if deletion.json.len() + removed.data.to_string().len() < MAX_DELETION_BYTES {
-                    deletion.value.routes.push(removed.data.clone());
+                if deletion.json.len() + removed.to_string().len() < MAX_DELETION_BYTES {
+                    deletion.value.routes.push(removed.clone());
                 }
                 txn.unchanged(&deletion)
                     .put(deletion.key.clone(), &deletion.value);
@@ -76,7 +78,7 @@ impl Store {
         let change = self.routes().plan(route.clone(), condition).await?;
         txn.route(change);
         let route = route.clone().without_password();
-        txn.event(event(EventKind::Route, app, &route));
+        txn.event(EventKind::Route, app, &route.id.uuid.to_string(), &route);
         match self.routes().get(&route.id).await? {
             Some(before) => {
                 let what = format!("route {}", route.rule);
@@ -86,10 +88,6 @@ impl Store {
         };
         Ok(())
     }
-}
-
-fn event(kind: EventKind, app: &str, route: &Route) -> NewEvent {
-    NewEvent::new(kind, app, route.id.uuid.to_string(), route)
 }
 
 /// Routes that would make the record of an app's deletion larger than this are left out of it.

@@ -2,7 +2,7 @@
 
 use flynn_discovery::backend::Condition;
 
-use super::{NewEvent, Outcome, Store, Txn, key};
+use super::{Outcome, Store, Txn, key};
 use crate::{
     Error, Result,
     model::{EventKind, Key},
@@ -27,7 +27,7 @@ impl Store {
             txn.changed("key", (), ssh.fingerprint());
             txn.expect(&path, Condition::Absent)
                 .put(path.clone(), &ssh)
-                .event(NewEvent::new(EventKind::Key, "", &ssh.id, &ssh));
+                .event(EventKind::Key, "", &ssh.id, &ssh);
             Ok((txn, ssh.clone()))
         })
         .await
@@ -40,12 +40,9 @@ impl Store {
         let stored = self.read::<Key>(&path).await?.ok_or_else(missing)?;
         let mut txn = Txn::default();
         txn.changed("key", stored.value.fingerprint(), ());
-        txn.unchanged(&stored).delete(path).event(NewEvent::new(
-            EventKind::KeyDeletion,
-            "",
-            id,
-            &stored.value,
-        ));
+        txn.unchanged(&stored)
+            .delete(path)
+            .event(EventKind::KeyDeletion, "", id, &stored.value);
         match self.commit(&txn).await? {
             Outcome::Done(_) => Ok(()),
             // A key is written once and removed once.

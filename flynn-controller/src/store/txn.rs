@@ -27,7 +27,7 @@ pub(super) struct Txn {
     ops: BTreeMap<Key, Op>,
     /// The records as they were read. One that is written again keeps the fields that only a later release knows.
     read: BTreeMap<Key, (Bytes, Rewrite)>,
-    events: Vec<NewEvent>,
+    pub(super) events: Vec<NewEvent>,
     /// What the audit log says of it.
     pub(super) changed: Vec<Change>,
 }
@@ -82,8 +82,15 @@ impl Txn {
         self
     }
 
-    pub(super) fn event(&mut self, event: NewEvent) -> &mut Self {
-        self.events.push(event);
+    /// Adds an event about `object`. `app` may be empty.
+    pub(super) fn event(
+        &mut self,
+        kind: EventKind,
+        app: &str,
+        id: &str,
+        object: &impl Serialize,
+    ) -> &mut Self {
+        self.events.push(NewEvent::new(kind, app, id, object));
         self
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use flynn_discovery::backend::{Condition, Key, list_all};
 
-use super::{NewEvent, Store, Stored, Txn, key, prefix};
+use super::{Store, Stored, Txn, key, prefix};
 use crate::{
     Result,
     model::{App, EventKind, Time, Volume},
@@ -100,9 +100,8 @@ impl Store {
             return Ok(after);
         }
         for volume in after.iter().filter(|volume| !before.contains(volume)) {
-            let event = NewEvent::new(EventKind::Volume, &volume.app, &volume.id, volume);
             let was = before.iter().find(|was| was.id == volume.id);
-            txn.event(event)
+            txn.event(EventKind::Volume, &volume.app, &volume.id, volume)
                 .changed(&format!("volume {}", volume.path), was, volume);
         }
         match after.is_empty() {

@@ -211,7 +211,7 @@ impl Store {
 
     /// The releases of an app, or of all, newest first.
     pub async fn releases(&self, app: Option<&str>) -> Result<Vec<Release>> {
-        self.list_of("releases", app).await
+        self.list_of("state/releases", app).await
     }
 
     /// One formation.
@@ -221,7 +221,7 @@ impl Store {
 
     /// The formations of an app, or of all, newest first.
     pub async fn formations(&self, app: Option<&str>) -> Result<Vec<Formation>> {
-        self.list_of("formations", app).await
+        self.list_of("state/formations", app).await
     }
 
     /// One deployment.
@@ -236,18 +236,14 @@ impl Store {
 
     /// The deployments of an app, or of all, newest first.
     pub(crate) async fn deployments_of(&self, app: Option<&str>) -> Result<Vec<Deployment>> {
-        let records: Vec<DeploymentRecord> = self.list_of("deployments", app).await?;
+        let records: Vec<DeploymentRecord> = self.list_of("state/deployments", app).await?;
         Ok(records.into_iter().map(|it| it.deployment).collect())
     }
 
     /// The recorded jobs of an app, or of all. Of those that are over, the newest [`MAX_FINISHED_JOBS`] of an app
     /// are kept.
     pub async fn jobs(&self, app: Option<&str>) -> Result<Vec<Job>> {
-        let prefix = match app {
-            Some(app) => prefix(format_args!("jobs/{app}"))?,
-            None => prefix("jobs")?,
-        };
-        self.list(&prefix).await.map(values)
+        self.list_of("jobs", app).await
     }
 
     /// One SSH key.
@@ -296,13 +292,13 @@ impl Store {
     async fn list<T: DeserializeOwned>(&self, prefix: &Prefix) -> Result<Vec<Stored<T>>> {
         let mut entries = list_all(&*self.backend, prefix).await?;
         entries.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.key.cmp(&b.key)));
-        let readable = entries.iter().filter_map(|entry| {
-            let parsed = Stored::parse(entry);
-            parsed
-                .inspect_err(|error| tracing::error!(%error, "a record is left out"))
-                .ok()
-        });
-        Ok(readable.collect())
+        Ok(entries.iter().filter_map(Stored::readable).collect())
+    }
+
+    /// The records below `path` that belong to an app, or all of them, newest first.
+    async fn list_of<T: DeserializeOwned>(&self, path: &str, app: Option<&str>) -> Result<Vec<T>> {
+        let prefix = app.map_or_else(|| prefix(path), |app| prefix(format!("{path}/{app}")))?;
+        self.list(&prefix).await.map(values)
     }
 
     /// The app with this id or name, or an error that names it.
@@ -335,6 +331,12 @@ impl<T: DeserializeOwned> Stored<T> {
             value,
             version: entry.version,
         })
+    }
+
+    /// `None` for a record that cannot be read, which is logged.
+    fn readable(entry: &Entry) -> Option<Self> {
+        let log = |error: &Error| tracing::error!(%error, "a record is left out");
+        Self::parse(entry).inspect_err(log).ok()
     }
 }
 

@@ -140,7 +140,8 @@ let present = old.as_ref().map(|old| old.value.clone());
             return Ok(Formation::default());
         };
         let is_stopped = !next.processes.is_empty() && !next.is_active();
-        let records: Vec<DeploymentRecord> = self.list_of("deployments", Some(&app.id)).await?;
+        let records: Vec<DeploymentRecord> =
+            self.list_of("state/deployments", Some(&app.id)).await?;
         for past in records.into_iter().filter_map(|record| record.before) {
             for (name, count) in past.processes {
                 if let Entry::Vacant(missing) = next.processes.entry(name) {

@@ -255,17 +255,13 @@ async fn announce(
         backoff.reset();
         // Subscribers read the events of the first snapshot themselves.
         let is_first = head.is_none();
-        for entry in entries {
-            match Stored::<txn::StoredEvent>::parse(&entry) {
-                Ok(stored) if head.is_none_or(|head| stored.value.event.id > head) => {
-                    head = Some(stored.value.event.id);
-                    if !is_first {
-                        // Nobody may be listening just now.
-                        let _ = announce.send(Arc::new(stored.value.event));
-                    }
+        for event in entries.iter().filter_map(readable) {
+            if head.is_none_or(|head| event.id > head) {
+                head = Some(event.id);
+                if !is_first {
+                    // Nobody may be listening just now.
+                    let _ = announce.send(Arc::new(event));
                 }
-                Ok(_) => {}
-                Err(error) => tracing::error!(%error, "an event is left out"),
             }
         }
         head.get_or_insert(0);
@@ -280,13 +276,12 @@ async fn page(backend: &dyn Backend, after: i64) -> Result<(Vec<Event>, Option<i
         ..ListOptions::default()
     };
     let page = backend.list(&prefix("events")?, options).await?;
-    let events = page.entries.iter().filter_map(|entry| {
-        Stored::<txn::StoredEvent>::parse(entry)
-            .inspect_err(|error| tracing::error!(%error, "an event is left out"))
-            .ok()
-            .map(|stored| stored.value.event)
-    });
+    let events = page.entries.iter().filter_map(readable);
     let last = page.entries.last().filter(|_| page.more);
     let last = last.and_then(|entry| entry.key.as_str().rsplit('/').next()?.parse().ok());
     Ok((events.collect(), last))
+}
+
+fn readable(entry: &Entry) -> Option<Event> {
+    Stored::<txn::StoredEvent>::readable(entry).map(|stored| stored.value.event)
 }

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use flynn_discovery::backend::{Condition, Key};
-use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
-use super::{Store, Stored, Txn, apps::app_key, key, prefix, values};
+use super::{Store, Stored, Txn, apps::app_key, key};
 use crate::{
     Error, Result,
     model::{
@@ -16,19 +15,6 @@ use crate::{
 };
 
 impl Store {
-    /// The records of a kind that belong to an app, or all of them, newest first.
-    pub(super) async fn list_of<T: DeserializeOwned>(
-        &self,
-        kind: &str,
-        app: Option<&str>,
-    ) -> Result<Vec<T>> {
-        let prefix = match app {
-            Some(app) => prefix(format_args!("state/{kind}/{app}"))?,
-            None => prefix(format_args!("state/{kind}"))?,
-        };
-        self.list(&prefix).await.map(values)
-    }
-
     /// Registers an artifact; the one with this kind, URI and app is returned if there is one.
     pub async fn create_artifact(&self, artifact: Artifact) -> Result<Artifact> {
         let unique = uri_key(&artifact)?;

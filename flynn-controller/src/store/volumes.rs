@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use flynn_discovery::backend::{Condition, Key, list_all};
+use flynn_discovery::backend::{Condition, Key};
 
-use super::{Store, Stored, Txn, key, prefix};
+use super::{Store, Txn, key, prefix};
 use crate::{
     Result,
     model::{App, EventKind, Time, Volume},
@@ -15,13 +15,8 @@ impl Store {
     /// The volumes of each app by its name, in the order in which they were made. Unreadable records are left out.
     pub async fn volumes(&self) -> Result<BTreeMap<String, Vec<Volume>>> {
         let below = prefix("state/volumes")?;
-        let entries = list_all(&*self.backend, &below).await?;
-        let volumes = entries.iter().filter_map(|entry| {
-            let app = below.strip(&entry.key).unwrap_or_default();
-            let stored = Stored::parse(entry)
-                .inspect_err(|error| tracing::error!(%error, "an app's volumes are left out"));
-            Some((app.to_owned(), stored.ok()?.value))
-        });
+        let volumes = self.list::<Vec<Volume>>(&below).await?.into_iter();
+        let volumes = volumes.filter_map(|it| Some((below.strip(&it.key)?.to_owned(), it.value)));
         Ok(volumes.collect())
     }
 

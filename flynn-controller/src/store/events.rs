@@ -7,7 +7,7 @@ use flynn_discovery::{
     backend::{Change, Entry, ListOptions, WatchEvent},
 };
 use futures::{
-    StreamExt as _,
+    StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
 use parking_lot::Mutex;
@@ -92,10 +92,8 @@ impl Store {
     ) -> BoxStream<'static, Result<Event>> {
         let store = self.clone();
         stream::once(async move { store.open(fit, after).await })
-            .flat_map(|opened| match opened {
-                Ok(follow) => stream::unfold(Some(follow), next).boxed(),
-                Err(error) => stream::once(async { Err(error) }).boxed(),
-            })
+            .map_ok(|follow| stream::try_unfold(follow, next))
+            .try_flatten()
             .boxed()
     }
 
@@ -128,36 +126,29 @@ struct Follow {
     next_page: Option<i64>,
 }
 
-async fn next(follow: Option<Follow>) -> Option<(Result<Event>, Option<Follow>)> {
-    let mut follow = follow?;
+async fn next(mut follow: Follow) -> Result<Option<(Event, Follow)>> {
     loop {
         if let Some(event) = follow.backlog.pop_front() {
             follow.seen = event.id;
             if follow.fit.admits(&event) {
-                return Some((Ok(event), Some(follow)));
+                return Ok(Some((event, follow)));
             }
-            continue;
-        }
-        if let Some(after) = follow.next_page {
-            match page(&*follow.hub.backend, after).await {
-                Ok((events, next_page)) => {
-                    follow.backlog.extend(events);
-                    follow.next_page = next_page;
-                    continue;
+        } else if let Some(after) = follow.next_page {
+            let (events, next_page) = page(&*follow.hub.backend, after).await?;
+            follow.backlog.extend(events);
+            follow.next_page = next_page;
+        } else {
+            match follow.live.recv().await {
+                Ok(event) if event.id > follow.seen => {
+                    follow.seen = event.id;
+                    if follow.fit.admits(&event) {
+                        return Ok(Some(((*event).clone(), follow)));
+                    }
                 }
-                Err(error) => return Some((Err(error), None)),
+                Ok(_) => {}
+                Err(broadcast::error::RecvError::Lagged(_)) => return Err(Error::Lagged),
+                Err(broadcast::error::RecvError::Closed) => return Ok(None),
             }
-        }
-        match follow.live.recv().await {
-            Ok(event) if event.id > follow.seen => {
-                follow.seen = event.id;
-                if follow.fit.admits(&event) {
-                    return Some((Ok((*event).clone()), Some(follow)));
-                }
-            }
-            Ok(_) => {}
-            Err(broadcast::error::RecvError::Lagged(_)) => return Some((Err(Error::Lagged), None)),
-            Err(broadcast::error::RecvError::Closed) => return None,
         }
     }
 }

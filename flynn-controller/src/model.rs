@@ -174,5 +174,30 @@ fn is_empty<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
+/// A list in the query of a URL: its items with commas between them. An empty list is left out.
+pub(crate) mod commas {
+    use serde::{
+        Deserialize as _, Deserializer, Serialize as _, Serializer,
+        de::{DeserializeOwned, value::StrDeserializer},
+    };
+
+    pub(crate) fn serialize<S: Serializer>(
+        items: &[impl ToString],
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        let items: Vec<String> = items.iter().map(ToString::to_string).collect();
+        (!items.is_empty()).then(|| items.join(",")).serialize(to)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+        from: D,
+    ) -> Result<Vec<T>, D::Error> {
+        let text = String::deserialize(from)?;
+        let items = text.split(',').filter(|item| !item.is_empty());
+        let items = items.map(StrDeserializer::<D::Error>::new);
+        items.map(T::deserialize).collect()
+    }
+}
+
 #[cfg(test)]
 mod tests;

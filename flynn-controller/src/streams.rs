@@ -5,11 +5,13 @@ use std::{collections::BTreeMap, fmt};
 use async_trait::async_trait;
 use flynn_sched::{Host, JobId, JobUsage, remote::log_drain::DrainStatus, spec::Volume};
 use futures::stream::BoxStream;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::{
     Result,
-    model::{NewExec, Time},
+    model::{NewExec, Time, commas},
 };
 
 /// The way to the hosts: to the output and the standard streams of jobs, and to volumes. The controller itself knows no host's
@@ -169,17 +171,21 @@ pub struct OutputLine {
 }
 
 /// Which lines of an app's jobs.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct LogQuery {
     /// Go on with new lines as they are written.
     pub follow: bool,
     /// At most so many of the lines that are there; all that are kept if absent.
     pub lines: Option<usize>,
     /// Only this job, by id or UUID.
+    #[serde(rename = "job_id")]
     pub job: Option<String>,
     /// Only this process type; empty for one-off jobs, `router` for the routers' lines about the app.
     pub process_type: Option<String>,
-    /// Only these streams (`stdout`, `stderr`, `init`); empty: all.
+    /// Only these streams (`stdout`, `stderr`, `init`), in a URL with commas between them; empty: all.
+    #[serde(rename = "stream_types", with = "commas")]
+    #[schemars(with = "Option<String>")]
     pub streams: Vec<String>,
     /// Only lines that contain this text.
     pub text: Option<String>,

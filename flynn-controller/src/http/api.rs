@@ -2,16 +2,17 @@
 
 use axum::{
     Router,
-    extract::Path,
+    extract::{Path, Query},
     routing::{MethodFilter, on},
 };
 use flynn_discovery::http::Json;
 use http::Method;
 
 use super::{
-    Client,
+    Client, EventQuery, LogQuery,
     client::{Answer, path},
     openapi::{Declared, schema_of},
+    query::with_query,
     server::{
         For, Object, Server, apps, auth, events, formations, jobs, logs, metrics, releases, routes,
         sinks, ssh_keys, volumes,
@@ -59,19 +60,19 @@ macro_rules! schema {
     };
 }
 
-/// The first operations are methods of the [`Platform`](crate::Platform), which are given the names in the path and the body. Behind
+/// The first operations are methods of the [`Platform`](crate::Platform), which are given the names in the path, the query and the body. Behind
 /// `by hand:` are those with a handler of their own, and a method of the client that is written by hand. A type behind `as` stands for one
 /// that cannot be described.
 macro_rules! operations {
     (
         $(
             $(#[doc = $doc:literal])+
-            $method:ident $path:literal $name:ident($($param:ident),*) $({$body:ty})? $(-> $answer:ty)? $(as $described:ty)?;
+            $method:ident $path:literal $name:ident($($param:ident),*) $([$query:ty])? $({$body:ty})? $(-> $answer:ty)? $(as $described:ty)?;
         )*
         by hand:
         $(
             $(#[doc = $own_doc:literal])+
-            $own_method:ident $own_path:literal $($handler:ident)::+ $([$query:ty])? $({$own_body:ty})? $(-> $own_answer:ty)?;
+            $own_method:ident $own_path:literal $($handler:ident)::+ $([$own_query:ty])? $({$own_body:ty})? $(-> $own_answer:ty)?;
         )*
     ) => {
         /// The routes of all operations.
@@ -79,9 +80,9 @@ macro_rules! operations {
             Router::new()
                 $(.route($path, on(
                     MethodFilter::$method,
-                    async |For(platform): For, Path(names): Path<Vec<(String, String)>> $(, Object(body): Object<$body>)?| {
+                    async |For(platform): For, Path(names): Path<Vec<(String, String)>> $(, Query(query): Query<$query>)? $(, Object(body): Object<$body>)?| {
                         let [$($param),*] = in_order(names);
-                        let done = platform.$name($(&$param,)* $({ let body: $body = body; body })?).await;
+                        let done = platform.$name($(&$param,)* $({ let query: $query = query; query },)? $({ let body: $body = body; body })?).await;
                         done.map(answer!($($answer)?))
                     },
                 )))*
@@ -96,8 +97,9 @@ macro_rules! operations {
         impl Client {
             $(
                 $(#[doc = $doc])+
-                pub async fn $name(&self $(, $param: &str)* $(, body: &$body)?) -> Answer<($($answer)?)> {
+                pub async fn $name(&self $(, $param: &str)* $(, query: $query)? $(, body: &$body)?) -> Answer<($($answer)?)> {
                     let path = path($path, &[$($param),*]);
+                    $(let path = with_query::<$query>(&path, &query);)?
                     self.request(Method::$method, &path, sent!($(body, $body)?)).await
                 }
             )*
@@ -109,7 +111,7 @@ macro_rules! operations {
                 method: Method::$method,
                 path: $path,
                 says: &[$($doc),+],
-                query: None,
+                query: schema!($($query)?),
                 body: schema!($($body)?),
                 answer: schema!($($answer)? $(as $described)?),
             },)*
@@ -117,7 +119,7 @@ macro_rules! operations {
                 method: Method::$own_method,
                 path: $own_path,
                 says: &[$($own_doc),+],
-                query: schema!($($query)?),
+                query: schema!($($own_query)?),
                 body: schema!($($own_body)?),
                 answer: schema!($($own_answer)?),
             },)*
@@ -198,6 +200,10 @@ operations! {
     /// Sends a test message to each receiver of the cluster. Those that did not take it have `failures`.
     POST "/alerts/test" test_cluster_alerts() -> Vec<AlertReceiver>;
 
+    /// The requests of an app, and the jobs of each process type, within the last seven days.
+    GET "/apps/{app}/metrics" app_history(app) [HistoryQuery] -> History;
+    /// The jobs, processor time, memory and disk of a host within the last seven days.
+    GET "/hosts/{host}/metrics" host_history(host) [HistoryQuery] -> History;
     /// Where metrics are pushed by OTLP, and how the last push ended.
     GET "/metrics/otlp" metrics_export() -> MetricsExport;
     /// Pushes all metrics to a receiver of OTLP every minute, in place of any earlier one.
@@ -358,7 +364,7 @@ operations! {
     /// Replaces the meta of an app; the other fields do not count.
     POST "/apps/{app}/meta" apps::set_meta {AppUpdate} -> App;
     /// What the jobs of an app wrote: a line of JSON for each of theirs, or events for a client that accepts `text/event-stream`.
-    GET "/apps/{app}/log" logs::log [logs::Which] -> LogLine;
+    GET "/apps/{app}/log" logs::log [LogQuery] -> LogLine;
     /// The syslog drains for all apps, as clients of the original Flynn know them.
     GET "/sinks" sinks::all -> Vec<sinks::Sink>;
     /// Adds a syslog drain for all apps.
@@ -367,10 +373,6 @@ operations! {
     GET "/sinks/{sink}" sinks::one -> sinks::Sink;
     /// Removes a syslog drain for all apps.
     DELETE "/sinks/{sink}" sinks::remove -> sinks::Sink;
-    /// The requests of an app, and the jobs of each process type, within the last seven days.
-    GET "/apps/{app}/metrics" metrics::of_app [HistoryQuery] -> History;
-    /// The jobs, processor time, memory and disk of a host within the last seven days.
-    GET "/hosts/{host}/metrics" metrics::of_host [HistoryQuery] -> History;
     /// The metrics of apps, deployments, certificates and backups, in the text format of Prometheus.
     GET "/metrics" metrics::own;
     /// All components with metrics, for the HTTP service discovery of Prometheus.
@@ -406,7 +408,7 @@ operations! {
     /// Moves a volume to the host that is named, or to the one with the most room.
     PUT "/apps/{app}/volumes/{volume}/move" volumes::relocate {Volume} -> Volume;
     /// Events: a list for a client that accepts `application/json` only, and a stream for all others.
-    GET "/events" events::all [events::Which] -> Vec<Event>;
+    GET "/events" events::all [EventQuery] -> Vec<Event>;
     /// One event.
     GET "/events/{event}" events::one -> Event;
     /// The audit log, newest first; new records as they come, for a client that accepts `text/event-stream`.

@@ -11,14 +11,10 @@ use http::Method;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use super::{
-    ATTACH_PROTOCOL, EventQuery, LogQuery, PUSHER_HEADER,
-    query::{audit_path, history_path, log_path},
-};
+use super::{ATTACH_PROTOCOL, EventQuery, LogQuery, PUSHER_HEADER, query::with_query};
 use crate::model::{
-    App, AuditQuery, AuditRecord, Deployment, Event, ExpandedFormation, Formation, History,
-    HistoryQuery, Issued, Job, Key, LogLine, Login, NewDeployment, NewExec, NewJob, NewRoute,
-    Release, ScaleRequest, Volume,
+    App, AuditQuery, AuditRecord, Deployment, Event, ExpandedFormation, Formation, Issued, Job,
+    Key, LogLine, Login, NewDeployment, NewExec, NewJob, NewRoute, Release, ScaleRequest, Volume,
 };
 
 /// The client of the controller's API: one method for each operation. Apps are named by id or by name.
@@ -108,16 +104,6 @@ impl Client {
         let after = after.map(|name| format!("&after={}", segment(name)));
         let after = after.unwrap_or_default();
         self.http.get(&format!("/apps?count={count}{after}")).await
-    }
-
-    /// The requests of an app, and the jobs of each process type, within the last seven days.
-    pub async fn app_history(&self, app: &str, query: HistoryQuery) -> Answer<History> {
-        self.http.get(&history_path(query, "apps", app)).await
-    }
-
-    /// The jobs, processor time, memory and disk of a host within the last seven days.
-    pub async fn host_history(&self, host: &str, query: HistoryQuery) -> Answer<History> {
-        self.http.get(&history_path(query, "hosts", host)).await
     }
 
     /// Replaces the meta of an app.
@@ -255,12 +241,14 @@ impl Client {
         query: &EventQuery,
         last_event_id: Option<i64>,
     ) -> Answer<BoxStream<'static, Answer<Event>>> {
-        self.http.events(&query.path(), last_event_id).await
+        self.http
+            .events(&with_query("/events", query), last_event_id)
+            .await
     }
 
     /// Lists events, newest first.
     pub async fn list_events(&self, query: &EventQuery) -> Answer<Vec<Event>> {
-        self.http.get(&query.path()).await
+        self.http.get(&with_query("/events", query)).await
     }
 
     /// One event.
@@ -274,7 +262,7 @@ impl Client {
         app: &str,
         query: &LogQuery,
     ) -> Answer<BoxStream<'static, Answer<LogLine>>> {
-        self.http.lines(&log_path(query, app)).await
+        self.http.lines(&with_query(&of(app, "/log"), query)).await
     }
 
     /// Gives a token for a password or an invitation. Needs no key.
@@ -284,7 +272,7 @@ impl Client {
 
     /// Records of the audit log, newest first.
     pub async fn audit(&self, query: &AuditQuery) -> Answer<Vec<AuditRecord>> {
-        self.http.get(&audit_path(query)).await
+        self.http.get(&with_query("/audit", query)).await
     }
 
     /// The records that are added to the audit log from now on, over one connection.
@@ -292,7 +280,7 @@ impl Client {
         &self,
         query: &AuditQuery,
     ) -> Answer<BoxStream<'static, Answer<AuditRecord>>> {
-        self.http.events(&audit_path(query), None).await
+        self.http.events(&with_query("/audit", query), None).await
     }
 
     /// Adds an SSH key: one line of a `.pub` file.

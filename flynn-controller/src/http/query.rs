@@ -1,18 +1,22 @@
 //! What can be asked of lists and streams.
 
 use flynn_discovery::http::segment;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use crate::{
-    model::{AuditQuery, EventKind, HistoryQuery},
-    streams::LogQuery,
-};
+use crate::model::{EventKind, commas};
 
 /// Which events.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct EventQuery {
     /// Only those about this app, by id or name.
+    #[serde(rename = "app_id")]
     pub app: Option<String>,
-    /// Only these kinds; empty: all.
+    /// Only these kinds, in a URL with commas between them; empty: all.
+    #[serde(rename = "object_types", with = "commas")]
+    #[schemars(with = "Option<String>")]
     pub kinds: Vec<EventKind>,
     /// Only those about this object.
     pub object_id: Option<String>,
@@ -21,8 +25,10 @@ pub struct EventQuery {
     /// At most so many.
     pub count: Option<usize>,
     /// Only those before this one.
+    #[serde(rename = "before_id")]
     pub before: Option<i64>,
     /// Only those after this one.
+    #[serde(rename = "since_id")]
     pub since: Option<i64>,
 }
 
@@ -56,72 +62,20 @@ impl EventQuery {
         self.past = true;
         self
     }
+}
 
-    pub(super) fn path(&self) -> String {
-        let mut query = Query::default();
-        query.add("app_id", self.app.as_deref());
-        let kinds: Vec<&str> = self.kinds.iter().map(|kind| kind.as_str()).collect();
-        query.add("object_types", (!kinds.is_empty()).then(|| kinds.join(",")));
-        query.add("object_id", self.object_id.as_deref());
-        query.add("past", self.past.then_some(true));
-        query.add("count", self.count);
-        query.add("before_id", self.before);
-        query.add("since_id", self.since);
-        query.on("/events")
+/// The path, with the fields of `query` that are set.
+pub(super) fn with_query<Q: Serialize>(path: &str, query: &Q) -> String {
+    let query = serde_json::to_value(query).expect("a query is JSON");
+    let (mut url, mut separator) = (path.to_owned(), '?');
+    for (name, value) in query.as_object().into_iter().flatten() {
+        let value = match value {
+            Value::Null | Value::Bool(false) => continue,
+            Value::String(text) => segment(text),
+            other => other.to_string(),
+        };
+        url.push_str(&format!("{separator}{name}={value}"));
+        separator = '&';
     }
-}
-
-/// The path and query of an app's log.
-pub(super) fn log_path(log: &LogQuery, app: &str) -> String {
-    let mut query = Query::default();
-    query.add("follow", log.follow.then_some(true));
-    query.add("lines", log.lines);
-    query.add("job_id", log.job.as_deref());
-    query.add("process_type", log.process_type.as_deref());
-    query.add("text", log.text.as_deref());
-    query.add("since", log.since);
-    query.add("until", log.until);
-    let streams = log.streams.join(",");
-    query.add("stream_types", (!streams.is_empty()).then_some(&*streams));
-    query.on(&format!("/apps/{}/log", segment(app)))
-}
-
-/// The path and query of the audit log.
-pub(super) fn audit_path(audit: &AuditQuery) -> String {
-    let mut query = Query::default();
-    query.add("app", audit.app.as_deref());
-    query.add("team", audit.team.as_deref());
-    query.add("who", audit.who.as_deref());
-    query.add("before", audit.before.as_deref());
-    query.add("count", audit.count);
-    query.on("/audit")
-}
-
-/// The path and query of the history of an app or a host; `kind` is `apps` or `hosts`.
-pub(super) fn history_path(history: HistoryQuery, kind: &str, name: &str) -> String {
-    let mut query = Query::default();
-    query.add("since", history.since);
-    query.add("until", history.until);
-    query.add("step", history.step);
-    query.on(&format!("/{kind}/{}/metrics", segment(name)))
-}
-
-#[derive(Debug, Default)]
-struct Query(Vec<String>);
-
-impl Query {
-    fn add(&mut self, name: &str, value: Option<impl ToString>) {
-        if let Some(value) = value {
-            self.0
-                .push(format!("{name}={}", segment(&value.to_string())));
-        }
-    }
-
-    fn on(&self, path: &str) -> String {
-        if self.0.is_empty() {
-            path.to_owned()
-        } else {
-            format!("{path}?{}", self.0.join("&"))
-        }
-    }
+    url
 }

@@ -56,104 +56,79 @@ impl fmt::Debug for Event {
     }
 }
 
-macro_rules! kinds {
-    ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
-        /// What kind of object an event is about.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
-        #[non_exhaustive]
-        pub enum EventKind {
-            $($(#[$doc])* #[serde(rename = $text)] $name,)*
-            /// A kind this version does not know.
-            #[serde(other)]
-            Other,
-        }
-
-        impl EventKind {
-            /// The name on the wire.
-            #[must_use]
-            pub fn as_str(self) -> &'static str {
-                match self {
-                    $(Self::$name => $text,)*
-                    Self::Other => "other",
-                }
-            }
-
-            /// The kind with this name on the wire.
-            #[must_use]
-            pub fn parse(name: &str) -> Self {
-                match name {
-                    $($text => Self::$name,)*
-                    _ => Self::Other,
-                }
-            }
-        }
-    };
-}
-
-kinds! {
+/// What kind of object an event is about.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum EventKind {
     /// An app was created or changed; the data is the [`App`](super::App).
-    App = "app",
+    App,
     /// An app was deleted; [`AppDeletionEvent`].
-    AppDeletion = "app_deletion",
+    AppDeletion,
     /// A deleted app was purged before its week was over; the data is the [`App`](super::App).
-    AppPurge = "app_purge",
+    AppPurge,
     /// Another release is current; [`AppRelease`].
-    AppRelease = "app_release",
+    AppRelease,
     /// [`Artifact`](super::Artifact).
-    Artifact = "artifact",
+    Artifact,
     /// [`Release`], without the values of its variables.
-    Release = "release",
+    Release,
     /// [`ReleaseDeletionEvent`].
-    ReleaseDeletion = "release_deletion",
+    ReleaseDeletion,
     /// [`DeploymentEvent`](super::DeploymentEvent).
-    Deployment = "deployment",
+    Deployment,
     /// [`Job`](super::Job).
-    Job = "job",
+    Job,
     /// [`ScaleRequest`](super::ScaleRequest).
-    ScaleRequest = "scale_request",
+    ScaleRequest,
     /// A scale request that was overtaken; [`ScaleRequest`](super::ScaleRequest).
-    ScaleRequestCancelation = "scale_request_cancelation",
+    ScaleRequestCancelation,
     /// [`Scale`], for old clients.
-    Scale = "scale",
+    Scale,
     /// [`Key`](super::Key).
-    Key = "key",
+    Key,
     /// [`Key`](super::Key).
-    KeyDeletion = "key_deletion",
+    KeyDeletion,
     /// A volume was made, moved, removed or restored; [`Volume`](super::Volume).
-    Volume = "volume",
+    Volume,
     /// [`Provider`](super::Provider).
-    Provider = "provider",
+    Provider,
     /// A database was made, or other apps have it; [`Resource`](super::Resource), without the values of its variables.
-    Resource = "resource",
+    Resource,
     /// A database was removed, and can be restored; [`Resource`](super::Resource), in the same way.
-    ResourceDeletion = "resource_deletion",
+    ResourceDeletion,
     /// A route was created or changed; the data is the route.
-    Route = "route",
+    Route,
     /// A route was deleted; the data is the route.
-    RouteDeletion = "route_deletion",
+    RouteDeletion,
     /// A log drain was added; [`Drain`](super::Drain).
-    Drain = "drain",
+    Drain,
     /// A log drain was removed; [`Drain`](super::Drain).
-    DrainDeletion = "drain_deletion",
+    DrainDeletion,
     /// The roles or tokens of an account have changed; its open streams check their rights.
-    Access = "access",
+    Access,
     /// An app has moved to another team; its [`Place`](super::Place)s before and after.
-    AppMove = "app_move",
+    AppMove,
     /// [`AuditRecord`](super::AuditRecord); only for those who ask for this kind.
-    Audit = "audit",
+    Audit,
     /// A team has other limits; [`TeamLimits`](super::TeamLimits).
-    Quota = "quota",
+    Quota,
     /// A receiver of alerts was added; [`AlertReceiver`](super::AlertReceiver).
-    AlertReceiver = "alert_receiver",
+    AlertReceiver,
     /// A receiver of alerts was removed; [`AlertReceiver`](super::AlertReceiver).
-    AlertReceiverDeletion = "alert_receiver_deletion",
+    AlertReceiverDeletion,
     /// [`MetricsExport`](super::MetricsExport), or `null` when it has ended.
-    MetricsExport = "metrics_export",
+    MetricsExport,
+    /// A kind that this version does not know.
+    #[serde(other)]
+    Other,
 }
 
 impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
+        self.serialize(f)
     }
 }
 

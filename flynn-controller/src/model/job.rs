@@ -140,16 +140,7 @@ impl JobState {
 
 impl fmt::Display for JobState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Pending => "pending",
-            Self::Blocked => "blocked",
-            Self::Starting => "starting",
-            Self::Up => "up",
-            Self::Stopping => "stopping",
-            Self::Down => "down",
-            Self::Crashed => "crashed",
-            Self::Failed => "failed",
-        })
+        self.serialize(f)
     }
 }
 

@@ -26,12 +26,7 @@ pub enum Role {
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Viewer => "viewer",
-            Self::Developer => "developer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        })
+        self.serialize(f)
     }
 }
 

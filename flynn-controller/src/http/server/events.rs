@@ -7,48 +7,35 @@ use axum::{
 use flynn_discovery::http::{Json, events_with_id};
 use futures::{StreamExt as _, stream};
 use http::{HeaderMap, header};
-use schemars::JsonSchema;
-use serde::Deserialize;
 
 use super::{For, accepts_events, error::failure, header_text};
 use crate::{
     Error, Result,
-    model::{AuditQuery, Event, EventKind},
+    http::EventQuery,
+    model::{AuditQuery, Event},
     store::EventFilter,
 };
 
-#[derive(Debug, Default, Deserialize, JsonSchema)]
-#[serde(default)]
-pub(in crate::http) struct Which {
-    /// Only those about this app, by id or name.
-    app_id: Option<String>,
-    /// Only these kinds, with commas between them.
-    object_types: Option<String>,
-    /// Only those about this object.
-    object_id: Option<String>,
-    /// Begin a stream with what has happened already.
-    past: bool,
-    /// At most so many.
-    count: Option<usize>,
-    /// Only those before this one.
-    before_id: Option<i64>,
-    /// Only those after this one.
-    since_id: Option<i64>,
-}
-
 pub(in crate::http) async fn all(
     For(platform): For,
-    Query(which): Query<Which>,
+    Query(which): Query<EventQuery>,
     headers: HeaderMap,
 ) -> Result<Response> {
-    let filter = filter(&which);
+    let filter = EventFilter {
+        app: which.app.filter(|app| !app.is_empty()),
+        kinds: which.kinds,
+        object_id: which.object_id.filter(|id| !id.is_empty()),
+        before: which.before,
+        since: which.since,
+        count: which.count,
+    };
     if header_text(&headers, header::ACCEPT) == "application/json" {
         return Ok(Json(platform.events(filter).await?).into_response());
     }
     let (past, after) = match (last_seen(&headers)?, which.past, which.count) {
         // Taken up again: everything after the last one seen.
         (Some(seen), ..) => (Vec::new(), Some(seen)),
-        (None, true, None) => (Vec::new(), Some(which.since_id.unwrap_or(0))),
+        (None, true, None) => (Vec::new(), Some(which.since.unwrap_or(0))),
         (None, _, Some(_)) => {
             // The newest so many, then what follows the newest of all at this moment.
             let head = platform.store().last_event().await?;
@@ -58,7 +45,7 @@ pub(in crate::http) async fn all(
             past.reverse();
             (past, Some(head))
         }
-        (None, false, None) => (Vec::new(), which.since_id),
+        (None, false, None) => (Vec::new(), which.since),
     };
     let live = platform.watch_events(filter, after).await?;
     let all = stream::iter(past.into_iter().map(Ok)).chain(live);
@@ -66,22 +53,6 @@ pub(in crate::http) async fn all(
         Ok(event) => Ok((event.id, event)),
         Err(error) => Err(failure(error)),
     })))
-}
-
-fn filter(which: &Which) -> EventFilter {
-    let kinds = which.object_types.as_deref().unwrap_or_default();
-    EventFilter {
-        app: which.app_id.clone().filter(|app| !app.is_empty()),
-        kinds: kinds
-            .split(',')
-            .filter(|kind| !kind.is_empty())
-            .map(EventKind::parse)
-            .collect(),
-        object_id: which.object_id.clone().filter(|id| !id.is_empty()),
-        before: which.before_id,
-        since: which.since_id,
-        count: which.count,
-    }
 }
 
 pub(in crate::http) async fn one(

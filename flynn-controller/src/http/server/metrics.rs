@@ -1,14 +1,11 @@
-//! Scrapes, and the history of metrics.
+//! Scrapes.
 
-use axum::extract::{Path, Query};
+use axum::extract::Path;
 use flynn_discovery::http::{Json, metrics::Metrics};
 use http::{HeaderMap, header};
 
 use super::For;
-use crate::{
-    Error, Result,
-    model::{History, HistoryQuery, ScrapeTarget},
-};
+use crate::{Error, Result, model::ScrapeTarget};
 
 pub(in crate::http) async fn own(For(platform): For) -> Result<Metrics> {
     platform.metrics().await
@@ -28,20 +25,4 @@ pub(in crate::http) async fn of_component(
     Path((component, instance)): Path<(String, String)>,
 ) -> Result<Metrics> {
     platform.component_metrics(&component, &instance).await
-}
-
-pub(in crate::http) async fn of_app(
-    For(platform): For,
-    Path(app): Path<String>,
-    Query(query): Query<HistoryQuery>,
-) -> Result<Json<History>> {
-    Ok(Json(platform.app_history(&app, query).await?))
-}
-
-pub(in crate::http) async fn of_host(
-    For(platform): For,
-    Path(host): Path<String>,
-    Query(query): Query<HistoryQuery>,
-) -> Result<Json<History>> {
-    Ok(Json(platform.host_history(&host, query).await?))
 }

@@ -44,20 +44,14 @@ pub(in crate::http) async fn run(
     For(platform): For,
     Path(app): Path<String>,
     request: Request,
-) -> Response {
+) -> Result<Response, Failure> {
     if !request.headers().contains_key(header::UPGRADE) {
-        return match Object::<NewJob>::from_request(request, &()).await {
-            Ok(Object(job)) => platform.run(&app, &job).await.map(Json).into_response(),
-            Err(failure) => failure.into_response(),
-        };
+        let Object(job) = Object::<NewJob>::from_request(request, &()).await?;
+        return Ok(platform.run(&app, &job).await.map(Json).into_response());
     }
-    match Attach::<NewJob>::read(request).await {
-        Ok(attach) => {
-            let attached = platform.run_attached(&app, &attach.wanted).await;
-            attach.to(&server, platform, attached)
-        }
-        Err(failure) => failure.into_response(),
-    }
+    let attach = Attach::<NewJob>::read(request).await?;
+    let attached = platform.run_attached(&app, &attach.wanted).await;
+    Ok(attach.to(&server, platform, attached))
 }
 
 /// The connection becomes the standard streams of another command in the job.
@@ -66,14 +60,10 @@ pub(in crate::http) async fn exec(
     For(platform): For,
     Path((app, job)): Path<(String, String)>,
     request: Request,
-) -> Response {
-    match Attach::<NewExec>::read(request).await {
-        Ok(attach) => {
-            let attached = platform.exec(&app, &job, &attach.wanted).await;
-            attach.to(&server, platform, attached)
-        }
-        Err(failure) => failure.into_response(),
-    }
+) -> Result<Response, Failure> {
+    let attach = Attach::<NewExec>::read(request).await?;
+    let attached = platform.exec(&app, &job, &attach.wanted).await;
+    Ok(attach.to(&server, platform, attached))
 }
 
 /// A request for the standard streams of what it wants to run.

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(feature = "alerts")]
 pub use self::network::NetworkCourier;
-use crate::model::{Alert, Time};
+use crate::model::{Alert, Time, opaque_debug};
 
 /// Sends alerts and metrics to the receivers that users name. With the feature `alerts`, `NetworkCourier` is one.
 #[async_trait]
@@ -79,11 +79,7 @@ pub enum Target {
     Heartbeat(Resource),
 }
 
-impl fmt::Debug for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Target(..)")
-    }
-}
+opaque_debug!(Target);
 
 /// The news for one receiver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -147,6 +147,18 @@ pub fn new_id() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
+/// Gives a type that holds a secret a `Debug` that shows only the type's name.
+macro_rules! opaque_debug {
+    ($type:ident) => {
+        impl ::std::fmt::Debug for $type {
+            fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
+                f.write_str(concat!(stringify!($type), "(..)"))
+            }
+        }
+    };
+}
+pub(crate) use opaque_debug;
+
 /// A whole command: `entrypoint`, or `args` if there is none, and then `cmd`.
 fn full_args(args: &[String], entrypoint: &[String], cmd: &[String]) -> Vec<String> {
     let command = if entrypoint.is_empty() {

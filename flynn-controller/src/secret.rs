@@ -7,7 +7,7 @@
 //! The cipher is AES-256-GCM-SIV with a fixed nonce: equal values of one owner have equal ciphertexts. That is all they reveal
 //! besides their length, and clients rely on it to see that a variable is unchanged.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use aws_lc_rs::aead::{AES_256_GCM_SIV, Aad, LessSafeKey, Nonce, UnboundKey};
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
@@ -17,7 +17,10 @@ use flynn_discovery::{
 };
 use parking_lot::Mutex;
 
-use crate::{Error, Result, model::check_id};
+use crate::{
+    Error, Result,
+    model::{check_id, opaque_debug},
+};
 
 /// The id of the app or database that a value is sealed for; `None` if it is not sealed.
 #[must_use]
@@ -116,11 +119,7 @@ impl Keyring {
     }
 }
 
-impl fmt::Debug for Keyring {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Keyring")
-    }
-}
+opaque_debug!(Keyring);
 
 fn parts(value: &str) -> Option<(&str, &str)> {
     let parts = value.strip_prefix(PREFIX)?.split_once(':');

@@ -1,7 +1,7 @@
 //! Messages on the wire: HTTP and SMTP.
 
 use std::{
-    fmt, io,
+    io,
     net::SocketAddr,
     pin::Pin,
     sync::Arc,
@@ -40,7 +40,7 @@ use tokio::{
 };
 
 use super::{Courier, Message, Target};
-use crate::model::new_id;
+use crate::model::{new_id, opaque_debug};
 
 /// Sends alerts, and metrics by OTLP, from this process. Receivers are kept out of the cell as those of log drains are.
 #[derive(Debug)]
@@ -198,11 +198,7 @@ struct Bounded(Take<Box<dyn Connection>>);
 
 const MAX_ANSWER_BYTES: u64 = 256 * 1024;
 
-impl fmt::Debug for Bounded {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Bounded")
-    }
-}
+opaque_debug!(Bounded);
 
 impl AsyncTokioStream for Bounded {
     /// Only for callers of lettre who ask.

@@ -1,11 +1,9 @@
 //! Alerts: what is wrong, and who is told.
 
-use std::fmt;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Time;
+use super::{Time, opaque_debug};
 
 /// A problem that needs a person.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -61,11 +59,7 @@ pub struct NewAlertReceiver {
     pub authority: String,
 }
 
-impl fmt::Debug for NewAlertReceiver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("NewAlertReceiver(..)")
-    }
-}
+opaque_debug!(NewAlertReceiver);
 
 /// A receiver of alerts, without its credentials.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

@@ -1,11 +1,9 @@
 //! Log drains: where the lines of an app, or of all apps, are sent.
 
-use std::fmt;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Time, is_empty};
+use super::{Time, is_empty, opaque_debug};
 
 /// A drain to add. `Debug` leaves out everything: the URL may hold a password.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -26,11 +24,7 @@ pub struct NewDrain {
     pub prefix: String,
 }
 
-impl fmt::Debug for NewDrain {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("NewDrain(..)")
-    }
-}
+opaque_debug!(NewDrain);
 
 /// A drain, without its credentials. Lines are counted before the filter by text.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

@@ -1,11 +1,11 @@
 //! Metrics: their history, and their export.
 
-use std::{collections::BTreeMap, fmt};
+use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Time;
+use super::{Time, opaque_debug};
 
 /// Which part of the last seven days.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -67,11 +67,7 @@ pub struct NewMetricsExport {
     pub authority: String,
 }
 
-impl fmt::Debug for NewMetricsExport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("NewMetricsExport(..)")
-    }
-}
+opaque_debug!(NewMetricsExport);
 
 /// The export of metrics, without its secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

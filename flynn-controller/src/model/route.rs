@@ -1,12 +1,12 @@
 //! A route to be made; what becomes of it is the router's [`Route`](flynn_router::Route).
 
-use std::{collections::BTreeMap, fmt, num::NonZeroU64};
+use std::{collections::BTreeMap, num::NonZeroU64};
 
 use flynn_router::{HttpPolicy, Route};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{is_empty, nullable};
+use super::{is_empty, nullable, opaque_debug};
 
 /// A route to be made.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -117,11 +117,7 @@ pub struct NewCertificate {
 #[serde(transparent)]
 pub struct PrivatePem(pub String);
 
-impl fmt::Debug for PrivatePem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PrivatePem(…)")
-    }
-}
+opaque_debug!(PrivatePem);
 
 impl NewRoute {
     /// All paths of a domain.

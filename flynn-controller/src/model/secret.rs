@@ -1,11 +1,9 @@
 //! The requests that seal a value and reveal one.
 
-use std::fmt;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{empty_is_none, is_empty};
+use super::{empty_is_none, is_empty, opaque_debug};
 
 /// The value of a [secret variable](crate::secret), clear or sealed. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -14,11 +12,7 @@ pub struct SecretValue {
     pub value: String,
 }
 
-impl fmt::Debug for SecretValue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretValue")
-    }
-}
+opaque_debug!(SecretValue);
 
 /// Where to look for the variable that is to be revealed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]

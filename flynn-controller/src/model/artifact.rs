@@ -16,11 +16,8 @@ pub struct Artifact {
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub id: String,
     /// Its format: [`Artifact::SLUG`] or [`Artifact::FLYNN`]. Existing clients call it `type`.
-    #[serde(
-        rename = "type",
-        deserialize_with = "nullable",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(rename = "type")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub kind: String,
     /// Where to get it: `blob:<path>`, in the cluster's blob store. Hosts read `http://…` and `file:///…` only if whoever
     /// embeds them allows it.

@@ -87,11 +87,8 @@ pub struct NewDeployment {
     #[serde(rename = "id")]
     pub release: String,
     /// The counts that an app is started with if it was never scaled.
-    #[serde(
-        default,
-        deserialize_with = "nullable",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(default)]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub processes: Counts,
     /// The id of the release that the new one was made from, empty if the app had none. The deployment is refused if the
     /// app has another one by now, whose changes would be lost. `None`: nobody looks.

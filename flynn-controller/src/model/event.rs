@@ -15,11 +15,8 @@ pub struct Event {
     #[serde(default)]
     pub id: i64,
     /// The app it is about.
-    #[serde(
-        default,
-        deserialize_with = "nullable",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(default)]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub app: String,
     /// What kind of object it is about.
     #[serde(rename = "object_type")]
@@ -31,18 +28,12 @@ pub struct Event {
     #[serde(default)]
     pub data: Value,
     /// Who caused it: an account, the name of an API key, whoever pushed, or `platform`.
-    #[serde(
-        default,
-        deserialize_with = "nullable",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(default)]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub caller: String,
     /// When it happened.
-    #[serde(
-        default,
-        deserialize_with = "time::optional",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(default)]
+    #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub created_at: Option<Time>,
 }
 

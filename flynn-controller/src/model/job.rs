@@ -32,11 +32,8 @@ pub struct Job {
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub release: String,
     /// Its process type; empty for a one-off job. Existing clients call it `type`.
-    #[serde(
-        rename = "type",
-        deserialize_with = "nullable",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(rename = "type")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub process_type: String,
     /// Where in its life it is.
     pub state: JobState,
@@ -173,18 +170,12 @@ pub struct NewJob {
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub tty: bool,
     /// The terminal's width.
-    #[serde(
-        rename = "tty_columns",
-        deserialize_with = "nullable",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(rename = "tty_columns")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub columns: u16,
     /// The terminal's height.
-    #[serde(
-        rename = "tty_lines",
-        deserialize_with = "nullable",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(rename = "tty_lines")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub lines: u16,
     /// Do not keep its output.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
@@ -240,18 +231,12 @@ pub struct NewExec {
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub tty: bool,
     /// The terminal's width.
-    #[serde(
-        rename = "tty_columns",
-        deserialize_with = "nullable",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(rename = "tty_columns")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub columns: u16,
     /// The terminal's height.
-    #[serde(
-        rename = "tty_lines",
-        deserialize_with = "nullable",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(rename = "tty_lines")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub lines: u16,
 }
 

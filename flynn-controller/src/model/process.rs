@@ -133,11 +133,8 @@ pub struct PortService {
 #[serde(default)]
 pub struct HealthCheck {
     /// `tcp`, `http` or `https`.
-    #[serde(
-        rename = "type",
-        deserialize_with = "nullable",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(rename = "type")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub kind: String,
     /// Nanoseconds between checks.
     #[serde(rename = "interval", skip_serializing_if = "Option::is_none")]
@@ -158,11 +155,8 @@ pub struct HealthCheck {
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub host: String,
     /// Text the answer must contain.
-    #[serde(
-        rename = "match",
-        deserialize_with = "nullable",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(rename = "match")]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub matches: String,
     /// The status the answer must have; 200 if absent.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -43,11 +43,8 @@ pub struct Release {
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub created_by: String,
     /// The first artifact, for old clients.
-    #[serde(
-        rename = "artifact",
-        deserialize_with = "empty_is_none",
-        skip_serializing_if = "is_empty"
-    )]
+    #[serde(rename = "artifact")]
+    #[serde(deserialize_with = "empty_is_none", skip_serializing_if = "is_empty")]
     pub legacy_artifact: Option<String>,
 }
 

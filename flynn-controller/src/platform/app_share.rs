@@ -9,15 +9,8 @@ use crate::{
     reconcile::{META_APP, process_spec},
 };
 
-/// Jobs, and what they ask for together.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Demand {
-    jobs: u64,
-    resources: Resources,
-}
-
-impl Demand {
-    /// The demand of a release with these counts.
+impl TeamUsage {
+    /// What the jobs of a release with these counts ask for.
     pub(super) fn of_formation(
         state: &ClusterState,
         app: &App,
@@ -34,33 +27,17 @@ impl Demand {
                 };
                 let jobs = u64::from(*count).saturating_mul(hosts as u64);
                 let spec = process_spec(app, release, &[], name, process);
-                demand.add(Self::of_jobs(jobs, &spec));
+                demand = demand.plus(Self::of_jobs(jobs, &spec));
             }
         }
         demand
     }
 
     pub(super) fn of_jobs(jobs: u64, spec: &JobSpec) -> Self {
-        let resources = Resources {
+        Self {
             cpu_millis: spec.request.cpu_millis.saturating_mul(jobs),
             memory_bytes: spec.request.memory_bytes.saturating_mul(jobs),
-            disk_bytes: 0,
-        };
-        Self { jobs, resources }
-    }
-
-    fn add(&mut self, other: Self) {
-        self.jobs = self.jobs.saturating_add(other.jobs);
-        self.resources = self.resources.saturating_add(&other.resources);
-    }
-}
-
-impl From<Demand> for TeamUsage {
-    fn from(demand: Demand) -> Self {
-        Self {
-            memory_bytes: demand.resources.memory_bytes,
-            cpu_millis: demand.resources.cpu_millis,
-            jobs: demand.jobs,
+            jobs,
             ..Self::default()
         }
     }
@@ -76,21 +53,20 @@ impl Platform {
         &self,
         state: &ClusterState,
         app: &App,
-        wanted: Demand,
+        wanted: TeamUsage,
         replaced: &[&str],
     ) -> Result<()> {
         if app.is_system() {
             return Ok(());
         }
         let mut before = batch_demand(state, app, |_| true);
-        let mut after = before;
-        after.add(wanted);
+        let mut after = before.plus(wanted);
         for formation in self.lasting_formations(app).await? {
             if let Some(release) = self.store.release(&formation.release).await? {
-                let demand = Demand::of_formation(state, app, &release, &formation.processes);
-                before.add(demand);
+                let demand = TeamUsage::of_formation(state, app, &release, &formation.processes);
+                before = before.plus(demand);
                 if !replaced.contains(&&*release.id) {
-                    after.add(demand);
+                    after = after.plus(demand);
                 }
             }
         }
@@ -103,7 +79,14 @@ impl Platform {
         }
         let hosts = state.hosts().map(|host| host.host.capacity);
         let cluster = hosts.fold(Resources::default(), |sum, host| sum.saturating_add(&host));
-        let percent = |demand: Demand| 100.0 * demand.resources.dominant_share(&cluster);
+        let percent = |demand: TeamUsage| {
+            let resources = Resources {
+                cpu_millis: demand.cpu_millis,
+                memory_bytes: demand.memory_bytes,
+                disk_bytes: 0,
+            };
+            100.0 * resources.dominant_share(&cluster)
+        };
         let (before, after) = (percent(before), percent(after));
         if state.hosts().next().is_some() && after > before.max(f64::from(share.percent)) {
             return Err(Error::refused(format!(
@@ -137,8 +120,8 @@ pub(super) fn batch_demand(
     state: &ClusterState,
     app: &App,
     counts: impl Fn(&Group) -> bool,
-) -> Demand {
-    let mut demand = Demand::default();
+) -> TeamUsage {
+    let mut demand = TeamUsage::default();
     for group in state.groups() {
         let is_its = group.spec.metadata.get(META_APP) == Some(&app.id);
         if let GroupKind::Batch { count, .. } = group.kind
@@ -148,7 +131,7 @@ pub(super) fn batch_demand(
                 .group_status(&group.id)
                 .is_some_and(|it| it.is_complete)
         {
-            demand.add(Demand::of_jobs(count.into(), &group.spec));
+            demand = demand.plus(TeamUsage::of_jobs(count.into(), &group.spec));
         }
     }
     demand

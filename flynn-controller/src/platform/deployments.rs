@@ -1,9 +1,9 @@
 //! Deployments: creating, pausing and cancelling them. The leading controller takes their steps.
 
-use super::{Platform, app_share::Demand};
+use super::Platform;
 use crate::{
     Error, Result,
-    model::{Deployment, NewDeployment, Role},
+    model::{Deployment, NewDeployment, Role, TeamUsage},
     store::check_base,
 };
 
@@ -57,12 +57,12 @@ impl Platform {
             wanted.processes.clone_from(&new.processes);
         }
         let state = self.cluster.snapshot().await?;
-        let demand = Demand::of_formation(&state, &app, &release, &wanted.processes);
+        let demand = TeamUsage::of_formation(&state, &app, &release, &wanted.processes);
         let replaced = [&*release.id, current];
         if !is_back {
             self.check_share(&state, &app, demand, &replaced).await?;
         }
-        self.check_quota(&admission, &app, demand.into(), &replaced)
+        self.check_quota(&admission, &app, demand, &replaced)
             .await?;
         self.make_named_volumes(&app, &release, &wanted).await?;
         let new = NewDeployment {

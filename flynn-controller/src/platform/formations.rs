@@ -1,11 +1,11 @@
 //! Formations: how many jobs of each process type a release runs, and requests to scale them.
 
-use super::{Platform, app_share::Demand, apps::check_service, autoscale::check_bounds};
+use super::{Platform, apps::check_service, autoscale::check_bounds};
 use crate::{
     Error, Result,
     model::{
         App, Artifact, Counts, ExpandedFormation, Formation, Release, Role, ScaleRequest,
-        ScaleState, check_id, check_text, new_id,
+        ScaleState, TeamUsage, check_id, check_text, new_id,
     },
     reconcile::services,
     store::Catalog,
@@ -87,10 +87,10 @@ impl Platform {
                 check_service(&state, &service)?;
             }
         }
-        let demand = Demand::of_formation(&state, &app, &release, &wanted);
+        let demand = TeamUsage::of_formation(&state, &app, &release, &wanted);
         self.check_share(&state, &app, demand, &[&release.id])
             .await?;
-        self.check_quota(&admission, &app, demand.into(), &[&release.id])
+        self.check_quota(&admission, &app, demand, &[&release.id])
             .await?;
         let wanted = Formation {
             processes: wanted,

@@ -10,13 +10,13 @@ use flynn_sched::{
 use futures::StreamExt as _;
 use tokio::{runtime::Handle, time::timeout};
 
-use super::{Platform, app_share::Demand};
+use super::Platform;
 use crate::{
     Error, Result,
     job_view::{self, describe},
     model::{
-        App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Place, Release, Role, Time,
-        new_id,
+        App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Place, Release, Role,
+        TeamUsage, Time, new_id,
     },
     reconcile::{META_APP, RUN_OWNER, launched, one_off_spec, priority, volumes_of},
     streams::{AttachOptions, ByteStream},
@@ -257,7 +257,7 @@ impl Platform {
         // Builds are exempt from the share: an app that uses all of it can still be pushed.
         if !self.caller.is_receiver() {
             let state = self.cluster.snapshot().await?;
-            let demand = Demand::of_jobs(1, &group.spec);
+            let demand = TeamUsage::of_jobs(1, &group.spec);
             self.check_share(&state, &app, demand, &[]).await?;
         }
         let admission = self.admit_run(&app, &group).await?;

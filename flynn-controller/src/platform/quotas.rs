@@ -9,12 +9,7 @@ use flynn_discovery::Backoff;
 use flynn_sched::{ClusterState, Group, JobSpec};
 use tokio::{runtime::Handle, time::Instant};
 
-use super::{
-    Platform,
-    app_share::{Demand, batch_demand},
-    crons::most_runs,
-    jobs_of,
-};
+use super::{Platform, app_share::batch_demand, crons::most_runs, jobs_of};
 use crate::{
     Error, Result,
     model::{
@@ -144,7 +139,7 @@ impl Platform {
             };
             return self.admit(app, more).await;
         }
-        let usage = Demand::of_jobs(1, &group.spec).into();
+        let usage = TeamUsage::of_jobs(1, &group.spec);
         let admission = self.admit(app, usage).await?;
         if let (Some(team), Some(_)) = (&app.team, &admission.0) {
             let (group, at) = (group.id.clone(), Time::now());
@@ -318,7 +313,7 @@ impl Platform {
         let is_run = |group: &Group| {
             group.owner == RUN_OWNER && !group.spec.metadata.contains_key(NewJob::BUILD_META)
         };
-        Ok(usage.plus(batch_demand(state, app, is_run).into()))
+        Ok(usage.plus(batch_demand(state, app, is_run)))
     }
 
     pub(super) async fn formation_usage(
@@ -329,14 +324,14 @@ impl Platform {
         counts: &Counts,
     ) -> Result<TeamUsage> {
         let release = self.store.release(release).await?.unwrap_or_default();
-        Ok(Demand::of_formation(state, app, &release, counts).into())
+        Ok(TeamUsage::of_formation(state, app, &release, counts))
     }
 }
 
 /// A cron counts all the time, since schedulers start its runs without checking the quota.
 pub(super) fn cron_usage<'c>(app: &App, crons: impl IntoIterator<Item = &'c Cron>) -> TeamUsage {
     let spec: JobSpec = one_off_spec(app, &Release::default(), &[], &NewJob::default(), false);
-    Demand::of_jobs(crons.into_iter().map(most_runs).sum(), &spec).into()
+    TeamUsage::of_jobs(crons.into_iter().map(most_runs).sum(), &spec)
 }
 
 fn is_build(job: &Job) -> bool {

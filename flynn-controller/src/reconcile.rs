@@ -52,18 +52,14 @@ pub fn reconcile<'a>(
 /// [`reconcile`] with a cache: the groups of a formation are built again only when one of its records has changed.
 #[derive(Debug, Default)]
 pub(crate) struct Reconciler {
+    /// The groups of each formation, and what they were made of.
     known: BTreeMap<(String, String), Cached>,
 }
 
-/// The groups of a formation.
-#[derive(Debug)]
-struct Cached {
-    sources: Sources,
-    groups: Vec<Arc<Group>>,
-}
+type Cached = (Sources, Vec<Arc<Group>>);
 
-/// What groups are made of.
-#[derive(Debug)]
+/// What groups are made of. Comparing is cheap: an `Arc` of an `Eq` type compares its pointer first.
+#[derive(Debug, PartialEq)]
 struct Sources {
     app: Arc<App>,
     release: Arc<Release>,
@@ -73,18 +69,6 @@ struct Sources {
 }
 
 impl Sources {
-    fn are_the_same(&self, other: &Self) -> bool {
-        let of_all = |sources: &Self| {
-            let artifacts = sources.artifacts.iter().map(|it| Arc::as_ptr(it).addr());
-            let volumes = sources.volumes.iter().map(|it| Arc::as_ptr(it).addr());
-            artifacts.chain(volumes).collect::<Vec<_>>()
-        };
-        Arc::ptr_eq(&self.app, &other.app)
-            && Arc::ptr_eq(&self.release, &other.release)
-            && Arc::ptr_eq(&self.formation, &other.formation)
-            && of_all(self) == of_all(other)
-    }
-
     fn groups(&self) -> Vec<Arc<Group>> {
         let (app, release, formation) = (&self.app, &self.release, &self.formation);
         let volumes = self.volumes.as_ref().map_or(&[][..], |volumes| volumes);
@@ -146,12 +130,11 @@ impl Reconciler {
                 artifacts: artifacts_of(catalog, release),
                 volumes: catalog.volumes.get(app.first_name()).cloned(),
             };
-            let known = before.remove(key);
-            let known = known.filter(|known| known.sources.are_the_same(&sources));
-            let groups = known.map_or_else(|| sources.groups(), |known| known.groups);
-            self.known.insert(key.clone(), Cached { sources, groups });
+            let known = before.remove(key).filter(|(known, _)| *known == sources);
+            let groups = known.map_or_else(|| sources.groups(), |(_, groups)| groups);
+            self.known.insert(key.clone(), (sources, groups));
         }
-        let known = self.known.values().flat_map(|known| &known.groups);
+        let known = self.known.values().flat_map(|(_, groups)| groups);
         let wanted = known.map(|group| (group.id.clone(), Arc::clone(group)));
         let others = other_groups(catalog).into_iter();
         wanted

@@ -10,7 +10,7 @@ use super::{
     args::RemoteCommand,
     config::Cluster,
     context::{Context, confirm, git, git_remotes},
-    output::{ago, note, table},
+    output::{ago, note},
 };
 use crate::{
     http::{Client, EventQuery},
@@ -72,17 +72,9 @@ pub(super) async fn create(
 
 pub(super) async fn list(context: &Context) -> Result<()> {
     let apps = context.client()?.apps().await?;
-    context.format.print(&apps, |apps| {
-        table(
-            ["NAME", "CREATED", "TEAM"],
-            apps.iter().map(|app| {
-                [
-                    app.name.clone(),
-                    ago(app.created_at),
-                    app.team.clone().unwrap_or_default(),
-                ]
-            }),
-        )
+    context.list(&apps, ["NAME", "CREATED", "TEAM"], |app| {
+        let team = app.team.clone().unwrap_or_default();
+        [app.name.clone(), ago(app.created_at), team]
     })
 }
 

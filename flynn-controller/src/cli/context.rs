@@ -8,10 +8,11 @@ use flynn_discovery::{
     terminal::harmless,
 };
 use http::Uri;
+use serde::Serialize;
 
 use super::{
     config::{Cluster, Config},
-    output::Format,
+    output::{Format, table},
 };
 use crate::{
     http::Client,
@@ -123,6 +124,17 @@ impl Context {
             app.name
         );
         Ok((client, app))
+    }
+
+    /// Prints a table with a row for each item, or the items as JSON.
+    pub(super) fn list<T: Serialize, const N: usize>(
+        &self,
+        items: &[T],
+        header: [&str; N],
+        row: impl Fn(&T) -> [String; N],
+    ) -> Result<()> {
+        let rows = items.iter().map(row);
+        self.format.print(&items, |_| table(header, rows))
     }
 
     fn remote_cluster(&self) -> Option<&Cluster> {

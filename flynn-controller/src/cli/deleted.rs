@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use super::{
     app,
     context::{Context, about, confirm},
-    output::{ago, day, note, table},
+    output::{ago, day, note},
     resource::patient_client,
 };
 use crate::model::{Restore, Role};
@@ -14,12 +14,9 @@ const HINT: &str = "`flynn apps --deleted` lists the apps that can be restored";
 
 pub(super) async fn list(context: &Context) -> Result<()> {
     let apps = context.client()?.deleted_apps().await?;
-    context.format.print(&apps, |apps| {
-        let rows = apps.iter().map(|it| {
-            let (deleted, end) = (ago(Some(it.deleted_at)), day(Some(it.kept_until)));
-            [it.app.name.clone(), deleted, end, it.app.id.clone()]
-        });
-        table(["NAME", "DELETED", "KEPT UNTIL", "ID"], rows)
+    context.list(&apps, ["NAME", "DELETED", "KEPT UNTIL", "ID"], |it| {
+        let (deleted, end) = (ago(Some(it.deleted_at)), day(Some(it.kept_until)));
+        [it.app.name.clone(), deleted, end, it.app.id.clone()]
     })
 }
 

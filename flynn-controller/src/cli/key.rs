@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use super::{
     args::people::KeyCommand,
     context::Context,
-    output::{ago, note, table},
+    output::{ago, note},
 };
 use crate::model::Key;
 
@@ -32,17 +32,9 @@ pub(super) async fn run(context: &Context, command: Option<KeyCommand>) -> Resul
         }
         KeyCommand::List => {
             let keys = client.keys().await?;
-            context.format.print(&keys, |keys| {
-                table(
-                    ["KEY", "ADDED", "ACCOUNT"],
-                    keys.iter().map(|key| {
-                        [
-                            name_of(key).to_owned(),
-                            ago(key.created_at),
-                            key.account.clone(),
-                        ]
-                    }),
-                )
+            context.list(&keys, ["KEY", "ADDED", "ACCOUNT"], |key| {
+                let name = name_of(key).to_owned();
+                [name, ago(key.created_at), key.account.clone()]
             })
         }
         KeyCommand::Remove { key: named } => {

@@ -5,7 +5,7 @@ use anyhow::Result;
 use super::{
     args::LinkCommand,
     context::{Context, about},
-    output::{note, table},
+    output::note,
 };
 
 pub(super) async fn run(context: &Context, command: Option<LinkCommand>) -> Result<()> {
@@ -13,9 +13,7 @@ pub(super) async fn run(context: &Context, command: Option<LinkCommand>) -> Resu
     match command.unwrap_or(LinkCommand::List) {
         LinkCommand::List => {
             let others = client.links(&app.name).await?;
-            context.format.print(&others, |others| {
-                table(["APP"], others.iter().map(|other| [other.name.clone()]))
-            })
+            context.list(&others, ["APP"], |other| [other.name.clone()])
         }
         LinkCommand::Add { other } => {
             let linked = client.link(&app.name, &other).await;

@@ -207,9 +207,7 @@ async fn team(context: &Context, command: Option<TeamCommand>) -> Result<()> {
                     members.collect::<Vec<_>>().join(", "),
                 ]
             };
-            let text =
-                |teams: &Vec<Team>| table(["NAME", "APPS", "MEMBERS"], teams.iter().map(row));
-            context.format.print(&client.teams().await?, text)?;
+            context.list(&client.teams().await?, ["NAME", "APPS", "MEMBERS"], row)?;
         }
         TeamCommand::Create { name } => {
             let team = Team {

@@ -10,7 +10,7 @@ use super::{
     args::database::{ProviderCommand, ResourceCommand},
     context::{Context, about, confirm, http},
     deployment::deploy_changed,
-    output::{ago, day, note, table},
+    output::{ago, day, note},
 };
 use crate::{
     http::Client,
@@ -267,23 +267,21 @@ async fn list(context: &Context) -> Result<()> {
         told.as_ref().unwrap_or(resource).without_env()
     });
     let resources = join_all(told).await;
-    context.format.print(&resources, |resources| {
-        let rows = resources.iter().map(|resource| {
-            let apps = apps.iter().filter(|app| resource.is_of(&app.id));
-            let apps: Vec<_> = apps.map(|app| &*app.name).collect();
-            let state = match resource.kept_until() {
-                None => String::new(),
-                end => format!("removed, kept until {}", day(end)),
-            };
-            [
-                kind(&providers, resource).to_owned(),
-                resource.name.clone(),
-                apps.join(", "),
-                ago(resource.backup_at),
-                state,
-            ]
-        });
-        table(["KIND", "NAME", "APPS", "BACKUP", ""], rows)
+    let header = ["KIND", "NAME", "APPS", "BACKUP", ""];
+    context.list(&resources, header, |resource| {
+        let apps = apps.iter().filter(|app| resource.is_of(&app.id));
+        let apps: Vec<_> = apps.map(|app| &*app.name).collect();
+        let state = match resource.kept_until() {
+            None => String::new(),
+            end => format!("removed, kept until {}", day(end)),
+        };
+        [
+            kind(&providers, resource).to_owned(),
+            resource.name.clone(),
+            apps.join(", "),
+            ago(resource.backup_at),
+            state,
+        ]
     })
 }
 
@@ -297,9 +295,8 @@ pub(super) async fn providers(context: &Context, command: Option<ProviderCommand
     match command.unwrap_or(ProviderCommand::List) {
         ProviderCommand::List => {
             let providers = client.providers().await?;
-            context.format.print(&providers, |providers| {
-                let rows = providers.iter().map(|it| [it.name.clone(), it.url.clone()]);
-                table(["KIND", "URL"], rows)
+            context.list(&providers, ["KIND", "URL"], |it| {
+                [it.name.clone(), it.url.clone()]
             })
         }
         ProviderCommand::Add { name, url } => {

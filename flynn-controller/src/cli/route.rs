@@ -12,7 +12,7 @@ use super::{
     args::route::{Https, Policy, RouteAdd, RouteCommand, To, Unset},
     certificate,
     context::{Context, read_password},
-    output::{note, table},
+    output::note,
 };
 use crate::{
     http::Client,
@@ -25,13 +25,8 @@ pub(super) async fn run(context: &Context, command: Option<RouteCommand>) -> Res
     match command.unwrap_or(RouteCommand::List) {
         RouteCommand::List => {
             let routes = client.routes(&app.name).await?;
-            context.format.print(&routes, |routes| {
-                table(
-                    ["ROUTE", "SERVICE", "RULES"],
-                    routes
-                        .iter()
-                        .map(|route| [name_of(route), route.service.to_string(), rules(route)]),
-                )
+            context.list(&routes, ["ROUTE", "SERVICE", "RULES"], |route| {
+                [name_of(route), route.service.to_string(), rules(route)]
             })
         }
         RouteCommand::Add(add) => {

@@ -6,7 +6,7 @@ use flynn_sched::Bytes;
 use super::{
     args::{VolumeCommand, VolumeName},
     context::{Context, confirm, release},
-    output::{day, note, table},
+    output::{day, note},
     resource::patient_client,
     scale::scale,
 };
@@ -166,25 +166,21 @@ async fn check(client: &Client, app: &App, named: &VolumeName, is_used: bool) ->
 
 async fn list(context: &Context, client: &Client, app: &App) -> Result<()> {
     let volumes = client.volumes(&app.name).await?;
-    context.format.print(&volumes, |volumes| {
-        table(
-            ["PATH", "TYPE", "SIZE", "HOST", "STATE"],
-            volumes.iter().map(|volume| {
-                let size = volume.size_bytes.map(|size| Bytes(size).to_string());
-                let state = match (&volume.decommissioned_at, &volume.host_error) {
-                    (Some(_), _) => format!("removed, kept until {}", day(volume.kept_until())),
-                    (None, Some(error)) => error.clone(),
-                    (None, None) => "ready".to_owned(),
-                };
-                [
-                    volume.path.clone(),
-                    volume.job_type.clone(),
-                    size.unwrap_or_default(),
-                    volume.host_id.clone(),
-                    state,
-                ]
-            }),
-        )
+    let header = ["PATH", "TYPE", "SIZE", "HOST", "STATE"];
+    context.list(&volumes, header, |volume| {
+        let size = volume.size_bytes.map(|size| Bytes(size).to_string());
+        let state = match (&volume.decommissioned_at, &volume.host_error) {
+            (Some(_), _) => format!("removed, kept until {}", day(volume.kept_until())),
+            (None, Some(error)) => error.clone(),
+            (None, None) => "ready".to_owned(),
+        };
+        [
+            volume.path.clone(),
+            volume.job_type.clone(),
+            size.unwrap_or_default(),
+            volume.host_id.clone(),
+            state,
+        ]
     })
 }
 

@@ -17,7 +17,8 @@ use crate::{
 pub(super) async fn run(context: &Context, command: Option<DeploymentCommand>) -> Result<()> {
     let (client, app) = context.on_app().await?;
     let command = command.unwrap_or(DeploymentCommand::List);
-    let update = match command {
+    let mut update = AppUpdate::default();
+    match command {
         DeploymentCommand::List => {
             let deployments = client.deployments(&app.name).await?;
             let releases = client.releases(&app.name).await?;
@@ -76,31 +77,17 @@ pub(super) async fn run(context: &Context, command: Option<DeploymentCommand>) -
             seconds,
         } => {
             let seconds = seconds.unwrap_or_else(|| app.canary().seconds);
-            let mut meta = app.meta;
+            let meta = update.meta.insert(app.meta);
             meta.insert(App::CANARY_PERCENT.to_owned(), percent.to_string());
             meta.insert(App::CANARY_SECONDS.to_owned(), seconds.to_string());
-            AppUpdate {
-                meta: Some(meta),
-                ..AppUpdate::default()
-            }
         }
-        DeploymentCommand::Timeout { seconds } => AppUpdate {
-            deploy_timeout: seconds,
-            ..AppUpdate::default()
-        },
-        DeploymentCommand::Strategy { name } => AppUpdate {
-            strategy: name,
-            ..AppUpdate::default()
-        },
+        DeploymentCommand::Timeout { seconds } => update.deploy_timeout = seconds,
+        DeploymentCommand::Strategy { name } => update.strategy = name,
         DeploymentCommand::BatchSize { size: Some(size) } => {
-            let mut meta = app.meta;
+            let meta = update.meta.insert(app.meta);
             meta.insert(App::BATCH_SIZE.to_owned(), size.to_string());
-            AppUpdate {
-                meta: Some(meta),
-                ..AppUpdate::default()
-            }
         }
-    };
+    }
     client.update_app(&app.name, &update).await?;
     note(&format!(
         "The next deployment of {} will use this.",

@@ -2,7 +2,7 @@
 
 mod releases;
 
-use std::{collections::BTreeMap, fmt};
+use std::collections::BTreeMap;
 
 use flynn_discovery::http::{Client as Http, ClientError, Secret, Upgraded, segment};
 use flynn_router::{Route, RouteId};
@@ -21,17 +21,9 @@ use crate::model::{
 ///
 /// An app or another object that does not exist is an error with
 /// [`is_not_found`](ClientError::is_not_found), except where a method answers with an `Option`.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Client {
     http: Http,
-}
-
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Client")
-            .field(&self.http.endpoints())
-            .finish()
-    }
 }
 
 /// The result of a request.

@@ -1,6 +1,6 @@
 //! Jobs: listing, running one-off ones, stopping.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
 use flynn_discovery::Backoff;
 use flynn_sched::{
@@ -55,11 +55,7 @@ impl Platform {
             }
             jobs.push(job);
         }
-        jobs.sort_by(|a, b| {
-            b.created_at
-                .cmp(&a.created_at)
-                .then_with(|| a.uuid.cmp(&b.uuid))
-        });
+        jobs.sort_by_cached_key(|job| (Reverse(job.created_at), job.uuid.clone()));
         Ok(jobs)
     }
 
@@ -126,11 +122,7 @@ impl Platform {
         for job in &mut jobs {
             job.name = names.remove(&job.uuid).unwrap_or_default();
         }
-        jobs.sort_by(|a, b| {
-            b.updated_at
-                .cmp(&a.updated_at)
-                .then_with(|| a.uuid.cmp(&b.uuid))
-        });
+        jobs.sort_by_cached_key(|job| (Reverse(job.updated_at), job.uuid.clone()));
         Ok(jobs)
     }
 

@@ -72,45 +72,31 @@ impl TeamLimits {
             limit.map(|limit| (amount(after), limit))
         };
         let fewer = "scale one of its apps down";
-        let (cause, remedy, option) = if let Some((wanted, limit)) =
-            exceeded(self.jobs, |it| it.jobs)
-        {
-            (
-                format!("would have {wanted} jobs, and its quota is {limit}"),
-                fewer,
-                "--jobs N",
-            )
-        } else if let Some((wanted, limit)) = exceeded(self.memory_bytes, |it| it.memory_bytes) {
-            let (wanted, limit) = (flynn_sched::Bytes(wanted), flynn_sched::Bytes(limit));
-            (
-                format!("would request {wanted} of memory, and its quota is {limit}"),
-                fewer,
-                "--memory SIZE",
-            )
-        } else if let Some((wanted, limit)) = exceeded(self.cpu_millis, |it| it.cpu_millis) {
-            let (wanted, limit) = (cores(wanted), cores(limit));
-            (
-                format!("would request {wanted} processors, and its quota is {limit}"),
-                fewer,
-                "--cpu N",
-            )
-        } else if let Some((wanted, limit)) = exceeded(self.databases, |it| it.databases) {
-            (
-                format!("would have {wanted} databases, and its quota is {limit}"),
-                "remove one",
-                "--databases N",
-            )
-        } else {
-            let (_, limit) = exceeded(self.build_minutes, |it| it.build_minutes)?;
-            (
-                format!("has used its {limit} build minutes of this month"),
-                "wait for the next month",
-                "--build-minutes N",
-            )
+        let refusal = |cause: String, remedy: &str, option: &str| {
+            let ask = format!("ask an admin of the cluster for `flynn quota {team} {option}`");
+            Some(format!("team {team} {cause}; {remedy}, or {ask}"))
         };
-        Some(format!(
-            "team {team} {cause}; {remedy}, or ask an admin of the cluster for `flynn quota {team} {option}`"
-        ))
+        if let Some((wanted, limit)) = exceeded(self.jobs, |it| it.jobs) {
+            let cause = format!("would have {wanted} jobs, and its quota is {limit}");
+            return refusal(cause, fewer, "--jobs N");
+        }
+        if let Some((wanted, limit)) = exceeded(self.memory_bytes, |it| it.memory_bytes) {
+            let (wanted, limit) = (flynn_sched::Bytes(wanted), flynn_sched::Bytes(limit));
+            let cause = format!("would request {wanted} of memory, and its quota is {limit}");
+            return refusal(cause, fewer, "--memory SIZE");
+        }
+        if let Some((wanted, limit)) = exceeded(self.cpu_millis, |it| it.cpu_millis) {
+            let (wanted, limit) = (cores(wanted), cores(limit));
+            let cause = format!("would request {wanted} processors, and its quota is {limit}");
+            return refusal(cause, fewer, "--cpu N");
+        }
+        if let Some((wanted, limit)) = exceeded(self.databases, |it| it.databases) {
+            let cause = format!("would have {wanted} databases, and its quota is {limit}");
+            return refusal(cause, "remove one", "--databases N");
+        }
+        let (_, limit) = exceeded(self.build_minutes, |it| it.build_minutes)?;
+        let cause = format!("has used its {limit} build minutes of this month");
+        refusal(cause, "wait for the next month", "--build-minutes N")
     }
 }
 

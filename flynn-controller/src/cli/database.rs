@@ -94,27 +94,22 @@ pub(super) async fn run(context: &Context, command: DatabaseCommand) -> Result<E
         kind,
         which,
     };
+    let done = |()| ExitCode::SUCCESS;
     match command {
-        DatabaseCommand::Resource { command } => resource::run(context, command).await?,
-        DatabaseCommand::Provider { command } => resource::providers(context, command).await?,
-        DatabaseCommand::Pg { which, command } => {
-            return client(&POSTGRES, which).pg(command).await;
+        DatabaseCommand::Resource { command } => resource::run(context, command).await.map(done),
+        DatabaseCommand::Provider { command } => {
+            resource::providers(context, command).await.map(done)
         }
-        DatabaseCommand::Mysql { which, command } => {
-            return client(&MYSQL, which).mysql(command).await;
-        }
+        DatabaseCommand::Pg { which, command } => client(&POSTGRES, which).pg(command).await,
+        DatabaseCommand::Mysql { which, command } => client(&MYSQL, which).mysql(command).await,
         DatabaseCommand::Mongodb { which, command } => {
-            return client(&MONGODB, which).mongodb(command).await;
+            client(&MONGODB, which).mongodb(command).await
         }
-        DatabaseCommand::Redis { which, command } => {
-            let client = client(&REDIS, which);
-            return match command {
-                RedisCommand::Cli(it) => client.run(REDIS_CLI, it.args).await,
-                RedisCommand::Restore { at } => client.rewind("redis", &at).await,
-            };
-        }
+        DatabaseCommand::Redis { which, command } => match command {
+            RedisCommand::Cli(it) => client(&REDIS, which).run(REDIS_CLI, it.args).await,
+            RedisCommand::Restore { at } => client(&REDIS, which).rewind("redis", &at).await,
+        },
     }
-    Ok(ExitCode::SUCCESS)
 }
 
 /// The client of one of an app's databases.

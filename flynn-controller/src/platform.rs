@@ -78,6 +78,8 @@ const PURGE_MARGIN: Duration = Duration::from_secs(3600);
 /// the caller may see and not do is [`Error::Forbidden`]. Every operation may also fail with [`Error::NotFound`] when an object
 /// that it names does not exist, with [`Error::Invalid`] for input that is not acceptable, with [`Error::Exists`] when a name is
 /// taken, and with [`Error::Store`], [`Error::Routes`] or [`Error::Cluster`] when those cannot be reached.
+/// [`Error::Unavailable`] says that a host, a provider or another component does not answer. Nothing can be added to an app that is
+/// being deleted, and volumes and the formations of a deployment cannot be changed while it runs: that is [`Error::Conflict`].
 #[derive(Debug, Clone)]
 pub struct Platform {
     caller: Caller,

@@ -189,10 +189,7 @@ impl Platform {
     }
 
     /// Begins to delete an app; an `app_deletion` event tells when it is done. It can be [restored](Self::restore_app) for a week.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] for an app that is critical to the platform.
+    /// Parts of the platform are refused.
     pub async fn delete_app(&self, app: &str) -> Result<()> {
         let app = self.app_for(Role::Operator, app).await?;
         if app.is_critical() || app.is_system() {

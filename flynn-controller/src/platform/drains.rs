@@ -39,10 +39,6 @@ impl Platform {
     }
 
     /// Sends an app's lines to a receiver from now on, and the routers' lines about its requests.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] names the field; [`Error::Exists`] if the app has a drain to that receiver.
     pub async fn add_drain(&self, app: &str, new: NewDrain) -> Result<Drain> {
         let app = self.app_for(Role::Operator, app).await?;
         Ok(shown(&self.create_drain(DrainScope::App(&app), new).await?))

@@ -19,10 +19,6 @@ impl Platform {
     }
 
     /// Deletes a formation: its jobs stop.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Conflict`] while the release is part of a running deployment.
     pub async fn delete_formation(&self, app: &str, release: &str) -> Result<()> {
         let app = self.app_for(Role::Developer, app).await?;
         let Formation { app, release, .. } = self.formation(&app.id, release).await?;
@@ -30,10 +26,6 @@ impl Platform {
     }
 
     /// The formation of a release.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`], also for a release that was never scaled.
     pub async fn formation(&self, app: &str, release: &str) -> Result<Formation> {
         let release = self.release_of(app, release).await?;
         let found = self.store.formation(&release.app_id, &release.id).await?;

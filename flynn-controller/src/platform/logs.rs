@@ -40,10 +40,6 @@ const LAST_LINES_DEADLINE: Duration = Duration::from_millis(500);
 impl Platform {
     /// What the jobs of an app wrote. With [`LogQuery::follow`] the stream goes on with new lines, those of new jobs
     /// included; without, it ends.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown app or job; [`Error::Unavailable`] without a way to jobs' output.
     pub async fn log(
         &self,
         app: &str,

@@ -94,10 +94,6 @@ impl Platform {
     }
 
     /// The metrics of one of the [`scrape_targets`](Self::scrape_targets).
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] if it is not registered; [`Error::Unavailable`] if it does not answer, or cannot prove its role.
     pub async fn component_metrics(&self, component: &str, instance: &str) -> Result<Metrics> {
         self.require(Role::Viewer, &Place::CLUSTER)?;
         let targets = self.targets(Some(component)).await?;

@@ -35,10 +35,6 @@ impl Platform {
     }
 
     /// Creates a release: fills in what is missing and checks it.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] names the field; also for an app or artifact that does not exist.
     pub async fn create_release(&self, mut release: Release) -> Result<Release> {
         // Clients copy the previous release, with its `created_by`.
         release.created_by = self.caller.name().to_owned();

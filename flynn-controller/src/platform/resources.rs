@@ -199,11 +199,6 @@ impl Platform {
     /// [`Resource::add_to`].
     ///
     /// Asking again after an error does not make another one.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`] for an unknown provider; [`Error::Invalid`] names what is wrong, also if the provider says
-    /// so; [`Error::Unavailable`] when the provider does not answer.
     pub async fn add_resource(&self, provider: &str, new: NewResource) -> Result<Resource> {
         let provider = self.with_all_rights().provider(provider).await?;
         if new.apps.is_empty() {
@@ -285,10 +280,6 @@ impl Platform {
     }
 
     /// Gives a database to an app. One that was removed is restored for it, and for no other.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Conflict`] while the app is being deleted.
     pub async fn attach_resource(
         &self,
         provider: &str,

@@ -222,10 +222,6 @@ impl Platform {
     }
 
     /// Changes a route; domain, path and port stay.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`], also when another domain is named; [`Error::Invalid`].
     pub async fn update_route(&self, app: &str, id: &RouteId, new: &NewRoute) -> Result<Route> {
         match self.try_to_update_route(app, id, new).await {
             // The ACME client may just have written the route's certificate.

@@ -209,10 +209,6 @@ impl Platform {
     }
 
     /// Makes a token of the caller's own account, or of a service account. Of `wanted`, name, scope and expiry count.
-    ///
-    /// # Errors
-    ///
-    /// As [`tokens`](Self::tokens); [`Error::Invalid`] names the field.
     pub async fn create_token(&self, account: &str, wanted: Token) -> Result<Issued> {
         let known = self.own_or_administered(account).await?.account;
         // A service account that made its own tokens could outlive their expiry, and an admin could pass for a person.

@@ -57,10 +57,6 @@ impl Platform {
     /// Makes a volume for a process type of an app: [`Volume::job_type`] sees it at [`Volume::path`]. It is on
     /// [`Volume::host_id`], or if that is empty, on the host with the most room. The jobs are replaced by ones that have it. A volume
     /// that the process type has at this path already is given the new size.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] names the field; [`Error::Conflict`] while the app is being deployed.
     pub async fn add_volume(&self, app: &str, wanted: Volume) -> Result<Volume> {
         let app = self.app_for(Role::Developer, app).await?;
         let (release, formation) = self.current_formation(&app).await?;
@@ -181,11 +177,6 @@ impl Platform {
     /// Lets the jobs of a volume's process type run on another host, with all volumes of the type: on `host`, or if that is
     /// empty, on the one with the most room. The volumes begin there empty, or as they were when they were there last; what
     /// they hold now stays where it is.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] when the volume is on the host already or the host cannot take the jobs;
-    /// [`Error::Conflict`] while the app is being deployed.
     pub async fn move_volume(&self, app: &str, volume: &str, host: &str) -> Result<Volume> {
         let (app, volume) = self.volume_for(app, volume, true).await?;
         let (release, formation) = self.current_formation(&app).await?;
@@ -206,31 +197,18 @@ impl Platform {
     }
 
     /// Takes a volume away from its app. It can be restored for [`Volume::KEPT`]; then its content is deleted.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Conflict`] while the app is being deployed.
     pub async fn remove_volume(&self, app: &str, volume: &str) -> Result<Volume> {
         let (app, volume) = self.volume_for(app, volume, true).await?;
         self.set_removed(&app, &volume, Some(Time::now())).await
     }
 
-    /// Gives an app a volume back that was removed. Of several with one path, one must be named by its id.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] when another volume has taken its place; [`Error::Conflict`] while the app is
-    /// being deployed.
+    /// Gives an app a volume back that was removed, unless another has taken its path. Of several with one path, one must be named by its id.
     pub async fn restore_volume(&self, app: &str, volume: &str) -> Result<Volume> {
         let (app, volume) = self.volume_for(app, volume, false).await?;
         self.set_removed(&app, &volume, None).await
     }
 
     /// Purges a removed volume now. This cannot be undone.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`], also for a volume that is in use; [`Error::Conflict`] while the app is being deployed.
     pub async fn purge_volume(&self, app: &str, volume: &str) -> Result<()> {
         let app = self.app_for(Role::Admin, app).await?;
         let (app, volume) = self.volume_for(&app.id, volume, false).await?;

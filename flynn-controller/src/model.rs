@@ -147,6 +147,18 @@ pub fn new_id() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
+/// Gives a type that holds a secret a `Debug` that shows only the type's name.
+macro_rules! opaque_debug {
+    ($type:ident) => {
+        impl ::std::fmt::Debug for $type {
+            fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
+                f.write_str(concat!(stringify!($type), "(..)"))
+            }
+        }
+    };
+}
+pub(crate) use opaque_debug;
+
 /// A whole command: `entrypoint`, or `args` if there is none, and then `cmd`.
 fn full_args(args: &[String], entrypoint: &[String], cmd: &[String]) -> Vec<String> {
     let command = if entrypoint.is_empty() {
@@ -172,6 +184,31 @@ fn empty_is_none<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<St
 /// Go's `omitempty`: true for `false`, zero, `None`, and an empty text, list or map.
 fn is_empty<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
+}
+
+/// A list in the query of a URL: its items with commas between them. An empty list is left out.
+pub(crate) mod commas {
+    use serde::{
+        Deserialize as _, Deserializer, Serialize as _, Serializer,
+        de::{DeserializeOwned, value::StrDeserializer},
+    };
+
+    pub(crate) fn serialize<S: Serializer>(
+        items: &[impl ToString],
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        let items: Vec<String> = items.iter().map(ToString::to_string).collect();
+        (!items.is_empty()).then(|| items.join(",")).serialize(to)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+        from: D,
+    ) -> Result<Vec<T>, D::Error> {
+        let text = String::deserialize(from)?;
+        let items = text.split(',').filter(|item| !item.is_empty());
+        let items = items.map(StrDeserializer::<D::Error>::new);
+        items.map(T::deserialize).collect()
+    }
 }
 
 #[cfg(test)]

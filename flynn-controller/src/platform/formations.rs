@@ -1,11 +1,11 @@
 //! Formations: how many jobs of each process type a release runs, and requests to scale them.
 
-use super::{Platform, app_share::Demand, apps::check_service, autoscale::check_bounds};
+use super::{Platform, apps::check_service, autoscale::check_bounds};
 use crate::{
     Error, Result,
     model::{
         App, Artifact, Counts, ExpandedFormation, Formation, Release, Role, ScaleRequest,
-        ScaleState, check_id, check_text, new_id,
+        ScaleState, TeamUsage, check_id, check_text, new_id,
     },
     reconcile::services,
     store::Catalog,
@@ -19,10 +19,6 @@ impl Platform {
     }
 
     /// Deletes a formation: its jobs stop.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Conflict`] while the release is part of a running deployment.
     pub async fn delete_formation(&self, app: &str, release: &str) -> Result<()> {
         let app = self.app_for(Role::Developer, app).await?;
         let Formation { app, release, .. } = self.formation(&app.id, release).await?;
@@ -30,10 +26,6 @@ impl Platform {
     }
 
     /// The formation of a release.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotFound`], also for a release that was never scaled.
     pub async fn formation(&self, app: &str, release: &str) -> Result<Formation> {
         let release = self.release_of(app, release).await?;
         let found = self.store.formation(&release.app_id, &release.id).await?;
@@ -87,10 +79,10 @@ impl Platform {
                 check_service(&state, &service)?;
             }
         }
-        let demand = Demand::of_formation(&state, &app, &release, &wanted);
+        let demand = TeamUsage::of_formation(&state, &app, &release, &wanted);
         self.check_share(&state, &app, demand, &[&release.id])
             .await?;
-        self.check_quota(&admission, &app, demand.into(), &[&release.id])
+        self.check_quota(&admission, &app, demand, &[&release.id])
             .await?;
         let wanted = Formation {
             processes: wanted,

@@ -1,6 +1,6 @@
 //! Jobs: listing, running one-off ones, stopping.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
 use flynn_discovery::Backoff;
 use flynn_sched::{
@@ -10,13 +10,13 @@ use flynn_sched::{
 use futures::StreamExt as _;
 use tokio::{runtime::Handle, time::timeout};
 
-use super::{Platform, app_share::Demand};
+use super::Platform;
 use crate::{
     Error, Result,
     job_view::{self, describe},
     model::{
-        App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Place, Release, Role, Time,
-        new_id,
+        App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Place, Release, Role,
+        TeamUsage, Time, new_id,
     },
     reconcile::{META_APP, RUN_OWNER, launched, one_off_spec, priority, volumes_of},
     streams::{AttachOptions, ByteStream},
@@ -55,11 +55,7 @@ impl Platform {
             }
             jobs.push(job);
         }
-        jobs.sort_by(|a, b| {
-            b.created_at
-                .cmp(&a.created_at)
-                .then_with(|| a.uuid.cmp(&b.uuid))
-        });
+        jobs.sort_by_cached_key(|job| (Reverse(job.created_at), job.uuid.clone()));
         Ok(jobs)
     }
 
@@ -126,11 +122,7 @@ impl Platform {
         for job in &mut jobs {
             job.name = names.remove(&job.uuid).unwrap_or_default();
         }
-        jobs.sort_by(|a, b| {
-            b.updated_at
-                .cmp(&a.updated_at)
-                .then_with(|| a.uuid.cmp(&b.uuid))
-        });
+        jobs.sort_by_cached_key(|job| (Reverse(job.updated_at), job.uuid.clone()));
         Ok(jobs)
     }
 
@@ -257,7 +249,7 @@ impl Platform {
         // Builds are exempt from the share: an app that uses all of it can still be pushed.
         if !self.caller.is_receiver() {
             let state = self.cluster.snapshot().await?;
-            let demand = Demand::of_jobs(1, &group.spec);
+            let demand = TeamUsage::of_jobs(1, &group.spec);
             self.check_share(&state, &app, demand, &[]).await?;
         }
         let admission = self.admit_run(&app, &group).await?;

@@ -7,7 +7,7 @@ use flynn_discovery::{
     backend::{Change, Entry, ListOptions, WatchEvent},
 };
 use futures::{
-    StreamExt as _,
+    StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
 use parking_lot::Mutex;
@@ -29,7 +29,7 @@ impl Store {
     /// Records what happened to something that is kept elsewhere, such as a route.
     pub async fn record(&self, event: NewEvent) -> Result<Event> {
         let mut txn = Txn::default();
-        txn.event(event);
+        txn.events.push(event);
         match self.commit(&txn).await? {
             Outcome::Done(events) => Ok(events.into_iter().next().expect("one event was written")),
             Outcome::Stale => unreachable!("nothing was expected of any key"),
@@ -92,10 +92,8 @@ impl Store {
     ) -> BoxStream<'static, Result<Event>> {
         let store = self.clone();
         stream::once(async move { store.open(fit, after).await })
-            .flat_map(|opened| match opened {
-                Ok(follow) => stream::unfold(Some(follow), next).boxed(),
-                Err(error) => stream::once(async { Err(error) }).boxed(),
-            })
+            .map_ok(|follow| stream::try_unfold(follow, next))
+            .try_flatten()
             .boxed()
     }
 
@@ -128,36 +126,29 @@ struct Follow {
     next_page: Option<i64>,
 }
 
-async fn next(follow: Option<Follow>) -> Option<(Result<Event>, Option<Follow>)> {
-    let mut follow = follow?;
+async fn next(mut follow: Follow) -> Result<Option<(Event, Follow)>> {
     loop {
         if let Some(event) = follow.backlog.pop_front() {
             follow.seen = event.id;
             if follow.fit.admits(&event) {
-                return Some((Ok(event), Some(follow)));
+                return Ok(Some((event, follow)));
             }
-            continue;
-        }
-        if let Some(after) = follow.next_page {
-            match page(&*follow.hub.backend, after).await {
-                Ok((events, next_page)) => {
-                    follow.backlog.extend(events);
-                    follow.next_page = next_page;
-                    continue;
+        } else if let Some(after) = follow.next_page {
+            let (events, next_page) = page(&*follow.hub.backend, after).await?;
+            follow.backlog.extend(events);
+            follow.next_page = next_page;
+        } else {
+            match follow.live.recv().await {
+                Ok(event) if event.id > follow.seen => {
+                    follow.seen = event.id;
+                    if follow.fit.admits(&event) {
+                        return Ok(Some(((*event).clone(), follow)));
+                    }
                 }
-                Err(error) => return Some((Err(error), None)),
+                Ok(_) => {}
+                Err(broadcast::error::RecvError::Lagged(_)) => return Err(Error::Lagged),
+                Err(broadcast::error::RecvError::Closed) => return Ok(None),
             }
-        }
-        match follow.live.recv().await {
-            Ok(event) if event.id > follow.seen => {
-                follow.seen = event.id;
-                if follow.fit.admits(&event) {
-                    return Some((Ok((*event).clone()), Some(follow)));
-                }
-            }
-            Ok(_) => {}
-            Err(broadcast::error::RecvError::Lagged(_)) => return Some((Err(Error::Lagged), None)),
-            Err(broadcast::error::RecvError::Closed) => return None,
         }
     }
 }
@@ -255,17 +246,13 @@ async fn announce(
         backoff.reset();
         // Subscribers read the events of the first snapshot themselves.
         let is_first = head.is_none();
-        for entry in entries {
-            match Stored::<txn::StoredEvent>::parse(&entry) {
-                Ok(stored) if head.is_none_or(|head| stored.value.event.id > head) => {
-                    head = Some(stored.value.event.id);
-                    if !is_first {
-                        // Nobody may be listening just now.
-                        let _ = announce.send(Arc::new(stored.value.event));
-                    }
+        for event in entries.iter().filter_map(readable) {
+            if head.is_none_or(|head| event.id > head) {
+                head = Some(event.id);
+                if !is_first {
+                    // Nobody may be listening just now.
+                    let _ = announce.send(Arc::new(event));
                 }
-                Ok(_) => {}
-                Err(error) => tracing::error!(%error, "an event is left out"),
             }
         }
         head.get_or_insert(0);
@@ -280,13 +267,12 @@ async fn page(backend: &dyn Backend, after: i64) -> Result<(Vec<Event>, Option<i
         ..ListOptions::default()
     };
     let page = backend.list(&prefix("events")?, options).await?;
-    let events = page.entries.iter().filter_map(|entry| {
-        Stored::<txn::StoredEvent>::parse(entry)
-            .inspect_err(|error| tracing::error!(%error, "an event is left out"))
-            .ok()
-            .map(|stored| stored.value.event)
-    });
+    let events = page.entries.iter().filter_map(readable);
     let last = page.entries.last().filter(|_| page.more);
     let last = last.and_then(|entry| entry.key.as_str().rsplit('/').next()?.parse().ok());
     Ok((events.collect(), last))
+}
+
+fn readable(entry: &Entry) -> Option<Event> {
+    Stored::<txn::StoredEvent>::readable(entry).map(|stored| stored.value.event)
 }

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use flynn_discovery::backend::{Condition, Key};
-use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
-use super::{NewEvent, Store, Stored, Txn, apps::app_key, key, prefix, values};
+use super::{Store, Stored, Txn, apps::app_key, key};
 use crate::{
     Error, Result,
     model::{
@@ -16,19 +15,6 @@ use crate::{
 };
 
 impl Store {
-    /// The records of a kind that belong to an app, or all of them, newest first.
-    pub(super) async fn list_of<T: DeserializeOwned>(
-        &self,
-        kind: &str,
-        app: Option<&str>,
-    ) -> Result<Vec<T>> {
-        let prefix = match app {
-            Some(app) => prefix(format_args!("state/{kind}/{app}"))?,
-            None => prefix(format_args!("state/{kind}"))?,
-        };
-        self.list(&prefix).await.map(values)
-    }
-
     /// Registers an artifact; the one with this kind, URI and app is returned if there is one.
     pub async fn create_artifact(&self, artifact: Artifact) -> Result<Artifact> {
         let unique = uri_key(&artifact)?;
@@ -49,12 +35,7 @@ impl Store {
             txn.expect(&unique, Condition::Absent)
                 .put(unique.clone(), &artifact.id)
                 .put(own, &artifact)
-                .event(NewEvent::new(
-                    EventKind::Artifact,
-                    "",
-                    &artifact.id,
-                    &artifact,
-                ));
+                .event(EventKind::Artifact, "", &artifact.id, &artifact);
             Ok((txn, artifact.clone()))
         })
         .await
@@ -131,12 +112,12 @@ impl Store {
             txn.put(last_number, &number)
                 .put(index.clone(), &app.id)
                 .put(release_key(&app.id, &release.id)?, &release)
-                .event(NewEvent::new(
+                .event(
                     EventKind::Release,
                     &app.id,
                     &release.id,
                     &release.without_env(),
-                ));
+                );
             Ok((txn, release))
         })
         .await
@@ -177,14 +158,8 @@ impl Store {
         };
         let before = told.prev_release.as_ref().map(Release::name);
         txn.changed("release", before, release.name());
-        txn.unchanged(stored)
-            .put(app_key(&app.id)?, &app)
-            .event(NewEvent::new(
-                EventKind::AppRelease,
-                &app.id,
-                &release.id,
-                &told,
-            ));
+        txn.unchanged(stored).put(app_key(&app.id)?, &app);
+        txn.event(EventKind::AppRelease, &app.id, &release.id, &told);
         Ok(())
     }
 
@@ -218,12 +193,7 @@ impl Store {
                 .unchanged(&target)
                 .delete(target.key.clone())
                 .delete(index_key(&target.value.id)?)
-                .event(NewEvent::new(
-                    EventKind::ReleaseDeletion,
-                    id,
-                    &target.value.id,
-                    &deletion,
-                ));
+                .event(EventKind::ReleaseDeletion, id, &target.value.id, &deletion);
             Ok((txn, ()))
         })
         .await

@@ -17,7 +17,7 @@ use crate::{
 /// What one scheduler has to look at next: the groups that have changed since it last looked, those whose time has come,
 /// and, when a host has gained room, those that wait for room. A new agenda has everything on it.
 ///
-/// [`Driver`](crate::Driver) and [`SimCluster`](crate::SimCluster) keep one for each scheduler.
+/// [`Driver`](crate::Driver) and `SimCluster` (feature `sim`) keep one for each scheduler.
 #[derive(Debug, Default)]
 pub struct Agenda {
     /// The cell at the last look.

@@ -11,12 +11,12 @@ use std::{
 };
 
 use crate::{
-    ClusterState, Eviction, GroupId, Result,
+    ClusterState, Error, Eviction, GroupId, Result,
     budget::Budget,
     transaction::{Change, Mode, Refused, Transaction},
 };
 
-use refusal::{Refusal, RefusalKind};
+use refusal::{conflict, group_changed, invalid};
 
 /// What applying a transaction to a state gives.
 #[derive(Debug, Clone)]
@@ -36,9 +36,9 @@ impl ClusterState {
     ///
     /// # Errors
     ///
-    /// In [`Mode::AllOrNothing`], the first change that does not fit, as a [`Conflict`](crate::Error::Conflict),
-    /// [`GroupChanged`](crate::Error::GroupChanged), [`UnknownHost`](crate::Error::UnknownHost) or
-    /// [`Invalid`](crate::Error::Invalid).
+    /// In [`Mode::AllOrNothing`], the first change that does not fit, as a [`Conflict`](Error::Conflict),
+    /// [`GroupChanged`](Error::GroupChanged), [`UnknownHost`](Error::UnknownHost) or
+    /// [`Invalid`](Error::Invalid).
     pub fn apply(&self, transaction: &Transaction) -> Result<Applied> {
         let mut applying = Applying {
             before: self,
@@ -54,17 +54,18 @@ impl ClusterState {
             match applying.change(change) {
                 Ok(()) if matches!(change, Change::ExpectGroup { .. }) => {}
                 Ok(()) => accepted.push(change.clone()),
-                Err(refusal) if transaction.mode == Mode::AllOrNothing => {
-                    return Err(refusal.into_error(change));
-                }
-                Err(refusal) => {
-                    applying.remember_refusal(change);
-                    refused.push(Refused {
-                        change: change.clone(),
-                        is_conflict: refusal.is_conflict(),
-                        host: refusal.host,
-                        why: refusal.why,
+                Err(error) if transaction.mode == Mode::AllOrNothing => {
+                    return Err(match error {
+                        Error::Invalid { why, .. } => {
+                            let what = change.subject();
+                            Error::Invalid { what, why }
+                        }
+                        error => error,
                     });
+                }
+                Err(error) => {
+                    applying.remember_refusal(change);
+                    refused.push(Refused::new(change, error));
                 }
             }
         }
@@ -93,7 +94,7 @@ struct Applying<'t> {
 }
 
 impl Applying<'_> {
-    fn change(&mut self, change: &Change) -> Result<(), Refusal> {
+    fn change(&mut self, change: &Change) -> Result<()> {
         match change {
             Change::Start(job) => self.start(job),
             Change::Stop(id) => self.stop(id),
@@ -121,10 +122,10 @@ impl Applying<'_> {
             Change::Note { group, status } => {
                 self.check_guard(group)?;
                 if self.state.group(group).is_none() {
-                    return Err(Refusal::invalid("there is no such group"));
+                    return Err(invalid("there is no such group"));
                 }
                 if self.incomplete.contains(group) {
-                    return Err(Refusal::group(
+                    return Err(group_changed(
                         group,
                         "its status describes changes that were refused",
                     ));
@@ -169,9 +170,9 @@ impl Applying<'_> {
     }
 
     /// Refuses the change if the group's guard has failed.
-    fn check_guard(&self, group: &GroupId) -> Result<(), Refusal> {
+    fn check_guard(&self, group: &GroupId) -> Result<()> {
         if self.failed_guards.contains(group) {
-            return Err(Refusal::group(
+            return Err(group_changed(
                 group,
                 "it or its jobs changed since the snapshot",
             ));

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::{HostId, Job, JobId};
+use crate::{HostId, Job, JobId, Result};
 
-use super::{Applying, Refusal};
+use super::{Applying, conflict};
 
 impl Applying<'_> {
-    pub(super) fn stop(&mut self, id: &JobId) -> Result<(), Refusal> {
+    pub(super) fn stop(&mut self, id: &JobId) -> Result<()> {
         let Some(job) = self.state.job(id).cloned() else {
             return Ok(());
         };
@@ -23,13 +23,13 @@ impl Applying<'_> {
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, id: &JobId) -> Result<(), Refusal> {
+    pub(super) fn remove(&mut self, id: &JobId) -> Result<()> {
         let Some(job) = self.state.job(id).cloned() else {
             return Ok(());
         };
         self.check_guard(&job.group)?;
         if !job.status.phase.is_final() && self.state.is_there(&job.host) {
-            return Err(Refusal::conflict(
+            return Err(conflict(
                 &job.host,
                 format!("job {id} is not at its end there: stop it first"),
             ));
@@ -39,15 +39,15 @@ impl Applying<'_> {
         Ok(())
     }
 
-    pub(super) fn forget_host(&mut self, id: &HostId) -> Result<(), Refusal> {
+    pub(super) fn forget_host(&mut self, id: &HostId) -> Result<()> {
         let Some(host) = self.state.host(id) else {
             return Ok(());
         };
         if host.lost_since_ms.is_none() {
-            return Err(Refusal::conflict(id, "is alive"));
+            return Err(conflict(id, "is alive"));
         }
         if !host.jobs.is_empty() {
-            return Err(Refusal::conflict(
+            return Err(conflict(
                 id,
                 format!("has {} jobs: remove them first", host.jobs.len()),
             ));

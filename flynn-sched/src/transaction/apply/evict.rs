@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::{Eviction, Group, GroupId, Job, JobId, budget::Budget, spec::Partition};
+use crate::{Eviction, Group, GroupId, Job, JobId, Result, budget::Budget, spec::Partition};
 
-use super::{Applying, Refusal};
+use super::{Applying, conflict, group_changed, invalid};
 
 impl Applying<'_> {
-    pub(super) fn evict(&mut self, id: &JobId, why: &Eviction) -> Result<(), Refusal> {
+    pub(super) fn evict(&mut self, id: &JobId, why: &Eviction) -> Result<()> {
         let Some(job) = self.state.job(id).cloned() else {
             return Ok(());
         };
@@ -24,7 +24,7 @@ impl Applying<'_> {
             Eviction::Moving { why } | Eviction::Emptying { why }
                 if why.len() > Eviction::WHY_MAX =>
             {
-                return Err(Refusal::invalid(format!(
+                return Err(invalid(format!(
                     "the reason of its move has {} bytes: use at most {}",
                     why.len(),
                     Eviction::WHY_MAX
@@ -44,14 +44,14 @@ impl Applying<'_> {
     }
 
     /// May the job be preempted for this group? If so, its group's budget is one less.
-    fn preempt(&mut self, job: &Job, by: &GroupId, priority: u8) -> Result<(), Refusal> {
+    fn preempt(&mut self, job: &Job, by: &GroupId, priority: u8) -> Result<()> {
         self.check_guard(by)?;
-        let no = |why: String| Err(Refusal::conflict(&job.host, why));
+        let no = |why: String| Err(conflict(&job.host, why));
         let Some(winner) = self.state.group(by) else {
-            return Err(Refusal::group(by, "it is gone"));
+            return Err(group_changed(by, "it is gone"));
         };
         if winner.priority != priority {
-            return Err(Refusal::group(
+            return Err(group_changed(
                 by,
                 format!("its priority is {}, not {priority}", winner.priority),
             ));
@@ -78,9 +78,9 @@ impl Applying<'_> {
     }
 
     /// A job that runs to its end is not moved: the one in its place would do the same work beside it.
-    fn may_move(&self, job: &Job) -> Result<(), Refusal> {
+    fn may_move(&self, job: &Job) -> Result<()> {
         match self.state.group(&job.group) {
-            Some(group) if group.kind.ends() => Err(Refusal::invalid(format!(
+            Some(group) if group.kind.ends() => Err(invalid(format!(
                 "group {} runs to completion, and its jobs are not moved: a second one would do the same work; drain or \
                  taint the host instead",
                 group.id
@@ -91,10 +91,10 @@ impl Applying<'_> {
 
     /// May the job be told to go because its host is being emptied? If so, its group's
     /// budget is one less.
-    fn empty(&mut self, job: &Job) -> Result<(), Refusal> {
+    fn empty(&mut self, job: &Job) -> Result<()> {
         let group = self.state.group(&job.group).cloned();
         if !self.state.must_leave_early(job) {
-            return Err(Refusal::conflict(
+            return Err(conflict(
                 &job.host,
                 format!(
                     "job {} may stay: the host neither drains by a set time nor has a taint that drives it out",
@@ -107,10 +107,11 @@ impl Applying<'_> {
     }
 
     /// The group's budget allows that the job goes, and is one less from then on.
-    fn take_from(&mut self, group: &Group, job: &Job) -> Result<(), Refusal> {
-        let mut budget = self.budget(group);
+    fn take_from(&mut self, group: &Group, job: &Job) -> Result<()> {
+        let known = self.budgets.get(&group.id).copied();
+        let mut budget = known.unwrap_or_else(|| Budget::of(&self.state, group));
         if !budget.allows(&self.state, job) {
-            return Err(Refusal::conflict(
+            return Err(conflict(
                 &job.host,
                 format!(
                     "job {} cannot be spared: group {} has {} up and needs at least {}",
@@ -121,13 +122,5 @@ impl Applying<'_> {
         budget.take(&self.state, job);
         self.budgets.insert(group.id.clone(), budget);
         Ok(())
-    }
-
-    /// The group's budget, after the evictions of this transaction.
-    fn budget(&self, group: &Group) -> Budget {
-        self.budgets
-            .get(&group.id)
-            .copied()
-            .unwrap_or_else(|| Budget::of(&self.state, group))
     }
 }

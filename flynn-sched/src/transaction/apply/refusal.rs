@@ -1,78 +1,42 @@
-//! Why a change does not fit, as a refusal and as an error.
+//! Why a change does not fit: the errors of the rules, and the refusals made of them.
 
-use crate::{Error, GroupId, HostId, Namespace, transaction::Change};
+use crate::{
+    Error, GroupId, HostId,
+    transaction::{Change, Refused},
+};
 
-/// Why a change is refused.
-pub(super) struct Refusal {
-    pub(super) host: Option<HostId>,
-    pub(super) kind: RefusalKind,
-    pub(super) why: String,
+/// The host has changed since the snapshot.
+pub(super) fn conflict(host: &HostId, why: impl Into<String>) -> Error {
+    let (host, why) = (host.clone(), why.into());
+    Error::Conflict { host, why }
 }
 
-#[derive(PartialEq, Eq)]
-pub(super) enum RefusalKind {
-    /// The cell has moved on.
-    Conflict,
-    /// The group has moved on.
-    Group(GroupId),
-    /// The namespace has no room.
-    Quota(Namespace),
-    /// There is no such host.
-    Unknown,
-    /// The change is wrong in itself.
-    Invalid,
+/// The group has changed since the snapshot.
+pub(super) fn group_changed(group: &GroupId, why: impl Into<String>) -> Error {
+    let (group, why) = (group.clone(), why.into());
+    Error::GroupChanged { group, why }
 }
 
-impl Refusal {
-    pub(super) fn conflict(host: &HostId, why: impl Into<String>) -> Self {
+/// The change is wrong in itself. `ClusterState::apply` fills in which change it is.
+pub(super) fn invalid(why: impl Into<String>) -> Error {
+    let (what, why) = (String::new(), why.into());
+    Error::Invalid { what, why }
+}
+
+impl Refused {
+    pub(super) fn new(change: &Change, error: Error) -> Self {
+        let is_conflict = !matches!(error, Error::Invalid { .. });
+        let (host, why) = match error {
+            Error::Conflict { host, why } => (Some(host), why),
+            Error::UnknownHost { host } => (Some(host), "is not in the cluster".to_owned()),
+            Error::GroupChanged { why, .. } | Error::Invalid { why, .. } => (None, why),
+            other => (None, other.to_string()),
+        };
         Self {
-            host: Some(host.clone()),
-            kind: RefusalKind::Conflict,
-            why: why.into(),
-        }
-    }
-
-    pub(super) fn group(group: &GroupId, why: impl Into<String>) -> Self {
-        Self {
-            host: None,
-            kind: RefusalKind::Group(group.clone()),
-            why: why.into(),
-        }
-    }
-
-    pub(super) fn invalid(why: impl Into<String>) -> Self {
-        Self {
-            host: None,
-            kind: RefusalKind::Invalid,
-            why: why.into(),
-        }
-    }
-
-    pub(super) fn is_conflict(&self) -> bool {
-        self.kind != RefusalKind::Invalid
-    }
-
-    pub(super) fn into_error(self, change: &Change) -> Error {
-        match (self.kind, self.host) {
-            (RefusalKind::Conflict, Some(host)) => Error::Conflict {
-                host,
-                why: self.why,
-            },
-            (RefusalKind::Unknown, Some(host)) => Error::UnknownHost { host },
-            (RefusalKind::Group(group), _) => Error::GroupChanged {
-                group,
-                why: self.why,
-            },
-            (RefusalKind::Quota(namespace), _) => Error::QuotaExceeded {
-                namespace,
-                why: self.why,
-            },
-            (RefusalKind::Conflict | RefusalKind::Unknown | RefusalKind::Invalid, _) => {
-                Error::Invalid {
-                    what: change.subject(),
-                    why: self.why,
-                }
-            }
+            change: change.clone(),
+            host,
+            why,
+            is_conflict,
         }
     }
 }

@@ -3,15 +3,16 @@
 
 use std::{
     collections::HashMap,
+    pin::Pin,
     sync::Arc,
-    task::{Poll, Waker},
+    task::{Context, Poll, Waker},
 };
 
-use futures::stream::{self, BoxStream, StreamExt};
+use futures::stream::{BoxStream, Stream, StreamExt};
 use parking_lot::Mutex;
 
 /// The value, and who waits for the next.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Published<T> {
     inner: Arc<Mutex<Inner<T>>>,
 }
@@ -24,14 +25,6 @@ struct Inner<T> {
     /// One entry a pending follower; its number is its key.
     waiting: HashMap<u64, Waker>,
     next_follower: u64,
-}
-
-impl<T> Clone for Published<T> {
-    fn clone(&self) -> Self {
-        Self {
-            inner: Arc::clone(&self.inner),
-        }
-    }
 }
 
 impl<T: Clone + Send + 'static> Published<T> {
@@ -78,31 +71,14 @@ impl<T: Clone + Send + 'static> Published<T> {
 
     /// Follows the value.
     pub(crate) fn follow(&self) -> BoxStream<'static, T> {
+        let mut inner = self.inner.lock();
+        inner.next_follower += 1;
         let follower = Follower {
-            number: {
-                let mut inner = self.inner.lock();
-                inner.next_follower += 1;
-                inner.next_follower
-            },
             of: self.clone(),
+            number: inner.next_follower,
             seen: 0,
         };
-        stream::unfold(follower, |mut follower| async move {
-            let value = std::future::poll_fn(|context| {
-                let mut inner = follower.of.inner.lock();
-                if inner.generation > follower.seen {
-                    return Poll::Ready((inner.value.clone(), inner.generation));
-                }
-                inner
-                    .waiting
-                    .insert(follower.number, context.waker().clone());
-                Poll::Pending
-            });
-            let (value, generation) = value.await;
-            follower.seen = generation;
-            Some((value, follower))
-        })
-        .boxed()
+        follower.boxed()
     }
 }
 
@@ -110,6 +86,21 @@ struct Follower<T> {
     of: Published<T>,
     number: u64,
     seen: u64,
+}
+
+impl<T: Clone> Stream for Follower<T> {
+    type Item = T;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
+        let Self { of, number, seen } = self.get_mut();
+        let mut inner = of.inner.lock();
+        if inner.generation > *seen {
+            *seen = inner.generation;
+            return Poll::Ready(Some(inner.value.clone()));
+        }
+        inner.waiting.insert(*number, context.waker().clone());
+        Poll::Pending
+    }
 }
 
 impl<T> Drop for Follower<T> {

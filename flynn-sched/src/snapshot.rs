@@ -4,7 +4,7 @@ mod redact;
 mod what_if;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, HashMap},
     sync::Arc,
 };
 
@@ -106,19 +106,22 @@ struct Written<'s> {
     version: u32,
     revision: u64,
     specs: Vec<&'s JobSpec>,
-    hosts: Vec<WrittenHost<'s>>,
+    hosts: Vec<HostRecord>,
     groups: Vec<Value>,
     jobs: WrittenJobs<'s>,
     notes: BTreeMap<&'s GroupId, &'s GroupStatus>,
     quotas: Vec<&'s Quota>,
 }
 
-#[derive(Serialize)]
-struct WrittenHost<'s> {
-    host: &'s Host,
+/// A host, as it is written and read.
+#[derive(Serialize, Deserialize)]
+struct HostRecord {
+    host: Arc<Host>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lost_since_ms: Option<u64>,
+    #[serde(default)]
     joined_ms: u64,
+    #[serde(default)]
     joined: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     returned_from_ms: Option<u64>,
@@ -198,9 +201,9 @@ impl Serialize for CellSnapshot {
     }
 }
 
-fn write_host(host: &HostState) -> WrittenHost<'_> {
-    WrittenHost {
-        host: &host.host,
+fn write_host(host: &HostState) -> HostRecord {
+    HostRecord {
+        host: Arc::clone(&host.host),
         lost_since_ms: host.lost_since_ms,
         joined_ms: host.joined_ms,
         joined: host.joined,
@@ -224,8 +227,7 @@ impl Serialize for WrittenJobs<'_> {
                 fields.insert(CONFIRMED.to_owned(), Value::Bool(true));
             }
             // Most fields of a job are empty, and there are many jobs.
-            fields.values_mut().for_each(prune);
-            fields.retain(|_, value| says_something(value));
+            prune(&mut fields);
             list.serialize_element(&fields)?;
         }
         list.end()
@@ -242,11 +244,10 @@ fn with_spec(item: &impl Serialize, spec: usize) -> serde_json::Result<Map<Strin
     Ok(fields)
 }
 
-fn prune(value: &mut Value) {
-    if let Value::Object(fields) = value {
-        fields.values_mut().for_each(prune);
-        fields.retain(|_, value| says_something(value));
-    }
+fn prune(fields: &mut Map<String, Value>) {
+    let objects = fields.values_mut().filter_map(Value::as_object_mut);
+    objects.for_each(prune);
+    fields.retain(|_, value| says_something(value));
 }
 
 fn says_something(value: &Value) -> bool {
@@ -267,7 +268,7 @@ struct Read {
     #[serde(default)]
     specs: Vec<Arc<JobSpec>>,
     #[serde(default)]
-    hosts: Vec<ReadHost>,
+    hosts: Vec<HostRecord>,
     #[serde(default)]
     groups: Vec<WithSpec<Group>>,
     #[serde(default)]
@@ -276,19 +277,6 @@ struct Read {
     notes: BTreeMap<GroupId, GroupStatus>,
     #[serde(default)]
     quotas: Vec<Quota>,
-}
-
-#[derive(Deserialize)]
-struct ReadHost {
-    host: Host,
-    #[serde(default)]
-    lost_since_ms: Option<u64>,
-    #[serde(default)]
-    joined_ms: u64,
-    #[serde(default)]
-    joined: u64,
-    #[serde(default)]
-    returned_from_ms: Option<u64>,
 }
 
 /// A group or job, and the place of its description in the list.
@@ -345,9 +333,8 @@ impl TryFrom<Read> for CellSnapshot {
             let spec = spec_of(spec, format!("group {}", item.id))?;
             state.put_group(Arc::new(Group { spec, ..item }), revision);
         }
-        let mut known = BTreeSet::new();
         for job in read.jobs {
-            if !known.insert(job.item.id.clone()) {
+            if state.job(&job.item.id).is_some() {
                 return Err(invalid(format!("job {} occurs twice", job.item.id)));
             }
             let spec = spec_of(job.spec, format!("job {}", job.item.id))?;
@@ -363,8 +350,8 @@ impl TryFrom<Read> for CellSnapshot {
     }
 }
 
-fn put_host(state: &mut ClusterState, read: ReadHost, revision: u64) {
-    let host = Arc::new(read.host);
+fn put_host(state: &mut ClusterState, read: HostRecord, revision: u64) {
+    let host = read.host;
     let put = |state: &mut ClusterState| {
         state.put_host(Arc::clone(&host), read.joined, revision, read.joined_ms);
     };

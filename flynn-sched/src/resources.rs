@@ -28,30 +28,26 @@ impl Resources {
     /// The sum; a part that overflows stays at the largest number.
     #[must_use]
     pub fn saturating_add(&self, other: &Self) -> Self {
-        Self {
-            cpu_millis: self.cpu_millis.saturating_add(other.cpu_millis),
-            memory_bytes: self.memory_bytes.saturating_add(other.memory_bytes),
-            disk_bytes: self.disk_bytes.saturating_add(other.disk_bytes),
-        }
+        self.zip(other, u64::saturating_add)
     }
 
     /// The difference, with zero where `other` is larger.
     #[must_use]
     pub fn saturating_sub(&self, other: &Self) -> Self {
-        Self {
-            cpu_millis: self.cpu_millis.saturating_sub(other.cpu_millis),
-            memory_bytes: self.memory_bytes.saturating_sub(other.memory_bytes),
-            disk_bytes: self.disk_bytes.saturating_sub(other.disk_bytes),
-        }
+        self.zip(other, u64::saturating_sub)
     }
 
     /// Of each amount the smaller one.
     #[must_use]
     pub fn min(&self, other: &Self) -> Self {
+        self.zip(other, u64::min)
+    }
+
+    fn zip(&self, other: &Self, join: impl Fn(u64, u64) -> u64) -> Self {
         Self {
-            cpu_millis: self.cpu_millis.min(other.cpu_millis),
-            memory_bytes: self.memory_bytes.min(other.memory_bytes),
-            disk_bytes: self.disk_bytes.min(other.disk_bytes),
+            cpu_millis: join(self.cpu_millis, other.cpu_millis),
+            memory_bytes: join(self.memory_bytes, other.memory_bytes),
+            disk_bytes: join(self.disk_bytes, other.disk_bytes),
         }
     }
 
@@ -60,25 +56,16 @@ impl Resources {
     pub fn shortage(&self, need: &Self) -> Option<String> {
         let mut lacks = Vec::new();
         if need.cpu_millis > self.cpu_millis {
-            lacks.push(format!(
-                "{} of cpu, {} is free",
-                Cpu(need.cpu_millis),
-                Cpu(self.cpu_millis)
-            ));
+            let (need, free) = (need.cpu_millis, self.cpu_millis);
+            lacks.push(format!("{need} m of cpu, {free} m is free"));
         }
-        if need.memory_bytes > self.memory_bytes {
-            lacks.push(format!(
-                "{} of memory, {} is free",
-                Bytes(need.memory_bytes),
-                Bytes(self.memory_bytes)
-            ));
-        }
-        if need.disk_bytes > self.disk_bytes {
-            lacks.push(format!(
-                "{} of disk, {} is free",
-                Bytes(need.disk_bytes),
-                Bytes(self.disk_bytes)
-            ));
+        for (what, need, free) in [
+            ("memory", Bytes(need.memory_bytes), Bytes(self.memory_bytes)),
+            ("disk", Bytes(need.disk_bytes), Bytes(self.disk_bytes)),
+        ] {
+            if need > free {
+                lacks.push(format!("{need} of {what}, {free} is free"));
+            }
         }
         (!lacks.is_empty()).then(|| format!("needs {}", lacks.join(" and ")))
     }
@@ -106,8 +93,8 @@ impl fmt::Display for Resources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} of cpu, {} of memory, {} of disk",
-            Cpu(self.cpu_millis),
+            "{} m of cpu, {} of memory, {} of disk",
+            self.cpu_millis,
             Bytes(self.memory_bytes),
             Bytes(self.disk_bytes)
         )
@@ -123,14 +110,6 @@ fn share(part: u64, whole: u64) -> f64 {
         (0, _) => 0.0,
         (_, 0) => 1.0,
         (part, whole) => part as f64 / whole as f64,
-    }
-}
-
-struct Cpu(u64);
-
-impl fmt::Display for Cpu {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} m", self.0)
     }
 }
 

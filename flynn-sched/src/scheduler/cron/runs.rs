@@ -1,6 +1,6 @@
 //! The batch groups that are runs of cron groups, and their names.
 
-use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
+use jiff::{Timestamp, civil::DateTime};
 
 use crate::{ClusterState, Error, Group, GroupId, GroupKind, Result, group::Cron};
 
@@ -8,7 +8,6 @@ use crate::{ClusterState, Error, Group, GroupId, GroupKind, Result, group::Cron}
 #[derive(Debug)]
 pub(super) struct Run<'s> {
     pub(super) group: &'s Group,
-    due_ms: u64,
     pub(super) is_complete: bool,
     has_failed: bool,
 }
@@ -20,20 +19,18 @@ pub(super) fn is_run(group: &Group) -> bool {
 
 /// The id of the cron group that this is a run of.
 pub(super) fn timetable_of(run: &GroupId) -> Option<GroupId> {
-    let (timetable, _) = parse(run.as_str())?;
-    GroupId::parse(timetable).ok()
+    GroupId::parse(parse(run.as_str())?).ok()
 }
 
-/// The runs of a cron group, the oldest first.
+/// The runs of a cron group, the oldest first: their ids sort by time.
 pub(super) fn of<'s>(cell: &'s ClusterState, timetable: &GroupId) -> Vec<Run<'s>> {
     let prefix = format!("{timetable}.");
     let below = cell.groups_below(&prefix);
     let runs = below.filter(|group| is_run(group)).filter_map(|group| {
-        let (of, due_ms) = parse(group.id.as_str())?;
+        let of = parse(group.id.as_str())?;
         let status = cell.group_status(&group.id);
         (of == timetable.as_str()).then(|| Run {
             group,
-            due_ms,
             is_complete: status.is_some_and(|status| status.is_complete),
             has_failed: status.is_some_and(|status| status.failed > 0),
         })
@@ -47,7 +44,6 @@ pub(super) fn surplus<'r, 's>(cron: &Cron, runs: &'r [Run<'s>]) -> Vec<&'r Run<'
     for (has_failed, keep) in [(false, cron.keep_succeeded), (true, cron.keep_failed)] {
         let is_it = |run: &&Run<'_>| run.is_complete && run.has_failed == has_failed;
         let mut ended: Vec<&Run<'_>> = runs.iter().filter(is_it).collect();
-        ended.sort_by_key(|run| run.due_ms);
         let keep = usize::try_from(keep).unwrap_or(usize::MAX);
         ended.truncate(ended.len().saturating_sub(keep));
         surplus.append(&mut ended);
@@ -85,12 +81,10 @@ pub(super) fn new_run(group: &Group, cron: &Cron, due_ms: u64) -> Result<Group> 
     })
 }
 
-/// The cron group of a run, and when the run was due.
-fn parse(id: &str) -> Option<(&str, u64)> {
+/// The cron group of a run.
+fn parse(id: &str) -> Option<&str> {
     let (cron, stamp) = id.rsplit_once('.')?;
-    let time = DateTime::strptime(STAMP, stamp).ok()?;
-    let time = time.to_zoned(TimeZone::UTC).ok()?.timestamp();
-    Some((cron, u64::try_from(time.as_millisecond()).ok()?))
+    DateTime::strptime(STAMP, stamp).is_ok().then_some(cron)
 }
 
 /// Who writes runs.

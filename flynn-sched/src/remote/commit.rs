@@ -94,7 +94,7 @@ impl DiscoveryCluster {
                     View::Ready(mirror) if mirror.state.revision() >= revision => {
                         return Ok(Mirror::clone(&mirror));
                     }
-                    View::Failed(why) if !why.may_recover() => return Err(why.into_error()),
+                    View::Failed(why) if !why.is_transient => return Err(why.into_error()),
                     View::Ready(_) | View::Loading | View::Failed(_) => {}
                 }
             }

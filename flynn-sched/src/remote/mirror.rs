@@ -79,8 +79,8 @@ impl Mirror {
                 entries, revision, ..
             } => {
                 let mut next = Self::default();
-                let mut entries: Vec<(CellKey, Entry)> =
-                    entries.into_iter().filter_map(parsed).collect();
+                let parsed = |entry: Entry| Some((CellKey::parse(&entry.key)?, entry));
+                let mut entries: Vec<_> = entries.into_iter().filter_map(parsed).collect();
                 entries.sort_by(|(a, _), (b, _)| a.cmp(b));
                 for (key, entry) in entries {
                     next.put(key, &entry, now_ms);
@@ -146,10 +146,6 @@ fn sorted(changes: Vec<Change>) -> (Vec<(CellKey, Entry)>, Vec<CellKey>) {
     }
     deletes.sort_by_key(|key| matches!(key, CellKey::Known(_) | CellKey::Spec(_)));
     (puts, deletes)
-}
-
-fn parsed(entry: Entry) -> Option<(CellKey, Entry)> {
-    Some((CellKey::parse(&entry.key)?, entry))
 }
 
 /// How events change a mirror.
@@ -383,15 +379,11 @@ pub(super) enum View {
 #[error("{why}")]
 pub(super) struct WatchFailed {
     why: String,
-    is_transient: bool,
+    /// Is it worth waiting for the next watch?
+    pub(super) is_transient: bool,
 }
 
 impl WatchFailed {
-    /// Is it worth waiting for the next watch?
-    pub(super) fn may_recover(&self) -> bool {
-        self.is_transient
-    }
-
     pub(super) fn into_error(self) -> Error {
         Error::Store {
             operation: "watching the cell",
@@ -448,7 +440,7 @@ async fn follow(backend: Arc<dyn Backend>, clock: Arc<dyn Clock>, views: Publish
     let mut mirror = Arc::new(Mirror::default());
     loop {
         let mut events = backend.watch(&CellKey::prefix());
-        let why = loop {
+        let (why, is_transient) = loop {
             match events.next().await {
                 Some(Ok(event)) => {
                     mirror = Arc::new(mirror.after(event, clock.now_ms()));
@@ -456,22 +448,12 @@ async fn follow(backend: Arc<dyn Backend>, clock: Arc<dyn Clock>, views: Publish
                     // Many events may wait: let other tasks run in between, such as those of the store.
                     tokio::task::yield_now().await;
                 }
-                Some(Err(error)) => {
-                    break WatchFailed {
-                        why: error.to_string(),
-                        is_transient: error.is_transient(),
-                    };
-                }
-                None => {
-                    break WatchFailed {
-                        why: "the watch ended".to_owned(),
-                        is_transient: true,
-                    };
-                }
+                Some(Err(error)) => break (error.to_string(), error.is_transient()),
+                None => break ("the watch ended".to_owned(), true),
             }
         };
         tracing::warn!(%why, "the watch on the cell ended, beginning anew");
-        views.set(View::Failed(why));
+        views.set(View::Failed(WatchFailed { why, is_transient }));
         tokio::time::sleep(PAUSE).await;
     }
 }

@@ -94,12 +94,6 @@ impl Writes {
         Ok((compares?, ops?))
     }
 
-    fn put(&mut self, key: CellKey, value: &impl Serialize) -> Result<()> {
-        let value = json(&key, value)?;
-        self.put_bytes(key, value.into());
-        Ok(())
-    }
-
     fn put_bytes(&mut self, key: CellKey, value: Bytes) {
         self.bytes += value.len();
         if let Some(Some(before)) = self.ops.insert(key, Some(value)) {
@@ -117,13 +111,6 @@ impl Writes {
     fn touch(&mut self, key: CellKey) {
         self.put_bytes(key, Bytes::new());
     }
-}
-
-fn json(key: &CellKey, value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(value).map_err(|error| Error::Invalid {
-        what: key.to_string(),
-        why: error.to_string(),
-    })
 }
 
 /// Writes down one change after the other.
@@ -146,7 +133,7 @@ impl Writer<'_> {
             Change::Evict { job, why } => self.evict(job, why)?,
             Change::Remove(id) => self.remove(id),
             Change::PutGroup(group) => {
-                self.rewrite_record::<Group>(CellKey::Group(group.id.clone()), group)?;
+                self.put::<Group>(CellKey::Group(group.id.clone()), group)?;
                 self.guard(&group.id);
             }
             Change::RemoveGroup(group) => {
@@ -167,7 +154,7 @@ impl Writer<'_> {
                 if **status == GroupStatus::default() {
                     self.writes.delete(note);
                 } else {
-                    self.writes.put(note, status)?;
+                    self.put(note, status)?;
                 }
             }
             Change::ForgetHost(id) => {
@@ -178,7 +165,7 @@ impl Writer<'_> {
             }
             Change::PutQuota(quota) => {
                 let key = CellKey::Quota(quota.namespace.clone());
-                self.writes.put(key, quota)?;
+                self.put(key, quota)?;
             }
             Change::RemoveQuota(namespace) => {
                 self.writes.delete(CellKey::Quota(namespace.clone()));
@@ -265,16 +252,15 @@ impl Writer<'_> {
         };
         let (hash, json) = self.descriptions.of(&last.spec)?;
         self.writes.put_bytes(CellKey::Spec(hash), json);
-        self.rewrite_record::<StoredJob>(key(last), &StoredJob::of(last, hash))
+        self.put(key(last), &StoredJob::of(last, hash))
     }
 
     /// Writes a record that may be there already, also by a later release.
-    fn rewrite_record<T: Serialize + DeserializeOwned>(
-        &mut self,
-        key: CellKey,
-        value: &T,
-    ) -> Result<()> {
-        let value = json(&key, value)?;
+    fn put<T: Serialize + DeserializeOwned>(&mut self, key: CellKey, value: &T) -> Result<()> {
+        let value = serde_json::to_vec(value).map_err(|error| Error::Invalid {
+            what: key.to_string(),
+            why: error.to_string(),
+        })?;
         let value = self.mirror.rewritten::<T>(&key, value);
         self.writes.put_bytes(key, value.into());
         Ok(())

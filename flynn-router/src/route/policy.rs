@@ -218,23 +218,3 @@ impl TryFrom<BTreeMap<ServiceName, u8>> for Split {
         }
     }
 }
-
-macro_rules! as_text {
-    ($($type:ty),*) => {$(
-        impl TryFrom<String> for $type {
-            type Error = Error;
-
-            fn try_from(text: String) -> Result<Self> {
-                text.parse()
-            }
-        }
-
-        impl From<$type> for String {
-            fn from(value: $type) -> Self {
-                value.to_string()
-            }
-        }
-    )*};
-}
-
-as_text!(RateLimit, RedirectTo);

@@ -1,11 +1,14 @@
-//! The JSON of a route.
+//! The JSON of a route, and of its parts that are written as text.
 
 use flynn_discovery::ServiceName;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Domain, HttpPolicy, HttpRule, PathPrefix, Route, RouteId, RouteKind, Rule, invalid};
+use super::{
+    Domain, HttpPolicy, HttpRule, PathPrefix, RateLimit, RedirectTo, Route, RouteId, RouteKind,
+    Rule, invalid,
+};
 use crate::{Certificate, Error, PrivateKey, Result};
 
 /// The JSON of a route, field by field.
@@ -256,3 +259,24 @@ impl From<Route> for Wire {
 fn go_zero_time() -> Timestamp {
     Timestamp::from_second(-62_135_596_800).expect("the year 1 is in range")
 }
+
+/// The conversions that `#[serde(try_from = "String", into = "String")]` needs.
+macro_rules! as_text {
+    ($($type:ty),*) => {$(
+        impl TryFrom<String> for $type {
+            type Error = Error;
+
+            fn try_from(text: String) -> Result<Self> {
+                text.parse()
+            }
+        }
+
+        impl From<$type> for String {
+            fn from(value: $type) -> Self {
+                value.to_string()
+            }
+        }
+    )*};
+}
+
+as_text!(Domain, PathPrefix, RateLimit, RedirectTo, RouteId);

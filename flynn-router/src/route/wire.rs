@@ -192,66 +192,49 @@ impl TryFrom<Wire> for Route {
 
 impl From<Route> for Wire {
     fn from(route: Route) -> Self {
-        let text = |t: String| (!t.is_empty()).then_some(t);
-        let flag = |f: bool| f.then_some(true);
-        let mut wire = Self {
-            kind: route.id.kind,
-            id: Some(route.id.uuid.to_string()),
-            parent_ref: text(route.parent_ref),
-            service: route.service,
-            port: None,
-            leader: Some(route.leader),
-            created_at: Some(route.created_at.unwrap_or_else(go_zero_time)),
-            updated_at: Some(route.updated_at.unwrap_or_else(go_zero_time)),
-            domain: None,
-            sticky: None,
-            path: None,
-            proxy_protocol: None,
-            drain_backends: flag(route.drain_backends),
-            disable_keep_alives: None,
-            redirect_http: None,
-            hsts: None,
-            auto_tls: None,
-            tls_problem: None,
-            certificate: None,
-            policy: Box::default(),
-            tls_cert: None,
-            tls_key: None,
-        };
-        match route.rule {
-            Rule::Http(rule) => {
-                wire.domain = Some(rule.domain.into());
-                wire.path = Some(rule.path.into());
-                wire.sticky = flag(rule.sticky);
-                wire.disable_keep_alives = flag(rule.disable_keep_alives);
-                wire.redirect_http = flag(rule.redirect_http);
-                wire.hsts = flag(rule.hsts);
-                wire.policy = rule.policy;
-                wire.auto_tls = flag(rule.auto_tls);
-                wire.tls_problem = rule.tls_problem;
-                wire.certificate = rule.certificate.map(|certificate| WireCertificate {
-                    id: Some(certificate.id()),
-                    cert: certificate.chain().to_owned(),
-                    key: None,
-                });
-            }
+        let flag = |is_set: bool| is_set.then_some(true);
+        let (domain, port, proxy_protocol) = match &route.rule {
+            Rule::Http(rule) => (Some(&rule.domain), None, false),
             Rule::Tcp {
                 port,
                 proxy_protocol,
-            } => {
-                wire.port = Some(port.into());
-                wire.proxy_protocol = flag(proxy_protocol);
-            }
-            Rule::Udp { port } => wire.port = Some(port.into()),
+            } => (None, Some(*port), *proxy_protocol),
+            Rule::Udp { port } => (None, Some(*port), false),
             Rule::Tls {
                 domain,
                 proxy_protocol,
-            } => {
-                wire.domain = Some(domain.into());
-                wire.proxy_protocol = flag(proxy_protocol);
-            }
+            } => (Some(domain), None, *proxy_protocol),
+        };
+        let http = route.rule.as_http();
+        let certificate = http.and_then(|rule| rule.certificate.as_ref());
+        Self {
+            kind: route.id.kind,
+            id: Some(route.id.uuid.to_string()),
+            parent_ref: (!route.parent_ref.is_empty()).then_some(route.parent_ref),
+            service: route.service,
+            port: port.map(i64::from),
+            leader: Some(route.leader),
+            created_at: Some(route.created_at.unwrap_or_else(go_zero_time)),
+            updated_at: Some(route.updated_at.unwrap_or_else(go_zero_time)),
+            domain: domain.map(Domain::to_string),
+            sticky: http.and_then(|rule| flag(rule.sticky)),
+            path: http.map(|rule| rule.path.to_string()),
+            proxy_protocol: flag(proxy_protocol),
+            drain_backends: flag(route.drain_backends),
+            disable_keep_alives: http.and_then(|rule| flag(rule.disable_keep_alives)),
+            redirect_http: http.and_then(|rule| flag(rule.redirect_http)),
+            hsts: http.and_then(|rule| flag(rule.hsts)),
+            auto_tls: http.and_then(|rule| flag(rule.auto_tls)),
+            tls_problem: http.and_then(|rule| rule.tls_problem.clone()),
+            certificate: certificate.map(|certificate| WireCertificate {
+                id: Some(certificate.id()),
+                cert: certificate.chain().to_owned(),
+                key: None,
+            }),
+            policy: http.map(|rule| rule.policy.clone()).unwrap_or_default(),
+            tls_cert: None,
+            tls_key: None,
         }
-        wire
     }
 }
 

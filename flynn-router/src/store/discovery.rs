@@ -71,15 +71,9 @@ impl DiscoveryRouteStore {
         key.map_err(discovery_error("naming a route"))
     }
 
-    async fn read(&self, id: &RouteId) -> Result<Option<(Entry, StoredRoute)>> {
+    async fn entry(&self, id: &RouteId) -> Result<Option<Entry>> {
         let entry = self.backend.get(&self.route_key(id)).await;
-        match entry.map_err(discovery_error("reading a route"))? {
-            Some(entry) => {
-                let stored = decode(&entry)?;
-                Ok(Some((entry, stored)))
-            }
-            None => Ok(None),
-        }
+        entry.map_err(discovery_error("reading a route"))
     }
 
     /// The route that holds `name`, if it still does.
@@ -89,7 +83,7 @@ impl DiscoveryRouteStore {
             return Ok(None);
         };
         let id = std::str::from_utf8(&entry.value).unwrap_or_default();
-        Ok(self.read(&RouteId::parse(id)?).await?.map(|(_, s)| s.route))
+        Ok(self.get(&RouteId::parse(id)?).await?.map(|it| it.route))
     }
 
     /// Plans the transaction of [`put`](RouteStore::put), so that the caller can commit it together with other changes. After a
@@ -101,15 +95,15 @@ impl DiscoveryRouteStore {
     #[expect(clippy::missing_panics_doc, reason = "every route is JSON")]
     pub async fn plan(&self, mut route: Route, condition: Condition) -> Result<RouteChange> {
         let id = route.id;
-        let current = self.current(&id, condition).await?;
-        let present = current.as_ref().map(|(_, stored)| &stored.route);
+        let (entry, mut change) = self.begin(&id, condition).await?;
+        let stored = entry.as_ref().map(decode).transpose()?;
+        let present = stored.as_ref().map(|stored| &stored.route);
         let key_change = KeyChange::take(&mut route, present)?;
         let value = serde_json::to_vec(&route).expect("a route is JSON");
-        let value = match &current {
-            Some((entry, _)) => rewritten::<Route>(&entry.value, value),
+        let value = match &entry {
+            Some(entry) => rewritten::<Route>(&entry.value, value),
             None => value,
         };
-        let mut change = self.unchanged(&id, current.as_ref().map(|(entry, _)| entry));
         change.ops.push(Op::put(self.route_key(&id), value));
         match key_change {
             KeyChange::Keep => {}
@@ -139,12 +133,7 @@ impl DiscoveryRouteStore {
     ///
     /// As [`remove`](RouteStore::remove).
     pub async fn plan_removal(&self, id: &RouteId, condition: Condition) -> Result<RouteChange> {
-        let entry = self.backend.get(&self.route_key(id)).await;
-        let entry = entry.map_err(discovery_error("reading a route"))?;
-        if !condition.holds(entry.as_ref()) {
-            return Err(Error::Conflict { id: *id });
-        }
-        let mut change = self.unchanged(id, entry.as_ref());
+        let (entry, mut change) = self.begin(id, condition).await?;
         let Some(entry) = entry else {
             return Ok(change);
         };
@@ -166,28 +155,23 @@ impl DiscoveryRouteStore {
         Ok(change)
     }
 
-    async fn current(
+    /// Reads a route and checks `condition`. Also returns an empty change that requires the route to stay as it was read.
+    async fn begin(
         &self,
         id: &RouteId,
         condition: Condition,
-    ) -> Result<Option<(Entry, StoredRoute)>> {
-        let current = self.read(id).await?;
-        match condition.holds(current.as_ref().map(|(entry, _)| entry)) {
-            true => Ok(current),
-            false => Err(Error::Conflict { id: *id }),
+    ) -> Result<(Option<Entry>, RouteChange)> {
+        let entry = self.entry(id).await?;
+        if !condition.holds(entry.as_ref()) {
+            return Err(Error::Conflict { id: *id });
         }
-    }
-
-    /// An empty change that requires the route to be as it was read.
-    fn unchanged(&self, id: &RouteId, current: Option<&Entry>) -> RouteChange {
-        let condition = match current {
-            Some(entry) => Condition::Version(entry.version),
-            None => Condition::Absent,
-        };
-        RouteChange {
-            compares: condition.on(&self.route_key(id)).into_iter().collect(),
+        let version = entry.as_ref().map(|entry| entry.version);
+        let unchanged = version.map_or(Condition::Absent, Condition::Version);
+        let change = RouteChange {
+            compares: unchanged.on(&self.route_key(id)).into_iter().collect(),
             ops: Vec::new(),
-        }
+        };
+        Ok((entry, change))
     }
 
     /// Commits a change. Returns `None` after a conflict: plan it again.
@@ -195,10 +179,7 @@ impl DiscoveryRouteStore {
         match self.backend.commit(change.compares, change.ops).await {
             Ok(revision) => Ok(Some(revision)),
             Err(flynn_discovery::Error::Conflict { .. }) => Ok(None),
-            Err(source) => Err(Error::Discovery {
-                operation: "writing a route",
-                source,
-            }),
+            Err(error) => Err(discovery_error("writing a route")(error)),
         }
     }
 }
@@ -221,7 +202,7 @@ impl RouteStore for DiscoveryRouteStore {
     }
 
     async fn get(&self, id: &RouteId) -> Result<Option<StoredRoute>> {
-        Ok(self.read(id).await?.map(|(_, stored)| stored))
+        self.entry(id).await?.as_ref().map(decode).transpose()
     }
 
     async fn key(&self, id: &RouteId) -> Result<Option<PrivateKey>> {

@@ -1,6 +1,6 @@
 //! Where routes are kept.
 
-mod discovery;
+pub(crate) mod discovery;
 mod memory;
 
 use std::fmt;

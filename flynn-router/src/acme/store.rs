@@ -1,11 +1,11 @@
 //! The keys of ACME below `router/`: the worker writes them, and routers follow the challenges.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flynn_discovery::{
     Backend, Backoff, Lock,
-    backend::{Change, Entry, Key, Op, Prefix, PrefixedBackend, WatchEvent, list_all},
+    backend::{Entry, Key, Op, Prefix, PrefixedBackend, list_all},
 };
 use futures::StreamExt as _;
 use instant_acme::AccountCredentials;
@@ -19,6 +19,7 @@ use crate::{
     Result, RouteId,
     challenges::{Challenges, Responses},
     error::discovery_error,
+    store::discovery::apply,
     tls::provider,
 };
 
@@ -139,28 +140,10 @@ pub(crate) async fn follow_challenges(backend: Arc<dyn Backend>, challenges: Arc
     let keys = prefix("router/challenges/");
     loop {
         let mut events = backend.watch(&keys);
-        let mut present: HashMap<Key, Entry> = HashMap::new();
+        let mut present = BTreeMap::new();
         while let Some(Ok(event)) = events.next().await {
             backoff.reset();
-            match event {
-                WatchEvent::Reset { entries, .. } => {
-                    present = entries.into_iter().map(|e| (e.key.clone(), e)).collect();
-                }
-                WatchEvent::Changes { changes, .. } => {
-                    for change in changes {
-                        match change {
-                            Change::Put(entry) => {
-                                present.insert(entry.key.clone(), entry);
-                            }
-                            Change::Delete(key) => {
-                                present.remove(&key);
-                            }
-                            _ => {}
-                        }
-                    }
-                }
-                _ => {}
-            }
+            apply(&mut present, event);
             challenges.replace(read_challenges(&keys, present.values()));
         }
         tracing::debug!("answers to authorities are not known to be current");

@@ -234,15 +234,19 @@ impl RouteStore for DiscoveryRouteStore {
     fn watch(&self) -> BoxStream<'static, Result<Vec<Route>>> {
         /// The most events that are applied before the routes are decoded again.
         const BATCH: usize = 1024;
-        let mut view = BTreeMap::new();
+        let mut view = BTreeMap::<Key, Entry>::new();
         let batches = self.backend.watch(&self.routes).ready_chunks(BATCH);
         let lists = batches.flat_map(move |events| {
             let (mut has_list, mut error) = (false, None);
             for event in events {
                 match event {
                     Ok(event) => {
-                        apply(&mut view, event);
                         has_list = true;
+                        if !view.is_empty() && is_empty_reset(&event) {
+                            tracing::error!("{LOST}");
+                        } else {
+                            apply(&mut view, event);
+                        }
                     }
                     Err(source) => error = Some(Err(discovery_error("watching routes")(source))),
                 }
@@ -267,13 +271,15 @@ fn readable<'e>(entries: impl Iterator<Item = &'e Entry>) -> impl Iterator<Item 
     })
 }
 
-fn apply(view: &mut BTreeMap<Key, Entry>, event: WatchEvent) {
+const LOST: &str = "the store has lost all routes: restore it; the last known ones serve on";
+
+fn is_empty_reset(event: &WatchEvent) -> bool {
+    matches!(event, WatchEvent::Reset { entries, .. } if entries.is_empty())
+}
+
+/// Brings a copy of the watched keys up to date.
+pub(crate) fn apply(view: &mut BTreeMap<Key, Entry>, event: WatchEvent) {
     match event {
-        WatchEvent::Reset { entries, .. } if entries.is_empty() && !view.is_empty() => {
-            tracing::error!(
-                "the store has lost all routes: restore it; the last known ones serve on"
-            );
-        }
         WatchEvent::Reset { entries, .. } => {
             *view = entries.into_iter().map(|e| (e.key.clone(), e)).collect();
         }

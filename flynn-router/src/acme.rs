@@ -62,7 +62,7 @@ use crate::{Domain, Result, RouteStore, error::invalid};
 #[derive(Debug)]
 pub struct Acme {
     routes: Arc<dyn RouteStore>,
-    store: Store,
+    store: Arc<dyn Backend>,
     directory: String,
     contact: Vec<String>,
     roots: Option<Arc<RootCertStore>>,
@@ -86,7 +86,7 @@ impl Acme {
     ) -> Self {
         Self {
             routes,
-            store: Store::new(store),
+            store,
             directory: directory.into(),
             contact: Vec::new(),
             roots: None,
@@ -145,12 +145,12 @@ impl Acme {
     pub async fn run(self) {
         let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
         loop {
-            let error = match self.store.lock().await {
-                Ok(lock) => {
+            let error = match Store::acquire(Arc::clone(&self.store)).await {
+                Ok(store) => {
                     backoff.reset();
-                    let worker = Worker::new(&self, &lock);
+                    let worker = Worker::new(&self, &store);
                     tokio::select! {
-                        () = lock.lost() => None,
+                        () = store.lock.lost() => None,
                         ended = worker.run() => ended.err(),
                     }
                 }

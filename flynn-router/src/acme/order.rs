@@ -108,8 +108,7 @@ impl Worker<'_> {
             url: order.url().to_owned(),
             key: key.clone(),
         });
-        let store = &self.acme.store;
-        store.put_record(self.lock, wanted.route, record).await?;
+        self.store.put_record(wanted.route, record).await?;
         Ok((order, key))
     }
 
@@ -148,8 +147,7 @@ impl Worker<'_> {
                     name: domain.to_string(),
                     text: answer.as_str().to_owned(),
                 };
-                let store = &self.acme.store;
-                store.put_answer(self.lock, &token, &answer).await?;
+                self.store.put_answer(&token, &answer).await?;
                 proofs.push(Proof::Answer { token });
                 sleep(SPREAD).await;
             }
@@ -169,7 +167,7 @@ impl Worker<'_> {
         for proof in proofs {
             let retracted = match &proof {
                 Proof::Answer { token } => {
-                    let deleted = self.acme.store.delete_answer(self.lock, token).await;
+                    let deleted = self.store.delete_answer(token).await;
                     deleted.map_err(Failure::from)
                 }
                 Proof::Dns { name, value } => self.change_dns("delete", name, value).await,
@@ -233,7 +231,7 @@ impl Worker<'_> {
         if let Some(account) = &*known {
             return Ok(account.clone());
         }
-        let (acme, store) = (self.acme, &self.acme.store);
+        let (acme, store) = (self.acme, self.store);
         let contact: Vec<&str> = acme.contact.iter().map(String::as_str).collect();
         let stored = store.account().await?;
         let stored = stored.filter(|stored| stored.directory == acme.directory);
@@ -246,7 +244,7 @@ impl Worker<'_> {
             if is_changed {
                 account.update_contacts(&contact).await?;
                 stored.contact.clone_from(&acme.contact);
-                store.put_account(self.lock, &stored).await?;
+                store.put_account(&stored).await?;
             }
             account
         } else {
@@ -262,7 +260,7 @@ impl Worker<'_> {
                 contact: acme.contact.clone(),
                 credentials,
             };
-            store.put_account(self.lock, &stored).await?;
+            store.put_account(&stored).await?;
             account
         };
         Ok(known.insert(account).clone())
@@ -270,7 +268,7 @@ impl Worker<'_> {
 
     async fn forget_account(&self) -> Result<(), Failure> {
         *self.account.lock().await = None;
-        Ok(self.acme.store.forget_account(self.lock).await?)
+        Ok(self.store.forget_account().await?)
     }
 
     fn client(&self) -> Result<instant_acme::AccountBuilder, Failure> {

@@ -23,12 +23,14 @@ use crate::{
     tls::provider,
 };
 
-/// The worker's part of the store.
+/// The worker's part of the store, with the lock that allows only one worker.
 ///
 /// - `acme/account` and `acme/orders/<type>/<uuid>`: secrets, which only the worker needs.
 /// - `challenges/<token>`: what all routers answer.
-#[derive(Debug, Clone)]
-pub(super) struct Store(Arc<dyn Backend>);
+pub(super) struct Store {
+    backend: Arc<dyn Backend>,
+    pub(super) lock: Lock,
+}
 
 /// The account with an authority.
 #[derive(Serialize, Deserialize)]
@@ -46,47 +48,38 @@ pub(super) struct Answer {
 }
 
 impl Store {
-    pub(super) fn new(backend: Arc<dyn Backend>) -> Self {
-        Self(Arc::new(PrefixedBackend::new(backend, prefix("router/"))))
-    }
-
-    /// Waits for the lock that allows only one worker.
-    pub(super) async fn lock(&self) -> Result<Lock> {
+    /// Waits for the lock.
+    pub(super) async fn acquire(backend: Arc<dyn Backend>) -> Result<Self> {
         /// A worker that died is replaced after this time.
         const TTL: Duration = Duration::from_secs(10);
-        let lock = Lock::acquire(Arc::clone(&self.0), "acme", TTL).await;
-        lock.map_err(discovery_error("waiting to obtain certificates"))
+        let backend: Arc<dyn Backend> = Arc::new(PrefixedBackend::new(backend, prefix("router/")));
+        let lock = Lock::acquire(Arc::clone(&backend), "acme", TTL).await;
+        let lock = lock.map_err(discovery_error("waiting to obtain certificates"))?;
+        Ok(Self { backend, lock })
     }
 
     pub(super) async fn account(&self) -> Result<Option<StoredAccount>> {
         self.read(&account_key()).await
     }
 
-    pub(super) async fn put_account(&self, lock: &Lock, account: &StoredAccount) -> Result<()> {
-        let put = Op::put(account_key(), json(account));
-        self.write(lock, vec![put]).await
+    pub(super) async fn put_account(&self, account: &StoredAccount) -> Result<()> {
+        self.write(Op::put(account_key(), json(account))).await
     }
 
-    pub(super) async fn forget_account(&self, lock: &Lock) -> Result<()> {
-        self.write(lock, vec![Op::delete(account_key())]).await
+    pub(super) async fn forget_account(&self) -> Result<()> {
+        self.write(Op::delete(account_key())).await
     }
 
     pub(super) async fn record(&self, id: &RouteId) -> Result<Record> {
         Ok(self.read(&record_key(id)).await?.unwrap_or_default())
     }
 
-    pub(super) async fn put_record(
-        &self,
-        lock: &Lock,
-        id: &RouteId,
-        record: &Record,
-    ) -> Result<()> {
-        let put = Op::put(record_key(id), json(record));
-        self.write(lock, vec![put]).await
+    pub(super) async fn put_record(&self, id: &RouteId, record: &Record) -> Result<()> {
+        self.write(Op::put(record_key(id), json(record))).await
     }
 
-    pub(super) async fn forget_record(&self, lock: &Lock, id: &RouteId) -> Result<()> {
-        self.write(lock, vec![Op::delete(record_key(id))]).await
+    pub(super) async fn forget_record(&self, id: &RouteId) -> Result<()> {
+        self.write(Op::delete(record_key(id))).await
     }
 
     /// The routes that have a record.
@@ -97,38 +90,37 @@ impl Store {
         Ok(ids.filter_map(|id| RouteId::parse(id).ok()).collect())
     }
 
-    pub(super) async fn put_answer(&self, lock: &Lock, token: &str, answer: &Answer) -> Result<()> {
-        let put = Op::put(answer_key(token)?, json(answer));
-        self.write(lock, vec![put]).await
+    pub(super) async fn put_answer(&self, token: &str, answer: &Answer) -> Result<()> {
+        self.write(Op::put(answer_key(token)?, json(answer))).await
     }
 
-    pub(super) async fn delete_answer(&self, lock: &Lock, token: &str) -> Result<()> {
-        self.write(lock, vec![Op::delete(answer_key(token)?)]).await
+    pub(super) async fn delete_answer(&self, token: &str) -> Result<()> {
+        self.write(Op::delete(answer_key(token)?)).await
     }
 
     /// Deletes the challenges that a previous worker left behind.
-    pub(super) async fn delete_answers(&self, lock: &Lock) -> Result<()> {
+    pub(super) async fn delete_answers(&self) -> Result<()> {
         for entry in self.list(&prefix("challenges/")).await? {
-            self.write(lock, vec![Op::delete(entry.key)]).await?;
+            self.write(Op::delete(entry.key)).await?;
         }
         Ok(())
     }
 
     async fn list(&self, keys: &Prefix) -> Result<Vec<Entry>> {
-        let entries = list_all(&*self.0, keys).await;
+        let entries = list_all(&*self.backend, keys).await;
         entries.map_err(discovery_error("listing what is known of certificates"))
     }
 
     async fn read<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>> {
-        let entry = self.0.get(key).await;
+        let entry = self.backend.get(key).await;
         let entry = entry.map_err(discovery_error("reading what is known of certificates"))?;
         // A damaged value counts as absent, and is made anew.
         Ok(entry.and_then(|entry| serde_json::from_slice(&entry.value).ok()))
     }
 
     /// Writes only while the lock is still ours.
-    async fn write(&self, lock: &Lock, ops: Vec<Op>) -> Result<()> {
-        let written = self.0.commit(vec![lock.held()], ops).await;
+    async fn write(&self, op: Op) -> Result<()> {
+        let written = self.backend.commit(vec![self.lock.held()], vec![op]).await;
         let written = written.map_err(discovery_error("writing what is known of certificates"));
         written.map(drop)
     }

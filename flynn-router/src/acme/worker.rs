@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use flynn_discovery::{Lock, backend::Condition};
+use flynn_discovery::backend::Condition;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use instant_acme::{Account, ChallengeType};
 use jiff::Timestamp;
@@ -20,6 +20,7 @@ use super::{
     failure::Failure,
     order::Wanted,
     schedule::{Budgets, Record, Renewal, Step, ways},
+    store::Store,
 };
 use crate::{
     Certificate, Domain, Error, HttpRule, PathPrefix, Result, Route, RouteId, Rule, StoredRoute,
@@ -29,7 +30,7 @@ use crate::{
 /// Obtains certificates, as long as it holds the lock.
 pub(super) struct Worker<'a> {
     pub(super) acme: &'a Acme,
-    pub(super) lock: &'a Lock,
+    pub(super) store: &'a Store,
     /// Opened when it is needed first.
     pub(super) account: Mutex<Option<Account>>,
     budgets: parking_lot::Mutex<Budgets>,
@@ -48,10 +49,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(3600);
 const ATTEMPT: Duration = Duration::from_secs(600);
 
 impl<'a> Worker<'a> {
-    pub(super) fn new(acme: &'a Acme, lock: &'a Lock) -> Self {
+    pub(super) fn new(acme: &'a Acme, store: &'a Store) -> Self {
         Self {
             acme,
-            lock,
+            store,
             account: Mutex::default(),
             budgets: parking_lot::Mutex::default(),
         }
@@ -59,8 +60,8 @@ impl<'a> Worker<'a> {
 
     /// Works until the store fails.
     pub(super) async fn run(&self) -> Result<Infallible> {
-        let store = &self.acme.store;
-        store.delete_answers(self.lock).await?;
+        let store = self.store;
+        store.delete_answers().await?;
         let mut lists = self.acme.routes.watch();
         let mut recorded: HashSet<RouteId> = store.recorded().await?.into_iter().collect();
         // When each route is due; `None` while it is being worked on.
@@ -90,7 +91,7 @@ impl<'a> Worker<'a> {
                         agenda.entry(*id).or_insert(Some(now));
                     }
                     for id in recorded.difference(&asking) {
-                        store.forget_record(self.lock, id).await?;
+                        store.forget_record(id).await?;
                     }
                     recorded = asking;
                 }
@@ -117,7 +118,7 @@ impl<'a> Worker<'a> {
     }
 
     async fn advance(&self, id: &RouteId) -> Result<Duration> {
-        let (routes, store) = (&self.acme.routes, &self.acme.store);
+        let (routes, store) = (&self.acme.routes, self.store);
         let Some(stored) = routes.get(id).await? else {
             return Ok(LOOK_EVERY);
         };
@@ -145,7 +146,7 @@ impl<'a> Worker<'a> {
             }
             Step::AskAboutRenewal => {
                 record.renewal = self.renewal(own, &record.renewal).await;
-                store.put_record(self.lock, id, &record).await?;
+                store.put_record(id, &record).await?;
                 return Ok(Duration::ZERO);
             }
         }
@@ -193,13 +194,13 @@ impl<'a> Worker<'a> {
                     rule.tls_problem = None;
                 })
                 .await?;
-                store.put_record(self.lock, id, &record).await?;
+                store.put_record(id, &record).await?;
             }
             Err(Failure { fault, why }) => {
                 tracing::warn!(%domain, why, "a certificate could not be obtained");
                 record.failed(Timestamp::now(), fault, &target, ways.len());
                 // Write the record first, so that the backoff holds even if the route cannot be written.
-                store.put_record(self.lock, id, &record).await?;
+                store.put_record(id, &record).await?;
                 self.tell(id, dns_problem.as_ref().unwrap_or(&why)).await?;
             }
         }

@@ -1,15 +1,15 @@
 //! The ACME challenges that the router answers, by HTTP (RFC 8555, 8.3) and by TLS (RFC 8737).
 
-use std::{collections::HashMap, fmt, sync::Arc};
+use std::{collections::HashMap, sync::Arc};
 
 use arc_swap::ArcSwap;
 use rustls::sign::CertifiedKey;
 
 /// The open challenges. Empty, except while a certificate is being obtained.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Challenges(ArcSwap<Responses>);
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Responses {
     /// HTTP responses by token.
     pub(crate) texts: HashMap<String, Arc<str>>,
@@ -32,11 +32,5 @@ impl Challenges {
     /// The challenge certificate for this server name.
     pub(crate) fn by_tls(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         self.0.load().certificates.get(name).cloned()
-    }
-}
-
-impl fmt::Debug for Challenges {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Challenges")
     }
 }

@@ -53,13 +53,7 @@ impl Error {
     /// May the same operation be tried again as it is, with a chance to succeed?
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        match self {
-            Self::Discovery { source, .. } => source.is_transient(),
-            Self::Duplicate { .. }
-            | Self::Conflict { .. }
-            | Self::Invalid { .. }
-            | Self::Listen { .. } => false,
-        }
+        matches!(self, Self::Discovery { source, .. } if source.is_transient())
     }
 }
 

@@ -1,7 +1,7 @@
 //! TLS termination: the choice of certificate, and the handshake.
 
 use std::{
-    fmt, io,
+    io,
     sync::{Arc, LazyLock},
 };
 
@@ -26,17 +26,12 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 }
 
 /// The certificates by host name, matched like routes.
+#[derive(Debug)]
 pub(crate) struct Certificates {
     table: ArcSwap<RouteTable<Arc<CertifiedKey>>>,
     /// A client that names no host, or a host without a certificate, gets the certificate of this name.
     fallback: Domain,
     challenges: Arc<Challenges>,
-}
-
-impl fmt::Debug for Certificates {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Certificates")
-    }
 }
 
 impl Certificates {

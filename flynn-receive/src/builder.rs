@@ -26,7 +26,7 @@ use crate::{
     Console, Error, ProcessGroup, Result,
     blob::{BlobName, BlobStore, Digest},
     buildpack::Buildpack,
-    process,
+    process::Launcher,
     procfile::{ProcessTypes, Suggestion, parse_procfile},
     slug::{Ignore, MAX_SLUG_BYTES, Packed, blocking, pack, upload},
     submodules,
@@ -118,13 +118,6 @@ impl Build {
         self
     }
 
-    /// In which process group programs run; default their own.
-    #[must_use]
-    pub(crate) const fn with_group(mut self, group: ProcessGroup) -> Self {
-        self.group = group;
-        self
-    }
-
     /// How long the whole build may take; default [`BUILD_TIMEOUT`].
     #[must_use]
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
@@ -150,7 +143,12 @@ impl Build {
         console: &Console,
         cancel: &CancellationToken,
     ) -> Result<Built> {
-        let deadline = Instant::now() + self.timeout;
+        let launcher = Launcher {
+            group: self.group,
+            console,
+            deadline: Instant::now() + self.timeout,
+            cancel,
+        };
         // Check the Procfile before the slow steps.
         let procfile = own_file(&self.dir, Path::new("Procfile"))?;
         let procfile = procfile.map(|text| parse_procfile(&text)).transpose()?;
@@ -160,8 +158,8 @@ impl Build {
             return Err(Error::refused(why));
         }
 
-        submodules::fetch(&self.dir, &self.env, self.group, console, deadline, cancel).await?;
-        let (kind, mut suggested) = self.compile_all(&named, console, deadline, cancel).await?;
+        submodules::fetch(&self.dir, &self.env, launcher).await?;
+        let (kind, mut suggested) = self.compile_all(&named, launcher).await?;
         let config_vars = std::mem::take(&mut suggested.config_vars).into();
         let processes = choose(suggested, procfile.unwrap_or_default(), console).await?;
         self.write_runner()?;
@@ -181,9 +179,7 @@ impl Build {
     async fn compile_all(
         &self,
         named: &[String],
-        console: &Console,
-        deadline: Instant,
-        cancel: &CancellationToken,
+        launcher: Launcher<'_>,
     ) -> Result<(String, Suggestion)> {
         let ours = self.our_buildpacks()?;
         let mut env = self.env.clone();
@@ -193,13 +189,13 @@ impl Build {
         let mut suggested = Suggestion::default();
         for turn in 0..named.len().max(1) {
             let chosen = match named.get(turn) {
-                Some(name) => self.obtain(name, &ours, console, deadline, cancel).await?,
+                Some(name) => self.obtain(name, &ours, launcher).await?,
                 None => self.detect(&ours).await?,
             };
             let Chosen { pack, kind, .. } = &chosen;
-            console.line(format!("-----> {kind} app detected")).await;
-            self.compile(&chosen, &env, console, deadline, cancel)
-                .await?;
+            let line = format!("-----> {kind} app detected");
+            launcher.console.line(line).await;
+            self.compile(&chosen, &env, launcher).await?;
             suggested.extend(pack.release(&self.dir, &env).await?);
             env = pack.exported(&self.dir, env).await?;
             kinds.push(chosen.kind);
@@ -220,9 +216,7 @@ impl Build {
         &self,
         chosen: &Chosen,
         env: &BTreeMap<String, String>,
-        console: &Console,
-        deadline: Instant,
-        cancel: &CancellationToken,
+        launcher: Launcher<'_>,
     ) -> Result<()> {
         let env_dir = self.scratch.join("env");
         for dir in [&env_dir, &self.cache] {
@@ -240,7 +234,7 @@ impl Build {
             command.env("HOME", &self.dir);
         }
         let what = format!("the {} build", chosen.pack.name());
-        let status = process::run(&what, command, self.group, console, deadline, cancel).await?;
+        let status = launcher.run(&what, command).await?;
         if status.success() {
             return Ok(());
         }

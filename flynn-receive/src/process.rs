@@ -23,52 +23,59 @@ pub(crate) enum ProcessGroup {
     Ours,
 }
 
-/// Runs `command` to its end. Its standard output and error go to `console`, in order.
-///
-/// # Errors
-///
-/// [`Error::Stopped`] after `cancel`; [`Error::Refused`] at the `deadline`; [`Error::Upstream`] when it cannot be
-/// started. In all of them the program is gone.
-///
-/// # Cancel safety
-///
-/// Dropped, it kills the program.
-pub(crate) async fn run(
-    what: &str,
-    mut command: Command,
-    group: ProcessGroup,
-    console: &Console,
-    deadline: Instant,
-    cancel: &CancellationToken,
-) -> Result<ExitStatus> {
-    let failed = || format!("start {what}");
-    let (reader, writer) = io::pipe().map_err(Error::storage(failed()))?;
-    command
-        .stdin(Stdio::null())
-        .stdout(writer.try_clone().map_err(Error::storage(failed()))?)
-        .stderr(writer)
-        .kill_on_drop(true);
-    if group == ProcessGroup::Own {
-        command.process_group(0);
-    }
-    let mut child = command
-        .spawn()
-        .map_err(|e| Error::upstream(format!("could not {}", failed()), e))?;
-    // The command holds our copies of the pipe's other end.
-    drop(command);
-    let _group = Group::of(&child, group);
-    let mut output = pipe::Receiver::from_owned_fd(reader.into())
-        .map_err(Error::storage(format!("read the output of {what}")))?;
+/// Runs the programs of one build or copy.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Launcher<'a> {
+    pub(crate) group: ProcessGroup,
+    pub(crate) console: &'a Console,
+    pub(crate) deadline: Instant,
+    pub(crate) cancel: &'a CancellationToken,
+}
 
-    let ended = tokio::select! {
-        ended = timeout_at(deadline, follow(&mut child, &mut output, console)) => ended,
-        () = cancel.cancelled() => return Err(Error::Stopped { what: "the build" }),
-    };
-    match ended {
-        Ok(status) => status.map_err(|e| Error::upstream(format!("could not wait for {what}"), e)),
-        Err(_) => Err(Error::refused(format!(
-            "{what} did not end in time and was stopped"
-        ))),
+impl Launcher<'_> {
+    /// Runs `command` to its end. Its standard output and error go to the console, in order.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Stopped`] when cancelled; [`Error::Refused`] at the deadline; [`Error::Upstream`] when it cannot be
+    /// started. In all of them the program is gone.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropped, it kills the program.
+    pub(crate) async fn run(self, what: &str, mut command: Command) -> Result<ExitStatus> {
+        let failed = || format!("start {what}");
+        let (reader, writer) = io::pipe().map_err(Error::storage(failed()))?;
+        command
+            .stdin(Stdio::null())
+            .stdout(writer.try_clone().map_err(Error::storage(failed()))?)
+            .stderr(writer)
+            .kill_on_drop(true);
+        if self.group == ProcessGroup::Own {
+            command.process_group(0);
+        }
+        let mut child = command
+            .spawn()
+            .map_err(|e| Error::upstream(format!("could not {}", failed()), e))?;
+        // The command holds our copies of the pipe's other end.
+        drop(command);
+        let _group = Group::of(&child, self.group);
+        let mut output = pipe::Receiver::from_owned_fd(reader.into())
+            .map_err(Error::storage(format!("read the output of {what}")))?;
+
+        let following = timeout_at(self.deadline, follow(&mut child, &mut output, self.console));
+        let ended = tokio::select! {
+            ended = following => ended,
+            () = self.cancel.cancelled() => return Err(Error::Stopped { what: "the build" }),
+        };
+        match ended {
+            Ok(status) => {
+                status.map_err(|e| Error::upstream(format!("could not wait for {what}"), e))
+            }
+            Err(_) => Err(Error::refused(format!(
+                "{what} did not end in time and was stopped"
+            ))),
+        }
     }
 }
 

@@ -2,10 +2,9 @@
 
 use std::{collections::BTreeMap, fs, io, io::Write as _, path::Path};
 
-use tokio::{process::Command, time::Instant};
-use tokio_util::sync::CancellationToken;
+use tokio::process::Command;
 
-use crate::{Console, Error, ProcessGroup, Result, process};
+use crate::{Error, Result, process::Launcher};
 
 /// Writes the submodules' commits from `listing`, the output of `git ls-tree -r -z`, to a file in `dir` for the build.
 pub(crate) fn note(listing: &[u8], dir: &Path) -> io::Result<()> {
@@ -29,19 +28,16 @@ pub(crate) fn note(listing: &[u8], dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// [`Error::Refused`] when one cannot be fetched; see [`process::run`].
+/// [`Error::Refused`] when one cannot be fetched; see [`Launcher::run`].
 pub(crate) async fn fetch(
     dir: &Path,
     env: &BTreeMap<String, String>,
-    group: ProcessGroup,
-    console: &Console,
-    deadline: Instant,
-    cancel: &CancellationToken,
+    launcher: Launcher<'_>,
 ) -> Result<()> {
     if !dir.join(COMMITS).exists() {
         return Ok(());
     }
-    console.line("-----> Fetching submodules").await;
+    launcher.console.line("-----> Fetching submodules").await;
     let mut git = Command::new("sh");
     git.args(["-euc", FETCH, COMMITS])
         .current_dir(dir)
@@ -50,7 +46,7 @@ pub(crate) async fn fetch(
         .env("GIT_TERMINAL_PROMPT", "0")
         // Other protocols run programs, or read this host's files.
         .env("GIT_ALLOW_PROTOCOL", "http:https");
-    let status = process::run("git submodule", git, group, console, deadline, cancel).await?;
+    let status = launcher.run("git submodule", git).await?;
     match status.success() {
         true => Ok(()),
         false => Err(Error::refused(

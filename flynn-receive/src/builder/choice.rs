@@ -1,12 +1,11 @@
 //! Chooses an app's buildpacks: those that it names, or the first built-in one that detects it.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use tokio::{process::Command, time::Instant};
-use tokio_util::sync::CancellationToken;
+use tokio::process::Command;
 
 use super::{Build, own_file};
-use crate::{Console, Error, Result, buildpack::Buildpack, process};
+use crate::{Error, Result, blob::Digest, buildpack::Buildpack, process::Launcher};
 
 /// A buildpack that is going to build an app.
 #[derive(Debug)]
@@ -61,16 +60,12 @@ impl Build {
         &self,
         name: &str,
         ours: &[Buildpack],
-        console: &Console,
-        deadline: Instant,
-        cancel: &CancellationToken,
+        launcher: Launcher<'_>,
     ) -> Result<Chosen> {
         let own = ours.iter().find(|pack| pack.name() == name);
         let pack = match own {
             Some(pack) => pack.clone(),
-            None if name.contains([':', '/']) => {
-                self.fetch(name, console, deadline, cancel).await?
-            }
+            None if name.contains([':', '/']) => self.fetch(name, launcher).await?,
             None => {
                 return Err(Error::refused(format!(
                     "there is no buildpack {name} here: name one of {}, or the URL of another",
@@ -91,21 +86,15 @@ impl Build {
         })
     }
 
-    async fn fetch(
-        &self,
-        url: &str,
-        console: &Console,
-        deadline: Instant,
-        cancel: &CancellationToken,
-    ) -> Result<Buildpack> {
+    async fn fetch(&self, url: &str, launcher: Launcher<'_>) -> Result<Buildpack> {
         // Not the whole URL: it may hold a password.
         let path = url.split(['#', '?']).next().unwrap_or_default();
         let name = path.trim_end_matches('/').rsplit('/').next();
         let name = name.unwrap_or_default().trim_end_matches(".git");
-        console
-            .line(format!("-----> Fetching the buildpack {name}"))
-            .await;
-        let to = self.fetched_dir(url);
+        let line = format!("-----> Fetching the buildpack {name}");
+        launcher.console.line(line).await;
+        let digest = Digest::of(url.as_bytes());
+        let to = self.scratch.join(format!("buildpack-{digest}"));
         let mut command = Command::new("/bin/sh");
         command
             .args(["-c", include_str!("fetch.sh"), "fetch", url])
@@ -114,7 +103,7 @@ impl Build {
             .envs(&self.env)
             .current_dir(&self.scratch);
         let what = format!("fetching the buildpack {name}");
-        let status = process::run(&what, command, self.group, console, deadline, cancel).await?;
+        let status = launcher.run(&what, command).await?;
         if !status.success() {
             return Err(Error::refused(format!(
                 "the buildpack {name} could not be fetched: the last lines above say why"
@@ -125,12 +114,6 @@ impl Build {
                 "{name} is no buildpack: one has the programs bin/detect, bin/compile and bin/release"
             ))
         })
-    }
-
-    /// Where a buildpack is put: each URL has a place of its own.
-    fn fetched_dir(&self, url: &str) -> PathBuf {
-        let digest = crate::blob::Digest::of(url.as_bytes());
-        self.scratch.join(format!("buildpack-{digest}"))
     }
 }
 

@@ -9,20 +9,18 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use flynn_controller::model::App;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::{process::Command, time::Instant};
-use tokio_util::sync::CancellationToken;
+use tokio::process::Command;
 
 use super::own_file;
 use crate::{
-    Console, Error, ProcessGroup, Result,
+    Error, Result,
     blob::{BlobStore, Digest},
-    process,
+    process::Launcher,
     procfile::{ProcessTypes, parse_procfile},
     registry::{Apps, Registry, is_local},
     submodules,
@@ -52,19 +50,12 @@ pub(super) struct ImageBuild<'a> {
     pub(super) scratch: &'a Path,
     pub(super) env: &'a BTreeMap<String, String>,
     pub(super) app_env: &'a BTreeMap<String, String>,
-    pub(super) timeout: Duration,
+    pub(super) launcher: Launcher<'a>,
 }
 
 impl ImageBuild<'_> {
-    pub(super) async fn run(
-        &self,
-        blobs: Arc<dyn BlobStore>,
-        console: &Console,
-        cancel: &CancellationToken,
-    ) -> Result<BuiltImage> {
-        let deadline = Instant::now() + self.timeout;
-        let group = ProcessGroup::Ours;
-        submodules::fetch(self.dir, self.env, group, console, deadline, cancel).await?;
+    pub(super) async fn run(&self, blobs: Arc<dyn BlobStore>) -> Result<BuiltImage> {
+        submodules::fetch(self.dir, self.env, self.launcher).await?;
         let procfile = own_file(self.dir, Path::new("Procfile"))?;
         let processes = procfile.map(|text| parse_procfile(&text)).transpose()?;
         let path = &self.order.dockerfile;
@@ -120,7 +111,7 @@ impl ImageBuild<'_> {
                 .arg(self.scratch.join(POLICY))
                 .args(args)
                 .current_dir(self.dir);
-            let ended = process::run("buildah", command, group, console, deadline, cancel).await?;
+            let ended = self.launcher.run("buildah", command).await?;
             match ended.success() {
                 true => Ok(()),
                 false => Err(Error::refused(
@@ -135,7 +126,7 @@ impl ImageBuild<'_> {
         args.extend(given.iter().flat_map(|(name, _)| ["--build-arg", &***name]));
         args.push(".");
         buildah("build", &args).await?;
-        console.line("-----> Storing the image").await;
+        self.launcher.console.line("-----> Storing the image").await;
         buildah("push", &["--quiet", &image]).await?;
         Ok(BuiltImage {
             digest: registry.image(&app, BUILT, &app.name).await?.digest,

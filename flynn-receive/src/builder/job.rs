@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::{
     io::AsyncWriteExt,
     signal::unix::{SignalKind, signal},
+    time::Instant,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -19,6 +20,7 @@ use crate::{
     blob::{BlobName, Capability, HttpBlobStore, Servers},
     cache,
     error::one_line,
+    process::Launcher,
     slug::temporary_dir,
 };
 
@@ -116,6 +118,7 @@ async fn build(
         }
     }
     let scratch = temporary_dir("build", None)?;
+    let timeout = Duration::from_millis(order.timeout_ms);
     if let Some(image) = &order.image {
         let build = ImageBuild {
             order: image,
@@ -123,10 +126,15 @@ async fn build(
             scratch: scratch.path(),
             env: &build_env(vars.clone()),
             app_env: &order.app_env,
-            timeout: Duration::from_millis(order.timeout_ms),
+            launcher: Launcher {
+                group: ProcessGroup::Ours,
+                console,
+                deadline: Instant::now() + timeout,
+                cancel,
+            },
         };
         let images = Arc::new(blobs(&order, &image.images)?);
-        let built = build.run(images, console, cancel).await?;
+        let built = build.run(images).await?;
         return Ok(JobReport::BuiltImage(built));
     }
     let cache_dir = scratch.path().join("cache");
@@ -149,13 +157,14 @@ async fn build(
         env.insert("HOME".to_owned(), home.to_string_lossy().into_owned());
     }
     let slug = scratch.path().join("slug.tgz");
-    let built = Build::new(dir, &cache_dir, scratch.path(), env)
-        .with_app_env(order.app_env.clone())
-        .with_group(ProcessGroup::Ours)
-        .with_timeout(Duration::from_millis(order.timeout_ms))
-        .with_slug_limit(order.slug_limit)
-        .run(&slug, console, cancel)
-        .await?;
+    let build = Build {
+        app_env: order.app_env.clone(),
+        group: ProcessGroup::Ours,
+        timeout,
+        slug_limit: order.slug_limit,
+        ..Build::new(dir, &cache_dir, scratch.path(), env)
+    };
+    let built = build.run(&slug, console, cancel).await?;
 
     built
         .upload(&blobs(&order, &order.put_slug)?, &slug)

@@ -1,11 +1,14 @@
 //! Copies images from other registries. Layers that the app has already are not fetched again.
 
-use std::{io, process::Command};
+use std::io;
 
 use flynn_controller::model::App;
 use flynn_discovery::http::Secret;
 use serde::{Deserialize, Deserializer};
-use tokio::time::{Instant, timeout};
+use tokio::{
+    process::Command,
+    time::{Instant, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -18,7 +21,7 @@ use crate::{
     blob::{PutOptions, body_of},
     build::with_progress,
     builder::BUILD_TIMEOUT,
-    process,
+    process::Launcher,
     slug::temporary_dir,
 };
 
@@ -106,11 +109,14 @@ impl Registry {
             .arg(format!("--src-tls-verify={}", !is_local(registry)))
             .arg(format!("docker://{name}"))
             .arg(format!("docker://{}/{}:{PULLED}", own.addr, app.name));
-        let deadline = Instant::now() + BUILD_TIMEOUT;
+        let launcher = Launcher {
+            group: ProcessGroup::Own,
+            console,
+            deadline: Instant::now() + BUILD_TIMEOUT,
+            cancel,
+        };
         let what = format!("copying {name}");
-        let group = ProcessGroup::Own;
-        let ended = process::run(&what, command.into(), group, console, deadline, cancel).await;
-        match ended {
+        match launcher.run(&what, command).await {
             Ok(status) if status.success() => self.image(app, PULLED, name).await,
             Ok(_) => Err(Error::refused(format!(
                 "{name} could not be copied: its last lines above say why"

@@ -8,15 +8,10 @@ pub(crate) use progress::with_progress;
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use async_trait::async_trait;
-use flynn_controller::model::{Env, ProcessResources};
+use flynn_controller::model::ProcessResources;
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    Console, Result,
-    blob::{BlobName, Digest},
-    builder::Built,
-    procfile::ProcessTypes,
-};
+use crate::{Console, Result, builder::Built};
 
 pub use crate::registry::Image;
 pub use job::JobBuildRunner;
@@ -43,8 +38,8 @@ pub trait BuildRunner: fmt::Debug + Send + Sync + 'static {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Product {
-    /// Files for the hosts' default stack.
-    Slug(Slug),
+    /// Files for the hosts' default stack, stored as the blob `slugs/<sha256>.tgz`.
+    Slug(Built),
     /// A container image.
     Image(Image),
 }
@@ -67,35 +62,4 @@ pub struct BuildOrder {
     pub resources: ProcessResources,
     /// The file in `source` that an image is built from, instead of a slug.
     pub dockerfile: Option<PathBuf>,
-}
-
-/// A slug in the blob store.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Slug {
-    /// Its name there.
-    pub name: BlobName,
-    /// Its size in bytes.
-    pub size: u64,
-    /// Its SHA-256.
-    pub sha256: Digest,
-    /// The kind of app, as the buildpack names it.
-    pub kind: String,
-    /// The commands, by process type.
-    pub processes: ProcessTypes,
-    /// Variables that the app gets if it lacks them.
-    pub config_vars: Env,
-}
-
-impl Slug {
-    pub(crate) fn new(name: BlobName, built: Built) -> Self {
-        Self {
-            name,
-            size: built.size,
-            sha256: built.sha256,
-            kind: built.kind,
-            processes: built.processes,
-            config_vars: built.config_vars,
-        }
-    }
 }

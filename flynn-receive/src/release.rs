@@ -5,8 +5,7 @@ use flynn_controller::model::{
 };
 
 use crate::{
-    build::Slug,
-    builder::{is_variable, process_args},
+    builder::{Built, is_variable, process_args},
     registry::Image,
 };
 
@@ -18,7 +17,7 @@ pub(crate) fn next_release(
     app_id: &str,
     app_name: &str,
     current: Option<&Release>,
-    slug: &Slug,
+    slug: &Built,
     artifact_id: &str,
 ) -> Release {
     let mut release = release_after(app_id, current, artifact_id, ("buildpack", &slug.kind));
@@ -211,15 +210,11 @@ pub(crate) fn service_name(app_name: &str, process_type: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        blob::{BlobName, Digest},
-        procfile::ProcessTypes,
-    };
+    use crate::{blob::Digest, procfile::ProcessTypes};
 
-    fn slug(types: &[(&str, &str)]) -> Slug {
-        Slug {
+    fn slug(types: &[(&str, &str)]) -> Built {
+        Built {
             config_vars: flynn_controller::model::Env::default(),
-            name: BlobName::parse("slugs/a.tgz").unwrap(),
             size: 1,
             sha256: Digest::of(b""),
             kind: "Python".to_owned(),

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::{BuildOrder, BuildRunner, Image, Product, Slug};
+use super::{BuildOrder, BuildRunner, Image, Product};
 use crate::{
     Console, Error, Result,
     blob::{self, BlobName, BlobStore, CapabilityKey, DeleteOptions, Grant, receipt_name},
@@ -231,7 +231,7 @@ impl JobBuildRunner {
     }
 
     /// Checks the report against the stored slug: the job ran the pusher's code.
-    async fn slug_of(&self, built: Built, receipt: &BlobName) -> Result<Slug> {
+    async fn slug_of(&self, built: Built, receipt: &BlobName) -> Result<Built> {
         let name = built.name()?;
         let stored = self.blobs.head(&name).await?;
         if stored.size != built.size || stored.sha256 != built.sha256 {
@@ -248,7 +248,7 @@ impl JobBuildRunner {
                 "the build reported a slug that it is not known to have uploaded: if the servers are being upgraded, push again afterwards",
             ));
         }
-        Ok(Slug::new(name, built))
+        Ok(built)
     }
 
     /// Asks the controller why a build job ended without a report.
@@ -426,7 +426,8 @@ mod tests {
         assert!(matches!(slug, Err(Error::Refused { .. })), "{slug:?}");
 
         put(&receipt, digest.to_string()).await;
-        assert_eq!(runner.slug_of(built, &receipt).await.unwrap().name, name);
+        let slug = runner.slug_of(built, &receipt).await.unwrap();
+        assert_eq!(slug.name().unwrap(), name);
     }
 
     #[test]

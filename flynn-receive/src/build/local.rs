@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 use async_trait::async_trait;
 use tokio_util::sync::CancellationToken;
 
-use super::{BuildOrder, BuildRunner, Product, Slug};
+use super::{BuildOrder, BuildRunner, Product};
 use crate::{Console, Error, Result, blob::BlobStore, builder::Build, cache, slug::temporary_dir};
 
 /// Builds in this process; the programs of buildpacks are its children.
@@ -66,6 +66,6 @@ impl BuildRunner for LocalBuildRunner {
             .await?;
         built.upload(&*self.blobs, &slug).await?;
         cache::keep(&*self.blobs, &cache_name, &cache_dir, scratch, kept).await;
-        Ok(Product::Slug(Slug::new(built.name()?, built)))
+        Ok(Product::Slug(built))
     }
 }

@@ -184,7 +184,7 @@ impl Pipeline {
         }
         let artifact = match &built {
             Product::Slug(slug) => {
-                let uri = format!("blob:{}", slug.name);
+                let uri = format!("blob:{}", slug.name()?);
                 Artifact::slug(uri, slug.sha256.to_string(), slug.size)
             }
             Product::Image(image) => {

@@ -12,7 +12,6 @@ mod job;
 use std::{
     collections::BTreeMap,
     fs,
-    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -26,7 +25,7 @@ use crate::{
     Console, Error, ProcessGroup, Result,
     blob::{BlobName, BlobStore, Digest},
     buildpack::Buildpack,
-    process::Launcher,
+    process::{Launcher, write_script},
     procfile::{ProcessTypes, Suggestion, parse_procfile},
     slug::{Ignore, MAX_SLUG_BYTES, Packed, blocking, pack, upload},
     submodules,
@@ -162,7 +161,9 @@ impl Build {
         let (kind, mut suggested) = self.compile_all(&named, launcher).await?;
         let config_vars = std::mem::take(&mut suggested.config_vars).into();
         let processes = choose(suggested, procfile.unwrap_or_default(), console).await?;
-        self.write_runner()?;
+        // Every process of the app begins with this script, wherever the slug is unpacked.
+        let runner = self.dir.join(Release::RUNNER);
+        write_script(&runner, include_str!("builder/run.sh"))?;
         console.line("-----> Packing the app").await;
         let packed = self.pack(slug.to_owned()).await?;
         Ok(Built {
@@ -181,7 +182,10 @@ impl Build {
         named: &[String],
         launcher: Launcher<'_>,
     ) -> Result<(String, Suggestion)> {
-        let ours = self.our_buildpacks()?;
+        let ours = match &self.buildpacks {
+            Some(dir) => Buildpack::all(dir)?,
+            None => Buildpack::builtin(&self.scratch.join("buildpacks"))?,
+        };
         let mut env = self.env.clone();
         let stack = self.app_env.get("STACK").map_or(STACK, String::as_str);
         env.insert("STACK".to_owned(), stack.to_owned());
@@ -201,15 +205,6 @@ impl Build {
             kinds.push(chosen.kind);
         }
         Ok((kinds.join(" and "), suggested))
-    }
-
-    fn our_buildpacks(&self) -> Result<Vec<Buildpack>> {
-        if let Some(dir) = &self.buildpacks {
-            return Buildpack::all(dir);
-        }
-        let dir = self.scratch.join("buildpacks");
-        Buildpack::write_builtin(&dir)?;
-        Buildpack::all(&dir)
     }
 
     async fn compile(
@@ -244,17 +239,6 @@ impl Build {
         Err(Error::refused(format!(
             "{what} failed ({how}): its last lines above say why"
         )))
-    }
-
-    /// Every process of the app begins with this script, wherever the slug is unpacked.
-    fn write_runner(&self) -> Result<()> {
-        let path = self.dir.join(Release::RUNNER);
-        let failed = || Error::storage(format!("write {}", path.display()));
-        if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent).map_err(failed())?;
-        }
-        fs::write(&path, include_str!("builder/run.sh")).map_err(failed())?;
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).map_err(failed())
     }
 
     async fn pack(&self, slug: PathBuf) -> Result<Packed> {

@@ -9,7 +9,6 @@ use std::{
     collections::BTreeMap,
     ffi::OsStr,
     fs,
-    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
@@ -19,6 +18,7 @@ use tokio::process::Command;
 
 use crate::{
     Error, Result,
+    process::write_script,
     procfile::{Suggestion, parse_release},
 };
 
@@ -77,19 +77,12 @@ impl Buildpack {
         Some(Self { name, dir })
     }
 
-    /// Writes the buildpacks of this crate into `dir`.
-    pub(crate) fn write_builtin(dir: &Path) -> Result<()> {
-        let failed = || Error::storage(format!("write buildpacks to {}", dir.display()));
+    /// The buildpacks of this crate, which are written into `dir`.
+    pub(crate) fn builtin(dir: &Path) -> Result<Vec<Self>> {
         for (name, text) in SHARED.iter().chain(BUILTIN.iter().flatten()) {
-            let path = dir.join(name);
-            if let Some(parent) = path.parent() {
-                fs::create_dir_all(parent).map_err(failed())?;
-            }
-            fs::write(&path, text).map_err(failed())?;
-            let mode = fs::Permissions::from_mode(0o755);
-            fs::set_permissions(&path, mode).map_err(failed())?;
+            write_script(&dir.join(name), text)?;
         }
-        Ok(())
+        Self::all(dir)
     }
 
     /// Its name: that of its directory.

@@ -23,6 +23,7 @@ use crate::{
     Error, Result,
     blob::remove_leftovers,
     builder::build_env,
+    process::write_script,
     push::Transport,
     slug::{Limits, blocking, temporary_dir, unpack},
     submodules,
@@ -53,11 +54,7 @@ impl Repositories {
             push_limit,
         };
         let failed = || Error::storage(format!("prepare {}", dir.display()));
-        for dir in [
-            &repositories.dir,
-            &repositories.hooks,
-            &repositories.scratch,
-        ] {
+        for dir in [&repositories.dir, &repositories.scratch] {
             tokio::fs::create_dir_all(dir).await.map_err(failed())?;
         }
         remove_leftovers(&repositories.scratch).await?;
@@ -66,13 +63,7 @@ impl Repositories {
         let fresh = repositories
             .hooks
             .join(format!("fresh-{}", uuid::Uuid::new_v4().simple()));
-        tokio::fs::write(&fresh, include_str!("git/pre-receive.sh"))
-            .await
-            .map_err(failed())?;
-        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        tokio::fs::set_permissions(&fresh, mode)
-            .await
-            .map_err(failed())?;
+        write_script(&fresh, include_str!("git/pre-receive.sh"))?;
         tokio::fs::rename(&fresh, &hook).await.map_err(failed())?;
 
         let version = repositories.output(repositories.git(["version"])).await?;

@@ -1,6 +1,12 @@
 //! Runs a program with its output as it comes, a time limit, and a way to stop it.
 
-use std::{io, process::ExitStatus, process::Stdio, time::Duration};
+use std::{
+    fs, io,
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
+    process::{ExitStatus, Stdio},
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -105,6 +111,16 @@ async fn read(output: &mut pipe::Receiver) -> io::Result<Option<Bytes>> {
     let mut buffer = BytesMut::with_capacity(8 << 10);
     let read = output.read_buf(&mut buffer).await?;
     Ok((read > 0).then(|| buffer.freeze()))
+}
+
+/// Writes an executable file, and the directories that lead to it.
+pub(crate) fn write_script(path: &Path, text: &str) -> Result<()> {
+    let write = || {
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        fs::write(path, text)?;
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755))
+    };
+    write().map_err(Error::storage(format!("write {}", path.display())))
 }
 
 /// The process group of a program, killed when this is dropped.

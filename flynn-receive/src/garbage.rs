@@ -13,7 +13,7 @@ use tracing::{debug, info, warn};
 
 use crate::{
     Error, Result,
-    blob::{BlobInfo, BlobName, BlobStore, DeleteOptions, Digest, LINKS, ListOptions, Version},
+    blob::{BlobName, BlobStore, DeleteOptions, Digest, LINKS, Version},
     builder::SLUGS,
     cache,
     registry::{self, IMAGES, TAGS},
@@ -60,7 +60,11 @@ pub async fn collect(
     let min_age_ms = u64::try_from(min_age.as_millis()).unwrap_or(u64::MAX);
     let horizon_ms = Time::now().as_millis().saturating_sub(min_age_ms);
     // List the blobs before the releases, so that a release made in between is seen.
-    let old = old_blobs(blobs, horizon_ms).await?;
+    let mut old = Vec::new();
+    for kind in [SLUGS, "sources", CACHES, IMAGES, LINKS, TAGS] {
+        old.extend(registry::list_all(blobs, format!("{kind}/")).await?);
+    }
+    old.retain(|blob| blob.version.0 <= horizon_ms);
     // List the deleted apps before and after the others, so that an app restored or deleted in between is in one list.
     let mut restorable = controller.deleted_apps().await.map_err(failed)?;
     let apps = controller.apps().await.map_err(failed)?;
@@ -184,24 +188,6 @@ pub fn is_build_cache(name: &BlobName) -> bool {
         Some((TAGS, _)) => registry::is_step(name),
         _ => false,
     }
-}
-
-/// The blobs that pushes stored before `horizon_ms`.
-async fn old_blobs(blobs: &dyn BlobStore, horizon_ms: u64) -> Result<Vec<BlobInfo>> {
-    let mut old = Vec::new();
-    for kind in [SLUGS, "sources", CACHES, IMAGES, LINKS, TAGS] {
-        let mut options = ListOptions::prefix(format!("{kind}/"));
-        loop {
-            let page = blobs.list(options.clone()).await?;
-            options.after = page.blobs.last().map(|blob| blob.name.clone());
-            let is_old = |blob: &BlobInfo| blob.version.0 <= horizon_ms;
-            old.extend(page.blobs.into_iter().filter(is_old));
-            if !page.more {
-                break;
-            }
-        }
-    }
-    Ok(old)
 }
 
 /// The ids of the releases that an app need not keep; `releases` are all of them, the newest first.

@@ -270,21 +270,27 @@ async fn read(blobs: &dyn BlobStore, digest: Digest) -> Result<Manifest> {
 ///
 /// When the store fails.
 pub(crate) async fn tags(blobs: &dyn BlobStore, app: &App) -> Result<Vec<(BlobName, Digest)>> {
-    let mut options = ListOptions::prefix(format!("{TAGS}/{}/", app.id));
     let mut tags = Vec::new();
+    for BlobInfo { name, .. } in list_all(blobs, format!("{TAGS}/{}/", app.id)).await? {
+        let text = blobs.get(&name).await?.bytes(64).await?;
+        match Digest::parse(&String::from_utf8_lossy(&text)) {
+            Ok(digest) => tags.push((name, digest)),
+            // One app's malformed tag must not stop the collection for all apps.
+            Err(error) => tracing::warn!(tag = %name, %error, "a tag names no image"),
+        }
+    }
+    Ok(tags)
+}
+
+/// The blobs whose names begin with `prefix`.
+pub(crate) async fn list_all(blobs: &dyn BlobStore, prefix: String) -> Result<Vec<BlobInfo>> {
+    let (mut all, mut options) = (Vec::new(), ListOptions::prefix(prefix));
     loop {
         let page = blobs.list(options.clone()).await?;
-        for blob in page.blobs {
-            let text = blobs.get(&blob.name).await?.bytes(64).await?;
-            match Digest::parse(&String::from_utf8_lossy(&text)) {
-                Ok(digest) => tags.push((blob.name.clone(), digest)),
-                // One app's malformed tag must not stop the collection for all apps.
-                Err(error) => tracing::warn!(tag = %blob.name, %error, "a tag names no image"),
-            }
-            options.after = Some(blob.name);
-        }
+        options.after = page.blobs.last().map(|blob| blob.name.clone());
+        all.extend(page.blobs);
         if !page.more {
-            return Ok(tags);
+            return Ok(all);
         }
     }
 }

@@ -23,6 +23,7 @@ use std::{
     sync::Arc,
 };
 
+use bytes::Bytes;
 use flynn_controller::{
     http::Client,
     model::{App, Artifact},
@@ -193,8 +194,13 @@ impl Registry {
             Err(blob::Error::NotFound { .. }) => {}
             renewed => return Ok(renewed.map(drop)?),
         }
-        let text = body_of(digest.to_string());
-        self.blobs.put(&name, text, PutOptions::new()).await?;
+        self.put(&name, digest.to_string().into()).await
+    }
+
+    /// Stores a small blob: a link, a tag, a manifest or a configuration.
+    async fn put(&self, name: &BlobName, text: Bytes) -> Result<()> {
+        let options = PutOptions::new().with_size(text.len() as u64);
+        self.blobs.put(name, body_of(text), options).await?;
         Ok(())
     }
 

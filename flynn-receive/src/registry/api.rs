@@ -10,7 +10,6 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, patch, post},
 };
-use bytes::Bytes;
 use flynn_controller::model::{App, Place, Rights, Role};
 use http::{HeaderName, StatusCode, header};
 use serde::Deserialize;
@@ -23,7 +22,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    blob::{self, BlobInfo, BlobName, DeleteOptions, Digest, PutOptions, body_of, link_name},
+    blob::{self, BlobInfo, DeleteOptions, Digest, PutOptions, link_name},
     error::one_line,
     ssh::Pusher,
 };
@@ -67,20 +66,17 @@ impl Registry {
     }
 
     pub(super) async fn app(&self, name: &str) -> Result<App, Refusal> {
+        let unknown = |why| Refusal::new(StatusCode::NOT_FOUND, "NAME_UNKNOWN", why);
         let app = match &self.apps {
             Apps::All(controller) => controller.app(name).await,
             Apps::One(app) if app.name == name => return Ok(App::clone(app)),
             Apps::One(app) => {
                 let why = format!("this build has only images of {}", app.name);
-                return Err(Refusal::new(StatusCode::NOT_FOUND, "NAME_UNKNOWN", why));
+                return Err(unknown(why));
             }
         };
         app.map_err(|error| match error.is_not_found() {
-            true => Refusal::new(
-                StatusCode::NOT_FOUND,
-                "NAME_UNKNOWN",
-                format!("app {name} does not exist; create it with `flynn create {name}`"),
-            ),
+            true => unknown(Error::no_app(name).to_string()),
             false => Error::upstream("the app could not be looked up", error).into(),
         })
     }
@@ -142,10 +138,7 @@ async fn begin(
     if let Some(digest) = mount.and_then(|it| parse(&it).ok())
         && registry.mount(pusher, from, &app, digest).await.is_ok()
     {
-        return Ok(created(
-            &format!("/v2/{name}/blobs/{SHA256}{digest}"),
-            digest,
-        ));
+        return Ok(blob_created(&name, digest));
     }
     let upload = registry.uploads.begin().await?;
     Ok(accepted(&name, &upload, 0))
@@ -178,10 +171,7 @@ async fn finish(
     let options = PutOptions::new().with_size(size);
     let body = blob::body_of_file(&file).await?;
     registry.store(&app, digest, body, options).await?;
-    Ok(created(
-        &format!("/v2/{name}/blobs/{SHA256}{digest}"),
-        digest,
-    ))
+    Ok(blob_created(&name, digest))
 }
 
 /// A client skips the upload of a blob that exists, so the blob is renewed.
@@ -238,7 +228,7 @@ async fn put_manifest(
     let text = to_bytes(request.into_body(), limit).await;
     let text = text.map_err(|e| Error::invalid("the manifest", e.to_string()))?;
     let digest = Digest::of(&text);
-    let manifest = Manifest::parse(text.clone())?;
+    let manifest = Manifest::parse(text)?;
     for named in manifest.parts()? {
         if claim(&*registry.blobs, &app.id, named).await.is_err() {
             let why = format!("{SHA256}{named} was not pushed");
@@ -256,14 +246,11 @@ async fn put_manifest(
     if named.is_some_and(|named| named != digest) {
         return Err(Error::invalid("the manifest", "it has another digest").into());
     }
-    let put = async |name: BlobName, text: Bytes| {
-        let options = PutOptions::new().with_size(text.len() as u64);
-        registry.blobs.put(&name, body_of(text), options).await
-    };
-    put(part(digest)?, text).await?;
+    registry.put(&part(digest)?, manifest.text).await?;
     registry.link(&app, digest).await?;
     if named.is_none() {
-        put(tag(&app, &reference)?, digest.to_string().into()).await?;
+        let tag = tag(&app, &reference)?;
+        registry.put(&tag, digest.to_string().into()).await?;
     }
     Ok(created(
         &format!("/v2/{name}/manifests/{reference}"),
@@ -314,6 +301,10 @@ fn parse(digest: &str) -> Result<Digest, Refusal> {
         let why = "a digest is sha256: and 64 hexadecimal digits".to_owned();
         Refusal::new(StatusCode::BAD_REQUEST, "DIGEST_INVALID", why)
     })
+}
+
+fn blob_created(app: &str, digest: Digest) -> Response {
+    created(&format!("/v2/{app}/blobs/{SHA256}{digest}"), digest)
 }
 
 fn created(location: &str, digest: Digest) -> Response {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{Apps, Registry, SHA256, base_layer, manifest::own_architecture, part, parts_of};
 use crate::{
     Error, Result,
-    blob::{self, BlobName, Digest, MAX_BLOB_BYTES, PutOptions, body_of, body_of_file},
+    blob::{self, BlobName, Digest, MAX_BLOB_BYTES, PutOptions, body_of_file},
     builder::{SLUGS, process_args},
     release::first_type,
     slug::{Ignore, Limits, blocking, download, pack, temporary_dir, unpack, unzipped_digest},
@@ -60,8 +60,7 @@ impl Registry {
             }
         }
         let image = self.make(&slug, &command).await?;
-        let body = body_of(image.to_string());
-        self.blobs.put(&made, body, PutOptions::new()).await?;
+        self.put(&made, image.to_string().into()).await?;
         Ok(image)
     }
 
@@ -132,10 +131,7 @@ impl Registry {
     async fn put_json(&self, kind: &str, value: &Value) -> Result<(Digest, Value)> {
         let text = Bytes::from(value.to_string());
         let (digest, size) = (Digest::of(&text), text.len() as u64);
-        let options = PutOptions::new().with_sha256(digest);
-        self.blobs
-            .put(&part(digest)?, body_of(text), options)
-            .await?;
+        self.put(&part(digest)?, text).await?;
         Ok((digest, described(&format!("{kind}.v1+json"), digest, size)))
     }
 }

@@ -17,12 +17,8 @@ use super::{
     tag,
 };
 use crate::{
-    BoxError, Console, Error, ProcessGroup, Result,
-    blob::{PutOptions, body_of},
-    build::with_progress,
-    builder::BUILD_TIMEOUT,
-    process::Launcher,
-    slug::temporary_dir,
+    BoxError, Console, Error, ProcessGroup, Result, build::with_progress, builder::BUILD_TIMEOUT,
+    process::Launcher, slug::temporary_dir,
 };
 
 /// The name of an image in another registry, with a login for it.
@@ -68,8 +64,8 @@ impl Registry {
         let digest = cancel.run_until_cancelled(download).await;
         let digest = digest.ok_or(Error::Stopped { what: "the copy" })?;
         let digest = digest.map_err(|_| Error::refused("the image was not copied in time"))??;
-        let (tag, text) = (tag(app, PULLED)?, body_of(digest.to_string()));
-        self.blobs.put(&tag, text, PutOptions::new()).await?;
+        let tag = tag(app, PULLED)?;
+        self.put(&tag, digest.to_string().into()).await?;
         self.image(app, PULLED, wanted.name()).await
     }
 

@@ -10,16 +10,12 @@ use super::SHA256;
 use crate::{Error, Result, blob::Digest};
 
 /// A manifest: of one image, or an index of the same image for several kinds of machines.
-#[derive(Debug)]
-pub(crate) struct Manifest {
-    /// As it was pushed: its checksum is the image's name.
-    pub(super) text: Bytes,
-    fields: Fields,
-}
-
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Fields {
+pub(crate) struct Manifest {
+    /// As it was pushed: its checksum is the image's name.
+    #[serde(skip)]
+    pub(super) text: Bytes,
     media_type: Option<String>,
     config: Option<Part>,
     #[serde(default)]
@@ -48,7 +44,7 @@ impl Manifest {
     ///
     /// [`Error::Invalid`] when it is not one that hosts can read.
     pub(super) fn parse(text: Bytes) -> Result<Self> {
-        let fields: Fields = serde_json::from_slice(&text)
+        let fields: Self = serde_json::from_slice(&text)
             .map_err(|e| Error::invalid("the manifest", e.to_string()))?;
         if fields.config.is_none() && fields.manifests.is_empty() {
             let why = "it is of the old kind without a configuration: push it with a newer client";
@@ -62,32 +58,27 @@ impl Manifest {
             let why = "hosts do not read layers compressed by zstd: push it with gzip";
             return Err(Error::invalid("the manifest", why));
         }
-        Ok(Self { text, fields })
+        Ok(Self { text, ..fields })
     }
 
     pub(super) fn media_type(&self) -> &str {
-        let of_index = match self.fields.config {
+        let of_index = match self.config {
             Some(_) => "application/vnd.oci.image.manifest.v1+json",
             None => "application/vnd.oci.image.index.v1+json",
         };
-        self.fields.media_type.as_deref().unwrap_or(of_index)
+        self.media_type.as_deref().unwrap_or(of_index)
     }
 
     /// The digests of its configuration and layers, or of an index's manifests.
     pub(crate) fn parts(&self) -> Result<Vec<Digest>> {
-        let Fields {
-            config,
-            layers,
-            manifests,
-            ..
-        } = &self.fields;
-        let parts = config.iter().chain(layers).chain(manifests);
+        let parts = self.config.iter().chain(&self.layers);
+        let parts = parts.chain(&self.manifests);
         parts.map(|part| parse(&part.digest)).collect()
     }
 
     /// The configuration of the image; `None` if this is an index.
     pub(crate) fn config(&self) -> Result<Option<Digest>> {
-        let config = self.fields.config.as_ref();
+        let config = self.config.as_ref();
         config.map(|config| parse(&config.digest)).transpose()
     }
 
@@ -98,7 +89,7 @@ impl Manifest {
     /// [`Error::Refused`] names the platforms that the index has.
     pub(crate) fn for_this_machine(&self) -> Result<Digest> {
         let own = own_architecture();
-        let platforms = self.fields.manifests.iter();
+        let platforms = self.manifests.iter();
         let platforms = platforms.filter_map(|part| Some((part, part.platform.as_ref()?)));
         let mut found = Vec::new();
         for (part, Platform { os, architecture }) in platforms {

@@ -1,8 +1,13 @@
 //! The key by which clients know the server.
 
-use std::{fmt, io, path::Path};
+use std::{
+    fmt,
+    io::{self, Write as _},
+    path::Path,
+};
 
 use russh::keys::{Algorithm, HashAlg, PrivateKey, ssh_key::LineEnding};
+use tempfile::NamedTempFile;
 
 use crate::{Error, Result};
 
@@ -46,8 +51,6 @@ impl HostKey {
     ///
     /// [`Error::Storage`]; [`Error::Invalid`] when the file holds something else.
     pub fn load_or_generate(path: &Path) -> Result<Self> {
-        use std::{fs::OpenOptions, io::Write, os::unix::fs::OpenOptionsExt};
-
         let failed = || Error::storage(format!("SSH host key {}", path.display()));
         match std::fs::read_to_string(path) {
             Ok(text) => return Self::parse(&text),
@@ -55,20 +58,15 @@ impl HostKey {
             Err(error) => return Err(failed()(error)),
         }
         let key = Self::generate()?;
-        let fresh = path.with_extension(format!("{}.tmp", uuid::Uuid::new_v4().simple()));
-        let written = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&fresh)
-            .and_then(|mut file| {
-                file.write_all(key.to_openssh()?.as_bytes())?;
-                file.sync_all()
-            })
+        let write = || -> io::Result<()> {
+            let mut fresh = NamedTempFile::new_in(path.with_file_name("."))?;
+            fresh.write_all(key.to_openssh()?.as_bytes())?;
+            fresh.as_file().sync_all()?;
             // Another receiver may have made one meanwhile: the first counts.
-            .and_then(|()| std::fs::hard_link(&fresh, path));
-        let _ = std::fs::remove_file(&fresh);
-        match written {
+            fresh.persist_noclobber(path)?;
+            Ok(())
+        };
+        match write() {
             Ok(()) => Ok(key),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 Self::parse(&std::fs::read_to_string(path).map_err(failed())?)

@@ -6,7 +6,6 @@ use axum::{
     Extension, Json,
     body::Body,
     extract::{Path, Request, State},
-    response::{IntoResponse, Response},
 };
 use flynn_controller::{
     http::Client,
@@ -69,21 +68,18 @@ fn controller(pusher: &Pusher) -> &Client {
     controller.expect("whoever comes over HTTP has shown a key")
 }
 
-type Answer<T> = std::result::Result<T, Response>;
+type Answer<T> = Result<T, Failure>;
 
 async fn app(pusher: &Pusher, name: &str) -> Answer<App> {
     let app = controller(pusher).app(name).await.map_err(refuse)?;
-    match pusher.check_role(name).await {
-        Ok(()) => Ok(app),
-        Err(error) => {
-            Err(Failure::new(StatusCode::FORBIDDEN, "webhook", one_line(&error)).into_response())
-        }
-    }
+    let role = pusher.check_role(name).await;
+    role.map_err(|error| Failure::new(StatusCode::FORBIDDEN, "webhook", one_line(&error)))?;
+    Ok(app)
 }
 
-fn refuse(error: flynn_controller::http::ClientError) -> Response {
+fn refuse(error: flynn_controller::http::ClientError) -> Failure {
     let status = error.status().unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
-    Failure::new(status, "webhook", error.to_string()).into_response()
+    Failure::new(status, "webhook", error.to_string())
 }
 
 pub(super) async fn show(
@@ -109,7 +105,7 @@ pub(super) async fn set(
 ) -> Answer<Json<Webhook>> {
     if !new.repository.starts_with("https://") && !new.repository.starts_with("http://") {
         let why = "must be a URL that begins with https://";
-        return Err(Failure::validation("repository", why).into_response());
+        return Err(Failure::validation("repository", why));
     }
     let mut app = app(&pusher, &name).await?;
     let secret = match Webhook::of(&app) {
@@ -151,7 +147,7 @@ pub(super) async fn deploy(
             "{} has no repository: connect one with `flynn webhook add`",
             app.name
         );
-        return Err(Failure::new(StatusCode::CONFLICT, "webhook", why).into_response());
+        return Err(Failure::new(StatusCode::CONFLICT, "webhook", why));
     };
     let what = format!("deploy branch {}", webhook.branch);
     let noted = controller(&pusher).note_push(&app.id, &Push { what }).await;
@@ -163,7 +159,7 @@ pub(super) async fn deploy(
     };
     begin(&api, app, Some(pusher)).map_err(|error| {
         let why = format!("the receiver cannot write to its disk ({error}): try again");
-        Failure::unavailable(why).into_response()
+        Failure::unavailable(why)
     })
 }
 

@@ -34,6 +34,9 @@ pub(super) fn copy_for(own: &Path, below: &Path) -> io::Result<()> {
             copy(&path, &[below])?;
         }
     }
+    for tool in TOOLS.split_whitespace() {
+        copy(&Path::new("/usr/bin").join(tool), &[below])?;
+    }
     if named("java") {
         let java = fs::canonicalize("/usr/bin/java")?;
         copy(java.ancestors().nth(2).unwrap_or(&java), &[below])?;
@@ -160,44 +163,13 @@ fn copy_libraries(program: &Path, layers: &[&Path]) -> io::Result<()> {
     Ok(())
 }
 
-/// The files that every slug gets.
+/// The programs of `/usr/bin` that every slug gets.
+const TOOLS: &str = "awk basename bash cat chmod cp cut date dirname env find grep head hostname id ln ls mkdir \
+    mktemp mv nproc readlink rm sed seq sh sleep sort tail tee touch tr uname wc xargs";
+
+/// The other files that every slug gets.
 const SYSTEM: &[&str] = &[
     "/etc/mime.types",
-    "/usr/bin/awk",
-    "/usr/bin/basename",
-    "/usr/bin/bash",
-    "/usr/bin/cat",
-    "/usr/bin/chmod",
-    "/usr/bin/cp",
-    "/usr/bin/cut",
-    "/usr/bin/date",
-    "/usr/bin/dirname",
-    "/usr/bin/env",
-    "/usr/bin/find",
-    "/usr/bin/grep",
-    "/usr/bin/head",
-    "/usr/bin/hostname",
-    "/usr/bin/id",
-    "/usr/bin/ln",
-    "/usr/bin/ls",
-    "/usr/bin/mkdir",
-    "/usr/bin/mktemp",
-    "/usr/bin/mv",
-    "/usr/bin/nproc",
-    "/usr/bin/readlink",
-    "/usr/bin/rm",
-    "/usr/bin/sed",
-    "/usr/bin/seq",
-    "/usr/bin/sh",
-    "/usr/bin/sleep",
-    "/usr/bin/sort",
-    "/usr/bin/tail",
-    "/usr/bin/tee",
-    "/usr/bin/touch",
-    "/usr/bin/tr",
-    "/usr/bin/uname",
-    "/usr/bin/wc",
-    "/usr/bin/xargs",
     "/usr/lib/locale/C.utf8",
     "/usr/lib/ssl/certs",
     "/usr/lib/ssl/openssl.cnf",

@@ -12,7 +12,6 @@ mod job;
 use std::{
     collections::BTreeMap,
     fs,
-    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -26,7 +25,7 @@ use crate::{
     Console, Error, ProcessGroup, Result,
     blob::{BlobName, BlobStore, Digest},
     buildpack::Buildpack,
-    process,
+    process::{Launcher, write_script},
     procfile::{ProcessTypes, Suggestion, parse_procfile},
     slug::{Ignore, MAX_SLUG_BYTES, Packed, blocking, pack, upload},
     submodules,
@@ -118,13 +117,6 @@ impl Build {
         self
     }
 
-    /// In which process group programs run; default their own.
-    #[must_use]
-    pub(crate) const fn with_group(mut self, group: ProcessGroup) -> Self {
-        self.group = group;
-        self
-    }
-
     /// How long the whole build may take; default [`BUILD_TIMEOUT`].
     #[must_use]
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
@@ -150,7 +142,12 @@ impl Build {
         console: &Console,
         cancel: &CancellationToken,
     ) -> Result<Built> {
-        let deadline = Instant::now() + self.timeout;
+        let launcher = Launcher {
+            group: self.group,
+            console,
+            deadline: Instant::now() + self.timeout,
+            cancel,
+        };
         // Check the Procfile before the slow steps.
         let procfile = own_file(&self.dir, Path::new("Procfile"))?;
         let procfile = procfile.map(|text| parse_procfile(&text)).transpose()?;
@@ -160,11 +157,13 @@ impl Build {
             return Err(Error::refused(why));
         }
 
-        submodules::fetch(&self.dir, &self.env, self.group, console, deadline, cancel).await?;
-        let (kind, mut suggested) = self.compile_all(&named, console, deadline, cancel).await?;
+        submodules::fetch(&self.dir, &self.env, launcher).await?;
+        let (kind, mut suggested) = self.compile_all(&named, launcher).await?;
         let config_vars = std::mem::take(&mut suggested.config_vars).into();
         let processes = choose(suggested, procfile.unwrap_or_default(), console).await?;
-        self.write_runner()?;
+        // Every process of the app begins with this script, wherever the slug is unpacked.
+        let runner = self.dir.join(Release::RUNNER);
+        write_script(&runner, include_str!("builder/run.sh"))?;
         console.line("-----> Packing the app").await;
         let packed = self.pack(slug.to_owned()).await?;
         Ok(Built {
@@ -181,11 +180,12 @@ impl Build {
     async fn compile_all(
         &self,
         named: &[String],
-        console: &Console,
-        deadline: Instant,
-        cancel: &CancellationToken,
+        launcher: Launcher<'_>,
     ) -> Result<(String, Suggestion)> {
-        let ours = self.our_buildpacks()?;
+        let ours = match &self.buildpacks {
+            Some(dir) => Buildpack::all(dir)?,
+            None => Buildpack::builtin(&self.scratch.join("buildpacks"))?,
+        };
         let mut env = self.env.clone();
         let stack = self.app_env.get("STACK").map_or(STACK, String::as_str);
         env.insert("STACK".to_owned(), stack.to_owned());
@@ -193,13 +193,13 @@ impl Build {
         let mut suggested = Suggestion::default();
         for turn in 0..named.len().max(1) {
             let chosen = match named.get(turn) {
-                Some(name) => self.obtain(name, &ours, console, deadline, cancel).await?,
+                Some(name) => self.obtain(name, &ours, launcher).await?,
                 None => self.detect(&ours).await?,
             };
             let Chosen { pack, kind, .. } = &chosen;
-            console.line(format!("-----> {kind} app detected")).await;
-            self.compile(&chosen, &env, console, deadline, cancel)
-                .await?;
+            let line = format!("-----> {kind} app detected");
+            launcher.console.line(line).await;
+            self.compile(&chosen, &env, launcher).await?;
             suggested.extend(pack.release(&self.dir, &env).await?);
             env = pack.exported(&self.dir, env).await?;
             kinds.push(chosen.kind);
@@ -207,22 +207,11 @@ impl Build {
         Ok((kinds.join(" and "), suggested))
     }
 
-    fn our_buildpacks(&self) -> Result<Vec<Buildpack>> {
-        if let Some(dir) = &self.buildpacks {
-            return Buildpack::all(dir);
-        }
-        let dir = self.scratch.join("buildpacks");
-        Buildpack::write_builtin(&dir)?;
-        Buildpack::all(&dir)
-    }
-
     async fn compile(
         &self,
         chosen: &Chosen,
         env: &BTreeMap<String, String>,
-        console: &Console,
-        deadline: Instant,
-        cancel: &CancellationToken,
+        launcher: Launcher<'_>,
     ) -> Result<()> {
         let env_dir = self.scratch.join("env");
         for dir in [&env_dir, &self.cache] {
@@ -240,7 +229,7 @@ impl Build {
             command.env("HOME", &self.dir);
         }
         let what = format!("the {} build", chosen.pack.name());
-        let status = process::run(&what, command, self.group, console, deadline, cancel).await?;
+        let status = launcher.run(&what, command).await?;
         if status.success() {
             return Ok(());
         }
@@ -250,17 +239,6 @@ impl Build {
         Err(Error::refused(format!(
             "{what} failed ({how}): its last lines above say why"
         )))
-    }
-
-    /// Every process of the app begins with this script, wherever the slug is unpacked.
-    fn write_runner(&self) -> Result<()> {
-        let path = self.dir.join(Release::RUNNER);
-        let failed = || Error::storage(format!("write {}", path.display()));
-        if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent).map_err(failed())?;
-        }
-        fs::write(&path, include_str!("builder/run.sh")).map_err(failed())?;
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).map_err(failed())
     }
 
     async fn pack(&self, slug: PathBuf) -> Result<Packed> {

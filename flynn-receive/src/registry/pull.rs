@@ -1,11 +1,14 @@
 //! Copies images from other registries. Layers that the app has already are not fetched again.
 
-use std::{io, process::Command};
+use std::io;
 
 use flynn_controller::model::App;
 use flynn_discovery::http::Secret;
 use serde::{Deserialize, Deserializer};
-use tokio::time::{Instant, timeout};
+use tokio::{
+    process::Command,
+    time::{Instant, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -14,12 +17,8 @@ use super::{
     tag,
 };
 use crate::{
-    BoxError, Console, Error, ProcessGroup, Result,
-    blob::{PutOptions, body_of},
-    build::with_progress,
-    builder::BUILD_TIMEOUT,
-    process,
-    slug::temporary_dir,
+    BoxError, Console, Error, ProcessGroup, Result, build::with_progress, builder::BUILD_TIMEOUT,
+    process::Launcher, slug::temporary_dir,
 };
 
 /// The name of an image in another registry, with a login for it.
@@ -65,8 +64,8 @@ impl Registry {
         let digest = cancel.run_until_cancelled(download).await;
         let digest = digest.ok_or(Error::Stopped { what: "the copy" })?;
         let digest = digest.map_err(|_| Error::refused("the image was not copied in time"))??;
-        let (tag, text) = (tag(app, PULLED)?, body_of(digest.to_string()));
-        self.blobs.put(&tag, text, PutOptions::new()).await?;
+        let tag = tag(app, PULLED)?;
+        self.put(&tag, digest.to_string().into()).await?;
         self.image(app, PULLED, wanted.name()).await
     }
 
@@ -106,11 +105,14 @@ impl Registry {
             .arg(format!("--src-tls-verify={}", !is_local(registry)))
             .arg(format!("docker://{name}"))
             .arg(format!("docker://{}/{}:{PULLED}", own.addr, app.name));
-        let deadline = Instant::now() + BUILD_TIMEOUT;
+        let launcher = Launcher {
+            group: ProcessGroup::Own,
+            console,
+            deadline: Instant::now() + BUILD_TIMEOUT,
+            cancel,
+        };
         let what = format!("copying {name}");
-        let group = ProcessGroup::Own;
-        let ended = process::run(&what, command.into(), group, console, deadline, cancel).await;
-        match ended {
+        match launcher.run(&what, command).await {
             Ok(status) if status.success() => self.image(app, PULLED, name).await,
             Ok(_) => Err(Error::refused(format!(
                 "{name} could not be copied: its last lines above say why"

@@ -263,6 +263,14 @@ async fn a_restore_that_never_ends_does_not_delay_that_of_another_database() {
         while shop.query(loads, &[]).await.unwrap().is_empty() {
             sleep(Duration::from_millis(50)).await;
         }
+        // A function can change the password of the role that loads, and the app can then log in as it.
+        let limit = "SELECT rolconnlimit FROM pg_roles WHERE rolname = 'shop.new'";
+        let limit: i32 = shop.query_one(limit, &[]).await.unwrap().get(0);
+        assert_eq!(limit, 1);
+        // No server is at this address: a repeated request is refused before it takes a connection.
+        let again = kept.server.restore_at("127.0.0.1:1", "shop", &before).await;
+        let error = again.unwrap_err().to_string();
+        assert!(error.contains("another restore"), "{error}");
         let restored = kept.server.restore_at(&addr, "other", &before);
         timeout(DEADLINE, restored).await
     };

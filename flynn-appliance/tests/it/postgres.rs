@@ -207,8 +207,10 @@ async fn a_grant_by_another_user_does_not_keep_a_user_from_being_removed() {
     let server = alone(dir.path(), 55).await;
     let (addr, all) = (server.addr().to_string(), connect(&server).await);
     // The second role is that of a restore.
-    let roles = r#"CREATE ROLE other LOGIN; CREATE ROLE "other.new" LOGIN"#;
+    let roles =
+        r#"CREATE ROLE other LOGIN; CREATE ROLE "other.new" LOGIN PASSWORD 'x' IN ROLE shop"#;
     all.batch_execute(roles).await.unwrap();
+    let loader = client(&addr, "other.new", "x").await.unwrap();
     let shop = client(&addr, "shop", "x").await.unwrap();
     let grant = r#"CREATE TABLE sales (); GRANT SELECT ON sales TO "other.new""#;
     shop.batch_execute(grant).await.unwrap();
@@ -221,6 +223,8 @@ async fn a_grant_by_another_user_does_not_keep_a_user_from_being_removed() {
     let left = "SELECT FROM pg_roles WHERE rolname LIKE 'other%' \
                 OR rolcanlogin AND rolname NOT IN ('flynn', 'shop')";
     assert!(all.query(left, &[]).await.unwrap().is_empty());
+    let kept = loader.batch_execute("SELECT pg_sleep(10)").await;
+    assert!(kept.is_err(), "a removed role keeps its connection");
     server.stop(Stop::AtOnce).await.unwrap();
 }
 

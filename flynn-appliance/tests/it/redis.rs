@@ -138,6 +138,22 @@ async fn a_restore_of_redis_holds_few_large_values_at_a_time() {
     assert_eq!(ask(&server, &["strlen", "large12"]), "1000000");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn redis_is_backed_up_after_a_client_has_written_the_key_of_the_counter() {
+    let servers = Servers::new(86);
+    let blobs = FsBlobStore::open(servers.dir.path().join("blobs")).await;
+    let service = ServiceName::parse("db").unwrap();
+    let archive = Archive::new(Arc::new(blobs.unwrap()), &service, Secret::new(SECRET));
+    let server = servers.server(1).await.with_archive(archive);
+    server.lead(&Writes::Alone).await.unwrap();
+    let primary = server.addr().to_string();
+    for value in ["text", "-5"] {
+        let set = ["-n", "15", "set", "flynn:backups", value];
+        assert_eq!(ask(&server, &set), "OK");
+        server.back_up_now(&primary).await.unwrap();
+    }
+}
+
 /// The founder may die before another member has copied the backup that the cluster began with.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_has_copied_nothing_begins_with_the_backup() {

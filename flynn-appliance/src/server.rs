@@ -311,3 +311,29 @@ pub(crate) fn file(path: &Path, source: io::Error) -> Error {
         source,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A program may write a backup there. The test runs itself again, to see both streams.
+    #[tokio::test]
+    async fn a_server_writes_nothing_to_our_standard_output() {
+        const NAME: &str = "server::tests::a_server_writes_nothing_to_our_standard_output";
+        if env::var_os("IS_WATCHED").is_some() {
+            let (runner, args) = (Runner { user: None }, ["a line of the log".to_owned()]);
+            let server = Server::start(&runner, Path::new("echo"), args, ("KILL", Signal::KILL));
+            let server = server.unwrap();
+            server.ended().await;
+            return;
+        }
+        let mut again = Command::new(env::current_exe().unwrap());
+        again.args(["--exact", NAME]).env("IS_WATCHED", "1");
+        let output = again.output().unwrap();
+        let has_log = |bytes: &[u8]| String::from_utf8_lossy(bytes).contains("a line of the log");
+        assert!(
+            !has_log(&output.stdout) && has_log(&output.stderr),
+            "{output:?}"
+        );
+    }
+}

@@ -439,4 +439,33 @@ mod tests {
         };
         assert_eq!(facts.problems().len(), 1);
     }
+
+    #[test]
+    fn a_job_that_waits_for_a_volume_names_the_job_that_has_it() {
+        let job = |name: &str, state| Job {
+            name: name.to_owned(),
+            state,
+            ..Job::default()
+        };
+        let (old, new) = (
+            job("web.1", JobState::Stopping),
+            job("web.2", JobState::Starting),
+        );
+        let volume = Volume {
+            job_type: "web".to_owned(),
+            ..Volume::default()
+        };
+        let facts = Facts {
+            app: "blog",
+            name: "web",
+            process: &ProcessType::default(),
+            wanted: 1,
+            jobs: vec![&new, &old],
+            volumes: &[volume],
+            failed: None,
+            output: Vec::new(),
+        };
+        let said = facts.problems().remove(0).cause;
+        assert!(said.contains("web.1 is stopping"), "{said}");
+    }
 }

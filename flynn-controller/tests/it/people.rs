@@ -172,6 +172,16 @@ async fn a_viewer_is_not_told_that_a_release_changed_nothing() {
 }
 
 #[tokio::test]
+async fn a_token_of_the_environment_is_not_ignored_silently() {
+    let mut world = World::with_hosts(0).await;
+    let root = world.user().await;
+    let mut flynn = root.command(FLYNN);
+    let output = flynn.env("FLYNN_TOKEN", "t0ken").arg("apps").output().await;
+    let said = String::from_utf8(output.unwrap().stderr).unwrap();
+    assert!(said.contains("FLYNN_TOKEN is not used"), "{said}");
+}
+
+#[tokio::test]
 async fn git_is_given_the_token_of_the_environment() {
     let ci = User {
         dir: tempfile::tempdir().unwrap(),

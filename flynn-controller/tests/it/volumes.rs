@@ -127,6 +127,32 @@ async fn the_jobs_of_a_type_follow_its_volumes_whatever_their_release() {
 }
 
 #[tokio::test]
+async fn a_command_does_not_wait_for_a_volume_that_is_gone() {
+    let mut world = World::with_hosts(1).await;
+    let client = world.client().await;
+    let release = world.blog(0).await;
+    let lost = Volume {
+        app: release.app_id,
+        ..data("/data", "lost")
+    };
+    let add = |volumes: &mut Vec<Volume>| {
+        volumes.push(lost.clone());
+        Ok(())
+    };
+    world.store().change_volumes("blog", &add).await.unwrap();
+    let job = flynn_controller::model::NewJob {
+        args: vec!["ok".to_owned()],
+        mounts_from: "web".to_owned(),
+        ..Default::default()
+    };
+    let error = client.run("blog", &job).await.unwrap_err().to_string();
+    assert!(
+        error.contains("/data cannot be used (lost is down)"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
 async fn a_removed_volume_can_be_restored_for_a_week_though_its_app_was_deleted() {
     let mut world = World::with_hosts(2).await;
     let _controller = world.controller();

@@ -121,10 +121,15 @@ mod tests {
             name: "shop-postgres".to_owned(),
             ..Resource::default()
         };
-        let databases = [(Kind::Postgres, resource)];
+        let other = Resource {
+            name: "blog-postgres".to_owned(),
+            ..Resource::default()
+        };
+        let databases = [(Kind::Postgres, resource), (Kind::Postgres, other)];
         let waited = all_answer(&databases, &store, Duration::ZERO).await;
         let error = waited.unwrap_err().to_string();
         assert!(error.contains("shop-postgres has no primary"), "{error}");
+        assert!(error.contains("blog-postgres has no primary"), "{error}");
 
         let registry = Registry::new(Arc::clone(&store));
         let service = ServiceName::parse("postgres").unwrap();

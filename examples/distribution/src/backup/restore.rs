@@ -453,3 +453,34 @@ const RESTORING: &str = "controller/restoring";
 
 const STEPS: &str =
     r#"[{ "action": "wait-hosts", "id": "hosts" }, { "action": "wait-jobs", "id": "jobs" }]"#;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_critical_app_of_a_user_starts_after_its_slug_and_its_volumes_are_back() {
+        let app = |id: &str, marks: &[&str]| {
+            let mut app = App {
+                id: id.to_owned(),
+                ..App::default()
+            };
+            for &mark in marks {
+                app.meta.insert(mark.to_owned(), "true".to_owned());
+            }
+            app
+        };
+        let apps = [
+            app("router", &[App::SYSTEM, App::CRITICAL]),
+            app("shop", &[App::CRITICAL]),
+        ];
+        let key = |app: &str| Key::parse(format!("controller/state/formations/{app}/v1")).unwrap();
+        let store = vec![vec![
+            Op::put(key("router"), "{}"),
+            Op::put(key("shop"), "{}"),
+        ]];
+        let (first, last) = in_turn(store, &apps);
+        assert!(first[0].iter().map(Op::key).eq([&key("router")]));
+        assert!(last[0].iter().map(Op::key).eq([&key("shop")]));
+    }
+}

@@ -184,3 +184,25 @@ fn time_len(text: &str) -> Option<usize> {
         text.starts_with("20") && text.get(10..11) == Some("T") && text.get(..end)?.len() >= 20;
     is_time.then_some(end)
 }
+
+/// The server takes only 1024 connections of a router, and anybody may begin a login.
+#[tokio::test]
+async fn only_a_few_logins_may_wait_long_for_their_bodies() {
+    let mut world = World::with_hosts(1).await;
+    let endpoint = world.serve(world.platform.clone()).await;
+    let addr = endpoint.strip_prefix("http://").unwrap();
+    let head = "POST /login HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\r\n";
+    let mut answers = Vec::new();
+    for _ in 0..65 {
+        let mut stream = TcpStream::connect(addr).await.unwrap();
+        stream.write_all(head.as_bytes()).await.unwrap();
+        answers.push(Box::pin(async move {
+            let mut line = [0; 12];
+            stream.read_exact(&mut line).await.unwrap();
+            line
+        }));
+    }
+    let first = futures::future::select_all(answers);
+    let first = tokio::time::timeout(Duration::from_secs(10), first).await;
+    assert_eq!(&first.expect("one login is refused").0, b"HTTP/1.1 503");
+}

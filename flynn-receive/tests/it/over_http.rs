@@ -3,6 +3,7 @@
 use std::{fs, time::Duration};
 
 use flynn_receive::slug::Limits;
+use futures::future::select_all;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -190,4 +191,28 @@ async fn who_goes_away_stops_a_build_over_http_and_a_receiver_that_shuts_down_sa
     assert!(!push.end().await);
     assert!(!slow.is_running().await);
     assert!(slow.tiny.release().await.is_none());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_account_has_a_bounded_number_of_pushes_under_way() {
+    const MOST: usize = 32;
+    let tiny = Tiny::new().await;
+    let mut answers = Vec::new();
+    for n in 0..=MOST {
+        tiny.town.app(&format!("app{n}")).await;
+        let head = format!(
+            "POST /apps/app{n}/deploy HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {ALICE}\r\n\
+             Connection: close\r\nContent-Length: 100\r\n\r\n"
+        );
+        let mut stream = TcpStream::connect(tiny.checkout.http).await.unwrap();
+        stream.write_all(head.as_bytes()).await.unwrap();
+        answers.push(Box::pin(async move {
+            let mut answer = Vec::new();
+            let _ = stream.read_to_end(&mut answer).await;
+            String::from_utf8_lossy(&answer).into_owned()
+        }));
+    }
+    let first = timeout(Duration::from_secs(10), select_all(answers)).await;
+    let (answer, ..) = first.expect("one push is refused");
+    assert!(answer.contains("has 32 pushes under way"), "{answer}");
 }

@@ -518,6 +518,34 @@ async fn the_silent_connections_of_one_address_lock_no_other_out() {
 }
 
 #[tokio::test]
+async fn the_open_requests_of_one_address_leave_room_in_the_share_of_the_app() {
+    // It begins each answer, and never ends one.
+    let backend = Backend::start(|mut conn| async move {
+        conn.request().await;
+        let head = "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n";
+        conn.client.send(head).await;
+        conn.client.rest().await;
+    })
+    .await;
+    let stage = Stage::limited(&[backend.addr], |limits| limits.max_connections = 320).await;
+    let mut waiting = Vec::new();
+    for _ in 0..160 {
+        let mut client = stage.connect().await;
+        client.send("GET / HTTP/1.1\r\nHost: test\r\n\r\n").await;
+        if client.exactly(1).await.is_none() {
+            break;
+        }
+        waiting.push(client);
+    }
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+    let mut other = Client::new(socket.connect(stage.addr).await.unwrap());
+    other.send("GET / HTTP/1.1\r\nHost: test\r\n\r\n").await;
+    // The client reads no body of an answer to HEAD.
+    assert_eq!(other.response_to("HEAD").await.status, 200);
+}
+
+#[tokio::test]
 async fn a_trusted_proxy_may_take_all_connections() {
     let backend = Backend::named("hello").await;
     let mut limits = Limits::default();

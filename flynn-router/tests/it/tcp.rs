@@ -10,7 +10,7 @@ use flynn_discovery::backend::Condition;
 use flynn_router::{Limits, Route, RouteStore as _};
 use tokio::{
     io::AsyncWriteExt as _,
-    net::{TcpListener, TcpStream, UdpSocket},
+    net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
 };
 
 use crate::{
@@ -311,6 +311,34 @@ async fn the_tcp_connections_of_one_app_do_not_lock_another_out() {
     drop(first);
     let greeting = within("the second client's turn", second.exactly(2));
     assert_eq!(greeting.await.unwrap(), b"a:");
+}
+
+#[tokio::test]
+async fn the_tcp_connections_of_one_address_leave_room_in_the_share_of_the_app() {
+    let db = echo("a:").await;
+    let addr = SocketAddr::new(IP, free_port().await);
+    let route = Route::tcp(addr.port(), service("db")).unwrap();
+    let scene = Scene::new().route(route).await;
+    let scene = scene.instance("db", db.addr).await;
+    // The app gets a quarter of them.
+    let mut limits = Limits::default();
+    limits.max_connections = 4 * 140;
+    let _stage = scene
+        .start_with(|builder| builder.with_tcp_routes(IP, |_| true).with_limits(limits))
+        .await;
+    let mut silent = Vec::new();
+    for _ in 0..140 {
+        let mut client = Client::connect(addr).await;
+        if client.exactly(2).await.is_none() {
+            break;
+        }
+        silent.push(client);
+    }
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+    let mut other = Client::new(socket.connect(addr).await.unwrap());
+    let greeting = tokio::time::timeout(Duration::from_secs(10), other.exactly(2)).await;
+    assert_eq!(greeting.expect("another address is served").unwrap(), b"a:");
 }
 
 #[tokio::test]

@@ -365,6 +365,27 @@ async fn a_worker_has_the_address_and_at_most_the_room_that_it_was_admitted_with
     assert_eq!(worker.capacity, admitted.capacity);
 }
 
+/// Otherwise `flynn-host remove` would look for its member in the store, and fail.
+#[tokio::test]
+async fn a_lost_worker_that_has_damaged_its_record_is_still_a_worker() {
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let mark = worker_key(&host_id("a"));
+    let marked = backend.put(&mark, Bytes::new(), Condition::Any).await;
+    marked.unwrap();
+    let cell = DiscoveryCluster::new(Arc::clone(&backend));
+    let _member = cell.join(host("a", 100)).await.unwrap();
+    until(&cell, "it is alive", |state| state.hosts().count() == 1).await;
+    let start = Transaction::default().start(job("j", "g", "a", 1));
+    cell.commit(start).await.unwrap();
+    let damage = vec![
+        Op::put(Key::parse("cell/known/a").unwrap(), "damaged"),
+        Op::delete(Key::parse("cell/hosts/a").unwrap()),
+    ];
+    backend.commit(Vec::new(), damage).await.unwrap();
+    let state = DiscoveryCluster::new(backend).snapshot().await.unwrap();
+    assert!(state.host(&host_id("a")).unwrap().host.is_worker);
+}
+
 #[tokio::test]
 async fn a_host_that_starts_anew_is_told_what_it_said_of_its_jobs() {
     let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());

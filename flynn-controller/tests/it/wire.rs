@@ -203,6 +203,6 @@ async fn only_a_few_logins_may_wait_long_for_their_bodies() {
         }));
     }
     let first = futures::future::select_all(answers);
-    let first = tokio::time::timeout(Duration::from_secs(10), first).await;
+    let first = tokio::time::timeout(std::time::Duration::from_secs(10), first).await;
     assert_eq!(&first.expect("one login is refused").0, b"HTTP/1.1 503");
 }

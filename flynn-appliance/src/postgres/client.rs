@@ -179,16 +179,27 @@ impl Connection {
 
     /// Drops a role, or else locks it out and frees its name. Any user can prevent the drop, by granting the role something.
     async fn drop_role(&self, name: &str) -> Result<()> {
-        let role = escape::escape_identifier(name);
-        let remove = format!("SET LOCAL lock_timeout = '1s'; DROP ROLE IF EXISTS {role}");
-        if self.run(&remove).await.is_ok() {
+        let (literal, role) = (
+            escape::escape_literal(name),
+            escape::escape_identifier(name),
+        );
+        let id = format!("SELECT oid FROM pg_roles WHERE rolname = {literal}");
+        let id = self.ask(&id).await?;
+        if id.is_empty() {
             return Ok(());
         }
-        let retire = format!(
-            "ALTER ROLE {role} NOLOGIN PASSWORD NULL; ALTER ROLE {role} RENAME TO removed_{}",
-            Uuid::new_v4().simple()
-        );
-        self.run(&retire).await
+        let remove = format!("SET LOCAL lock_timeout = '1s'; DROP ROLE IF EXISTS {role}");
+        if self.run(&remove).await.is_err() {
+            let retire = format!(
+                "ALTER ROLE {role} NOLOGIN PASSWORD NULL; ALTER ROLE {role} RENAME TO removed_{}",
+                Uuid::new_v4().simple()
+            );
+            self.run(&retire).await?;
+        }
+        // Connections outlive their role, and would count against no limit.
+        let end =
+            format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usesysid = {id}");
+        self.run(&end).await
     }
 
     async fn drop_database(&self, name: &str) -> Result<()> {

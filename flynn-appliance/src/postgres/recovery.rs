@@ -149,8 +149,9 @@ impl Postgres {
         let (new, role) = (escape_identifier(&copy), escape_identifier(owner));
         server.create_database(&copy, owner).await?;
         // Constraints, indexes and triggers call the owner's functions, which can undo `--role`. So the user that
-        // restores must have no more rights than the owner.
-        let create = format!("CREATE ROLE {new} LOGIN IN ROLE {role}");
+        // restores must have no more rights than the owner. They can also change that user's password: the limit keeps
+        // the app from taking all connections with it.
+        let create = format!("CREATE ROLE {new} LOGIN CONNECTION LIMIT 1 IN ROLE {role}");
         server.run(&create).await?;
         server.set_password(&copy, &self.settings.secret).await?;
 

@@ -12,6 +12,7 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     process::Stdio,
+    sync::Weak,
 };
 
 use async_trait::async_trait;
@@ -45,6 +46,8 @@ pub struct Postgres {
     archive: Option<Archive>,
     /// Locked while a restore uses the spare server.
     restoring: Mutex<()>,
+    /// The databases that this process restores. Each restore holds the only strong reference to its name.
+    restores: Mutex<Vec<Weak<str>>>,
 }
 
 #[derive(Debug, Default)]
@@ -78,6 +81,7 @@ impl Postgres {
             running: Mutex::default(),
             archive: None,
             restoring: Mutex::default(),
+            restores: Mutex::default(),
         })
     }
 

@@ -1,6 +1,11 @@
 //! Restores from backups. A spare server beside ours replays the log up to the wanted time.
 
-use std::{convert::Infallible, fs::File, process::Stdio};
+use std::{
+    convert::Infallible,
+    fs::File,
+    process::Stdio,
+    sync::{Arc, Weak},
+};
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use rustix::fs::{CWD, Mode, mkfifoat};
@@ -37,6 +42,9 @@ impl Postgres {
         time: &str,
     ) -> Result<Restored> {
         let archive = self.archive.as_ref().ok_or_else(no_archive)?;
+        let busy = || Error::backup("another restore of this database has not ended: wait for it");
+        // Before connecting: many requests that wait for the lock below would take all of the primary's connections.
+        let _claim = self.claim(database).await.ok_or_else(busy)?;
         let server = Connection::open(primary, &self.settings.secret, "postgres").await?;
         // The lock ends with the connection. Apps cannot take it, because they do not get into this database.
         let lock = format!(
@@ -44,9 +52,7 @@ impl Postgres {
             escape_literal(database)
         );
         if server.run(&lock).await.is_err() && !server.is_closed() {
-            return Err(Error::backup(
-                "another restore of this database has not ended: wait for it",
-            ));
+            return Err(busy());
         }
         let turn = self.restoring.lock().await;
         let time = format!("{}::timestamptz", escape_literal(time));
@@ -94,6 +100,22 @@ impl Postgres {
             undo: undo?,
             no_undo: None,
         })
+    }
+
+    /// Marks `database` as being restored until the result is dropped. `None` if it is marked already.
+    async fn claim(&self, database: &str) -> Option<Arc<str>> {
+        let name: Arc<str> = Arc::from(database);
+        let mut restores = self.restores.lock().await;
+        restores.retain(|it| it.strong_count() > 0);
+        if restores
+            .iter()
+            .filter_map(Weak::upgrade)
+            .any(|it| it == name)
+        {
+            return None;
+        }
+        restores.push(Arc::downgrade(&name));
+        Some(name)
     }
 
     /// The owner of `database` on `past`, and its dump for the primary `server`. The open file outlives the directory of `past`.
@@ -226,6 +248,7 @@ impl Postgres {
             running: Mutex::default(),
             archive: None,
             restoring: Mutex::default(),
+            restores: Mutex::default(),
         };
         let (to, mut from) = duplex(BLOCK);
         let restored = async move { past.restore(&mut from).await.map(|()| past) };

@@ -107,6 +107,15 @@ impl Postgres {
         self
     }
 
+    /// With only the user `flynn` let in while the server is a copy. Without this, any user can crash a copy by filling its table
+    /// of locks, and writes wait for that copy. Other users must then connect to the primary: `libpq` tries no further host after
+    /// a refusal.
+    #[must_use]
+    pub fn with_private_copies(mut self) -> Self {
+        self.settings.has_private_copies = true;
+        self
+    }
+
     fn data(&self) -> PathBuf {
         self.settings.dir.join("data")
     }

@@ -32,6 +32,8 @@ pub(super) struct Settings {
     /// PostgreSQL's `archive_mode`, if finished files of the log are put into [`SPOOL`].
     pub(super) archive_mode: Option<&'static str>,
     pub(super) memory_per_connection: Option<u64>,
+    /// Does the server let only [`USER`] in while it is a copy?
+    pub(super) has_private_copies: bool,
 }
 
 /// A server's certificate, as PEM.
@@ -55,6 +57,7 @@ impl Settings {
             others: BTreeMap::new(),
             archive_mode: None,
             memory_per_connection: None,
+            has_private_copies: false,
         }
     }
 
@@ -142,7 +145,12 @@ impl Settings {
             let _ = writeln!(config, "{name} = {}", quoted(value));
         }
         runner.write(&self.dir.join(CONFIG), &config)?;
-        runner.write(&self.dir.join(ACCESS), ACCESS_RULES)
+        let is_private = self.has_private_copies && upstream.is_some();
+        let users = if is_private { USER } else { "all" };
+        let rules = format!(
+            "host all {users} all scram-sha-256\nhost replication {USER} all scram-sha-256\n"
+        );
+        runner.write(&self.dir.join(ACCESS), &rules)
     }
 }
 
@@ -179,11 +187,6 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("tcp_keepalives_idle", "30"),
     ("timezone", "UTC"),
 ];
-
-const ACCESS_RULES: &str = "\
-host all all all scram-sha-256
-host replication flynn all scram-sha-256
-";
 
 fn names(writes: &Writes) -> String {
     match writes {

@@ -409,6 +409,26 @@ async fn a_copy_that_is_past_the_fork_of_its_upstreams_timeline_is_not_attached(
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_private_copy_lets_apps_in_only_when_it_leads() {
+    let dir = directory();
+    let first = alone(dir.path(), 59).await;
+    let copy = Postgres::new(dir.path().join("2"), address(59, 2), Secret::new(SECRET));
+    let copy = copy.unwrap().with_private_copies();
+    copy.copy(&peer(&first), true).await.unwrap();
+    copy.follow(&peer(&first), false).await.unwrap();
+    connect(&copy).await;
+    let addr = copy.addr().to_string();
+    let error = client(&addr, "shop", "x").await.unwrap_err();
+    let refused = SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
+    assert_eq!(error.code(), Some(&refused), "{error:?}");
+
+    first.stop(Stop::AtOnce).await.unwrap();
+    copy.lead(&Writes::Alone).await.unwrap();
+    client(&addr, "shop", "x").await.unwrap();
+    copy.stop(Stop::AtOnce).await.unwrap();
+}
+
 /// A primary without a member or copies, which has the database `shop`.
 async fn alone(dir: &Path, test: u8) -> Postgres {
     let server = Postgres::new(dir.join("1"), address(test, 1), Secret::new(SECRET)).unwrap();

@@ -117,6 +117,7 @@ pub(super) fn postgres(place: Place<'_>) -> Result<Started> {
     let addr = SocketAddr::new(place.job.addr, POSTGRES.port);
     let server = Postgres::new(&*place.data_dir, addr, place.secret.clone())?
         .with_archive(cluster.archive.clone())
+        .with_private_copies()
         .with_tls(Tls {
             authority: certificate.clone(),
             certificate,

@@ -43,16 +43,12 @@ impl Redis {
         asked.await.map_err(|error| failed(addr, error))
     }
 
-    /// Runs a command on the counter of marks, also when the server's memory is full. The counter is in database 15,
+    /// Runs Lua `code` on the counter of marks, also when the server's memory is full. The counter is in database 15,
     /// where few apps look, if the server has so many.
-    async fn on_marks<T: FromRedisValue>(&self, addr: &str, command: &str) -> Result<T> {
-        let script =
-            "#!lua flags=allow-oom\nredis.pcall('SELECT', 15) return redis.call(ARGV[1], KEYS[1])";
-        self.ask_at(
-            addr,
-            cmd("EVAL").arg(&[script, "1", "flynn:backups", command]),
-        )
-        .await
+    async fn on_marks<T: FromRedisValue>(&self, addr: &str, code: &str) -> Result<T> {
+        let script = format!("#!lua flags=allow-oom\nredis.pcall('SELECT', 15) {code}");
+        self.ask_at(addr, cmd("EVAL").arg((script, 1, "flynn:backups")))
+            .await
     }
 
     /// Asks for the data as a new copy does. The answer is `$LENGTH` and so many bytes, after `+OK` and empty lines.
@@ -135,11 +131,15 @@ impl Dump for Redis {
     }
 
     async fn mark(&self, addr: &str) -> Result<()> {
-        self.on_marks(addr, "INCR").await
+        // A client may have written anything there.
+        let raise = "local marks = redis.pcall('INCR', KEYS[1]) \
+                     if type(marks) ~= 'number' or marks < 1 then redis.call('SET', KEYS[1], 1) end";
+        self.on_marks(addr, raise).await
     }
 
     async fn marks(&self, addr: &str) -> Result<u64> {
-        let marks: Option<u64> = self.on_marks(addr, "GET").await?;
+        let read = "return redis.call('GET', KEYS[1])";
+        let marks: Option<u64> = self.on_marks(addr, read).await?;
         Ok(marks.unwrap_or(0))
     }
 

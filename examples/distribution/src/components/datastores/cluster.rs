@@ -133,14 +133,25 @@ async fn outlive_removals(
     let needs_copy = |status: &Status| {
         status.peers.len() == 1 && !status.state.as_ref().is_some_and(|it| it.is_singleton)
     };
+    let mut has_warned = false;
     while status.wait_for(needs_copy).await.is_ok() {
+        let state = status.borrow().state.clone();
+        let may_lack_writes =
+            state.is_some_and(|it| it.primary != *id && it.sync.as_ref() != Some(id));
         let changed = async {
             let is_last = identity::has_one_server(store).await?;
-            anyhow::Ok(is_last && go_on_alone(store, service, id).await?)
+            anyhow::Ok((is_last, is_last && go_on_alone(store, service, id).await?))
         };
         match changed.await {
-            Ok(true) => tracing::warn!(%service, "one server is left: writes have no copy"),
-            Ok(false) => {}
+            Ok((_, true)) => tracing::warn!(%service, "one server is left: writes have no copy"),
+            Ok((true, false)) if may_lack_writes && !has_warned => {
+                has_warned = true;
+                tracing::error!(
+                    %service,
+                    "the database stays down, because the last server was neither its primary nor its synchronous copy and may lack writes: restore a backup into a new cell with `flynn-host restore`"
+                );
+            }
+            Ok(_) => {}
             Err(error) => tracing::info!(%service, %error, "cannot decide whether to go on alone"),
         }
         sleep(Duration::from_secs(1)).await;

@@ -12,6 +12,7 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
     process::Stdio,
+    sync::Weak,
 };
 
 use async_trait::async_trait;
@@ -45,6 +46,8 @@ pub struct Postgres {
     archive: Option<Archive>,
     /// Locked while a restore uses the spare server.
     restoring: Mutex<()>,
+    /// The databases that this process restores. Each restore holds the only strong reference to its name.
+    restores: Mutex<Vec<Weak<str>>>,
 }
 
 #[derive(Debug, Default)]
@@ -78,6 +81,7 @@ impl Postgres {
             running: Mutex::default(),
             archive: None,
             restoring: Mutex::default(),
+            restores: Mutex::default(),
         })
     }
 
@@ -100,6 +104,15 @@ impl Postgres {
     #[must_use]
     pub fn with_memory_per_connection(mut self, bytes: u64) -> Self {
         self.settings.memory_per_connection = Some(bytes);
+        self
+    }
+
+    /// With only the user `flynn` let in while the server is a copy. Without this, any user can crash a copy by filling its table
+    /// of locks, and writes wait for that copy. Other users must then connect to the primary: `libpq` tries no further host after
+    /// a refusal.
+    #[must_use]
+    pub fn with_private_copies(mut self) -> Self {
+        self.settings.has_private_copies = true;
         self
     }
 

@@ -150,16 +150,18 @@ pub(crate) struct Server {
 
 impl Server {
     /// Starts a server. `at_once` is the signal that ends it immediately, with its name without `SIG`.
+    ///
+    /// All its output goes to our standard error: our standard output may be a backup.
     pub(crate) fn start(
         runner: &Runner,
         program: &Path,
         args: impl IntoIterator<Item = String>,
         at_once: (&str, Signal),
     ) -> Result<Self> {
-        Self::start_with_output(runner, program, args, at_once, Stdio::inherit())
+        Self::start_with_output(runner, program, args, at_once, io::stderr().into())
     }
 
-    /// The same, with another standard output than ours.
+    /// The same, with another standard output.
     pub(crate) fn start_with_output(
         runner: &Runner,
         program: &Path,

@@ -247,7 +247,7 @@ fn in_turn(store: Store, apps: &[App]) -> (Store, Store) {
     let is_of_platform = |op: &Op| {
         let app = op.key().as_str().split('/').nth(3);
         apps.iter()
-            .any(|it| it.is_critical() && Some(&*it.id) == app)
+            .any(|it| it.is_system() && it.is_critical() && Some(&*it.id) == app)
     };
     let starts = |op: &Op| class(op.key()) == Some(Class::Starts) && !is_of_platform(op);
     let parts = store.into_iter();

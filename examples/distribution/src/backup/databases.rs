@@ -87,24 +87,34 @@ pub(super) async fn blobs(
 }
 
 /// Waits until each database in use has a primary. The jobs of its servers are up before they have loaded the backup.
+///
+/// A database that was down at the backup is awaited, too: new servers load its last copy.
 pub(super) async fn all_answer(
     databases: &[(Kind, Resource)],
     store: &Arc<dyn Backend>,
     limit: Duration,
 ) -> Result<()> {
     let (registry, deadline) = (Registry::new(Arc::clone(store)), Instant::now() + limit);
+    let mut missing = Vec::new();
     for (kind, resource) in databases {
         let service = Cluster::service_of(*kind, &resource.external_id)?;
         while resource.removed_at.is_none() && registry.leader(&service).await?.is_none() {
-            ensure!(
-                Instant::now() < deadline,
-                "after {limit:?}, {} has no primary: `flynn -a {} log` shows whether its servers still load the backup",
-                resource.name,
-                kind.name()
-            );
+            if Instant::now() >= deadline {
+                missing.push(format!(
+                    "{} has no primary (`flynn -a {} log` says why)",
+                    resource.name,
+                    kind.name()
+                ));
+                break;
+            }
             sleep(Duration::from_millis(200)).await;
         }
     }
+    ensure!(
+        missing.is_empty(),
+        "after {limit:?}, {}; a large database may still be loading",
+        missing.join(", ")
+    );
     Ok(())
 }
 

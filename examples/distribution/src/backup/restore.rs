@@ -305,7 +305,7 @@ async fn all_run(operator: &Operator, down: &BTreeSet<GroupId>, limit: Duration)
     for group in down.iter().filter_map(|id| state.group(id)) {
         let name = running::name(group);
         note(&format!(
-            "{name} was down at the backup, so this command does not wait for it."
+            "{name} was down at the backup, so this command does not wait for its jobs."
         ));
     }
     loop {

@@ -347,6 +347,17 @@ impl Platform {
         }
         if !job.mounts_from.is_empty() {
             let volumes = self.volumes(&app.id).await?;
+            for volume in &volumes {
+                if volume.job_type == job.mounts_from
+                    && volume.decommissioned_at.is_none()
+                    && let Some(why) = &volume.host_error
+                {
+                    return Err(Error::refused(format!(
+                        "volume {} cannot be used ({why}): bring it back, or remove it and add it again to go on without its data",
+                        volume.path
+                    )));
+                }
+            }
             let before = spec.volumes.len();
             spec.volumes.extend(volumes_of(&volumes, &job.mounts_from));
             if spec.volumes.len() == before {

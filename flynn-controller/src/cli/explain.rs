@@ -403,8 +403,16 @@ impl Facts<'_> {
             true => " until it listens on 0.0.0.0, on the port in $PORT",
             false => "",
         };
+        let is_used = |it: &Volume| it.job_type == self.name && it.decommissioned_at.is_none();
+        let waits = match self.that_are(JobState::Stopping).first() {
+            Some(old) if self.volumes.iter().any(is_used) => format!(
+                " The old {} is stopping, and new jobs get the volume only when it has ended.",
+                old.called()
+            ),
+            _ => String::new(),
+        };
         let cause = format!(
-            "{} is starting{until}. It was placed on {} {}.",
+            "{} is starting{until}. It was placed on {} {}.{waits}",
             job.called(),
             job.host_id,
             ago(job.created_at)

@@ -153,6 +153,16 @@ const SIMILAR: [(&str, &str); 14] = [
 async fn run(cli: Cli) -> Result<ExitCode> {
     let format = if cli.json { Format::Json } else { Format::Text };
     let context = Context::new(cli.app, cli.cluster, format)?;
+    // Whoever sets a weak token must not act with a stronger key unawares.
+    if let Ok(token) = std::env::var("FLYNN_TOKEN")
+        && let Ok(cluster) = context.cluster()
+        && cluster.key != token.trim()
+    {
+        output::note(&format!(
+            "FLYNN_TOKEN is not used: cluster {} has a key or a login of its own. For the token, add the cluster again under another name, without a key.",
+            cluster.name
+        ));
+    }
     match cli.command {
         Command::Create {
             name,

@@ -20,6 +20,7 @@ use std::{
     fmt,
     fs::{self, File},
     io::{self, IsTerminal as _, Write},
+    os::fd::AsFd as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -134,8 +135,10 @@ pub async fn backup(operator: &Operator, options: &BackupOptions, format: Format
     let stop = program::shutdown()?;
     let written = async {
         if is_stdout {
-            let (mut stdout, summary) = write(operator, io::stdout(), passphrase).await?;
-            stdout.flush()?;
+            // From here on, no program that we start can write into the backup.
+            let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+            rustix::stdio::dup2_stdout(io::stderr())?;
+            let (_, summary) = write(operator, stdout, passphrase).await?;
             note(&format!("Backed up: {summary}."));
             return summary.check();
         }

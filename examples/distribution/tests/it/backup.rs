@@ -232,27 +232,24 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
         command.arg(file).arg("--passphrase-file");
         command.arg(passphrase).output()
     };
-    let made = checked(run(&old, "backup", &file, &passphrase)?, "backup")?;
-    let told = String::from_utf8_lossy(&made.stdout);
+    let made = checked(run(&old, "backup", Path::new("-"), &passphrase)?, "backup")?;
+    fs::write(&file, &made.stdout)?;
+    let told = String::from_utf8_lossy(&made.stderr);
     says(
         &told,
         &["apps: 11", "slugs: 1, images: 2, volumes: 1, databases: 2;"],
     )?;
     // What is new in the store must be given a class.
-    ensure!(made.stderr.is_empty(), "{made:?}");
+    for warning in ["Left out:", "is damaged", "The backup lacks"] {
+        ensure!(!told.contains(warning), "{told}");
+    }
 
-    // An app that spoils the trial of its database does not keep the platform from its backup.
-    on_diary(&[
-        "redis",
-        "cli",
-        "--",
-        "-n",
-        "15",
-        "set",
-        "flynn:backups",
-        "x",
-    ])?;
-    let spoiled = run(&old, "backup", &old.dir().join("spoiled"), &passphrase)?;
+    // A database whose trial fails does not keep the platform from its backup.
+    let broken = tempfile::tempdir()?;
+    std::os::unix::fs::symlink("/bin/false", broken.path().join("redis-server"))?;
+    let path = format!("{}:{}", broken.path().display(), std::env::var("PATH")?);
+    let args = ["backup", "spoiled", "--passphrase-file", "passphrase"];
+    let spoiled = old.flynn_host(0, &args).env("PATH", path).output()?;
 
     fs::remove_file(&image)?;
 

@@ -22,8 +22,8 @@ pub struct Limits {
     /// what the others leave free, but always 64 HTTP requests. Beyond that share, HTTP requests get 503, TCP clients wait, and
     /// the others are dropped.
     ///
-    /// One client address (for IPv6: one /64 network) also gets at most half of the HTTP and HTTPS connections that other addresses
-    /// leave free, as if there were at least 256. Further HTTP/2 streams count as connections. Beyond that share, connections are closed
+    /// One client address (for IPv6: one /64 network) gets, of each bound, at most a quarter of the connections that other addresses
+    /// leave free, as if there were at least 512. Further HTTP/2 streams count as connections. Beyond that share, connections are closed
     /// and streams refused. This does not apply to [trusted proxies](crate::Builder::with_trusted_proxies), but to the clients that they name with the PROXY protocol.
     ///
     /// Default 16,384, or a third of the files that the process may open, since each client takes a connection to a backend, too.

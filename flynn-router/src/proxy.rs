@@ -68,6 +68,8 @@ pub(crate) struct Proxy {
     /// One permit for each connection or session of a TCP, UDP or TLS passthrough route. These may last for ever, so they have
     /// a bound of their own and cannot lock HTTP out.
     pub(crate) raw_permits: Arc<FairPermits>,
+    /// The connections among those, by the client's address, as in `client_permits`.
+    pub(crate) raw_client_permits: Arc<FairPermits>,
     pub(crate) challenges: Arc<Challenges>,
     /// The networks of proxies whose `X-Forwarded-*` headers are believed.
     pub(crate) trusted: Vec<Network>,
@@ -85,12 +87,12 @@ impl Proxy {
         has_proxy_protocol: bool,
         log: Option<AccessLog>,
     ) -> Self {
-        /// However small the router is, one address may have half this many connections.
-        const FEW: usize = 256;
+        let raw = limits.max_connections.div_ceil(2);
         Self {
             permits: Arc::new(Semaphore::new(limits.max_connections)),
-            client_permits: Arc::new(FairPermits::new(limits.max_connections.max(FEW))),
-            raw_permits: Arc::new(FairPermits::new(limits.max_connections.div_ceil(2))),
+            client_permits: Arc::new(FairPermits::for_addresses(limits.max_connections)),
+            raw_permits: Arc::new(FairPermits::new(raw)),
+            raw_client_permits: Arc::new(FairPermits::for_addresses(raw)),
             table: ArcSwap::default(),
             is_ready: watch::Sender::new(false),
             limits,

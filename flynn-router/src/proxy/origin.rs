@@ -19,7 +19,7 @@ pub(super) struct Origin {
     pub(super) client: String,
     /// The port that the client used.
     pub(super) port: String,
-    /// `http` or `https`.
+    /// `http`, `https` or `tcp`.
     pub(super) scheme: &'static str,
     /// The peer is a trusted proxy.
     pub(super) is_trusted: bool,

@@ -3,6 +3,8 @@
 //! An owner gets a permit only while it holds fewer than are free. So one owner can take half of all permits, a second
 //! one half of the rest, and so on. With a fixed share for each, a few owners could take them all.
 //!
+//! An address gets only a quarter. With half, one client could use up the whole share of an owner.
+//!
 //! HTTP requests are only counted, without a lock: their connections have permits already when the route becomes known.
 
 use std::{
@@ -45,6 +47,8 @@ impl Drop for OpenRequest<'_> {
 #[derive(Debug)]
 pub(crate) struct FairPermits {
     counts: Mutex<Counts>,
+    /// For each permit that an owner holds, this many stay free.
+    reserve: usize,
     released: Notify,
 }
 
@@ -67,7 +71,18 @@ impl FairPermits {
         let held = HashMap::new();
         Self {
             counts: Mutex::new(Counts { free, held }),
+            reserve: 1,
             released: Notify::new(),
+        }
+    }
+
+    /// Permits whose owners are the addresses of clients.
+    pub(crate) fn for_addresses(free: usize) -> Self {
+        /// However small the router is, one address may have a quarter of this.
+        const FEW: usize = 512;
+        Self {
+            reserve: 3,
+            ..Self::new(free.max(FEW))
         }
     }
 
@@ -75,7 +90,7 @@ impl FairPermits {
     pub(crate) fn try_acquire(self: &Arc<Self>, owner: &Arc<str>) -> Option<FairPermit> {
         let mut counts = self.counts.lock();
         let held = counts.held.get(owner).copied().unwrap_or(0);
-        if held >= counts.free {
+        if held * self.reserve >= counts.free {
             return None;
         }
         counts.free -= 1;

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use tokio::{io::copy_bidirectional_with_sizes, net::TcpStream, time::Instant};
 
-use super::{Proxy, RawTarget, connect::connect, preamble};
+use super::{Proxy, RawTarget, connect::connect, origin::Origin, preamble};
 use crate::{
     buffer::Buffer,
     retry::MAX_ATTEMPTS,
@@ -21,6 +21,13 @@ pub(crate) async fn serve(
     peer: SocketAddr,
     local: SocketAddr,
 ) {
+    let origin = Origin::new(peer.ip(), local.port(), "tcp", &proxy.trusted);
+    let share = origin.share();
+    let share = share.map(|it| proxy.raw_client_permits.try_acquire(&it));
+    if matches!(share, Some(None)) {
+        tracing::debug!(%peer, "this address has its share of the connections");
+        return;
+    }
     // Without this, small writes would be delayed.
     if client.set_nodelay(true).is_err() {
         return;

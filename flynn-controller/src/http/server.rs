@@ -28,7 +28,7 @@ use axum::{
 use flynn_discovery::http::{Failure, Health, MAX_JSON_BYTES, read_body, status_route};
 use http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header, request::Parts};
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
+use tokio::{sync::Semaphore, task::JoinSet};
 
 pub(super) use self::body::Object;
 use super::{api, openapi};
@@ -50,6 +50,8 @@ pub struct Server {
     changes: Arc<auth::Throttle>,
     /// How many logins have failed.
     failures: Arc<auth::Throttle>,
+    /// A permit for each login that may wait long for its body.
+    slow_logins: Arc<Semaphore>,
     /// The secret that only the dashboard has.
     dashboard: Option<super::Secret>,
 }
@@ -73,6 +75,7 @@ impl Server {
             attached: Arc::default(),
             changes: Arc::new(auth::Throttle::new(auth::DAY)),
             failures: Arc::new(auth::Throttle::new(auth::FAILURES_COUNT_FOR)),
+            slow_logins: Arc::new(Semaphore::new(auth::MAX_SLOW_LOGINS)),
             dashboard: None,
         }
     }

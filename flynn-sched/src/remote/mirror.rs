@@ -214,7 +214,15 @@ impl Mirror {
             }
             CellKey::Job(host, id) => {
                 match self.job(host, id, entry, &key) {
-                    Some(job) => self.state_mut().put_job(Arc::new(job), version, now_ms),
+                    Some(job) => {
+                        // A worker may have damaged or deleted its records, and is a worker all the same.
+                        if self.state.host(host).is_none() {
+                            let lost = Host::new(host.clone(), Resources::default());
+                            let lost = self.as_admitted(lost);
+                            self.state_mut().put_lost_host(Arc::new(lost), now_ms);
+                        }
+                        self.state_mut().put_job(Arc::new(job), version, now_ms);
+                    }
                     None => self.specs.has_unread_jobs = true,
                 }
                 // The state knows its version.

@@ -1,6 +1,6 @@
 //! Builds, releases and deploys a directory of code. Pushes, uploads and webhooks all end here.
 
-use std::{collections::HashSet, path::Path, sync::Arc};
+use std::{collections::HashMap, path::Path, sync::Arc};
 
 use flynn_controller::{
     http::Client,
@@ -27,8 +27,8 @@ pub(crate) struct Pipeline {
     controller: Client,
     runner: Arc<dyn BuildRunner>,
     deployer: Deployer,
-    /// The ids of the apps for which a [`Turn`] is held.
-    under_way: Arc<watch::Sender<HashSet<String>>>,
+    /// The ids of the apps for which a [`Turn`] is held, with the names of their pushers.
+    under_way: Arc<watch::Sender<HashMap<String, String>>>,
     /// How many builds run.
     builds: watch::Sender<usize>,
     /// Held by the first waiting build, so that builds start in order of arrival.
@@ -40,12 +40,12 @@ pub(crate) struct Pipeline {
 pub(crate) struct Turn {
     pub(crate) app: App,
     pub(crate) pusher: Pusher,
-    under_way: Arc<watch::Sender<HashSet<String>>>,
+    under_way: Arc<watch::Sender<HashMap<String, String>>>,
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let free = |apps: &mut HashSet<String>| apps.remove(&self.app.id);
+        let free = |apps: &mut HashMap<String, String>| apps.remove(&self.app.id).is_some();
         self.under_way.send_if_modified(free);
     }
 }
@@ -68,8 +68,18 @@ impl Pipeline {
     ///
     /// [`Error::Refused`] with a sentence for the pusher.
     pub(crate) async fn turn(&self, name: &str, pusher: &Pusher) -> Result<Turn> {
+        /// A developer can create any number of apps, and a stalled push keeps an SSH session or a thread.
+        const MOST: usize = 32;
         pusher.check_role(name).await?;
         let app = self.app(name).await?;
+        let is_own = |holder: &&String| **holder == pusher.name;
+        let held = self.under_way.borrow().values().filter(is_own).count();
+        if held >= MOST {
+            return Err(Error::refused(format!(
+                "{} has {MOST} pushes under way: wait for one to end and push again",
+                pusher.name
+            )));
+        }
         self.take_turn(&app, pusher).ok_or_else(|| {
             Error::refused(format!(
                 "another push to {} is under way: wait for it to end and push again",
@@ -79,7 +89,13 @@ impl Pipeline {
     }
 
     fn take_turn(&self, app: &App, pusher: &Pusher) -> Option<Turn> {
-        let take = |apps: &mut HashSet<String>| apps.insert(app.id.clone());
+        let take = |apps: &mut HashMap<String, String>| {
+            let is_free = !apps.contains_key(&app.id);
+            if is_free {
+                apps.insert(app.id.clone(), pusher.name.clone());
+            }
+            is_free
+        };
         self.under_way.send_if_modified(take).then(|| Turn {
             app: app.clone(),
             pusher: pusher.clone(),
@@ -94,7 +110,7 @@ impl Pipeline {
             if let Some(turn) = self.take_turn(app, pusher) {
                 return turn;
             }
-            let _ = under_way.wait_for(|apps| !apps.contains(&app.id)).await;
+            let _ = under_way.wait_for(|apps| !apps.contains_key(&app.id)).await;
         }
     }
 

@@ -29,7 +29,13 @@ impl ArtifactSource for BlobSource {
     async fn open(&self, uri: &str) -> Result<ArtifactReader> {
         let failed = |error: &blob::Error| Error::Artifact {
             uri: uri.to_owned(),
-            why: error.to_string(),
+            why: match error {
+                blob::Error::Upstream {
+                    what,
+                    source: Some(cause),
+                } => format!("{what}: {cause}"),
+                _ => error.to_string(),
+            },
             // What is not there yet may be there soon: blobs are copied between hosts.
             is_transient: error.is_transient() || matches!(error, blob::Error::NotFound { .. }),
         };

@@ -50,6 +50,8 @@ pub struct Server {
     changes: Arc<auth::Throttle>,
     /// How many logins have failed.
     failures: Arc<auth::Throttle>,
+    /// How many requests each account has open.
+    open: Arc<auth::OpenRequests>,
     /// A permit for each login that may wait long for its body.
     slow_logins: Arc<Semaphore>,
     /// The secret that only the dashboard has.
@@ -75,6 +77,7 @@ impl Server {
             attached: Arc::default(),
             changes: Arc::new(auth::Throttle::new(auth::DAY)),
             failures: Arc::new(auth::Throttle::new(auth::FAILURES_COUNT_FOR)),
+            open: Arc::default(),
             slow_logins: Arc::new(Semaphore::new(auth::MAX_SLOW_LOGINS)),
             dashboard: None,
         }

@@ -1,8 +1,10 @@
 //! Who sends a request: tokens and keys, logins, the audit log's part of a request, and streams that end with the caller's rights.
 
 use std::{
+    collections::HashMap,
     hash::{BuildHasher as _, Hash, RandomState},
     net::{IpAddr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
@@ -32,6 +34,9 @@ const MAX_CHANGES: u32 = 10_000;
 const BYTES_OF_A_CHANGE: usize = 4 << 10;
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// How many requests and streams an account may have open at one controller. A router has only 1024 connections to it.
+const MAX_OPEN: usize = 256;
+
 /// How many logins may fail in [`FAILURES_COUNT_FOR`]: for one name from one address, and ten times as many for either alone.
 const MAX_FAILURES: u32 = 10;
 pub(super) const FAILURES_COUNT_FOR: Duration = Duration::from_secs(15 * 60);
@@ -59,6 +64,12 @@ pub(super) async fn authenticate(
         Ok(None) => return StatusCode::UNAUTHORIZED.into_response(),
         Err(error) => return error.into_response(),
     };
+    let open = caller.token().map(|_| server.open.add(caller.name()));
+    if matches!(open, Some(None)) {
+        let name = caller.name();
+        let why = format!("{name} has {MAX_OPEN} requests open: end some, such as `flynn log -f`");
+        return too_many(why).into_response();
+    }
     let mut platform = server.platform.for_caller(caller.clone());
     let is_change = !request.method().is_safe();
     if is_change {
@@ -86,7 +97,10 @@ pub(super) async fn authenticate(
     if caller.token().is_none() || response.body().size_hint().exact().is_some() {
         return response;
     }
-    let lost = async move { platform.rights_lost().await };
+    let lost = async move {
+        platform.rights_lost().await;
+        drop(open);
+    };
     response.map(|body| Body::from_stream(body.into_data_stream().take_until(lost)))
 }
 
@@ -264,9 +278,33 @@ impl Throttle {
     }
 }
 
+/// Counts the open requests of each account: each holds a clone of the account's `Arc`.
+#[derive(Debug, Default)]
+pub(super) struct OpenRequests(Mutex<HashMap<String, Arc<()>>>);
+
+impl OpenRequests {
+    /// Counts one more until the result is dropped; `None` if the account has [`MAX_OPEN`] already.
+    fn add(&self, name: &str) -> Option<Arc<()>> {
+        let mut accounts = self.0.lock();
+        accounts.retain(|_, open| Arc::strong_count(open) > 1);
+        let open: &Arc<()> = accounts.entry(name.to_owned()).or_default();
+        (Arc::strong_count(open) <= MAX_OPEN).then(|| Arc::clone(open))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_open_requests_of_one_account_are_bounded() {
+        let open = OpenRequests::default();
+        let mut held: Vec<_> = std::iter::from_fn(|| open.add("eve")).collect();
+        assert_eq!(held.len(), MAX_OPEN);
+        assert!(open.add("bob").is_some());
+        held.pop();
+        assert!(open.add("eve").is_some());
+    }
 
     #[test]
     fn only_the_dashboard_names_its_client() {

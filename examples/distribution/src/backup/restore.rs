@@ -247,7 +247,7 @@ fn in_turn(store: Store, apps: &[App]) -> (Store, Store) {
     let is_of_platform = |op: &Op| {
         let app = op.key().as_str().split('/').nth(3);
         apps.iter()
-            .any(|it| it.is_critical() && Some(&*it.id) == app)
+            .any(|it| it.is_system() && it.is_critical() && Some(&*it.id) == app)
     };
     let starts = |op: &Op| class(op.key()) == Some(Class::Starts) && !is_of_platform(op);
     let parts = store.into_iter();
@@ -305,7 +305,7 @@ async fn all_run(operator: &Operator, down: &BTreeSet<GroupId>, limit: Duration)
     for group in down.iter().filter_map(|id| state.group(id)) {
         let name = running::name(group);
         note(&format!(
-            "{name} was down at the backup, so this command does not wait for it."
+            "{name} was down at the backup, so this command does not wait for its jobs."
         ));
     }
     loop {

@@ -2,16 +2,15 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use tokio::{io::copy_bidirectional_with_sizes, net::TcpStream, time::Instant};
+use tokio::{net::TcpStream, time::Instant};
 
-use super::{Proxy, RawTarget, connect::connect, origin::Origin, preamble};
+use super::{Proxy, RawTarget, connect::connect, origin::Origin, preamble, upgrade::join_raw};
 use crate::{
-    buffer::Buffer,
     retry::MAX_ATTEMPTS,
     service::{Criteria, HowTried, Tried},
 };
 
-/// Carries one connection until both sides have ended.
+/// Carries one connection until both sides have ended, or the backend has and the client stays silent.
 ///
 /// Another backend is tried only while connecting: from the first byte on, the connection belongs to one.
 pub(crate) async fn serve(
@@ -57,8 +56,7 @@ pub(crate) async fn serve(
             tried.push(endpoint, HowTried::Lost);
             continue;
         }
-        let copied =
-            copy_bidirectional_with_sizes(&mut client, &mut backend, Buffer::LARGE, Buffer::LARGE);
+        let copied = join_raw(&mut client, &mut backend, proxy.limits.idle_timeout);
         let (up, down, error) = match copied.await {
             Ok((up, down)) => (up, down, None),
             Err(error) => (0, 0, Some(error)),

@@ -30,14 +30,14 @@ pub(super) async fn join(
         // An HTTP/2 backend is never asked to upgrade.
         return Err(io::ErrorKind::InvalidInput.into());
     };
-    let has_moved = &AtomicBool::new(true);
+    let activity = &Activity::new();
     match client {
         Downstream::H1(stream) => {
-            let client = Watched { stream, has_moved };
+            let client = Watched { stream, activity };
             carry(client, backend, from_client, from_backend, idle_timeout).await
         }
         Downstream::H2(stream) => {
-            let client = Watched { stream, has_moved };
+            let client = Watched { stream, activity };
             carry(client, backend, from_client, from_backend, idle_timeout).await
         }
     }
@@ -50,7 +50,7 @@ async fn carry<S: AsyncRead + AsyncWrite + Unpin>(
     from_backend: &mut Buffer,
     idle_timeout: Duration,
 ) -> io::Result<()> {
-    let has_moved = client.has_moved;
+    let activity = client.activity;
     let copying = async {
         backend.write_all(from_client.bytes()).await?;
         client.write_all(from_backend.bytes()).await?;
@@ -62,7 +62,7 @@ async fn carry<S: AsyncRead + AsyncWrite + Unpin>(
         copy_bidirectional_with_sizes(&mut client, backend, Buffer::LARGE, Buffer::LARGE).await
     };
     let idle = async {
-        while has_moved.swap(false, Ordering::Relaxed) {
+        while activity.has_moved.swap(false, Ordering::Relaxed) {
             sleep(idle_timeout).await;
         }
     };
@@ -72,10 +72,49 @@ async fn carry<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
+/// Copies bytes both ways, and returns how many went up and down. The connections may be silent for ever while the backend's side
+/// is open. After its end the client may go on sending, until no bytes have moved for between one and two `idle_timeout`s.
+pub(super) async fn join_raw(
+    stream: &mut TcpStream,
+    backend: &mut TcpStream,
+    idle_timeout: Duration,
+) -> io::Result<(u64, u64)> {
+    let activity = &Activity::new();
+    let mut client = Watched { stream, activity };
+    let copying = copy_bidirectional_with_sizes(&mut client, backend, Buffer::LARGE, Buffer::LARGE);
+    let abandoned = async {
+        while activity.has_moved.swap(false, Ordering::Relaxed)
+            || !activity.is_shut_down.load(Ordering::Relaxed)
+        {
+            sleep(idle_timeout).await;
+        }
+    };
+    tokio::select! {
+        copied = copying => copied,
+        () = abandoned => Err(io::ErrorKind::TimedOut.into()),
+    }
+}
+
+/// What has happened on a client's connection.
+struct Activity {
+    has_moved: AtomicBool,
+    /// The backend's end was passed on to the client.
+    is_shut_down: AtomicBool,
+}
+
+impl Activity {
+    fn new() -> Self {
+        Self {
+            has_moved: AtomicBool::new(true),
+            is_shut_down: AtomicBool::new(false),
+        }
+    }
+}
+
 /// A connection that tells whether anything has moved on it.
 struct Watched<'s, S> {
     stream: &'s mut S,
-    has_moved: &'s AtomicBool,
+    activity: &'s Activity,
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Watched<'_, S> {
@@ -85,7 +124,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<'_, S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut *self.stream).poll_read(context, buffer))?;
-        self.has_moved.store(true, Ordering::Relaxed);
+        self.activity.has_moved.store(true, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }
@@ -97,7 +136,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<'_, S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut *self.stream).poll_write(context, bytes))?;
-        self.has_moved.store(true, Ordering::Relaxed);
+        self.activity.has_moved.store(true, Ordering::Relaxed);
         Poll::Ready(Ok(written))
     }
 
@@ -106,6 +145,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<'_, S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.stream).poll_shutdown(context)
+        ready!(Pin::new(&mut *self.stream).poll_shutdown(context))?;
+        self.activity.has_moved.store(true, Ordering::Relaxed);
+        self.activity.is_shut_down.store(true, Ordering::Relaxed);
+        Poll::Ready(Ok(()))
     }
 }

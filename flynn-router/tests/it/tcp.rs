@@ -85,6 +85,34 @@ async fn a_route_opens_its_port_and_closes_it_when_it_is_removed() {
 }
 
 #[tokio::test]
+async fn silence_ends_a_connection_only_after_the_backend_has_closed_its_side() {
+    let idle = Duration::from_millis(400);
+    let listener = TcpListener::bind((IP, 0)).await.unwrap();
+    let port = free_port().await;
+    let route = Route::tcp(port, service("db")).unwrap();
+    let scene = Scene::new().route(route).await;
+    let scene = scene.instance("db", listener.local_addr().unwrap()).await;
+    let mut limits = Limits::default();
+    limits.idle_timeout = idle;
+    let _stage = scene
+        .start_with(|builder| builder.with_tcp_routes(IP, |_| true).with_limits(limits))
+        .await;
+    let mut client = Client::connect(SocketAddr::new(IP, port)).await;
+    let accepted = within("the router's connection", listener.accept()).await;
+    let mut backend = Client::new(accepted.unwrap().0);
+    tokio::time::sleep(idle * 5 / 2).await;
+    backend.send("bye").await;
+    backend.stream.shutdown().await.unwrap();
+    assert_eq!(client.rest().await, b"bye");
+    for _ in 0..20 {
+        client.send("x").await;
+        tokio::time::sleep(idle / 8).await;
+    }
+    // The client stays, and says no more.
+    assert_eq!(backend.rest().await, [b'x'; 20]);
+}
+
+#[tokio::test]
 async fn large_streams_pass_both_ways() {
     let backend = echo("").await;
     let port = free_port().await;

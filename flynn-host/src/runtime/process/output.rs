@@ -84,6 +84,11 @@ impl Output {
             }
         }
         self.deliver(channel, &[]);
+        self.end_stream();
+    }
+
+    /// Says that nothing more comes of a stream that was expected.
+    pub(super) fn end_stream(&self) {
         self.lock().open_streams -= 1;
         self.ended.notify_all();
     }

@@ -142,9 +142,8 @@ impl Streams {
             let Some(stream) = stream else { continue };
             let streams = Arc::clone(self);
             self.output.expect_stream();
-            if spawn(move || streams.output.pump(channel, stream)).is_err() {
-                let _ = writeln!(io::stderr(), "no thread for the job's output");
-            }
+            spawn(move || streams.output.pump(channel, stream))
+                .inspect_err(|_| self.output.end_stream())?;
         }
         Ok(())
     }

@@ -1,6 +1,14 @@
 //! The cell's own databases in a backup of the platform: the blobs from which their servers begin anew.
 
-use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs::File,
+    io::{self, Seek as _},
+    os::fd::{AsFd as _, OwnedFd},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::{Result, ensure};
 use flynn_controller::model::{App, Provider, Release, Resource};
@@ -8,6 +16,10 @@ use flynn_discovery::{Backend, Registry, Secret};
 use flynn_host::{
     blob::{BlobName, BlobStore},
     operator::Operator,
+};
+use rustix::{
+    fs::{MemfdFlags, memfd_create},
+    stdio::dup2_stderr,
 };
 use tokio::time::{Instant, sleep};
 
@@ -63,7 +75,10 @@ pub(super) async fn blobs(
                 );
                 let mongod = release.and_then(|release| release.env.get(MONGOD));
                 let backups = cluster.backups(dir.path(), mongod.map(Path::new))?;
-                anyhow::Ok(backups.back_up_now(&primary).await?)
+                let log = HeldLog::begin()?;
+                let saved = backups.back_up_now(&primary).await?;
+                log.discard();
+                anyhow::Ok(saved)
             };
             names.extend(match saved.await {
                 Ok(saved) => saved,
@@ -84,6 +99,39 @@ pub(super) async fn blobs(
         }
     }
     Ok(names)
+}
+
+/// Holds back what this process and the trial servers that it starts write to standard error. Dropping it shows all that.
+struct HeldLog {
+    stderr: OwnedFd,
+    held: Option<File>,
+}
+
+impl HeldLog {
+    fn begin() -> io::Result<Self> {
+        let stderr = io::stderr().as_fd().try_clone_to_owned()?;
+        // In memory: the log may have to say that the disk is full.
+        let held = File::from(memfd_create("log", MemfdFlags::CLOEXEC)?);
+        dup2_stderr(&held)?;
+        let held = Some(held);
+        Ok(Self { stderr, held })
+    }
+
+    fn discard(mut self) {
+        self.held = None;
+    }
+}
+
+impl Drop for HeldLog {
+    fn drop(&mut self) {
+        // There is nowhere to report a failure of these.
+        let _ = dup2_stderr(&self.stderr);
+        if let Some(held) = &mut self.held {
+            let _ = held
+                .rewind()
+                .and_then(|()| io::copy(held, &mut io::stderr()));
+        }
+    }
 }
 
 /// Waits until each database in use has a primary. The jobs of its servers are up before they have loaded the backup.

@@ -243,6 +243,8 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
     for warning in ["Left out:", "is damaged", "The backup lacks"] {
         ensure!(!told.contains(warning), "{told}");
     }
+    // The log of a trial server is shown only if the trial fails.
+    ensure!(!told.contains("Ready to accept connections"), "{told}");
 
     // A database whose trial fails does not keep the platform from its backup.
     let broken = tempfile::tempdir()?;

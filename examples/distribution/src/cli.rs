@@ -423,8 +423,9 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
     let removed = command.run(|| with_daemon(data_dir), &mut [], format).await;
     let why = removed.as_ref().err().map(|error| error.downcast_ref());
     // A host that never ran is admitted all the same, and so is one whose removal was interrupted.
+    // Of a worker that was removed before, `--force` has still deleted the build caches.
     if why.is_none_or(|why| why.is_some_and(is_unknown))
-        && (identity::expel(store, &host).await? || was_admitted)
+        && (identity::expel(store, &host).await? || was_admitted || (force && is_worker))
     {
         if !is_worker && identity::has_one_server(store).await.unwrap_or(false) {
             note(

@@ -81,7 +81,14 @@ fn a_worker_runs_apps_and_learns_nothing_but_what_they_need() -> Result<()> {
     says(
         &String::from_utf8_lossy(&upgraded.stderr),
         &["Worker work1 runs", "typed on a server"],
-    )
+    )?;
+
+    // The second time it is not in the cell, as after a removal without `--force`.
+    for _ in 0..2 {
+        let mut remove = cluster.flynn_host(0, &["remove", "--force", WORKER]);
+        checked(remove.output()?, "remove --force")?;
+    }
+    Ok(())
 }
 
 const WORKER: &str = "work1";

@@ -89,10 +89,15 @@ impl Platform {
         Ok(record.map(|record| Caller::with_ssh_key(&key, Some(&record.account))))
     }
 
-    /// Has the account a login that was made from this address?
-    pub(crate) async fn has_login_from(&self, account: &str, from: Option<IpAddr>) -> Result<bool> {
+    /// Whether the account has a login that was made from this address, and the hash of its password.
+    pub(crate) async fn before_login(
+        &self,
+        account: &str,
+        from: Option<IpAddr>,
+    ) -> Result<(bool, Option<String>)> {
         let record = self.store.account(account).await?.unwrap_or_default();
-        Ok(from.is_some() && record.tokens.iter().any(|it| it.from == from))
+        let is_known = from.is_some() && record.tokens.iter().any(|it| it.from == from);
+        Ok((is_known, record.password))
     }
 
     /// Gives a person a token for their password or their invitation, and notes the client's address with it. It asks nothing of

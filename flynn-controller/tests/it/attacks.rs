@@ -122,6 +122,7 @@ async fn guessing_a_password_is_stopped_and_tells_no_names() {
         new_password: Some(PASSWORD.to_owned()),
     };
     client.login(&invitation).await.unwrap();
+    login("bob", PASSWORD).await.unwrap();
 }
 
 #[tokio::test]

@@ -152,8 +152,8 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
     };
     let (name, client) = (login.name.clone(), from.first().copied());
     // The addresses of the name's earlier logins share a count of their own, which strangers cannot use up.
-    let is_known = match server.platform.has_login_from(&name, client).await {
-        Ok(is_known) => is_known,
+    let (is_known, hash) = match server.platform.before_login(&name, client).await {
+        Ok(found) => found,
         Err(error) => return error.into_response(),
     };
     let of_name = Attempts::ForName {
@@ -162,7 +162,10 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
     };
     let mut limits = vec![
         (Attempts::FromAddress(client), 10 * MAX_FAILURES),
-        (Attempts::ForNameAt(&name, client), MAX_FAILURES),
+        (
+            Attempts::ForNameAt(&name, client, hash.as_deref()),
+            MAX_FAILURES,
+        ),
         (of_name, 10 * MAX_FAILURES),
     ];
     // An invitation cannot be guessed, and must work for an account that strangers have locked out by failed logins.
@@ -202,7 +205,8 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
 #[derive(Clone, Copy, Hash)]
 enum Attempts<'a> {
     FromAddress(Option<IpAddr>),
-    ForNameAt(&'a str, Option<IpAddr>),
+    /// With the hash of the password, so that a new password ends the wait at every controller.
+    ForNameAt(&'a str, Option<IpAddr>, Option<&'a str>),
     /// At all addresses of its earlier logins, or at all others.
     ForName {
         name: &'a str,

@@ -212,13 +212,8 @@ pub(super) fn name_in(releases: &[Release], id: &str) -> String {
 
 /// The process type of a release that is called so.
 pub(super) fn process_of<'r>(release: &'r mut Release, name: &str) -> Result<&'r mut ProcessType> {
-    let known: Vec<_> = release.processes.keys().map(String::as_str).collect();
-    let known = known.join(", ");
-    let process = release.processes.get_mut(name);
-    process.with_context(|| match known.is_empty() {
-        true => format!("the app has no process type {name}, and no other before it is pushed"),
-        false => format!("the app has no process type {name}; it has {known}"),
-    })
+    let why = release.why_no_process(name);
+    release.processes.get_mut(name).context(why)
 }
 
 /// Refuses a process type that the app does not have, nor had jobs of lately.

@@ -228,16 +228,10 @@ fn count_of(release: &Release, arg: &str) -> Result<(String, u32)> {
         .filter(|(_, count)| !count.starts_with('+'))
         .and_then(|(name, count)| Some((name, count.parse().ok()?)));
     let (name, count) = parsed.with_context(|| format!("{arg:?} is not TYPE=N, as in web=3"))?;
-    let known: Vec<_> = release.processes.keys().map(String::as_str).collect();
     ensure!(
-        !known.is_empty(),
-        "the app has no process types yet: push it first"
-    );
-    ensure!(
-        known.contains(&name),
-        "there is no process type {name}; release {} has {}",
-        release.name(),
-        known.join(", ")
+        release.processes.contains_key(name),
+        "{}",
+        release.why_no_process(name)
     );
     Ok((name.to_owned(), count))
 }

@@ -71,6 +71,16 @@ impl Release {
         self.meta.contains_key("buildpack") || self.meta.get("git").is_some_and(|it| it == "true")
     }
 
+    /// Says that it has no such process type, and which it has.
+    pub(crate) fn why_no_process(&self, name: &str) -> String {
+        let known: Vec<_> = self.processes.keys().map(String::as_str).collect();
+        let known = known.join(", ");
+        match known.is_empty() {
+            true => format!("the app has no process type {name}, and no other before it is pushed"),
+            false => format!("the app has no process type {name}; it has {known}"),
+        }
+    }
+
     /// Checks names and services.
     ///
     /// # Errors
@@ -159,4 +169,17 @@ pub(crate) fn check_env(field: &'static str, env: &Env) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_release_without_process_types_asks_for_a_push() {
+        assert_eq!(
+            Release::default().why_no_process("web"),
+            "the app has no process type web, and no other before it is pushed"
+        );
+    }
 }

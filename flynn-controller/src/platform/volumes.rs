@@ -380,14 +380,7 @@ fn group_with(
     volumes: &[Volume],
 ) -> Result<Group> {
     let group = group(app, release, &[], formation, process, 1, volumes)?;
-    let group = group.ok_or_else(|| {
-        let known: Vec<_> = release.processes.keys().map(String::as_str).collect();
-        Error::refused(format!(
-            "there is no process type {process}; release {} has {}",
-            release.name(),
-            known.join(", ")
-        ))
-    })?;
+    let group = group.ok_or_else(|| Error::refused(release.why_no_process(process)))?;
     if release.processes.get(process).is_some_and(|it| it.omni) {
         return Err(Error::refused(format!(
             "{process} runs on every host, and a volume is on one"

@@ -96,7 +96,7 @@ fn an_app_is_scaled_and_its_jobs_are_listed(cluster: &Cluster) -> Result<()> {
         Ok(())
     })?;
     let unknown = cluster.flynn_output(&["-a", "scaled", "scale", "worker=1"])?;
-    refused(&unknown, &["there is no process type worker", "web"])
+    refused(&unknown, &["the app has no process type worker", "web"])
 }
 
 fn a_command_runs_attached_and_its_exit_status_is_ours(cluster: &Cluster) -> Result<()> {

@@ -1,6 +1,6 @@
 //! volume list, add, move, remove, restore: a change replaces the jobs of the volume's process type.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result};
 use flynn_sched::Bytes;
 
 use super::{
@@ -54,7 +54,7 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             (volume, text)
         }
         VolumeCommand::Move { volume, host, yes } => {
-            check(&client, &app, &volume, true).await?;
+            let before = find(&client, &app, &volume, true).await?;
             let path = volume.path;
             confirm(
                 &format!(
@@ -65,10 +65,10 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             let host = host.unwrap_or_default();
             let volume = client.move_volume(&app.name, &path, &host).await?;
             let text = format!(
-                "All jobs of {} run on {} now. What {path} held is still on {}.",
+                "All jobs of {} run on {} now. What {path} held {}.",
                 volume.job_type,
                 volume.host_id,
-                volume.former_hosts.last().map_or("no host", String::as_str)
+                left_behind(&before)
             );
             (volume, text)
         }
@@ -78,7 +78,7 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             yes,
         } => return purge(context, &client, &app, &volume, yes).await,
         VolumeCommand::Remove { volume, .. } => {
-            check(&client, &app, &volume, true).await?;
+            find(&client, &app, &volume, true).await?;
             let path = volume.path;
             let volume = client.remove_volume(&app.name, &path).await?;
             let text = format!(
@@ -89,7 +89,7 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             (volume, text)
         }
         VolumeCommand::Restore(volume) => {
-            check(&client, &app, &volume, false).await?;
+            find(&client, &app, &volume, false).await?;
             let path = volume.path;
             let volume = client.restore_volume(&app.name, &path).await?;
             let text = format!("Restored {path} on {}.", volume.host_id);
@@ -98,6 +98,14 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
     };
     replace_jobs(context, &client, &app, &volume).await?;
     context.format.print(&volume, |_| text)
+}
+
+/// What became of the content of a volume that was moved, by its state before.
+fn left_behind(before: &Volume) -> String {
+    match &before.host_error {
+        Some(error) => format!("was not copied, and may be lost ({error})"),
+        None => format!("is still on {}", before.host_id),
+    }
 }
 
 /// Purges a volume, and removes it first if it is in use.
@@ -113,7 +121,7 @@ async fn purge(
         .await?
         .iter()
         .any(|it| it.is_called(&named.path) && it.decommissioned_at.is_none());
-    check(client, app, named, is_used).await?;
+    find(client, app, named, is_used).await?;
     let (path, which) = (
         &named.path,
         if is_used {
@@ -139,11 +147,11 @@ async fn purge(
     context.format.print(path, |path| format!("Purged {path}."))
 }
 
-/// Refuses a volume that the app does not have: one that is in use, or else one that was removed.
-async fn check(client: &Client, app: &App, named: &VolumeName, is_used: bool) -> Result<()> {
+/// The volume of the app that is named: one that is in use, or else one that was removed.
+async fn find(client: &Client, app: &App, named: &VolumeName, is_used: bool) -> Result<Volume> {
     let VolumeName { process_type, path } = named;
     let known = client.volumes(&app.name).await?;
-    let is_known = known.iter().any(|volume| {
+    let found = known.into_iter().find(|volume| {
         volume.is_called(path)
             && volume.decommissioned_at.is_none() == is_used
             && process_type
@@ -156,12 +164,12 @@ async fn check(client: &Client, app: &App, named: &VolumeName, is_used: bool) ->
         "a removed volume"
     };
     let whose = process_type.as_ref().map(|name| format!(" of {name}"));
-    ensure!(
-        is_known,
-        "{kind} {path}{} does not exist; `flynn volume` lists the volumes",
-        whose.unwrap_or_default()
-    );
-    Ok(())
+    found.with_context(|| {
+        format!(
+            "{kind} {path}{} does not exist; `flynn volume` lists the volumes",
+            whose.unwrap_or_default()
+        )
+    })
 }
 
 async fn list(context: &Context, client: &Client, app: &App) -> Result<()> {
@@ -205,4 +213,23 @@ async fn replace_jobs(
     let same = Counts::from([(volume.job_type.clone(), count)]);
     let request = ScaleRequest::to(&app.id, &release.id, same).while_current();
     scale(context, client, app, request, false).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_move_promises_no_data_on_a_host_that_is_gone() {
+        let mut before = Volume {
+            host_id: "server3".to_owned(),
+            ..Volume::default()
+        };
+        assert_eq!(left_behind(&before), "is still on server3");
+        before.host_error = Some("server3 is down".to_owned());
+        assert_eq!(
+            left_behind(&before),
+            "was not copied, and may be lost (server3 is down)"
+        );
+    }
 }

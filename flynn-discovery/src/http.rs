@@ -30,7 +30,7 @@ pub use client::Client;
 pub use client_error::ClientError;
 pub use endpoints::segment;
 pub use envelope::Failure;
-pub use json::{BODY_READ_TIMEOUT, Json, MAX_JSON_BYTES, read_body};
+pub use json::{BODY_READ_TIMEOUT, Json, MAX_JSON_BYTES, SlowBodies, read_body};
 pub use kv::{MAX_COMMIT_BYTES, kv_router};
 pub use routes::{Policy, Right, Routes};
 pub use server::{serve, serve_as};

@@ -16,7 +16,7 @@ use axum::{
     routing::{get, post},
 };
 use flynn_controller::http::Client;
-use flynn_discovery::http::{Client as Http, Failure, presented_key};
+use flynn_discovery::http::{Client as Http, Failure, SlowBodies, presented_key};
 use http::{HeaderValue, StatusCode, header};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -33,6 +33,7 @@ pub(crate) struct Api {
     pub(crate) waiting: Mutex<HashMap<String, Option<Pusher>>>,
     /// A permit for each byte that calls of webhooks may hold in memory.
     pub(crate) buffered: Semaphore,
+    pub(crate) slow_calls: SlowBodies,
     /// Cancelled when the receiver shuts down.
     pub(crate) closing: CancellationToken,
     /// The work begun for clients. It ends when they leave, or the receiver shuts down.

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, io, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use flynn_controller::{http::Client, model::Key};
-use flynn_discovery::http::{Client as Http, serve};
+use flynn_discovery::http::{Client as Http, SlowBodies, serve};
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, sync::Semaphore, try_join};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -216,6 +216,7 @@ impl ReceiverBuilder {
             registry,
             waiting: Mutex::default(),
             buffered: Semaphore::new(MAX_BUFFERED),
+            slow_calls: SlowBodies::default(),
             closing: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };

@@ -27,7 +27,7 @@ use axum::{
 };
 use flynn_discovery::{
     cli::program,
-    http::{Client as Http, serve},
+    http::{Client as Http, SlowBodies, serve},
 };
 use tokio::net::TcpListener;
 
@@ -48,6 +48,7 @@ struct Site {
     http_port: u16,
     https_port: u16,
     streams: Streams,
+    slow_forms: SlowBodies,
 }
 
 impl Site {
@@ -86,6 +87,7 @@ async fn run() -> Result<()> {
         http_port,
         https_port: variable("HTTPS_PORT")?,
         streams: Streams::default(),
+        slow_forms: SlowBodies::default(),
     };
     let routes = pages::routes()
         .route("/ping", get(ping))
@@ -136,6 +138,7 @@ mod tests {
             http_port: 80,
             https_port: 443,
             streams: Streams::default(),
+            slow_forms: SlowBodies::default(),
         });
         assert!(ping(State(Arc::clone(&site))).await.is_err(), "frozen");
         tokio::spawn(serve(listener, axum::Router::new(), std::future::pending()));

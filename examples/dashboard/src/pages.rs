@@ -96,13 +96,14 @@ pub(crate) fn page(template: &impl Template) -> Page {
 /// The fields of a form.
 struct Form<T>(T);
 
-impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Form<T> {
+impl<T: DeserializeOwned> FromRequest<Arc<Site>> for Form<T> {
     type Rejection = Problem;
 
-    async fn from_request(request: Request, _: &S) -> Answer<Self> {
-        let body = read_body(request.into_body(), MAX_FORM_BYTES).await;
-        let body =
-            body.map_err(|_| Problem::invalid("the form is too large, or did not arrive"))?;
+    async fn from_request(request: Request, site: &Arc<Site>) -> Answer<Self> {
+        let reading = read_body(request.into_body(), MAX_FORM_BYTES);
+        let Ok(Ok(body)) = site.slow_forms.wait(reading).await else {
+            return Err(Problem::invalid("the form is too large, or did not arrive"));
+        };
         serde_urlencoded::from_bytes(&body)
             .map(Self)
             .map_err(Problem::invalid)

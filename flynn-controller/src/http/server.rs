@@ -25,10 +25,10 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
-use flynn_discovery::http::{Failure, Health, MAX_JSON_BYTES, read_body, status_route};
+use flynn_discovery::http::{Failure, Health, MAX_JSON_BYTES, SlowBodies, read_body, status_route};
 use http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header, request::Parts};
 use parking_lot::Mutex;
-use tokio::{sync::Semaphore, task::JoinSet};
+use tokio::task::JoinSet;
 
 pub(super) use self::body::Object;
 use super::{api, openapi};
@@ -52,8 +52,7 @@ pub struct Server {
     failures: Arc<auth::Throttle>,
     /// How many requests each account has open.
     open: Arc<auth::OpenRequests>,
-    /// A permit for each login that may wait long for its body.
-    slow_logins: Arc<Semaphore>,
+    slow_logins: SlowBodies,
     /// The secret that only the dashboard has.
     dashboard: Option<super::Secret>,
 }
@@ -78,7 +77,7 @@ impl Server {
             changes: Arc::new(auth::Throttle::new(auth::DAY)),
             failures: Arc::new(auth::Throttle::new(auth::FAILURES_COUNT_FOR)),
             open: Arc::default(),
-            slow_logins: Arc::new(Semaphore::new(auth::MAX_SLOW_LOGINS)),
+            slow_logins: SlowBodies::default(),
             dashboard: None,
         }
     }

@@ -1,6 +1,6 @@
 //! JSON bodies, with a size limit and the errors Flynn's clients know.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use http::{HeaderValue, StatusCode, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde::{Serialize, de::DeserializeOwned};
+use tokio::sync::Semaphore;
 
 use super::Failure;
 
@@ -99,6 +100,37 @@ pub async fn read_body(body: Body, limit: usize) -> Result<Bytes, Failure> {
     }
 }
 
+/// Bounds the requests that wait for their bodies before the caller is known.
+///
+/// Anybody can begin one, and so could take all connections that a router may have to a server. Clones share the bound.
+#[derive(Debug, Clone)]
+pub struct SlowBodies(Arc<Semaphore>);
+
+impl Default for SlowBodies {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(Self::MAX)))
+    }
+}
+
+impl SlowBodies {
+    const MAX: usize = 64;
+    const SHORT_WAIT: Duration = Duration::from_millis(100);
+
+    /// Waits for `reading`: to its end for 64 requests at a time, and for 100 ms for all others.
+    ///
+    /// # Errors
+    ///
+    /// 503 when the 100 ms are over.
+    pub async fn wait<T>(&self, reading: impl Future<Output = T>) -> Result<T, Failure> {
+        let permit = self.0.try_acquire();
+        if permit.is_ok() {
+            return Ok(reading.await);
+        }
+        let read = tokio::time::timeout(Self::SHORT_WAIT, reading).await;
+        read.map_err(|_| Failure::unavailable("too many slow requests are under way: try again"))
+    }
+}
+
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
         match serde_json::to_vec(&self.0) {
@@ -146,6 +178,15 @@ mod tests {
             read(json, big).await.unwrap_err().code,
             "request_body_too_big"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_few_slow_bodies_are_waited_for() {
+        let slow = SlowBodies::default();
+        let late = |_| slow.wait(tokio::time::sleep(Duration::from_secs(1)));
+        let read = futures::future::join_all((0..SlowBodies::MAX + 5).map(late)).await;
+        assert_eq!(read.iter().flatten().count(), SlowBodies::MAX);
+        late(0).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]

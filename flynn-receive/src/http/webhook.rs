@@ -197,7 +197,8 @@ pub(super) async fn called(
     let Some(webhook) = Webhook::of(&app) else {
         return wrong();
     };
-    let Ok(Some((body, _room))) = timeout(PATIENCE, read(body, &api.buffered)).await else {
+    let reading = timeout(PATIENCE, read(body, &api.buffered));
+    let Ok(Ok(Some((body, _room)))) = api.slow_calls.wait(reading).await else {
         return later("the call did not arrive whole");
     };
     if !webhook.has_signed(&head.headers, &body) {

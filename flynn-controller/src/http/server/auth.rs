@@ -18,7 +18,7 @@ use flynn_discovery::http::{Failure, Json, MAX_JSON_BYTES, presented_key, read_b
 use futures::StreamExt as _;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::{For, Object, Server};
 use crate::{
@@ -40,11 +40,6 @@ const MAX_OPEN: usize = 256;
 /// How many logins may fail in [`FAILURES_COUNT_FOR`]: for one name from one address, and ten times as many for either alone.
 const MAX_FAILURES: u32 = 10;
 pub(super) const FAILURES_COUNT_FOR: Duration = Duration::from_secs(15 * 60);
-
-/// How many logins may wait for their bodies as long as other requests. Anybody can begin one, and so could take all connections
-/// that a router may have to this server. Further logins get [`SHORT_WAIT`].
-pub(super) const MAX_SLOW_LOGINS: usize = 64;
-const SHORT_WAIT: Duration = Duration::from_millis(100);
 
 /// How many refusals of an account one controller records in a day.
 const MAX_REFUSALS: u32 = 100;
@@ -138,17 +133,9 @@ async fn caller(server: &Server, headers: &HeaderMap) -> Result<Option<Caller>> 
 pub(in crate::http) async fn login(State(server): State<Server>, request: Request) -> Response {
     let from = addresses(&request, server.dashboard.as_ref());
     let reading = Object::<Login>::from_request(request, &());
-    let read = match server.slow_logins.try_acquire() {
-        Ok(_permit) => reading.await,
-        Err(_) => timeout(SHORT_WAIT, reading).await.unwrap_or_else(|_| {
-            Err(Failure::unavailable(
-                "too many logins are under way: try again",
-            ))
-        }),
-    };
-    let Object(login) = match read {
-        Ok(login) => login,
-        Err(failure) => return failure.into_response(),
+    let Object(login) = match server.slow_logins.wait(reading).await {
+        Ok(Ok(login)) => login,
+        Ok(Err(failure)) | Err(failure) => return failure.into_response(),
     };
     let (name, client) = (login.name.clone(), from.first().copied());
     // The addresses of the name's earlier logins share a count of their own, which strangers cannot use up.

@@ -86,7 +86,7 @@ async fn a_route_opens_its_port_and_closes_it_when_it_is_removed() {
 
 #[tokio::test]
 async fn silence_ends_a_connection_only_after_the_backend_has_closed_its_side() {
-    let idle = Duration::from_millis(400);
+    let idle = Duration::from_secs(1);
     let listener = TcpListener::bind((IP, 0)).await.unwrap();
     let port = free_port().await;
     let route = Route::tcp(port, service("db")).unwrap();

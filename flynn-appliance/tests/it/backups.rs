@@ -18,7 +18,7 @@ use tokio::{
     task::JoinHandle,
     time::{sleep, timeout},
 };
-use tokio_postgres::Client;
+use tokio_postgres::{Client, NoTls};
 
 use crate::postgres::{DEADLINE, SECRET, address, client, directory, primary, reaches};
 
@@ -278,6 +278,31 @@ async fn a_restore_that_never_ends_does_not_delay_that_of_another_database() {
         ended = kept.server.restore_at(&addr, "shop", &before) => panic!("{ended:?}"),
         restored = other => restored.expect("the other database is restored").unwrap(),
     };
+    kept.shutdown().await;
+}
+
+/// PostgreSQL cuts the name of the restore's copy to that of the database itself.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_does_not_drop_a_database_with_the_longest_name() {
+    let world = World::new(57, |disk| Arc::new(disk)).await;
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let kept = world.start(&backend, 1, true);
+    let addr = primary(&backend, &world.service).await;
+    let name = "n".repeat(63);
+    create(&addr, &name).await;
+    kept.server.back_up_now(&addr).await.unwrap();
+    let url = format!("postgres://{name}:x@{addr}/{name}");
+    let (shop, connection) = tokio_postgres::connect(&url, NoTls).await.unwrap();
+    tokio::spawn(connection);
+    shop.batch_execute("CREATE TABLE sales AS SELECT 1 AS number")
+        .await
+        .unwrap();
+    let before = now(&shop).await;
+
+    let refused = kept.server.restore_at(&addr, &name, &before).await;
+    assert_eq!(sales(&shop).await, [1]);
+    let error = refused.unwrap_err().to_string();
+    assert!(error.contains("too long"), "{error}");
     kept.shutdown().await;
 }
 

@@ -300,6 +300,15 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn an_item_that_is_dropped_unread_does_not_hide_the_later_ones() {
+        let large = vec![7; 2 * QUEUE * BLOCK];
+        let mut reader = open(written(VERSION, &large).await).await.unwrap();
+        drop(reader.next().await.unwrap().unwrap());
+        assert_eq!(reader.json::<u32>("small").await.unwrap(), 1);
+        assert!(reader.next().await.unwrap().is_none());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn looking_for_damage_ends_while_a_large_item_waits() {
         let large = vec![7; 2 * QUEUE * BLOCK];
         let mut reader = open(written(VERSION, &large).await).await.unwrap();

@@ -42,6 +42,12 @@ impl Postgres {
         time: &str,
     ) -> Result<Restored> {
         let archive = self.archive.as_ref().ok_or_else(no_archive)?;
+        if database.len() > MAX_NAME {
+            return Err(Error::Invalid {
+                what: database.to_owned(),
+                why: "the name is too long for a restore, which needs one of at most 61 bytes",
+            });
+        }
         let busy = || Error::backup("another restore of this database has not ended: wait for it");
         // Before connecting: many requests that wait for the lock below would take all of the primary's connections.
         let _claim = self.claim(database).await.ok_or_else(busy)?;
@@ -367,6 +373,9 @@ impl<'s> Log<'s> {
     }
 }
 
+/// PostgreSQL cuts names to 63 bytes. With a longer name than this, `<name>.new` and `<name>.old` would be the same database, or the
+/// original itself.
+const MAX_NAME: usize = 61;
 /// The `restore_command`. Servers run it in their data directory.
 const RESTORE: &str =
     "echo %f > ../asked && read found < ../told && test $found = yes && gunzip < ../log > %p";

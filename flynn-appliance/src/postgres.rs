@@ -8,11 +8,12 @@ mod settings;
 mod versions;
 
 use std::{
+    collections::BTreeSet,
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
     process::Stdio,
-    sync::Weak,
+    sync::Arc,
 };
 
 use async_trait::async_trait;
@@ -46,8 +47,8 @@ pub struct Postgres {
     archive: Option<Archive>,
     /// Locked while a restore uses the spare server.
     restoring: Mutex<()>,
-    /// The databases that this process restores. Each restore holds the only strong reference to its name.
-    restores: Mutex<Vec<Weak<str>>>,
+    /// The databases that this process restores. A restore holds a second reference to its name until it ends.
+    restores: Mutex<BTreeSet<Arc<str>>>,
 }
 
 #[derive(Debug, Default)]

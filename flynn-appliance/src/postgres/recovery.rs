@@ -1,11 +1,6 @@
 //! Restores from backups. A spare server beside ours replays the log up to the wanted time.
 
-use std::{
-    convert::Infallible,
-    fs::File,
-    process::Stdio,
-    sync::{Arc, Weak},
-};
+use std::{convert::Infallible, fs::File, process::Stdio, sync::Arc};
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use rustix::fs::{CWD, Mode, mkfifoat};
@@ -112,16 +107,8 @@ impl Postgres {
     async fn claim(&self, database: &str) -> Option<Arc<str>> {
         let name: Arc<str> = Arc::from(database);
         let mut restores = self.restores.lock().await;
-        restores.retain(|it| it.strong_count() > 0);
-        if restores
-            .iter()
-            .filter_map(Weak::upgrade)
-            .any(|it| it == name)
-        {
-            return None;
-        }
-        restores.push(Arc::downgrade(&name));
-        Some(name)
+        restores.retain(|it| Arc::strong_count(it) > 1);
+        restores.insert(Arc::clone(&name)).then_some(name)
     }
 
     /// The owner of `database` on `past`, and its dump for the primary `server`. The open file outlives the directory of `past`.

@@ -28,7 +28,7 @@ use crate::{
     archive::{BLOCK, Base, Good, KEPT_MS, Trial},
     backups::{no_archive, primary_of_last},
     error::chain,
-    server::{check_room, clear, file, spare_addr},
+    server::{check_room, clear, file, remove, spare_addr},
 };
 
 /// A kind of database whose servers can write all their data to one stream. Such a kind gets [`Backups`].
@@ -38,8 +38,17 @@ use crate::{
 pub(crate) trait Dump: Datastore + Sized {
     fn archive(&self) -> Option<&Archive>;
 
-    /// The server's directory. The data are in `data` below it.
+    /// The server's directory.
     fn dir(&self) -> &Path;
+
+    fn data(&self) -> PathBuf {
+        self.dir().join("data")
+    }
+
+    /// This file exists while `data` is being filled. If it is found after a crash, `data` is useless.
+    fn unfinished(&self) -> PathBuf {
+        self.dir().join("unfinished")
+    }
 
     /// A server with the same settings and secret, and without an archive.
     fn spare(&self, dir: PathBuf, addr: SocketAddr) -> Result<Self>;
@@ -114,8 +123,14 @@ impl<D: Dump> Backups for D {
     }
 }
 
-/// Makes the data of a new cluster from the newest backup, if there are no data and there is a backup.
+/// Makes the data of a new cluster from the newest backup, if there is a backup and the server has no complete data.
 pub(crate) async fn begin_from_backup(server: &impl Dump) -> Result<()> {
+    // For example, the first founder died before this member had copied it.
+    if server.unfinished().exists() {
+        server.stop(Stop::AtOnce).await?;
+        remove(&server.data())?;
+        remove(&server.unfinished())?;
+    }
     if let Some(archive) = server.archive().filter(|_| !server.has_data())
         && let Some(good) = archive.newest().await?
     {
@@ -125,8 +140,8 @@ pub(crate) async fn begin_from_backup(server: &impl Dump) -> Result<()> {
         }
         let spare = Spare::load(server, archive, &good.base).await?;
         spare.server.stop(Stop::Cleanly).await?;
-        let data = spare.server.dir().join("data");
-        fs::rename(&data, server.dir().join("data")).map_err(|source| file(&data, source))?;
+        let data = spare.server.data();
+        fs::rename(&data, server.data()).map_err(|source| file(&data, source))?;
         spare.remove().await?;
     }
     Ok(())

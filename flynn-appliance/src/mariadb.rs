@@ -28,7 +28,7 @@ use crate::{
     Archive, Datastore, Error, Link, Position, Result, Stop,
     cluster::{Peer, Writes},
     datastore::identity,
-    dumps::begin_from_backup,
+    dumps::{Dump as _, begin_from_backup},
     server::{RETRY, Runner, Server, file, find, is_full, parts, remove, runs},
 };
 
@@ -99,18 +99,9 @@ impl Mariadb {
         self
     }
 
-    fn data(&self) -> PathBuf {
-        self.dir.join("data")
-    }
-
     /// The server's user may not be allowed to write to `/tmp`.
     fn temporary(&self) -> PathBuf {
         self.dir.join("tmp")
-    }
-
-    /// This file exists while `data` is being filled. If it is found after a crash, `data` is useless.
-    fn unfinished(&self) -> PathBuf {
-        self.dir.join("unfinished")
     }
 
     /// Connects to our server, and starts it if necessary. A new server acknowledges no write.
@@ -367,12 +358,6 @@ impl Datastore for Mariadb {
     }
 
     async fn create(&self) -> Result<()> {
-        // An interrupted copy of the first founder has only a part of the backup.
-        if self.unfinished().exists() {
-            self.stop(Stop::AtOnce).await?;
-            remove(&self.data())?;
-            remove(&self.unfinished())?;
-        }
         begin_from_backup(self).await?;
         if self.has_data() {
             return Ok(());

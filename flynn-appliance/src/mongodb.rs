@@ -35,7 +35,7 @@ use crate::{
     Archive, Datastore, Error, Link, Result, Stop,
     cluster::{Peer, Writes},
     datastore::identity,
-    dumps::begin_from_backup,
+    dumps::{Dump as _, begin_from_backup},
     server::{RETRY, Runner, Server, clear, file, find, is_full, remove},
 };
 
@@ -121,20 +121,13 @@ impl Mongodb {
         self
     }
 
-    fn data(&self) -> PathBuf {
-        self.dir.join("data")
-    }
-
-    /// This file exists while `data` is being filled. If it is found after a crash, `data` is useless.
-    fn unfinished(&self) -> PathBuf {
-        self.dir.join("unfinished")
-    }
-
-    async fn discard_data(&self) -> Result<()> {
+    /// Replaces the data by an empty directory that is marked as unfinished.
+    async fn begin_empty(&self) -> Result<()> {
         self.stop(Stop::AtOnce).await?;
         self.runner.own_dir(&self.dir)?;
         self.runner.write(&self.unfinished(), "")?;
-        clear(&self.data()).await
+        clear(&self.data()).await?;
+        self.runner.own_dir(&self.data())
     }
 
     /// Starts our server if necessary, and waits until it answers.
@@ -273,27 +266,24 @@ impl Datastore for Mongodb {
     }
 
     async fn create(&self) -> Result<()> {
+        begin_from_backup(self).await?;
         if self.has_data() {
             return Ok(());
         }
-        self.discard_data().await?;
-        begin_from_backup(self).await?;
-        if !self.data().exists() {
-            self.runner.own_dir(&self.data())?;
-            let mut running = self.running.lock().await;
-            let running = self.server(&mut running).await?;
-            // Until it leads, the server is alone and has no users.
-            let alone = [(self.addr.to_string(), Member::leader(&self.id))];
-            let initiate = doc! { "replSetInitiate": config(&alone.into()) };
-            running.connection.run("admin", initiate).await?;
-            // Its state is that of a primary a moment before it takes writes.
-            let (begun, server) = (Instant::now(), &mut running.connection);
-            while !is_writable(&server.run("admin", doc! { "hello": 1 }).await?) {
-                if begun.elapsed() > PATIENCE {
-                    return Err(server.failed("elect itself", "its log says why"));
-                }
-                sleep(RETRY).await;
+        self.begin_empty().await?;
+        let mut running = self.running.lock().await;
+        let running = self.server(&mut running).await?;
+        // Until it leads, the server is alone and has no users.
+        let alone = [(self.addr.to_string(), Member::leader(&self.id))];
+        let initiate = doc! { "replSetInitiate": config(&alone.into()) };
+        running.connection.run("admin", initiate).await?;
+        // Its state is that of a primary a moment before it takes writes.
+        let (begun, server) = (Instant::now(), &mut running.connection);
+        while !is_writable(&server.run("admin", doc! { "hello": 1 }).await?) {
+            if begun.elapsed() > PATIENCE {
+                return Err(server.failed("elect itself", "its log says why"));
             }
+            sleep(RETRY).await;
         }
         remove(&self.unfinished())
     }
@@ -315,8 +305,7 @@ impl Datastore for Mongodb {
     /// MongoDB rolls back what the primary lacks, or copies all into an empty directory.
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
         if anew || !self.has_data() {
-            self.discard_data().await?;
-            self.runner.own_dir(&self.data())?;
+            self.begin_empty().await?;
         }
         let mut running = self.running.lock().await;
         let (running, done) = self.start_copy(&mut running, primary).await?;

@@ -21,7 +21,7 @@ use crate::{
     Archive, Datastore, Error, Link, Position, Result, Stop,
     cluster::{Peer, Writes},
     datastore::identity,
-    dumps::begin_from_backup,
+    dumps::{Dump as _, begin_from_backup},
     server::{RETRY, Runner, Server, find, is_full, parts, remove, runs},
 };
 
@@ -127,15 +127,6 @@ impl Redis {
     pub fn with_archive(mut self, archive: Archive) -> Self {
         self.archive = Some(archive);
         self
-    }
-
-    fn data(&self) -> PathBuf {
-        self.dir.join("data")
-    }
-
-    /// The file that exists from the start of a first copy until the copy is saved.
-    fn unfinished(&self) -> PathBuf {
-        self.dir.join("unfinished")
     }
 
     /// Starts the server, if it does not run. It refuses writes until it is told otherwise.
@@ -265,12 +256,6 @@ impl Datastore for Redis {
     }
 
     async fn create(&self) -> Result<()> {
-        // The first founder died before this member had copied it.
-        if self.unfinished().exists() {
-            self.stop(Stop::AtOnce).await?;
-            remove(&self.data())?;
-            remove(&self.unfinished())?;
-        }
         begin_from_backup(self).await?;
         self.create_empty()
     }

@@ -67,7 +67,7 @@ impl View {
 
     pub(super) fn apply(&mut self, event: WatchEvent) {
         match event {
-            WatchEvent::Reset { entries, .. } | WatchEvent::More { entries, .. } => {
+            WatchEvent::Reset { entries, .. } => {
                 (self.failover, self.upgrade) = (None, None);
                 self.peers.clear();
                 self.versions.clear();

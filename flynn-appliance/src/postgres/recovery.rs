@@ -1,11 +1,6 @@
 //! Restores from backups. A spare server beside ours replays the log up to the wanted time.
 
-use std::{
-    convert::Infallible,
-    fs::File,
-    process::Stdio,
-    sync::{Arc, Weak},
-};
+use std::{convert::Infallible, fs::File, process::Stdio, sync::Arc};
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use rustix::fs::{CWD, Mode, mkfifoat};
@@ -42,6 +37,12 @@ impl Postgres {
         time: &str,
     ) -> Result<Restored> {
         let archive = self.archive.as_ref().ok_or_else(no_archive)?;
+        if database.len() > MAX_NAME {
+            return Err(Error::Invalid {
+                what: database.to_owned(),
+                why: "the name is too long for a restore, which needs one of at most 61 bytes",
+            });
+        }
         let busy = || Error::backup("another restore of this database has not ended: wait for it");
         // Before connecting: many requests that wait for the lock below would take all of the primary's connections.
         let _claim = self.claim(database).await.ok_or_else(busy)?;
@@ -106,16 +107,8 @@ impl Postgres {
     async fn claim(&self, database: &str) -> Option<Arc<str>> {
         let name: Arc<str> = Arc::from(database);
         let mut restores = self.restores.lock().await;
-        restores.retain(|it| it.strong_count() > 0);
-        if restores
-            .iter()
-            .filter_map(Weak::upgrade)
-            .any(|it| it == name)
-        {
-            return None;
-        }
-        restores.push(Arc::downgrade(&name));
-        Some(name)
+        restores.retain(|it| Arc::strong_count(it) > 1);
+        restores.insert(Arc::clone(&name)).then_some(name)
     }
 
     /// The owner of `database` on `past`, and its dump for the primary `server`. The open file outlives the directory of `past`.
@@ -367,6 +360,9 @@ impl<'s> Log<'s> {
     }
 }
 
+/// PostgreSQL cuts names to 63 bytes. With a longer name than this, `<name>.new` and `<name>.old` would be the same database, or the
+/// original itself.
+const MAX_NAME: usize = 61;
 /// The `restore_command`. Servers run it in their data directory.
 const RESTORE: &str =
     "echo %f > ../asked && read found < ../told && test $found = yes && gunzip < ../log > %p";

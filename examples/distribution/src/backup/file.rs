@@ -105,7 +105,7 @@ pub(super) struct Reader {
 /// Something in a backup.
 pub(super) struct Item {
     pub(super) name: String,
-    /// It has to be read before the next item comes. An `Err` is the last: what came before it is not all.
+    /// It must be read or dropped before the next item comes. An `Err` is the last: what came before it is not all.
     pub(super) content: BoxStream<'static, io::Result<Bytes>>,
 }
 
@@ -237,11 +237,9 @@ fn read_entries(
             let mut block = vec![0; BLOCK];
             let length = entry.read(&mut block)?;
             block.truncate(length);
-            if length == 0 {
+            // If the item was dropped, the archive skips the rest of the entry.
+            if length == 0 || current.content.blocking_send(Ok(block.into())).is_err() {
                 break;
-            }
-            if current.content.blocking_send(Ok(block.into())).is_err() {
-                return Ok(());
             }
         }
     }

@@ -440,10 +440,9 @@ async fn leave_empty(
     operator: &Operator,
     state: &ClusterState,
     volume: &Volume,
-    mut item: Item,
+    item: Item,
 ) -> Result<()> {
-    // Dropping the item would end the reading of the whole file.
-    while item.content.try_next().await?.is_some() {}
+    drop(item);
     let host = client(operator, state, &volume.host_id)?;
     Ok(host.make_volume(&volume.app, &volume.id).await?)
 }

@@ -88,26 +88,15 @@ pub async fn restore(
     };
     let passphrase = passphrase(options.passphrase_file.as_deref(), false)?;
     let (file, head) = Reader::open(file, passphrase).await?;
-    let limit = Duration::from_secs(options.timeout);
     let mut platform = Bootstrap::start(
         Arc::clone(operator.backend()),
         Arc::clone(operator.cluster()) as _,
         BTreeMap::new(),
         BTreeMap::new(),
         options.min_hosts,
-        limit,
+        Duration::from_secs(options.timeout),
     );
-    let without = &options.without_volume;
-    let restored = restore_all(
-        operator,
-        own,
-        &mut platform,
-        file,
-        &head.down,
-        without,
-        limit,
-    )
-    .await;
+    let restored = restore_all(operator, own, &mut platform, file, &head.down, options).await;
     platform.finish().await;
     let mut summary = restored?;
     summary.seconds = started.elapsed().as_secs_f64();
@@ -120,9 +109,9 @@ async fn restore_all(
     platform: &mut Bootstrap,
     mut file: Reader,
     down: &BTreeSet<GroupId>,
-    without: &[String],
-    limit: Duration,
+    options: &RestoreOptions,
 ) -> Result<Summary> {
+    let limit = Duration::from_secs(options.timeout);
     let [hosts, jobs] = &Step::parse_all(STEPS)?[..] else {
         bail!("there are two steps");
     };
@@ -153,7 +142,7 @@ async fn restore_all(
         operator,
         &mut file,
         &volumes,
-        without,
+        &options.without_volume,
         &deployed,
         &mut summary,
     );

@@ -41,8 +41,8 @@ impl HostStreams {
         })
     }
 
-    fn client(&self, host: &Host) -> flynn_host::Result<Client> {
-        Client::of(host, self.certificate.clone())
+    fn client(&self, host: &Host) -> Result<Client> {
+        Client::of(host, self.certificate.clone()).map_err(unavailable(host))
     }
 }
 
@@ -65,7 +65,7 @@ impl JobStreams for HostStreams {
             before_micros: options.search.until.map(Time::as_micros),
         };
         let unavailable = unavailable(host);
-        let client = self.client(host).map_err(&unavailable)?;
+        let client = self.client(host)?;
         let lines = client.log(&on_wire(host, job), &query).await;
         let lines = lines.map_err(&unavailable)?;
         let lines = lines.map(move |line| output_line(line.map_err(&unavailable)?));
@@ -78,7 +78,7 @@ impl JobStreams for HostStreams {
         job: &JobId,
         options: &AttachOptions,
     ) -> Result<Box<dyn ByteStream>> {
-        let client = self.client(host).map_err(unavailable(host))?;
+        let client = self.client(host)?;
         let request = AttachRequest {
             flags: flags::STDOUT
                 | flags::STDERR
@@ -99,7 +99,7 @@ impl JobStreams for HostStreams {
         job: &JobId,
         command: &NewExec,
     ) -> Result<Box<dyn ByteStream>> {
-        let client = self.client(host).map_err(unavailable(host))?;
+        let client = self.client(host)?;
         let command = ExecBody {
             args: command.args.clone(),
             env: (*command.env).clone(),
@@ -111,17 +111,18 @@ impl JobStreams for HostStreams {
     }
 
     async fn usage(&self, host: &Host) -> Result<BTreeMap<String, JobUsage>> {
-        let client = self.client(host).map_err(unavailable(host))?;
-        client.usage().await.map_err(unavailable(host))
+        self.client(host)?.usage().await.map_err(unavailable(host))
     }
 
     async fn drains(&self, host: &Host) -> Result<BTreeMap<String, DrainStatus>> {
-        let client = self.client(host).map_err(unavailable(host))?;
-        client.log_drains().await.map_err(unavailable(host))
+        self.client(host)?
+            .log_drains()
+            .await
+            .map_err(unavailable(host))
     }
 
     async fn disk_used_percent(&self, host: &Host) -> Result<Option<u64>> {
-        let client = self.client(host).map_err(unavailable(host))?;
+        let client = self.client(host)?;
         let status = client.status().await.map_err(unavailable(host))?;
         Ok(status.disk_used_percent)
     }
@@ -135,22 +136,21 @@ impl JobStreams for HostStreams {
     }
 
     async fn make_volume(&self, host: &Host, volume: &Volume) -> Result<()> {
-        let client = self.client(host).map_err(unavailable(host))?;
+        let client = self.client(host)?;
         let made = client.make_volume(&volume.owner, &volume.name).await;
         made.map_err(unavailable(host))
     }
 
     async fn has_volume(&self, host: &Host, volume: &Volume) -> Result<bool> {
-        let client = self.client(host).map_err(unavailable(host))?;
+        let client = self.client(host)?;
         let is_there = client.has_volume(&volume.owner, &volume.name).await;
         is_there.map_err(unavailable(host))
     }
 
     async fn remove_volume(&self, host: &Host, volume: &Volume) -> Result<()> {
-        let unavailable = unavailable(host);
-        let client = self.client(host).map_err(&unavailable)?;
+        let client = self.client(host)?;
         let removed = client.remove_volume(&volume.owner, &volume.name).await;
-        removed.map_err(unavailable)
+        removed.map_err(unavailable(host))
     }
 }
 

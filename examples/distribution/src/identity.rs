@@ -141,9 +141,7 @@ impl Admissions {
     /// Lets the operator of this host do everything while the host has the store.
     pub(crate) async fn let_operator_in(self: Arc<Self>, own: Identity) {
         loop {
-            let members = self.members.as_ref();
-            let has_store = members.is_none_or(|members| members.elsewhere().is_none());
-            let changed = match (has_store, settings::may_command(&self.data_dir)) {
+            let changed = match (self.has_store(), settings::may_command(&self.data_dir)) {
                 (true, false) => match self.authority().await {
                     Ok(authority) => settings::write_operator(&self.data_dir, authority, &own),
                     Err(_) => Ok(()),
@@ -173,6 +171,17 @@ impl Admissions {
             .map(|router| router.with_state(self))
     }
 
+    /// Does this host have a member of the store, or use an external store?
+    fn has_store(&self) -> bool {
+        let members = self.members.as_ref();
+        members.is_none_or(|members| members.elsewhere().is_none())
+    }
+
+    async fn state(&self) -> Result<Arc<ClusterState>, Failure> {
+        let state = self.cluster.snapshot().await;
+        state.map_err(|error| Failure::unavailable(error.to_string()))
+    }
+
     async fn authority(&self) -> Result<&Authority, Failure> {
         let read = async || {
             let stored = self.backend.get(&authority_key()).await?;
@@ -198,8 +207,7 @@ impl Admissions {
     async fn add_member(&self, host: &Identity, member: &str) -> Result<(), Failure> {
         let (id, addr) = member.split_once('=').unwrap_or_default();
         let is_own = id.parse().is_ok_and(|id: MemberId| id.is_on(&host.host));
-        let state = self.cluster.snapshot().await;
-        let state = state.map_err(|error| Failure::unavailable(error.to_string()))?;
+        let state = self.state().await?;
         // Ignore workers: one could claim a server's address to block it.
         let mut servers = state.hosts().filter(|it| !it.host.is_worker);
         let is_taken = servers.any(|it| it.host.addr == addr && it.host.id.as_str() != host.host);

@@ -31,8 +31,7 @@ impl Admissions {
     pub(crate) async fn sweep_instances(self: Arc<Self>) {
         loop {
             sleep(INTERVAL).await;
-            let members = self.members.as_ref();
-            if members.is_none_or(|members| members.elsewhere().is_none())
+            if self.has_store()
                 && let Err(error) = sweep(&*self.backend).await
             {
                 tracing::warn!(%error, "the instances of workers could not be checked");

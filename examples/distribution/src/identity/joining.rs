@@ -13,7 +13,7 @@ use flynn_discovery::{
 };
 use flynn_host::host::detect_capacity;
 use flynn_sched::{
-    Cluster as _, HostId,
+    HostId,
     remote::{AdmittedWorker, worker_key},
 };
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -77,8 +77,7 @@ impl Admissions {
             admission: rand::random(),
         };
         let certificate = authority.sign(&identity, &public_key, None)?;
-        let state = self.cluster.snapshot().await;
-        let state = state.map_err(|error| Failure::unavailable(error.to_string()))?;
+        let state = self.state().await?;
         let asks_again = !holder.is_empty() && state.host(id).is_none();
         let entered = match asks_again {
             // Not when it was removed meanwhile.

@@ -15,7 +15,7 @@ use flynn_discovery::{
     http::{Client, Failure, Json, segment},
 };
 use flynn_host::host::SystemEnv;
-use flynn_sched::{Cluster as _, HostId, Job, JobSpec, spec::Partition};
+use flynn_sched::{HostId, Job, JobSpec, spec::Partition};
 use tokio::time::sleep;
 
 use super::{Admissions, HOSTS, forbidden};
@@ -41,8 +41,7 @@ impl Admissions {
         role: &str,
         public_key: &[u8],
     ) -> Result<String, Failure> {
-        let state = self.cluster.snapshot().await;
-        let state = state.map_err(|error| Failure::unavailable(error.to_string()))?;
+        let state = self.state().await?;
         let id = HostId::parse(&*caller.host);
         let id = id.map_err(|error| Failure::validation("host", &error.to_string()))?;
         let mut jobs = state.jobs_on(&id);

@@ -185,12 +185,8 @@ pub(crate) async fn configure_restored(
     own: IpAddr,
     limit: Duration,
 ) -> Result<()> {
-    let platform = Platform::new(
-        Arc::clone(operator.backend()),
-        Arc::clone(operator.cluster()) as _,
-    );
     let steps = Step::parse_all(MANIFEST)?;
-    let values = Bootstrap::values_of(&platform, &steps).await?;
+    let values = Bootstrap::values_of(&platform(operator), &steps).await?;
     // Not `default`: that entry may have the only copy of the old key.
     let mut cluster = cluster(operator, own, "restored", &values).await?;
     cluster.key = BackendKeys::add(&**operator.backend(), "admin").await?;
@@ -200,11 +196,7 @@ pub(crate) async fn configure_restored(
 
 /// Makes a person an admin of the cluster, and prints their invitation. Access to the store is the only right needed.
 pub(crate) async fn invite_admin(operator: &Operator, name: String) -> Result<()> {
-    let platform = Platform::new(
-        Arc::clone(operator.backend()),
-        Arc::clone(operator.cluster()) as _,
-    );
-    let platform = platform.audited(
+    let platform = platform(operator).audited(
         "flynn-host invite",
         "a server's certificate".to_owned(),
         Vec::new(),
@@ -237,6 +229,12 @@ pub(crate) async fn invite_admin(operator: &Operator, name: String) -> Result<()
         invitation.secret
     ));
     Ok(())
+}
+
+/// The controller's operations, run in this process with the operator's access to the store.
+pub(crate) fn platform(operator: &Operator) -> Platform {
+    let cluster = Arc::clone(operator.cluster());
+    Platform::new(Arc::clone(operator.backend()), cluster)
 }
 
 /// Says why jobs are not up as soon as their hosts know, such as that a port is taken: the operator may mend it meanwhile.

@@ -216,10 +216,7 @@ fn lock_holder(path: &Path, locks: &str) -> Result<Option<u32>> {
 
 /// Has the platform be as this release describes it: each of its apps in turn is deployed anew, or at least started anew.
 async fn renew_platform(operator: &Operator) -> Result<()> {
-    let platform = Platform::new(
-        Arc::clone(operator.backend()),
-        Arc::clone(operator.cluster()) as _,
-    );
+    let platform = bootstrap::platform(operator);
     let steps = Step::parse_all(bootstrap::MANIFEST)?;
     let present = Bootstrap::values_of(&platform, &steps).await?;
     let domain = present.get("domain").cloned().unwrap_or_default();

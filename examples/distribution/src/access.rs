@@ -96,24 +96,8 @@ fn role(name: &str) -> Role {
                 Right::Observe,
                 Right::Control,
             ],
-            reads: &[
-                "cell/",
-                "controller/",
-                "drains/",
-                "network/",
-                "router/",
-                "secrets/",
-                "services/",
-            ],
-            writes: &[
-                "cell/",
-                "controller/",
-                "drains/",
-                "network/",
-                "router/",
-                "secrets/",
-                "services/",
-            ],
+            reads: KEYS_OF_CONTROLLERS,
+            writes: KEYS_OF_CONTROLLERS,
         },
         "scheduler" => Role {
             rights: &[Right::Discover, Right::Store],
@@ -179,6 +163,16 @@ fn role(name: &str) -> Role {
         },
     }
 }
+
+const KEYS_OF_CONTROLLERS: &[&str] = &[
+    "cell/",
+    "controller/",
+    "drains/",
+    "network/",
+    "router/",
+    "secrets/",
+    "services/",
+];
 
 const WRITTEN_BY_HOSTS: &[&str] = &[
     "cell/hosts/{host}",

@@ -9,10 +9,9 @@ use flynn_sched::{
     driver::Counters,
     remote::DiscoveryCluster,
     scheduler::{BatchScheduler, CronScheduler, RebalanceScheduler, ServiceScheduler},
-    spec::Partition,
 };
 
-use crate::{components::job_env::JobEnv, metrics};
+use crate::{components::job_env::JobEnv, identity::role_of, metrics};
 
 /// The scheduler as a job of the platform. Several may run: the first that is up schedules, and the others stand by.
 ///
@@ -78,7 +77,7 @@ fn driver(cluster: Arc<DiscoveryCluster>, job: Option<JobId>) -> Driver {
 }
 
 fn is_scheduler(spec: &JobSpec) -> bool {
-    spec.partition == Partition::System && spec.args == ["flynn-scheduler"]
+    role_of(spec) == Some("scheduler")
 }
 
 /// The schedulers that the platform runs, the most important first.

@@ -3,7 +3,6 @@
 //! Packing is deterministic: the same files give the same bytes, so that the same build is the same blob. Unpacking
 //! trusts nothing: names stay inside, sizes and counts have bounds.
 
-mod gzip;
 mod ignore;
 
 use std::{
@@ -14,11 +13,11 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
+use flate2::{Compression, write::GzEncoder};
 use futures::StreamExt as _;
 use tar::{EntryType, Header};
 use tokio::io::AsyncWriteExt as _;
 
-use self::gzip::Gzip;
 use crate::{
     Error, Result,
     blob::{Blob, BlobName, BlobStore, Digest, Hasher, PutOptions, body_of_file},
@@ -69,8 +68,13 @@ pub fn pack(dir: &Path, to: &Path, ignore: &Ignore, limit: u64) -> Result<Packed
         size: 0,
         limit,
     };
-    let mut archive = tar::Builder::new(Gzip::new(counted));
-    let packed = add_tree(&mut archive, dir, ignore).and_then(|()| archive.into_inner()?.finish());
+    let mut archive = tar::Builder::new(GzEncoder::new(counted, Compression::fast()));
+    let packed = add_tree(&mut archive, dir, ignore)
+        .and_then(|()| archive.into_inner()?.finish())
+        .and_then(|mut counted| {
+            counted.inner.flush()?;
+            Ok(counted)
+        });
     match packed {
         Ok(counted) => Ok(Packed {
             size: counted.size,

@@ -71,6 +71,8 @@ demo:
 stop:
 	@exec "$$CARGO_TARGET_DIR/debug/flynn-demo" --stop
 
+# Many tests mostly wait, so more run at once than there are cores.
+test: export RUST_TEST_THREADS ?= $(shell echo $$(($$(nproc) + 2)))
 test:
 	@.ci/setup build demo netns chaos containers crun runsc docker etcd zookeeper test package
 	@$(ROCKSDB); \

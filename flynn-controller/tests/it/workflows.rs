@@ -120,16 +120,15 @@ async fn run(
         Disturbance::Missed(changes) => of_controller.watch_length = changes,
     }
     let (of_user, of_controller) = (Arc::new(of_user), Arc::new(of_controller));
+    let streams = Arc::new(FakeStreams::new());
     let user = User {
-        platform: platform_over(&of_user),
-        streams: Arc::new(FakeStreams::new()),
+        platform: platform_over(&of_user, &streams),
+        streams,
         world,
     };
     let controllers = async {
         loop {
-            let streams = Arc::<FakeStreams>::clone(&user.streams);
-            let _running: Running =
-                controller_of(platform_over(&of_controller).with_streams(streams));
+            let _running: Running = controller_of(platform_over(&of_controller, &user.streams));
             of_controller.death.notified().await;
         }
     };
@@ -148,10 +147,10 @@ async fn run(
     (end, commits(&of_user), commits(&of_controller))
 }
 
-fn platform_over(faulty: &Arc<Faulty>) -> Platform {
+fn platform_over(faulty: &Arc<Faulty>, streams: &Arc<FakeStreams>) -> Platform {
     let backend: Arc<dyn Backend> = Arc::<Faulty>::clone(faulty);
     let cluster = DiscoveryCluster::new(Arc::clone(&backend));
-    platform(&backend, Arc::new(cluster))
+    platform(&backend, Arc::new(cluster)).with_streams(Arc::<FakeStreams>::clone(streams))
 }
 
 /// Waits until everything is as wanted, or changes no more.
@@ -436,8 +435,13 @@ async fn a_purge() {
         user.asks(async |it| or_done(it.purge_app("blog").await))
             .await;
         // The leading controller finishes what was interrupted, every ten minutes.
-        user.world.platform.purge_apps(Time::now()).await.unwrap();
+        let leader = user
+            .world
+            .platform_with(Arc::<FakeStreams>::clone(&user.streams));
+        leader.purge_apps(Time::now()).await.unwrap();
+        leader.purge_volumes(Time::now()).await.unwrap();
         assert_eq!(user.world.store().releases(None).await.unwrap(), []);
+        assert_eq!(user.world.store().volumes().await.unwrap(), BTreeMap::new());
     })
     .await;
 }

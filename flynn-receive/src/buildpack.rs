@@ -18,7 +18,7 @@ use tokio::process::Command;
 
 use crate::{
     Error, Result,
-    process::write_script,
+    process::{spawn, write_script},
     procfile::{Suggestion, parse_release},
 };
 
@@ -171,10 +171,12 @@ impl Buildpack {
     async fn answer(&self, program: &str, mut command: Command) -> Result<(bool, String)> {
         command
             .stdin(Stdio::null())
+            .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .kill_on_drop(true);
         let what = || format!("run {program} of the buildpack {}", self.name);
-        let output = tokio::time::timeout(ANSWER_TIMEOUT, command.output())
+        let output = async { spawn(&mut command).await?.wait_with_output().await };
+        let output = tokio::time::timeout(ANSWER_TIMEOUT, output)
             .await
             .map_err(|e| Error::upstream(format!("could not {} in time", what()), e))?
             .map_err(|e| Error::upstream(format!("could not {}", what()), e))?;

@@ -14,7 +14,7 @@ use tokio::{
     io::AsyncReadExt,
     net::unix::pipe,
     process::{Child, Command},
-    time::{Instant, timeout, timeout_at},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -60,8 +60,8 @@ impl Launcher<'_> {
         if self.group == ProcessGroup::Own {
             command.process_group(0);
         }
-        let mut child = command
-            .spawn()
+        let mut child = spawn(&mut command)
+            .await
             .map_err(|e| Error::upstream(format!("could not {}", failed()), e))?;
         // The command holds our copies of the pipe's other end.
         drop(command);
@@ -81,6 +81,24 @@ impl Launcher<'_> {
             Err(_) => Err(Error::refused(format!(
                 "{what} did not end in time and was stopped"
             ))),
+        }
+    }
+}
+
+/// Starts a program that this process may have just written.
+///
+/// A child that another thread forked meanwhile has the file open for writing until it starts its own program. Linux refuses to run
+/// the file for that long.
+pub(crate) async fn spawn(command: &mut Command) -> io::Result<Child> {
+    let deadline = Instant::now() + BUSY_TIMEOUT;
+    loop {
+        match command.spawn() {
+            Err(e)
+                if e.kind() == io::ErrorKind::ExecutableFileBusy && Instant::now() < deadline =>
+            {
+                sleep(Duration::from_millis(10)).await;
+            }
+            spawned => return spawned,
         }
     }
 }
@@ -152,3 +170,4 @@ impl Drop for Group {
 }
 
 const LAST_WORDS: Duration = Duration::from_millis(500);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -415,6 +415,26 @@ async fn buildpacks_find_the_apps_environment_as_files_and_nothing_of_the_platfo
     assert!(workshop.dir.path().join("cache/kept").is_file());
 }
 
+/// A child that another thread forks while a buildpack is written has the file open until it runs its own program.
+#[tokio::test]
+async fn a_build_waits_for_a_buildpack_that_is_still_open_for_writing() {
+    let mut workshop = Workshop::of_sample("tcp-echo");
+    workshop.with_buildpack("echo compiled");
+    let bin = workshop.dir.path().join("packs/own/bin");
+    let open = ["detect", "compile"].map(|name| {
+        let path = bin.join(name);
+        fs::File::options().append(true).open(path).unwrap()
+    });
+    let closing = async {
+        for file in open {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            drop(file);
+        }
+    };
+    let (built, ()) = tokio::join!(workshop.build(), closing);
+    assert_eq!(built.unwrap().kind, "Own");
+}
+
 #[tokio::test]
 async fn a_stopped_build_leaves_nothing_running() {
     let mut workshop = Workshop::new();

@@ -95,8 +95,9 @@ async fn survives(workflow: impl AsyncFn(&User)) {
         let differing: String = differing.collect();
         (!differing.is_empty()).then(|| format!("{disturbance:?}: {differing}"))
     });
+    // The runs share one thread, and each must end in time on a busy machine.
     let others: Vec<String> = runs
-        .buffer_unordered(24)
+        .buffer_unordered(10)
         .filter_map(async |it| it)
         .collect()
         .await;

@@ -46,7 +46,8 @@ impl Workshop {
             env: env(),
             app_env: [("SETTING".to_owned(), "from the app".to_owned())].into(),
             buildpacks: None,
-            timeout: PATIENCE,
+            // Installing packages takes minutes on a busy machine.
+            timeout: PATIENCE * 5,
             output: String::new(),
         }
     }

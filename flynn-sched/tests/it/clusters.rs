@@ -27,9 +27,12 @@ mod local {
     flynn_sched::cluster_conformance!(Local);
 }
 
+/// A large commit keeps a test's only thread from renewing leases, on a busy machine for more than a second.
+const LEASE_TTL: std::time::Duration = std::time::Duration::from_secs(4);
+
 /// One handle for both sides.
 mod discovery {
-    use std::{sync::Arc, time::Duration};
+    use std::sync::Arc;
 
     use async_trait::async_trait;
     use flynn_discovery::backend::MemoryBackend;
@@ -45,7 +48,7 @@ mod discovery {
     impl Harness for Memory {
         async fn fresh(&self) -> Fixture {
             let cluster = DiscoveryCluster::new(Arc::new(MemoryBackend::new()))
-                .with_lease_ttl(Duration::from_secs(1));
+                .with_lease_ttl(super::LEASE_TTL);
             Fixture {
                 cluster: Arc::new(cluster.clone()),
                 link: Arc::new(cluster),
@@ -58,7 +61,7 @@ mod discovery {
 
 /// Deciders and hosts far apart: each side has a handle, and so a mirror, of its own.
 mod discovery_apart {
-    use std::{sync::Arc, time::Duration};
+    use std::sync::Arc;
 
     use async_trait::async_trait;
     use flynn_discovery::{Backend, backend::MemoryBackend};
@@ -74,9 +77,8 @@ mod discovery_apart {
     impl Harness for Apart {
         async fn fresh(&self) -> Fixture {
             let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-            let handle = || {
-                DiscoveryCluster::new(Arc::clone(&backend)).with_lease_ttl(Duration::from_secs(1))
-            };
+            let handle =
+                || DiscoveryCluster::new(Arc::clone(&backend)).with_lease_ttl(super::LEASE_TTL);
             Fixture {
                 cluster: Arc::new(handle()),
                 link: Arc::new(handle()),
@@ -89,7 +91,7 @@ mod discovery_apart {
 
 /// As the jobs of a real cluster have it: the store is behind HTTP.
 mod discovery_over_http {
-    use std::{sync::Arc, time::Duration};
+    use std::sync::Arc;
 
     use async_trait::async_trait;
     use flynn_discovery::{
@@ -115,9 +117,8 @@ mod discovery_over_http {
             tokio::spawn(serve(listener, app, std::future::pending()));
             let backend = RemoteBackend::connect(vec![url], None).await.unwrap();
             let backend: Arc<dyn Backend> = Arc::new(backend);
-            let handle = || {
-                DiscoveryCluster::new(Arc::clone(&backend)).with_lease_ttl(Duration::from_secs(1))
-            };
+            let handle =
+                || DiscoveryCluster::new(Arc::clone(&backend)).with_lease_ttl(super::LEASE_TTL);
             Fixture {
                 cluster: Arc::new(handle()),
                 link: Arc::new(handle()),

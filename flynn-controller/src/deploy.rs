@@ -249,7 +249,7 @@ impl Rollout {
                 if failure.is_never_ready {
                     let cause = failure.cause.as_deref().unwrap_or("does not answer");
                     let reason = format!(
-                        "`{name}` {cause}. Make it listen on 0.0.0.0, on the port in $PORT. {}",
+                        "`{name}` {cause}. Make it listen on 0.0.0.0, on the port in $PORT. If it needs more time, raise `flynn deployment timeout` and push a new commit. {}",
                         plan.outlook()
                     );
                     return Some(Action::fail(reason, name));

@@ -1,8 +1,9 @@
 //! Makes an app's next release from a slug or an image, and the current release.
 
 use flynn_controller::model::{
-    HealthCheck, Port, PortService, ProcessResources, ProcessType, Release,
+    App, HealthCheck, Port, PortService, ProcessResources, ProcessType, Release,
 };
+use flynn_sched::spec::Check;
 
 use crate::{
     builder::{Built, is_variable, process_args},
@@ -91,6 +92,21 @@ pub(crate) fn next_image_release(
         }
     }
     release
+}
+
+/// Gives each process at least half of the app's deployment timeout to pass its first health check.
+///
+/// The release holds this time. If the controller derived it from the app, a new timeout would replace the running jobs.
+pub(crate) fn raise_start_timeouts(release: &mut Release, app: &App) {
+    let half_ns = u64::from(app.deploy_timeout.unwrap_or_default()) * 500_000_000;
+    let default_ns = Check::default().start_timeout.as_nanos();
+    let ports = release.processes.values_mut().flat_map(|it| &mut it.ports);
+    for check in ports.filter_map(|port| port.service.as_mut()?.check.as_mut()) {
+        let set_ns = check.start_timeout_ns.filter(|ns| *ns > 0);
+        if set_ns.map_or(default_ns, u128::from) < u128::from(half_ns) {
+            check.start_timeout_ns = Some(half_ns);
+        }
+    }
 }
 
 /// The arguments that start `command`, a command line of a Procfile, in an image.

@@ -16,7 +16,7 @@ use crate::{
     build::{BuildOrder, BuildRunner, Product, with_progress},
     error::one_line,
     registry::Image,
-    release::{build_resources, next_image_release, next_release},
+    release::{build_resources, next_image_release, next_release, raise_start_timeouts},
     ssh::Pusher,
     submodules,
 };
@@ -376,7 +376,8 @@ impl Pipeline {
                 .create_artifact(&artifact)
                 .await
                 .map_err(|e| Error::upstream("the controller did not store the artifact", e))?;
-            let release = next(&app, current.as_ref(), &artifact.id)?;
+            let mut release = next(&app, current.as_ref(), &artifact.id)?;
+            raise_start_timeouts(&mut release, &app);
             let release = match &pusher.controller {
                 Some(own) => own.create_release(&release).await,
                 None => {

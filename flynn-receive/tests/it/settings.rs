@@ -2,12 +2,30 @@
 
 use std::fs;
 
-use flynn_controller::model::{Limits, NewJob, ProcessResources};
+use flynn_controller::model::{AppUpdate, Limits, NewJob, ProcessResources};
 
 use crate::{
     interruptions::{Pushing, Slow},
     tiny::Tiny,
 };
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_process_has_half_of_the_deployment_timeout_to_listen() {
+    let tiny = Tiny::new().await;
+    for (timeout, start_seconds) in [(50, None), (120, Some(60)), (300, Some(150))] {
+        let update = AppUpdate {
+            deploy_timeout: Some(timeout),
+            ..AppUpdate::default()
+        };
+        tiny.town.client.update_app("tiny", &update).await.unwrap();
+        let version = timeout.to_string();
+        tiny.push_with(&[("version", &version)]).await.ok();
+        let release = tiny.release().await.unwrap();
+        let service = release.processes["web"].ports[0].service.as_ref();
+        let start = service.unwrap().check.as_ref().unwrap().start_timeout_ns;
+        assert_eq!(start.map(|ns| ns / 1_000_000_000), start_seconds);
+    }
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_flynn_toml_says_is_applied() {

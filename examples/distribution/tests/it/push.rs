@@ -19,6 +19,7 @@ pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Light: a_procfile_without_a_process_type_is_refused,
     Light: a_release_that_exits_at_once_fails_and_the_old_one_serves,
     Waiting: a_port_that_is_never_opened_fails_the_deployment,
+    Waiting: an_app_that_takes_long_to_listen_is_deployed,
     Light: a_release_command_runs_first_and_blocks_the_release_when_it_fails,
     Waiting: a_canary_gets_a_small_share_of_the_requests,
     Waiting: a_deployment_waits_for_the_path_that_a_user_names,
@@ -182,7 +183,14 @@ fn a_port_that_is_never_opened_fails_the_deployment(cluster: &Cluster) -> Result
         ],
     )?;
     cluster.flynn(&["-a", "deaf", "deployment", "timeout", "60"])?;
-    says(&cluster.push_refused(&repository)?, &["port"])
+    let refusal = cluster.push_refused(&repository)?;
+    says(&refusal, &["within 30 s", "`flynn deployment timeout`"])
+}
+
+fn an_app_that_takes_long_to_listen_is_deployed(cluster: &Cluster) -> Result<()> {
+    let mut app = web_app("one");
+    app[0].1 = "web: sleep 33; exec ./serve\n".to_owned();
+    cluster.push(&cluster.repository("late", &app)?).map(drop)
 }
 
 fn a_release_command_runs_first_and_blocks_the_release_when_it_fails(
@@ -244,6 +252,7 @@ fn a_canary_gets_a_small_share_of_the_requests(cluster: &Cluster) -> Result<()> 
 fn a_deployment_waits_for_the_path_that_a_user_names(cluster: &Cluster) -> Result<()> {
     let procfile = "web: exec python3 -m http.server $PORT\n";
     let repository = cluster.repository("ready", &[("Procfile", procfile)])?;
+    cluster.flynn(&["-a", "ready", "deployment", "timeout", "60"])?;
     cluster.push(&repository)?;
     let refused = cluster.flynn_output(&["-a", "ready", "health", "/ready"])?;
     ensure!(!refused.status.success(), "there is no such path");

@@ -1,4 +1,6 @@
-//! Prints a line of progress while a build is silent.
+//! Prints a line of progress while a build or a deployment is silent.
+//!
+//! This also keeps the connection open. A router closes one that is silent for five minutes, which would cancel the deployment.
 
 use std::{future::Future, time::Duration};
 

@@ -156,6 +156,21 @@ impl Pipeline {
         console: &Console,
         over: &CancellationToken,
     ) -> Result<()> {
+        let work = async |console: Console| {
+            self.build_and_release(turn, source, commit, &console, over)
+                .await
+        };
+        with_progress(console, work).await
+    }
+
+    async fn build_and_release(
+        &self,
+        turn: &Turn,
+        source: &Path,
+        commit: Option<&str>,
+        console: &Console,
+        over: &CancellationToken,
+    ) -> Result<()> {
         let app = &turn.app;
         console
             .line(format!("-----> Building {}...", app.name))
@@ -192,8 +207,7 @@ impl Pipeline {
                     .unwrap_or_default(),
                 dockerfile: settings.dockerfile.clone(),
             };
-            let build = async |console: Console| self.runner.build(order, &console, over).await;
-            with_progress(console, build).await?
+            self.runner.build(order, console, over).await?
         };
         if over.is_cancelled() {
             return Err(Error::Stopped { what: "the push" });
@@ -300,8 +314,11 @@ impl Pipeline {
         };
         mention_port(image, console).await;
         let (artifact, settings) = (image.artifact(), Settings::default());
-        self.release(turn, &artifact, &next, &settings, console, over)
-            .await
+        let work = async |console: Console| {
+            self.release(turn, &artifact, &next, &settings, &console, over)
+                .await
+        };
+        with_progress(console, work).await
     }
 
     /// Waits until fewer builds run than the hosts have processors.

@@ -85,6 +85,14 @@ async fn a_release_command_runs_first_and_what_it_writes_is_shown() {
     tiny.answers("version 2 setting None").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_shows_progress_while_the_release_command_is_silent() {
+    let tiny = Tiny::new().await;
+    let silent = "release: sleep 11\nweb: ./server\n";
+    let said = tiny.push_with(&[("Procfile", silent)]).await;
+    said.ok().shows(" s: Running the release command first...)");
+}
+
 #[tokio::test]
 async fn what_an_app_wrote_cannot_command_the_terminal_of_who_pushes() {
     let (console, mut written) = flynn_receive::Console::new();

@@ -230,6 +230,8 @@ pub(crate) enum Command {
     #[command(alias = "alerts")]
     Alert(AlertArgs),
     /// Run a command in a new job of an app, attached to this terminal.
+    ///
+    /// The job may use 1 GiB of memory and 100 MiB of disk, or as much as web if that is more.
     Run(RunArgs),
     /// Run a command in a job that is up; a shell if it is left out.
     Exec {

@@ -1,6 +1,11 @@
 //! ps, log, run, kill.
 
-use std::process::ExitCode;
+use std::{
+    convert::Infallible,
+    process::ExitCode,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use anyhow::{Result, bail};
 use flynn_discovery::{
@@ -9,7 +14,11 @@ use flynn_discovery::{
 };
 use flynn_sched::{Bytes, JobUsage, remote::log_drain::LogDrain};
 use futures::TryStreamExt as _;
-use tokio::io::{stderr, stdout};
+use tokio::{
+    io::{AsyncWrite, stderr, stdout},
+    sync::Mutex,
+    time::sleep,
+};
 
 use super::{
     args::{RunArgs, log::LogArgs},
@@ -22,7 +31,7 @@ use crate::{
         Client, LogQuery,
         attach::{self, FromJob},
     },
-    model::{App, Env, Job, JobState, NewExec, NewJob, Time},
+    model::{App, Env, Job, JobState, Limits, NewExec, NewJob, ProcessResources, Release, Time},
 };
 
 pub(super) async fn list(
@@ -155,6 +164,7 @@ pub(super) async fn run(context: &Context, args: RunArgs) -> Result<ExitCode> {
     let release = release(&client, &app, args.release.as_deref()).await?;
     let launcher = std::iter::once(NewJob::LAUNCHER.to_owned());
     let job = NewJob {
+        resources: raised_limits(&release),
         release: release.id,
         release_env: true,
         args: launcher.chain(args.command).collect(),
@@ -167,6 +177,23 @@ pub(super) async fn run(context: &Context, args: RunArgs) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     attached(&client, &app, job).await
+}
+
+/// The limits of memory and disk that `web` has above the defaults. A console or a task loads the same code as `web`.
+fn raised_limits(release: &Release) -> Option<ProcessResources> {
+    let web = &release.processes.get("web")?.resources;
+    let mut default = ProcessResources::default();
+    default.fill_defaults();
+    let raised = |own: Option<Limits>, default: Option<Limits>| {
+        let (request, limit) = (None, own?.limit);
+        (limit > default?.limit).then_some(Limits { request, limit })
+    };
+    let raised = ProcessResources {
+        memory: raised(web.memory, default.memory),
+        temp_disk: raised(web.temp_disk, default.temp_disk),
+        ..ProcessResources::default()
+    };
+    (raised != ProcessResources::default()).then_some(raised)
 }
 
 /// Runs a job that is lent our standard streams, and our terminal if there is one; the exit status is that of the job.
@@ -227,10 +254,14 @@ fn terminal_env(has_terminal: bool) -> Env {
 
 /// Lends our standard streams to a command elsewhere, until it ends with its exit status.
 async fn attach_stdio(connection: Upgraded, app: &str) -> Result<ExitCode> {
-    let (mut reader, mut writer) = tokio::io::split(connection);
+    let (mut reader, writer) = tokio::io::split(connection);
+    let (writer, is_waiting) = (Mutex::new(writer), AtomicBool::new(false));
     let output = async {
         loop {
-            match attach::read(&mut reader).await? {
+            is_waiting.store(true, Ordering::Relaxed);
+            let next = attach::read(&mut reader).await?;
+            is_waiting.store(false, Ordering::Relaxed);
+            match next {
                 Some(FromJob::Stdout(bytes)) => write(stdout(), &bytes).await?,
                 Some(FromJob::Stderr(bytes)) => write(stderr(), &bytes).await?,
                 Some(FromJob::Exit(status)) => {
@@ -249,9 +280,30 @@ async fn attach_stdio(connection: Upgraded, app: &str) -> Result<ExitCode> {
             Input::Signal(number) => attach::signal(number),
             Input::Resize(rows, columns) => attach::resize(rows, columns),
         };
-        write(&mut writer, &frame).await
+        write(&mut *writer.lock().await, &frame).await
     };
-    lend(output, send).await
+    tokio::select! {
+        ended = lend(output, send) => ended,
+        never = keep_open(&writer, &is_waiting) => match never {},
+    }
+}
+
+/// Sends the terminal's size each minute, because routers close a silent connection. A job without a terminal ignores it.
+///
+/// It sends only while we wait for output. Otherwise the job may have ended, and a write would reset the connection before the
+/// rest of the output has arrived.
+async fn keep_open(
+    writer: &Mutex<impl AsyncWrite + Send + Unpin>,
+    is_waiting: &AtomicBool,
+) -> Infallible {
+    loop {
+        sleep(Duration::from_secs(60)).await;
+        if is_waiting.load(Ordering::Relaxed) {
+            let (rows, columns) = terminal_size().unwrap_or_default();
+            // The output tells of a broken connection.
+            let _ = write(&mut *writer.lock().await, &attach::resize(rows, columns)).await;
+        }
+    }
 }
 
 /// The best shell that there is.
@@ -260,3 +312,20 @@ const SHELL: [&str; 3] = [
     "-c",
     "if command -v bash >/dev/null; then exec bash; else exec sh; fi",
 ];
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_frame_is_sent_each_minute_while_output_is_waited_for() {
+        for (is_waiting, frames) in [(true, 5), (false, 0)] {
+            let (writer, is_waiting) = (Mutex::new(Vec::new()), AtomicBool::new(is_waiting));
+            let _ = timeout(Duration::from_secs(330), keep_open(&writer, &is_waiting)).await;
+            let sent = writer.into_inner();
+            assert_eq!(sent.len(), frames * attach::resize(0, 0).len());
+        }
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use flynn_sched::Bytes;
 
 use super::{
@@ -33,7 +33,10 @@ pub(super) async fn run(
                     ..ProcessType::default()
                 });
             }
-            let resources = &mut process_of(release, &process_type)?.resources;
+            let process = process_of(release, &process_type).map_err(|error| {
+                anyhow!("{error}. Until a process type is deployed, set its limits in flynn.toml, under [limit.{process_type}]")
+            })?;
+            let resources = &mut process.resources;
             for (kind, limit) in &limits {
                 let slot = (kind.slot)(resources).get_or_insert_default();
                 slot.limit = Some(*limit);

@@ -234,6 +234,20 @@ async fn limits_are_shown_and_set_in_a_new_release() {
     let unknown = user.flynn("-a blog limit set wbe memory=1G").await;
     let said = String::from_utf8(unknown.stderr).unwrap();
     assert!(said.contains("the app has no process type wbe"), "{said}");
+    assert!(said.contains("flynn.toml, under [limit.wbe]"), "{said}");
+}
+
+#[tokio::test]
+async fn a_one_off_job_gets_the_limits_of_web_that_are_above_the_defaults() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    world.blog(0).await;
+    user.says("-a blog limit set web memory=2G disk=50M").await;
+    user.says("-a blog run -d sleep").await;
+    let state = world.cluster.snapshot().await.unwrap();
+    let limit = state.groups().next().unwrap().spec.limit;
+    assert_eq!((limit.memory_bytes, limit.disk_bytes), (2 << 30, 100 << 20));
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use flynn_sched::{
     ClusterState, GroupStatus, Job, Phase,
     placement::{HostState, Need, Obstacle, obstacle},
+    spec::CheckKind,
 };
 
 use crate::{
@@ -43,6 +44,8 @@ pub(crate) struct TypeState {
     pub per_count: u32,
     /// Are they to listen on a port?
     pub has_port: bool,
+    /// Are they to answer a request for a path?
+    pub has_health_path: bool,
     /// What went wrong with them.
     pub failures: Vec<JobFailure>,
     /// Why one of them cannot be placed.
@@ -56,6 +59,7 @@ impl Default for TypeState {
             live: 0,
             per_count: 1,
             has_port: false,
+            has_health_path: false,
             failures: Vec::new(),
             blocked: None,
         }
@@ -115,6 +119,9 @@ fn types(
         let described = state.group(&group);
         let spec = described.map(|group| &group.spec);
         seen.has_port = spec.is_some_and(|spec| !spec.ports.is_empty());
+        let ports = spec.iter().flat_map(|spec| &spec.ports);
+        let mut checks = ports.filter_map(|port| port.service.as_ref()?.check.as_ref());
+        seen.has_health_path = checks.any(|check| check.kind != CheckKind::Tcp);
         if process.omni {
             let is_barred = |host: &&HostState| {
                 let found = described.and_then(|group| obstacle(host, &Need::of(group)));

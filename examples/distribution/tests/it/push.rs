@@ -258,7 +258,10 @@ fn a_deployment_waits_for_the_path_that_a_user_names(cluster: &Cluster) -> Resul
     ensure!(!refused.status.success(), "there is no such path");
     says(
         &String::from_utf8_lossy(&refused.stderr),
-        &["`web` never answered GET /ready with status 200 on port"],
+        &[
+            "`web` never answered GET /ready with status 200 on port",
+            "with an IP address as Host",
+        ],
     )?;
     cluster.commit(&repository, &[("ready", "yes\n")])?;
     cluster.push(&repository)?;

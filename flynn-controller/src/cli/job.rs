@@ -1,11 +1,6 @@
 //! ps, log, run, kill.
 
-use std::{
-    convert::Infallible,
-    process::ExitCode,
-    sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
-};
+use std::{convert::Infallible, process::ExitCode, time::Duration};
 
 use anyhow::{Result, bail};
 use flynn_discovery::{
@@ -16,8 +11,8 @@ use flynn_sched::{Bytes, JobUsage, remote::log_drain::LogDrain};
 use futures::TryStreamExt as _;
 use tokio::{
     io::{AsyncWrite, stderr, stdout},
-    sync::Mutex,
-    time::sleep,
+    sync::{Mutex, watch},
+    time::timeout,
 };
 
 use super::{
@@ -255,12 +250,12 @@ fn terminal_env(has_terminal: bool) -> Env {
 /// Lends our standard streams to a command elsewhere, until it ends with its exit status.
 async fn attach_stdio(connection: Upgraded, app: &str) -> Result<ExitCode> {
     let (mut reader, writer) = tokio::io::split(connection);
-    let (writer, is_waiting) = (Mutex::new(writer), AtomicBool::new(false));
+    let (writer, is_waiting) = (Mutex::new(writer), watch::Sender::new(false));
     let output = async {
         loop {
-            is_waiting.store(true, Ordering::Relaxed);
+            is_waiting.send_replace(true);
             let next = attach::read(&mut reader).await?;
-            is_waiting.store(false, Ordering::Relaxed);
+            is_waiting.send_replace(false);
             match next {
                 Some(FromJob::Stdout(bytes)) => write(stdout(), &bytes).await?,
                 Some(FromJob::Stderr(bytes)) => write(stderr(), &bytes).await?,
@@ -288,17 +283,18 @@ async fn attach_stdio(connection: Upgraded, app: &str) -> Result<ExitCode> {
     }
 }
 
-/// Sends the terminal's size each minute, because routers close a silent connection. A job without a terminal ignores it.
+/// Sends the terminal's size after each minute of waiting for output, because routers close a silent connection. A job without a
+/// terminal ignores it.
 ///
-/// It sends only while we wait for output. Otherwise the job may have ended, and a write would reset the connection before the
-/// rest of the output has arrived.
+/// While output flows, the job may have ended already. A write would then reset the connection before the rest has arrived.
 async fn keep_open(
     writer: &Mutex<impl AsyncWrite + Send + Unpin>,
-    is_waiting: &AtomicBool,
+    is_waiting: &watch::Sender<bool>,
 ) -> Infallible {
+    let mut is_waiting = is_waiting.subscribe();
     loop {
-        sleep(Duration::from_secs(60)).await;
-        if is_waiting.load(Ordering::Relaxed) {
+        let changed = timeout(Duration::from_secs(60), is_waiting.changed()).await;
+        if changed.is_err() && *is_waiting.borrow() {
             let (rows, columns) = terminal_size().unwrap_or_default();
             // The output tells of a broken connection.
             let _ = write(&mut *writer.lock().await, &attach::resize(rows, columns)).await;
@@ -315,15 +311,26 @@ const SHELL: [&str; 3] = [
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::timeout;
+    use tokio::time::sleep;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_frame_is_sent_each_minute_while_output_is_waited_for() {
-        for (is_waiting, frames) in [(true, 5), (false, 0)] {
-            let (writer, is_waiting) = (Mutex::new(Vec::new()), AtomicBool::new(is_waiting));
-            let _ = timeout(Duration::from_secs(330), keep_open(&writer, &is_waiting)).await;
+    async fn a_frame_is_sent_only_after_a_minute_of_waiting_for_output() {
+        for (waits, seconds_between_output, frames) in
+            [(true, 330, 5), (true, 1, 0), (false, 330, 0)]
+        {
+            let (writer, is_waiting) = (Mutex::new(Vec::new()), watch::Sender::new(false));
+            let output = async {
+                for _ in 0..330 / seconds_between_output {
+                    is_waiting.send_replace(waits);
+                    sleep(Duration::from_secs(seconds_between_output)).await;
+                }
+            };
+            tokio::select! {
+                () = output => {}
+                never = keep_open(&writer, &is_waiting) => match never {},
+            }
             let sent = writer.into_inner();
             assert_eq!(sent.len(), frames * attach::resize(0, 0).len());
         }

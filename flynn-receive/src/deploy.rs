@@ -145,11 +145,6 @@ impl Deployer {
             ..NewDeployment::of(&release.id).based_on(current.map(|current| &*current.id))
         };
         let output = self.output(app, release).await;
-        if output.is_some() {
-            console
-                .line("-----> Running the release command first...")
-                .await;
-        }
         let begun = self.controller.create_deployment(&app.id, &new);
         let deployment = match begun.await {
             Ok(deployment) => deployment,
@@ -168,6 +163,11 @@ impl Deployer {
                     "-----> One new job gets {} % of the requests for {} s, then the others follow...",
                     canary.percent, canary.seconds
                 ))
+                .await;
+        }
+        if output.is_some() {
+            console
+                .line("-----> Running the release command first...")
                 .await;
         }
         tokio::select! {
@@ -234,7 +234,8 @@ impl Deployer {
         if deployment.finished_at.is_some() {
             return Ok(());
         }
-        let mut is_command_over = output.is_none();
+        let has_command = output.is_some();
+        let mut is_command_over = !has_command;
         let mut output = output.unwrap_or_else(|| stream::empty().boxed()).fuse();
         let mut output_lines = 0;
         let mut told = HashSet::new();
@@ -263,6 +264,12 @@ impl Deployer {
                 if !log.is_empty() {
                     event.last_lines.clear();
                 }
+            }
+            // Lines of progress name the last step, which is no longer the command.
+            let next_step = "-----> Starting the new jobs...";
+            let is_other_job = !is_command && !event.job_type.is_empty();
+            if has_command && is_other_job && told.insert(next_step.to_owned()) {
+                console.line(next_step).await;
             }
             if let Some(line) = describe(&event)
                 && told.insert(line.clone())

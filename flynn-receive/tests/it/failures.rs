@@ -81,7 +81,12 @@ async fn a_release_command_runs_first_and_what_it_writes_is_shown() {
         .await;
     let lines = said.ok().remote();
     let position = |text: &str| lines.iter().position(|line| line.trim() == text).unwrap();
-    assert!(position("| migrated to 2") < position("web job starting"));
+    let order = [
+        "| migrated to 2",
+        "-----> Starting the new jobs...",
+        "web job starting",
+    ];
+    assert!(order.map(position).is_sorted(), "{lines:#?}");
     tiny.answers("version 2 setting None").await;
 }
 

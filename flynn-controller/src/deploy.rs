@@ -248,14 +248,14 @@ impl Rollout {
             for failure in &state.failures {
                 if failure.is_never_ready {
                     let cause = failure.cause.as_deref().unwrap_or("does not answer");
-                    let and_answer = match state.has_health_path {
+                    let check = match state.has_health_path {
                         true => {
-                            ", and answer within 2 s, over plain HTTP and with an IP address as Host"
+                            " The check uses plain HTTP, sends an IP address as Host, and waits 2 s."
                         }
                         false => "",
                     };
                     let reason = format!(
-                        "`{name}` {cause}. Make it listen on 0.0.0.0, on the port in $PORT{and_answer}. If it needs more time, raise `flynn deployment timeout` and push a new commit. {}",
+                        "`{name}` {cause}. Make it listen on 0.0.0.0, on the port in $PORT.{check} If it needs more time, raise `flynn deployment timeout` and push a new commit. {}",
                         plan.outlook()
                     );
                     return Some(Action::fail(reason, name));

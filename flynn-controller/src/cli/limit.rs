@@ -34,7 +34,7 @@ pub(super) async fn run(
                 });
             }
             let process = process_of(release, &process_type).map_err(|error| {
-                anyhow!("{error}. Until a process type is deployed, set its limits in flynn.toml, under [limit.{process_type}]")
+                anyhow!("{error}. If {process_type} is new, set its limits in flynn.toml, under [limit.{process_type}]")
             })?;
             let resources = &mut process.resources;
             for (kind, limit) in &limits {

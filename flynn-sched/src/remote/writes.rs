@@ -144,11 +144,7 @@ impl Writer<'_> {
                 self.touch_group(group);
             }
             Change::Note { group, status } => {
-                let key = CellKey::Group(group.clone());
-                if !matches!(self.writes.ops.get(&key), Some(Some(_))) {
-                    let compares = &mut self.writes.compares;
-                    compares.entry(key).or_insert(Condition::Present);
-                }
+                self.expect_not_removed(group);
                 self.guard(group);
                 let note = CellKey::Note(group.clone());
                 if **status == GroupStatus::default() {
@@ -221,9 +217,7 @@ impl Writer<'_> {
         }
         self.touch_placements(&job.host, &job.group);
         if self.after.group(&job.group).is_some() {
-            let key = CellKey::Group(job.group.clone());
-            let compares = &mut self.writes.compares;
-            compares.entry(key).or_insert(Condition::Present);
+            self.expect_not_removed(&job.group);
         }
         let (host, id) = (job.host.clone(), job.id.clone());
         self.writes.delete(CellKey::Job(host.clone(), id.clone()));
@@ -294,6 +288,15 @@ impl Writer<'_> {
     fn expect_group(&mut self, group: &GroupId) {
         self.expect(CellKey::Group(group.clone()));
         self.expect(CellKey::GroupSeq(group.clone()));
+    }
+
+    /// No other commit has removed the group. A group that this commit creates is not compared.
+    fn expect_not_removed(&mut self, group: &GroupId) {
+        let key = CellKey::Group(group.clone());
+        if self.mirror.version(&key).is_some() {
+            let compares = &mut self.writes.compares;
+            compares.entry(key).or_insert(Condition::Present);
+        }
     }
 
     /// The key is as the mirror has it.

@@ -187,30 +187,43 @@ async fn take<C: Cluster + HostLink>(
     }
 }
 
+/// Takes the steps on a stored cell and on a local one. Both must answer the same and look the same, and so must an observer
+/// that comes late and reads everything at once.
+#[tokio::main(flavor = "current_thread", start_paused = true)]
+async fn compare(steps: &[Step]) {
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let stored =
+        DiscoveryCluster::new(Arc::clone(&backend)).with_lease_ttl(Duration::from_secs(600));
+    let local = LocalCluster::new(Arc::new(ManualClock::at(1)));
+    let (mut stored_members, mut local_members) = (BTreeMap::new(), BTreeMap::new());
+    for step in std::iter::once(&Step::Join(0)).chain(steps) {
+        let there = take(&stored, &mut stored_members, step).await;
+        let here = take(&local, &mut local_members, step).await;
+        assert_eq!(there, here, "{step:?}");
+        let there = stored.snapshot().await.unwrap();
+        assert_eq!(visible(&there), visible(&local.state()), "{step:?}");
+    }
+    let late = DiscoveryCluster::new(backend).snapshot().await.unwrap();
+    assert_eq!(visible(&late), visible(&local.state()));
+}
+
+#[test]
+fn one_transaction_creates_a_group_and_removes_a_job_of_it() {
+    let (put, remove) = (Draft::Put(0), Draft::Remove(9));
+    for drafts in [[put.clone(), remove.clone()], [remove, put]] {
+        compare(&[
+            Step::Commit(vec![Draft::Start(9, 0, 0, 0)], false),
+            Step::Leave(0),
+            Step::Commit(drafts.to_vec(), false),
+        ]);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
-    /// Whatever is done to a stored cell and to a local one: both answer the same and look the same, and so does an
-    /// observer that comes late and reads everything at once.
     #[test]
     fn a_stored_cell_is_what_a_local_one_is(steps in prop::collection::vec(any_step(), 1..40)) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        runtime.block_on(async {
-            let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-            let stored = DiscoveryCluster::new(Arc::clone(&backend))
-                .with_lease_ttl(Duration::from_secs(600));
-            let local = LocalCluster::new(Arc::new(ManualClock::at(1)));
-            let (mut stored_members, mut local_members) = (BTreeMap::new(), BTreeMap::new());
-            for step in std::iter::once(&Step::Join(0)).chain(&steps) {
-                let there = take(&stored, &mut stored_members, step).await;
-                let here = take(&local, &mut local_members, step).await;
-                prop_assert_eq!(there, here, "{:?}", step);
-                let there = stored.snapshot().await.unwrap();
-                prop_assert_eq!(visible(&there), visible(&local.state()), "{:?}", step);
-            }
-            let late = DiscoveryCluster::new(backend).snapshot().await.unwrap();
-            prop_assert_eq!(visible(&late), visible(&local.state()));
-            Ok(())
-        })?;
+        compare(&steps);
     }
 }

@@ -34,7 +34,12 @@ impl DiscoveryCluster {
                     let removes = |change: &Change| matches!(change, Change::Remove(_));
                     has_removed |= part.accepted.iter().any(removes);
                     let mut decided = mem::take(&mut part.state);
+                    let has_effect = part.has_effect;
                     pending.carried_out(part, revision);
+                    if !has_effect {
+                        // The revision is that of the store's last change, which may be outside the cell.
+                        continue;
+                    }
                     mirror = match self.mirror_at(revision.0).await {
                         Ok(mirror) => mirror,
                         // It is done; only this handle has not seen it yet.

@@ -30,6 +30,8 @@ pub(super) struct Pending {
 pub(super) struct Part {
     pub(super) compares: Vec<Compare>,
     pub(super) ops: Vec<Op>,
+    /// Will it change a key, so that the mirror hears of it?
+    pub(super) has_effect: bool,
     pub(super) accepted: Vec<Change>,
     /// The state after it.
     pub(super) state: ClusterState,
@@ -56,8 +58,8 @@ impl Pending {
     ///
     /// # Errors
     ///
-    /// As [`ClusterState::apply`]; [`Error::Invalid`] for a transaction that is to be applied all or nothing and is too
-    /// large for that.
+    /// As [`ClusterState::apply`]; [`Error::Invalid`] for a change that is too large for the store, or a transaction that
+    /// is too large to be applied all or nothing.
     pub(super) fn next(&mut self, mirror: &Mirror, most: usize) -> Result<Option<Part>> {
         while self.done < self.transaction.changes.len() {
             let part = self.decide(mirror, most)?;
@@ -89,23 +91,26 @@ impl Pending {
             };
             let applied = mirror.state.apply(&asked)?;
             let writes = Writes::of(mirror, &asked, &applied)?;
-            if !writes.fits(&self.limits) && is_whole {
+            let Some((compares, ops)) = writes.for_store(&self.limits)? else {
+                if count > 1 && !is_whole {
+                    count /= 2;
+                    continue;
+                }
+                let why = match count {
+                    1 => "too large for the store; make the job's description smaller",
+                    _ => "too large to be applied all or nothing; split it or make it incremental",
+                };
                 return Err(Error::Invalid {
                     what: format!("transaction of {count} changes"),
-                    why: "too large to be applied all or nothing; split it or make it incremental"
-                        .to_owned(),
+                    why: why.to_owned(),
                 });
-            }
-            if !writes.fits(&self.limits) && count > 1 {
-                count /= 2;
-                continue;
-            }
-            let (compares, ops) = writes.for_store()?;
+            };
             let earlier = &asked.changes[..self.guards.len()];
             let refused = applied.refused.into_iter();
             return Ok(Part {
                 compares,
                 ops,
+                has_effect: writes.has_effect(mirror),
                 accepted: applied.accepted,
                 state: applied.state,
                 refused: refused.filter(|no| !earlier.contains(&no.change)).collect(),

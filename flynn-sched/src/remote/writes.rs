@@ -62,10 +62,13 @@ impl Writes {
         Ok(writer.writes)
     }
 
-    /// Is it small enough for the store, and does it not delay other writers?
-    pub(super) fn fits(&self, limits: &Limits) -> bool {
-        // Every store takes the keys of so many ops beside the largest values.
-        self.compares.len() + self.ops.len() <= limits.ops && self.bytes <= MAX_BYTES
+    /// Does it change a key? It does not if it only deletes keys that the mirror lacks.
+    pub(super) fn has_effect(&self, mirror: &Mirror) -> bool {
+        self.ops.iter().any(|(key, value)| match key {
+            _ if value.is_some() => true,
+            CellKey::Note(group) => mirror.state.group_status(group).is_some(),
+            key => mirror.version(key).is_some(),
+        })
     }
 
     /// The groups whose versions it changes.
@@ -76,8 +79,11 @@ impl Writes {
         })
     }
 
-    /// As the store wants it.
-    pub(super) fn for_store(&self) -> Result<(Vec<Compare>, Vec<Op>)> {
+    /// As the store wants it. `None` if it is too large for the store, or would delay other writers.
+    pub(super) fn for_store(&self, limits: &Limits) -> Result<Option<(Vec<Compare>, Vec<Op>)>> {
+        if self.compares.len() + self.ops.len() > limits.ops || self.bytes > MAX_BYTES {
+            return Ok(None);
+        }
         let compare = |(key, condition): (&CellKey, &Condition)| {
             let (key, condition) = (key.key()?, *condition);
             Ok(Compare { key, condition })
@@ -89,9 +95,10 @@ impl Writes {
                 None => Op::delete(key),
             })
         };
-        let compares: Result<_> = self.compares.iter().map(compare).collect();
-        let ops: Result<_> = self.ops.iter().map(op).collect();
-        Ok((compares?, ops?))
+        let compares: Vec<_> = self.compares.iter().map(compare).collect::<Result<_>>()?;
+        let ops: Vec<_> = self.ops.iter().map(op).collect::<Result<_>>()?;
+        let fits = limits.check(&compares, &ops).is_ok();
+        Ok(fits.then_some((compares, ops)))
     }
 
     fn put_bytes(&mut self, key: CellKey, value: Bytes) {

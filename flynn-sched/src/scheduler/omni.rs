@@ -93,7 +93,8 @@ pub(super) fn schedule(
             }
             continue;
         }
-        if !spot.old.is_empty() {
+        // Replacing jobs that are not up costs no availability.
+        if spot.old.iter().any(|job| job.status.phase == Phase::Up) {
             if replaceable == 0 {
                 continue;
             }

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use flynn_sched::{
-    ClusterState, Group, GroupKind, Host, Namespace, Scheduler, Transaction,
+    Cluster as _, ClusterState, Group, GroupKind, Host, HostLink as _, LocalCluster, Namespace,
+    Phase, Scheduler, Transaction,
+    clock::ManualClock,
     host::Named,
     quota::Quota,
     scheduler::{Agenda, BatchScheduler, RebalanceScheduler, SeededIds, ServiceScheduler},
@@ -11,7 +13,7 @@ use flynn_sched::{
 };
 use proptest::prelude::*;
 
-use crate::fixture::{group, group_id, host, host_id, phase};
+use crate::fixture::{group, group_id, host, host_id, job, job_id, phase, spec};
 
 const HOSTS: usize = 5;
 const GROUPS: usize = 5;
@@ -133,13 +135,7 @@ impl World {
                 return;
             }
             Event::Report(n, what) => {
-                let phase = phase(
-                    [
-                        flynn_sched::Phase::Up,
-                        flynn_sched::Phase::Done,
-                        flynn_sched::Phase::Crashed,
-                    ][usize::from(what)],
-                );
+                let phase = phase([Phase::Up, Phase::Done, Phase::Crashed][usize::from(what)]);
                 let live = |job: &&Arc<flynn_sched::Job>| !job.status.phase.is_final();
                 let jobs: Vec<_> = self.state.jobs().filter(live).cloned().collect();
                 if let Some(job) = jobs.get(n % jobs.len().max(1)) {
@@ -152,7 +148,7 @@ impl World {
             Event::Stopped => {
                 let stopping: Vec<_> = self.stopping().cloned().collect();
                 for job in stopping {
-                    let done = phase(flynn_sched::Phase::Done);
+                    let done = phase(Phase::Done);
                     self.state = self.state.reported(&job.host, vec![(job.id.clone(), done)]);
                 }
                 return;
@@ -228,4 +224,28 @@ proptest! {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn an_omni_group_is_replaced_first_where_its_job_keeps_restarting() {
+    let cell = LocalCluster::new(Arc::new(ManualClock::at(1)));
+    let changed = group("g", GroupKind::Omni { per_host: 1 }, 11);
+    let changed = Transaction::default().put_group(changed);
+    cell.commit(changed).await.unwrap();
+    let mut members = Vec::new();
+    for (id, is) in [("a", Phase::Up), ("b", Phase::Restarting), ("c", Phase::Up)] {
+        members.push(cell.join(host(id, 1000)).await.unwrap());
+        let old = Transaction::on(&cell.state()).start(job(id, "g", id, 10));
+        cell.commit(old).await.unwrap();
+        let status = vec![(job_id(id), phase(is))];
+        cell.report(&host_id(id), status).await.unwrap();
+    }
+    let (mut scheduler, mut ids) = (ServiceScheduler::new(), SeededIds::new(1));
+    for proposed in Agenda::default().round(&mut scheduler, &cell.state(), 60_000, &mut ids) {
+        cell.commit(proposed).await.unwrap();
+    }
+    let state = cell.state();
+    let new = state.jobs().filter(|job| job.spec == spec(11));
+    let hosts: Vec<_> = new.map(|job| job.host.as_str()).collect();
+    assert_eq!(hosts, ["b"]);
 }

@@ -31,7 +31,7 @@ use serde_json::json;
 
 use crate::fixture::{group, group_id, host, host_id, job, job_id, memory, phase, until};
 
-/// A backend that a host cannot reach for a while.
+/// A backend with the least limits, which a host cannot reach for a while.
 #[derive(Debug)]
 struct CutOff {
     backend: Arc<dyn Backend>,
@@ -57,7 +57,7 @@ impl Backend for CutOff {
     }
 
     fn limits(&self) -> Limits {
-        self.backend.limits()
+        Limits::LEAST
     }
 
     async fn get(&self, key: &Key) -> flynn_discovery::Result<Option<Entry>> {
@@ -76,6 +76,7 @@ impl Backend for CutOff {
         ops: Vec<Op>,
     ) -> flynn_discovery::Result<Revision> {
         self.check()?;
+        self.limits().check(&compares, &ops)?;
         self.backend.commit(compares, ops).await
     }
 
@@ -428,6 +429,35 @@ async fn a_large_transaction_is_split_and_still_applied_whole() {
     let committed = cell.commit(transaction).await.unwrap();
     assert_eq!(committed.refused, vec![]);
     assert_eq!(committed.state.jobs().count(), 9000);
+}
+
+#[tokio::test]
+async fn a_transaction_is_split_by_the_bytes_that_the_store_takes() {
+    let cell = DiscoveryCluster::new(Arc::new(CutOff {
+        backend: Arc::new(MemoryBackend::new()),
+        is_cut: AtomicBool::new(false),
+    }));
+    let transaction = (0..10).fold(Transaction::default(), |transaction, n| {
+        let mut large = group(&format!("g{n}"), GroupKind::Service { count: 1 }, 1);
+        Arc::make_mut(&mut large.spec).args = vec!["x".repeat(95 << 10)];
+        transaction.put_group(large)
+    });
+    let committed = cell.commit(transaction).await.unwrap();
+    assert_eq!(committed.state.groups().count(), 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn removing_what_is_gone_does_not_wait_for_changes_outside_the_cell() {
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let cell = DiscoveryCluster::new(Arc::clone(&backend));
+    let state = cell.snapshot().await.unwrap();
+    let other = Op::put(Key::parse("other").unwrap(), "value");
+    backend.commit(Vec::new(), vec![other]).await.unwrap();
+    let began = tokio::time::Instant::now();
+    let removal = |state: &ClusterState| Transaction::on(state).remove_group(group_id("gone"));
+    let state = cell.commit(removal(&state)).await.unwrap().state;
+    cell.commit(removal(&state)).await.unwrap();
+    assert_eq!(began.elapsed(), Duration::ZERO);
 }
 
 #[tokio::test]

@@ -163,15 +163,20 @@ fn can_share(addr: IpAddr, port: u16) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU16, Ordering};
+
     use super::*;
 
     fn job(id: &str) -> JobId {
         JobId::parse(id).unwrap()
     }
 
+    /// With ports of its own: tests run at the same time, and looking at a port takes it for a moment.
     fn allocator() -> PortAllocator {
+        static NEXT: AtomicU16 = AtomicU16::new(0);
         let addr = IpAddr::from([127, 0, 0, 1]);
-        PortAllocator::new(addr, default_range(addr), "h")
+        let first = default_range(addr).start() + NEXT.fetch_add(20, Ordering::Relaxed);
+        PortAllocator::new(addr, first..=first + 19, "h")
     }
 
     #[test]

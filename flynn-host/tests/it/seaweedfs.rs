@@ -6,7 +6,7 @@ use std::{
     process::{Child, Command, Stdio},
     sync::{
         OnceLock,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicU16, AtomicU32, Ordering},
     },
     thread::sleep,
     time::Duration,
@@ -64,15 +64,10 @@ impl Server {
             "actions": ["Read", "Write", "List"]});
         let config = json!({"identities": [identity]});
         fs::write(dir.join("s3.json"), config.to_string()).unwrap();
-        let free: Vec<_> = PORTS
-            .iter()
-            .map(|_| TcpListener::bind("127.0.0.1:0").unwrap())
-            .collect();
-        let ports: Vec<u16> = free
-            .iter()
-            .map(|it| it.local_addr().unwrap().port())
-            .collect();
-        drop(free);
+        // Below the ports of jobs, and those that the system gives to whoever asks for any: it binds them seconds later.
+        let ports = std::iter::repeat_with(|| NEXT_PORT.fetch_add(1, Ordering::Relaxed));
+        let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
+        let ports: Vec<u16> = ports.filter(is_free).take(PORTS.len()).collect();
         let args = PORTS
             .iter()
             .zip(&ports)
@@ -128,3 +123,5 @@ const SERVE: &str = "weed server -dir=$0 -ip=127.0.0.1 -s3 -s3.config=$0/s3.json
     -volume.minFreeSpace=0 -master.telemetry=false \"$@\" >$0/log 2>&1 & read -r end; kill $!; wait; rm -rf \"$0\"";
 /// Together a minute.
 const TRIES: u32 = 600;
+
+static NEXT_PORT: AtomicU16 = AtomicU16::new(7_000);

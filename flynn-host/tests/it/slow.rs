@@ -1,9 +1,8 @@
 //! What does not end in time: nobody waits for it who need not, and it is seen to.
 
 use std::{
-    fs::{self, Permissions},
+    fs,
     io::ErrorKind,
-    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -46,8 +45,10 @@ impl Hanging {
              if [ -e {0}/$verb ]; then echo > {0}/hangs; sleep 1000; fi;; esac; done\nexec runc \"$@\"\n",
             dir.path().display()
         );
-        fs::write(&program, script).unwrap();
-        fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
+        // Not written by this process: a child that another thread forks would keep the file open, and it could not be run.
+        let mut write = std::process::Command::new("sh");
+        write.args(["-c", r#"printf %s "$1" >"$0" && chmod 755 "$0""#]);
+        assert!(write.arg(&program).arg(script).status().unwrap().success());
         let oci = Oci::find(&program.to_string_lossy(), Vec::new());
         let oci = oci.map_err(|e| Skip::new("runc", e.to_string()))?;
         Ok(Self { dir, oci })

@@ -7,6 +7,7 @@ use std::{
     net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    sync::atomic::{AtomicU16, Ordering},
 };
 
 /// A line as a receiver understood it.
@@ -104,7 +105,7 @@ impl SyslogServer {
             .current_dir(dir.path())
             .stdin(Stdio::null());
         Self {
-            addr: TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap(),
+            addr: unused_addr(ip),
             dir,
             command,
             child: None,
@@ -220,4 +221,12 @@ fn dirs_in(dir: &Path) -> Vec<PathBuf> {
         .map(|it| it.path())
         .filter(|it| it.is_dir())
         .collect()
+}
+
+/// With a port that the system gives to nobody: it must stay free while the server is down.
+fn unused_addr(ip: &str) -> SocketAddr {
+    static NEXT: AtomicU16 = AtomicU16::new(8_200);
+    let mut ports = (0..500).map(|_| NEXT.fetch_add(1, Ordering::Relaxed));
+    let listener = ports.find_map(|port| TcpListener::bind((ip, port)).ok());
+    listener.unwrap().local_addr().unwrap()
 }

@@ -66,6 +66,11 @@ pub trait ImageStore: fmt::Debug + Send + Sync + 'static {
         ))
     }
 
+    /// The disk is almost full: deletes all cached files but those of `needed`. Returns whether anything was deleted.
+    async fn make_room(&self, _needed: &[Artifact]) -> bool {
+        false
+    }
+
     /// Removes the leftovers of an interrupted daemon. Called once, before anything is prepared.
     async fn clear_up(&self) {}
 }

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use flynn_sched::{Job, JobId, JobStatus};
+use flynn_sched::{Job, JobId, JobStatus, spec::Partition};
 
 pub(crate) use event::{Command, Event, Failure, FailureKind, Now, Options, Survivor};
 
@@ -324,15 +324,32 @@ impl Supervisor {
         if !self.may_start || self.is_closing {
             return;
         }
-        let mut starting = self.jobs.values().filter(|job| job.is_starting()).count();
-        while starting < MAX_STARTS {
-            let next = self.queue.iter().position(|id| !self.awaits_volume(id));
-            let Some(id) = next.and_then(|next| self.queue.remove(next)) else {
-                return;
-            };
+        while let Some(id) = self.next_to_start().and_then(|at| self.queue.remove(at)) {
             self.update(&id, None, now, out, JobState::begin);
-            starting += 1;
         }
+    }
+
+    /// The position in the queue of the first job that may start now.
+    ///
+    /// A fetch can take minutes. So the platform's own jobs are counted apart, and jobs that wait for the same files get only half
+    /// of the starts.
+    fn next_to_start(&self) -> Option<usize> {
+        let is_system = |job: &JobState| job.job.spec.partition == Partition::System;
+        let starting: Vec<_> = self.jobs.values().filter(|job| job.is_starting()).collect();
+        let has_turn = |queued: &JobState| {
+            let rivals = starting
+                .iter()
+                .filter(|job| is_system(job) == is_system(queued));
+            let artifacts = &queued.job.spec.artifacts;
+            let fetching = rivals.clone().filter(|job| {
+                job.stage == Stage::Preparing && job.job.spec.artifacts == *artifacts
+            });
+            rivals.count() < MAX_STARTS
+                && (artifacts.is_empty() || fetching.count() < MAX_STARTS / 2)
+        };
+        let may_start =
+            |id: &JobId| self.jobs.get(id).is_none_or(has_turn) && !self.awaits_volume(id);
+        self.queue.iter().position(may_start)
     }
 
     /// Does a stopping job still have one of this job's volumes? The cell does not wait for the jobs of a lost host, so a host that

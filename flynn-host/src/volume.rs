@@ -35,4 +35,11 @@ pub trait VolumeProvider: fmt::Debug + Send + Sync + 'static {
     ///
     /// As [`open`](Self::open).
     async fn find(&self, volume: &Volume) -> Result<Option<PathBuf>>;
+
+    /// Turns the volume `from` into `to`, at once and durably.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::File`](crate::Error::File), also when `to` has content.
+    async fn rename(&self, from: &Volume, to: &Volume) -> Result<()>;
 }

@@ -28,7 +28,7 @@ pub(super) use self::measure::{FULL_SCAN, Quota, Unit, measure};
 use super::{JobView, Jobs, machine::Machine};
 use crate::supervisor::Event;
 
-/// Runs for ever: updates [`Machine::shortage`], and kills jobs during a shortage.
+/// Runs for ever: updates [`Machine::shortage`], and during a shortage empties the cache of artifacts, then kills jobs.
 pub(super) async fn watch(
     dir: PathBuf,
     machine: Arc<Machine>,
@@ -61,12 +61,22 @@ pub(super) async fn watch(
         let rests = fruitless.is_some_and(|(until, then)| {
             began < until && room.lacking_bytes <= then.lacking_bytes / 4 * 5
         });
-        if is_short && !rests {
+        if is_short && !rests && !empty_cache(&machine, &jobs).await {
             let has_found = make_room(&machine, &jobs, &events, room).await;
             fruitless = (!has_found).then(|| (Instant::now() + began.elapsed() * 20, room));
         }
         pause = pause.max(MIN_PAUSE);
     }
+}
+
+/// Deletes the artifacts that no job of this host needs. `false`: there were none.
+async fn empty_cache(machine: &Machine, jobs: &watch::Receiver<Arc<Jobs>>) -> bool {
+    let views = Arc::clone(&jobs.borrow());
+    let active = views.values().filter(|view| !view.is_over());
+    let artifacts = active.flat_map(|view| &view.job.spec.artifacts);
+    let by_checksum: HashMap<_, _> = artifacts.map(|it| (&it.sha256, it)).collect();
+    let needed: Vec<_> = by_checksum.into_values().cloned().collect();
+    machine.images.make_room(&needed).await
 }
 
 /// Kills the job that is most to blame for a shortage, and waits until its files are gone. `false`: no job is to blame.

@@ -304,7 +304,8 @@ impl HostHandle {
                 format!("job {job} has it: stop that first"),
             ));
         }
-        self.machine.volumes.remove(volume).await
+        self.machine.volumes.remove(volume).await?;
+        self.machine.volumes.remove(&partial(volume)).await
     }
 
     /// A volume's content as a tar archive. A running job may change files meanwhile. An `Err` item is the last.
@@ -320,7 +321,8 @@ impl HostHandle {
         archive::pack(&dir).map_err(|e| Error::file("read", dir, e))
     }
 
-    /// Replaces a volume's content with a tar archive. If the archive breaks off, the volume is deleted.
+    /// Replaces a volume's content with a tar archive. The volume is missing until all of the archive is on the disk, so that
+    /// no job starts on half of it, even if the caller or the daemon is interrupted.
     ///
     /// # Errors
     ///
@@ -331,12 +333,13 @@ impl HostHandle {
         archive: impl Stream<Item = io::Result<Bytes>> + Send,
     ) -> Result<()> {
         self.remove_volume(volume).await?;
-        let dir = self.machine.volumes.open(volume).await?;
-        let written = archive::unpack(archive, &dir).await;
-        if written.is_err() {
-            self.machine.volumes.remove(volume).await?;
+        let (volumes, partial) = (&self.machine.volumes, partial(volume));
+        let dir = volumes.open(&partial).await?;
+        if let Err(error) = archive::unpack(archive, &dir).await {
+            volumes.remove(&partial).await?;
+            return Err(Error::file("write", dir, error));
         }
-        written.map_err(|e| Error::file("write", dir, e))
+        volumes.rename(&partial, volume).await
     }
 
     /// Caches the archive of the image with this SHA-256, so that jobs need not fetch it. The content is not verified.
@@ -465,7 +468,7 @@ impl fmt::Debug for HostHandle {
 
 impl JobView {
     /// Has it ended for good, with no process left?
-    fn is_over(&self) -> bool {
+    pub(super) fn is_over(&self) -> bool {
         self.status.phase.is_final() && !self.has_container
     }
 
@@ -509,3 +512,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(600);
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longer than the interval at which a log is polled.
 const LAST_LINES: Duration = Duration::from_millis(300);
+
+/// Where [`HostHandle::write_volume`] unpacks a volume.
+fn partial(volume: &Volume) -> Volume {
+    Volume {
+        owner: format!("{}.partial", volume.owner),
+        ..volume.clone()
+    }
+}

@@ -137,7 +137,7 @@ impl ArtifactStore {
         fs::rename(&temporary.0, &path).map_err(disk)?;
         // Sets the file's time from our clock. The kernel's is some milliseconds late, so `shrink` could take the file for an old one.
         self.find(&sha256);
-        self.shrink();
+        self.shrink(self.max_cache_bytes).await;
         Ok((path, file.map_err(disk)?))
     }
 
@@ -275,35 +275,55 @@ impl ArtifactStore {
         Some((path, file))
     }
 
-    /// Drops what was used least recently, until the rest is within the bound. Open files stay readable.
-    fn shrink(&self) {
-        let Ok(entries) = fs::read_dir(&self.dir) else {
-            return;
-        };
-        let archives = entries
-            .flatten()
-            .filter(|entry| entry.file_name().to_string_lossy().starts_with(KEPT))
-            .filter_map(|entry| Some((entry.path(), entry.metadata().ok()?.len())));
-        let modified = |path: &Path| fs::metadata(path).and_then(|meta| meta.modified()).ok();
-        let mut all: Vec<_> = archives
-            .chain(trees::unused(&self.dir))
-            .filter_map(|(path, size)| Some((modified(&path)?, size, path)))
-            .collect();
-        all.sort();
-        let mut total: u64 = all.iter().map(|(_, size, _)| size).sum();
-        // Files used since the oldest running `prepare` began are still needed.
-        let since = self.preparing.lock().iter().copied().min();
-        for (used, size, path) in all {
-            if total <= self.max_cache_bytes || since.is_some_and(|since| used >= since) {
-                return;
+    /// Marks an artifact as used, and all parts of an image.
+    fn mark_used(&self, artifact: &Artifact) {
+        let sha256 = artifact.sha256.as_deref().filter(|it| is_sha256(it));
+        if let Some((path, _)) = sha256.and_then(|it| self.find(it))
+            && is_image(&artifact.uri)
+            && let Ok(manifest) = Manifest::read(&path)
+        {
+            for part in manifest.parts().filter_map(|part| part.sha256().ok()) {
+                self.find(part);
             }
-            let is_gone = match path.is_dir() {
-                true => trees::forget(&path),
-                false => fs::remove_file(&path).is_ok(),
-            };
-            total -= if is_gone { size } else { 0 };
         }
     }
+
+    /// Drops what was used least recently, until the rest is within `max_bytes`. Returns whether it dropped anything.
+    async fn shrink(&self, max_bytes: u64) -> bool {
+        // Files used since the oldest running `prepare` began are still needed.
+        let since = self.preparing.lock().iter().copied().min();
+        let (dir, since) = (self.dir.clone(), since.unwrap_or_else(wall));
+        let dropped = tokio::task::spawn_blocking(move || drop_oldest(&dir, max_bytes, since));
+        dropped.await.unwrap_or(false)
+    }
+}
+
+/// Deletes archives and trees that were last used before `since`. Open files stay readable.
+fn drop_oldest(dir: &Path, max_bytes: u64, since: SystemTime) -> bool {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let archives = entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(KEPT))
+        .filter_map(|entry| Some((entry.path(), entry.metadata().ok()?.len())));
+    let used = |path: &Path| fs::metadata(path).and_then(|meta| meta.modified()).ok();
+    let mut all: Vec<_> = archives
+        .chain(trees::unused(dir))
+        .filter_map(|(path, size)| Some((used(&path)?, size, path)))
+        .collect();
+    all.sort();
+    let before: u64 = all.iter().map(|(_, size, _)| size).sum();
+    let mut total = before;
+    for (_, size, path) in all {
+        // Deleting takes a while, and a job may have asked for this one meanwhile.
+        if total <= max_bytes || used(&path).is_some_and(|used| used >= since) {
+            continue;
+        }
+        let is_gone = match path.is_dir() {
+            true => trees::forget(&path),
+            false => fs::remove_file(&path).is_ok(),
+        };
+        total -= if is_gone { size } else { 0 };
+    }
+    total < before
 }
 
 #[async_trait]
@@ -344,6 +364,7 @@ impl ImageStore for ArtifactStore {
     }
 
     async fn keep(&self, image: &Artifact, archive: ArtifactReader) -> Result<()> {
+        let _preparing = Preparing::new(self);
         let temporary = self.temporary()?;
         self.fetch_to(image, archive, &temporary.0, None).await?;
         let (dir, sha256) = (self.dir.clone(), image.sha256.clone().unwrap_or_default());
@@ -353,21 +374,26 @@ impl ImageStore for ArtifactStore {
             fs::write(&temporary.0, serde_json::to_vec(&manifest)?)?;
             File::open(&temporary.0)?.sync_all()?;
             fs::rename(&temporary.0, cached(&dir, &sha256.to_lowercase()))?;
-            io::Result::Ok(manifest)
+            io::Result::Ok(())
         });
         let taken_apart = taken_apart.await.map_err(|_| Error::Closed)?;
-        let manifest = taken_apart.map_err(|e| match is_disk_full(&e) {
+        taken_apart.map_err(|e| match is_disk_full(&e) {
             true => Error::DiskFull {
                 dir: self.dir.clone(),
             },
             false => failed(image, e.to_string(), false),
         })?;
-        self.find(image.sha256.as_deref().unwrap_or_default());
-        for part in manifest.parts().filter_map(|part| part.sha256().ok()) {
-            self.find(part);
-        }
-        self.shrink();
+        self.mark_used(image);
+        self.shrink(self.max_cache_bytes).await;
         Ok(())
+    }
+
+    async fn make_room(&self, needed: &[Artifact]) -> bool {
+        let _preparing = Preparing::new(self);
+        for artifact in needed {
+            self.mark_used(artifact);
+        }
+        self.shrink(0).await
     }
 
     async fn clear_up(&self) {

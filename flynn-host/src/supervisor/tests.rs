@@ -1,6 +1,6 @@
 use flynn_sched::{
     Exceeded, GroupId, HostId, JobSpec, Phase,
-    spec::{Check, CheckKind, Port, RestartPolicy, Service, Volume},
+    spec::{Artifact, Check, CheckKind, Port, RestartPolicy, Service, Volume},
 };
 
 use super::*;
@@ -453,6 +453,27 @@ fn only_so_many_jobs_start_at_once_and_the_first_come_is_first_served() {
     let mut expected = vec![Command::Watch(id("b"), 1)];
     expected.extend(prepared(4..5));
     assert_eq!(actions(commands), expected);
+}
+
+#[test]
+fn a_slow_fetch_holds_up_neither_other_apps_nor_the_platform() {
+    let of = |uri: &str, partition| JobSpec {
+        artifacts: vec![Artifact {
+            uri: uri.to_owned(),
+            sha256: None,
+            size: None,
+        }],
+        partition,
+        ..JobSpec::default()
+    };
+    let mut jobs = Vec::new();
+    for app in ["a", "b", "c"] {
+        jobs.extend((1..=4).map(|n| job(&format!("{app}{n}"), of(app, Partition::User))));
+    }
+    jobs.push(job("router", of("router", Partition::System)));
+    let commands = Fixture::new().at(0, Event::Assigned(jobs.clone()));
+    let prepared = [0, 1, 4, 5, 12].map(|n| Command::Prepare(Arc::clone(&jobs[n]), 1));
+    assert_eq!(actions(commands), prepared);
 }
 
 #[test]

@@ -2,8 +2,9 @@
 
 use std::{
     fs::{self, DirBuilder, File},
+    io,
     os::unix::fs::DirBuilderExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use async_trait::async_trait;
@@ -51,13 +52,8 @@ impl VolumeProvider for DirVolumes {
         }
         let path = self.path(volume)?;
         blocking(move || {
-            // The user of a job may have to get through to its volume.
-            for (dir, mode) in [(path.parent().unwrap_or(&path), 0o711), (&path, 0o700)] {
-                let made = DirBuilder::new().recursive(true).mode(mode).create(dir);
-                // After a power cut, a volume that was not synced would count as lost.
-                made.and_then(|()| File::open(dir.join(".."))?.sync_all())
-                    .map_err(|e| Error::file("create", dir, e))?;
-            }
+            create_owner(&path)?;
+            create(&path, 0o700)?;
             Ok(path)
         })
         .await
@@ -80,6 +76,33 @@ impl VolumeProvider for DirVolumes {
         let is_there = is_there.map_err(|e| Error::file("find", &path, e))?;
         Ok(is_there.then_some(path))
     }
+
+    async fn rename(&self, from: &Volume, to: &Volume) -> Result<()> {
+        let (from, to) = (self.path(from)?, self.path(to)?);
+        blocking(move || {
+            create_owner(&to)?;
+            let renamed = fs::rename(&from, &to).and_then(|()| sync_parent(&to));
+            let _ = from.parent().map(fs::remove_dir);
+            renamed.map_err(|e| Error::file("write", to, e))
+        })
+        .await
+    }
+}
+
+/// The user of a job may have to get through this directory to its volume.
+fn create_owner(volume: &Path) -> Result<()> {
+    create(volume.parent().unwrap_or(volume), 0o711)
+}
+
+fn create(dir: &Path, mode: u32) -> Result<()> {
+    let made = DirBuilder::new().recursive(true).mode(mode).create(dir);
+    made.and_then(|()| sync_parent(dir))
+        .map_err(|e| Error::file("create", dir, e))
+}
+
+/// After a power cut, a volume that was not synced would count as lost.
+fn sync_parent(dir: &Path) -> io::Result<()> {
+    File::open(dir.parent().unwrap_or(dir))?.sync_all()
 }
 
 #[cfg(test)]

@@ -318,6 +318,38 @@ async fn a_volume_is_made_on_request_and_not_by_reading_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_write_leaves_no_half_of_a_volume() {
+    let cell = Cell::start().await;
+    let (host, volumes) = (cell.host().handle(), cell.dir.path().join("volumes"));
+    let volume = |name: &str| Volume {
+        name: name.to_owned(),
+        owner: "app-1".to_owned(),
+        ..Volume::default()
+    };
+    let (source, copy) = (volume("source"), volume("copy"));
+    host.make_volume(&source).await.unwrap();
+    std::fs::write(volumes.join("app-1/source/file"), "kept").unwrap();
+
+    let (began, has_begun) = oneshot::channel();
+    let stalls = futures::stream::once(async move {
+        began.send(()).unwrap();
+        std::future::pending().await
+    });
+    tokio::select! {
+        written = host.write_volume(&copy, stalls) => panic!("{written:?}"),
+        _ = has_begun => {}
+    }
+    assert!(!host.has_volume(&copy).await.unwrap());
+
+    let archive = host.read_volume(&source).await.unwrap();
+    host.write_volume(&copy, archive).await.unwrap();
+    let file = std::fs::read(volumes.join("app-1/copy/file"));
+    assert_eq!(file.unwrap(), b"kept");
+    assert_eq!(std::fs::read_dir(volumes).unwrap().count(), 1);
+    cell.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_is_deleted_when_no_job_has_it() {
     let cell = Cell::start().await;
     let api = Api::start(&cell).await;

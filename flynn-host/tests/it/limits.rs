@@ -165,6 +165,22 @@ async fn a_job_that_fills_the_disk_is_killed_and_its_neighbours_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_disk_is_relieved_of_cached_artifacts() {
+    let Some((cell, _disk)) = on_a_small_disk("100m").await else {
+        return;
+    };
+    let cache = cell.dir.path().join("artifacts");
+    let old = cache.join(format!("sha256-{}", "0".repeat(64)));
+    fs::create_dir_all(cache).unwrap();
+    fs::write(&old, vec![1; 50 << 20]).unwrap();
+    fs::write(cell.dir.path().join("data"), vec![1; 48 << 20]).unwrap();
+    let is_gone = async || (!old.exists()).then_some(());
+    eventually("the artifact is deleted", is_gone).await;
+    cell.until_state("room", has_room).await;
+    cell.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_limit_larger_than_the_disk_does_not_protect_a_job_that_fills_it() {
     let Some((cell, _disk)) = on_a_small_disk("200m").await else {
         return;

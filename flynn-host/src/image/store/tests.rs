@@ -339,6 +339,17 @@ async fn the_cache_keeps_within_its_bound() {
     assert!(total > 0 && total <= 1500, "{total} bytes");
 }
 
+#[tokio::test]
+async fn making_room_keeps_only_what_is_needed() {
+    let f = fixture();
+    let store = f.store();
+    let both = ["old", "new"].map(|it| f.artifact(&archive(&[("a", EntryType::Regular, it)])));
+    let files = store.prepare(&both, None).await.unwrap();
+    assert!(store.make_room(&both[1..]).await);
+    assert!(!files.shared[0].exists() && files.shared[1].exists());
+    assert!(!store.make_room(&both[1..]).await);
+}
+
 #[test]
 fn an_unknown_scheme_names_those_that_are_known() {
     let f = fixture();

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use flynn_controller::model::{Env, Release};
+use flynn_controller::model::{Env, Release, Time};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -27,7 +27,7 @@ use crate::{
     buildpack::Buildpack,
     process::{Launcher, write_script},
     procfile::{ProcessTypes, Suggestion, parse_procfile},
-    slug::{Ignore, MAX_SLUG_BYTES, Packed, blocking, pack, upload},
+    slug::{Ignore, MAX_SLUG_BYTES, Packed, blocking, pack_dated, upload},
     submodules,
 };
 
@@ -245,7 +245,9 @@ impl Build {
         let (dir, limit) = (self.dir.clone(), self.slug_limit);
         let ignore =
             Ignore::parse(&own_file(&self.dir, Path::new(".slugignore"))?.unwrap_or_default());
-        match blocking(move || pack(&dir, &slug, &ignore, limit)).await {
+        // Web servers make `ETag` and `Last-Modified` of a file's time: with a fixed one, browsers keep the files of old releases.
+        let now = Time::now().as_millis() / 1000;
+        match blocking(move || pack_dated(&dir, &slug, &ignore, limit, now)).await {
             Err(Error::TooLarge { limit, .. }) => Err(Error::refused(format!(
                 "the built app is larger than the {} MiB allowed: leave out what it does not need with a .slugignore",
                 limit >> 20

@@ -1,11 +1,11 @@
-//! The build cache of an app: a directory, stored as a blob. Errors are only logged: a build without its cache is just slower.
+//! The build cache of an app: a directory, stored as a blob. Errors do not fail a build: without its cache it is just slower.
 
 use std::{fs, path::Path};
 
 use tracing::debug;
 
 use crate::{
-    Error, Result,
+    Console, Error, Result,
     blob::{self, BlobName, BlobStore, Digest},
     slug::{Ignore, Limits, MAX_CACHE_BYTES, blocking, download, pack, unpack, upload},
 };
@@ -55,6 +55,7 @@ pub(crate) async fn keep(
     dir: &Path,
     scratch: &Path,
     was: Option<Digest>,
+    console: &Console,
 ) {
     let file = scratch.join("cache-out.tgz");
     let (dir, to) = (dir.to_owned(), file.clone());
@@ -64,6 +65,8 @@ pub(crate) async fn keep(
         Err(error) => Err(error),
     };
     if let Err(error) = kept {
-        debug!(%error, "the cache is not kept");
+        let why =
+            format!("       The next build may be slower, because the cache is not kept: {error}");
+        console.line(why).await;
     }
 }

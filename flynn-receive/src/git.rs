@@ -357,9 +357,15 @@ impl Repository {
         let names = git(&["ls-tree", "-r", "-t", "-z", "--name-only"], Stdio::null());
         let mut links = git(&["ls-tree", "-r", "-z"], Stdio::null());
         let mut git = git(&["archive", "--format=tar"], Stdio::piped());
-        let to = to.to_owned();
+        let (to, info) = (to.to_owned(), self.path.join("info"));
         blocking(move || {
             count_files(names, limits)?;
+            // Overrides the app's `.gitattributes`, by which `git archive` leaves out and rewrites files.
+            std::fs::create_dir_all(&info)
+                .and_then(|()| {
+                    std::fs::write(info.join("attributes"), "* -export-ignore -export-subst\n")
+                })
+                .map_err(Error::storage("prepare the repository"))?;
             let mut git = git
                 .spawn()
                 .map_err(|e| Error::upstream("git could not be run", e))?;

@@ -1,7 +1,7 @@
 //! Directories as archives: the slug of an app, its source, its cache.
 //!
-//! Packing is deterministic: the same files give the same bytes, so that the same build is the same blob. Unpacking
-//! trusts nothing: names stay inside, sizes and counts have bounds.
+//! Packing is deterministic: the same files give the same bytes, so that an unchanged cache is not sent again. Only slugs
+//! have the time of their build. Unpacking trusts nothing: names stay inside, sizes and counts have bounds.
 
 mod ignore;
 
@@ -60,6 +60,17 @@ pub struct Packed {
 ///
 /// [`Error::TooLarge`] when the archive would be larger than `limit`; [`Error::Storage`].
 pub fn pack(dir: &Path, to: &Path, ignore: &Ignore, limit: u64) -> Result<Packed> {
+    pack_dated(dir, to, ignore, limit, MTIME)
+}
+
+/// As [`pack`], with `mtime` seconds since the Unix epoch as the time of all entries.
+pub(crate) fn pack_dated(
+    dir: &Path,
+    to: &Path,
+    ignore: &Ignore,
+    limit: u64,
+    mtime: u64,
+) -> Result<Packed> {
     let operation = || Error::storage(format!("pack {}", dir.display()));
     let file = fs::File::create(to).map_err(operation())?;
     let counted = Counted {
@@ -69,7 +80,7 @@ pub fn pack(dir: &Path, to: &Path, ignore: &Ignore, limit: u64) -> Result<Packed
         limit,
     };
     let mut archive = tar::Builder::new(GzEncoder::new(counted, Compression::fast()));
-    let packed = add_tree(&mut archive, dir, ignore)
+    let packed = add_tree(&mut archive, dir, ignore, mtime)
         .and_then(|()| archive.into_inner()?.finish())
         .and_then(|mut counted| {
             counted.inner.flush()?;
@@ -95,6 +106,7 @@ fn add_tree<W: Write>(
     archive: &mut tar::Builder<W>,
     root: &Path,
     ignore: &Ignore,
+    mtime: u64,
 ) -> io::Result<()> {
     let mut pending = children(root, Path::new(""))?;
     while let Some((path, kind)) = pending.pop() {
@@ -104,7 +116,7 @@ fn add_tree<W: Write>(
         let mut header = Header::new_gnu();
         header.set_uid(0);
         header.set_gid(0);
-        header.set_mtime(MTIME);
+        header.set_mtime(mtime);
         if kind.is_dir() {
             header.set_entry_type(EntryType::Directory);
             header.set_mode(0o755);

@@ -65,7 +65,15 @@ impl BuildRunner for LocalBuildRunner {
             .run(&slug, console, cancel)
             .await?;
         built.upload(&*self.blobs, &slug).await?;
-        cache::keep(&*self.blobs, &cache_name, &cache_dir, scratch, kept).await;
+        cache::keep(
+            &*self.blobs,
+            &cache_name,
+            &cache_dir,
+            scratch,
+            kept,
+            console,
+        )
+        .await;
         Ok(Product::Slug(built))
     }
 }

@@ -170,7 +170,15 @@ async fn build(
         .upload(&blobs(&order, &order.put_slug)?, &slug)
         .await?;
     let target = blobs(&order, &order.put_cache)?;
-    cache::keep(&target, &order.cache, &cache_dir, scratch.path(), kept).await;
+    cache::keep(
+        &target,
+        &order.cache,
+        &cache_dir,
+        scratch.path(),
+        kept,
+        console,
+    )
+    .await;
     Ok(JobReport::Built(built))
 }
 

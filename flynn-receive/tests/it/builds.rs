@@ -189,20 +189,28 @@ async fn the_python_app_is_built_with_its_package_and_runs_elsewhere() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_python_app_whose_requirements_did_not_change_takes_its_packages_from_the_cache() {
     let mut workshop = Workshop::of_sample("python-web");
-    let first = workshop.build().await.unwrap();
+    workshop.build().await.unwrap();
     workshop
         .env
         .insert("PIP_NO_INDEX".to_owned(), "1".to_owned());
     workshop.env.remove("PIP_FIND_LINKS");
     let second = workshop.build().await.unwrap();
     assert!(workshop.output.contains("requirements.txt is unchanged"));
-    assert_eq!(
-        first.sha256, second.sha256,
-        "the same source is the same slug"
-    );
     let slug = workshop.unpack();
     let mut web = Process::start(slug.path(), &second.processes["web"], &[]);
     assert!(web.get("/").await.starts_with("HTTP/1.1 200"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_files_of_a_slug_have_the_time_of_its_build() {
+    let mut workshop = Workshop::new();
+    workshop.file("index.html", "hello");
+    let before = flynn_controller::model::Time::now().as_millis() / 1000;
+    workshop.build().await.unwrap();
+    let slug = fs::File::open(workshop.slug()).unwrap();
+    let mut slug = tar::Archive::new(flate2::read::GzDecoder::new(slug));
+    let first = slug.entries().unwrap().next().unwrap().unwrap();
+    assert!(first.header().mtime().unwrap() >= before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -93,7 +93,7 @@ async fn a_release_command_runs_first_and_what_it_writes_is_shown() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_shows_progress_while_the_release_command_is_silent() {
     let tiny = Tiny::new().await;
-    let silent = "release: sleep 11\nweb: ./server\n";
+    let silent = "release: sleep 15\nweb: ./server\n";
     let said = tiny.push_with(&[("Procfile", silent)]).await;
     said.ok().shows(" s: Running the release command first...)");
 }

@@ -406,6 +406,14 @@ async fn a_console_nobody_reads_does_not_hold_up_the_work() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_that_source_archives_leave_out_are_part_of_the_app() {
+    let tiny = Tiny::new().await;
+    let attributes = [(".gitattributes", "version export-ignore\n")];
+    tiny.push_with(&attributes).await.ok();
+    tiny.answers("version 1 setting None").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_submodules_hold_is_part_of_the_app() {
     let tiny = Tiny::new().await;
     let part = tiny.town.empty_checkout().await;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use flynn_router::Route;
+use flynn_router::{PathPrefix, Route, RouteStore as _, Rule};
 use flynn_sched::ClusterState;
 
-use super::Platform;
+use super::{Platform, app_of};
 use crate::{
     Error, Result,
     deploy::{DEFAULT_STRATEGY, DEFAULT_TIMEOUT, STRATEGIES},
@@ -63,7 +63,7 @@ impl Platform {
             }
             check_name(&app.name)?;
             check_service(&state, &web_service(&app))?;
-            let route = self.route_of(&app, &app.name).await;
+            let route = self.route_of(&app).await;
             self.store.set_audit_place(&Place::from(&app));
             match self.store.create_app(app.clone(), route.as_ref()).await {
                 Err(Error::Exists { .. }) if !is_named => {}
@@ -72,8 +72,9 @@ impl Platform {
         }
     }
 
-    /// The route that leads to a user's app by this name.
-    pub(super) async fn route_of(&self, app: &App, name: &str) -> Option<Route> {
+    /// The route that leads to a user's app by its name.
+    async fn route_of(&self, app: &App) -> Option<Route> {
+        let name = &app.name;
         let domain = self.default_route_domain.as_ref();
         let domain = domain.filter(|_| !app.is_system())?;
         let route = NewRoute::http(format!("{name}.{domain}"), web_service(app));
@@ -87,7 +88,34 @@ impl Platform {
         }
     }
 
-    /// Changes what `update` names and leaves the rest. An app with a new name keeps its routes, and is given that of the name.
+    /// The route of an app's new name, with the rules for visitors that its old name has among `routes`. If the old name has no
+    /// route, the new one gets none.
+    pub(super) async fn route_of_new_name(
+        &self,
+        old: &App,
+        app: &App,
+        routes: &[Route],
+    ) -> Option<Route> {
+        let domain = self.default_route_domain.as_deref()?;
+        let of_name = |name: &str| {
+            let domain = format!("{name}.{domain}");
+            let mut rules = routes.iter().filter_map(|it| it.rule.as_http());
+            rules.find(|it| it.domain.as_str() == domain && it.path == PathPrefix::root())
+        };
+        if of_name(&app.name).is_some() {
+            return None;
+        }
+        let before = of_name(&old.name).or_else(|| of_name(old.first_name()))?;
+        let mut route = self.route_of(app).await?;
+        if let Rule::Http(rule) = &mut route.rule {
+            rule.policy.clone_from(&before.policy);
+            rule.policy.split = None;
+        }
+        Some(route)
+    }
+
+    /// Changes what `update` names and leaves the rest. An app with a new name keeps its routes, and is given that of the name, with
+    /// the password and the other rules of the old name's route.
     pub async fn update_app(&self, app: &str, mut update: AppUpdate) -> Result<App> {
         let before = self.app_for(Role::Developer, app).await?;
         check_settings(update.strategy.as_deref(), update.deploy_timeout)?;
@@ -116,11 +144,15 @@ impl Platform {
                 before.name
             )));
         }
-        let is_new = *name != before.name && name != before.first_name();
-        let route = match is_new {
-            true => self.route_of(&before, name).await,
-            false => None,
-        };
+        let mut route = None;
+        if *name != before.name && name != before.first_name() {
+            let mut renamed = before.clone();
+            renamed.rename(name);
+            let stored = self.store.routes().list().await?.into_iter();
+            let routes = stored.map(|stored| stored.route);
+            let routes: Vec<_> = routes.filter(|it| app_of(it) == before.id).collect();
+            route = self.route_of_new_name(&before, &renamed, &routes).await;
+        }
         self.store
             .update_app(&before.id, update, route.as_ref())
             .await

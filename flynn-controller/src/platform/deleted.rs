@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use flynn_router::{Route, Rule};
-
 use super::{PURGE_MARGIN, Platform, apps::check_service, quotas::cron_usage};
 use crate::{
     Error, Result,
@@ -84,7 +82,8 @@ impl Platform {
             let is_new = name != app.first_name();
             (app.name, app.first_name) = (name, None);
             if is_new {
-                route = self.route_of_new_name(&tombstone.app, &app).await?;
+                let kept = self.store.kept_routes(&app.id).await?;
+                route = self.route_of_new_name(&tombstone.app, &app, &kept).await;
             }
         }
         app.updated_at = Some(Time::now());
@@ -107,26 +106,6 @@ impl Platform {
             .restore_app(tombstone, &app, &resources, route.as_ref())
             .await?;
         Ok(app)
-    }
-
-    /// The route of the name that an app is restored under, with the rules for visitors that the route of its old name had. An app
-    /// that had none gets none.
-    async fn route_of_new_name(&self, old: &App, app: &App) -> Result<Option<Route>> {
-        let kept = self.store.kept_routes(&app.id).await?;
-        let domain = self.default_route_domain.as_deref().unwrap_or_default();
-        let of_name = |name: &str| {
-            let mut rules = kept.iter().filter_map(|it| it.rule.as_http());
-            rules.find(|it| it.domain.as_str() == format!("{name}.{domain}"))
-        };
-        let (None, Some(before)) = (of_name(&app.name), of_name(&old.name)) else {
-            return Ok(None);
-        };
-        let mut route = self.route_of(app, &app.name).await;
-        if let Some(Rule::Http(rule)) = route.as_mut().map(|it| &mut it.rule) {
-            rule.policy.clone_from(&before.policy);
-            rule.policy.split = None;
-        }
-        Ok(route)
     }
 
     /// The databases that come back with an app. Another team that has one of them now must give it again.

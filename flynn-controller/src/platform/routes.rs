@@ -403,8 +403,11 @@ fn parse(new: &NewRoute) -> Result<Route> {
             "must name the service that answers",
         ));
     }
-    let certificate = match new.take_certificate() {
-        Some(NewCertificate { cert, key }) if key.0.is_empty() => Certificate::without_key(&cert),
+    let uploaded = new.take_certificate();
+    // Without its key it is the present certificate, sent back with other changes. That one may have ended.
+    let is_new = uploaded.as_ref().is_some_and(|it| !it.key.0.is_empty());
+    let certificate = match uploaded {
+        Some(NewCertificate { cert, .. }) if !is_new => Certificate::without_key(&cert),
         Some(NewCertificate { cert, key }) => Certificate::new(&cert, PrivateKey::new(key.0)),
         None => return deserialize(&new),
     };
@@ -418,7 +421,7 @@ fn parse(new: &NewRoute) -> Result<Route> {
     }
     if let Some((_, end)) = certificate
         .validity()
-        .filter(|(_, end)| *end < Time::now().timestamp())
+        .filter(|(_, end)| is_new && *end < Time::now().timestamp())
     {
         return Err(Error::refused(format!(
             "Invalid route: the certificate has ended, at {end}: upload one that is valid"

@@ -96,9 +96,7 @@ async fn an_app_that_is_not_as_wanted_is_explained_with_the_command_that_mends_i
 
 #[tokio::test]
 async fn a_doctor_who_reaches_no_controller_says_why() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let user = User::at(&listener.local_addr().unwrap().to_string());
-    drop(listener);
+    let user = User::at("127.0.0.1:1");
     let mut world = World::with_hosts(0).await;
     let platform = world.platform.clone();
     let stranger = User::of(&mut world, platform).await;

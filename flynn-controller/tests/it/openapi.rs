@@ -68,6 +68,10 @@ async fn whatever_the_document_allows_is_answered_as_it_says() {
         "30",
         "--seed",
         "1",
+        "--suppress-health-check",
+        "too_slow",
+        "--generation-database",
+        "none",
         "--continue-on-failure",
         // Without its app, nothing else would be found.
         "--exclude-name",

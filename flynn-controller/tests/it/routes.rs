@@ -3,15 +3,22 @@
 use std::sync::Arc;
 
 use flynn_controller::{
-    http::EventQuery,
-    model::{App, EventKind, NewCertificate, NewRoute, Port, PrivatePem},
+    http::{Client, EventQuery},
+    model::{App, AppUpdate, EventKind, NewCertificate, NewRoute, Place, Port, PrivatePem, Role},
 };
-use flynn_discovery::http::ClientError;
-use flynn_router::{BasicAuth, DiscoveryRouteStore, Domain, HttpPolicy, Route, RouteStore as _};
+use flynn_discovery::{
+    backend::Condition,
+    http::{ClientError, Secret},
+};
+use flynn_router::{
+    BasicAuth, Certificate, DiscoveryRouteStore, Domain, HttpPolicy, PrivateKey, Route,
+    RouteStore as _,
+};
 
 use crate::{
     api::code,
-    world::{DEADLINE, World, release_of, scale_to},
+    rights::person,
+    world::{DEADLINE, KEY, World, release_of, scale_to},
 };
 
 #[tokio::test]
@@ -268,6 +275,68 @@ async fn an_app_has_no_more_routes_than_it_may() {
         let why = "app shop has 2 routes, and may have no more; remove one, or raise the limit with `flynn -a shop share --routes 4`";
         assert!(said.contains(why), "{said}");
     }
+}
+
+#[tokio::test]
+async fn a_developer_who_renames_an_app_gets_a_route_that_is_as_closed_as_the_old_one() {
+    let mut world = World::with_hosts(0).await;
+    let url = world.serve(world.platform.clone()).await;
+    let admin = Client::new(vec![url.clone()], Secret::new(KEY)).unwrap();
+    let app = admin.create_app(&App::named("shop")).await.unwrap();
+    let route = admin.routes("shop").await.unwrap().remove(0);
+    let mut closed = NewRoute::of(&route);
+    closed.policy.basic_auth = Some(BasicAuth::new("ann", "a password").unwrap());
+    admin
+        .update_route("shop", &route.id, &closed)
+        .await
+        .unwrap();
+
+    let token = person(&admin, "bob", Role::Developer, Place::from(&app)).await;
+    let bob = Client::new(vec![url], Secret::new(token)).unwrap();
+    let rename = AppUpdate {
+        name: Some("store".to_owned()),
+        ..AppUpdate::default()
+    };
+    bob.update_app("shop", &rename).await.unwrap();
+    let stored = world.store().routes().list().await.unwrap();
+    let rules: Vec<_> = stored
+        .iter()
+        .filter_map(|it| it.route.rule.as_http())
+        .collect();
+    assert_eq!(rules.len(), 2);
+    assert_eq!(rules[0].policy, rules[1].policy);
+    assert!(rules[0].policy.basic_auth.as_ref().unwrap().has_hash());
+}
+
+#[tokio::test]
+async fn a_route_whose_certificate_has_ended_can_be_changed() {
+    let mut world = World::with_hosts(0).await;
+    let client = world.client().await;
+    client.create_app(&App::named("blog")).await.unwrap();
+    let route = NewRoute::http("www.example.org", "blog-web");
+    let route = client.create_route("blog", &route).await.unwrap();
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut ended = rcgen::CertificateParams::new(["www.example.org".to_owned()]).unwrap();
+    ended.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let ended = ended.self_signed(&key).unwrap().pem();
+    let ended = Certificate::new(&ended, PrivateKey::new(key.serialize_pem())).unwrap();
+    let route = route.with_certificate(ended);
+    let store = world.store();
+    store
+        .routes()
+        .put(route.clone(), Condition::Any)
+        .await
+        .unwrap();
+
+    let route = world.platform.route("blog", &route.id).await.unwrap();
+    let changed = NewRoute {
+        sticky: true,
+        ..NewRoute::of(&route)
+    };
+    client
+        .update_route("blog", &route.id, &changed)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]

@@ -160,20 +160,22 @@ async fn until_quiet(
     wanted: Option<&BTreeMap<String, usize>>,
 ) -> BTreeMap<String, usize> {
     let begun = Instant::now();
-    let mut since = Instant::now();
+    // Counts pauses, not the time that passed: a thread that did not run was not quiet.
+    let (pause, mut quiet) = (Duration::from_millis(100), Duration::ZERO);
     let mut last = what_is_there(backend).await;
     loop {
-        sleep(Duration::from_millis(100)).await;
+        sleep(pause).await;
+        quiet += pause;
         let now = what_is_there(backend).await;
         if now != last {
-            (last, since) = (now, Instant::now());
+            (last, quiet) = (now, Duration::ZERO);
         }
         let patience = match wanted {
             Some(wanted) if last == *wanted => Duration::from_millis(250),
             Some(_) => DEADLINE / 2,
             None => Duration::from_secs(1),
         };
-        if since.elapsed() > patience || begun.elapsed() > DEADLINE {
+        if quiet > patience || begun.elapsed() > DEADLINE {
             return last;
         }
     }

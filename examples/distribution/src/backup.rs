@@ -220,8 +220,21 @@ async fn write<W: Write + Send>(
     let services = services(&state);
     file.json("services.json", &services).await?;
     for (sha256, uri) in images_of(&services) {
-        let image = skopeo::open(uri, sha256).await?;
-        let image = ReaderStream::new(image);
+        // As for blobs: a failure may come with the last byte.
+        let checked = async {
+            let mut image = skopeo::open(uri, sha256).await?;
+            tokio::io::copy(&mut image, &mut tokio::io::sink()).await?;
+            anyhow::Ok(skopeo::open(uri, sha256).await?)
+        };
+        let image = match checked.await {
+            Ok(image) => ReaderStream::new(image),
+            Err(why) => {
+                summary
+                    .problems
+                    .push(format!("it lacks the image {uri} ({why:#})"));
+                continue;
+            }
+        };
         file.add(&format!("{IMAGES}{sha256}"), image)
             .await
             .with_context(|| format!("image {uri}"))?;

@@ -365,7 +365,8 @@ fn replace(data_dir: &Path, name: &str, content: &[u8], mode: u32) -> Result<()>
         let mut written = options.write(true).create_new(true).mode(mode).open(&new)?;
         written.write_all(content)?;
         written.sync_all()?;
-        fs::rename(&new, &file)
+        fs::rename(&new, &file)?;
+        fs::File::open(data_dir)?.sync_all()
     };
     write().with_context(|| format!("{} cannot be written", file.display()))
 }

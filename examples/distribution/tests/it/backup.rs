@@ -251,9 +251,13 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
     std::os::unix::fs::symlink("/bin/false", broken.path().join("redis-server"))?;
     let path = format!("{}:{}", broken.path().display(), std::env::var("PATH")?);
     let args = ["backup", "spoiled", "--passphrase-file", "passphrase"];
-    let spoiled = old.flynn_host(0, &args).env("PATH", path).output()?;
-
+    // Nor does an image whose source is gone.
     fs::remove_file(&image)?;
+    let spoiled = old.flynn_host(0, &args).env("PATH", path).output()?;
+    says(
+        &String::from_utf8_lossy(&spoiled.stderr),
+        &["it lacks the image"],
+    )?;
 
     refused(
         &spoiled,

@@ -73,6 +73,8 @@ stop:
 
 # Many tests mostly wait, so more run at once than there are cores.
 test: export RUST_TEST_THREADS ?= $(shell echo $$(($$(nproc) + 2)))
+# The same cases of the properties each time, so that only a change fails them. `make soak` draws new ones, and more.
+test: export PROPTEST_RNG_SEED ?= 1
 test:
 	@.ci/setup build demo netns chaos containers crun runsc docker etcd zookeeper test package
 	@$(ROCKSDB); \

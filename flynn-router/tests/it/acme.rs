@@ -15,7 +15,7 @@ use futures::stream::BoxStream;
 use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 
 use crate::{
-    backend::Backend,
+    backend::{Backend, unused_addr},
     curl,
     pebble::{Options, Pebble},
     stage::{Scene, Stage, http},
@@ -150,7 +150,7 @@ async fn a_name_gets_a_certificate_by_http_while_another_is_refused() {
 
 #[tokio::test]
 async fn a_name_whose_http_nobody_reaches_proves_itself_by_tls() {
-    let nobody = Backend::nobody().await.port();
+    let nobody = unused_addr().port();
     let edge = Edge::start(vec![auto("a.test")], |options| options.ports.0 = nobody).await;
     edge.certificate("a.test").await;
     until("the certificate", async || edge.get("a.test").await.ok()).await;
@@ -272,7 +272,7 @@ async fn a_failure_is_recorded_even_if_the_route_cannot_be_written() {
     let key = Key::parse(format!("router/acme/orders/{}", route.id)).unwrap();
     routes.put(route, Condition::Absent).await.unwrap();
     let store: Arc<dyn Store> = Arc::new(MemoryBackend::new());
-    let directory = format!("https://{}/dir", Backend::nobody().await);
+    let directory = format!("https://{}/dir", unused_addr());
     let worker = tokio::spawn(Acme::new(Arc::new(routes), Arc::clone(&store), directory).run());
     let recorded = until("the record", async || store.get(&key).await.unwrap());
     let record = timeout(Duration::from_secs(15), recorded).await;

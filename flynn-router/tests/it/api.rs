@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::{net::TcpListener, task::JoinSet};
 
 use crate::{
-    backend::Backend,
+    backend::{Backend, unused_addr},
     stage::{Scene, Stage, http, service},
     until, within,
 };
@@ -98,7 +98,7 @@ async fn a_route_has_its_numbers_as_long_as_it_is_there() {
 
 #[tokio::test]
 async fn requests_of_a_shared_route_are_counted_for_the_service_that_answered() {
-    let (old, new) = tokio::join!(Backend::named("old"), Backend::nobody());
+    let (old, new) = (Backend::named("old").await, unused_addr());
     let split = serde_json::from_str(r#"{"split":{"new":100}}"#).unwrap();
     let scene = Scene::new().route(http("test", "old").with_policy(split));
     let scene = scene.await.instance("old", old.addr).await;

@@ -121,17 +121,17 @@ impl Backend {
     pub(crate) fn requests(&self) -> usize {
         self.requests.load(Ordering::SeqCst)
     }
+}
 
-    /// An address that refuses connections: of a port that the system does not give to whoever asks for any.
-    pub(crate) async fn nobody() -> SocketAddr {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        loop {
-            let next = std::process::id() * 61 + NEXT.fetch_add(1, Ordering::Relaxed);
-            let port = 10_000 + u16::try_from(next % 10_000).unwrap();
-            let addr = SocketAddr::from(([127, 0, 0, 1], port));
-            if TcpListener::bind(addr).await.is_ok() {
-                return addr;
-            }
+/// An address that refuses connections: of a port that the system does not give to whoever asks for any.
+pub(crate) fn unused_addr() -> SocketAddr {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    loop {
+        let next = std::process::id() * 61 + NEXT.fetch_add(1, Ordering::Relaxed);
+        let port = 10_000 + u16::try_from(next % 10_000).unwrap();
+        let addr = SocketAddr::from(([127, 0, 0, 1], port));
+        if std::net::TcpListener::bind(addr).is_ok() {
+            return addr;
         }
     }
 }

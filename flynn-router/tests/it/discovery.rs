@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    backend::{Backend, answer},
+    backend::{Backend, answer, unused_addr},
     client::Client,
     stage::{Scene, Stage, http, register},
     until, within,
@@ -261,7 +261,7 @@ async fn backends_die_under_load_and_no_get_fails() {
 #[tokio::test]
 async fn a_dead_backend_is_left_alone_for_a_while() {
     let alive = Backend::named("a").await;
-    let dead = Backend::nobody().await;
+    let dead = unused_addr();
     let stage = Stage::simple(&[dead, alive.addr]).await;
     let mut client = stage.connect().await;
     for _ in 0..50 {

@@ -3,7 +3,7 @@
 use flynn_router::PathPrefix;
 
 use crate::{
-    backend::Backend,
+    backend::{Backend, unused_addr},
     stage::{Scene, Stage, http},
     within,
 };
@@ -353,7 +353,7 @@ async fn a_leader_route_goes_to_the_leader() {
 
 #[tokio::test]
 async fn visitors_of_an_app_that_is_not_there_get_a_page_in_plain_words() {
-    let dead = Backend::nobody().await;
+    let dead = unused_addr();
     let stage = Scene::new()
         .route(http("idle.test", "idle-web"))
         .await

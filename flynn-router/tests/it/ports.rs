@@ -23,7 +23,7 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 use crate::{
-    backend::Backend,
+    backend::{Backend, unused_addr},
     client::Client,
     curl::Authority,
     https,
@@ -51,7 +51,7 @@ async fn udp_echo(name: &'static str) -> (SocketAddr, JoinSet<()>) {
 #[tokio::test]
 async fn datagrams_of_a_client_go_to_one_backend_until_that_is_gone() {
     let ((a, a_server), (b, _b_server)) = (udp_echo("a:").await, udp_echo("b:").await);
-    let port = Backend::nobody().await.port();
+    let port = unused_addr().port();
     let scene = Scene::new()
         .route(Route::udp(port, service("dns")).unwrap())
         .await;
@@ -96,7 +96,7 @@ async fn datagrams_of_a_client_go_to_one_backend_until_that_is_gone() {
 #[tokio::test]
 async fn a_client_that_never_pauses_leaves_a_backend_that_has_left_the_service() {
     let ((a, _a_server), (b, _b_server)) = (udp_echo("a:").await, udp_echo("b:").await);
-    let port = Backend::nobody().await.port();
+    let port = unused_addr().port();
     let scene = Scene::new()
         .route(Route::udp(port, service("dns")).unwrap())
         .await;
@@ -130,7 +130,7 @@ async fn an_answer_may_come_from_another_loopback_address_and_from_no_other_port
     let [server, stranger] = [(); 2].map(|()| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)));
     let (server, stranger) = (server.await.unwrap(), stranger.await.unwrap());
     let addr = SocketAddr::from(([127, 0, 0, 2], server.local_addr().unwrap().port()));
-    let port = Backend::nobody().await.port();
+    let port = unused_addr().port();
     let scene = Scene::new()
         .route(Route::udp(port, service("dns")).unwrap())
         .await;
@@ -160,7 +160,7 @@ async fn an_answer_may_come_from_another_loopback_address_and_from_no_other_port
 #[tokio::test]
 async fn one_client_with_many_ports_has_a_share_of_the_sessions() {
     let (addr, _server) = udp_echo("").await;
-    let port = Backend::nobody().await.port();
+    let port = unused_addr().port();
     let scene = Scene::new()
         .route(Route::udp(port, service("dns")).unwrap())
         .await;
@@ -291,7 +291,7 @@ async fn connections_of_a_tls_route_lock_neither_http_nor_another_app_out() {
 /// HAProxy with one listener, until it is dropped.
 async fn haproxy(bind: &str, server: &str) -> (SocketAddr, Child, TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    let addr = Backend::nobody().await;
+    let addr = unused_addr();
     let config = format!(
         "defaults\n mode http\n option forwardfor\n timeout connect 5s\n timeout client 30s\n timeout server 30s\n\
          listen all\n bind {addr} {bind}\n server one {server}\n"
@@ -336,7 +336,7 @@ async fn a_trusted_proxy_says_by_the_proxy_protocol_who_the_client_is() {
 async fn a_backend_of_a_tcp_route_is_told_who_the_client_is() {
     let backend = Backend::mirror().await;
     let (addr, _child, _dir) = haproxy("accept-proxy", &backend.addr.to_string()).await;
-    let port = Backend::nobody().await.port();
+    let port = unused_addr().port();
     let route = Route::tcp(port, service("db")).unwrap();
     let scene = Scene::new().instance("db", addr).await;
     let stage = scene

@@ -1,7 +1,7 @@
 //! What is sent again, and what is not.
 
 use crate::{
-    backend::{Backend, answer},
+    backend::{Backend, answer, unused_addr},
     stage::Stage,
 };
 
@@ -26,7 +26,7 @@ async fn forgetful() -> Backend {
 #[tokio::test]
 async fn a_backend_that_refuses_is_passed_over_whatever_the_method() {
     let alive = Backend::named("a").await;
-    let stage = Stage::simple(&[Backend::nobody().await, alive.addr]).await;
+    let stage = Stage::simple(&[unused_addr(), alive.addr]).await;
     let mut client = stage.connect().await;
     for method in ["GET", "POST", "PATCH"] {
         for _ in 0..5 {
@@ -41,7 +41,7 @@ async fn a_backend_that_refuses_is_passed_over_whatever_the_method() {
 
 #[tokio::test]
 async fn when_all_refuse_the_service_is_unavailable() {
-    let (a, b) = (Backend::nobody().await, Backend::nobody().await);
+    let (a, b) = (unused_addr(), unused_addr());
     let stage = Stage::simple(&[a, b]).await;
     let mut client = stage.connect().await;
     for _ in 0..3 {
@@ -58,7 +58,7 @@ async fn when_all_refuse_the_service_is_unavailable() {
 
 #[tokio::test]
 async fn an_ejected_backend_is_the_last_resort_and_comes_back() {
-    let reserved = Backend::nobody().await;
+    let reserved = unused_addr();
     let stage = Stage::simple(&[reserved]).await;
     assert_eq!(stage.get("test", "/").await.0, 503);
     let _back = Backend::start_on(reserved, |conn| answer(conn, "back")).await;

@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use crate::{
-    backend::Backend,
+    backend::{Backend, unused_addr},
     client::Client,
     stage::{Scene, Stage, http, service},
     until, within,
@@ -23,7 +23,7 @@ use crate::{
 const IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 async fn free_port() -> u16 {
-    Backend::nobody().await.port()
+    unused_addr().port()
 }
 
 /// Sends back what it gets, with its name in front, when the client has ended.
@@ -133,7 +133,7 @@ async fn a_backend_that_refuses_is_passed_over() {
     let scene = Scene::new()
         .route(Route::tcp(port, service("db")).unwrap())
         .await;
-    let scene = scene.instance("db", Backend::nobody().await).await;
+    let scene = scene.instance("db", unused_addr()).await;
     let _stage = start(scene.instance("db", backend.addr).await).await;
     for _ in 0..10 {
         assert_eq!(
@@ -149,7 +149,7 @@ async fn without_a_backend_the_connection_is_reset() {
     let scene = Scene::new()
         .route(Route::tcp(port, service("db")).unwrap())
         .await;
-    let stage = start(scene.instance("db", Backend::nobody().await).await).await;
+    let stage = start(scene.instance("db", unused_addr()).await).await;
     assert_eq!(call(SocketAddr::new(IP, port), "x").await, None);
     until("the loss to be counted", async || {
         (stage.monitor.stats().no_backend == 1).then_some(())

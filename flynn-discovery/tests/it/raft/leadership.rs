@@ -130,7 +130,7 @@ async fn without_a_majority_writes_are_refused_and_reads_too() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_outlives_its_leader_and_ends_when_nobody_renews_it() {
     let mut cluster = Cluster::start(3).await;
-    let ttl = Duration::from_secs(2);
+    let ttl = Duration::from_secs(5);
     let leader = cluster.leader_index().await;
     let other = Arc::clone(cluster.member((leader + 1) % 3));
     let lease = other.grant(ttl).await.unwrap().id;

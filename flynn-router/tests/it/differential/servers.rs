@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpStream},
     process::{Child, Command, Stdio},
     thread,
     time::Duration,
@@ -162,9 +162,7 @@ impl Server {
 
     fn start(kind: &Kind) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        // It is free again at once: nobody has connected to it.
-        let addr = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-        let addr = addr.unwrap();
+        let addr = crate::backend::unused_addr();
         let path = dir.path().to_str().unwrap();
         let fill = |text: &str| {
             text.replace("@DIR@", path)

@@ -173,7 +173,7 @@ async fn a_full_disk_is_relieved_of_cached_artifacts() {
     let old = cache.join(format!("sha256-{}", "0".repeat(64)));
     fs::create_dir_all(cache).unwrap();
     fs::write(&old, vec![1; 50 << 20]).unwrap();
-    fs::write(cell.dir.path().join("data"), vec![1; 48 << 20]).unwrap();
+    fs::write(cell.dir.path().join("data"), vec![1; 49 << 20]).unwrap();
     let is_gone = async || (!old.exists()).then_some(());
     eventually("the artifact is deleted", is_gone).await;
     cell.until_state("room", has_room).await;

@@ -273,7 +273,10 @@ mod tests {
                 let living = hosts.iter().filter(|host| host.silent.is_none()).count();
                 let wanted = match hosts.len() { ..3 => 1, 3..7 => 3, _ => 5 };
                 prop_assert!(voters(&members).len() + 1 >= wanted.min(living), "{members:?}");
-                prop_assert!(voters(&members).len() <= wanted.max(1), "{members:?}");
+                // While voters that keep their seats are silent, the majority may need the others.
+                let may_return = |host: &Candidate| host.silent.is_some_and(|it| it < REPLACE_AFTER);
+                let waits = hosts.iter().any(may_return);
+                prop_assert!(waits || voters(&members).len() <= wanted, "{members:?}");
             }
         }
     }

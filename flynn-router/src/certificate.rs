@@ -106,10 +106,10 @@ impl Certificate {
     /// Combines it with its key, for rustls.
     pub(crate) fn certify(&self, key: &PrivateKey) -> Result<CertifiedKey> {
         let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes())
-            .map_err(|_| invalid("the private key is not one in PEM"))?;
+            .map_err(|_| invalid("the private key is not one in PEM, or has a passphrase"))?;
         CertifiedKey::from_der(self.read()?, key, &provider()).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => {
-                invalid("the private key is that of another certificate")
+                invalid("the private key is that of another certificate, or the chain does not begin with its own")
             }
             other => invalid(other.to_string()),
         })

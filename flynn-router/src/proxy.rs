@@ -68,7 +68,9 @@ pub(crate) struct Proxy {
     /// One permit for each connection or session of a TCP, UDP or TLS passthrough route. These may last for ever, so they have
     /// a bound of their own and cannot lock HTTP out.
     pub(crate) raw_permits: Arc<FairPermits>,
-    /// The connections among those, by the client's address, as in `client_permits`.
+    /// The UDP sessions among those. They cost a client no more than a forged datagram, so they leave a quarter to connections.
+    pub(crate) udp_permits: Arc<FairPermits>,
+    /// The connections among `raw_permits`, by the client's address, as in `client_permits`.
     pub(crate) raw_client_permits: Arc<FairPermits>,
     pub(crate) challenges: Arc<Challenges>,
     /// The networks of proxies whose `X-Forwarded-*` headers are believed.
@@ -92,6 +94,7 @@ impl Proxy {
             permits: Arc::new(Semaphore::new(limits.max_connections)),
             client_permits: Arc::new(FairPermits::for_addresses(limits.max_connections)),
             raw_permits: Arc::new(FairPermits::new(raw)),
+            udp_permits: Arc::new(FairPermits::new(raw - raw / 4)),
             raw_client_permits: Arc::new(FairPermits::for_addresses(raw)),
             table: ArcSwap::default(),
             is_ready: watch::Sender::new(false),

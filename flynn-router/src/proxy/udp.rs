@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Proxy, RawTarget};
+use super::{FairPermits, Proxy, RawTarget};
 use crate::{
     endpoint::Endpoint,
     filter::client_key,
@@ -82,7 +82,8 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
                     proxy.counters.no_backend.add();
                     continue;
                 };
-                let permit = proxy.raw_permits.try_acquire(&target.load().owner);
+                let acquire = |permits: &Arc<FairPermits>| permits.try_acquire(&target.load().owner);
+                let permit = acquire(&proxy.udp_permits).zip(acquire(&proxy.raw_permits));
                 let (Some(permit), true) = (permit, sessions.len() < MAX_SESSIONS) else {
                     continue;
                 };

@@ -288,6 +288,42 @@ async fn connections_of_a_tls_route_lock_neither_http_nor_another_app_out() {
     assert_eq!(stage.get("test", "/").await.0, 200);
 }
 
+#[tokio::test]
+async fn the_datagrams_of_many_apps_do_not_lock_tcp_routes_out() {
+    let ((echo, _server), www) = (udp_echo("").await, Backend::named("hello").await);
+    let (tcp, udp) = (unused_addr(), [(); 8].map(|()| unused_addr()));
+    let mut scene = Scene::new();
+    for addr in udp {
+        let route = Route::udp(addr.port(), service("dns")).unwrap();
+        scene = scene.route(route.with_parent_ref(addr.to_string())).await;
+    }
+    let scene = scene
+        .route(Route::tcp(tcp.port(), service("www")).unwrap())
+        .await;
+    let scene = scene.instance_of("udp", "dns", echo).await;
+    let scene = scene.instance("www", www.addr).await;
+    let mut limits = Limits::default();
+    limits.max_connections = 16;
+    let _stage = scene
+        .start_with(|builder| builder.with_tcp_routes(IP, |_| true).with_limits(limits))
+        .await;
+    let (patience, mut clients) = (std::time::Duration::from_millis(50), Vec::new());
+    for addr in udp.iter().flat_map(|addr| [addr; 4]) {
+        let client = UdpSocket::bind((IP, 0)).await.unwrap();
+        client.send_to(b"hi", addr).await.unwrap();
+        let _ = tokio::time::timeout(patience, client.recv(&mut [0; 2])).await;
+        clients.push(client);
+    }
+    let mut client = TcpStream::connect(tcp).await.unwrap();
+    client
+        .write_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")
+        .await
+        .unwrap();
+    // Sooner than the sessions end by themselves.
+    let answer = tokio::time::timeout(patience * 400, client.read_u8()).await;
+    assert_eq!(answer.unwrap().unwrap(), b'H');
+}
+
 /// HAProxy with one listener, until it is dropped.
 async fn haproxy(bind: &str, server: &str) -> (SocketAddr, Child, TempDir) {
     let dir = tempfile::tempdir().unwrap();

@@ -3,6 +3,7 @@
 mod pipeline;
 mod routers;
 mod settings;
+mod slots;
 
 use std::{collections::HashSet, time::Duration};
 

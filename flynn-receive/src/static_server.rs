@@ -151,8 +151,8 @@ async fn send(path: &Path, method: &Method, asked: &HeaderMap) -> io::Result<Res
         .ok()
         .and_then(|time| time.duration_since(UNIX_EPOCH).ok())
         .map_or(0, |since| since.as_nanos());
-    // A slug's files all have one time: the size and what the file system counts tell versions of one path apart.
-    let etag = format!("\"{modified:x}-{size:x}-{:x}\"", fingerprint(&metadata));
+    // A slug's files have the time of its build, so all jobs of a release give the same tag.
+    let etag = format!("\"{modified:x}-{size:x}\"");
 
     let mut headers = HeaderMap::new();
     headers.insert(header::CONTENT_TYPE, content_type(path));
@@ -188,11 +188,6 @@ async fn send(path: &Path, method: &Method, asked: &HeaderMap) -> io::Result<Res
         Body::from_stream(ReaderStream::with_capacity(file.take(length), 64 << 10).boxed())
     };
     Ok((status, headers, body).into_response())
-}
-
-fn fingerprint(metadata: &std::fs::Metadata) -> u64 {
-    use std::os::unix::fs::MetadataExt;
-    metadata.ino() ^ metadata.ctime_nsec().unsigned_abs()
 }
 
 fn has_tag(asked: &HeaderMap, etag: &str) -> bool {

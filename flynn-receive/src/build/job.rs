@@ -269,7 +269,7 @@ impl JobBuildRunner {
             Some(why) => format!(
                 "the build ended early ({why}): push again, or raise its limits with `flynn -a {name} limit set slugbuilder memory=2G disk=16G`"
             ),
-            None => "the build job ended without a result: its host may have failed; push again"
+            None => "the build job gave no result, as when a controller was restarted or a host has failed: push again"
                 .to_owned(),
         })
     }
@@ -318,7 +318,12 @@ impl BuildRunner for JobBuildRunner {
                 }))
             }
             Some(JobReport::Refused(why)) => Err(Error::Refused { why }),
-            None => Err(self.cause_of_end(&order, &build_id).await),
+            None => {
+                let cause = self.cause_of_end(&order, &build_id).await;
+                // Only the connection may have ended.
+                self.stop(&order.app_id, &build_id).await;
+                Err(cause)
+            }
         }
     }
 }

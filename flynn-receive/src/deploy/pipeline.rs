@@ -10,7 +10,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::{Deployer, Outcome, Settings};
+use super::{
+    Deployer, Outcome, Settings,
+    slots::{Slot, Slots},
+};
 use crate::{
     Console, Error, Result,
     build::{BuildOrder, BuildRunner, Product, with_progress},
@@ -29,10 +32,7 @@ pub(crate) struct Pipeline {
     deployer: Deployer,
     /// The ids of the apps for which a [`Turn`] is held, with the names of their pushers.
     under_way: Arc<watch::Sender<HashMap<String, String>>>,
-    /// How many builds run.
-    builds: watch::Sender<usize>,
-    /// Held by the first waiting build, so that builds start in order of arrival.
-    next: tokio::sync::Mutex<()>,
+    slots: Slots,
 }
 
 /// The exclusive right to deploy an app through this receiver.
@@ -57,8 +57,7 @@ impl Pipeline {
             runner,
             deployer,
             under_way: Arc::default(),
-            builds: watch::Sender::default(),
-            next: tokio::sync::Mutex::default(),
+            slots: Slots::default(),
         }
     }
 
@@ -190,7 +189,7 @@ impl Pipeline {
         }
         let is_trusted = turn.pusher.may_set_limits;
         let built = {
-            let _slot = self.build_slot(console, over).await?;
+            let _slot = self.build_slot(&turn.pusher, console, over).await?;
             // Check the pusher's role again: the wait may have been long, and a build sees the app's variables.
             let what = format!("build {}", commit.unwrap_or("of an upload"));
             turn.pusher.note(&app.name, what).await?;
@@ -324,26 +323,19 @@ impl Pipeline {
     /// Waits until fewer builds run than the hosts have processors.
     async fn build_slot(
         &self,
+        pusher: &Pusher,
         console: &Console,
         over: &CancellationToken,
-    ) -> Result<BuildSlot<'_>> {
+    ) -> Result<Slot<'_>> {
         let waiting = async {
-            let is_next = self.next.try_lock().ok();
             let processors = self.processors().await?;
-            if is_next.is_none() || *self.builds.borrow() >= processors {
+            if !self.slots.has_room(processors) {
                 let why = "as many run as there are processors";
                 console
                     .line(format!("-----> Waiting for other builds to end: {why}..."))
                     .await;
             }
-            let _next = match is_next {
-                Some(next) => next,
-                None => self.next.lock().await,
-            };
-            let mut builds = self.builds.subscribe();
-            let _ = builds.wait_for(|builds| *builds < processors).await;
-            self.builds.send_modify(|builds| *builds += 1);
-            Ok(BuildSlot(&self.builds))
+            Ok(self.slots.take(&pusher.name, processors).await)
         };
         tokio::select! {
             place = waiting => place,
@@ -457,15 +449,6 @@ impl Pipeline {
 
 /// Makes the release of an artifact, by its id, after an app's current one.
 type Next<'a> = dyn Fn(&App, Option<&Release>, &str) -> Result<Release> + Send + Sync + 'a;
-
-/// Counts one running build until it is dropped.
-struct BuildSlot<'a>(&'a watch::Sender<usize>);
-
-impl Drop for BuildSlot<'_> {
-    fn drop(&mut self) {
-        self.0.send_modify(|builds| *builds -= 1);
-    }
-}
 
 async fn mention_port(image: &Image, console: &Console) {
     if let Some(port) = image.port {

@@ -40,6 +40,9 @@ use tokio_util::sync::CancellationToken;
 /// How long what a job started may keep its output open when it has ended.
 const LAST_WORDS: Duration = Duration::from_secs(5);
 
+/// A job that writes this loses its attached client, and goes on.
+pub(crate) const HANG_UP: &str = "hang-up-on-the-client";
+
 /// The jobs a host knows.
 pub(crate) struct MiniHost {
     id: HostId,
@@ -323,6 +326,9 @@ impl JobStreams for MiniHost {
         tokio::spawn(async move {
             while let Some(frame) = frames.recv().await {
                 let bytes = match frame {
+                    Frame::Output(bytes) if String::from_utf8_lossy(&bytes).contains(HANG_UP) => {
+                        return;
+                    }
                     Frame::Output(bytes) => {
                         let mut frame = vec![3, 1];
                         frame.extend(u32::try_from(bytes.len()).unwrap().to_be_bytes());

@@ -193,6 +193,25 @@ async fn a_build_job_is_stopped_when_the_client_goes_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_build_job_is_stopped_when_the_connection_to_it_is_lost() {
+    let town = Town::with_job_builds().await;
+    town.app("slow").await;
+    let checkout = town.empty_checkout().await;
+    let build = format!("echo {}; sleep 1000", crate::host::HANG_UP);
+    let package =
+        serde_json::json!({"name": "slow", "scripts": {"build": build, "start": "node ."}});
+    checkout.file("package.json", &package.to_string());
+    checkout.commit("slow").await;
+    let said = checkout.push("slow").await;
+    eventually("the job is over", async || {
+        let jobs = town.client.jobs("slow").await.unwrap();
+        jobs.iter().all(|job| !job.state.is_active())
+    })
+    .await;
+    said.refused().shows("a controller was restarted");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_goes_away_cancels_its_deployment() {
     let tiny = Tiny::live().await;
     let before = tiny.release().await.unwrap().id;

@@ -131,7 +131,15 @@ async fn parts_and_unchanged_files_are_answered_as_http_says() {
         .unwrap();
     let again = format!("GET /data.txt HTTP/1.1\r\nif-none-match: {etag}");
     assert_eq!(site.status(&again).await, "304");
-    fs::write(site.dir.path().join("root/data.txt"), "changed....").unwrap();
+    // Another job of the release has a copy with the same time.
+    let file = site.dir.path().join("root/data.txt");
+    let copy = file.with_extension("copy");
+    fs::copy(&file, &copy).unwrap();
+    let time = file.metadata().unwrap().modified().unwrap();
+    fs::File::open(&copy).unwrap().set_modified(time).unwrap();
+    fs::rename(copy, &file).unwrap();
+    assert_eq!(site.status(&again).await, "304");
+    fs::write(file, "changed....").unwrap();
     assert_eq!(site.status(&again).await, "200");
 }
 

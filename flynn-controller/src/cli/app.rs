@@ -172,7 +172,23 @@ pub(super) async fn rename(context: &Context, name: String) -> Result<()> {
                 app.name
             ),
         }
-    })
+    })?;
+    let (old, name) = (&app.name, &renamed.name);
+    if old != name && old != app.first_name() {
+        note(&format!(
+            "The name {old} is free for other apps now: change the git remotes that use it."
+        ));
+    }
+    let start = format!("{name}.");
+    let routes = client.routes(&app.id).await?;
+    let mut rules = routes.iter().filter_map(|route| route.rule.as_http());
+    if !rules.any(|rule| rule.domain.as_str().starts_with(&start)) {
+        note(&format!(
+            "The app keeps its routes, and has none for its new name: `flynn -a {name} route add http {start}{}` adds one.",
+            context.cluster()?.domain().0
+        ));
+    }
+    Ok(())
 }
 
 pub(super) async fn delete(context: &Context, yes: bool, remote: &str) -> Result<()> {

@@ -189,7 +189,7 @@ pub(super) fn deployment_problem(
     let new = name_in(releases, &deployment.new_release);
     let present = match &app.release {
         Some(id) => format!("{} still serves.", name_in(releases, id)),
-        None => "Nothing of the app runs.".to_owned(),
+        None => "Nothing of the app is running.".to_owned(),
     };
     let name = &app.name;
     match deployment.status {
@@ -212,11 +212,11 @@ pub(super) fn deployment_problem(
         }
         DeploymentStatus::Failed => {
             let why = failure(deployment)?;
-            let cause = format!(
-                "The deployment of {new} failed {}: {} {present}",
-                ago(deployment.finished_at),
-                sentence(why)
-            );
+            let (when, why) = (ago(deployment.finished_at), sentence(why));
+            let mut cause = format!("The deployment of {new} failed {when}: {why}");
+            if !why.ends_with(&present) {
+                cause = format!("{cause} {present}");
+            }
             Some(Problem::new(cause).try_command(format!("flynn -a {name} log")))
         }
         DeploymentStatus::Complete => None,

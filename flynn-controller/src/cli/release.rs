@@ -1,5 +1,7 @@
 //! release list, show, rollback, delete.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
 
@@ -102,6 +104,15 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
                 old.id != current.id,
                 "{name} is the current release already"
             );
+            let names = old.env.keys().chain(current.env.keys());
+            let changed = names.filter(|it| old.env.get(*it) != current.env.get(*it));
+            let changed: BTreeSet<_> = changed.map(String::as_str).collect();
+            if !changed.is_empty() {
+                let changed = Vec::from_iter(changed).join(", ");
+                note(&format!(
+                    "Going back to {name} also changes the variables {changed}."
+                ));
+            }
             confirm(
                 &format!("Deploy release {name} of {} again?", app.name),
                 yes,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use flynn_router::{PathPrefix, Route, RouteStore as _, Rule};
+use flynn_router::{Route, RouteStore as _, Rule};
 use flynn_sched::ClusterState;
 
 use super::{Platform, app_of};
@@ -88,8 +88,8 @@ impl Platform {
         }
     }
 
-    /// The route of an app's new name, with the rules for visitors that its old name has among `routes`. If the old name has no
-    /// route, the new one gets none.
+    /// The route of an app's new name, with the rules for visitors that its old name has among `routes`. The new name gets none
+    /// if the old one has none, or has routes for paths: it would open what those keep closed.
     pub(super) async fn route_of_new_name(
         &self,
         old: &App,
@@ -99,13 +99,15 @@ impl Platform {
         let domain = self.default_route_domain.as_deref()?;
         let of_name = |name: &str| {
             let domain = format!("{name}.{domain}");
-            let mut rules = routes.iter().filter_map(|it| it.rule.as_http());
-            rules.find(|it| it.domain.as_str() == domain && it.path == PathPrefix::root())
+            let rules = routes.iter().filter_map(|it| it.rule.as_http());
+            rules.filter(|it| it.domain.as_str() == domain).collect()
         };
-        if of_name(&app.name).is_some() {
+        let [new, last, first]: [Vec<_>; 3] =
+            [&*app.name, &old.name, old.first_name()].map(of_name);
+        let before = if last.is_empty() { first } else { last };
+        let ([], [before]) = (&new[..], &before[..]) else {
             return None;
-        }
-        let before = of_name(&old.name).or_else(|| of_name(old.first_name()))?;
+        };
         let mut route = self.route_of(app).await?;
         if let Rule::Http(rule) = &mut route.rule {
             rule.policy.clone_from(&before.policy);

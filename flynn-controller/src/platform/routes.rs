@@ -120,13 +120,15 @@ impl Platform {
         };
         let platform = self.default_route_domain.as_deref().unwrap_or_default();
         let below = format!(".{domain}");
+        // The end of the domains that count. An app's own name is its own, even inside a wildcard of the whole platform.
+        let mut scope = String::new();
         if let Some(names) = below.strip_suffix(&format!(".{platform}")) {
             let name = names.rsplit('.').next().unwrap_or_default();
-            if [&*app.name, app.first_name()].contains(&name) {
-                return Ok(());
+            if ![&*app.name, app.first_name()].contains(&name) {
+                let what = format!("{domain} overlaps the names of other apps");
+                return self.require_for(&what, Role::Developer, &Place::CLUSTER);
             }
-            let what = format!("{domain} overlaps the names of other apps");
-            return self.require_for(&what, Role::Developer, &Place::CLUSTER);
+            scope = format!(".{name}.{platform}");
         }
         let roles = self.roles().await?;
         let foreign = present
@@ -134,6 +136,7 @@ impl Platform {
             .filter(|it| roles.of(app_of(it)) < Some(Role::Developer));
         let overlaps = |other: &Domain| {
             other != domain
+                && other.as_str().ends_with(&scope)
                 && (covers(domain, other) || covers(other, domain) && other.wildcard() != Some(""))
         };
         if foreign.filter_map(domain_of).any(overlaps) {

@@ -202,7 +202,8 @@ async fn a_release_is_compared_with_the_one_that_it_replaced() {
     user.says("create blog").await;
     user.says("-a blog env set FIRST=1").await;
     user.says("-a blog env set SECOND=1").await;
-    user.says("-a blog release rollback -y v1").await;
+    let told = user.is_told("-a blog release rollback -y v1").await;
+    assert!(told.contains("changes the variables SECOND"), "{told}");
     user.says("-a blog env set THIRD=1").await;
     let releases = user.says("-a blog release").await;
     let newest = releases.lines().nth(1).unwrap();

@@ -324,3 +324,14 @@ async fn a_new_name_opens_nothing_to_visitors_that_the_old_one_kept_closed() {
     };
     assert_eq!(policy("store.example.com"), policy("shop.example.com"));
 }
+
+#[tokio::test]
+async fn a_new_name_gets_no_route_if_a_path_of_the_old_one_has_rules_of_its_own() {
+    let Shop { world, user, .. } = &shop().await;
+    user.says("-a shop route add http shop.example.com/admin --maintenance")
+        .await;
+    let before = world.platform.routes("shop").await.unwrap();
+    let told = user.is_told("-a shop rename store").await;
+    assert_eq!(world.platform.routes("store").await.unwrap(), before);
+    assert!(told.contains("`flynn -a store route add http"), "{told}");
+}

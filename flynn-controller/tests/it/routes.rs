@@ -309,6 +309,30 @@ async fn a_developer_who_renames_an_app_gets_a_route_that_is_as_closed_as_the_ol
 }
 
 #[tokio::test]
+async fn a_name_gives_no_right_to_the_domains_that_another_app_has_below_it() {
+    let mut world = World::with_hosts(0).await;
+    let url = world.serve(world.platform.clone()).await;
+    let admin = Client::new(vec![url.clone()], Secret::new(KEY)).unwrap();
+    admin.create_app(&App::named("shop")).await.unwrap();
+    for domain in ["*.example.com", "*.former.example.com"] {
+        let wildcard = NewRoute::http(domain, "shop-web");
+        admin.create_route("shop", &wildcard).await.unwrap();
+    }
+    let app = admin.create_app(&App::named("former")).await.unwrap();
+    let token = person(&admin, "eve", Role::Developer, Place::from(&app)).await;
+    let eve = Client::new(vec![url], Secret::new(token)).unwrap();
+    let route = NewRoute::http("login.former.example.com", "former-web");
+    let refused = eve.create_route("former", &route).await.unwrap_err();
+    assert!(refused.to_string().contains("overlaps"), "{refused}");
+    // The wildcard of the whole platform is no obstacle.
+    let route = NewRoute {
+        path: "/api/".to_owned(),
+        ..NewRoute::http("former.example.com", "former-web")
+    };
+    eve.create_route("former", &route).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_route_whose_certificate_has_ended_can_be_changed() {
     let mut world = World::with_hosts(0).await;
     let client = world.client().await;
@@ -362,7 +386,7 @@ async fn a_certificate_comes_with_its_key_and_the_key_is_never_told() {
     let error = client.create_route("blog", &with(&mixed)).await;
     assert_eq!(
         error.unwrap_err().to_string(),
-        "Certificate invalid: the private key is that of another certificate"
+        "Certificate invalid: the private key is that of another certificate, or the chain does not begin with its own"
     );
     let old = NewRoute {
         tls_cert: mine.cert.clone(),

@@ -22,6 +22,7 @@
 #   make upgrade-test    upgrade three hosts from the release before, the commit in .ci/previous, one after the other and under load;
 #                        `make test` only has this release read what the one before wrote
 #   make soak            the tests that kill and disturb at random, many times as often as `make test`
+#   make properties      the property tests on new random cases, 2,000 each or CASES=; `make test` always draws the same ones
 #   make sim HOURS=50    members of the store on an invented network, under faults, for that many hours of its time; SEED= chooses
 #                        where to begin; writes target/sim.json
 #   make mutants         plant mistakes in the Raft and lease core, one at a time, and see that the tests notice; half an hour
@@ -46,7 +47,7 @@ BUILD = cargo build --locked -p flynn-distribution -p flynn-dashboard -p flynn-c
 TEST = cargo test --locked --workspace --all-features
 STARTED = export FLYNN_BUILD_STARTED=$$(date +%s.%N)
 
-.PHONY: help demo stop test upgrade-test soak sim mutants check publishable semver bench build package clean
+.PHONY: help demo stop test upgrade-test soak properties sim mutants check publishable semver bench build package clean
 help:
 	@sed -n 's/^#   //p' Makefile
 
@@ -73,7 +74,7 @@ stop:
 
 # Many tests mostly wait, so more run at once than there are cores.
 test: export RUST_TEST_THREADS ?= $(shell echo $$(($$(nproc) + 2)))
-# The same cases of the properties each time, so that only a change fails them. `make soak` draws new ones, and more.
+# The same cases of the properties each time, so that only a change fails them. `make properties` draws new ones.
 test: export PROPTEST_RNG_SEED ?= 1
 test:
 	@.ci/setup build demo netns chaos containers crun runsc docker etcd zookeeper test package
@@ -98,6 +99,14 @@ soak:
 	$(TEST) --lib -- whatever_happens_acknowledged; \
 	for name in in_a_row a_power_cut_of_all_hosts whatever_befalls stood_still no_server_sees workflows:: rsyslog_misses memory_stays_bounded; do \
 	    $(TEST) --test it -- --nocapture $$name; \
+	done
+
+# By the names of their functions, as no filter tells them from other tests.
+properties:
+	@.ci/setup build
+	@$(ROCKSDB); export PROPTEST_CASES=$(or $(CASES),2000) PROPTEST_MAX_GLOBAL_REJECTS=1000000; \
+	for name in $$(git grep -l 'proptest! {' -- '*.rs' | xargs sed -sn '/proptest! {/,$${/#\[test\]/{n;s/^ *fn \([a-z_0-9]*\)(.*/\1/p}}'); do \
+	    echo "properties: $$name"; $(TEST) -q --lib --test it -- $$name | { grep -v '^$$\|^running \|^test result: ok' || true; }; \
 	done
 
 sim:

@@ -89,7 +89,7 @@ impl Platform {
     }
 
     /// The route of an app's new name, with the rules for visitors that its old name has among `routes`. The new name gets none
-    /// if the old one has none, or has routes for paths: it would open what those keep closed.
+    /// unless the old one has a single route, to `web`: it would open what other routes keep closed.
     pub(super) async fn route_of_new_name(
         &self,
         old: &App,
@@ -99,19 +99,27 @@ impl Platform {
         let domain = self.default_route_domain.as_deref()?;
         let of_name = |name: &str| {
             let domain = format!("{name}.{domain}");
-            let rules = routes.iter().filter_map(|it| it.rule.as_http());
-            rules.filter(|it| it.domain.as_str() == domain).collect()
+            let rules = routes
+                .iter()
+                .filter_map(|it| Some((it.rule.as_http()?, &it.service)));
+            rules
+                .filter(|(it, _)| it.domain.as_str() == domain)
+                .collect()
         };
         let [new, last, first]: [Vec<_>; 3] =
             [&*app.name, &old.name, old.first_name()].map(of_name);
         let before = if last.is_empty() { first } else { last };
-        let ([], [before]) = (&new[..], &before[..]) else {
+        let ([], [(before, service)]) = (&new[..], &before[..]) else {
             return None;
         };
+        if service.as_str() != web_service(old) {
+            return None;
+        }
         let mut route = self.route_of(app).await?;
         if let Rule::Http(rule) = &mut route.rule {
             rule.policy.clone_from(&before.policy);
             rule.policy.split = None;
+            (rule.redirect_http, rule.hsts) = (before.redirect_http, before.hsts);
         }
         Some(route)
     }

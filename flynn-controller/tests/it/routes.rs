@@ -285,6 +285,7 @@ async fn a_developer_who_renames_an_app_gets_a_route_that_is_as_closed_as_the_ol
     let app = admin.create_app(&App::named("shop")).await.unwrap();
     let route = admin.routes("shop").await.unwrap().remove(0);
     let mut closed = NewRoute::of(&route);
+    closed.redirect_http = true;
     closed.policy.basic_auth = Some(BasicAuth::new("ann", "a password").unwrap());
     admin
         .update_route("shop", &route.id, &closed)
@@ -305,6 +306,7 @@ async fn a_developer_who_renames_an_app_gets_a_route_that_is_as_closed_as_the_ol
         .collect();
     assert_eq!(rules.len(), 2);
     assert_eq!(rules[0].policy, rules[1].policy);
+    assert!(rules.iter().all(|rule| rule.redirect_http));
     assert!(rules[0].policy.basic_auth.as_ref().unwrap().has_hash());
 }
 

@@ -254,14 +254,14 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
     // Nor does an image whose source is gone.
     fs::remove_file(&image)?;
     let spoiled = old.flynn_host(0, &args).env("PATH", path).output()?;
-    says(
-        &String::from_utf8_lossy(&spoiled.stderr),
-        &["it lacks the image"],
-    )?;
 
     refused(
         &spoiled,
-        &["was written, but it has only an older copy", "diary-redis"],
+        &[
+            "was written, but it lacks the image",
+            "it has only an older copy",
+            "diary-redis",
+        ],
     )?;
     let present = run(&old, "restore", &file, &passphrase)?;
     refused(&present, &["has a platform already"])?;

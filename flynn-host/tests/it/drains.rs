@@ -312,7 +312,8 @@ async fn memory_stays_bounded_while_one_receiver_hangs_and_another_is_away() {
     };
     let host = Shipping::start(FileLogs::DEFAULT_FILE_BYTES).await;
     let hanging = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut rsyslog = SyslogServer::rsyslog("127.0.0.1");
+    // On an address of its own: the process of the other tests hands out the same ports.
+    let mut rsyslog = SyslogServer::rsyslog("127.0.0.2");
     for (id, addr) in [
         ("hangs", hanging.local_addr().unwrap()),
         ("away", rsyslog.addr),

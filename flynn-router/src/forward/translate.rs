@@ -96,10 +96,16 @@ pub(crate) fn request(text: &[u8]) -> Option<(Request<()>, Framing, usize)> {
     Some((request, head.framing, head.len))
 }
 
-/// Writes the head of a response, and all of it if it has no body; returns whether its body is to follow in chunks.
-pub(crate) fn write_response(out: &mut Vec<u8>, head: &response::Parts, has_body: bool) -> bool {
-    let may_have_body = !matches!(head.status.as_u16(), 100..200 | 204 | 304);
-    let is_chunked = may_have_body && !head.headers.contains_key(header::CONTENT_LENGTH);
+/// Writes the head of a response; returns whether its body is to follow in chunks. `is_head`: the request's method was `HEAD`.
+pub(crate) fn write_response(
+    out: &mut Vec<u8>,
+    head: &response::Parts,
+    has_body: bool,
+    is_head: bool,
+) -> bool {
+    let may_have_body = !is_head && !matches!(head.status.as_u16(), 100..200 | 204 | 304);
+    let lacks_length = may_have_body && !head.headers.contains_key(header::CONTENT_LENGTH);
+    let is_chunked = lacks_length && has_body;
     out.extend_from_slice(b"HTTP/1.1 ");
     out.extend_from_slice(head.status.as_str().as_bytes());
     out.extend_from_slice(b" \r\n");
@@ -108,11 +114,11 @@ pub(crate) fn write_response(out: &mut Vec<u8>, head: &response::Parts, has_body
     }
     if is_chunked {
         line(out, b"transfer-encoding", b"chunked");
+    } else if lacks_length {
+        // So the head ends the stream of an HTTP/2 client, too. gRPC reads an error's status only from such a head.
+        line(out, b"content-length", b"0");
     }
     out.extend_from_slice(b"\r\n");
-    if is_chunked && !has_body {
-        out.extend(last_chunk(None));
-    }
     is_chunked
 }
 

@@ -399,6 +399,7 @@ impl Exchange {
         self.up.consume(self.up.len());
         let (from_client, to_client) = client.split();
         let (from_backend, to_backend) = backend.split();
+        let flooded = from_backend.read_ahead();
         let mut sending = Sending {
             from: from_client,
             to: to_backend,
@@ -426,6 +427,7 @@ impl Exchange {
             biased;
             fault = sending.run() => Outcome::Client(fault),
             outcome = receiving.run() => outcome,
+            () = flooded => Outcome::Broken,
         }
     }
 }

@@ -51,8 +51,7 @@ impl Upstream {
     ) -> io::Result<(Self, bool)> {
         if let Some(http2_pool) = endpoint.http2_pool() {
             let connect = connect(proxy, endpoint);
-            let opening =
-                http2::Backend::open(http2_pool, endpoint.in_flight(), may_reuse, connect);
+            let opening = http2::Backend::open(http2_pool, may_reuse, connect);
             // The backend may accept the connection and never complete the handshake.
             let opened = timeout(proxy.limits.connect_timeout * 2, opening).await;
             return opened?.map(|backend| (Self::H2(backend), may_reuse));
@@ -86,7 +85,21 @@ impl Upstream {
     }
 }
 
-impl FromBackend<'_> {
+impl<'b> FromBackend<'b> {
+    /// See [`http2::Backend::read_ahead`]. For HTTP/1 it never returns.
+    pub(super) fn read_ahead(&self) -> impl Future<Output = ()> + use<'b> {
+        let backend = match self {
+            Self::H1(_) => None,
+            Self::H2(backend) => Some(*backend),
+        };
+        async move {
+            match backend {
+                Some(backend) => backend.read_ahead().await,
+                None => std::future::pending().await,
+            }
+        }
+    }
+
     /// Waits until there may be something to read.
     pub(super) async fn ready(&self) -> io::Result<()> {
         match self {

@@ -6,16 +6,25 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use bytes::Bytes;
+use flynn_router::Limits;
 use h2::{RecvStream, server::SendResponse};
 use http::{HeaderMap, Request, Response};
-use tokio::{net::TcpListener, task::JoinSet};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    task::JoinSet,
+    time::timeout,
+};
 
 use crate::{
     http2::{Client, read},
+    http2_rules::{DATA, END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, SETTINGS, frame},
     stage::{Scene, Stage, http},
+    within,
 };
 
 /// Sends back what it gets, and the number of its connections. After a request for `/last` it lets no more come on that connection.
@@ -38,7 +47,9 @@ impl Echo {
             while let Ok((stream, _)) = listener.accept().await {
                 let is_first = count.fetch_add(1, Ordering::SeqCst) == 0;
                 tasks.spawn(async move {
-                    let mut connection = h2::server::handshake(stream).await.unwrap();
+                    let mut builder = h2::server::Builder::new();
+                    let handshake = builder.max_concurrent_streams(100).handshake(stream);
+                    let mut connection = handshake.await.unwrap();
                     let mut requests = JoinSet::new();
                     while let Some(Ok((request, mut respond))) = connection.accept().await {
                         if is_first && request.uri().path() == "/refused" {
@@ -61,14 +72,44 @@ impl Echo {
     }
 
     async fn stage(&self) -> Stage {
-        let scene = Scene::new().route(http("test", "www")).await;
-        let scene = scene.instance_of("h2c", "www", self.addr).await;
-        scene.start().await
+        stage_of(self.addr).await
     }
 }
 
+async fn stage_of(backend: SocketAddr) -> Stage {
+    let scene = Scene::new().route(http("test", "www")).await;
+    let scene = scene.instance_of("h2c", "www", backend).await;
+    scene.start().await
+}
+
+/// Accepts the router's connection and reads up to its first request. The caller writes the frames of the answer.
+async fn raw_backend(listener: &TcpListener) -> TcpStream {
+    let (mut stream, _) = within("the router", listener.accept()).await.unwrap();
+    stream.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
+    stream.write_all(&frame(SETTINGS, 0, 0, &[])).await.unwrap();
+    until_request(&mut stream).await;
+    stream
+}
+
+async fn until_request(stream: &mut TcpStream) {
+    let mut head = [0; 9];
+    while head[3] != HEADERS {
+        let read = within("a request", stream.read_exact(&mut head)).await;
+        read.unwrap();
+        let mut payload = vec![0; u16::from_be_bytes([head[1], head[2]]).into()];
+        stream.read_exact(&mut payload).await.unwrap();
+    }
+}
+
+/// `:status: 200`.
+const OK: &[u8] = b"\x88";
+
 async fn echo(request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
     let (head, mut body) = request.into_parts();
+    if head.uri.path() == "/error" {
+        let error = Response::builder().header("grpc-status", "5");
+        return drop(respond.send_response(error.body(()).unwrap(), true));
+    }
     if head.headers.contains_key("expect") {
         let go_on = Response::builder().status(100).body(()).unwrap();
         respond.send_informational(go_on).unwrap();
@@ -87,7 +128,10 @@ async fn echo(request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
         body.flow_control().release_capacity(data.len()).unwrap();
         answer.send_data(data, false).unwrap();
     }
-    let mut trailers = body.trailers().await.unwrap().unwrap_or_default();
+    let Ok(trailers) = body.trailers().await else {
+        return;
+    };
+    let mut trailers = trailers.unwrap_or_default();
     trailers.insert("grpc-status", "0".parse().unwrap());
     answer.send_trailers(trailers).unwrap();
 }
@@ -179,4 +223,130 @@ async fn a_request_that_the_backend_did_not_process_is_sent_again_whatever_its_m
     let mut client = stage.connect().await;
     assert_eq!(client.request("POST", "/refused").await.status, 200);
     assert_eq!(stage.monitor.stats().retries, 1);
+}
+
+/// gRPC reads the status from a head only if that head ends the stream.
+#[tokio::test]
+async fn a_grpc_error_without_a_message_stays_one_frame() {
+    let backend = Echo::start().await;
+    let stage = backend.stage().await;
+    let mut client = Client::connect(stage.addr).await;
+    for (method, length) in [("POST", Some("0")), ("HEAD", None)] {
+        let request = Request::builder().method(method).uri("http://test/error");
+        let send = client.ready().await.unwrap();
+        let (response, _) = send.send_request(request.body(()).unwrap(), true).unwrap();
+        let response = within("the error", response).await.unwrap();
+        let header = |name| response.headers().get(name).map(|it| it.to_str().unwrap());
+        assert_eq!(header("grpc-status"), Some("5"));
+        assert_eq!(header("content-length"), length);
+        assert!(response.body().is_end_stream());
+    }
+}
+
+#[tokio::test]
+async fn a_call_does_not_wait_on_a_full_connection() {
+    let backend = Echo::start().await;
+    let scene = Scene::new().route(http("test", "www")).await;
+    let scene = scene.instance_of("h2c", "www", backend.addr).await;
+    let mut limits = Limits::default();
+    limits.max_connections = 4096;
+    let stage = scene.start_with(|router| router.with_limits(limits)).await;
+    let mut clients = [
+        Client::connect(stage.addr).await,
+        Client::connect(stage.addr).await,
+    ];
+    let mut calls = Vec::new();
+    for n in 0..240 {
+        if n == 190 {
+            // The first connection to the backend has room again.
+            calls.drain(..50);
+        }
+        let request = Request::post("http://test/").body(()).unwrap();
+        let send = clients[n % 2].ready().await.unwrap();
+        let (response, body) = send.send_request(request, false).unwrap();
+        let response = within("a head", response).await.unwrap();
+        assert_eq!(response.status(), 200);
+        calls.push((response, body));
+    }
+}
+
+#[tokio::test]
+async fn clients_that_do_not_read_harm_no_other_call() {
+    const STALLED: u32 = 8;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stage = stage_of(listener.local_addr().unwrap()).await;
+    let mut builder = h2::client::Builder::new();
+    let stream = TcpStream::connect(stage.addr).await.unwrap();
+    let handshake = builder.initial_window_size(0).handshake::<_, Bytes>(stream);
+    let (mut stalled, connection) = handshake.await.unwrap();
+    let mut tasks = JoinSet::new();
+    tasks.spawn(connection);
+    let mut ask = || {
+        let request = Request::get("http://test/").body(()).unwrap();
+        stalled.send_request(request, true).unwrap().0
+    };
+    let mut heads = vec![ask()];
+    let mut backend = raw_backend(&listener).await;
+    let mut responses = Vec::new();
+    for id in (1..2 * STALLED).step_by(2) {
+        let head = frame(HEADERS, END_HEADERS, id, OK);
+        backend.write_all(&head).await.unwrap();
+        responses.push(within("a head", heads.remove(0)).await.unwrap());
+        // Small messages, which nearly fill the stream's window.
+        let messages = frame(DATA, 0, id, &[0; 20]).repeat(3200);
+        backend.write_all(&messages).await.unwrap();
+        heads.push(ask());
+        until_request(&mut backend).await;
+    }
+    let mut other = stage.connect().await;
+    other.send("GET / HTTP/1.1\r\nHost: test\r\n\r\n").await;
+    until_request(&mut backend).await;
+    let id = 2 * STALLED + 3;
+    let answer = [
+        frame(HEADERS, END_HEADERS, id, OK),
+        frame(DATA, END_STREAM, id, b"served"),
+    ];
+    backend.write_all(&answer.concat()).await.unwrap();
+    assert_eq!(other.response().await.text(), "served");
+}
+
+/// Heads have no flow control, so they would wait in the router's memory.
+#[tokio::test]
+async fn a_flood_of_interim_responses_ends_the_request() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stage = stage_of(listener.local_addr().unwrap()).await;
+    let mut client = stage.connect().await;
+    client
+        .send("GET / HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n")
+        .await;
+    let mut backend = raw_backend(&listener).await;
+    // The router may try again.
+    drop(listener);
+    let hints = frame(HEADERS, END_HEADERS, 1, b"\x08\x03103").repeat(10_000);
+    let _ = backend.write_all(&hints).await;
+    let _ = within("the end", client.stream.read_to_end(&mut Vec::new())).await;
+}
+
+#[tokio::test]
+async fn a_connection_that_nobody_uses_ends_although_the_backend_does_not_read() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap();
+    let mut stage = stage_of(addr).await;
+    let mut client = stage.connect().await;
+    client.send("GET / HTTP/1.1\r\nHost: test\r\n\r\n").await;
+    let mut backend = raw_backend(&listener).await;
+    // The answers to them fill the connection.
+    let pings = frame(PING, 0, 0, &[0; 8]).repeat(10_000);
+    let mut at = 0;
+    let mut write = async || {
+        at = (at + backend.write(&pings[at..]).await?) % pings.len();
+        std::io::Result::Ok(())
+    };
+    while let Ok(written) = timeout(Duration::from_millis(500), write()).await {
+        written.unwrap();
+    }
+    drop(client);
+    stage.deregister(addr).await;
+    let refused = async { while write().await.is_ok() {} };
+    within("the end of the connection", refused).await;
 }

@@ -1,14 +1,16 @@
 //! A request to a backend in HTTP/2, on a connection that many requests share.
 
 use std::{
-    future::Future as _,
+    future::{Future as _, poll_fn},
     io,
     pin::Pin,
-    sync::OnceLock,
+    sync::{Arc, OnceLock},
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use h2::{
     Reason,
     client::{self, ResponseFuture, SendRequest},
@@ -17,29 +19,77 @@ use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, ReadBuf},
     net::TcpStream,
+    sync::oneshot,
+    time::sleep,
 };
 
 use super::body::{Incoming, Outgoing, Stage, Unsent};
 use crate::{body::Body, forward::translate};
 
-/// The HTTP/2 connections to one backend.
+/// The requests that share a connection; most servers allow no more streams.
+const STREAMS: usize = 100;
+
+/// The most bytes of a head, and of all interim responses to one request together. Heads have no flow control.
+const MAX_HEAD_BYTES: u32 = 64 * 1024;
+
+/// A connection to a backend. It ends when it is dropped.
+#[derive(Debug)]
+struct Connection {
+    requests: SendRequest<Bytes>,
+    _in_use: oneshot::Sender<()>,
+}
+
+impl Connection {
+    async fn over(stream: TcpStream) -> io::Result<Self> {
+        /// Room for the windows of all streams, so that those that are not read hold up no other.
+        const WINDOW: u32 = 100 * 65_535;
+        /// How long saying goodbye may take: the backend may have stopped reading.
+        const LAST: Duration = Duration::from_secs(2);
+        let handshake = client::Builder::new()
+            .enable_push(false)
+            .initial_connection_window_size(WINDOW)
+            .max_header_list_size(MAX_HEAD_BYTES)
+            .handshake(stream);
+        let (requests, driver) = handshake.await.map_err(io::Error::other)?;
+        let (in_use, dropped) = oneshot::channel();
+        tokio::spawn(async move {
+            tokio::select! {
+                ended = driver => if let Err(error) = ended {
+                    tracing::debug!(%error, "a connection to a backend has ended");
+                },
+                () = dropped.then(|_| sleep(LAST)) => {}
+            }
+        });
+        Ok(Self {
+            requests,
+            _in_use: in_use,
+        })
+    }
+}
+
+/// The HTTP/2 connections to one backend. Each request holds a reference to its connection, so these count the requests.
 #[derive(Debug, Default)]
-pub(crate) struct Http2Pool(Mutex<Vec<SendRequest<Bytes>>>);
+pub(crate) struct Http2Pool(Mutex<Vec<Arc<Connection>>>);
 
 impl Http2Pool {
     /// The most connections; more requests wait for others to end.
     const MAX: usize = 16;
-    /// The requests that share a connection; most servers allow no more streams.
-    const STREAMS: usize = 100;
 
-    /// The connection to use while the backend has `in_flight` requests; `None` if it has to be opened.
-    fn find(&self, in_flight: usize) -> Option<SendRequest<Bytes>> {
+    /// The connection for another request; `None` if it has to be opened.
+    fn find(&self) -> Option<Arc<Connection>> {
         let connections = self.0.lock();
-        let wanted = (in_flight / Self::STREAMS).min(Self::MAX - 1);
-        connections.get(wanted).cloned()
+        let requests = |it: &&Arc<Connection>| Arc::strong_count(it) - 1;
+        let has_room = |it: &&Arc<Connection>| {
+            requests(it) < STREAMS.min(it.requests.current_max_send_streams())
+        };
+        match connections.iter().find(has_room) {
+            None if connections.len() == Self::MAX => connections.iter().min_by_key(requests),
+            found => found,
+        }
+        .cloned()
     }
 
-    fn keep(&self, connection: SendRequest<Bytes>) {
+    fn keep(&self, connection: Arc<Connection>) {
         let mut connections = self.0.lock();
         if connections.len() == Self::MAX {
             connections.remove(0);
@@ -56,7 +106,7 @@ impl Http2Pool {
 /// One request to an HTTP/2 backend, and its answer.
 #[derive(Debug)]
 pub(crate) struct Backend {
-    connection: SendRequest<Bytes>,
+    connection: Arc<Connection>,
     request: OnceLock<Outgoing>,
     answer: Mutex<Answer>,
 }
@@ -65,36 +115,48 @@ pub(crate) struct Backend {
 enum Answer {
     /// The request is not sent yet.
     None,
-    /// Waiting for the final head, with the unread text of an interim response.
-    Head(ResponseFuture, Bytes),
+    Head(Awaited),
     Body(Incoming),
     /// The request could not be sent.
     Unsent,
+}
+
+/// An answer whose final head has not come yet.
+#[derive(Debug)]
+struct Awaited {
+    response: ResponseFuture,
+    is_head: bool,
+    /// The text of all interim responses so far, and how much of it was read.
+    interim: Vec<u8>,
+    read: usize,
+}
+
+impl Awaited {
+    /// Takes the interim responses that have arrived. Fails if they are too many.
+    fn read_interim(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        while self.interim.len() <= MAX_HEAD_BYTES as usize {
+            // An error is left for the final head, which tells whether the request was processed.
+            let Poll::Ready(Some(Ok(interim))) = self.response.poll_informational(context) else {
+                return Ok(());
+            };
+            translate::write_response(&mut self.interim, &interim.into_parts().0, false, false);
+        }
+        Err(io::Error::other("too many interim responses"))
+    }
 }
 
 impl Backend {
     /// Takes a pooled connection if `may_reuse` allows it, or else makes one with `connect`.
     pub(crate) async fn open(
         http2_pool: &Http2Pool,
-        in_flight: usize,
         may_reuse: bool,
         connect: impl Future<Output = io::Result<TcpStream>>,
     ) -> io::Result<Self> {
-        let found = may_reuse.then(|| http2_pool.find(in_flight)).flatten();
-        let connection = match found {
+        let connection = match may_reuse.then(|| http2_pool.find()).flatten() {
             Some(connection) => connection,
             None => {
-                let handshake = client::Builder::new()
-                    .enable_push(false)
-                    .handshake(connect.await?);
-                let (connection, driver) = handshake.await.map_err(io::Error::other)?;
-                // The task ends when the connection has left the pool and its last request has ended.
-                tokio::spawn(async move {
-                    if let Err(error) = driver.await {
-                        tracing::debug!(%error, "a connection to a backend has ended");
-                    }
-                });
-                http2_pool.keep(connection.clone());
+                let connection = Arc::new(Connection::over(connect.await?).await?);
+                http2_pool.keep(Arc::clone(&connection));
                 connection
             }
         };
@@ -109,15 +171,22 @@ impl Backend {
     pub(crate) async fn ask(&self, text: &[u8], as_a_whole: bool) -> Result<(), Unsent> {
         let asked = async {
             let (head, framing, len) = translate::request(text)?;
-            let mut connection = self.connection.clone().ready().await.ok()?;
-            let (answer, body) = connection.send_request(head, framing.is_empty()).ok()?;
+            let mut connection = self.connection.requests.clone().ready().await.ok()?;
+            let is_head = head.method() == http::Method::HEAD;
+            let (response, body) = connection.send_request(head, framing.is_empty()).ok()?;
+            let answer = Awaited {
+                response,
+                is_head,
+                interim: Vec::new(),
+                read: 0,
+            };
             Some((answer, body, framing, len))
         };
         let Some((answer, body, framing, len)) = asked.await else {
             *self.answer.lock() = Answer::Unsent;
             return Err(Unsent::Refused);
         };
-        *self.answer.lock() = Answer::Head(answer, Bytes::new());
+        *self.answer.lock() = Answer::Head(answer);
         let request = self
             .request
             .get_or_init(|| Outgoing::new(Stage::Body(body)));
@@ -141,6 +210,24 @@ impl Backend {
         let (taken, _) = request.pass_on(body, text, framing).await?;
         Ok(taken)
     }
+
+    /// Takes what arrives while the client does not read, so that it does not pile up in the shared connection. Returns only if the
+    /// backend floods it with interim responses.
+    pub(crate) async fn read_ahead(&self) {
+        poll_fn(|context| {
+            match &mut *self.answer.lock() {
+                Answer::Head(awaited) => {
+                    if awaited.read_interim(context).is_err() {
+                        return Poll::Ready(());
+                    }
+                }
+                Answer::Body(body) => body.read_ahead(context),
+                Answer::None | Answer::Unsent => {}
+            }
+            Poll::Pending
+        })
+        .await;
+    }
 }
 
 /// Reads the answer as HTTP/1 text. `NotConnected` means that the connection had ended before the request was sent, and
@@ -152,37 +239,33 @@ impl AsyncRead for &Backend {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let mut answer = self.answer.lock();
-        if let Answer::Head(head, word) = &mut *answer {
-            // An error is left for the final head below, which tells whether the request was processed.
-            if word.is_empty()
-                && let Poll::Ready(Some(Ok(informed))) = head.poll_informational(context)
-            {
-                let (informed, ()) = informed.into_parts();
-                let mut text = Vec::new();
-                translate::write_response(&mut text, &informed, false);
-                *word = text.into();
-            }
-            if !word.is_empty() {
-                let n = word.len().min(buffer.remaining());
-                buffer.put_slice(&word.split_to(n));
+        if let Answer::Head(awaited) = &mut *answer {
+            awaited.read_interim(context)?;
+            let unread = &awaited.interim[awaited.read..];
+            if !unread.is_empty() {
+                let n = unread.len().min(buffer.remaining());
+                buffer.put_slice(&unread[..n]);
+                awaited.read += n;
                 return Poll::Ready(Ok(()));
             }
-            let response = ready!(Pin::new(head).poll(context)).map_err(|error| {
-                let is_refused = error.reason() == Some(Reason::REFUSED_STREAM)
-                    || (error.is_go_away() && error.reason() == Some(Reason::NO_ERROR));
-                match is_refused {
-                    true => io::ErrorKind::ConnectionRefused.into(),
-                    false => io::Error::other(error),
-                }
-            })?;
+            let response =
+                ready!(Pin::new(&mut awaited.response).poll(context)).map_err(|error| {
+                    let is_refused = error.reason() == Some(Reason::REFUSED_STREAM)
+                        || (error.is_go_away() && error.reason() == Some(Reason::NO_ERROR));
+                    match is_refused {
+                        true => io::ErrorKind::ConnectionRefused.into(),
+                        false => io::Error::other(error),
+                    }
+                })?;
             let (head, body) = response.into_parts();
             let mut text = Vec::new();
-            let is_chunked = translate::write_response(&mut text, &head, !body.is_end_stream());
+            let has_body = !body.is_end_stream();
+            let is_chunked = translate::write_response(&mut text, &head, has_body, awaited.is_head);
             *answer = Answer::Body(Incoming::new(body, is_chunked, Some(text.into())));
         }
         match &mut *answer {
             // No waker is needed: the same task sends the request, and polls here afterwards.
-            Answer::None | Answer::Head(..) => Poll::Pending,
+            Answer::None | Answer::Head(_) => Poll::Pending,
             Answer::Body(body) => body.poll_read(context, buffer).map_ok(drop),
             Answer::Unsent => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }

@@ -3,7 +3,8 @@
 use std::{
     collections::VecDeque,
     future::poll_fn,
-    io,
+    io, mem,
+    pin::Pin,
     task::{Context, Poll, ready},
 };
 
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use h2::{RecvStream, SendStream, server::SendResponse};
 use http::{HeaderMap, Response};
 use parking_lot::Mutex;
-use tokio::io::ReadBuf;
+use tokio::{io::ReadBuf, sync::oneshot};
 
 use crate::{
     body::{BadChunk, Body, Part},
@@ -25,6 +26,8 @@ pub(super) struct Incoming {
     is_chunked: bool,
     /// What was received and not read yet, with the framing of HTTP/1 around it.
     text: VecDeque<Bytes>,
+    /// The data of the frames that were [read ahead](Self::read_ahead).
+    ahead: Vec<u8>,
     pub(super) has_ended: bool,
 }
 
@@ -36,6 +39,7 @@ impl Incoming {
             frames,
             is_chunked,
             text: head.into_iter().collect(),
+            ahead: Vec::new(),
         }
     }
 
@@ -68,9 +72,21 @@ impl Incoming {
         while let Some(Ok(_)) = poll_fn(|context| self.frames.poll_data(context)).await {}
     }
 
+    /// Takes the frames that have arrived, without opening the flow control window. `h2` closes a connection on which many small
+    /// frames wait.
+    pub(super) fn read_ahead(&mut self, context: &mut Context<'_>) {
+        while let Poll::Ready(Some(Ok(data))) = self.frames.poll_data(context) {
+            self.ahead.extend_from_slice(&data);
+        }
+    }
+
     /// Appends the next frame to `text`.
     fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Some(data) = ready!(self.frames.poll_data(context)) {
+        let data = match self.ahead.is_empty() {
+            true => ready!(self.frames.poll_data(context)),
+            false => Some(Ok(mem::take(&mut self.ahead).into())),
+        };
+        if let Some(data) = data {
             let data = data.map_err(io::Error::other)?;
             // The window opens before the frame is passed on, so memory holds at most the window and one frame.
             let released = self.frames.flow_control().release_capacity(data.len());
@@ -95,7 +111,54 @@ impl Incoming {
 
 /// The sending side of a stream. Both halves of an exchange run in one task, so the lock is never contended.
 #[derive(Debug)]
-pub(crate) struct Outgoing(Mutex<Stage>);
+pub(crate) struct Outgoing {
+    stage: Mutex<Stage>,
+    queue: Mutex<Queue>,
+}
+
+/// Bounds the frames that wait to be written. Flow control counts only their data, and each takes some hundred bytes more.
+#[derive(Debug, Default)]
+struct Queue {
+    frames: usize,
+    /// Ends when the last frame of a full queue is written.
+    written: Option<oneshot::Receiver<()>>,
+}
+
+impl Queue {
+    const MAX: usize = 128;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if let Some(written) = &mut self.written {
+            let _ = ready!(Pin::new(written).poll(context));
+            *self = Self::default();
+        }
+        Poll::Ready(())
+    }
+
+    /// Counts a frame, and returns its data.
+    fn push(&mut self, data: &[u8]) -> Bytes {
+        struct Last {
+            data: Vec<u8>,
+            _written: oneshot::Sender<()>,
+        }
+        impl AsRef<[u8]> for Last {
+            fn as_ref(&self) -> &[u8] {
+                &self.data
+            }
+        }
+        let data = data.to_vec();
+        self.frames += 1;
+        if self.frames < Self::MAX {
+            return data.into();
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.written = Some(receiver);
+        Bytes::from_owner(Last {
+            data,
+            _written: sender,
+        })
+    }
+}
 
 #[derive(Debug)]
 pub(super) enum Stage {
@@ -127,12 +190,15 @@ impl From<io::Error> for Unsent {
 
 impl Outgoing {
     pub(super) fn new(stage: Stage) -> Self {
-        Self(Mutex::new(stage))
+        Self {
+            stage: Mutex::new(stage),
+            queue: Mutex::default(),
+        }
     }
 
     /// Ready when the other side has reset the stream.
     pub(super) fn poll_gone(&self, context: &mut Context<'_>) -> Poll<()> {
-        let gone = match &mut *self.0.lock() {
+        let gone = match &mut *self.stage.lock() {
             Stage::Head(respond) => respond.poll_reset(context),
             Stage::Body(body) => body.poll_reset(context),
         };
@@ -140,7 +206,7 @@ impl Outgoing {
     }
 
     pub(super) fn reset(&self, reason: h2::Reason) {
-        match &mut *self.0.lock() {
+        match &mut *self.stage.lock() {
             Stage::Head(respond) => respond.send_reset(reason),
             Stage::Body(body) => body.send_reset(reason),
         }
@@ -148,7 +214,7 @@ impl Outgoing {
 
     /// Sends the head of a response; `is_all`: there is no more.
     pub(crate) fn send_head(&self, head: Response<()>, is_all: bool) -> io::Result<()> {
-        let mut stage = self.0.lock();
+        let mut stage = self.stage.lock();
         let Stage::Head(respond) = &mut *stage else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
@@ -200,7 +266,8 @@ impl Outgoing {
             let (now, later) = piece.split_at(room.min(piece.len()));
             piece = later;
             let is_last = is_all && later.is_empty();
-            self.with_body(|body| body.send_data(Bytes::copy_from_slice(now), is_last))?;
+            let data = self.queue.lock().push(now);
+            self.with_body(|body| body.send_data(data, is_last))?;
         }
         Ok(())
     }
@@ -213,7 +280,8 @@ impl Outgoing {
     ) -> Poll<io::Result<usize>> {
         let room = ready!(self.poll_room(context, bytes.len()))?;
         let now = &bytes[..room.min(bytes.len())];
-        self.with_body(|body| body.send_data(Bytes::copy_from_slice(now), false))?;
+        let data = self.queue.lock().push(now);
+        self.with_body(|body| body.send_data(data, false))?;
         Poll::Ready(Ok(now.len()))
     }
 
@@ -229,14 +297,15 @@ impl Outgoing {
         &self,
         send: impl FnOnce(&mut SendStream<Bytes>) -> Result<(), h2::Error>,
     ) -> io::Result<()> {
-        match &mut *self.0.lock() {
+        match &mut *self.stage.lock() {
             Stage::Body(body) => send(body).map_err(io::Error::other),
             Stage::Head(_) => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
 
     fn poll_room(&self, context: &mut Context<'_>, wanted: usize) -> Poll<io::Result<usize>> {
-        let mut stage = self.0.lock();
+        ready!(self.queue.lock().poll_ready(context));
+        let mut stage = self.stage.lock();
         let Stage::Body(body) = &mut *stage else {
             return Poll::Ready(Err(io::ErrorKind::InvalidInput.into()));
         };
@@ -248,6 +317,39 @@ impl Outgoing {
         match ready!(body.poll_capacity(context)) {
             Some(room) => Poll::Ready(room.map_err(io::Error::other)),
             None => Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use http::Request;
+    use tokio::io::duplex;
+
+    use super::*;
+
+    /// Flow control counts bytes only, and a frame that waits takes some hundred bytes of memory.
+    #[tokio::test]
+    async fn few_frames_wait_for_a_connection_that_is_not_written() {
+        let (ours, theirs) = duplex(256);
+        let (mut send, client) = h2::client::handshake(theirs).await.unwrap();
+        tokio::spawn(client);
+        let request = Request::get("http://test/").body(()).unwrap();
+        let _response = send.send_request(request, true).unwrap();
+        let mut connection = h2::server::handshake(ours).await.unwrap();
+        let (_, respond) = connection.accept().await.unwrap().unwrap();
+        let answer = Outgoing::new(Stage::Head(respond));
+        answer.send_head(Response::new(()), false).unwrap();
+        let mut waiting = 0;
+        while let Some(sent) = answer.send(b"x", false).now_or_never() {
+            sent.unwrap();
+            waiting += 1;
+        }
+        assert!((1..=128).contains(&waiting), "{waiting}");
+        tokio::select! {
+            sent = answer.send(b"x", false) => sent.unwrap(),
+            _ = connection.accept() => panic!("the connection has ended"),
         }
     }
 }

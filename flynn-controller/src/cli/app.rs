@@ -184,7 +184,7 @@ pub(super) async fn rename(context: &Context, name: String) -> Result<()> {
     let mut rules = routes.iter().filter_map(|route| route.rule.as_http());
     if !rules.any(|rule| rule.domain.as_str().starts_with(&start)) {
         note(&format!(
-            "The app keeps its routes, and has none for its new name: `flynn -a {name} route add http {start}{}` adds one.",
+            "The app keeps its routes, and has none for its new name: `flynn -a {name} route add http {start}{}` adds one, without their passwords and other rules.",
             context.cluster()?.domain().0
         ));
     }

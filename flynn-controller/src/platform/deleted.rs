@@ -1,12 +1,12 @@
 //! Deleted apps: they can be restored for [`Volume::KEPT`](crate::model::Volume::KEPT), and are purged then.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{PURGE_MARGIN, Platform, apps::check_service, quotas::cron_usage};
 use crate::{
     Error, Result,
     model::{App, DeletedApp, Resource, Restore, Restored, Role, Time, check_name},
-    reconcile::web_service,
+    reconcile::{services, web_service},
     store::Tombstone,
 };
 
@@ -89,6 +89,18 @@ impl Platform {
         app.updated_at = Some(Time::now());
         let state = self.cluster.snapshot().await?;
         check_service(&state, &web_service(&app))?;
+        let releases = self.store.releases(Some(&app.id)).await?;
+        let announced = releases.iter().map(|it| services(&tombstone.app, it));
+        for old in announced
+            .flat_map(BTreeMap::into_keys)
+            .collect::<BTreeSet<_>>()
+        {
+            let service = tombstone.service_in(&app, &old);
+            check_service(&state, &service)?;
+            if service != old {
+                self.check_service_name(&app, &service).await?;
+            }
+        }
         let resources = self.resources_to_restore(tombstone, notes).await?;
         let mut more = cron_usage(&app, &app.crons);
         more.databases = resources

@@ -272,7 +272,8 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::Forbidden`] unless the caller is an admin of both teams.
+    /// [`Error::Forbidden`] unless the caller is an admin of both teams; [`Error::Conflict`] while a route shares requests between
+    /// the app and one outside its new team.
     pub async fn move_app(&self, app: &str, team: &str) -> Result<App> {
         let app = self.app_for(Role::Admin, app).await?;
         self.require(
@@ -287,6 +288,7 @@ impl Platform {
             );
             return Err(Error::refused(why));
         }
+        self.check_splits_for_move(&app, &team.name).await?;
         let _admission = self.check_quota_for_move(&app, &team.name).await?;
         let change = |app: &mut App| {
             app.team = Some(team.name.clone());

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Platform;
+use super::{Platform, apps::check_service};
 use crate::{
     Error, Result,
     model::{App, Artifact, Place, ProcessType, Release, Rights, Role, Team},
@@ -193,18 +193,29 @@ impl Platform {
         Ok(())
     }
 
-    /// Lets only developers of the cluster take a free service name that does not begin with the app's: a later app may need it.
+    /// Lets only developers of the cluster take a free service name that others may need: one that does not begin with the app's
+    /// name, that begins with another app's, or that an operator's jobs announce.
     pub(super) async fn check_service_name(&self, app: &App, service: &str) -> Result<()> {
-        if service.starts_with(&format!("{}-", app.first_name()))
+        if self.has(Role::Developer, &Place::CLUSTER)
             || self.store.owner_of_service(service).await?.is_some()
         {
             return Ok(());
         }
-        let what = format!(
-            "the service {service} does not begin with {}-",
-            app.first_name()
-        );
-        self.require_for(&what, Role::Developer, &Place::CLUSTER)
+        let own = format!("{}-", app.first_name());
+        if !service.starts_with(&own) {
+            let what = format!("the service {service} does not begin with {own}");
+            return self.require_for(&what, Role::Developer, &Place::CLUSTER);
+        }
+        for (end, _) in service.match_indices('-').filter(|it| it.0 >= own.len()) {
+            let other = self.store.app(&service[..end]).await?;
+            let other = other.filter(|other| other.first_name() == &service[..end]);
+            if other.is_some_and(|other| self.role_for(&other) < Some(Role::Developer)) {
+                let what = format!("the service {service} begins with another app's name");
+                return self.require_for(&what, Role::Developer, &Place::CLUSTER);
+            }
+        }
+        let state = self.cluster.snapshot().await?;
+        check_service(&state, service)
     }
 
     /// Refuses a release that newly asks for something of the hosts, unless an operator of the cluster makes it.

@@ -17,6 +17,9 @@ use crate::{
 /// The ports that TCP and UDP routes without one are given.
 pub const ROUTE_PORTS: RangeInclusive<u16> = 3000..=3500;
 
+/// The most services in a route's split. Every router follows each of them.
+const MAX_SHARES: usize = 10;
+
 /// Whether a TCP or UDP route may have this port.
 ///
 /// The others belong to the platform: 22 to the servers' own SSH, 53 to its name servers, 80 and 443 to the routers' HTTP, 1024 to 1999 to hosts, and those from 10000 to the
@@ -118,6 +121,11 @@ impl Platform {
         else {
             return Ok(());
         };
+        let is_top_level = |name: &str| !name.is_empty() && !name.contains('.');
+        if domain.wildcard().is_some_and(is_top_level) {
+            let what = format!("{domain} is a whole top-level domain");
+            return self.require_for(&what, Role::Developer, &Place::CLUSTER);
+        }
         let platform = self.default_route_domain.as_deref().unwrap_or_default();
         let below = format!(".{domain}");
         // The end of the domains that count. An app's own name is its own, even inside a wildcard of the whole platform.
@@ -180,7 +188,13 @@ impl Platform {
             .flat_map(Split::iter)
             .collect();
         let shares = split(route).into_iter().flat_map(Split::iter);
-        for (service, _) in shares.filter(|share| !before.contains(share)) {
+        let shares: Vec<_> = shares.collect();
+        if shares.len() > MAX_SHARES.max(before.len()) {
+            return Err(Error::refused(format!(
+                "Invalid route: it may share requests with at most {MAX_SHARES} services"
+            )));
+        }
+        for (service, _) in shares.iter().filter(|share| !before.contains(share)) {
             if app.is_system() {
                 return Err(Error::refused(format!(
                     "Invalid route: app {} is part of the platform, and only its own jobs answer its requests",
@@ -194,6 +208,28 @@ impl Platform {
                 return Err(Error::refused(format!(
                     "Invalid route: no app of yours has a service {service} to share requests with: name the service of an app, such as APP-web"
                 )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses to move an app to `team` while a split joins it with an app outside that team: one team would get the other's requests.
+    pub(super) async fn check_splits_for_move(&self, app: &App, team: &str) -> Result<()> {
+        for route in self.routes_unfiltered().await? {
+            for (service, _) in split(&route).into_iter().flat_map(Split::iter) {
+                let owner = self.store.owner_of_service(service.as_str()).await?;
+                let other = match owner {
+                    owner if app_of(&route) == app.id => owner,
+                    Some(owner) if owner.id == app.id => self.store.app(app_of(&route)).await?,
+                    _ => None,
+                };
+                if other.is_some_and(|it| it.id != app.id && it.team.as_deref() != Some(team)) {
+                    let why = format!(
+                        "the route {} shares requests between {} and an app outside team {team}: end that first with `flynn route update ROUTE --no-split`",
+                        route.rule, app.name
+                    );
+                    return Err(Error::Conflict { why });
+                }
             }
         }
         Ok(())
@@ -311,8 +347,15 @@ impl Platform {
     /// services may have changed hands.
     pub(super) async fn restore_route(&self, app: &App, mut route: Route) -> Result<()> {
         let present = self.routes_unfiltered().await?;
-        if present.iter().any(|other| other.id == route.id) {
+        let mut own = present
+            .iter()
+            .filter(|it| it.parent_ref == route.parent_ref);
+        if own.any(|it| it.id == route.id || it.rule == route.rule) {
             return Ok(());
+        }
+        // Whoever creates a route may choose its id.
+        if present.iter().any(|other| other.id == route.id) {
+            route.id = RouteId::random(route.id.kind);
         }
         if let Rule::Http(rule) = &mut route.rule {
             rule.policy.split = None;
@@ -321,6 +364,7 @@ impl Platform {
             self.check_port(port).await?;
         }
         check_against_others(&route, &present)?;
+        self.check_service_name(app, route.service.as_str()).await?;
         self.check_overlap(app, &route, &present).await?;
         self.store
             .put_route(&app.id, &route, Condition::Absent)

@@ -6,10 +6,12 @@ use flynn_controller::{
     store::AUDIT_KEPT,
 };
 use flynn_discovery::backend::{Condition, Key};
+use flynn_sched::{Cluster as _, Transaction};
 use futures::{Stream, StreamExt as _};
 use tokio::{io::AsyncReadExt as _, time::timeout};
 
 use crate::{
+    platform::operators,
     rights::{HUSH, PASSWORD, People, SSH_KEY, Scene, data, person},
     world::{DEADLINE, KEY, RECEIVER_KEY},
 };
@@ -67,7 +69,18 @@ async fn the_attacks_on_similar_platforms_fail() {
         .unwrap();
     let spoken = async |secret| scene.client(secret).for_key(&key).apps().await;
     assert!(spoken(&mallory).await.is_err() && spoken(KEY).await.is_err());
-    assert_eq!(spoken(RECEIVER_KEY).await.unwrap().len(), 4);
+    assert_eq!(spoken(RECEIVER_KEY).await.unwrap().len(), 5);
+}
+
+#[tokio::test]
+async fn a_developer_does_not_publish_an_operators_service() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let run = Transaction::default().put_group(operators("own-db"));
+    scene.world.cluster.commit(run).await.unwrap();
+    let publish = r#"POST /apps/own/routes {"type":"tcp","service":"own-db"}"#;
+    let (status, why) = scene.send(people.token("anybody"), publish).await;
+    assert!(status == 400 && why.contains("an operator"), "{why}");
 }
 
 async fn token(

@@ -5,16 +5,18 @@ use std::sync::Arc;
 use flynn_controller::{
     Running,
     model::{
-        App, NewCertificate, NewJob, NewRoute, Port, PortService, PrivatePem, Release, TeamLimits,
-        Time, Volume,
+        App, NewCertificate, NewJob, NewRoute, Port, PortService, PrivatePem, Release, Restore,
+        TeamLimits, Time, Volume,
     },
 };
 use flynn_discovery::backend::{Prefix, list_all};
 use flynn_router::RouteStore as _;
+use flynn_sched::{Cluster as _, Transaction};
 
 use crate::{
     cli::User,
     databases::{Databases, HOUR_MS, postgres},
+    platform::operators,
     streams::FakeStreams,
     world::{World, release_of, scale_to},
 };
@@ -334,4 +336,48 @@ async fn a_new_name_gets_no_route_if_a_path_of_the_old_one_has_rules_of_its_own(
     let told = user.is_told("-a shop rename store").await;
     assert_eq!(world.platform.routes("store").await.unwrap(), before);
     assert!(told.contains("`flynn -a store route add http"), "{told}");
+}
+
+#[tokio::test]
+async fn a_route_comes_back_although_another_has_taken_its_id() {
+    let Shop { world, user, .. } = &shop().await;
+    user.says("-a shop route add http shop.example.com/admin --maintenance")
+        .await;
+    let before = world.platform.routes("shop").await.unwrap();
+    user.says("-a shop delete -y").await;
+    user.says("create thief --team red").await;
+    let taken = NewRoute {
+        id: before[0].id.uuid.to_string(),
+        ..NewRoute::http("thief.example.org", "thief-web")
+    };
+    world.platform.create_route("thief", taken).await.unwrap();
+    user.says("restore shop").await;
+    let after = world.platform.routes("shop").await.unwrap();
+    assert_eq!(after.len(), before.len());
+}
+
+#[tokio::test]
+async fn a_new_name_does_not_join_an_operators_service() {
+    let Shop {
+        world,
+        user,
+        release,
+        ..
+    } = &shop().await;
+    let mut next = Release {
+        id: String::new(),
+        ..release.clone()
+    };
+    let port = &mut next.processes.get_mut("web").unwrap().ports[0];
+    port.service.as_mut().unwrap().name = "shop-db".to_owned();
+    world.platform.create_release(next).await.unwrap();
+    user.says("-a shop delete -y").await;
+    let run = Transaction::default().put_group(operators("billing-db"));
+    world.cluster.commit(run).await.unwrap();
+    let restore = Restore {
+        name: Some("billing".to_owned()),
+    };
+    let refused = world.platform.restore_app("shop", restore).await;
+    let why = refused.unwrap_err().to_string();
+    assert!(why.contains("`flynn-host stop billing-db`"), "{why}");
 }

@@ -36,27 +36,29 @@ async fn a_scaled_release_runs_and_the_request_is_told_complete() {
     world.until_up(&release, "web", 1).await;
 }
 
+/// A service as `flynn-host run` makes it.
+pub(crate) fn operators(name: &str) -> Group {
+    let port = Port {
+        service: Some(Service {
+            name: name.to_owned(),
+            check: None,
+        }),
+        ..Port::default()
+    };
+    let spec = JobSpec {
+        ports: vec![port],
+        ..JobSpec::default()
+    };
+    let kind = GroupKind::Service { count: 1 };
+    Group {
+        owner: "flynn-host".to_owned(),
+        ..Group::new(GroupId::parse(name).unwrap(), kind, spec)
+    }
+}
+
 #[tokio::test]
 async fn an_app_does_not_take_the_service_name_of_an_operators_jobs() {
     let world = World::with_hosts(1).await;
-    let operators = |name: &str| {
-        let port = Port {
-            service: Some(Service {
-                name: name.to_owned(),
-                check: None,
-            }),
-            ..Port::default()
-        };
-        let spec = JobSpec {
-            ports: vec![port],
-            ..JobSpec::default()
-        };
-        let kind = GroupKind::Service { count: 1 };
-        Group {
-            owner: "flynn-host".to_owned(),
-            ..Group::new(GroupId::parse(name).unwrap(), kind, spec)
-        }
-    };
     let run = Transaction::default().put_group(operators("shop-web"));
     world.cluster.commit(run).await.unwrap();
     let refused = world.platform.create_app(App::named("shop")).await;

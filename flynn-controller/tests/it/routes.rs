@@ -502,6 +502,29 @@ async fn requests_are_shared_with_services_of_apps_only() {
 }
 
 #[tokio::test]
+async fn a_split_has_few_shares_and_does_not_follow_an_app_to_another_team() {
+    let world = World::with_hosts(0).await;
+    let platform = &world.platform;
+    let team = crate::world::red(platform).await.unwrap();
+    for name in ["shop", "next"] {
+        platform.create_app(App::named(name)).await.unwrap();
+    }
+    let many: Vec<_> = (0..11).map(|n| format!(r#""s{n}-web":0"#)).collect();
+    let many = sharing(&format!("{{{}}}", many.join(",")));
+    let error = platform.create_route("shop", many).await.unwrap_err();
+    assert!(error.to_string().contains("at most 10"), "{error}");
+
+    let route = platform.create_route("shop", sharing(r#"{"next-web":10}"#));
+    let route = route.await.unwrap();
+    for app in ["shop", "next"] {
+        let error = platform.move_app(app, &team).await.unwrap_err();
+        assert!(error.to_string().contains("www.example.org"), "{error}");
+    }
+    platform.delete_route("shop", &route.id).await.unwrap();
+    platform.move_app("next", &team).await.unwrap();
+}
+
+#[tokio::test]
 async fn the_hash_of_a_password_is_stored_and_never_told() {
     let mut world = World::with_hosts(0).await;
     let client = world.client().await;

@@ -16,7 +16,7 @@ use flynn_controller::{
         ScaleRequest,
     },
 };
-use flynn_router::Domain;
+use flynn_router::{Domain, Route};
 use flynn_sched::Bytes;
 use serde::{Deserialize, Deserializer};
 use toml::{Table, Value};
@@ -286,6 +286,11 @@ impl Settings {
             if is_there {
                 continue;
             }
+            if parsed.is_some_and(|domain| is_closed(&known, &domain, &new.path)) {
+                return Err(Error::refused(format!(
+                    "the app is live, but route {name} of its flynn.toml would be open to all, below a route that is closed, and only `flynn route add` adds such a route"
+                )));
+            }
             let all = controller.all_routes().await;
             let all = all.map_err(failed(format!("route {name}")))?;
             let others = all
@@ -422,6 +427,21 @@ fn check_names(place: &str, table: &Table, known: &[&str]) -> Result<()> {
         0..=2 => format!("{place}{name} is not known: did you mean {place}{nearest}?"),
         _ => format!("{place}{name} is not known: use {}", known.join(", ")),
     }))
+}
+
+/// Does the route that gets the requests for this domain and path so far ask for a password, or show a maintenance page?
+fn is_closed(routes: &[Route], domain: &Domain, path: &str) -> bool {
+    let takes = |other: &Domain| match other.wildcard() {
+        Some(name) => domain.as_str().ends_with(&format!(".{name}")),
+        None => other == domain,
+    };
+    let rules = routes.iter().filter_map(|route| route.rule.as_http());
+    let rules = rules.filter(|it| takes(&it.domain) && it.path.contains(path));
+    let nearest = rules.max_by_key(|it| {
+        let domain = it.domain.wildcard().map_or(usize::MAX, str::len);
+        (domain, it.path.as_str().len())
+    });
+    nearest.is_some_and(|it| it.policy.basic_auth.is_some() || it.policy.maintenance.is_some())
 }
 
 /// Is `domain` a wildcard, below the wildcard of another app, or a name that another app may get?

@@ -103,6 +103,14 @@ async fn what_flynn_toml_says_is_applied() {
         });
     }
     assert_eq!(client.routes("tiny").await.unwrap().len(), 4);
+
+    let mut closed = flynn_controller::model::NewRoute::http("closed.test", "tiny-web");
+    closed.policy.maintenance = Some("Back soon".to_owned());
+    client.create_route("tiny", &closed).await.unwrap();
+    let file = [("flynn.toml", "route = ['closed.test/api']")];
+    let said = tiny.push_with(&file).await;
+    said.ok().shows("would be open to all");
+    assert_eq!(client.routes("tiny").await.unwrap().len(), 5);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -113,7 +113,7 @@ async fn a_front_end_is_built_with_the_apps_variables_and_served_as_a_site() {
 async fn the_server_of_a_python_app_is_guessed_from_what_is_installed() {
     let mut workshop = Workshop::new();
     workshop
-        .file("requirements.txt", "gunicorn\n")
+        .file("requirements.txt", "gunicorn==27.0.1\n")
         .file("app.py", "app = Flask(__name__)\n");
     workshop.build().await.unwrap();
     let said = "       web: gunicorn app:app, guessed from app.py\n";
@@ -195,7 +195,7 @@ async fn the_static_files_of_django_are_collected() {
     let manage = "import os, django.core.management as it\nos.environ['DJANGO_SETTINGS_MODULE'] = 'shop.settings'\nit.execute_from_command_line()\n";
     let settings = "INSTALLED_APPS = ['django.contrib.staticfiles', 'shop']\nSTATIC_URL = '/static/'; STATIC_ROOT = 'collected'\n";
     workshop
-        .file("requirements.txt", "django\ngunicorn\n")
+        .file("requirements.txt", "django==5.2.20\ngunicorn==27.0.1\n")
         .file("manage.py", manage)
         .file("shop/settings.py", settings)
         .file("shop/wsgi.py", "")

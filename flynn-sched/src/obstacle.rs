@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::{
     Constraint, Group, GroupId, Host, JobSpec,
     spec::Partition,
-    state::{HostState, Neighbour},
+    state::HostState,
     taint::{Taint, TaintEffect},
 };
 
@@ -85,7 +85,7 @@ pub fn obstacle(host: &HostState, need: &Need<'_>) -> Option<Obstacle> {
         Obstacle::Lost
     } else if described.unhealthy.is_some() {
         Obstacle::Unhealthy
-    } else if host.neighbours().any(|other| is_unwanted(other, need)) {
+    } else if has_unwanted(host, need) {
         Obstacle::SameGroup
     } else if taken_port(host, spec).is_some() {
         Obstacle::Port
@@ -197,11 +197,13 @@ fn untolerated<'h>(host: &'h Host, spec: &JobSpec) -> Option<&'h Taint> {
     Taint::untolerated(&host.taints, &spec.tolerations, TaintEffect::forbids_starts)
 }
 
-fn is_unwanted(other: &Neighbour, need: &Need<'_>) -> bool {
-    other.group == *need.group && need.spec.constraints.contains(&Constraint::DistinctHosts)
+fn has_unwanted(host: &HostState, need: &Need<'_>) -> bool {
+    need.spec.constraints.contains(&Constraint::DistinctHosts)
+        && host.neighbours().any(|other| other.group == *need.group)
 }
 
 fn taken_port(host: &HostState, spec: &JobSpec) -> Option<u16> {
+    spec.fixed_ports().next()?;
     host.neighbours()
         .find_map(|other| spec.port_clash(&other.spec))
 }

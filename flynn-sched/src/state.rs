@@ -17,8 +17,6 @@ mod host;
 
 pub use host::HostState;
 
-pub(crate) use host::Neighbour;
-
 /// All hosts, groups and jobs of a cell at one revision. Cloning it is O(1).
 #[derive(Debug, Clone, Default)]
 pub struct ClusterState {

@@ -1,6 +1,6 @@
 //! The hosts of a snapshot, and what has been claimed on them since.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, hint::black_box, sync::Arc};
 
 use imbl::ordmap::DiffItem;
 use rustc_hash::FxHashMap;
@@ -181,6 +181,26 @@ impl Board {
     /// Where the jobs of the group are, which was [prepared](Self::prepare).
     pub(super) fn tally(&self, group: &GroupId) -> &Tally {
         &self.tallies[group]
+    }
+
+    /// Brings the first few of these hosts into the processor's cache. In a large cell, placing mostly waits for memory, and here the
+    /// waits overlap.
+    pub(super) fn prefetch(&self, mut positions: impl Iterator<Item = usize>) {
+        /// So many hosts stay in the cache anyway.
+        const CACHED: usize = 1000;
+        if self.hosts.len() <= CACHED {
+            return;
+        }
+        // Found first, so that no branch lies between the reads.
+        let first: [usize; 10] = std::array::from_fn(|_| positions.next().unwrap_or_default());
+        for at in first {
+            let state = &self.hosts[at];
+            black_box((state.promised, state.live(), state.lost_since_ms));
+        }
+        for at in first {
+            let host = &self.hosts[at].host;
+            black_box((host.capacity, host.taints.len(), host.is_draining));
+        }
     }
 
     pub(super) fn zone(&self, at: usize) -> usize {

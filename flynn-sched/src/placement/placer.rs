@@ -88,6 +88,8 @@ impl Placer {
         let (fewest, most) = (tally.fewest_in_zone(), self.scored());
         let (mut seen, mut ideal) = (0, 0);
         let mut best: Option<(Rank, usize)> = None;
+        let likely = self.order(board).take(MOST);
+        board.prefetch(likely.filter(|at| self.spread(board, *at, tally, fewest) == IDEAL));
         for at in self.order(board) {
             let spread = self.spread(board, at, tally, fewest);
             if best.is_some_and(|(rank, _)| spread + most <= rank.total) {

@@ -3,6 +3,7 @@
 //! Packing is deterministic: the same files give the same bytes, so that an unchanged cache is not sent again. Only slugs
 //! have the time of their build. Unpacking trusts nothing: names stay inside, sizes and counts have bounds.
 
+mod gzip;
 mod ignore;
 
 use std::{
@@ -13,7 +14,6 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use flate2::{Compression, write::GzEncoder};
 use futures::StreamExt as _;
 use tar::{EntryType, Header};
 use tokio::io::AsyncWriteExt as _;
@@ -79,7 +79,7 @@ pub(crate) fn pack_dated(
         size: 0,
         limit,
     };
-    let mut archive = tar::Builder::new(GzEncoder::new(counted, Compression::fast()));
+    let mut archive = tar::Builder::new(gzip::Encoder::new(counted));
     let packed = add_tree(&mut archive, dir, ignore, mtime)
         .and_then(|()| archive.into_inner()?.finish())
         .and_then(|mut counted| {

@@ -432,7 +432,7 @@ fn check_names(place: &str, table: &Table, known: &[&str]) -> Result<()> {
 /// Does the route that gets the requests for this domain and path so far ask for a password, or show a maintenance page?
 fn is_closed(routes: &[Route], domain: &Domain, path: &str) -> bool {
     let takes = |other: &Domain| match other.wildcard() {
-        Some(name) => domain.as_str().ends_with(&format!(".{name}")),
+        Some(name) => name.is_empty() || domain.as_str().ends_with(&format!(".{name}")),
         None => other == domain,
     };
     let rules = routes.iter().filter_map(|route| route.rule.as_http());

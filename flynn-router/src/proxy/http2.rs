@@ -49,9 +49,13 @@ pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The most requests of a connection at a time.
 const MAX_STREAMS: u32 = 128;
 
-/// How far a client's reset streams may outnumber its answered ones before the connection is closed. This stops the "rapid reset"
-/// attack: a reset is cheap for the client, and costs a backend connection.
-const MAX_RESETS: u32 = 100;
+/// How far the streams that a client resets before their answer begins may outnumber its answered ones before the connection is
+/// closed. This stops the "rapid reset" attack: a reset is cheap for the client, and costs a backend connection. A client may reset all
+/// its streams at once.
+const MAX_RESETS: u32 = MAX_STREAMS;
+
+/// One reset is forgiven in each such time: the calls of a gRPC client may all miss their deadlines.
+const FORGIVEN_AFTER: Duration = Duration::from_millis(100);
 
 /// Serves a client until it leaves, or the router stops.
 pub(super) async fn serve(
@@ -69,6 +73,7 @@ pub(super) async fn serve(
         exchanges: FuturesUnordered::new(),
         spare: Vec::new(),
         resets: 0,
+        forgiven_until: Instant::now(),
         share: origin.share(),
         proxy,
         origin,
@@ -114,11 +119,12 @@ fn settings(limits: &Limits) -> server::Builder {
 
 /// The streams of one connection. They run in the connection's task, so that answers that are ready together share a write.
 struct Streams {
-    /// Each returns `false` if the client reset the stream, and its exchange for reuse.
+    /// Each returns what [`serve_stream`] does, and its exchange for reuse.
     exchanges: FuturesUnordered<BoxFuture<'static, (bool, Exchange)>>,
     /// Exchanges of finished requests, for reuse.
     spare: Vec<Exchange>,
     resets: u32,
+    forgiven_until: Instant,
     /// See [`Origin::share`].
     share: Option<Arc<str>>,
     proxy: Arc<Proxy>,
@@ -205,10 +211,14 @@ impl Streams {
 
     /// Counts a finished request. Has the client reset too many?
     fn is_abused(&mut self, was_answered: bool) -> bool {
-        self.resets = match was_answered {
-            true => self.resets.saturating_sub(1),
-            false => self.resets + 1,
-        };
+        if was_answered {
+            self.resets = self.resets.saturating_sub(1);
+            return false;
+        }
+        let forgiven = self.forgiven_until.elapsed().as_millis() / FORGIVEN_AFTER.as_millis();
+        let forgiven = u32::try_from(forgiven).unwrap_or(u32::MAX);
+        self.forgiven_until += FORGIVEN_AFTER * forgiven;
+        self.resets = self.resets.saturating_sub(forgiven) + 1;
         self.resets > MAX_RESETS
     }
 
@@ -242,7 +252,7 @@ impl Streams {
     }
 }
 
-/// Serves one request. Returns `false` if the client reset the stream.
+/// Serves one request. Returns `false` if the client reset the stream before its answer began.
 async fn serve_stream(
     exchange: &mut Exchange,
     request: Request<RecvStream>,
@@ -271,5 +281,5 @@ async fn serve_stream(
     } else if !is_gone {
         client.linger().await;
     }
-    !is_gone
+    !is_gone || client.split().1.has_begun()
 }

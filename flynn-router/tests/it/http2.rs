@@ -32,6 +32,7 @@ impl Client {
     /// Speaks HTTP/2 without having agreed on it.
     pub(crate) async fn connect(addr: SocketAddr) -> Self {
         let stream = TcpStream::connect(addr).await.unwrap();
+        stream.set_nodelay(true).unwrap();
         let (send, connection) = within("a handshake", client::handshake(stream))
             .await
             .unwrap();

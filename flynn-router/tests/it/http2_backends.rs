@@ -45,6 +45,7 @@ impl Echo {
         server.spawn(async move {
             let mut tasks = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
+                stream.set_nodelay(true).unwrap();
                 let is_first = count.fetch_add(1, Ordering::SeqCst) == 0;
                 tasks.spawn(async move {
                     let mut builder = h2::server::Builder::new();
@@ -240,6 +241,20 @@ async fn a_grpc_error_without_a_message_stays_one_frame() {
         assert_eq!(header("grpc-status"), Some("5"));
         assert_eq!(header("content-length"), length);
         assert!(response.body().is_end_stream());
+    }
+}
+
+#[tokio::test]
+async fn a_client_may_cancel_any_number_of_calls_that_have_begun() {
+    let backend = Echo::start().await;
+    let stage = backend.stage().await;
+    let mut client = Client::connect(stage.addr).await;
+    for _ in 0..300 {
+        let request = Request::post("http://test/").body(()).unwrap();
+        let send = client.ready().await.unwrap();
+        let (response, mut body) = send.send_request(request, false).unwrap();
+        let _answer = within("a head", response).await.unwrap();
+        body.send_reset(h2::Reason::CANCEL);
     }
 }
 

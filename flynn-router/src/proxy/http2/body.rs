@@ -205,6 +205,11 @@ impl Outgoing {
         gone.map(drop)
     }
 
+    /// Was the head sent?
+    pub(super) fn has_begun(&self) -> bool {
+        matches!(*self.stage.lock(), Stage::Body(_))
+    }
+
     pub(super) fn reset(&self, reason: h2::Reason) {
         match &mut *self.stage.lock() {
             Stage::Head(respond) => respond.send_reset(reason),

@@ -62,7 +62,7 @@ fn fewest_up(world: &World, from: &Release, to: &Release, count: usize) -> JoinH
     })
 }
 
-async fn ended(store: &Store, deployment: &Deployment) -> Vec<DeploymentEvent> {
+pub(crate) async fn ended(store: &Store, deployment: &Deployment) -> Vec<DeploymentEvent> {
     let mut events = store.watch_events(Some(0));
     let mut seen = Vec::new();
     let done = async {
@@ -346,6 +346,28 @@ async fn a_deployment_that_cannot_succeed_is_cancelled_and_the_next_begins() {
     let events = ended(world.store(), &deployment).await;
     assert_eq!(events.last().unwrap().status, DeploymentStatus::Complete);
     assert!(client.release(&good.id).await.unwrap().served_at.is_some());
+}
+
+#[tokio::test]
+async fn a_deployment_that_is_cancelled_before_its_first_step_takes_none() {
+    let world = World::with_hosts(1).await;
+    let controller = world.controller();
+    let (app, _) = running(&world, "all-at-once", 1).await;
+    controller.stop().await;
+    let (_, deployment) = deploys(&world, &app, "ok").await;
+    let cancelled = world.platform.cancel_deployment(&deployment.id).await;
+    assert_eq!(cancelled.unwrap().status, DeploymentStatus::Failed);
+
+    let _controller = world.controller();
+    let (_, next) = deploys(&world, &app, "ok").await;
+    let events = ended(world.store(), &next).await;
+    assert_eq!(events.last().unwrap().status, DeploymentStatus::Complete);
+    let events = ended(world.store(), &deployment).await;
+    let statuses: Vec<_> = events.iter().map(|event| event.status).collect();
+    assert_eq!(
+        statuses,
+        [DeploymentStatus::Pending, DeploymentStatus::Failed]
+    );
 }
 
 #[tokio::test]

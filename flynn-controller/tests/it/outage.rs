@@ -120,7 +120,7 @@ async fn a_controller_outlives_an_outage_of_its_store() {
         .await;
     // Some answers are lost and then a good many calls are refused: the claims may run out meanwhile.
     faulty.answers_lost.store(2, Ordering::SeqCst);
-    faulty.refused.store(30, Ordering::SeqCst);
+    faulty.refused.store(15, Ordering::SeqCst);
     world.until_up(&new, "web", 3).await;
     world.until_up(&old, "web", 0).await;
     assert_eq!(

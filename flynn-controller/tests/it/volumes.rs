@@ -89,7 +89,8 @@ async fn the_jobs_of_a_type_follow_its_volumes_whatever_their_release() {
         .create_release(&release_of(&app, "ok"))
         .await
         .unwrap();
-    client.deploy("blog", &next.id).await.unwrap();
+    let deployment = client.deploy("blog", &next.id).await.unwrap();
+    crate::deploy::ended(world.store(), &deployment).await;
     world.until_up(&next, "web", 2).await;
     until_on(&world, &volume.host_id, &["/data"]).await;
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use flynn_controller::{
-    Error, Platform, Result, Running,
+    Controller, Error, Platform, Result,
     model::{
         App, AppUpdate, Autoscale, Cron, ProcessType, Release, Restore, SecretValue, TeamLimits,
         Time, Volume,
@@ -28,7 +28,7 @@ use crate::{
     databases::{Databases, for_app, postgres},
     faulty::{Fault, Faulty},
     streams::FakeStreams,
-    world::{DEADLINE, World, controller_of, is_scaled, platform, release_of, scale_to},
+    world::{DEADLINE, World, is_scaled, platform, release_of, scale_to},
 };
 
 /// What goes wrong while a workflow runs.
@@ -129,7 +129,11 @@ async fn run(
     };
     let controllers = async {
         loop {
-            let _running: Running = controller_of(platform_over(&of_controller, &user.streams));
+            // The claim is short, so that the next controller need not wait long.
+            let _running = Controller::new(platform_over(&of_controller, &user.streams))
+                .with_claim_ttl(Duration::from_millis(600))
+                .with_scale_every(Duration::from_millis(200))
+                .start();
             of_controller.death.notified().await;
         }
     };
@@ -334,6 +338,10 @@ async fn a_deployment_that_is_cancelled() {
     survives(async |user| {
         let (app, _) = user.runs(blog("all-at-once"), 1).await;
         user.deploys(release_of(&app, "hang")).await;
+        // A deployment that is cancelled before its first step leaves fewer events.
+        while user.world.store().jobs(None).await.unwrap().len() < 2 {
+            sleep(Duration::from_millis(50)).await;
+        }
         let cancel = async |platform: &Platform| {
             let deployment = platform.deployments("blog").await?.remove(0);
             platform.cancel_deployment(&deployment.id).await

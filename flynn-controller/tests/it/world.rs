@@ -134,9 +134,9 @@ impl World {
     }
 }
 
+/// Its claim is the default one: on a busy machine it would lose a short one, and nobody would lead for a moment.
 pub(crate) fn controller_of(platform: Platform) -> Running {
     Controller::new(platform)
-        .with_claim_ttl(Duration::from_millis(600))
         .with_scale_every(Duration::from_millis(200))
         .start()
 }

@@ -110,10 +110,10 @@ fn runs(app: &str, crons: &[Cron], jobs: &[Job]) -> Vec<[String; 4]> {
             if number >= RUNS && Some(number) != last_failed {
                 continue;
             }
-            // A later run may have the same name.
+            // A later run may have the same name, and a new one has none yet.
             let is_namesake = |other: &&Job| other.name == job.name;
             let name = match jobs.iter().filter(is_namesake).count() {
-                1 => &job.name,
+                1 if !job.name.is_empty() => &job.name,
                 _ => &job.uuid,
             };
             let log = format!("flynn -a {app} log -j {name}");
@@ -143,5 +143,25 @@ impl From<OnOverlap> for Overlap {
             OnOverlap::Allow => Self::Allow,
             OnOverlap::Replace => Self::Replace,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_that_has_no_name_yet_is_found_by_its_id() {
+        let cron = Cron {
+            name: "backup".to_owned(),
+            ..Cron::default()
+        };
+        let job = Job {
+            uuid: "1f0c".to_owned(),
+            meta: [(Cron::META.to_owned(), cron.name.clone())].into(),
+            ..Job::default()
+        };
+        let rows = runs("blog", &[cron], &[job]);
+        assert_eq!(rows[0][3], "flynn -a blog log -j 1f0c");
     }
 }

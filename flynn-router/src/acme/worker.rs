@@ -164,7 +164,9 @@ impl<'a> Worker<'a> {
             if let Some(problem) = dns_problem {
                 self.tell(id, &problem).await?;
             }
-            return Ok(LOOK_AGAIN);
+            let wait = record.retry_at.filter(|at| now < *at);
+            let wait = wait.map_or(LOOK_AGAIN, |at| at.duration_since(now).unsigned_abs());
+            return Ok(wait.min(LOOK_AGAIN));
         }
         // Renewals need no budget: an owner cannot hasten them, and they must not wait behind new domains.
         if own.is_none() && !self.try_spend(&stored.route.parent_ref) {

@@ -57,6 +57,7 @@ impl Edge {
         let mut options = Options {
             ports: (stage.addr.port(), https.port()),
             validity_seconds: 86_400,
+            rejected_percent: 10,
         };
         change(&mut options);
         let mut edge = Self {
@@ -184,6 +185,18 @@ async fn a_certificate_is_renewed_before_it_ends() {
     let (begin, _) = second.await.validity().unwrap();
     let (_, end) = first.validity().unwrap();
     assert!(begin < end, "{begin} is after {end}");
+}
+
+#[tokio::test]
+async fn an_authority_that_rejects_nonces_is_asked_again_soon() {
+    let edge = Edge::start(vec![auto("a.test")], |options| {
+        options.rejected_percent = 100;
+    })
+    .await;
+    until("a second attempt", async || {
+        (edge.pebble.log().matches("GET /dir").count() > 1).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

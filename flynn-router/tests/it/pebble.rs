@@ -17,6 +17,7 @@ pub(crate) struct Pebble {
     ip: String,
     dir: TempDir,
     root: String,
+    rejected_percent: u8,
     servers: Vec<Child>,
 }
 
@@ -25,6 +26,8 @@ pub(crate) struct Options {
     /// Where it asks by HTTP and by TLS.
     pub(crate) ports: (u16, u16),
     pub(crate) validity_seconds: u64,
+    /// The share of good nonces that it rejects.
+    pub(crate) rejected_percent: u8,
 }
 
 impl Pebble {
@@ -44,6 +47,7 @@ impl Pebble {
         let mut pebble = Self {
             dir: tempfile::tempdir().unwrap(),
             root: own.cert.pem(),
+            rejected_percent: options.rejected_percent,
             servers: Vec::new(),
             ip,
         };
@@ -108,6 +112,11 @@ impl Pebble {
         format!("sh {}", self.file("dns.sh", &script).display())
     }
 
+    /// What it has logged.
+    pub(crate) fn log(&self) -> String {
+        fs::read_to_string(self.path("pebble.log")).unwrap_or_default()
+    }
+
     fn at(&self, port: u16) -> String {
         format!("{}:{port}", self.ip)
     }
@@ -137,7 +146,7 @@ impl Pebble {
             .args(args)
             .env("PEBBLE_VA_NOSLEEP", "1")
             .env("PEBBLE_AUTHZREUSE", "0")
-            .env("PEBBLE_WFE_NONCEREJECT", "10")
+            .env("PEBBLE_WFE_NONCEREJECT", self.rejected_percent.to_string())
             .stdin(Stdio::piped())
             .spawn();
         self.servers.push(server.unwrap());
@@ -148,8 +157,7 @@ impl Drop for Pebble {
     #[expect(clippy::print_stderr, reason = "the log of a server is gone with it")]
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let log = fs::read_to_string(self.path("pebble.log")).unwrap_or_default();
-            eprintln!("pebble said:\n{log}");
+            eprintln!("pebble said:\n{}", self.log());
         }
         for server in &mut self.servers {
             drop(server.stdin.take());

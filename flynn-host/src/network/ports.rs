@@ -14,7 +14,7 @@ use tokio::net::TcpSocket;
 use crate::{Error, Result};
 
 /// Gives jobs ports of a range on one address. A job keeps its ports until they are [released](Self::release), through
-/// its restarts and, by way of the journal, those of the daemon.
+/// its restarts and, by way of the journal, those of the daemon. It gets new ones if another program has taken one meanwhile.
 ///
 /// A fixed port has one owner, unless all who want it announce it as the same service and listen with `SO_REUSEPORT`:
 /// that is how several routers of a host serve one port, and how a router is replaced without a gap.
@@ -78,7 +78,7 @@ impl PortAllocator {
     ///
     /// [`Error::PortInUse`] when a fixed port is taken and cannot be shared; [`Error::NoPortFree`] when all others are.
     pub(super) fn allocate(&mut self, job: &JobId, wanted: &[Port]) -> Result<Vec<u16>> {
-        if self.by_job.get(job).map(Vec::len) != Some(wanted.len()) {
+        if !self.can_keep(job, wanted) {
             self.by_job.insert(job.clone(), Vec::new());
             for port in wanted {
                 let service = service(port);
@@ -92,6 +92,24 @@ impl PortAllocator {
             }
         }
         Ok(self.by_job[job].iter().map(|(port, _)| *port).collect())
+    }
+
+    /// Does the job have ports, and has no other program taken one of those that we chose?
+    fn can_keep(&self, job: &JobId, wanted: &[Port]) -> bool {
+        self.by_job.get(job).is_some_and(|held| {
+            let mut ports = wanted.iter().zip(held);
+            held.len() == wanted.len()
+                && ports.all(|(port, held)| port.port.is_some() || self.is_unused(held.0))
+        })
+    }
+
+    /// Many programs listen on every address, whatever they are told.
+    fn is_unused(&self, port: u16) -> bool {
+        let everywhere = match self.addr {
+            IpAddr::V4(_) => IpAddr::from([0; 4]),
+            IpAddr::V6(_) => IpAddr::from([0; 16]),
+        };
+        can_bind(everywhere, port)
     }
 
     /// Takes a job's ports back.
@@ -127,13 +145,7 @@ impl PortAllocator {
         for _ in self.range.clone() {
             let port = self.next;
             self.next = if port >= last { first } else { port + 1 };
-            // Many programs listen on every address, whatever they are told.
-            let everywhere = if self.addr.is_ipv6() {
-                IpAddr::from([0; 16])
-            } else {
-                IpAddr::from([0; 4])
-            };
-            if self.held(port).is_none() && can_bind(everywhere, port) {
+            if self.held(port).is_none() && self.is_unused(port) {
                 return Ok(port);
             }
         }
@@ -206,6 +218,17 @@ mod tests {
         assert_eq!(
             error.to_string(),
             format!("port {taken} is in use on 127.0.0.1")
+        );
+    }
+
+    #[test]
+    fn a_job_gets_another_port_if_a_stranger_has_taken_its_own() {
+        let mut ports = allocator();
+        let before = ports.allocate(&job("a"), &[Port::default()]).unwrap();
+        let _stranger = TcpListener::bind(("127.0.0.1", before[0])).unwrap();
+        assert_ne!(
+            ports.allocate(&job("a"), &[Port::default()]).unwrap(),
+            before
         );
     }
 

@@ -286,9 +286,10 @@ impl Settings {
             if is_there {
                 continue;
             }
-            if parsed.is_some_and(|domain| is_closed(&known, &domain, &new.path)) {
+            if let Some(closed) = known.iter().find(|route| is_closed(route)) {
                 return Err(Error::refused(format!(
-                    "the app is live, but route {name} of its flynn.toml would be open to all, below a route that is closed, and only `flynn route add` adds such a route"
+                    "the app is live, but route {name} of its flynn.toml would be open to all while {} is closed: add it with `flynn route add`",
+                    closed.rule
                 )));
             }
             let all = controller.all_routes().await;
@@ -429,19 +430,10 @@ fn check_names(place: &str, table: &Table, known: &[&str]) -> Result<()> {
     }))
 }
 
-/// Does the route that gets the requests for this domain and path so far ask for a password, or show a maintenance page?
-fn is_closed(routes: &[Route], domain: &Domain, path: &str) -> bool {
-    let takes = |other: &Domain| match other.wildcard() {
-        Some(name) => name.is_empty() || domain.as_str().ends_with(&format!(".{name}")),
-        None => other == domain,
-    };
-    let rules = routes.iter().filter_map(|route| route.rule.as_http());
-    let rules = rules.filter(|it| takes(&it.domain) && it.path.contains(path));
-    let nearest = rules.max_by_key(|it| {
-        let domain = it.domain.wildcard().map_or(usize::MAX, str::len);
-        (domain, it.path.as_str().len())
-    });
-    nearest.is_some_and(|it| it.policy.basic_auth.is_some() || it.policy.maintenance.is_some())
+/// Does the route ask for a password, or show a maintenance page?
+fn is_closed(route: &Route) -> bool {
+    let policy = route.rule.as_http().map(|rule| &rule.policy);
+    policy.is_some_and(|it| it.basic_auth.is_some() || it.maintenance.is_some())
 }
 
 /// Is `domain` a wildcard, below the wildcard of another app, or a name that another app may get?

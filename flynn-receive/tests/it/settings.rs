@@ -107,9 +107,11 @@ async fn what_flynn_toml_says_is_applied() {
     let mut closed = flynn_controller::model::NewRoute::http("closed.test", "tiny-web");
     closed.policy.maintenance = Some("Back soon".to_owned());
     client.create_route("tiny", &closed).await.unwrap();
-    let file = [("flynn.toml", "route = ['closed.test/api']")];
-    let said = tiny.push_with(&file).await;
-    said.ok().shows("would be open to all");
+    for name in ["closed.test/api", "another.test"] {
+        let route = format!("route = ['{name}']");
+        let said = tiny.push_with(&[("flynn.toml", &route)]).await;
+        said.ok().shows("would be open to all");
+    }
     assert_eq!(client.routes("tiny").await.unwrap().len(), 5);
 }
 

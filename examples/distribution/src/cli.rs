@@ -313,6 +313,11 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
             return remove(data_dir, host, force, format).await;
         }
         Command::Operator(command) => {
+            if let operator::Command::Run(options) = &command
+                && let Some(name) = &options.name
+            {
+                check_service_name(&with_daemon(data_dir)?, name.as_str()).await?;
+            }
             let operator = || with_daemon(data_dir);
             return command.run(operator, &mut scheduler::all(), format).await;
         }
@@ -442,6 +447,20 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
         return Ok(ExitCode::SUCCESS);
     }
     removed
+}
+
+/// Refuses the name of an app's service, also of one without jobs: the app's routes would lead to the operator's jobs.
+async fn check_service_name(operator: &Operator, name: &str) -> Result<()> {
+    // Says at once why the store does not answer, if it does not.
+    operator.state().await?;
+    let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
+    if let Some(app) = apps.owner_of_service(name).await? {
+        anyhow::bail!(
+            "the service {name} belongs to app {}: choose another name",
+            app.name
+        );
+    }
+    Ok(())
 }
 
 /// Warns of the volumes in use on a removed host.

@@ -15,6 +15,7 @@ pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Heavy: what_if_tells_what_would_become_of_jobs_and_changes_nothing,
     Heavy: a_drained_host_gives_its_jobs_away_and_no_request_fails_until_it_has_jobs_again,
     Heavy: the_cell_is_shown_without_secrets_and_only_to_operators,
+    Heavy: an_operators_jobs_do_not_join_a_service_that_an_app_has_a_route_to,
 };
 
 fn what_if_tells_what_would_become_of_jobs_and_changes_nothing(cluster: &Cluster) -> Result<()> {
@@ -157,4 +158,24 @@ fn the_cell_is_shown_without_secrets_and_only_to_operators(cluster: &Cluster) ->
     };
     ensure!(specs.iter().all(is_bare), "an environment is in it");
     Ok(())
+}
+
+fn an_operators_jobs_do_not_join_a_service_that_an_app_has_a_route_to(
+    cluster: &Cluster,
+) -> Result<()> {
+    cluster.flynn(&["create", "--remote", "", "lurker"])?;
+    let route = [
+        "route",
+        "add",
+        "http",
+        "--service",
+        "lurker-db",
+        "lurker.test",
+    ];
+    cluster.flynn(&[&["-a", "lurker"], &route[..]].concat())?;
+    let run = ["run", "--name", "lurker-db", "sleep", "1000"];
+    refused(
+        &cluster.flynn_host(0, &run).output()?,
+        &["belongs to app lurker"],
+    )
 }

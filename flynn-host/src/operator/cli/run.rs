@@ -22,7 +22,7 @@ use crate::operator::run::{Service, ServiceStatus, new_run};
 pub struct Options {
     /// Keep the jobs up under this name; run it again to change them, and `flynn-host stop NAME` to end them.
     #[arg(long)]
-    name: Option<ServiceName>,
+    pub name: Option<ServiceName>,
     /// How many jobs, spread over the hosts.
     #[arg(long, default_value_t = 1, requires = "name")]
     count: u32,

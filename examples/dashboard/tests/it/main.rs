@@ -9,6 +9,7 @@ use std::{
 
 use flynn_demo::testbed::{Testbed, TestbedOptions, bin_dir};
 use flynn_distribution::settings::{self, Network, Runtime};
+use nix::sched::{CloneFlags, unshare};
 
 #[test]
 fn a_browser_finds_the_dashboard_as_its_readme_says() {
@@ -23,6 +24,14 @@ fn a_browser_finds_the_dashboard_as_its_readme_says() {
         bin_dir().join("flynn-host").exists(),
         "the platform's programs are missing: `make test` builds them"
     );
+
+    // Chromium ends its requests whenever an address of the machine changes. Only root can have a network namespace.
+    if unshare(CloneFlags::CLONE_NEWNET).is_ok() {
+        let up = Command::new("ip")
+            .args(["link", "set", "lo", "up"])
+            .status();
+        assert!(up.unwrap().success());
+    }
 
     let dir = tempfile::Builder::new()
         .prefix("flynn-it")

@@ -63,6 +63,10 @@ impl Platform {
             }
             check_name(&app.name)?;
             check_service(&state, &web_service(&app))?;
+            match self.check_domains_of_name(&app, &app.name).await {
+                Err(Error::Conflict { .. }) if !is_named => continue,
+                other => other?,
+            }
             let route = self.route_of(&app).await;
             self.store.set_audit_place(&Place::from(&app));
             match self.store.create_app(app.clone(), route.as_ref()).await {
@@ -156,6 +160,7 @@ impl Platform {
         }
         let mut route = None;
         if *name != before.name && name != before.first_name() {
+            self.check_domains_of_name(&before, name).await?;
             let mut renamed = before.clone();
             renamed.rename(name);
             let stored = self.store.routes().list().await?.into_iter();

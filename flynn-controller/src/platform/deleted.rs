@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{PURGE_MARGIN, Platform, apps::check_service, quotas::cron_usage};
+use super::{PURGE_MARGIN, Platform, apps::check_service, quotas::cron_usage, routes::precedence};
 use crate::{
     Error, Result,
     model::{App, DeletedApp, Resource, Restore, Restored, Role, Time, check_name},
@@ -44,7 +44,9 @@ impl Platform {
                     .await?
             }
         };
-        for mut route in self.store.kept_routes(&app.id).await? {
+        let mut routes = self.store.kept_routes(&app.id).await?;
+        routes.sort_by_key(precedence);
+        for mut route in routes.into_iter().rev() {
             route.service = flynn_discovery::ServiceName::parse(
                 tombstone.service_in(&app, route.service.as_str()),
             )?;
@@ -82,6 +84,7 @@ impl Platform {
             let is_new = name != app.first_name();
             (app.name, app.first_name) = (name, None);
             if is_new {
+                self.check_domains_of_name(&app, &app.name).await?;
                 let kept = self.store.kept_routes(&app.id).await?;
                 route = self.route_of_new_name(&tombstone.app, &app, &kept).await;
             }

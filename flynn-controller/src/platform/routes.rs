@@ -40,9 +40,10 @@ impl Platform {
     /// All routes, newest first, whatever the caller may see.
     pub(crate) async fn routes_unfiltered(&self) -> Result<Vec<Route>> {
         let stored = self.store.routes().list().await?.into_iter().rev();
-        Ok(stored
-            .map(|stored| stored.route.without_password())
-            .collect())
+        let mut routes: Vec<_> = stored.map(|it| it.route.without_password()).collect();
+        // Restored routes are stored in another order than they were created in.
+        routes.sort_by_key(|route| std::cmp::Reverse(route.created_at));
+        Ok(routes)
     }
 
     /// The routes of an app, newest first.
@@ -154,6 +155,37 @@ impl Platform {
         Ok(())
     }
 
+    /// Refuses a name for an app while another one has the domain of that name, or one below it. A renamed app keeps them.
+    pub(super) async fn check_domains_of_name(&self, app: &App, name: &str) -> Result<()> {
+        let Some(platform) = self
+            .default_route_domain
+            .as_deref()
+            .filter(|_| !app.is_system())
+        else {
+            return Ok(());
+        };
+        // The store refuses the name of another app, with a plainer message.
+        if self.store.app(name).await?.is_some() {
+            return Ok(());
+        }
+        let (own, routes) = (
+            format!(".{name}.{platform}"),
+            self.routes_unfiltered().await?,
+        );
+        let foreign = routes.iter().filter(|route| app_of(route) != app.id);
+        match foreign
+            .filter_map(domain_of)
+            .find(|it| format!(".{it}").ends_with(&own))
+        {
+            None => Ok(()),
+            Some(domain) => Err(Error::Conflict {
+                why: format!(
+                    "the name {name} is taken, because another app has a route for {domain}: choose another name, or have that route removed"
+                ),
+            }),
+        }
+    }
+
     /// A route that can be created, unless its traffic is taken.
     pub(super) async fn new_route(&self, app: &App, new: &NewRoute) -> Result<Route> {
         let mut route = parse(new)?;
@@ -165,6 +197,8 @@ impl Platform {
         route.created_at = Some(now);
         route.updated_at = Some(now);
         let present: Vec<Route> = self.routes_unfiltered().await?;
+        check_root(&route, &present)?;
+        check_domain_owner(&route, &present)?;
         check_against_others(&route, &present)?;
         check_number(app, &present)?;
         self.check_service_name(app, route.service.as_str()).await?;
@@ -363,6 +397,7 @@ impl Platform {
         if let Rule::Tcp { port, .. } | Rule::Udp { port } = route.rule {
             self.check_port(port).await?;
         }
+        check_domain_owner(&route, &present)?;
         check_against_others(&route, &present)?;
         self.check_service_name(app, route.service.as_str()).await?;
         self.check_overlap(app, &route, &present).await?;
@@ -377,10 +412,11 @@ impl Platform {
         for stored in self.store.routes().list().await? {
             self.remove_from_split(app, stored).await?;
         }
-        for route in self.routes_unfiltered().await? {
-            if route.parent_ref == parent {
-                self.store.remove_route(app, &route).await?;
-            }
+        let mut routes = self.routes_unfiltered().await?;
+        routes.retain(|route| route.parent_ref == parent);
+        routes.sort_by_key(precedence);
+        for route in routes {
+            self.store.remove_route(app, &route).await?;
         }
         Ok(())
     }
@@ -429,6 +465,18 @@ fn domain_of(route: &Route) -> Option<&Domain> {
         Rule::Tls { domain, .. } => Some(domain),
         _ => None,
     }
+}
+
+/// Of two routes that match a request, the greater one gets it. An app's routes go from the least and come back from the
+/// greatest, so that an open route never gets the requests of one with a password.
+pub(super) fn precedence(route: &Route) -> (usize, usize) {
+    route
+        .rule
+        .as_http()
+        .map_or((usize::MAX, usize::MAX), |rule| {
+            let domain = rule.domain.wildcard().map_or(usize::MAX, str::len);
+            (domain, rule.path.as_str().len())
+        })
 }
 
 /// The services that a route shares its requests with.
@@ -516,35 +564,56 @@ fn check_tls(route: &Route, present: &[Route]) -> Result<()> {
     Ok(())
 }
 
+/// Refuses a route for a path of a domain that has no route itself.
+fn check_root(route: &Route, present: &[Route]) -> Result<()> {
+    let Some(rule) = route.rule.as_http() else {
+        return Ok(());
+    };
+    let mut rules = present
+        .iter()
+        .filter_map(|it| it.rule.as_http())
+        .chain([rule]);
+    if rules.any(|it| it.domain == rule.domain && it.path == PathPrefix::root()) {
+        return Ok(());
+    }
+    Err(Error::refused(format!(
+        "Invalid route: a route for a path of {0} needs one for {0} itself first",
+        rule.domain
+    )))
+}
+
+/// Keeps all paths of a domain with one app: clients send their keys and cookies to each. The store refuses a duplicate.
+fn check_domain_owner(route: &Route, present: &[Route]) -> Result<()> {
+    let Some(rule) = route.rule.as_http() else {
+        return Ok(());
+    };
+    let is_foreign = |other: &Route| {
+        other.parent_ref != route.parent_ref
+            && other
+                .rule
+                .as_http()
+                .is_some_and(|it| it.domain == rule.domain)
+    };
+    let is_duplicate = present.iter().any(|it| it.rule.collides(&route.rule));
+    if is_duplicate || !present.iter().any(is_foreign) {
+        return Ok(());
+    }
+    Err(Error::refused(format!(
+        "Invalid route: {} belongs to another app: add the route to that one",
+        rule.domain
+    )))
+}
+
 fn check_against_others(route: &Route, present: &[Route]) -> Result<()> {
     check_tls(route, present)?;
     let Some(rule) = route.rule.as_http() else {
         return Ok(());
     };
-    if rule.path != PathPrefix::root() {
-        if rule.certificate.is_some() {
-            return Err(Error::refused(format!(
-                "Invalid route: the certificate is shown before a path is known: give it to the route for {}",
-                rule.domain
-            )));
-        }
-        let root = present.iter().find(|other| {
-            let other = other.rule.as_http();
-            other.is_some_and(|o| o.domain == rule.domain && o.path == PathPrefix::root())
-        });
-        let Some(root) = root else {
-            return Err(Error::refused(format!(
-                "Invalid route: a route for a path of {0} needs one for {0} itself first",
-                rule.domain
-            )));
-        };
-        // Clients send their keys and cookies to all paths of a domain.
-        if root.parent_ref != route.parent_ref {
-            return Err(Error::refused(format!(
-                "Invalid route: {} belongs to another app: add the route to that one",
-                rule.domain
-            )));
-        }
+    if rule.path != PathPrefix::root() && rule.certificate.is_some() {
+        return Err(Error::refused(format!(
+            "Invalid route: the certificate is shown before a path is known: give it to the route for {}",
+            rule.domain
+        )));
     }
     let differs = present.iter().any(|other| {
         other.rule.as_http().is_some()

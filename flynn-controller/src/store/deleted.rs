@@ -156,7 +156,7 @@ impl Store {
         Ok(())
     }
 
-    /// The routes of a deleted app, oldest first: the root of a domain comes before its paths.
+    /// The routes of a deleted app.
     pub(crate) async fn kept_routes(&self, app: &str) -> Result<Vec<Route>> {
         let mut routes = Vec::new();
         for stored in self.list(&prefix(format!("deleted/routes/{app}"))?).await? {
@@ -171,7 +171,6 @@ impl Store {
             }
             routes.push(route);
         }
-        routes.sort_by_key(|route| route.created_at);
         Ok(routes)
     }
 

@@ -160,7 +160,8 @@ async fn whoever_creates_an_app_is_told_that_another_one_has_its_domain() {
     let mut world = World::with_hosts(0).await;
     let user = world.user().await;
     user.says("create early").await;
-    user.says("-a early route add http late.example.com").await;
+    user.says("-a early route add tls *.example.com --service early-web")
+        .await;
     let output = user.flynn("create late").await;
     assert!(output.status.success(), "{output:?}");
     let said = String::from_utf8(output.stderr).unwrap();

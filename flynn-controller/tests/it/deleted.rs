@@ -5,11 +5,12 @@ use std::sync::Arc;
 use flynn_controller::{
     Running,
     model::{
-        App, NewCertificate, NewJob, NewRoute, Port, PortService, PrivatePem, Release, Restore,
-        TeamLimits, Time, Volume,
+        App, EventKind, NewCertificate, NewJob, NewRoute, Port, PortService, PrivatePem, Release,
+        Restore, TeamLimits, Time, Volume,
     },
+    store::EventFilter,
 };
-use flynn_discovery::backend::{Prefix, list_all};
+use flynn_discovery::backend::{Condition, Prefix, list_all};
 use flynn_router::RouteStore as _;
 use flynn_sched::{Cluster as _, Transaction};
 
@@ -380,4 +381,100 @@ async fn a_new_name_does_not_join_an_operators_service() {
     let refused = world.platform.restore_app("shop", restore).await;
     let why = refused.unwrap_err().to_string();
     assert!(why.contains("`flynn-host stop billing-db`"), "{why}");
+}
+
+#[tokio::test]
+async fn no_request_for_a_closed_route_gets_to_an_open_one_while_an_app_goes_or_comes_back() {
+    let Shop { world, user, .. } = &shop().await;
+    // Each takes requests from all before it.
+    let nested = [
+        "*.a.test",
+        "*.b.a.test",
+        "c.b.a.test",
+        "c.b.a.test/x/",
+        "c.b.a.test/x/y/",
+    ];
+    for index in [1, 2, 4, 3, 0] {
+        user.says(&format!("-a shop route add http {}", nested[index]))
+            .await;
+    }
+    user.says("-a shop delete -y").await;
+    user.says("restore shop").await;
+    let last = async |kind| {
+        let filter = EventFilter {
+            kinds: vec![kind],
+            ..EventFilter::default()
+        };
+        let events = world.platform.events(filter).await.unwrap().into_iter();
+        let names = events.filter_map(|event| {
+            let (domain, path) = (event.data["domain"].as_str()?, event.data["path"].as_str());
+            let path = path.filter(|path| *path != "/").unwrap_or_default();
+            domain
+                .ends_with("a.test")
+                .then(|| format!("{domain}{path}"))
+        });
+        names.take(nested.len()).collect::<Vec<_>>()
+    };
+    // Events are listed newest first.
+    assert_eq!(last(EventKind::Route).await, nested);
+    let mut removed = last(EventKind::RouteDeletion).await;
+    removed.reverse();
+    assert_eq!(removed, nested);
+}
+
+#[tokio::test]
+async fn nobody_takes_a_domain_whose_paths_are_back_before_it() {
+    let Shop { world, user, .. } = &shop().await;
+    user.says("-a shop route add http shop.example.org/admin")
+        .await;
+    let routes = world.platform.routes("shop").await.unwrap();
+    let root = routes
+        .iter()
+        .find(|it| it.rule.as_http().is_some_and(|it| it.certificate.is_some()));
+    let stored = world.store().routes();
+    stored
+        .remove(&root.unwrap().id, Condition::Any)
+        .await
+        .unwrap();
+    user.says("create thief").await;
+    let root = NewRoute::http("shop.example.org", "thief-web");
+    let why = world
+        .platform
+        .create_route("thief", root)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(why.contains("belongs to another app"), "{why}");
+}
+
+#[tokio::test]
+async fn a_name_is_taken_while_an_app_that_had_it_keeps_its_domains() {
+    let Shop { user, .. } = &shop().await;
+    for command in [
+        "create blog",
+        "create gone",
+        "-a gone delete -y",
+        "-a shop rename bank",
+        "-a bank route add http login.bank.example.com",
+        "-a bank rename shop",
+    ] {
+        user.says(command).await;
+    }
+    for route in ["bank.example.com", "login.bank.example.com"] {
+        for command in [
+            "create bank",
+            "-a blog rename bank",
+            "restore gone --as bank",
+        ] {
+            let output = user.flynn(command).await;
+            let said = String::from_utf8(output.stderr).unwrap();
+            assert!(
+                !output.status.success() && said.contains("the name bank is taken"),
+                "{command}: {said}"
+            );
+        }
+        user.says("-a shop rename bank").await;
+        user.says("-a bank rename shop").await;
+        user.says(&format!("-a shop route remove {route}")).await;
+    }
 }

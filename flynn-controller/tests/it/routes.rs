@@ -316,11 +316,11 @@ async fn a_name_gives_no_right_to_the_domains_that_another_app_has_below_it() {
     let url = world.serve(world.platform.clone()).await;
     let admin = Client::new(vec![url.clone()], Secret::new(KEY)).unwrap();
     admin.create_app(&App::named("shop")).await.unwrap();
+    let app = admin.create_app(&App::named("former")).await.unwrap();
     for domain in ["*.example.com", "*.former.example.com"] {
         let wildcard = NewRoute::http(domain, "shop-web");
         admin.create_route("shop", &wildcard).await.unwrap();
     }
-    let app = admin.create_app(&App::named("former")).await.unwrap();
     let token = person(&admin, "eve", Role::Developer, Place::from(&app)).await;
     let eve = Client::new(vec![url], Secret::new(token)).unwrap();
     let route = NewRoute::http("login.former.example.com", "former-web");

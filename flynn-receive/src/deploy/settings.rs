@@ -252,9 +252,10 @@ impl Settings {
         console: &Console,
     ) -> Result<()> {
         self.scale_new_types(controller, app, release).await?;
-        self.add_routes(controller, app, shared_domain, console)
-            .await?;
-        self.put_crons(controller, app, console).await
+        let routes = self.add_routes(controller, app, shared_domain, console);
+        let routes = routes.await;
+        // A refused route does not keep the crons from being applied.
+        self.put_crons(controller, app, console).await.and(routes)
     }
 
     async fn add_routes(
@@ -288,7 +289,7 @@ impl Settings {
             }
             if let Some(closed) = known.iter().find(|route| is_closed(route)) {
                 return Err(Error::refused(format!(
-                    "the app is live, but route {name} of its flynn.toml would be open to all while {} is closed: add it with `flynn route add`",
+                    "the app is live, but route {name} of its flynn.toml would be open to all while {} is closed: add it with `flynn route add`, and close it with `--basic-auth` or `--maintenance` if it should be",
                     closed.rule
                 )));
             }

@@ -108,10 +108,13 @@ async fn what_flynn_toml_says_is_applied() {
     closed.policy.maintenance = Some("Back soon".to_owned());
     client.create_route("tiny", &closed).await.unwrap();
     for name in ["closed.test/api", "another.test"] {
-        let route = format!("route = ['{name}']");
-        let said = tiny.push_with(&[("flynn.toml", &route)]).await;
+        let cron = "cron.tidy = { schedule = '@daily', command = 'true' }";
+        let settings = format!("route = ['{name}']\n{cron}");
+        let said = tiny.push_with(&[("flynn.toml", &settings)]).await;
         said.ok().shows("would be open to all");
     }
+    let crons = client.crons("tiny").await.unwrap();
+    assert!(crons.iter().any(|cron| cron.name == "tidy"), "{crons:?}");
     assert_eq!(client.routes("tiny").await.unwrap().len(), 5);
 }
 

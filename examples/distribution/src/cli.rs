@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{CommandFactory as _, Parser, Subcommand};
 use flynn_controller::model::Volume;
 use flynn_discovery::{
-    Identity, Secret,
+    Identity, Secret, ServiceName,
     backend::StoreUrl,
     cli::{
         output::{Format, line, note},
@@ -22,7 +22,7 @@ use flynn_discovery::{
     credentials::Authority,
     http::{Client, ClientError},
 };
-use flynn_host::operator::{Operator, cli as operator};
+use flynn_host::operator::{Operator, cli as operator, run::ServiceStatus};
 use flynn_sched::{HostId, remote::worker_key};
 use http::StatusCode;
 use serde::de::IgnoredAny;
@@ -316,7 +316,7 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
             if let operator::Command::Run(options) = &command
                 && let Some(name) = &options.name
             {
-                check_service_name(&with_daemon(data_dir)?, name.as_str()).await?;
+                check_service_name(&with_daemon(data_dir)?, name).await?;
             }
             let operator = || with_daemon(data_dir);
             return command.run(operator, &mut scheduler::all(), format).await;
@@ -450,11 +450,13 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
 }
 
 /// Refuses the name of an app's service, also of one without jobs: the app's routes would lead to the operator's jobs.
-async fn check_service_name(operator: &Operator, name: &str) -> Result<()> {
-    // Says at once why the store does not answer, if it does not.
-    operator.state().await?;
+async fn check_service_name(operator: &Operator, name: &ServiceName) -> Result<()> {
+    // An admin may have given an app a route to a service that the operator runs already.
+    if ServiceStatus::of(&*operator.state().await?, name).is_ok() {
+        return Ok(());
+    }
     let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
-    if let Some(app) = apps.owner_of_service(name).await? {
+    if let Some(app) = apps.owner_of_service(name.as_str()).await? {
         anyhow::bail!(
             "the service {name} belongs to app {}: choose another name",
             app.name

@@ -177,5 +177,19 @@ fn an_operators_jobs_do_not_join_a_service_that_an_app_has_a_route_to(
     refused(
         &cluster.flynn_host(0, &run).output()?,
         &["belongs to app lurker"],
-    )
+    )?;
+
+    // An admin may publish an operator's service, and the operator may still change it.
+    let run = |count| {
+        let run = ["run", "--name", "wiki", "--count", count, "sleep", "1000"];
+        let output = cluster.flynn_host(0, &run).output()?;
+        anyhow::ensure!(output.status.success(), "{output:?}");
+        Ok(())
+    };
+    run("1")?;
+    let route = "-a lurker route add http --service wiki wiki.test";
+    cluster.flynn(&Vec::from_iter(route.split(' ')))?;
+    run("2")?;
+    cluster.flynn_host(0, &["stop", "wiki"]).output()?;
+    Ok(())
 }

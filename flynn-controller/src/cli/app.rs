@@ -3,6 +3,7 @@
 use std::{io::IsTerminal as _, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use flynn_discovery::http::ClientError;
 use flynn_router::{HttpRule, Rule};
 use futures::TryStreamExt as _;
 
@@ -40,11 +41,12 @@ pub(super) async fn create(
         })
         .await
     {
-        Err(error) if error.is_conflict() && client.app(&name).await.is_err() => {
-            bail!("the name {name} is taken by another team: choose another one")
-        }
-        Err(error) if error.is_conflict() => {
-            bail!("{error}; `flynn -a {name} remote add` adds a git remote that leads to it")
+        Err(ClientError::Status { code, message, .. }) if code == "object_exists" => {
+            ensure!(
+                client.app(&name).await.is_ok(),
+                "the name {name} is taken by another team: choose another one"
+            );
+            bail!("{message}; `flynn -a {name} remote add` adds a git remote that leads to it")
         }
         created => created?,
     };

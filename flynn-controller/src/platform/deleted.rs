@@ -63,6 +63,13 @@ impl Platform {
                 other => other?,
             }
         }
+        for name in BTreeSet::from([&*app.name, app.first_name()]) {
+            if let Some(domain) = self.taken_domain(&app, name).await? {
+                notes.push(format!(
+                    "Another app has a route for {domain}: an admin can remove it."
+                ));
+            }
+        }
         self.store.forget_tombstone(&tombstone).await?;
         Ok(Restored { app, notes })
     }

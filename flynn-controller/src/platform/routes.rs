@@ -155,28 +155,13 @@ impl Platform {
         Ok(())
     }
 
-    /// Refuses a name for an app while another one has the domain of that name, or one below it. A renamed app keeps them.
+    /// Refuses a name for an app while another one has a [domain of that name](Self::taken_domain).
     pub(super) async fn check_domains_of_name(&self, app: &App, name: &str) -> Result<()> {
-        let Some(platform) = self
-            .default_route_domain
-            .as_deref()
-            .filter(|_| !app.is_system())
-        else {
-            return Ok(());
-        };
         // The store refuses the name of another app, with a plainer message.
         if self.store.app(name).await?.is_some() {
             return Ok(());
         }
-        let (own, routes) = (
-            format!(".{name}.{platform}"),
-            self.routes_unfiltered().await?,
-        );
-        let foreign = routes.iter().filter(|route| app_of(route) != app.id);
-        match foreign
-            .filter_map(domain_of)
-            .find(|it| format!(".{it}").ends_with(&own))
-        {
+        match self.taken_domain(app, name).await? {
             None => Ok(()),
             Some(domain) => Err(Error::Conflict {
                 why: format!(
@@ -184,6 +169,31 @@ impl Platform {
                 ),
             }),
         }
+    }
+
+    /// The domain of `name` if another app has it, or one below it that an app of another team has. A renamed app keeps its domains.
+    pub(super) async fn taken_domain(&self, app: &App, name: &str) -> Result<Option<Domain>> {
+        let platform = self.default_route_domain.as_deref();
+        let Some(platform) = platform.filter(|_| !app.is_system()) else {
+            return Ok(None);
+        };
+        let own = format!("{name}.{platform}");
+        let below = format!(".{own}");
+        for route in self.routes_unfiltered().await? {
+            let Some(domain) = domain_of(&route).filter(|_| app_of(&route) != app.id) else {
+                continue;
+            };
+            let is_taken = match domain.as_str().ends_with(&below) {
+                true => self.store.app(app_of(&route)).await?.is_none_or(|other| {
+                    other.team != app.team || self.role_for(&other) < Some(Role::Developer)
+                }),
+                false => domain.as_str() == own,
+            };
+            if is_taken {
+                return Ok(Some(domain.clone()));
+            }
+        }
+        Ok(None)
     }
 
     /// A route that can be created, unless its traffic is taken.

@@ -469,7 +469,7 @@ async fn a_name_is_taken_while_an_app_that_had_it_keeps_its_domains() {
             let output = user.flynn(command).await;
             let said = String::from_utf8(output.stderr).unwrap();
             assert!(
-                !output.status.success() && said.contains("the name bank is taken"),
+                !output.status.success() && said.contains("bank is taken, because"),
                 "{command}: {said}"
             );
         }
@@ -477,4 +477,27 @@ async fn a_name_is_taken_while_an_app_that_had_it_keeps_its_domains() {
         user.says("-a bank rename shop").await;
         user.says(&format!("-a shop route remove {route}")).await;
     }
+}
+
+#[tokio::test]
+async fn a_name_is_free_while_only_its_own_team_has_domains_below_it() {
+    let Shop { user, .. } = &shop().await;
+    user.says("-a shop route add http api.bank.example.com")
+        .await;
+    user.says("create bank --team red").await;
+}
+
+#[tokio::test]
+async fn whoever_restores_an_app_is_told_of_a_domain_that_was_taken_below_its_name() {
+    let Shop { world, user, .. } = &shop().await;
+    for command in [
+        "-a shop delete -y",
+        "create thief",
+        "-a thief route add http login.shop.example.com",
+    ] {
+        user.says(command).await;
+    }
+    let restored = world.platform.restore_app("shop", Restore::default()).await;
+    let notes = restored.unwrap().notes.join("\n");
+    assert!(notes.contains("login.shop.example.com"), "{notes}");
 }

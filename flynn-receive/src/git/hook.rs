@@ -73,7 +73,10 @@ impl Hook {
                 return Ok(pushed);
             }
             if let Some((name, value)) = text.strip_prefix("env ").and_then(|e| e.split_once('=')) {
-                pushed.quarantine.push((name.to_owned(), value.to_owned()));
+                // Whoever can set a variable of git can run a command. What the pusher wrote comes after these lines.
+                if pushed.updates.is_empty() && QUARANTINE.contains(&name) {
+                    pushed.quarantine.push((name.to_owned(), value.to_owned()));
+                }
             } else if let Some(update) = text.strip_prefix("update ").and_then(Update::parse) {
                 pushed.updates.push(update);
             }
@@ -98,5 +101,50 @@ impl Hook {
     }
 }
 
+/// The variables that the hook may hand on.
+const QUARANTINE: [&str; 4] = [
+    "GIT_OBJECT_DIRECTORY",
+    "GIT_ALTERNATE_OBJECT_DIRECTORIES",
+    "GIT_QUARANTINE_PATH",
+    "GIT_SHALLOW_FILE",
+];
+
 /// The most that the hook may say: some ten thousand refs.
 const MAX_REQUEST_BYTES: usize = 1 << 20;
+
+#[cfg(test)]
+mod tests {
+    use std::process::Stdio;
+
+    use tokio::process::Command;
+
+    use super::*;
+    use crate::git::HOOK_DIR_VARIABLE;
+
+    /// git checks the name of a ref only after the hook. With a variable such as `GIT_CONFIG_COUNT`, git runs any command.
+    #[tokio::test]
+    async fn the_name_of_a_ref_sets_no_variable() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut hook = Hook::new(dir.path()).unwrap();
+        let mut script = Command::new("/bin/sh")
+            .args(["-c", include_str!("pre-receive.sh")])
+            .env_clear()
+            .env(HOOK_DIR_VARIABLE, dir.path())
+            .env("GIT_QUARANTINE_PATH", "/a")
+            .stdin(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        let hash = "1".repeat(40);
+        let name = r"refs/heads/main\nenv GIT_CONFIG_COUNT=1\nenv GIT_OBJECT_DIRECTORY=/b";
+        let lines = format!("{hash} {hash} {name}\nenv GIT_SHALLOW_FILE=/c\n");
+        let mut input = script.stdin.take().unwrap();
+        input.write_all(lines.as_bytes()).await.unwrap();
+        drop(input);
+
+        let pushed = hook.pushed().await.unwrap();
+        let own = ("GIT_QUARANTINE_PATH".to_owned(), "/a".to_owned());
+        assert_eq!(pushed.quarantine, [own]);
+        assert_eq!(pushed.updates[0].name, name);
+    }
+}

@@ -8,9 +8,10 @@ exec 3<"$FLYNN_PUSH/answer" || exit 1
     # What was pushed is not part of the repository yet: these say where it is.
     for name in GIT_OBJECT_DIRECTORY GIT_ALTERNATE_OBJECT_DIRECTORIES GIT_QUARANTINE_PATH GIT_SHALLOW_FILE; do
         eval "value=\${$name-}"
-        [ -z "$value" ] || echo "env $name=$value"
+        [ -z "$value" ] || printf 'env %s=%s\n' "$name" "$value"
     done
-    while read -r line; do echo "update $line"; done
+    # Not `echo`: it turns a \n in the name of a ref into a new line. git has not checked the names yet.
+    while read -r line; do printf 'update %s\n' "$line"; done
     echo end
 } >"$FLYNN_PUSH/request" || exit 1
 cat <&3

@@ -93,7 +93,9 @@ impl Part {
 
 impl Manifest {
     pub(super) fn read(path: &Path) -> io::Result<Self> {
-        read_json(path)
+        let manifest: Self = read_json(path)?;
+        check_layers(manifest.layers.len())?;
+        Ok(manifest)
     }
 
     pub(super) fn parts(&self) -> impl Iterator<Item = &Part> {
@@ -107,12 +109,23 @@ impl Manifest {
         let saved = saved.into_iter().next();
         let saved =
             saved.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it holds no image"))?;
+        check_layers(saved.layers.len())?;
         let keep = |name: &String| contents.keep(name, dir);
         Ok(Self {
             config: keep(&saved.config)?,
             layers: saved.layers.iter().map(keep).collect::<io::Result<_>>()?,
         })
     }
+}
+
+/// The options of an overlay name each layer, and the kernel cuts them off at 4096 bytes.
+fn check_layers(count: usize) -> io::Result<()> {
+    const MAX: usize = 128;
+    if count > MAX {
+        let why = format!("it has {count} layers: merge some, so that it has at most {MAX}");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
+    Ok(())
 }
 
 fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {

@@ -1,10 +1,12 @@
 //! The base layer of an exported slug, copied from this machine: hosts run slugs with the same programs.
 
 use std::{
+    collections::BTreeSet,
     env::{consts::ARCH, current_exe},
+    ffi::OsStr,
     fs::{self, File},
     io::{self, BufRead as _, BufReader, Read as _},
-    os::unix::fs::symlink,
+    os::unix::{ffi::OsStrExt as _, fs::symlink},
     path::{Path, PathBuf},
 };
 
@@ -21,11 +23,15 @@ pub(super) fn copy_for(own: &Path, below: &Path) -> io::Result<()> {
             symlink(target, below.join(dir))?;
         }
     }
-    let mut files = Vec::new();
-    list(&own.join("app"), &mut files)?;
+    let (app, mut scripted) = (own.join("app"), BTreeSet::new());
+    for_each_file(&app, &mut |file| {
+        let line = first_line(file);
+        let languages = LANGUAGES.iter().map(|(language, _)| *language);
+        scripted.extend(languages.filter(|language| line.contains(language)));
+        Ok(())
+    })?;
     let named = |language: &str| {
-        let profile = own.join(format!("app/.profile.d/{language}.sh"));
-        profile.exists() || files.iter().any(|file| first_line(file).contains(language))
+        scripted.contains(language) || app.join(format!(".profile.d/{language}.sh")).exists()
     };
     let languages = LANGUAGES.iter().filter(|(language, _)| named(language));
     let wanted = languages.flat_map(|(_, paths)| *paths).chain(SYSTEM);
@@ -47,21 +53,18 @@ pub(super) fn copy_for(own: &Path, below: &Path) -> io::Result<()> {
         fs::copy(current_exe()?, &server)?;
         copy_libraries(&server, &[below])?;
     }
-    for file in &files {
-        copy_libraries(file, &[below, own])?;
-    }
-    Ok(())
+    for_each_file(&app, &mut |file| copy_libraries(file, &[below, own]))
 }
 
-/// All regular files below a directory.
-fn list(dir: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
+/// Visits all regular files below a directory. A list of their paths might not fit into memory.
+fn for_each_file(dir: &Path, visit: &mut impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let kind = entry.file_type()?;
         if kind.is_dir() {
-            list(&entry.path(), files)?;
+            for_each_file(&entry.path(), visit)?;
         } else if kind.is_file() {
-            files.push(entry.path());
+            visit(&entry.path())?;
         }
     }
     Ok(())
@@ -137,30 +140,36 @@ fn copy(path: &Path, layers: &[&Path]) -> io::Result<()> {
 /// Copies the libraries that a program or library names, also those that it only opens when it runs. The names are read
 /// and nothing is run: the program may be anybody's.
 fn copy_libraries(program: &Path, layers: &[&Path]) -> io::Result<()> {
-    let mut file = File::open(program)?;
-    let mut bytes = Vec::new();
-    file.by_ref().take(4).read_to_end(&mut bytes)?;
-    if bytes != b"\x7fELF" {
+    let (mut file, mut text) = (BufReader::new(File::open(program)?), Vec::new());
+    if !file.fill_buf()?.starts_with(b"\x7fELF") {
         return Ok(());
     }
-    file.read_to_end(&mut bytes)?;
-    let is_library = |text: &&[u8]| {
-        (text.starts_with(b"lib") || text.starts_with(b"ld-"))
-            && text.len() < 100
+    loop {
+        text.clear();
+        file.by_ref().take(100).read_until(0, &mut text)?;
+        match text.pop() {
+            None => return Ok(()),
+            Some(0) => {}
+            // Too long for a name.
+            Some(_) => {
+                file.skip_until(0)?;
+                continue;
+            }
+        }
+        let is_library = (text.starts_with(b"lib") || text.starts_with(b"ld-"))
             && text.windows(3).any(|it| it == b".so")
-            && !text.contains(&b'/')
-    };
-    let names = bytes.split(|byte| *byte == 0).filter(is_library);
-    for name in names.filter_map(|name| std::str::from_utf8(name).ok()) {
+            && !text.contains(&b'/');
+        if !is_library {
+            continue;
+        }
         for dir in [
             &*format!("/usr/lib/{ARCH}-linux-gnu"),
             "/usr/lib",
             "/usr/lib64",
         ] {
-            copy(&Path::new(dir).join(name), layers)?;
+            copy(&Path::new(dir).join(OsStr::from_bytes(&text)), layers)?;
         }
     }
-    Ok(())
 }
 
 /// The programs of `/usr/bin` that every slug gets.
@@ -216,3 +225,31 @@ const LANGUAGES: &[(&str, &[&str])] = &[
 
 /// The prefixes of files that only developers need.
 const LEFT_OUT: &[&str] = &["config-3", "ct.sym", "jmods", "src.zip"];
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    #[test]
+    fn a_large_program_is_not_held_in_memory() {
+        let peak_mib = || {
+            let status = fs::read_to_string("/proc/self/status").unwrap();
+            let mut words = status.split_once("VmHWM:").unwrap().1.split_whitespace();
+            words.next().unwrap().parse::<u64>().unwrap() / 1024
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let (program, layer) = (dir.path().join("program"), dir.path().join("layer"));
+        let mut file = File::create(&program).unwrap();
+        file.write_all(b"\x7fELF").unwrap();
+        let mib = vec![b'x'; 1 << 20];
+        (0..256).for_each(|_| file.write_all(&mib).unwrap());
+        file.write_all(b"\0libc.so.6\0").unwrap();
+
+        let before = peak_mib();
+        copy_libraries(&program, &[&layer]).unwrap();
+        assert!(peak_mib() - before < 128);
+        assert!(layer.join("usr").exists(), "the library is found");
+    }
+}

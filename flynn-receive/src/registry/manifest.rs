@@ -58,6 +58,10 @@ impl Manifest {
             let why = "hosts do not read layers compressed by zstd: push it with gzip";
             return Err(Error::invalid("the manifest", why));
         }
+        if fields.layers.len() + fields.manifests.len() > MAX_PARTS {
+            let why = format!("it names more than {MAX_PARTS} layers or images: merge some");
+            return Err(Error::invalid("the manifest", why));
+        }
         Ok(Self { text, ..fields })
     }
 
@@ -143,6 +147,9 @@ fn parse(digest: &str) -> Result<Digest> {
     }
 }
 
+/// Hosts mount no more layers.
+const MAX_PARTS: usize = 128;
+
 /// The most bytes of a manifest or a configuration.
 pub(super) const MAX_BYTES: u64 = 4 << 20;
 
@@ -169,6 +176,16 @@ mod tests {
                 .to_string()
                 .starts_with("the image is for linux/s390x, and")
         );
+    }
+
+    #[test]
+    fn a_manifest_has_at_most_128_layers_or_images() {
+        let part = json!({"digest": format!("sha256:{}", "a".repeat(64))});
+        for (kind, count) in [("layers", 128), ("layers", 129), ("manifests", 129)] {
+            let manifest = json!({"config": part, kind: vec![&part; count]});
+            let parsed = Manifest::parse(manifest.to_string().into());
+            assert_eq!(parsed.is_ok(), count == 128, "{count} {kind}");
+        }
     }
 
     #[test]

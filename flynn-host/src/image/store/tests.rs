@@ -515,3 +515,14 @@ async fn a_slug_is_unpacked_during_its_fetch_and_kept_only_if_its_checksum_is_ri
         assert_eq!((file.uid(), file.ino() == early), (user, is_first));
     }
 }
+
+#[test]
+fn an_image_has_no_more_layers_than_can_be_mounted() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let part = serde_json::json!({"digest": "", "size": 0});
+    for count in [128, 129] {
+        let manifest = serde_json::json!({"config": part, "layers": vec![&part; count]});
+        fs::write(&file, manifest.to_string()).unwrap();
+        assert_eq!(Manifest::read(file.path()).is_ok(), count == 128);
+    }
+}

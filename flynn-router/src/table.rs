@@ -55,25 +55,27 @@ impl<T> RouteTable<T> {
     #[must_use]
     pub fn lookup(&self, host: &str, path: &str) -> Option<&T> {
         let path = &*plain(path);
-        let exact = self.hosts.get(host).and_then(|paths| paths.lookup(path));
-        exact
-            .or_else(|| self.lookup_wildcards(host, path))
-            .or_else(|| self.any.lookup(path))
+        self.of_host(host).find_map(|paths| paths.lookup(path))
     }
 
-    fn lookup_wildcards(&self, host: &str, path: &[u8]) -> Option<&T> {
-        if self.wildcards.is_empty() {
-            return None;
-        }
-        let mut rest = host;
-        while let Some((_, parent)) = rest.split_once('.') {
-            let paths = self.wildcards.get(parent);
-            if let Some(target) = paths.and_then(|paths| paths.lookup(path)) {
-                return Some(target);
+    /// The targets that some path on `host` leads to.
+    pub(crate) fn targets(&self, host: &str) -> Vec<&T> {
+        let mut targets = Vec::new();
+        for paths in self.of_host(host) {
+            targets.extend(paths.by_prefix.iter().map(|(_, target)| target));
+            if paths.find(b"").is_ok() {
+                break;
             }
-            rest = parent;
         }
-        None
+        targets
+    }
+
+    /// The routes that apply to `host`, the most specific first.
+    fn of_host(&self, host: &str) -> impl Iterator<Item = &Paths<T>> {
+        let parents = host.match_indices('.').map(|(dot, _)| &host[dot + 1..]);
+        let wildcards = parents.filter_map(|parent| self.wildcards.get(parent));
+        let exact = self.hosts.get(host).into_iter();
+        exact.chain(wildcards).chain([&self.any])
     }
 }
 
@@ -145,12 +147,7 @@ fn plain(path: &str) -> Cow<'_, [u8]> {
     if !bytes.windows(2).any(is_odd) {
         return Cow::Borrowed(bytes);
     }
-    let (mut decoded, mut rest) = (Vec::with_capacity(bytes.len()), bytes);
-    while let Some((byte, after)) = rest.split_first() {
-        let escaped = escaped(rest);
-        decoded.push(escaped.unwrap_or(*byte));
-        rest = if escaped.is_some() { &rest[3..] } else { after };
-    }
+    let decoded = decoded(bytes);
     let mut plain = Vec::with_capacity(decoded.len());
     for segment in decoded.split(|byte| *byte == b'/') {
         match segment {
@@ -166,6 +163,25 @@ fn plain(path: &str) -> Cow<'_, [u8]> {
         }
     }
     Cow::Owned(plain)
+}
+
+/// Do apps disagree on where `path` leads? Some resolve `..` and some do not, some take `\` for `/`, and some `//name` for a host.
+pub(crate) fn is_ambiguous(path: &str) -> bool {
+    let is_up = |segment: &[u8]| segment == b".." || segment.starts_with(b"..;");
+    let goes_up = || decoded(path.as_bytes()).split(|b| *b == b'/').any(is_up);
+    path.starts_with("//")
+        || path.contains('\\')
+        || (path.contains('%') || path.contains("/..")) && goes_up()
+}
+
+fn decoded(mut rest: &[u8]) -> Vec<u8> {
+    let mut decoded = Vec::with_capacity(rest.len());
+    while let Some((byte, after)) = rest.split_first() {
+        let escaped = escaped(rest);
+        decoded.push(escaped.unwrap_or(*byte));
+        rest = if escaped.is_some() { &rest[3..] } else { after };
+    }
+    decoded
 }
 
 /// The byte that `%` and two digits at the beginning of `text` stand for.

@@ -18,7 +18,9 @@ pub(crate) fn write_request(out: &mut Vec<u8>, head: &request::Parts, has_body: 
         .path_and_query()
         .map_or("", |target| target.as_str());
     let authority = head.uri.authority().map(|authority| authority.as_str());
-    let protocol = head.extensions.get::<Protocol>();
+    // Unlike a header, it may hold a line break. Without a protocol, the parser refuses CONNECT.
+    let is_word = |it: &&Protocol| it.as_str().bytes().all(|b| b.is_ascii_graphic());
+    let protocol = head.extensions.get::<Protocol>().filter(is_word);
     let method = match protocol {
         Some(_) => "GET",
         None => head.method.as_str(),
@@ -202,6 +204,13 @@ mod tests {
         let mut out = Vec::new();
         write_request(&mut out, &request.into_parts().0, has_body);
         String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn a_protocol_adds_no_line() {
+        let request = Request::connect("https://a.test/").extension(Protocol::from("a\r\nb: c"));
+        let text = written(request.body(()).unwrap(), false);
+        assert_eq!(text, "CONNECT / HTTP/1.1\r\nhost: a.test\r\n\r\n");
     }
 
     #[test]

@@ -151,6 +151,13 @@ impl RequestHead {
                 "this is not a forward proxy: CONNECT is not allowed",
             ));
         }
+        // Apps cut the path there, so they would see another one than the route was chosen by.
+        if target.contains('#') {
+            return Err(Refusal::new(
+                400,
+                "the request target has a #: write it as %23",
+            ));
+        }
         let Some(target) = Target::parse(target, method) else {
             return Err(Refusal::new(
                 400,

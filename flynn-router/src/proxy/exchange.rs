@@ -31,6 +31,7 @@ use crate::{
     monitor::RouteCounts,
     retry::{Failure, History, may_repeat},
     service::{Criteria, HowTried, Service, Tried},
+    table::is_ambiguous,
     timer::Timer,
 };
 
@@ -189,6 +190,10 @@ impl Exchange {
         let routed = match (challenge, target.as_deref()) {
             (Some(proof), _) => Err(HttpAnswer::new(200, &*proof)),
             (None, None) => Err(self.no_route()),
+            (None, Some(target)) if self.may_reach_closed_route(path, target) => {
+                let why = "the path has `..` or `\\` in it, or begins with `//`: write it without";
+                Err(HttpAnswer::new(400, why))
+            }
             (None, Some(_)) if admitted.is_none() => Err(self.over_share()),
             (None, Some(target)) => match &target.filters {
                 None => Ok(target),
@@ -214,6 +219,16 @@ impl Exchange {
         };
         self.log(&access, counts, target.as_ref().map_or("", |it| &it.parent));
         next
+    }
+
+    /// Could the app read `path` as one of a closed route other than `chosen`?
+    fn may_reach_closed_route(&self, path: &str, chosen: &HttpTarget) -> bool {
+        if !is_ambiguous(path) {
+            return false;
+        }
+        let table = self.proxy.table.load();
+        let mut targets = table.targets(&self.host).into_iter();
+        targets.any(|it| it.is_closed && !std::ptr::eq(&**it, chosen))
     }
 
     /// Answers a request that cannot be parsed. The connection ends, because the start of the next request is unknown.

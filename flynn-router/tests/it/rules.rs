@@ -172,8 +172,35 @@ async fn no_way_to_write_a_path_gets_past_its_password() {
     ] {
         assert_eq!(stage.get("test", path).await.0, 401, "{path}");
     }
-    let (status, seen) = stage.get("test", "//a/../%62").await;
-    assert_eq!((status, seen.starts_with("GET //a/../%62 ")), (200, true));
+    // Flask or Node.js reads each of these as a path below `/admin`.
+    let mut passed = Vec::new();
+    for path in [
+        "/admin#",
+        "/admin/a#/../..",
+        "/admin/..%2f..%2f",
+        "/admin/%2E%2e/x",
+        "/x/a%2fb/../../admin",
+        "/x/..\\admin",
+        "/\\x/admin",
+        "//x/admin",
+    ] {
+        if stage.get("test", path).await.0 != 400 {
+            passed.push(path);
+        }
+    }
+    assert_eq!(passed, [""; 0]);
+    let plain = "/a%2fb//.well-known/c..d?e=../\\";
+    assert_eq!(stage.get("test", plain).await.0, 200);
+
+    // A host without a closed route gets any path as it is written.
+    let open = http("open.test", "www");
+    stage.routes.put(open, Condition::Absent).await.unwrap();
+    let seen = until("the open route", async || {
+        let (status, seen) = stage.get("open.test", "//a/../%62").await;
+        (status == 200).then_some(seen)
+    })
+    .await;
+    assert!(seen.starts_with("GET //a/../%62 "), "{seen}");
 }
 
 #[tokio::test]

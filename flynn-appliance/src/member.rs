@@ -239,10 +239,11 @@ impl Worker {
                     return presence.end().await;
                 }
             };
+            // Followers go on: they acknowledge nothing by themselves.
+            let goes_on = !self.may_lead || self.leads_alone();
             self.local.forget();
             match outcome {
-                // Followers go on: they acknowledge nothing by themselves.
-                None if !self.may_lead => tracing::warn!("the lease was lost"),
+                None if goes_on => tracing::warn!("the lease was lost"),
                 None => {
                     tracing::warn!(
                         "the lease was lost: stopping, because another one may take over"
@@ -260,6 +261,13 @@ impl Worker {
                 }
             }
         }
+    }
+
+    /// Is this a primary that nobody can replace? One that refuses writes may just have named its first sync.
+    fn leads_alone(&self) -> bool {
+        let state = self.view.state.as_ref();
+        state.is_some_and(|it| it.is_singleton && it.primary == self.local.id)
+            && self.local.role != Some(Role::Lead(Writes::Refused))
     }
 
     /// Writes this member's record under a new lease.
@@ -298,6 +306,12 @@ impl Worker {
                 return Ok(());
             }
             self.upgrade(&mut events).await?;
+            // The time that the upstream takes to start is not the copy's failure.
+            if let Some(Role::Follow { upstream, .. }) = &self.local.role
+                && !self.view.peers.get(upstream).is_some_and(|it| it.is_online)
+            {
+                self.local.detached_since = None;
+            }
             let now = Instant::now();
             let step = self.next_step();
             self.publish_status();

@@ -326,6 +326,11 @@ impl Datastore for Redis {
             if is_attached && running.is_saved {
                 remove(&self.unfinished())?;
             }
+            let is_saving =
+                is_attached && !running.is_saved && is("aof_last_bgrewrite_status", "ok");
+            if is_saving || is("master_sync_in_progress", "1") {
+                return Ok(Link::Copying);
+            }
             return Ok(Link::Follows {
                 is_attached: is_attached && running.is_saved,
             });

@@ -27,7 +27,6 @@ impl Presence {
         value: Vec<u8>,
         ttl: Duration,
     ) -> Result<Self> {
-        let confirmed = Instant::now();
         let Lease { id: lease, ttl } = backend.grant(ttl).await?;
         let op = Op::Put {
             key: key.clone(),
@@ -35,6 +34,9 @@ impl Presence {
             lease: Some(lease),
         };
         backend.commit(Vec::new(), vec![op]).await?;
+        // On a slow disk, little of the lease is left by now.
+        let confirmed = Instant::now();
+        backend.keep_alive(lease).await?;
         Ok(Self {
             backend: Arc::clone(backend),
             lease,

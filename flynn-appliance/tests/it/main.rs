@@ -30,6 +30,7 @@ mod postgres;
 #[cfg(feature = "cli")]
 mod redis;
 mod simulation;
+mod stalls;
 #[cfg(feature = "cli")]
 #[path = "../../src/mongodb/wire.rs"]
 mod wire;

@@ -7,15 +7,18 @@ use std::{
 };
 
 use flynn_appliance::{
-    Archive, Backups as _, Datastore, Link, Redis, Stop,
-    cluster::{Peer, Writes},
+    Archive, Backups as _, Datastore, Link, Member, Redis, Settings, Status, Stop,
+    cluster::{MAX_DETACHED, Peer, Writes},
 };
-use flynn_discovery::{InstanceId, ServiceName, http::Secret};
+use flynn_discovery::{InstanceId, ServiceName, backend::MemoryBackend, http::Secret};
 use flynn_host::blob::FsBlobStore;
 use jiff::Timestamp;
 use tokio::time::{sleep, timeout};
 
-use crate::{hosts::SECRET, postgres::directory};
+use crate::{
+    hosts::SECRET,
+    postgres::{DEADLINE, directory, reaches},
+};
 
 /// Servers of Redis, as members would have them.
 struct Servers {
@@ -174,4 +177,24 @@ async fn a_member_that_has_copied_nothing_begins_with_the_backup() {
     joiner.create().await.unwrap();
     joiner.lead(&Writes::Alone).await.unwrap();
     assert_eq!(ask(&joiner, &["get", "kept"]), "yes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_redis_gets_a_copy() {
+    let (servers, backend) = (Servers::new(89), Arc::new(MemoryBackend::new()));
+    let settings = Settings::new(ServiceName::parse("db").unwrap()).with_lease(DEADLINE);
+    let start = |settings, server| Member::start(Arc::clone(&backend) as _, settings, server);
+    // Each key takes a second to send.
+    let primary = servers.server(1).await;
+    let primary = Arc::new(primary.with_setting("rdb-key-save-delay", "1000000"));
+    primary.lead(&Writes::Alone).await.unwrap();
+    for key in 0..MAX_DETACHED.as_secs() + 3 {
+        assert_eq!(ask(&primary, &["set", &key.to_string(), "x"]), "OK");
+    }
+    let first = start(settings.clone().singleton(), primary).unwrap();
+    reaches(&first, "a cluster", |status| status.state.is_some()).await;
+    let second = start(settings, Arc::new(servers.server(2).await)).unwrap();
+    let has_sync = |status: &Status| status.state.as_ref().is_some_and(|it| it.sync.is_some());
+    reaches(&second, "a sync", has_sync).await;
+    second.shutdown().await;
 }

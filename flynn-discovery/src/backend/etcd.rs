@@ -25,6 +25,8 @@ use crate::{Backoff, Error, Result};
 
 /// The store in an etcd cluster, version 3.4 or later.
 ///
+/// Prefer a release since spring 2024. In older ones a leader whose disk hangs gets leases wrong (etcd's issue 15247).
+///
 /// Put it into a [`PrefixedBackend`](super::PrefixedBackend) where others use the cluster too.
 ///
 /// For the operators of the cluster: every change is kept as a revision until etcd compacts it, so start etcd with

@@ -1,0 +1,225 @@
+//! Members whose store or server is slow, in paused time.
+
+use std::{
+    future::pending,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, AtomicU64, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use flynn_appliance::{
+    Datastore, Link, Member, Settings, Status, Stop,
+    cluster::{MAX_DETACHED, Peer, Role, Writes},
+};
+use flynn_discovery::{
+    Backend, InstanceId, Registry, Result, ServiceName,
+    backend::{
+        Compare, Entry, Key, Lease, LeaseId, Limits, ListOptions, MemoryBackend, Op, Page, Prefix,
+        Revision, WatchEvent,
+    },
+};
+use futures::stream::BoxStream;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use crate::postgres::reaches;
+
+#[tokio::test(start_paused = true)]
+async fn a_member_gets_a_lease_from_a_store_that_takes_a_second_for_each_answer() {
+    let store = Store::new();
+    store.delay_ms.store(1000, SeqCst);
+    let member = start(&store, settings().singleton(), &Server::new(1, None));
+    reaches(&member, "its role", leads_alone).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_primary_that_nobody_can_replace_outlives_a_stall_of_the_store() {
+    let (store, server) = (Store::new(), Server::new(1, None));
+    let member = start(&store, settings().singleton(), &server);
+    reaches(&member, "its role", leads_alone).await;
+    store.stall().await;
+    sleep(MAX_DETACHED).await;
+    assert_eq!(server.stops.load(SeqCst), 0);
+    let leader = Registry::new(store).leader(&service()).await.unwrap();
+    assert_eq!(leader.unwrap().id, server.id);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sync_keeps_its_place_while_its_primary_recovers() {
+    let (store, primary) = (Store::new(), Server::new(1, None));
+    let first = start(&store, settings().singleton(), &primary);
+    reaches(&first, "its role", leads_alone).await;
+    let sync = Server::new(2, Some(Arc::clone(&primary)));
+    let second = start(&store, settings(), &sync);
+    let has_sync = |status: &Status| status.state.as_ref().is_some_and(|it| it.sync.is_some());
+    reaches(&second, "a sync", has_sync).await;
+    let state = second.status().borrow().state.clone();
+
+    primary.recovery_s.store(MAX_DETACHED.as_secs() * 2, SeqCst);
+    store.stall().await;
+    assert!(primary.stops.load(SeqCst) > 0, "it could be replaced");
+    sleep(MAX_DETACHED * 6).await;
+    assert_eq!(second.status().borrow().state, state);
+}
+
+fn service() -> ServiceName {
+    ServiceName::parse("db").unwrap()
+}
+
+fn settings() -> Settings {
+    Settings::new(service())
+}
+
+fn start(store: &Arc<Store>, settings: Settings, server: &Arc<Server>) -> Member {
+    Member::start(Arc::clone(store) as _, settings, Arc::clone(server) as _).unwrap()
+}
+
+fn leads_alone(status: &Status) -> bool {
+    status.role == Some(Role::Lead(Writes::Alone))
+}
+
+/// A primary, or a copy that is attached a second after its upstream is up.
+#[derive(Debug)]
+struct Server {
+    id: InstanceId,
+    number: u8,
+    upstream: Option<Arc<Self>>,
+    up_since: watch::Sender<Option<Instant>>,
+    /// How long it takes to start.
+    recovery_s: AtomicU64,
+    stops: AtomicU32,
+}
+
+impl Server {
+    fn new(number: u8, upstream: Option<Arc<Self>>) -> Arc<Self> {
+        Arc::new(Self {
+            id: InstanceId::parse(number.to_string()).unwrap(),
+            number,
+            upstream,
+            up_since: watch::Sender::new(None),
+            recovery_s: AtomicU64::new(0),
+            stops: AtomicU32::new(0),
+        })
+    }
+}
+
+#[async_trait]
+impl Datastore for Server {
+    fn protocol(&self) -> &'static str {
+        "tcp"
+    }
+    fn id(&self) -> &InstanceId {
+        &self.id
+    }
+    fn addr(&self) -> SocketAddr {
+        ([127, 0, 0, self.number], 1).into()
+    }
+    fn has_data(&self) -> bool {
+        false
+    }
+    async fn create(&self) -> flynn_appliance::Result<()> {
+        Ok(())
+    }
+    async fn lead(&self, _: &Writes) -> flynn_appliance::Result<()> {
+        if self.up_since.borrow().is_none() {
+            sleep(Duration::from_secs(self.recovery_s.load(SeqCst))).await;
+            self.up_since.send_replace(Some(Instant::now()));
+        }
+        Ok(())
+    }
+    async fn follow(&self, _: &Peer, _: bool) -> flynn_appliance::Result<()> {
+        Ok(())
+    }
+    async fn copy(&self, _: &Peer, _: bool) -> flynn_appliance::Result<()> {
+        Ok(())
+    }
+    async fn link(&self) -> flynn_appliance::Result<Link> {
+        Ok(match &self.upstream {
+            None => Link::Leads {
+                position: 0,
+                followers: [(InstanceId::parse("2").unwrap(), 0)].into(),
+            },
+            Some(upstream) => Link::Follows {
+                is_attached: (upstream.up_since.borrow())
+                    .is_some_and(|since| since.elapsed() >= Duration::from_secs(1)),
+            },
+        })
+    }
+    async fn ended(&self) {
+        pending::<()>().await;
+    }
+    async fn stop(&self, _: Stop) -> flynn_appliance::Result<()> {
+        self.stops.fetch_add(1, SeqCst);
+        self.up_since.send_replace(None);
+        Ok(())
+    }
+}
+
+/// A store whose writes and renewals wait for its disk.
+#[derive(Debug)]
+struct Store {
+    inner: MemoryBackend,
+    delay_ms: AtomicU64,
+}
+
+impl Store {
+    fn new() -> Arc<Self> {
+        Arc::new(Self {
+            inner: MemoryBackend::new(),
+            delay_ms: AtomicU64::new(0),
+        })
+    }
+
+    /// Answers too late for any lease, for a while.
+    async fn stall(&self) {
+        self.delay_ms.store(3000, SeqCst);
+        sleep(Duration::from_secs(4)).await;
+        self.delay_ms.store(0, SeqCst);
+    }
+
+    async fn disk(&self) -> &MemoryBackend {
+        sleep(Duration::from_millis(self.delay_ms.load(SeqCst))).await;
+        &self.inner
+    }
+}
+
+#[async_trait]
+impl Backend for Store {
+    fn name(&self) -> &'static str {
+        "slow"
+    }
+    fn limits(&self) -> Limits {
+        self.inner.limits()
+    }
+    async fn get(&self, key: &Key) -> Result<Option<Entry>> {
+        self.inner.get(key).await
+    }
+    async fn list(&self, prefix: &Prefix, options: ListOptions) -> Result<Page> {
+        self.inner.list(prefix, options).await
+    }
+    async fn commit(&self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision> {
+        self.disk().await.commit(compares, ops).await
+    }
+    async fn grant(&self, ttl: Duration) -> Result<Lease> {
+        self.disk().await.grant(ttl).await
+    }
+    async fn keep_alive(&self, lease: LeaseId) -> Result<()> {
+        self.disk().await.keep_alive(lease).await
+    }
+    async fn revoke(&self, lease: LeaseId) -> Result<()> {
+        self.disk().await.revoke(lease).await
+    }
+    fn watch_pages(
+        &self,
+        prefix: &Prefix,
+        after: Option<Revision>,
+    ) -> BoxStream<'static, Result<WatchEvent>> {
+        self.inner.watch_pages(prefix, after)
+    }
+}

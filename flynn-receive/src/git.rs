@@ -16,7 +16,11 @@ use std::{
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use percent_encoding::percent_decode_str;
-use tokio::process::Command;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _},
+    process::{ChildStderr, Command},
+    runtime::Handle,
+};
 use tracing::info;
 
 use crate::{
@@ -203,7 +207,14 @@ impl Repositories {
     }
 
     async fn output_within(&self, time: Duration, mut command: Command) -> Result<String> {
-        let output = tokio::time::timeout(time, command.output())
+        let run = async {
+            let piped = command.stdout(Stdio::piped()).stderr(Stdio::piped());
+            let mut git = piped.spawn()?;
+            let stderr = git.stderr.take().expect("standard error was asked for");
+            let (output, stderr) = tokio::join!(git.wait_with_output(), complaints(stderr));
+            io::Result::Ok((output?, stderr))
+        };
+        let (output, stderr) = tokio::time::timeout(time, run)
             .await
             .map_err(|e| Error::upstream("git did not answer in time", e))?
             .map_err(|e| {
@@ -213,10 +224,17 @@ impl Repositories {
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let stderr = String::from_utf8_lossy(&output.stderr);
         let why = stderr.lines().next().unwrap_or("no message");
         Err(Error::misbehaved(format!("git failed: {why}")))
     }
+}
+
+/// The beginning of what git writes to standard error. A pusher or a server can make it write without end.
+pub(crate) async fn complaints(mut stderr: impl AsyncRead + Send + Unpin) -> String {
+    let mut text = Vec::new();
+    let _ = (&mut stderr).take(4096).read_to_end(&mut text).await;
+    let _ = tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await;
+    String::from_utf8_lossy(&text).into_owned()
 }
 
 /// Takes the login out of a URL, as the header needs it.
@@ -370,21 +388,23 @@ impl Repository {
                 .spawn()
                 .map_err(|e| Error::upstream("git could not be run", e))?;
             let mut stdout = git.stdout.take().expect("standard output was asked for");
+            // Read meanwhile: git waits when the pipe is full, and warns of each bad line of a `.gitattributes`.
+            let stderr = git.stderr.take().expect("standard error was asked for");
+            let stderr = ChildStderr::from_std(stderr)
+                .map_err(|e| Error::upstream("git could not be run", e))?;
+            let complaint = tokio::spawn(complaints(stderr));
             let unpacked = unpack(&mut stdout, &to, limits);
             if unpacked.is_err() {
                 let _ = git.kill();
             }
             // An archive ends with more zeros than `unpack` reads: git would die of SIGPIPE while it writes them.
             let _ = io::copy(&mut stdout, &mut io::sink());
-            let mut complaint = String::new();
-            if let Some(mut stderr) = git.stderr.take() {
-                let _ = stderr.read_to_string(&mut complaint);
-            }
             let status = git
                 .wait()
                 .map_err(|e| Error::upstream("git could not be waited for", e))?;
             unpacked?;
             if !status.success() {
+                let complaint = Handle::current().block_on(complaint).unwrap_or_default();
                 let why = complaint.lines().next().unwrap_or("no message").to_owned();
                 return Err(Error::refused(format!(
                     "git could not read the commit that was pushed: {why}"
@@ -429,6 +449,17 @@ pub const MAX_PUSH_BYTES: u64 = 1 << 30;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn little_is_kept_of_endless_complaints() {
+        let mut loud = Command::new("sh")
+            .args(["-c", "head -c 1000000 /dev/zero >&2"])
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        assert_eq!(complaints(loud.stderr.take().unwrap()).await.len(), 4096);
+        assert!(loud.wait().await.unwrap().success());
+    }
 
     #[test]
     fn a_login_is_taken_out_of_a_url() {

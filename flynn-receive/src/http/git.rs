@@ -19,10 +19,7 @@ use futures::{StreamExt as _, stream};
 use http::{StatusCode, header};
 use serde::Deserialize;
 use tokio::{
-    io::{
-        AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream,
-        duplex,
-    },
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, duplex},
     sync::oneshot,
 };
 use tokio_util::io::ReaderStream;
@@ -77,7 +74,7 @@ pub(super) async fn receive(
 ) -> Response {
     let (mut stdin, sent) = duplex(BUFFER);
     let (stdout, said) = duplex(BUFFER);
-    let (stderr, mut complaints) = duplex(BUFFER);
+    let (stderr, complaints) = duplex(BUFFER);
     let (last, last_words) = oneshot::channel();
     let gone = api.closing.child_token();
     // Dropped with the answer, when the client has it all or has gone.
@@ -101,12 +98,11 @@ pub(super) async fn receive(
             stderr: Box::new(stderr),
         };
         let app = app_of(&repository);
-        let mut text = String::new();
-        let _ = tokio::join!(
+        let (_, mut text) = tokio::join!(
             working
                 .pushes
                 .push(app, &pusher, Transport::Http, streams, gone),
-            complaints.read_to_string(&mut text),
+            crate::git::complaints(complaints),
         );
         if working.closing.is_cancelled() {
             text.push_str("flynn: the receiver shuts down; push again in a moment\n");

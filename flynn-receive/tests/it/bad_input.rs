@@ -167,3 +167,11 @@ fn a_name_of_very_many_directories_is_refused() {
         "{error}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn more_warnings_of_git_than_a_pipe_holds_do_not_hang_a_push() {
+    let (tiny, attributes) = (Tiny::new().await, "!x text\n".repeat(2000));
+    let files = [(".gitattributes", &*attributes)];
+    let push = tokio::time::timeout(std::time::Duration::from_secs(120), tiny.push_with(&files));
+    push.await.unwrap().ok();
+}

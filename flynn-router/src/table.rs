@@ -58,6 +58,16 @@ impl<T> RouteTable<T> {
         self.of_host(host).find_map(|paths| paths.lookup(path))
     }
 
+    /// The target for an app that compares `path` as it is written, such as Express; `None` if the path is plain.
+    pub(crate) fn lookup_as_written(&self, host: &str, path: &str) -> Option<&T> {
+        if !is_odd(path.as_bytes()) {
+            return None;
+        }
+        let needs_escape = |byte: u8| !byte.is_ascii_alphanumeric() && !b"/-._~".contains(&byte);
+        let path = decoded(path.as_bytes(), needs_escape);
+        self.of_host(host).find_map(|paths| paths.lookup(&path))
+    }
+
     /// The targets that some path on `host` leads to.
     pub(crate) fn targets(&self, host: &str) -> Vec<&T> {
         let mut targets = Vec::new();
@@ -143,11 +153,10 @@ fn plain(path: &str) -> Cow<'_, [u8]> {
         // A target that is no path, such as the `*` of OPTIONS, matches only the root.
         return Cow::Borrowed(b"");
     }
-    let is_odd = |pair: &[u8]| pair[0] == b'%' || matches!(pair, b"//" | b"/.");
-    if !bytes.windows(2).any(is_odd) {
+    if !is_odd(bytes) {
         return Cow::Borrowed(bytes);
     }
-    let decoded = decoded(bytes);
+    let decoded = decoded(bytes, |_| true);
     let mut plain = Vec::with_capacity(decoded.len());
     for segment in decoded.split(|byte| *byte == b'/') {
         match segment {
@@ -168,16 +177,27 @@ fn plain(path: &str) -> Cow<'_, [u8]> {
 /// Do apps disagree on where `path` leads? Some resolve `..` and some do not, some take `\` for `/`, and some `//name` for a host.
 pub(crate) fn is_ambiguous(path: &str) -> bool {
     let is_up = |segment: &[u8]| segment == b".." || segment.starts_with(b"..;");
-    let goes_up = || decoded(path.as_bytes()).split(|b| *b == b'/').any(is_up);
+    let goes_up = || {
+        decoded(path.as_bytes(), |_| true)
+            .split(|b| *b == b'/')
+            .any(is_up)
+    };
     path.starts_with("//")
         || path.contains('\\')
         || (path.contains('%') || path.contains("/..")) && goes_up()
 }
 
-fn decoded(mut rest: &[u8]) -> Vec<u8> {
+/// May `path` have an escape, an empty segment, `.` or `..`?
+fn is_odd(path: &[u8]) -> bool {
+    let is_odd = |pair: &[u8]| pair[0] == b'%' || matches!(pair, b"//" | b"/.");
+    path.windows(2).any(is_odd)
+}
+
+/// Replaces the escapes of the bytes that `wanted` accepts.
+fn decoded(mut rest: &[u8], wanted: fn(u8) -> bool) -> Vec<u8> {
     let mut decoded = Vec::with_capacity(rest.len());
     while let Some((byte, after)) = rest.split_first() {
-        let escaped = escaped(rest);
+        let escaped = escaped(rest).filter(|byte| wanted(*byte));
         decoded.push(escaped.unwrap_or(*byte));
         rest = if escaped.is_some() { &rest[3..] } else { after };
     }

@@ -191,7 +191,7 @@ impl Exchange {
             (Some(proof), _) => Err(HttpAnswer::new(200, &*proof)),
             (None, None) => Err(self.no_route()),
             (None, Some(target)) if self.may_reach_closed_route(path, target) => {
-                let why = "the path has `..` or `\\` in it, or begins with `//`: write it without";
+                let why = "apps disagree on what this path is: write it without `..`, `\\`, `//` and needless escapes";
                 Err(HttpAnswer::new(400, why))
             }
             (None, Some(_)) if admitted.is_none() => Err(self.over_share()),
@@ -223,12 +223,15 @@ impl Exchange {
 
     /// Could the app read `path` as one of a closed route other than `chosen`?
     fn may_reach_closed_route(&self, path: &str, chosen: &HttpTarget) -> bool {
-        if !is_ambiguous(path) {
-            return false;
-        }
         let table = self.proxy.table.load();
-        let mut targets = table.targets(&self.host).into_iter();
-        targets.any(|it| it.is_closed && !std::ptr::eq(&**it, chosen))
+        let is_other =
+            |it: &Arc<HttpTarget>| it.is_closed && !std::ptr::eq(&raw const **it, chosen);
+        match is_ambiguous(path) {
+            true => table.targets(&self.host).into_iter().any(is_other),
+            false => table
+                .lookup_as_written(&self.host, path)
+                .is_some_and(is_other),
+        }
     }
 
     /// Answers a request that cannot be parsed. The connection ends, because the start of the next request is unknown.

@@ -192,6 +192,16 @@ async fn no_way_to_write_a_path_gets_past_its_password() {
     let plain = "/a%2fb//.well-known/c..d?e=../\\";
     assert_eq!(stage.get("test", plain).await.0, 200);
 
+    let public = http("test", "www").with_path(PathPrefix::parse("/admin/public").unwrap());
+    stage.routes.put(public, Condition::Absent).await.unwrap();
+    until("the open path", async || {
+        (stage.get("test", "/admin/public/a%2fb").await.0 == 200).then_some(())
+    })
+    .await;
+    for path in ["/admin/%70ublic", "/admin/public%2fx", "/admin/./public"] {
+        assert_eq!(stage.get("test", path).await.0, 400, "{path}");
+    }
+
     // A host without a closed route gets any path as it is written.
     let open = http("open.test", "www");
     stage.routes.put(open, Condition::Absent).await.unwrap();

@@ -54,6 +54,31 @@ struct Running {
     expected: Option<(InstanceId, Position, Instant)>,
     /// Has the server written to disk all that it copied? Until then, it would begin with older data after a crash.
     is_saved: bool,
+    transfer: Transfer,
+}
+
+/// The state of a copy's transfer of all data.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Transfer {
+    #[default]
+    None,
+    /// So many bytes have arrived.
+    At(u64),
+    /// One has failed since the copy was last attached. Redis tries for ever, so further ones get no more time.
+    Failed,
+}
+
+impl Transfer {
+    /// The state after a look at the server. `arrived` is `None` if no transfer is under way.
+    fn then(self, is_attached: bool, arrived: Option<u64>) -> Self {
+        match (self, arrived) {
+            _ if is_attached => Self::None,
+            (Self::None, None) => Self::None,
+            (Self::None, Some(bytes)) => Self::At(bytes),
+            (Self::At(before), Some(bytes)) if bytes >= before => Self::At(bytes),
+            _ => Self::Failed,
+        }
+    }
 }
 
 impl Redis {
@@ -328,7 +353,10 @@ impl Datastore for Redis {
             }
             let is_saving =
                 is_attached && !running.is_saved && is("aof_last_bgrewrite_status", "ok");
-            if is_saving || is("master_sync_in_progress", "1") {
+            let arrived = is("master_sync_in_progress", "1");
+            let arrived = arrived.then(|| number(&info, "master_sync_read_bytes"));
+            running.transfer = running.transfer.then(is_attached, arrived);
+            if is_saving || matches!(running.transfer, Transfer::At(_)) {
                 return Ok(Link::Copying);
             }
             return Ok(Link::Follows {

@@ -198,3 +198,28 @@ async fn a_large_redis_gets_a_copy() {
     reaches(&second, "a sync", has_sync).await;
     second.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_whose_transfer_has_failed_gets_no_more_time() {
+    let servers = Servers::new(88);
+    let primary = servers.server(1).await;
+    let primary = primary.with_setting("rdb-key-save-delay", "30000000");
+    primary.lead(&Writes::Alone).await.unwrap();
+    assert_eq!(ask(&primary, &["set", "a", "b"]), "OK");
+    let copy = servers.server(2).await;
+    copy.follow(&peer(&primary), true).await.unwrap();
+    until("it copies", &copy, |link| link == Link::Copying).await;
+
+    let detached = Link::Follows { is_attached: false };
+    let absent = Peer {
+        addr: "127.0.0.1:1".to_owned(),
+        ..peer(&primary)
+    };
+    copy.follow(&absent, true).await.unwrap();
+    assert_eq!(copy.link().await.unwrap(), detached);
+    copy.follow(&peer(&primary), true).await.unwrap();
+    for _ in 0..20 {
+        assert_eq!(copy.link().await.unwrap(), detached);
+        sleep(Duration::from_millis(50)).await;
+    }
+}

@@ -58,19 +58,20 @@ impl<T> RouteTable<T> {
         self.of_host(host).find_map(|paths| paths.lookup(path))
     }
 
-    /// The target for an app that compares `path` as it is written, such as Express; `None` if the path is plain.
-    pub(crate) fn lookup_as_written(&self, host: &str, path: &str) -> Option<&T> {
-        if !is_odd(path.as_bytes()) {
-            return None;
-        }
-        let needs_escape = |byte: u8| !byte.is_ascii_alphanumeric() && !b"/-._~".contains(&byte);
-        let path = decoded(path.as_bytes(), needs_escape);
-        self.of_host(host).find_map(|paths| paths.lookup(&path))
-    }
-
-    /// The targets that some path on `host` leads to.
-    pub(crate) fn targets(&self, host: &str) -> Vec<&T> {
+    /// The targets that `path` may belong to for an app that does not read it as [`lookup`](Self::lookup) does.
+    pub(crate) fn other_readings(&self, host: &str, path: &str) -> Vec<&T> {
         let mut targets = Vec::new();
+        if !is_odd(path.as_bytes()) {
+            return targets;
+        }
+        if !is_ambiguous(path) {
+            // Some apps, such as those of Express, compare the path as it is written.
+            let needs_escape =
+                |byte: u8| !byte.is_ascii_alphanumeric() && !b"/-._~".contains(&byte);
+            let path = decoded(path.as_bytes(), needs_escape);
+            targets.extend(self.of_host(host).find_map(|paths| paths.lookup(&path)));
+            return targets;
+        }
         for paths in self.of_host(host) {
             targets.extend(paths.by_prefix.iter().map(|(_, target)| target));
             if paths.find(b"").is_ok() {
@@ -175,21 +176,15 @@ fn plain(path: &str) -> Cow<'_, [u8]> {
 }
 
 /// Do apps disagree on where `path` leads? Some resolve `..` and some do not, some take `\` for `/`, and some `//name` for a host.
-pub(crate) fn is_ambiguous(path: &str) -> bool {
+fn is_ambiguous(path: &str) -> bool {
     let is_up = |segment: &[u8]| segment == b".." || segment.starts_with(b"..;");
-    let goes_up = || {
-        decoded(path.as_bytes(), |_| true)
-            .split(|b| *b == b'/')
-            .any(is_up)
-    };
-    path.starts_with("//")
-        || path.contains('\\')
-        || (path.contains('%') || path.contains("/..")) && goes_up()
+    let decoded = decoded(path.as_bytes(), |_| true);
+    path.starts_with("//") || path.contains('\\') || decoded.split(|b| *b == b'/').any(is_up)
 }
 
-/// May `path` have an escape, an empty segment, `.` or `..`?
+/// May `path` have an escape, a `\`, an empty segment, `.` or `..`?
 fn is_odd(path: &[u8]) -> bool {
-    let is_odd = |pair: &[u8]| pair[0] == b'%' || matches!(pair, b"//" | b"/.");
+    let is_odd = |pair: &[u8]| matches!(pair, [b'%', _] | [_, b'\\'] | b"//" | b"/.");
     path.windows(2).any(is_odd)
 }
 

@@ -431,10 +431,8 @@ fn check_names(place: &str, table: &Table, known: &[&str]) -> Result<()> {
     }))
 }
 
-/// Does the route ask for a password, or show a maintenance page?
 fn is_closed(route: &Route) -> bool {
-    let policy = route.rule.as_http().map(|rule| &rule.policy);
-    policy.is_some_and(|it| it.basic_auth.is_some() || it.maintenance.is_some())
+    route.rule.as_http().is_some_and(|it| it.policy.is_closed())
 }
 
 /// Is `domain` a wildcard, below the wildcard of another app, or a name that another app may get?

@@ -31,7 +31,6 @@ use crate::{
     monitor::RouteCounts,
     retry::{Failure, History, may_repeat},
     service::{Criteria, HowTried, Service, Tried},
-    table::is_ambiguous,
     timer::Timer,
 };
 
@@ -180,7 +179,7 @@ impl Exchange {
         self.trace.push_str(trace.unwrap_or_default());
         let path = self.head.path(self.down.bytes());
         let challenge = self.proxy.challenges.by_http(path);
-        let target = self.proxy.table.load().lookup(&self.host, path).cloned();
+        let (target, may_reach_closed_route) = self.look_up(path);
         let mut counts = target.as_ref().map(|target| &*target.own.counts);
         let free = self.proxy.permits.available_permits();
         // Counted before the filters run, because they may delay the request.
@@ -190,7 +189,7 @@ impl Exchange {
         let routed = match (challenge, target.as_deref()) {
             (Some(proof), _) => Err(HttpAnswer::new(200, &*proof)),
             (None, None) => Err(self.no_route()),
-            (None, Some(target)) if self.may_reach_closed_route(path, target) => {
+            (None, Some(_)) if may_reach_closed_route => {
                 let why = "apps disagree on what this path is: write it without `..`, `\\`, `//` and needless escapes";
                 Err(HttpAnswer::new(400, why))
             }
@@ -221,17 +220,15 @@ impl Exchange {
         next
     }
 
-    /// Could the app read `path` as one of a closed route other than `chosen`?
-    fn may_reach_closed_route(&self, path: &str, chosen: &HttpTarget) -> bool {
+    /// The target for `path`, and whether an app could read `path` as one of another route, which is closed.
+    fn look_up(&self, path: &str) -> (Option<Arc<HttpTarget>>, bool) {
         let table = self.proxy.table.load();
-        let is_other =
-            |it: &Arc<HttpTarget>| it.is_closed && !std::ptr::eq(&raw const **it, chosen);
-        match is_ambiguous(path) {
-            true => table.targets(&self.host).into_iter().any(is_other),
-            false => table
-                .lookup_as_written(&self.host, path)
-                .is_some_and(is_other),
-        }
+        let Some(chosen) = table.lookup(&self.host, path) else {
+            return (None, false);
+        };
+        let mut others = table.other_readings(&self.host, path).into_iter();
+        let is_doubtful = others.any(|it| it.is_closed && !Arc::ptr_eq(it, chosen));
+        (Some(Arc::clone(chosen)), is_doubtful)
     }
 
     /// Answers a request that cannot be parsed. The connection ends, because the start of the next request is unknown.

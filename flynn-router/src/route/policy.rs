@@ -41,6 +41,14 @@ pub struct HttpPolicy {
     pub delay: Option<Delay>,
 }
 
+impl HttpPolicy {
+    /// Does the route ask for a password, or show a maintenance page?
+    #[must_use]
+    pub const fn is_closed(&self) -> bool {
+        self.basic_auth.is_some() || self.maintenance.is_some()
+    }
+}
+
 /// An artificial delay of requests. It has an end, so that a forgotten experiment does not slow the route for ever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delay {

@@ -179,7 +179,7 @@ impl Follower {
             sticky: rule.sticky,
             disable_keep_alives: rule.disable_keep_alives,
             hsts: rule.hsts,
-            is_closed: rule.policy.basic_auth.is_some() || rule.policy.maintenance.is_some(),
+            is_closed: rule.policy.is_closed(),
             filters: self.filters.get(&route.id).cloned(),
             shares: self.shares(route, rule, known),
             max_body: rule.policy.max_body_bytes.unwrap_or(u64::MAX),

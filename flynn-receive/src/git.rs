@@ -5,9 +5,11 @@
 
 mod hook;
 mod update;
+mod user;
 
 use std::{
     collections::BTreeMap,
+    fs,
     io::{self, BufRead as _, BufReader, Read as _},
     path::{Path, PathBuf},
     process::Stdio,
@@ -16,6 +18,7 @@ use std::{
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use percent_encoding::percent_decode_str;
+use tempfile::TempDir;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _},
     process::{ChildStderr, Command},
@@ -24,24 +27,27 @@ use tokio::{
 use tracing::info;
 
 use crate::{
-    Error, Result,
+    Error, ProcessGroup, Result,
     blob::remove_leftovers,
     builder::build_env,
-    process::write_script,
+    process::{Group, write_script},
     push::Transport,
-    slug::{Limits, blocking, temporary_dir, unpack},
+    slug::{Limits, blocking, unpack},
     submodules,
 };
 
 pub(crate) use hook::{Hook, Pushed};
 pub(crate) use update::{Update, deployable};
+pub(crate) use user::{PRIVATE, make_dir};
 
 /// The repositories below one directory.
 #[derive(Debug, Clone)]
 pub(crate) struct Repositories {
+    /// All that git may reach: repositories, the hook, the template, and temporary directories.
+    git_dir: PathBuf,
+    /// The logs and promises of webhooks.
     dir: PathBuf,
-    hooks: PathBuf,
-    /// The temporary directories of pushes.
+    /// The temporary directories with apps' files.
     scratch: PathBuf,
     path: String,
     push_limit: u64,
@@ -50,29 +56,55 @@ pub(crate) struct Repositories {
 impl Repositories {
     /// Keeps repositories in `dir`; `path` is where programs are found.
     pub(crate) async fn open(dir: &Path, path: &str, push_limit: u64) -> Result<Self> {
-        let repositories = Self {
+        let failed = || Error::storage(format!("prepare {}", dir.display()));
+        let dir = std::path::absolute(dir).map_err(failed())?;
+        let this = Self {
+            git_dir: dir.join("git"),
             dir: dir.join("repositories"),
-            hooks: dir.join("hooks"),
             scratch: dir.join("scratch"),
             path: path.to_owned(),
             push_limit,
         };
-        let failed = || Error::storage(format!("prepare {}", dir.display()));
-        for dir in [&repositories.dir, &repositories.scratch] {
-            tokio::fs::create_dir_all(dir).await.map_err(failed())?;
+        let temporary = this.git_dir.join(TEMPORARY);
+        for dir in [&dir, &this.git_dir, &temporary, &this.git_dir.join(APPS)] {
+            make_dir(dir, user::PASSABLE).map_err(failed())?;
         }
-        remove_leftovers(&repositories.scratch).await?;
-        let hook = repositories.hooks.join("pre-receive");
-        // Written aside and renamed: a push of another process may be reading it.
-        let fresh = repositories
-            .hooks
-            .join(format!("fresh-{}", uuid::Uuid::new_v4().simple()));
-        write_script(&fresh, include_str!("git/pre-receive.sh"))?;
-        tokio::fs::rename(&fresh, &hook).await.map_err(failed())?;
+        for dir in [&this.dir, &this.scratch] {
+            make_dir(dir, PRIVATE).map_err(failed())?;
+        }
+        for dir in [&this.scratch, &temporary] {
+            remove_leftovers(dir).await?;
+        }
+        for (name, text) in FILES {
+            let file = this.git_dir.join(name);
+            for dir in file.ancestors().skip(1) {
+                if dir == this.git_dir {
+                    break;
+                }
+                make_dir(dir, 0o755).map_err(failed())?;
+            }
+            // Written aside and renamed: a push of another process may be reading it.
+            let fresh = temporary.join(uuid::Uuid::new_v4().to_string());
+            write_script(&fresh, text)?;
+            fs::rename(&fresh, file).map_err(failed())?;
+        }
 
-        let version = repositories.output(repositories.git(["version"])).await?;
+        let trial = this.temporary("trial")?;
+        let repository = this.at(trial.path())?;
+        let mut version = repository.git(["-C"]);
+        version.arg(trial.path()).arg("version");
+        let version = output(version).await.map_err(|error| match error {
+            Error::Upstream { source: None, .. } if repository.user.is_some() => {
+                let why = format!(
+                    "git runs as other users, who cannot reach {}: run `chmod o+x` on the directories above it",
+                    dir.display()
+                );
+                Error::upstream(why, error)
+            }
+            error => error,
+        })?;
         info!(git = version.trim(), "git is there");
-        Ok(repositories)
+        Ok(this)
     }
 
     /// The repository of an app, made if it is absent.
@@ -87,15 +119,24 @@ impl Repositories {
                 "it cannot be a directory's name",
             ));
         }
-        let path = self.dir.join(format!("{app_id}.git"));
-        if !path.join("HEAD").is_file() {
-            let mut init = self.git(["init", "--quiet", "--bare", "--initial-branch=main"]);
-            init.arg(&path);
-            self.output(init).await?;
+        let repository = self.at(&self.git_dir.join(APPS).join(app_id))?;
+        if !repository.path.join("HEAD").is_file() {
+            let mut init = repository.git(["init", "--quiet", "--bare", "--initial-branch=main"]);
+            init.arg(self.template());
+            output(init).await?;
+            // Earlier releases kept the repository there, and ran git as root in it.
+            let _ = tokio::fs::remove_dir_all(self.dir.join(format!("{app_id}.git"))).await;
         }
+        Ok(repository)
+    }
+
+    /// The repository that is or will be in `path`.
+    fn at(&self, path: &Path) -> Result<Repository> {
+        let failed = Error::storage(format!("give {} to a user for git", path.display()));
         Ok(Repository {
+            user: user::own(path).map_err(failed)?,
             owner: self.clone(),
-            path,
+            path: path.to_owned(),
         })
     }
 
@@ -108,9 +149,10 @@ impl Repositories {
         to: &Path,
         limits: Limits,
     ) -> Result<String> {
-        let dir = self.scratch("clone")?;
+        let dir = self.temporary("clone")?;
+        let repository = self.at(dir.path())?;
         let (url, login) = without_login(url);
-        let mut clone = self.command("prlimit");
+        let mut clone = repository.command("prlimit");
         clone
             // One pack holds all of it.
             .arg(format!("--fsize={MAX_PUSH_BYTES}"))
@@ -122,6 +164,7 @@ impl Repositories {
         }
         clone
             .args(["clone", "--quiet", "--bare", "--depth=1"])
+            .arg(self.template())
             .arg(format!("--branch={branch}"))
             .arg("--")
             .arg(&url)
@@ -140,14 +183,10 @@ impl Repositories {
                     format!("Authorization: Basic {login}"),
                 );
         }
-        self.output_within(CLONE_TIMEOUT, clone).await?;
-        let clone = Repository {
-            owner: self.clone(),
-            path: dir.path().to_owned(),
-        };
-        let head = self.output(clone.git(["rev-parse", "HEAD"])).await?;
+        output_within(CLONE_TIMEOUT, clone).await?;
+        let head = output(repository.git(["rev-parse", "HEAD"])).await?;
         let commit = head.trim();
-        clone.checkout(commit, &[], to, limits).await?;
+        repository.checkout(commit, &[], to, limits).await?;
         Ok(commit.to_owned())
     }
 
@@ -163,70 +202,67 @@ impl Repositories {
 
     /// The ids of the apps whose builds were promised.
     pub(crate) fn promised(&self) -> Vec<String> {
-        let files = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
         let ids = names.filter_map(|name| name.strip_suffix(PROMISE).map(str::to_owned));
         ids.collect()
     }
 
-    /// A directory for the time of one push.
-    pub(crate) fn scratch(&self, purpose: &str) -> Result<tempfile::TempDir> {
-        temporary_dir(purpose, Some(&self.scratch))
+    /// A temporary directory for an app's files.
+    pub(crate) fn scratch(&self) -> Result<TempDir> {
+        TempDir::with_prefix_in("source-", &self.scratch).map_err(Error::storage(MAKE_TEMPORARY))
     }
 
-    fn git<const N: usize>(&self, args: [&str; N]) -> Command {
-        let mut command = self.command("git");
-        command.args(args);
-        command
+    /// A temporary directory that git can reach.
+    fn temporary(&self, purpose: &str) -> Result<TempDir> {
+        let dir = TempDir::with_prefix_in(format!("{purpose}-"), self.git_dir.join(TEMPORARY));
+        let dir = dir.and_then(|dir| make_dir(dir.path(), user::PASSABLE).map(|()| dir));
+        dir.map_err(Error::storage(MAKE_TEMPORARY))
     }
 
-    fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(program);
-        command
-            .env_clear()
-            .envs(self.env())
-            .current_dir(&self.dir)
-            .stdin(Stdio::null())
-            .kill_on_drop(true);
-        command
+    /// The option with which git makes a repository.
+    fn template(&self) -> String {
+        format!("--template={}/template", self.git_dir.display())
     }
 
     fn env(&self) -> BTreeMap<&'static str, String> {
         BTreeMap::from([
             ("PATH", self.path.clone()),
-            ("HOME", self.dir.to_string_lossy().into_owned()),
+            ("HOME", self.git_dir.to_string_lossy().into_owned()),
             ("LC_ALL", "C".to_owned()),
             ("GIT_CONFIG_NOSYSTEM", "1".to_owned()),
             ("GIT_CONFIG_GLOBAL", "/dev/null".to_owned()),
             ("GIT_TERMINAL_PROMPT", "0".to_owned()),
         ])
     }
+}
 
-    async fn output(&self, command: Command) -> Result<String> {
-        self.output_within(GIT_TIMEOUT, command).await
-    }
+async fn output(command: Command) -> Result<String> {
+    output_within(GIT_TIMEOUT, command).await
+}
 
-    async fn output_within(&self, time: Duration, mut command: Command) -> Result<String> {
-        let run = async {
-            let piped = command.stdout(Stdio::piped()).stderr(Stdio::piped());
-            let mut git = piped.spawn()?;
-            let stderr = git.stderr.take().expect("standard error was asked for");
-            let (output, stderr) = tokio::join!(git.wait_with_output(), complaints(stderr));
-            io::Result::Ok((output?, stderr))
-        };
-        let (output, stderr) = tokio::time::timeout(time, run)
-            .await
-            .map_err(|e| Error::upstream("git did not answer in time", e))?
-            .map_err(|e| {
-                let why = "git could not be run: install it (apt-get install git)";
-                Error::upstream(why, e)
-            })?;
-        if output.status.success() {
-            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-        }
-        let why = stderr.lines().next().unwrap_or("no message");
-        Err(Error::misbehaved(format!("git failed: {why}")))
+async fn output_within(time: Duration, mut command: Command) -> Result<String> {
+    let run = async {
+        let piped = command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut git = piped.process_group(0).spawn()?;
+        // A clone leaves the download to another program.
+        let _helpers = Group::of(&git, ProcessGroup::Own);
+        let stderr = git.stderr.take().expect("standard error was asked for");
+        let (output, stderr) = tokio::join!(git.wait_with_output(), complaints(stderr));
+        io::Result::Ok((output?, stderr))
+    };
+    let (output, stderr) = tokio::time::timeout(time, run)
+        .await
+        .map_err(|e| Error::upstream("git did not answer in time", e))?
+        .map_err(|e| {
+            let why = "git could not be run: install it (apt-get install git)";
+            Error::upstream(why, e)
+        })?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
+    let why = stderr.lines().next().unwrap_or("no message");
+    Err(Error::misbehaved(format!("git failed: {why}")))
 }
 
 /// The beginning of what git writes to standard error. A pusher or a server can make it write without end.
@@ -282,6 +318,8 @@ fn count_files(mut listing: std::process::Command, limits: Limits) -> Result<()>
 pub(crate) struct Repository {
     owner: Repositories,
     path: PathBuf,
+    /// The user that git runs as, if not the receiver's.
+    user: Option<u32>,
 }
 
 impl Repository {
@@ -292,7 +330,7 @@ impl Repository {
     pub(crate) async fn offer(&self, deployed: Option<&str>) -> Result<()> {
         let mut list = self.git(["for-each-ref", "--format=%(objectname) %(refname)"]);
         list.arg("refs/heads");
-        for line in self.owner.output(list).await?.lines() {
+        for line in output(list).await?.lines() {
             let Some((commit, name)) = line.split_once(' ') else {
                 continue;
             };
@@ -301,7 +339,7 @@ impl Repository {
             }
             let kept = name.replacen("refs/heads/", "refs/pushed/", 1);
             for args in [["update-ref", &kept, commit], ["update-ref", "-d", name]] {
-                self.owner.output(self.git(args)).await?;
+                output(self.git(args)).await?;
             }
         }
         Ok(())
@@ -311,14 +349,21 @@ impl Repository {
     pub(crate) async fn refs(&self) -> Result<Vec<u8>> {
         let mut command = self.receive_pack(Path::new(""), Transport::Http);
         command.arg("--http-backend-info-refs");
-        self.owner.output(command).await.map(String::into_bytes)
+        output(command).await.map(String::into_bytes)
+    }
+
+    /// The hook of one push, and its directory, which must outlive git.
+    pub(crate) fn hook(&self) -> Result<(Hook, TempDir)> {
+        let dir = self.owner.temporary("push")?;
+        Ok((Hook::new(dir.path(), self.user)?, dir))
     }
 
     /// The program that takes a push. Its hook finds `hook_dir`.
     pub(crate) fn receive_pack(&self, hook_dir: &Path, transport: Transport) -> Command {
-        let mut command = self.owner.git([]);
+        let mut command = self.command("git");
+        let hooks = self.owner.git_dir.join("hooks");
         for (name, value) in [
-            ("core.hooksPath", self.owner.hooks.display().to_string()),
+            ("core.hooksPath", hooks.display().to_string()),
             ("receive.maxInputSize", self.owner.push_limit.to_string()),
             // Keep the pack as it came. Unpacking it would compress each object again.
             ("receive.unpackLimit", "1".to_owned()),
@@ -348,7 +393,7 @@ impl Repository {
     ) -> bool {
         let mut git = self.git(["merge-base", "--is-ancestor", "--", ancestor, commit]);
         git.envs(quarantine.iter().cloned());
-        self.owner.output(git).await.is_ok()
+        output(git).await.is_ok()
     }
 
     /// Writes the files of `commit` into the directory `to`. `quarantine` says where git has put what was just pushed.
@@ -360,14 +405,10 @@ impl Repository {
         limits: Limits,
     ) -> Result<()> {
         let git = |args: &[&str], stderr: Stdio| {
-            let mut git = std::process::Command::new("git");
+            let mut git = self.git([]).into_std();
             git.args(args)
                 .arg(commit)
-                .env_clear()
-                .envs(self.owner.env())
-                .env("GIT_DIR", &self.path)
                 .envs(quarantine.iter().cloned())
-                .stdin(Stdio::null())
                 .stdout(Stdio::piped())
                 .stderr(stderr);
             git
@@ -375,15 +416,9 @@ impl Repository {
         let names = git(&["ls-tree", "-r", "-t", "-z", "--name-only"], Stdio::null());
         let mut links = git(&["ls-tree", "-r", "-z"], Stdio::null());
         let mut git = git(&["archive", "--format=tar"], Stdio::piped());
-        let (to, info) = (to.to_owned(), self.path.join("info"));
+        let to = to.to_owned();
         blocking(move || {
             count_files(names, limits)?;
-            // Overrides the app's `.gitattributes`, by which `git archive` leaves out and rewrites files.
-            std::fs::create_dir_all(&info)
-                .and_then(|()| {
-                    std::fs::write(info.join("attributes"), "* -export-ignore -export-subst\n")
-                })
-                .map_err(Error::storage("prepare the repository"))?;
             let mut git = git
                 .spawn()
                 .map_err(|e| Error::upstream("git could not be run", e))?;
@@ -422,11 +457,38 @@ impl Repository {
     }
 
     fn git<const N: usize>(&self, args: [&str; N]) -> Command {
-        let mut command = self.owner.git(args);
-        command.env("GIT_DIR", &self.path);
+        let mut command = self.command("git");
+        command.args(args).env("GIT_DIR", &self.path);
+        command
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
+        command
+            .env_clear()
+            .envs(self.owner.env())
+            .current_dir("/")
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
+        if let Some(user) = self.user {
+            command.uid(user).gid(user);
+        }
         command
     }
 }
+
+/// The files that all repositories share.
+const FILES: [(&str, &str); 2] = [
+    ("hooks/pre-receive", include_str!("git/pre-receive.sh")),
+    // Overrides the app's `.gitattributes`, by which `git archive` leaves out and rewrites files.
+    (
+        "template/info/attributes",
+        "* -export-ignore -export-subst\n",
+    ),
+];
+const APPS: &str = "apps";
+const TEMPORARY: &str = "temporary";
+const MAKE_TEMPORARY: &str = "make a temporary directory";
 
 /// The most bytes of all paths of a commit.
 const MAX_LISTING_BYTES: u64 = 64 << 20;

@@ -121,8 +121,7 @@ impl Pushes {
         gone: &CancellationToken,
     ) -> Result<ExitStatus> {
         let repository = self.repository(&turn.app).await?;
-        let dir = self.repositories.scratch("push")?;
-        let hook = Hook::new(dir.path())?;
+        let (hook, dir) = repository.hook()?;
         let mut command = repository.receive_pack(dir.path(), transport);
         command.process_group(0);
         let mut git = command
@@ -264,7 +263,7 @@ impl Pushes {
             );
             console.line(warning).await;
         }
-        let source = self.repositories.scratch("source")?;
+        let source = self.repositories.scratch()?;
         repository
             .checkout(commit, &pushed.quarantine, source.path(), self.source_limits)
             .await

@@ -179,6 +179,9 @@ impl ReceiverBuilder {
 
     /// Builds the receiver, and checks that git is installed and the directory is writable.
     ///
+    /// If this program is root, git runs as another user for each app. Those users must be able to pass through the directories
+    /// above the receiver's.
+    ///
     /// # Errors
     ///
     /// [`Error::Upstream`] without git; [`Error::Storage`] without a directory.

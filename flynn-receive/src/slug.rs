@@ -21,6 +21,7 @@ use tokio::io::AsyncWriteExt as _;
 use crate::{
     Error, Result,
     blob::{Blob, BlobName, BlobStore, Digest, Hasher, PutOptions, body_of_file},
+    git::PRIVATE,
 };
 
 pub use ignore::Ignore;
@@ -287,16 +288,13 @@ pub(crate) async fn blocking<T: Send + 'static>(
         .map_err(|e| Error::upstream("work on files broke off", e))?
 }
 
-/// Makes a temporary directory, below `within` or else the system's.
-pub(crate) fn temporary_dir(purpose: &str, within: Option<&PathBuf>) -> Result<tempfile::TempDir> {
-    let mut builder = tempfile::Builder::new();
-    let prefix = format!("flynn-{purpose}-");
-    builder.prefix(&prefix);
-    match within {
-        Some(dir) => builder.tempdir_in(dir),
-        None => builder.tempdir(),
-    }
-    .map_err(Error::storage("make a temporary directory"))
+/// Makes a temporary directory that no other user may enter.
+pub(crate) fn temporary_dir(purpose: &str) -> Result<tempfile::TempDir> {
+    tempfile::Builder::new()
+        .prefix(&format!("flynn-{purpose}-"))
+        .permissions(fs::Permissions::from_mode(PRIVATE))
+        .tempdir()
+        .map_err(Error::storage("make a temporary directory"))
 }
 
 /// The digest of a gzipped file's content.

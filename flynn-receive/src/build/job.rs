@@ -90,7 +90,7 @@ impl JobBuildRunner {
         order: &BuildOrder,
         build_id: &str,
     ) -> Result<(BlobName, Artifact)> {
-        let scratch = temporary_dir("source", None)?;
+        let scratch = temporary_dir("source")?;
         let file = scratch.path().join("source.tgz");
         let packed = {
             let (source, file) = (order.source.clone(), file.clone());

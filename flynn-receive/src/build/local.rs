@@ -53,7 +53,7 @@ impl BuildRunner for LocalBuildRunner {
         // Only hosts unseal secrets.
         let mut app_env = order.env;
         app_env.retain(|_, value| !flynn_controller::secret::is_sealed(value));
-        let scratch = temporary_dir("build", None)?;
+        let scratch = temporary_dir("build")?;
         let scratch = scratch.path();
         let cache_name = cache::name_of(&order.app_id)?;
         let cache_dir = scratch.join("cache");

@@ -117,7 +117,7 @@ async fn build(
             order.app_env.insert(name.to_owned(), value.clone());
         }
     }
-    let scratch = temporary_dir("build", None)?;
+    let scratch = temporary_dir("build")?;
     let timeout = Duration::from_millis(order.timeout_ms);
     if let Some(image) = &order.image {
         let build = ImageBuild {

@@ -1,10 +1,13 @@
 //! The receiver's end of the hook that git runs before it accepts a push.
 
-use std::path::{Path, PathBuf};
+use std::{
+    os::unix::fs::chown,
+    path::{Path, PathBuf},
+};
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    io::{AsyncBufReadExt, AsyncReadExt as _, AsyncWriteExt, BufReader},
     net::unix::pipe,
 };
 
@@ -29,14 +32,20 @@ pub(crate) struct Pushed {
 }
 
 impl Hook {
-    /// Makes the pipes in `dir`, which must outlive the hook.
-    pub(crate) fn new(dir: &Path) -> Result<Self> {
+    /// Makes the pipes in `dir`, which must outlive the hook, for git that runs as `user`.
+    pub(super) fn new(dir: &Path, user: Option<u32>) -> Result<Self> {
         let failed = || Error::storage("make a pipe");
         for name in ["request", "answer"] {
             let mode = Mode::RUSR | Mode::WUSR;
             mknodat(CWD, dir.join(name), FileType::Fifo, mode, 0)
                 .map_err(|e| failed()(e.into()))?;
+            chown(dir.join(name), user, user).map_err(failed())?;
         }
+        // The directory stays the receiver's, so git cannot put a link in this file's place.
+        let status = dir.join("status");
+        std::fs::write(&status, "1\n")
+            .and_then(|()| chown(&status, user, user))
+            .map_err(failed())?;
         // A pipe that is open for reading and writing neither blocks until the hook opens it, nor ends when the hook closes it.
         let mut options = pipe::OpenOptions::new();
         options.read_write(true);
@@ -58,8 +67,8 @@ impl Hook {
         let mut length = 0;
         loop {
             line.clear();
-            length += self
-                .request
+            length += (&mut self.request)
+                .take(MAX_REQUEST_BYTES as u64 + 1)
                 .read_until(b'\n', &mut line)
                 .await
                 .map_err(Error::storage("read what is pushed"))?;
@@ -125,7 +134,7 @@ mod tests {
     #[tokio::test]
     async fn the_name_of_a_ref_sets_no_variable() {
         let dir = tempfile::tempdir().unwrap();
-        let mut hook = Hook::new(dir.path()).unwrap();
+        let mut hook = Hook::new(dir.path(), None).unwrap();
         let mut script = Command::new("/bin/sh")
             .args(["-c", include_str!("pre-receive.sh")])
             .env_clear()

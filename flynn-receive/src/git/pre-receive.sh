@@ -15,6 +15,5 @@ exec 3<"$FLYNN_PUSH/answer" || exit 1
     echo end
 } >"$FLYNN_PUSH/request" || exit 1
 cat <&3
-status=1
-[ ! -f "$FLYNN_PUSH/status" ] || read -r status <"$FLYNN_PUSH/status"
+read -r status <"$FLYNN_PUSH/status" || exit 1
 exit "$status"

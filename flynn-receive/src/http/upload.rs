@@ -151,7 +151,7 @@ async fn received(api: &Api, body: Body) -> Result<TempDir> {
         Some((part, parts))
     });
     let mut body = SyncIoBridge::new(StreamReader::new(parts.fuse().boxed()));
-    let dir = api.pushes.repositories.scratch("source")?;
+    let dir = api.pushes.repositories.scratch()?;
     let limits = api.pushes.source_limits;
     blocking(move || {
         unpack(&mut body, dir.path(), limits)?;

@@ -314,7 +314,7 @@ async fn build(api: &Api, app: &App) -> Result<()> {
             console
                 .line(format!("-----> {}: fetching {branch}...", Time::now()))
                 .await;
-            let source = api.pushes.repositories.scratch("source")?;
+            let source = api.pushes.repositories.scratch()?;
             let source = source.path();
             let limits = api.pushes.source_limits;
             let repositories = &api.pushes.repositories;

@@ -10,7 +10,11 @@ use flynn_controller::model::App;
 use http::StatusCode;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
-use tokio::{fs, io::AsyncWriteExt as _, process::Command};
+use tokio::{
+    fs,
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    process::Command,
+};
 
 use super::{
     LATEST, Registry, SHA256, claim,
@@ -32,7 +36,7 @@ impl Registry {
         wanted: &ImageSource,
         console: &Console,
     ) -> Result<Digest> {
-        let scratch = temporary_dir("image", None)?;
+        let scratch = temporary_dir("image")?;
         let (server, repository, reference) = split(wanted.name());
         let mut remote = Remote {
             base: format!("https://{server}/v2/{repository}/"),
@@ -204,8 +208,11 @@ impl Remote<'_> {
                 why.lines().next().unwrap_or_default()
             )));
         };
-        let head = fs::read(head).await.unwrap_or_default();
-        let challenge = String::from_utf8_lossy(&head).lines().find_map(|line| {
+        let mut fields = Vec::new();
+        if let Ok(head) = fs::File::open(head).await {
+            let _ = head.take(MAX_HEAD_BYTES).read_to_end(&mut fields).await;
+        }
+        let challenge = String::from_utf8_lossy(&fields).lines().find_map(|line| {
             let (name, value) = line.split_once(':')?;
             let is_challenge = name.eq_ignore_ascii_case("www-authenticate");
             is_challenge.then(|| value.trim().to_owned())
@@ -251,6 +258,8 @@ fn split(name: &str) -> (&str, String, &str) {
 }
 
 const MAX_REDIRECTS: usize = 10;
+/// How much of a response's head is read. An old curl takes one of any length.
+const MAX_HEAD_BYTES: u64 = 64 << 10;
 const ACCEPT: &str = "Accept: application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json, */*";
 

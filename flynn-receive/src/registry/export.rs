@@ -77,7 +77,7 @@ impl Registry {
 
     /// Makes the image of a slug whose process runs `command`.
     async fn make(&self, slug: &BlobName, command: &[String]) -> Result<Digest> {
-        let scratch = temporary_dir("export", None)?;
+        let scratch = temporary_dir("export")?;
         let dir = scratch.path().to_owned();
         download(self.blobs.get(slug).await?, &dir.join("slug.tgz")).await?;
         // The thread owns the directory, because the client may leave while it works.

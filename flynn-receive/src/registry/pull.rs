@@ -83,7 +83,7 @@ impl Registry {
     ) -> Result<Image> {
         let name = wanted.name();
         let registry = registry_of(name);
-        let scratch = temporary_dir("image", None)?;
+        let scratch = temporary_dir("image")?;
         let login = wanted.login();
         let login = login.map(|(user, password)| (registry.to_owned(), login_as(user, password)));
         // Serve only this app: the image's name may lead to the loopback registry itself.

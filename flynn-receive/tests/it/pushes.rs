@@ -329,6 +329,51 @@ async fn a_commit_is_read_to_the_end_of_its_archive() {
     receiver.shut_down().await;
 }
 
+/// The `git` here stands for one with a hole, through which a pusher runs commands.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn git_reads_neither_the_receivers_keys_nor_other_apps_code() {
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let mut tiny = Tiny::new().await;
+    let town = tiny.town.dir.path();
+    let (bin, seen) = (town.join("bin"), town.join("seen"));
+    let path = std::env::var("PATH").unwrap();
+    fs::create_dir(&bin).unwrap();
+    fs::write(&seen, "").unwrap();
+    let script = format!(
+        r#"#!/bin/sh
+PATH='{path}'
+case "$*" in *receive-pack*)
+    for own; do :; done
+    echo "$own" >>{seen}
+    for it in /proc/$PPID/environ $(sed 's,$,/HEAD,' {seen}); do
+        ! cat "$it" >/dev/null 2>&1 || echo "git can read $it" >&2
+    done
+esac
+exec git "$@"
+"#,
+        seen = seen.display()
+    );
+    fs::write(bin.join("git"), script).unwrap();
+    for file in [bin.join("git"), seen] {
+        fs::set_permissions(file, fs::Permissions::from_mode(0o777)).unwrap();
+    }
+    let path = format!("{}:{path}", bin.display());
+    let receiver = tiny.town.second_receiver(|b| b.with_path(path)).await;
+    tiny.checkout.at(receiver.addr);
+    tiny.push().await.ok();
+    let other = tiny.town.app("other").await;
+    let said = tiny.checkout.push("other").await;
+    let lines = said.ok().text.lines();
+    let read: Vec<_> = lines.filter(|it| it.starts_with("git can read")).collect();
+    assert!(
+        matches!(read[..], [own] if own.contains(&other.id)),
+        "{read:#?}"
+    );
+    receiver.shut_down().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shallow_clone_can_be_pushed() {
     let tiny = Tiny::new().await;

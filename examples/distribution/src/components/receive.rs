@@ -3,8 +3,8 @@
 mod metrics;
 
 use std::{
-    env, future::pending, iter, net::IpAddr, path::PathBuf, process::ExitCode, sync::Arc,
-    time::Duration,
+    env, fs, future::pending, iter, net::IpAddr, os::unix::fs::PermissionsExt as _, path::PathBuf,
+    process::ExitCode, sync::Arc, time::Duration,
 };
 
 use anyhow::{Context as _, Result};
@@ -59,6 +59,8 @@ async fn receive(has_blob_port: bool) -> Result<()> {
     let stop = program::shutdown()?;
     let job = JobEnv::from_env()?;
     let data_dir = PathBuf::from(job_env::variable("FLYNN_VOLUME_DATA")?);
+    // git runs as other users.
+    fs::set_permissions(&data_dir, fs::Permissions::from_mode(0o711))?;
     // The first port was for blobs then, which hosts of that release ask for until all are upgraded.
     let (former, ports) = match has_blob_port {
         true => (

@@ -1,0 +1,42 @@
+//! The users that git runs as.
+//!
+//! git reads what strangers send, and its variables and configuration can run any command. So a receiver that is root gives each
+//! repository a user of its own, who can read neither the receiver's keys nor another app's code.
+
+use std::{
+    fs, io,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+    path::Path,
+};
+
+use rustix::process::geteuid;
+use uuid::Uuid;
+
+/// Makes the directory `dir` private, and returns the user who owns it. One that belongs to root is given to a new user.
+///
+/// `None` if the receiver is not root: git then runs as the receiver's user.
+pub(super) fn own(dir: &Path) -> io::Result<Option<u32>> {
+    make_dir(dir, PRIVATE)?;
+    if !geteuid().is_root() {
+        return Ok(None);
+    }
+    if fs::metadata(dir)?.uid() == 0 {
+        // The first bits of such a UUID are random. About one in 270 million pairs of repositories gets the same user.
+        let user = FIRST_USER + (Uuid::new_v4().as_fields().0 >> 4);
+        chown(dir, Some(user), Some(user))?;
+    }
+    Ok(Some(fs::metadata(dir)?.uid()))
+}
+
+/// Makes `dir` if it is absent, and sets its mode whatever the umask is.
+pub(crate) fn make_dir(dir: &Path, mode: u32) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    fs::set_permissions(dir, fs::Permissions::from_mode(mode))
+}
+
+/// The mode of a directory that only its owner may enter.
+pub(crate) const PRIVATE: u32 = 0o700;
+/// The mode of a directory that others may pass through, but not list.
+pub(super) const PASSABLE: u32 = 0o711;
+/// Above the uids that a host gives to jobs.
+const FIRST_USER: u32 = 0x3000_0000;

@@ -214,6 +214,7 @@ struct Worker {
 
 impl Worker {
     async fn run(mut self, mut stopped: oneshot::Receiver<()>) {
+        let mut grace = Duration::ZERO;
         loop {
             let begun = tokio::select! {
                 begun = self.begin() => begun,
@@ -233,7 +234,7 @@ impl Worker {
             renewing.spawn(presence.clone().keep());
             let outcome = tokio::select! {
                 _ = renewing.join_next() => None,
-                ended = self.work() => Some(ended),
+                ended = self.work_after(grace) => Some(ended),
                 _ = &mut stopped => {
                     self.stop(Stop::Cleanly).await;
                     return presence.end().await;
@@ -241,7 +242,17 @@ impl Worker {
             };
             // Followers go on: they acknowledge nothing by themselves.
             let goes_on = !self.may_lead || self.leads_alone();
-            self.local.forget();
+            let state = self.view.state.as_ref();
+            let follows_on =
+                outcome.is_none() && state.is_some_and(|it| it.primary != self.local.id);
+            // The store may have stalled for all. The primary stops its server before it registers again, so it returns last.
+            grace = self.settings.lease * if follows_on { 2 } else { 0 };
+            if follows_on && goes_on && self.local.link.is_some() {
+                // Its server keeps its role. A stalled one must still know that it cannot lead.
+                self.local.detached_since = None;
+            } else {
+                self.local.forget();
+            }
             match outcome {
                 None if goes_on => tracing::warn!("the lease was lost"),
                 None => {
@@ -294,8 +305,9 @@ impl Worker {
         self.registration = None;
     }
 
-    /// Watches the cluster and the server, and carries out each step. Returns on an error, or to hand over to the sync.
-    async fn work(&mut self) -> Result<()> {
+    /// After `grace`, watches the cluster and the server, and carries out each step. Returns on an error, or to hand over to the sync.
+    async fn work_after(&mut self, grace: Duration) -> Result<()> {
+        sleep(grace).await;
         let mut events = self.backend.watch(&self.view.prefix);
         let mut leaders = self.registry.watch(&self.settings.service);
         let mut unanswered_since = None;

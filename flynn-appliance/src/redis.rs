@@ -64,7 +64,7 @@ enum Transfer {
     None,
     /// So many bytes have arrived.
     At(u64),
-    /// One has failed since the copy was last attached. Redis tries for ever, so further ones get no more time.
+    /// One has failed since the copy was last attached, or got its upstream. Redis tries for ever, so further ones get no more time.
     Failed,
 }
 
@@ -317,7 +317,12 @@ impl Datastore for Redis {
         self.require(&mut running, NEVER).await?;
         let (host, port) = parts(&upstream.addr, PORT);
         let follow = cmd("REPLICAOF").arg(host).arg(port).to_owned();
-        self.ask(&mut running, &follow).await
+        let answer: String = self.ask(&mut running, &follow).await?;
+        // The answer is longer if the upstream is the same as before.
+        if answer == "OK" {
+            running.transfer = Transfer::None;
+        }
+        Ok(())
     }
 
     /// Redis itself discards the writes that its upstream lacks.
@@ -473,3 +478,20 @@ repl-diskless-load disabled
 repl-diskless-sync no
 replica-serve-stale-data yes
 replica-read-only yes";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn after_a_failed_transfer_no_other_gets_time_until_the_copy_is_attached() {
+        for begun_anew in [None, Some(1)] {
+            let failed = Transfer::At(2).then(false, begun_anew);
+            assert_eq!(failed.then(false, Some(3)), Transfer::Failed);
+            assert_eq!(
+                failed.then(true, None).then(false, Some(3)),
+                Transfer::At(3)
+            );
+        }
+    }
+}

@@ -200,7 +200,7 @@ async fn a_large_redis_gets_a_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_whose_transfer_has_failed_gets_no_more_time() {
+async fn a_transfer_from_a_new_upstream_gets_its_time() {
     let servers = Servers::new(88);
     let primary = servers.server(1).await;
     let primary = primary.with_setting("rdb-key-save-delay", "30000000");
@@ -218,8 +218,5 @@ async fn a_copy_whose_transfer_has_failed_gets_no_more_time() {
     copy.follow(&absent, true).await.unwrap();
     assert_eq!(copy.link().await.unwrap(), detached);
     copy.follow(&peer(&primary), true).await.unwrap();
-    for _ in 0..20 {
-        assert_eq!(copy.link().await.unwrap(), detached);
-        sleep(Duration::from_millis(50)).await;
-    }
+    until("it copies again", &copy, |link| link == Link::Copying).await;
 }

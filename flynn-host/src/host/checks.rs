@@ -1,22 +1,28 @@
 //! The health checks of one job.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use flynn_discovery::health::{self, HealthCheck, HealthEvent, HttpCheck, MonitorConfig, TcpCheck};
 use flynn_sched::{
     Job,
     spec::{Check, CheckKind},
 };
-use futures::{StreamExt, stream::SelectAll};
-use tokio::sync::mpsc;
+use futures::{FutureExt as _, StreamExt, stream::SelectAll};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    sync::mpsc,
+    time::timeout,
+};
 
-use crate::{network::Endpoint, supervisor::Event};
+use crate::{clock::wall_ms, network::Endpoint, supervisor::Event};
 
 /// Tells the supervisor each change in the health of a job's ports, for ever.
 pub(super) async fn check(
     job: Arc<Job>,
     endpoint: Endpoint,
     run: u32,
+    started_at_ms: u64,
     events: mpsc::Sender<Event>,
 ) {
     let mut changes = SelectAll::new();
@@ -24,13 +30,26 @@ pub(super) async fn check(
         let Some(check) = port.service.as_ref().and_then(|s| s.check.as_ref()) else {
             continue;
         };
-        let target = SocketAddr::new(endpoint.addr, *number).to_string();
-        match checker(check, target) {
+        let target = SocketAddr::new(endpoint.addr, *number);
+        match checker(check, target.to_string()) {
             Ok(checker) => {
                 let config = MonitorConfig::default()
                     .with_interval(check.interval)
                     .with_threshold(check.threshold);
-                let watched = health::watch(checker, config);
+                let age = Duration::from_millis(wall_ms().saturating_sub(started_at_ms));
+                let patience = match check.kind {
+                    CheckKind::Http { .. } => Duration::ZERO,
+                    _ => (check.start_timeout / 2)
+                        .min(MAX_SILENCE)
+                        .saturating_sub(age),
+                };
+                let watched = async move {
+                    if !patience.is_zero() {
+                        let _ = timeout(patience, until_accepted(target)).await;
+                    }
+                    health::watch(checker, config)
+                };
+                let watched = watched.flatten_stream();
                 changes.push(watched.map(move |event| (index, event)).boxed());
             }
             Err(error) => {
@@ -51,6 +70,21 @@ pub(super) async fn check(
         }
     }
 }
+
+/// Waits until a program has taken a connection at `addr`, or has closed the port again.
+///
+/// The kernel completes connections as soon as a port is open, and gunicorn opens it before it loads the app. A server that has
+/// taken a connection greets, or closes it when the client has nothing to send.
+async fn until_accepted(addr: SocketAddr) -> std::io::Result<usize> {
+    let open = Arc::new(TcpCheck::new(addr.to_string()));
+    health::watch(open, MonitorConfig::default()).next().await;
+    let mut stream = TcpStream::connect(addr).await?;
+    stream.shutdown().await?;
+    stream.read(&mut [0]).await
+}
+
+/// This long after its start, a job whose port is open is healthy, even if it has neither greeted nor closed a connection.
+const MAX_SILENCE: Duration = Duration::from_secs(20);
 
 fn checker(check: &Check, target: String) -> flynn_discovery::Result<Arc<dyn HealthCheck>> {
     Ok(match &check.kind {

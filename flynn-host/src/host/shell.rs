@@ -232,9 +232,10 @@ impl Shell {
                     Event::Exited(id, run, status)
                 });
             }
-            Command::Check(job, endpoint, run) => {
+            Command::Check(job, endpoint, run, started_at_ms) => {
                 let id = job.id.clone();
-                let checking = checks::check(job, endpoint, run, self.event_sender.clone());
+                let events = self.event_sender.clone();
+                let checking = checks::check(job, endpoint, run, started_at_ms, events);
                 let checking = self.tasks.spawn(checking);
                 if let Some(before) = self.checks.insert(id, checking) {
                     before.abort();

@@ -253,8 +253,9 @@ impl JobState {
         if is_healthy {
             self.up(cx);
         } else if let Some(endpoint) = self.endpoint() {
+            let job = Arc::clone(&self.job);
             cx.commands
-                .push(Command::Check(Arc::clone(&self.job), endpoint, self.run));
+                .push(Command::Check(job, endpoint, self.run, started.at_ms));
         }
     }
 

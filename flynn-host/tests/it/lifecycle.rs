@@ -17,7 +17,7 @@ use flynn_host::{
     },
 };
 use flynn_sched::{
-    HostId, Job, JobSpec, Phase, Resources,
+    HostId, Job, JobSpec, JobStatus, Phase, Resources,
     spec::{Artifact, Check, CheckKind, Partition, Port, RestartPolicy, Volume},
 };
 use futures::StreamExt;
@@ -179,6 +179,22 @@ async fn a_port_that_is_never_opened_ends_the_start() {
         format!("never opened port {port} within 0.7 s")
     );
     cell.until_instances("web", <[_]>::is_empty).await;
+    cell.end().await;
+}
+
+/// As gunicorn, which opens its port before it imports the app.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_listens_but_crashes_before_it_accepts_is_never_up() {
+    let cell = Cell::start().await;
+    let script = "import os, socket, time; s = socket.create_server(('', int(os.environ['PORT']))); time.sleep(1); exit(3)";
+    let spec = JobSpec {
+        args: ["python3", "-c", script].map(str::to_owned).to_vec(),
+        ..web(Some(Check::default()))
+    };
+    let id = cell.place(spec).await;
+    let has_begun = |it: &JobStatus| it.phase == Phase::Up || it.exit_status.is_some();
+    let status = cell.until(&id, "up or ended", has_begun).await;
+    assert_eq!(status.exit_status, Some(3), "{status:?}");
     cell.end().await;
 }
 

@@ -138,7 +138,7 @@ impl Story {
                 prop_assert!(!container.is_watched);
                 container.is_watched = true;
             }
-            Command::Check(job, _, run) => {
+            Command::Check(job, _, run, _) => {
                 world.pending.push(Event::Healthy(job.id.clone(), run, 0));
             }
             Command::Register(job, _) => {

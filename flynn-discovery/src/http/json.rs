@@ -18,6 +18,9 @@ use super::Failure;
 /// The largest JSON body a server reads.
 pub const MAX_JSON_BYTES: usize = 1024 * 1024;
 
+/// The most objects and lists in a body. In memory, a small object takes a hundred times its size.
+const MAX_CONTAINERS: usize = 16_384;
+
 /// How long a client may take to send a body.
 pub const BODY_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -50,6 +53,10 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
+    if containers(body) > MAX_CONTAINERS {
+        let why = format!("The body must not have more than {MAX_CONTAINERS} objects and lists");
+        return Err(Failure::validation("", &why));
+    }
     serde_json::from_slice(body).map_err(|e| {
         if e.is_data() {
             Failure::validation("", &e.to_string())
@@ -62,6 +69,20 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
             .with_detail(serde_json::json!({ "cause": e.to_string() }))
         }
     })
+}
+
+/// The number of objects and lists in a JSON text.
+fn containers(json: &[u8]) -> usize {
+    let (mut bytes, mut is_in_string, mut count) = (json.iter(), false, 0);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => _ = bytes.next(),
+            b'{' | b'[' if !is_in_string => count += 1,
+            _ => {}
+        }
+    }
+    count
 }
 
 /// Reads a whole request body of at most `limit` bytes, within [`BODY_READ_TIMEOUT`].
@@ -178,6 +199,17 @@ mod tests {
             read(json, big).await.unwrap_err().code,
             "request_body_too_big"
         );
+    }
+
+    #[test]
+    fn a_body_of_countless_small_objects_is_refused_before_they_are_built() {
+        for small in [r#"{"":0}"#, "[0]"] {
+            let many = format!(r#"["\\",{}]"#, [small].repeat(20_000).join(","));
+            let failure = parse::<serde_json::Value>(many.as_bytes()).err();
+            assert!(failure.is_some_and(|it| it.message.contains("objects and lists")));
+        }
+        let text = format!(r#""\"{}""#, "{".repeat(20_000));
+        parse::<String>(text.as_bytes()).unwrap();
     }
 
     #[tokio::test(start_paused = true)]

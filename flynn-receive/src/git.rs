@@ -13,6 +13,7 @@ use std::{
     io::{self, BufRead as _, BufReader, Read as _},
     path::{Path, PathBuf},
     process::Stdio,
+    sync::Arc,
     time::Duration,
 };
 
@@ -23,6 +24,7 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt as _},
     process::{ChildStderr, Command},
     runtime::Handle,
+    sync::Semaphore,
 };
 use tracing::info;
 
@@ -51,6 +53,7 @@ pub(crate) struct Repositories {
     scratch: PathBuf,
     path: String,
     push_limit: u64,
+    clones: Arc<Semaphore>,
 }
 
 impl Repositories {
@@ -64,6 +67,7 @@ impl Repositories {
             scratch: dir.join("scratch"),
             path: path.to_owned(),
             push_limit,
+            clones: Arc::new(Semaphore::new(MAX_CLONES)),
         };
         let temporary = this.git_dir.join(TEMPORARY);
         for dir in [&dir, &this.git_dir, &temporary, &this.git_dir.join(APPS)] {
@@ -149,6 +153,7 @@ impl Repositories {
         to: &Path,
         limits: Limits,
     ) -> Result<String> {
+        let _permit = self.clones.acquire().await;
         let dir = self.temporary("clone")?;
         let repository = self.at(dir.path())?;
         let (url, login) = without_login(url);
@@ -156,7 +161,10 @@ impl Repositories {
         clone
             // One pack holds all of it.
             .arg(format!("--fsize={MAX_PUSH_BYTES}"))
-            .args(["--", "git"]);
+            .args(["--", "git"])
+            // In version 2, a server can send git to any URL for a pack.
+            .args(["-c", "protocol.version=0"])
+            .args(["-c", "http.lowSpeedLimit=1", "-c", "http.lowSpeedTime=120"]);
         if is_fenced {
             let addresses = crate::address_filter::check(&url).await?;
             clone.args(["-c", "http.followRedirects=false", "-c"]);
@@ -502,6 +510,9 @@ pub(crate) const HOOK_DIR_VARIABLE: &str = "FLYNN_PUSH";
 /// How long a local git command may take.
 const GIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How many clones run at once. Each is three processes, and pushes need processes too.
+const MAX_CLONES: usize = 64;
+
 /// How long a clone may take.
 const CLONE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -521,6 +532,20 @@ mod tests {
             .unwrap();
         assert_eq!(complaints(loud.stderr.take().unwrap()).await.len(), 4096);
         assert!(loud.wait().await.unwrap().success());
+    }
+
+    #[tokio::test]
+    async fn the_helpers_of_a_command_that_takes_too_long_end_with_it() {
+        let (reader, writer) = io::pipe().unwrap();
+        let mut slow = Command::new("sh");
+        // The helper keeps the pipe open.
+        slow.args(["-c", "exec 3<&0; sleep 20 & wait"])
+            .stdin(writer);
+        let time = Duration::from_millis(500);
+        output_within(time, slow).await.unwrap_err();
+        let mut reader = tokio::net::unix::pipe::Receiver::from_owned_fd(reader.into()).unwrap();
+        let closed = tokio::time::timeout(time * 20, reader.read_u8()).await;
+        assert!(closed.is_ok(), "the helper still runs");
     }
 
     #[test]

@@ -131,13 +131,20 @@ impl Remote<'_> {
             .map(|value| utf8_percent_encode(value, NON_ALPHANUMERIC));
         let separator = if realm.contains('?') { '&' } else { '?' };
         let url = format!("{realm}{separator}service={service}&scope={scope}");
-        let response = self.request(&url, basic.as_deref(), MAX_BYTES).await?;
+        let response = self
+            .request(&url, basic.as_deref(), MAX_TOKEN_BYTES)
+            .await?;
         let body = self.read_body().await.unwrap_or_default();
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
         let token = body["token"]
             .as_str()
             .or_else(|| body["access_token"].as_str());
         let token = token.ok_or_else(|| refused(response.status))?;
+        if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(Error::refused(
+                "the registry's answer to the login is no token",
+            ));
+        }
         Ok(Some(format!("Bearer {token}")))
     }
 
@@ -258,6 +265,8 @@ fn split(name: &str) -> (&str, String, &str) {
 }
 
 const MAX_REDIRECTS: usize = 10;
+/// The most bytes of the answer with a token.
+const MAX_TOKEN_BYTES: u64 = 64 << 10;
 /// How much of a response's head is read. An old curl takes one of any length.
 const MAX_HEAD_BYTES: u64 = 64 << 10;
 const ACCEPT: &str = "Accept: application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \

@@ -1,10 +1,9 @@
 //! The manifests and configurations of images.
 
-use std::env::consts::ARCH;
+use std::{collections::BTreeMap, env::consts::ARCH};
 
 use bytes::Bytes;
-use serde::Deserialize;
-use serde_json::Value;
+use serde::{Deserialize, de::IgnoredAny};
 
 use super::SHA256;
 use crate::{Error, Result, blob::Digest};
@@ -104,7 +103,7 @@ impl Manifest {
         }
         Err(Error::refused(format!(
             "the image is for {}, and these hosts are linux/{own}: build it for them, too",
-            found.join(", ")
+            found.join(", ").escape_debug()
         )))
     }
 }
@@ -119,11 +118,15 @@ pub(super) fn own_architecture() -> &'static str {
 
 /// Refuses an image with this configuration if machines like this one cannot run it.
 pub(super) fn check_machine(config: &[u8]) -> Result<()> {
-    let config: Value = serde_json::from_slice(config).unwrap_or_default();
+    #[derive(Deserialize)]
+    struct Config {
+        architecture: String,
+    }
     let own = own_architecture();
-    match config["architecture"].as_str() {
-        Some(other) if other != own => Err(Error::refused(format!(
-            "the image is for linux/{other}, and these hosts are linux/{own}: build it for them, too"
+    match serde_json::from_slice(config) {
+        Ok(Config { architecture }) if architecture != own => Err(Error::refused(format!(
+            "the image is for linux/{}, and these hosts are linux/{own}: build it for them, too",
+            architecture.escape_debug()
         ))),
         _ => Ok(()),
     }
@@ -131,8 +134,17 @@ pub(super) fn check_machine(config: &[u8]) -> Result<()> {
 
 /// The lowest port on which an image with this configuration says that it listens.
 pub(super) fn port(config: &[u8]) -> Option<u16> {
-    let config: Value = serde_json::from_slice(config).ok()?;
-    let ports = config["config"]["ExposedPorts"].as_object()?.keys();
+    #[derive(Deserialize)]
+    struct Config {
+        config: Process,
+    }
+    #[derive(Deserialize)]
+    struct Process {
+        #[serde(rename = "ExposedPorts")]
+        ports: BTreeMap<String, IgnoredAny>,
+    }
+    let Config { config } = serde_json::from_slice(config).ok()?;
+    let ports = config.ports.keys();
     let ports = ports.filter_map(|port| port.trim_end_matches("/tcp").parse().ok());
     ports.min()
 }
@@ -170,6 +182,8 @@ mod tests {
         let both = index(&[("a", "arm64"), ("b", "amd64"), ("c", "unknown")]);
         let found = both.for_this_machine().unwrap().to_string();
         assert!(["a", "b"].contains(&&found[..1]), "{found}");
+        let error = index(&[("a", "\x1b[2J")]).for_this_machine().unwrap_err();
+        assert!(!error.to_string().contains('\x1b'));
         let error = index(&[("a", "s390x")]).for_this_machine().unwrap_err();
         assert!(
             error
@@ -186,6 +200,17 @@ mod tests {
             let parsed = Manifest::parse(manifest.to_string().into());
             assert_eq!(parsed.is_ok(), count == 128, "{count} {kind}");
         }
+    }
+
+    /// Built in memory, small objects take a hundred times their size. These are nested deeper than serde builds any.
+    #[test]
+    fn unknown_fields_of_a_configuration_are_skipped() {
+        let unknown = format!("{}0{}", r#"{"":"#.repeat(200), "}".repeat(200));
+        let config = format!(
+            r#"{{"x":{unknown},"architecture":"s390x","config":{{"ExposedPorts":{{"80":{unknown}}}}}}}"#
+        );
+        assert!(check_machine(config.as_bytes()).is_err());
+        assert_eq!(port(config.as_bytes()), Some(80));
     }
 
     #[test]

@@ -37,7 +37,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
             self.answer(400) if login else self.answer(200, body=blobs[last])
         elif path == "/token":
             is_known = login == "Basic Ym9iOnB3" and "scope=repository%3A" in self.path
-            self.answer(200, body=b'{"token": "ticket"}') if is_known else self.answer(401)
+            token = {"token": "ticket\nX-Added: 1" if "lines" in self.path else "ticket", "more": "x" * 99999 * ("large" in self.path)}
+            self.answer(200, body=json.dumps(token).encode()) if is_known else self.answer(401)
         elif login != "Bearer ticket":
             realm = inside if "/realm/" in path else f"https://{self.headers['Host']}/token"
             self.answer(401, {"WWW-Authenticate": f'Bearer realm="{realm}",service="test"'})

@@ -63,6 +63,8 @@ async fn a_registry_may_redirect_the_receiver_but_not_to_its_own_machine() {
         ("layer", "pw", "own machine"),
         ("realm/app", "pw", "own machine"),
         ("plain/app", "pw", "without HTTPS"),
+        ("lines/app", "pw", "is no token"),
+        ("large/app", "pw", "could not be downloaded"),
         ("good/app:1", "wrong", "--username"),
         (&other_digest, "pw", "another digest"),
         ("good/app:1", "pw", "the image is for linux/s390x"),

@@ -11,11 +11,12 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use http::{HeaderMap, Method, StatusCode, Uri, header};
 use serde_json::{Value, json};
 use sha2::Sha256;
-use tokio::{io::AsyncWriteExt as _, process::Command};
+use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     interruptions::Slow,
+    process::PATIENCE,
     tiny::Tiny,
     town::{ALICE, Town, eventually, own_buildpack, serve_on_loopback},
 };
@@ -244,4 +245,26 @@ async fn only_the_end_of_a_builds_endless_output_is_kept() {
     let output = read();
     assert!(output.len() < 2 << 20, "{} bytes", output.len());
     assert!(output.contains("the cause"));
+}
+
+/// In version 2 of git's protocol, a server can send git to any URL for a pack: also to one that the address filter refuses.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forge_is_not_offered_version_2_of_the_protocol() {
+    let tiny = Tiny::new().await;
+    let stop = CancellationToken::new();
+    let _stop = stop.clone().drop_guard();
+    let (sender, mut asked) = tokio::sync::mpsc::channel(8);
+    let routes = Router::new().fallback(async move |headers: HeaderMap| {
+        let _ = sender.try_send(headers);
+        StatusCode::NOT_FOUND
+    });
+    let repository = serve_on_loopback(routes, &stop).await;
+    let url = format!("http://{}", tiny.checkout.http);
+    let http = Http::new(vec![url]).unwrap().with_key(Secret::new(ALICE));
+    let new = json!({ "repository": repository, "branch": "main" });
+    let made: Value = http.put("/apps/tiny/webhook", &new).await.unwrap();
+    let pushed = json!({ "ref": "refs/heads/main" });
+    call(&tiny, made["secret"].as_str().unwrap(), &pushed).await;
+    let headers = timeout(PATIENCE, asked.recv()).await.unwrap().unwrap();
+    assert_eq!(headers.get("git-protocol"), None);
 }

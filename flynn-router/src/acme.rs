@@ -36,14 +36,16 @@
 //! # }
 //! ```
 
+mod agenda;
 mod failure;
 mod order;
 mod schedule;
 mod store;
 mod worker;
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
+use async_trait::async_trait;
 use flynn_discovery::{Backend, Backoff};
 use instant_acme::LetsEncrypt;
 use rustls::{
@@ -53,7 +55,7 @@ use rustls::{
 
 pub(crate) use self::store::follow_challenges;
 use self::{store::Store, worker::Worker};
-use crate::{Domain, Result, RouteStore, error::invalid};
+use crate::{Domain, Result, Route, RouteStore, error::invalid};
 
 /// Obtains a certificate for every route that asks for one, and renews it at two thirds of its life, or when the authority says.
 ///
@@ -68,6 +70,14 @@ pub struct Acme {
     roots: Option<Arc<RootCertStore>>,
     address: Option<Domain>,
     dns_command: Option<String>,
+    teams: Option<Arc<dyn Teams>>,
+}
+
+/// Says which routes share a budget of orders.
+#[async_trait]
+pub trait Teams: fmt::Debug + Send + Sync + 'static {
+    /// The team of `route`; `None` gives the route the budget of its `parent_ref`.
+    async fn of(&self, route: &Route) -> Option<String>;
 }
 
 impl Acme {
@@ -92,6 +102,7 @@ impl Acme {
             roots: None,
             address: None,
             dns_command: None,
+            teams: None,
         }
     }
 
@@ -134,6 +145,13 @@ impl Acme {
     #[must_use]
     pub fn with_dns_command(mut self, command: impl Into<String>) -> Self {
         self.dns_command = Some(command.into());
+        self
+    }
+
+    /// Gives all routes of a team one budget of orders. Default: each `parent_ref` has its own.
+    #[must_use]
+    pub fn with_teams(mut self, teams: Arc<dyn Teams>) -> Self {
+        self.teams = Some(teams);
         self
     }
 

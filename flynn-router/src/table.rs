@@ -1,6 +1,6 @@
 //! Which route a request takes: pure longest match, built whole and swapped whole.
 
-use std::{borrow::Cow, collections::HashMap, sync::Arc};
+use std::{borrow::Cow, collections::HashMap, ptr, sync::Arc};
 
 use smallvec::SmallVec;
 
@@ -58,18 +58,18 @@ impl<T> RouteTable<T> {
         self.of_host(host).find_map(|paths| paths.lookup(path))
     }
 
-    /// The targets that `path` may belong to for an app that does not read it as [`lookup`](Self::lookup) does.
-    pub(crate) fn other_readings(&self, host: &str, path: &str) -> Vec<&T> {
+    /// All targets of `host` if apps disagree on which of them `path` belongs to; otherwise none.
+    pub(crate) fn in_doubt(&self, host: &str, path: &str) -> Vec<&T> {
         let mut targets = Vec::new();
         if !is_odd(path.as_bytes()) {
             return targets;
         }
-        if !is_ambiguous(path) {
-            // Some apps, such as those of Express, compare the path as it is written.
-            let needs_escape =
-                |byte: u8| !byte.is_ascii_alphanumeric() && !b"/-._~".contains(&byte);
-            let path = decoded(path.as_bytes(), needs_escape);
-            targets.extend(self.of_host(host).find_map(|paths| paths.lookup(&path)));
+        // Some apps, such as those of Express, compare the path as it is written.
+        let needs_escape = |byte: u8| !byte.is_ascii_alphanumeric() && !b"/-._~".contains(&byte);
+        let written = decoded(path.as_bytes(), needs_escape);
+        let as_written = self.of_host(host).find_map(|paths| paths.lookup(&written));
+        let is_agreed = as_written.map(ptr::from_ref) == self.lookup(host, path).map(ptr::from_ref);
+        if is_agreed && !is_ambiguous(path) {
             return targets;
         }
         for paths in self.of_host(host) {

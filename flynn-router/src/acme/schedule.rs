@@ -176,7 +176,7 @@ impl Record {
     }
 }
 
-/// Limits the attempts of each `parent_ref`, because all routes share the limits of one account.
+/// Limits the attempts of each team or `parent_ref`, because all routes share the limits of one account.
 ///
 /// The backoff of a [`Record`] is not enough: a new route begins without one.
 #[derive(Default)]

@@ -1,10 +1,6 @@
 //! The loop that holds the lock: it follows the routes that ask for a certificate, and advances each.
 
-use std::{
-    collections::{HashMap, HashSet},
-    convert::Infallible,
-    time::Duration,
-};
+use std::{collections::HashSet, convert::Infallible, time::Duration};
 
 use flynn_discovery::backend::Condition;
 use futures::{StreamExt as _, stream::FuturesUnordered};
@@ -17,6 +13,7 @@ use tokio::{
 
 use super::{
     Acme,
+    agenda::Agenda,
     failure::Failure,
     order::Wanted,
     schedule::{Budgets, Record, Renewal, Step, ways},
@@ -64,42 +61,28 @@ impl<'a> Worker<'a> {
         store.delete_answers().await?;
         let mut lists = self.acme.routes.watch();
         let mut recorded: HashSet<RouteId> = store.recorded().await?.into_iter().collect();
-        // When each route is due; `None` while it is being worked on.
-        let mut agenda: HashMap<RouteId, Option<Instant>> = HashMap::new();
+        let mut agenda = Agenda::default();
         let mut at_work = FuturesUnordered::new();
         loop {
             let now = Instant::now();
-            let mut next = now + LOOK_EVERY;
-            for (id, at) in &mut agenda {
-                match *at {
-                    Some(due) if due <= now && at_work.len() < AT_ONCE => {
-                        *at = None;
-                        let id = *id;
-                        at_work.push(async move { (id, self.look_after(&id).await) });
-                    }
-                    Some(due) => next = next.min(due),
-                    None => {}
-                }
+            while at_work.len() < AT_ONCE
+                && let Some(id) = agenda.take(now.into_std())
+            {
+                at_work.push(async move { (id, self.look_after(&id).await) });
             }
+            let next = agenda.next().map_or(now + LOOK_EVERY, Instant::from_std);
             tokio::select! {
                 list = lists.next() => {
                     let routes = list.transpose()?.ok_or_else(closed)?;
                     let asking = routes.iter().filter(|route| asks(route).is_some());
+                    agenda.set(asking.clone(), Instant::now().into_std());
                     let asking: HashSet<RouteId> = asking.map(|route| route.id).collect();
-                    agenda.retain(|id, _| asking.contains(id));
-                    for id in &asking {
-                        agenda.entry(*id).or_insert(Some(now));
-                    }
                     for id in recorded.difference(&asking) {
                         store.forget_record(id).await?;
                     }
                     recorded = asking;
                 }
-                Some((id, wait)) = at_work.next() => {
-                    if let Some(at) = agenda.get_mut(&id) {
-                        *at = Some(Instant::now() + wait);
-                    }
-                }
+                Some((id, wait)) = at_work.next() => agenda.put_off(&id, (Instant::now() + wait).into_std()),
                 () = sleep_until(next), if at_work.len() < AT_ONCE => {}
             }
         }
@@ -169,7 +152,7 @@ impl<'a> Worker<'a> {
             return Ok(wait.min(LOOK_AGAIN));
         }
         // Renewals need no budget: an owner cannot hasten them, and they must not wait behind new domains.
-        if own.is_none() && !self.try_spend(&stored.route.parent_ref) {
+        if own.is_none() && !self.try_spend(&stored.route).await {
             let problem = dns_problem.as_deref().unwrap_or(OVER_BUDGET);
             self.tell(id, problem).await?;
             return Ok(Budgets::REFILL);
@@ -209,7 +192,12 @@ impl<'a> Worker<'a> {
         Ok(Duration::ZERO)
     }
 
-    fn try_spend(&self, owner: &str) -> bool {
+    async fn try_spend(&self, route: &Route) -> bool {
+        let team = match &self.acme.teams {
+            Some(teams) => teams.of(route).await,
+            None => None,
+        };
+        let owner = team.as_deref().unwrap_or(&route.parent_ref);
         let now = Instant::now().into_std();
         self.budgets.lock().try_spend(owner, now)
     }
@@ -277,6 +265,6 @@ fn closed() -> Error {
 
 const NO_WILDCARDS: &str = "certificates for wildcards need a command of the operator's that sets DNS records: upload one, or name each domain";
 
-const OVER_BUDGET: &str = "the app has asked for many certificates in a short time; the rest are ordered one every two minutes";
+const OVER_BUDGET: &str = "the app or its team has asked for many certificates in a short time; the rest are ordered one every two minutes";
 
 const TOO_SLOW: &str = "the authority did not finish in time; it is asked again in a few minutes";

@@ -226,7 +226,7 @@ impl Exchange {
         let Some(chosen) = table.lookup(&self.host, path) else {
             return (None, false);
         };
-        let mut others = table.other_readings(&self.host, path).into_iter();
+        let mut others = table.in_doubt(&self.host, path).into_iter();
         let is_doubtful = others.any(|it| it.is_closed && !Arc::ptr_eq(it, chosen));
         (Some(Arc::clone(chosen)), is_doubtful)
     }

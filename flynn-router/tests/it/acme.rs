@@ -9,10 +9,14 @@ use flynn_discovery::{
 };
 use flynn_router::{
     Certificate, Domain, MemoryRouteStore, PrivateKey, Route, RouteId, RouteStore, StoredRoute,
-    acme::Acme,
+    acme::{Acme, Teams},
 };
 use futures::stream::BoxStream;
-use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
+use tokio::{
+    net::TcpListener,
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
 
 use crate::{
     backend::{Backend, unused_addr},
@@ -80,7 +84,7 @@ impl Edge {
         let acme = acme.with_contact("mailto:ops@example.org");
         let acme = acme.with_dns_command(self.pebble.dns_command());
         self.worker.abort();
-        self.worker = tokio::spawn(acme.run());
+        self.worker = tokio::spawn(acme.with_teams(Arc::new(BeforeSlash)).run());
     }
 
     async fn route(&self, domain: &str) -> Route {
@@ -228,9 +232,21 @@ async fn an_order_goes_on_when_the_worker_dies_in_the_middle() {
     assert_eq!(key.expose(), order);
 }
 
+/// Parents are named `team/app`, or have no team.
+#[derive(Debug)]
+struct BeforeSlash;
+
+#[async_trait]
+impl Teams for BeforeSlash {
+    async fn of(&self, route: &Route) -> Option<String> {
+        Some(route.parent_ref.split_once('/')?.0.to_owned())
+    }
+}
+
 #[tokio::test]
-async fn one_app_cannot_use_up_the_orders_of_the_account() {
-    let greedy = |n| auto(&format!("n{n}.{}", Pebble::BLOCKED)).with_parent_ref("greedy");
+async fn one_team_cannot_use_up_the_orders_of_the_account() {
+    let greedy =
+        |n| auto(&format!("n{n}.{}", Pebble::BLOCKED)).with_parent_ref(format!("greedy/{n}"));
     let edge = Edge::start((0..101).map(greedy).collect(), |_| {}).await;
     let held_back = until("an order to be held back", async || {
         let routes = edge.stage.routes.list().await.unwrap();
@@ -240,7 +256,7 @@ async fn one_app_cannot_use_up_the_orders_of_the_account() {
         is_told.then_some(())
     });
     let held_back = timeout(Duration::from_secs(25), held_back).await;
-    held_back.expect("the app has a budget");
+    held_back.expect("the team has a budget");
 
     let other = auto("a.test").with_parent_ref("modest");
     let added = edge.stage.routes.put(other, Condition::Absent);
@@ -248,7 +264,7 @@ async fn one_app_cannot_use_up_the_orders_of_the_account() {
     edge.certificate("a.test").await;
 }
 
-/// Routes that somebody else always changes first.
+/// Routes that somebody else always changes first. Those of the parent `slow` take five seconds to be read, and then fail.
 #[derive(Debug)]
 struct Contended(MemoryRouteStore);
 
@@ -259,7 +275,15 @@ impl RouteStore for Contended {
     }
 
     async fn get(&self, id: &RouteId) -> flynn_router::Result<Option<StoredRoute>> {
-        self.0.get(id).await
+        let found = self.0.get(id).await?;
+        if found
+            .as_ref()
+            .is_some_and(|it| it.route.parent_ref == "slow")
+        {
+            sleep(Duration::from_secs(5)).await;
+            return Err(flynn_router::Error::Conflict { id: *id });
+        }
+        Ok(found)
     }
 
     async fn key(&self, id: &RouteId) -> flynn_router::Result<Option<PrivateKey>> {
@@ -292,5 +316,27 @@ async fn a_failure_is_recorded_even_if_the_route_cannot_be_written() {
     let record = record.expect("the failure is recorded");
     let record: serde_json::Value = serde_json::from_slice(&record.value).unwrap();
     assert!(record["retry_at"].is_string(), "{record}");
+    worker.abort();
+}
+
+/// As routes whose name server never answers.
+#[tokio::test(start_paused = true)]
+async fn slow_routes_of_one_app_do_not_hold_up_those_of_another() {
+    let routes = Arc::new(Contended(MemoryRouteStore::new()));
+    let add = async |route: Route| routes.put(route, Condition::Absent).await.unwrap();
+    for n in 0..190 {
+        add(auto(&format!("n{n}.test")).with_parent_ref("slow")).await;
+    }
+    let store: Arc<dyn Store> = Arc::new(MemoryBackend::new());
+    // No HTTPS, so each attempt fails at once.
+    let acme = Acme::new(Arc::clone(&routes) as _, Arc::clone(&store), "http://a/");
+    let worker = tokio::spawn(acme.run());
+    sleep(Duration::from_secs(61)).await;
+    for n in 0..10 {
+        add(auto(&format!("v{n}.test")).with_parent_ref("other")).await;
+    }
+    sleep(Duration::from_secs(10)).await;
+    let records = Prefix::parse("router/acme/orders/").unwrap();
+    assert_eq!(list_all(&*store, &records).await.unwrap().len(), 10);
     worker.abort();
 }

@@ -198,7 +198,13 @@ async fn no_way_to_write_a_path_gets_past_its_password() {
         (stage.get("test", "/admin/public/a%2fb").await.0 == 200).then_some(())
     })
     .await;
-    for path in ["/admin/%70ublic", "/admin/public%2fx", "/admin/./public"] {
+    for path in [
+        "/admin/%70ublic",
+        "/admin/public%2fx",
+        "/admin/./public",
+        "/%61dmin/public%2fx",
+        "/%61dmin//public",
+    ] {
         assert_eq!(stage.get("test", path).await.0, 400, "{path}");
     }
 

@@ -5,14 +5,18 @@ mod host_streams;
 use std::{env, sync::Arc};
 
 use anyhow::Result;
+use async_trait::async_trait;
 use flynn_controller::{
-    Controller, Platform,
+    Controller, Platform, Store,
     alert::NetworkCourier,
     auth::BackendKeys,
     http::{Routers, Secret, Server},
 };
 use flynn_discovery::{Backend, cli::program, http::serve};
-use flynn_router::{DiscoveryRouteStore, Domain, acme::Acme};
+use flynn_router::{
+    DiscoveryRouteStore, Domain, Route,
+    acme::{Acme, Teams},
+};
 
 use self::host_streams::HostStreams;
 use crate::components::job_env::JobEnv;
@@ -39,7 +43,8 @@ pub async fn main() -> Result<()> {
         platform = platform.with_default_route_domain(&domain);
         // A name that leads to the routers, as all of the domain do.
         let address = Domain::parse(format!("controller.{domain}"))?;
-        acme = authority(&job.backend, &address)?;
+        let teams = Arc::new(AppTeams(platform.store().clone()));
+        acme = authority(&job.backend, &address)?.map(|acme| acme.with_teams(teams));
         if acme.is_some() {
             platform = platform.with_auto_tls(address);
         }
@@ -84,4 +89,44 @@ fn authority(store: &Arc<dyn Backend>, address: &Domain) -> Result<Option<Acme>>
         acme = acme.with_dns_command(command);
     }
     Ok(Some(acme))
+}
+
+/// The teams of routes' apps. A developer can create any number of apps, but no team.
+#[derive(Debug)]
+struct AppTeams(Store);
+
+#[async_trait]
+impl Teams for AppTeams {
+    async fn of(&self, route: &Route) -> Option<String> {
+        let app = route.parent_ref.rsplit('/').next()?;
+        self.0.app(app).await.ok()??.team
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flynn_controller::model::{App, Team};
+    use flynn_discovery::backend::MemoryBackend;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_route_belongs_to_the_team_of_its_app() {
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let cell = flynn_sched::remote::DiscoveryCluster::new(Arc::clone(&store));
+        let platform = Platform::new(store, Arc::new(cell)).with_default_route_domain("a.test");
+        let team = Team {
+            name: "blue".to_owned(),
+            ..Team::default()
+        };
+        platform.create_team(team).await.unwrap();
+        let app = App {
+            team: Some("blue".to_owned()),
+            ..App::named("shop")
+        };
+        platform.create_app(app).await.unwrap();
+        let routes = platform.routes("shop").await.unwrap();
+        let team = AppTeams(platform.store().clone()).of(&routes[0]).await;
+        assert_eq!(team.as_deref(), Some("blue"));
+    }
 }

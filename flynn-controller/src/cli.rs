@@ -42,7 +42,7 @@ use std::{ffi::OsString, process::ExitCode};
 use anyhow::Result;
 use clap::{
     Parser as _,
-    error::{ContextKind, ContextValue},
+    error::{ContextKind, ContextValue, ErrorKind},
 };
 use flynn_discovery::{cli::program, http::ClientError};
 use futures::TryFutureExt as _;
@@ -58,7 +58,8 @@ use self::{
 #[must_use]
 pub fn main() -> ExitCode {
     completion::answer();
-    program::command("flynn", run(parse()).map_err(with_login_hint))
+    let cli = parse(std::env::args_os().collect());
+    program::command("flynn", run(cli).map_err(with_login_hint))
 }
 
 /// A token that has ended is refused like a wrong key.
@@ -72,10 +73,17 @@ fn with_login_hint(error: anyhow::Error) -> anyhow::Error {
 }
 
 /// Reads the command line, also where it names a command as another platform does.
-fn parse() -> Cli {
-    let mut args: Vec<OsString> = std::env::args_os().collect();
+fn parse(mut args: Vec<OsString>) -> Cli {
     let mut error = match Cli::try_parse_from(&args) {
-        Ok(cli) => return cli,
+        Ok(cli) => match misplaced_app(&args, cli.app.as_deref()) {
+            None => return cli,
+            Some(app) => {
+                let why = format!(
+                    "-a {app} would be an argument of the command that you run: type `flynn -a {app} …`, or put `--` before that command\n"
+                );
+                clap::Error::raw(ErrorKind::ArgumentConflict, why)
+            }
+        },
         Err(error) => error,
     };
     if let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand) {
@@ -87,7 +95,7 @@ fn parse() -> Cli {
             && let Some(at) = args.iter().position(|arg| arg == typed.as_str())
         {
             args.splice(at..=at, ours.split(' ').map(OsString::from));
-            return Cli::parse_from(args);
+            return parse(args);
         }
         if let Some(ours) = ours_in(&SIMILAR) {
             let tip = format!("`flynn {ours}` does what you may look for").into();
@@ -96,6 +104,19 @@ fn parse() -> Cli {
         }
     }
     error.exit()
+}
+
+/// The app that is named only at the end of a command to run, as on Heroku. `read` is the app that the parser has found.
+fn misplaced_app<'a>(args: &'a [OsString], read: Option<&str>) -> Option<&'a str> {
+    let args: Vec<&str> = args.iter().filter_map(|arg| arg.to_str()).collect();
+    let (before, app) = match &args[..] {
+        [before @ .., "-a" | "--app", app] => (before, *app),
+        [before @ .., last] => (before, last.strip_prefix("--app=")?),
+        [] => return None,
+    };
+    let is_clear = |arg: &&str| ["--", "-a", "--app"].contains(arg) || arg.starts_with("--app=");
+    let is_meant = read == Some(app) || app.starts_with('-') || before.iter().any(is_clear);
+    (!is_meant).then_some(app)
 }
 
 /// Commands of other platforms, and ours that do the same.

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     http::Client,
-    model::{App, Deployment, ProcessType, Release, Role},
+    model::{App, Deployment, ProcessType, Release, Resource, Role},
     secret,
 };
 
@@ -104,6 +104,10 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
                 old.id != current.id,
                 "{name} is the current release already"
             );
+            ensure!(
+                !old.processes.is_empty() || current.processes.is_empty(),
+                "{name} has no code, so all jobs would stop: name a release from after the first push, or use `flynn env` for its variables"
+            );
             let names = old.env.keys().chain(current.env.keys());
             let changed = names.filter(|it| old.env.get(*it) != current.env.get(*it));
             let changed: BTreeSet<_> = changed.map(String::as_str).collect();
@@ -136,12 +140,10 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
                 }
             }
             for database in databases {
-                let mut variables = database.env.iter();
-                if variables.any(|(name, value)| target.env.get(name) != Some(value)) {
+                if let Some(advice) = way_back_to(&database, &app.name, &current, &target) {
                     note(&format!(
-                        "Release {name} does not lead to the database {it}: `flynn -a {} resource attach {it}` gives it the variables again.",
-                        app.name,
-                        it = database.name
+                        "Release {name} does not lead to the database {}: {advice} gives it the variables again.",
+                        database.name
                     ));
                 }
             }
@@ -235,4 +237,26 @@ pub(super) async fn check_type(client: &Client, app: &App, name: &str) -> Result
         process_of(&mut current.unwrap_or_default(), name)?;
     }
     Ok(())
+}
+
+/// The commands that lead the app to `database` again, if it has lost that by going from the release `left` to `now`.
+fn way_back_to(database: &Resource, app: &str, left: &Release, now: &Release) -> Option<String> {
+    let mut attached = now.env.clone();
+    database.add_to(&mut attached);
+    if attached == now.env {
+        return None;
+    }
+    // An earlier database may have these names, and `attach` replaces no value.
+    let taken = database.env.iter().filter(|(name, value)| {
+        left.env.get(*name) == Some(value) && now.env.get(*name).is_some_and(|it| it != *value)
+    });
+    let taken: Vec<&str> = taken.map(|(name, _)| &**name).collect();
+    let attach = format!("`flynn -a {app} resource attach {}`", database.name);
+    Some(match &taken[..] {
+        [] => attach,
+        _ => format!(
+            "`flynn -a {app} env unset {}` and then {attach}",
+            taken.join(" ")
+        ),
+    })
 }

@@ -291,3 +291,45 @@ async fn a_rollback_leads_to_the_release_that_served_last() {
             .contains(to_first)
     );
 }
+
+#[tokio::test]
+async fn a_rollback_to_a_release_without_code_is_refused() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let app = world.platform.create_app(App::named("blog")).await.unwrap();
+    let user = world.user().await;
+    user.says("-a blog env set A=1").await;
+    let pushed = world.platform.create_release(release_of(&app, "sleep"));
+    let pushed = pushed.await.unwrap();
+    world
+        .platform
+        .set_release("blog", &pushed.id)
+        .await
+        .unwrap();
+    let told = user.is_told("-a blog release rollback -y v1").await;
+    assert!(told.contains("v1 has no code"), "{told}");
+    let current = world.platform.app("blog").await.unwrap().release;
+    assert_eq!(current, Some(pushed.id));
+}
+
+/// Heroku's command takes it there. Here the command would get it, and run in the app of the git remote.
+#[tokio::test]
+async fn an_app_that_is_named_after_a_command_to_run_is_not_taken_for_its_argument() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    for (args, is_refused) in [
+        ("run ./reset -a staging", true),
+        ("cron add @daily ./backup --app staging", true),
+        ("pg psql -c select --app=staging", true),
+        ("-a blog run ls -a tmp", false),
+        ("run -- ls -a tmp", false),
+        ("ps -a staging", false),
+    ] {
+        let told = user.is_told(args).await;
+        assert_eq!(
+            told.contains("would be an argument"),
+            is_refused,
+            "{args}: {told}"
+        );
+    }
+}

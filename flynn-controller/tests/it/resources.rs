@@ -89,6 +89,25 @@ async fn a_database_is_made_shared_removed_and_restored() {
 }
 
 #[tokio::test]
+async fn the_advice_after_a_rollback_leads_from_a_purged_database_to_the_present_one() {
+    let databases = Arc::new(Databases::default());
+    let mut world = world_with(&databases).await;
+    let user = world.user().await;
+    user.says("-a shop resource add postgres").await;
+    user.says("-a shop resource remove postgres --purge -y")
+        .await;
+    // It takes the place of the purged one.
+    user.says("-a blog resource add postgres").await;
+    user.says("-a shop resource add postgres").await;
+    let present = user.says("-a shop env").await;
+    let told = user.is_told("-a shop release rollback v1 -y").await;
+    for command in told.split('`').filter_map(|it| it.strip_prefix("flynn ")) {
+        user.says(command).await;
+    }
+    assert_eq!(user.says("-a shop env").await, present, "{told}");
+}
+
+#[tokio::test]
 async fn a_new_password_reaches_all_apps_their_own_variables_and_earlier_releases() {
     let mut world = world_with(&Arc::default()).await;
     let _controller = world.controller();

@@ -160,6 +160,7 @@ impl Member {
             is_online: false,
             may_lead: false,
             has_failed: false,
+            no_take_over_before: Instant::now(),
             handed_over: None,
             upgraded: None,
             status: told,
@@ -205,6 +206,8 @@ struct Worker {
     may_lead: bool,
     /// Did the server fail to take its role?
     has_failed: bool,
+    /// The end of the time that the primary gets to return, after this member has lost its lease too.
+    no_take_over_before: Instant,
     /// The last request for a fail-over that we have followed.
     handed_over: Option<Revision>,
     /// The last request for an upgrade that we have followed.
@@ -214,7 +217,7 @@ struct Worker {
 
 impl Worker {
     async fn run(mut self, mut stopped: oneshot::Receiver<()>) {
-        let mut grace = Duration::ZERO;
+        let mut awaits_primary = false;
         loop {
             let begun = tokio::select! {
                 begun = self.begin() => begun,
@@ -229,12 +232,15 @@ impl Worker {
                 }
             };
             self.lease = Some(presence.lease);
+            if awaits_primary {
+                self.no_take_over_before = Instant::now() + self.settings.lease * 2;
+            }
             // Ends when this is dropped.
             let mut renewing = JoinSet::new();
             renewing.spawn(presence.clone().keep());
             let outcome = tokio::select! {
                 _ = renewing.join_next() => None,
-                ended = self.work_after(grace) => Some(ended),
+                ended = self.work() => Some(ended),
                 _ = &mut stopped => {
                     self.stop(Stop::Cleanly).await;
                     return presence.end().await;
@@ -242,12 +248,11 @@ impl Worker {
             };
             // Followers go on: they acknowledge nothing by themselves.
             let goes_on = !self.may_lead || self.leads_alone();
-            let state = self.view.state.as_ref();
-            let follows_on =
-                outcome.is_none() && state.is_some_and(|it| it.primary != self.local.id);
             // The store may have stalled for all. The primary stops its server before it registers again, so it returns last.
-            grace = self.settings.lease * if follows_on { 2 } else { 0 };
-            if follows_on && goes_on && self.local.link.is_some() {
+            let mut state = self.view.state.iter();
+            awaits_primary =
+                outcome.is_none() && state.any(|it| self.view.peers.contains_key(&it.primary));
+            if outcome.is_none() && !self.may_lead && self.local.link.is_some() {
                 // Its server keeps its role. A stalled one must still know that it cannot lead.
                 self.local.detached_since = None;
             } else {
@@ -305,9 +310,8 @@ impl Worker {
         self.registration = None;
     }
 
-    /// After `grace`, watches the cluster and the server, and carries out each step. Returns on an error, or to hand over to the sync.
-    async fn work_after(&mut self, grace: Duration) -> Result<()> {
-        sleep(grace).await;
+    /// Watches the cluster and the server, and carries out each step. Returns on an error, or to hand over to the sync.
+    async fn work(&mut self) -> Result<()> {
         let mut events = self.backend.watch(&self.view.prefix);
         let mut leaders = self.registry.watch(&self.settings.service);
         let mut unanswered_since = None;
@@ -333,6 +337,7 @@ impl Worker {
                     continue;
                 }
                 Step::Be(_) => {}
+                Step::TakeOver { .. } if now < self.no_take_over_before => {}
                 Step::Change(state) => self.change(state, None).await?,
                 Step::TakeOver { state, from } => self.change(state, Some(&from)).await?,
             }

@@ -6,16 +6,17 @@ use std::{
     os::unix::fs::{PermissionsExt as _, chown},
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::mpsc,
+    sync::{Arc, mpsc},
     thread,
     time::Duration,
 };
 
 use nix::unistd::{User, geteuid};
+use parking_lot::Mutex;
 use rustix::{
-    fd::OwnedFd,
     fs::statvfs,
-    process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
+    io::retry_on_intr,
+    process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid},
 };
 use tokio::{process::Child, sync::watch, task::spawn_blocking, time::timeout};
 
@@ -143,7 +144,8 @@ const LINES: usize = 5;
 /// A running server. It is told to end at once when this is dropped, or when our process dies.
 #[derive(Debug)]
 pub(crate) struct Server {
-    process: OwnedFd,
+    /// `None` before its id can be another process's. gVisor has no pidfd.
+    process: Arc<Mutex<Option<Pid>>>,
     has_ended: watch::Receiver<bool>,
     at_once: Signal,
 }
@@ -175,20 +177,19 @@ impl Server {
         let (started, start) = mpsc::channel();
         // The kernel sends the parent-death signal when the spawning thread ends. So this thread lives as long as the server.
         thread::spawn(move || {
-            let child = command.spawn().and_then(|child| {
-                let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-                let pid = pid.expect("a process has a positive id");
-                Ok((child, pidfd_open(pid, PidfdFlags::empty())?))
-            });
-            match child {
-                Ok((mut child, process)) => {
-                    let _ = started.send(Ok(process));
-                    let status = child.wait();
-                    tracing::debug!(?status, "the server has ended");
-                    ended.send_replace(true);
-                }
-                Err(error) => drop(started.send(Err(error))),
-            }
+            let mut child = match command.spawn() {
+                Ok(child) => child,
+                Err(error) => return drop(started.send(Err(error))),
+            };
+            let pid = Pid::from_child(&child);
+            let process = Arc::new(Mutex::new(Some(pid)));
+            let _ = started.send(Ok(Arc::clone(&process)));
+            let keeping_id = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            let _ = retry_on_intr(|| waitid(WaitId::Pid(pid), keeping_id));
+            *process.lock() = None;
+            let status = child.wait();
+            tracing::debug!(?status, "the server has ended");
+            ended.send_replace(true);
         });
         // Wait without `.await`: a dropped future must not leave a server without an owner.
         let process = start.recv().expect("the thread answers before it ends");
@@ -226,8 +227,10 @@ impl Server {
     }
 
     fn signal(&self, signal: Signal) {
-        // One that has ended needs no signal.
-        let _ = pidfd_send_signal(&self.process, signal);
+        let process = self.process.lock();
+        if let Some(pid) = *process {
+            let _ = kill_process(pid, signal);
+        }
     }
 }
 

@@ -115,6 +115,24 @@ async fn a_sync_that_cannot_lead_does_not_take_over_after_a_stall_of_the_store()
     assert_eq!(state.unwrap().primary, primary.id);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_sync_that_loses_its_lease_again_and_again_still_replaces_a_dead_primary() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    let (first, _) = all.remove(0);
+    tokio::join!(store.stall(), async {
+        sleep(Duration::from_secs(1)).await;
+        first.shutdown().await;
+    });
+    for _ in 0..5 {
+        sleep(Duration::from_secs(4)).await;
+        store.stall().await;
+    }
+    let (sync, server) = &all[0];
+    let state = sync.status().borrow().state.clone();
+    assert_eq!(state.unwrap().primary, server.id);
+}
+
 fn service() -> ServiceName {
     ServiceName::parse("db").unwrap()
 }

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use flynn_discovery::health::{self, HealthCheck, HealthEvent, HttpCheck, MonitorConfig, TcpCheck};
 use flynn_sched::{
     Job,
-    spec::{Check, CheckKind},
+    spec::{Check, CheckKind, Partition},
 };
 use futures::{FutureExt as _, StreamExt, stream::SelectAll};
 use tokio::{
@@ -39,6 +39,8 @@ pub(super) async fn check(
                 let age = Duration::from_millis(wall_ms().saturating_sub(started_at_ms));
                 let patience = match check.kind {
                     CheckKind::Http { .. } => Duration::ZERO,
+                    // A database's job listens, and then waits for the end of the job that it replaces.
+                    _ if job.spec.partition == Partition::System => Duration::ZERO,
                     _ => (check.start_timeout / 2)
                         .min(MAX_SILENCE)
                         .saturating_sub(age),

@@ -87,6 +87,26 @@ async fn a_terminal_of_the_docker_engine_passes_on_every_byte() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_container_of_the_docker_engine_knows_the_users_of_database_servers() {
+    conformance::run(async { shared_engine() }, |socket| async move {
+        let cell = Cell::start_on(|dir| runtime(dir, &socket)).await;
+        let script = "echo user $(id -u postgres); exec sleep 1000";
+        let outside = Command::new("id")
+            .args(["-u", "postgres"])
+            .output()
+            .unwrap();
+        let job = cell.place(sh(script)).await;
+        let line = cell.until_logged(&job, "user").await;
+        assert_eq!(
+            line["user".len()..].trim().as_bytes(),
+            outside.stdout.trim_ascii()
+        );
+        cell.end().await;
+    })
+    .await;
+}
+
 /// The jobs of a host in `dir`, in containers of the engine on `socket`.
 pub(crate) fn runtime(dir: &Path, socket: &Path) -> DockerRuntime {
     let client = env!("CARGO_BIN_EXE_flynn-docker-run");

@@ -198,6 +198,23 @@ async fn a_job_that_listens_but_crashes_before_it_accepts_is_never_up() {
     cell.end().await;
 }
 
+/// As the job of a database, which waits for the end of the one that it replaces.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_of_the_platform_is_up_as_soon_as_it_listens() {
+    let cell = Cell::start().await;
+    let script = "import os, socket, time; s = socket.create_server(('', int(os.environ['PORT']))); time.sleep(10); exit(3)";
+    let spec = JobSpec {
+        args: ["python3", "-c", script].map(str::to_owned).to_vec(),
+        partition: Partition::System,
+        ..web(Some(Check::default()))
+    };
+    let id = cell.place(spec).await;
+    let has_begun = |it: &JobStatus| it.phase == Phase::Up || it.exit_status.is_some();
+    let status = cell.until(&id, "up or ended", has_begun).await;
+    assert_eq!(status.phase, Phase::Up);
+    cell.end().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_that_stops_answering_is_started_again_on_the_same_port() {
     let cell = Cell::start().await;

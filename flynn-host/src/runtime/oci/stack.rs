@@ -117,22 +117,7 @@ pub(in crate::runtime) fn make_stack(
             _ => {}
         }
     }
-    let [mut passwd, mut group] = users(USER);
-    // The platform runs database servers as the users that their packages created.
-    for (file, text) in [("/etc/passwd", &mut passwd), ("/etc/group", &mut group)] {
-        let known = fs::read_to_string(file).unwrap_or_default();
-        let is_server = |line: &&str| {
-            SERVERS
-                .iter()
-                .any(|name| line.split(':').next() == Some(name))
-        };
-        text.extend(
-            known
-                .lines()
-                .filter(is_server)
-                .flat_map(|line| [line, "\n"]),
-        );
-    }
+    let [passwd, group] = users(USER);
     for (file, text) in [
         ("etc/passwd", passwd),
         ("etc/group", group),
@@ -157,12 +142,28 @@ pub(in crate::runtime) fn make_stack(
 /// `/etc/passwd` and `/etc/group` of a container whose job is this user.
 pub(in crate::runtime) fn users(user: u32) -> [String; 2] {
     let app = ContainerSpec::APP;
-    [
+    let [mut passwd, mut group] = [
         format!(
             "root:x:0:0:root:/:/bin/sh\napp:x:{user}:{user}:app:{app}:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n"
         ),
         format!("root:x:0:\napp:x:{user}:\nnogroup:x:65534:\n"),
-    ]
+    ];
+    // The platform runs database servers as the users that their packages created.
+    for (file, text) in [("/etc/passwd", &mut passwd), ("/etc/group", &mut group)] {
+        let known = fs::read_to_string(file).unwrap_or_default();
+        let is_server = |line: &&str| {
+            SERVERS
+                .iter()
+                .any(|name| line.split(':').next() == Some(name))
+        };
+        text.extend(
+            known
+                .lines()
+                .filter(is_server)
+                .flat_map(|line| [line, "\n"]),
+        );
+    }
+    [passwd, group]
 }
 
 /// Lets every user read what is in the directory, whatever our umask is.

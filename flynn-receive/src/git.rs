@@ -13,7 +13,6 @@ use std::{
     io::{self, BufRead as _, BufReader, Read as _},
     path::{Path, PathBuf},
     process::Stdio,
-    sync::Arc,
     time::Duration,
 };
 
@@ -24,7 +23,6 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt as _},
     process::{ChildStderr, Command},
     runtime::Handle,
-    sync::Semaphore,
 };
 use tracing::info;
 
@@ -53,7 +51,6 @@ pub(crate) struct Repositories {
     scratch: PathBuf,
     path: String,
     push_limit: u64,
-    clones: Arc<Semaphore>,
 }
 
 impl Repositories {
@@ -67,7 +64,6 @@ impl Repositories {
             scratch: dir.join("scratch"),
             path: path.to_owned(),
             push_limit,
-            clones: Arc::new(Semaphore::new(MAX_CLONES)),
         };
         let temporary = this.git_dir.join(TEMPORARY);
         for dir in [&dir, &this.git_dir, &temporary, &this.git_dir.join(APPS)] {
@@ -153,7 +149,6 @@ impl Repositories {
         to: &Path,
         limits: Limits,
     ) -> Result<String> {
-        let _permit = self.clones.acquire().await;
         let dir = self.temporary("clone")?;
         let repository = self.at(dir.path())?;
         let (url, login) = without_login(url);
@@ -509,9 +504,6 @@ pub(crate) const HOOK_DIR_VARIABLE: &str = "FLYNN_PUSH";
 
 /// How long a local git command may take.
 const GIT_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How many clones run at once. Each is three processes, and pushes need processes too.
-const MAX_CLONES: usize = 64;
 
 /// How long a clone may take.
 const CLONE_TIMEOUT: Duration = Duration::from_secs(600);

@@ -31,6 +31,8 @@ pub(crate) struct Api {
     pub(crate) registry: Option<Registry>,
     /// Apps whose webhook was called and that wait for their turn, by id; with the person who asked for the build, if one did.
     pub(crate) waiting: Mutex<HashMap<String, Option<Pusher>>>,
+    /// The permits for webhooks' clones, by the account that has set them.
+    pub(crate) clones: Mutex<HashMap<Option<String>, Arc<Semaphore>>>,
     /// A permit for each byte that calls of webhooks may hold in memory.
     pub(crate) buffered: Semaphore,
     pub(crate) slow_calls: SlowBodies,

@@ -15,7 +15,7 @@ use crate::{
     blob::BlobStore,
     build::BuildRunner,
     deploy::{Deployer, Pipeline, Routers},
-    git::{MAX_PUSH_BYTES, Repositories},
+    git::{MAX_PUSH_BYTES, PRIVATE, Repositories, make_dir},
     http::{
         Api, router,
         webhook::{MAX_BUFFERED, resume},
@@ -186,18 +186,16 @@ impl ReceiverBuilder {
     ///
     /// [`Error::Upstream`] without git; [`Error::Storage`] without a directory.
     pub async fn build(self) -> Result<Receiver> {
+        let uploads = self.data_dir.join("uploads");
+        make_dir(&uploads, PRIVATE)
+            .map_err(Error::storage(format!("make {}", uploads.display())))?;
         let repositories = Repositories::open(&self.data_dir, &self.path, self.push_limit).await?;
         let controller = Client::over(self.controller.clone());
         let authenticator = self
             .authenticator
             .unwrap_or_else(|| Arc::new(ControllerKeys::new(controller.clone())));
         let registry = self.images.map(|(blobs, env)| {
-            Registry::new(
-                blobs,
-                Apps::All(Box::new(controller.clone())),
-                self.data_dir.join("uploads"),
-                env,
-            )
+            Registry::new(blobs, Apps::All(Box::new(controller.clone())), uploads, env)
         });
         let deployer = Deployer {
             controller: controller.clone(),
@@ -218,6 +216,7 @@ impl ReceiverBuilder {
             pushes: Arc::clone(&pushes),
             registry,
             waiting: Mutex::default(),
+            clones: Mutex::default(),
             buffered: Semaphore::new(MAX_BUFFERED),
             slow_calls: SlowBodies::default(),
             closing: CancellationToken::new(),

@@ -12,7 +12,8 @@ use std::{
 use rustix::process::geteuid;
 use uuid::Uuid;
 
-/// Makes the directory `dir` private, and returns the user who owns it. One that belongs to root is given to a new user.
+/// Makes the directory `dir` private, and returns the user who owns it. One that has no such user, as after a copy by hand, is emptied and
+/// given to a new one.
 ///
 /// `None` if the receiver is not root: git then runs as the receiver's user.
 pub(super) fn own(dir: &Path) -> io::Result<Option<u32>> {
@@ -20,10 +21,16 @@ pub(super) fn own(dir: &Path) -> io::Result<Option<u32>> {
     if !geteuid().is_root() {
         return Ok(None);
     }
-    if fs::metadata(dir)?.uid() == 0 {
+    if fs::metadata(dir)?.uid() < FIRST_USER {
+        fs::remove_dir_all(dir)?;
+        make_dir(dir, PRIVATE)?;
         // The first bits of such a UUID are random. About one in 270 million pairs of repositories gets the same user.
         let user = FIRST_USER + (Uuid::new_v4().as_fields().0 >> 4);
-        chown(dir, Some(user), Some(user))?;
+        chown(dir, Some(user), Some(user)).map_err(|error| {
+            io::Error::other(format!(
+                "{error}; where the uid {user} cannot be used, do not run the receiver as root"
+            ))
+        })?;
     }
     Ok(Some(fs::metadata(dir)?.uid()))
 }

@@ -286,6 +286,14 @@ fn begin(api: &Arc<Api>, app: App, asker: Option<Pusher>) -> io::Result<()> {
     Ok(())
 }
 
+/// The permits for the clones of an account's webhooks. It can create any number of apps, and each clone is three processes.
+fn clones_of(api: &Api, owner: Option<&String>) -> Arc<Semaphore> {
+    const AT_ONCE: usize = 4;
+    let mut clones = api.clones.lock();
+    let permits = clones.entry(owner.cloned());
+    Arc::clone(permits.or_insert_with(|| Arc::new(Semaphore::new(AT_ONCE))))
+}
+
 /// Deploys the branch's present commit, and writes the output to the app's log file.
 async fn build(api: &Api, app: &App) -> Result<()> {
     let failed = || Error::storage("keep the output of a build");
@@ -318,10 +326,17 @@ async fn build(api: &Api, app: &App) -> Result<()> {
             let source = source.path();
             let limits = api.pushes.source_limits;
             let repositories = &api.pushes.repositories;
-            let is_of_account = turn.app.meta.contains_key(App::WEBHOOK_OWNER);
-            let commit = repositories
-                .fetch((&repository, &branch), is_of_account, source, limits)
-                .await?;
+            let owner = turn.app.meta.get(App::WEBHOOK_OWNER);
+            let clones = clones_of(api, owner);
+            let fetch = async {
+                let _permit = clones.acquire().await;
+                let remote = (&*repository, &*branch);
+                repositories
+                    .fetch(remote, owner.is_some(), source, limits)
+                    .await
+            };
+            let commit = api.closing.run_until_cancelled(fetch).await;
+            let commit = commit.ok_or(Error::Stopped { what: "the build" })??;
             pipeline
                 .deploy(&turn, source, Some(&commit), &console, &api.closing)
                 .await

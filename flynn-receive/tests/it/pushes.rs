@@ -375,6 +375,16 @@ exec git "$@"
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repositories_that_were_copied_without_their_owners_take_pushes() {
+    let tiny = Tiny::live().await;
+    let mut copy = tokio::process::Command::new("sh");
+    copy.args(["-c", "mv apps old && cp -r old apps"]);
+    copy.current_dir(tiny.town.dir.path().join("receiver/git"));
+    assert!(copy.status().await.unwrap().success());
+    tiny.push_with(&[("version", "2")]).await.ok();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shallow_clone_can_be_pushed() {
     let tiny = Tiny::new().await;
     tiny.commit(&[("version", "2")]).await;

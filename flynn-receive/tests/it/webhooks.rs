@@ -268,3 +268,28 @@ async fn a_forge_is_not_offered_version_2_of_the_protocol() {
     let headers = timeout(PATIENCE, asked.recv()).await.unwrap().unwrap();
     assert_eq!(headers.get("git-protocol"), None);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forge_that_never_answers_gets_four_clones_and_does_not_hold_up_a_shutdown() {
+    let mut tiny = Tiny::new().await;
+    let forge = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let repository = format!("http://{}/a.git", forge.local_addr().unwrap());
+    let new = json!({ "repository": repository, "branch": "main" });
+    let url = format!("http://{}", tiny.checkout.http);
+    let http = Http::new(vec![url]).unwrap().with_key(Secret::new(ALICE));
+    for number in 0..6 {
+        let name = tiny.town.app(&format!("app-{number}")).await.name;
+        let path = format!("/apps/{name}/webhook");
+        let _: Value = http.put(&path, &new).await.unwrap();
+        let deploy = format!("{path}/deploy");
+        http.bytes(Method::POST, &deploy, HeaderMap::new(), "")
+            .await
+            .unwrap();
+    }
+    let mut clones = Vec::new();
+    for _ in 0..4 {
+        clones.push(timeout(PATIENCE, forge.accept()).await.unwrap().unwrap());
+    }
+    tiny.town.receiver.stop().await;
+    assert!(forge.into_std().unwrap().accept().is_err(), "a fifth clone");
+}

@@ -59,7 +59,8 @@ async fn receive(has_blob_port: bool) -> Result<()> {
     let stop = program::shutdown()?;
     let job = JobEnv::from_env()?;
     let data_dir = PathBuf::from(job_env::variable("FLYNN_VOLUME_DATA")?);
-    // git runs as other users.
+    // git runs as other users. An earlier release has left its blobs open.
+    let _ = fs::set_permissions(data_dir.join("blobs"), fs::Permissions::from_mode(0o700));
     fs::set_permissions(&data_dir, fs::Permissions::from_mode(0o711))?;
     // The first port was for blobs then, which hosts of that release ask for until all are upgraded.
     let (former, ports) = match has_blob_port {

@@ -106,17 +106,26 @@ fn parse(mut args: Vec<OsString>) -> Cli {
     error.exit()
 }
 
-/// The app that is named only at the end of a command to run, as on Heroku. `read` is the app that the parser has found.
+/// The app that is named only after a command to run, as on Heroku. `read` is the app that the parser has found.
 fn misplaced_app<'a>(args: &'a [OsString], read: Option<&str>) -> Option<&'a str> {
     let args: Vec<&str> = args.iter().filter_map(|arg| arg.to_str()).collect();
-    let (before, app) = match &args[..] {
-        [before @ .., "-a" | "--app", app] => (before, *app),
-        [before @ .., last] => (before, last.strip_prefix("--app=")?),
-        [] => return None,
+    let is_named = read.is_some_and(|app| args.iter().any(|arg| arg.ends_with(app)));
+    if is_named || args.contains(&"--") {
+        return None;
+    }
+    // `--app` counts only at the end: Flask and Celery begin with it.
+    let long = match args[..] {
+        [.., "--app", app] => Some(app),
+        _ => args.last()?.strip_prefix("--app="),
     };
-    let is_clear = |arg: &&str| ["--", "-a", "--app"].contains(arg) || arg.starts_with("--app=");
-    let is_meant = read == Some(app) || app.starts_with('-') || before.iter().any(is_clear);
-    (!is_meant).then_some(app)
+    let short = args
+        .windows(2)
+        .filter(|pair| pair[0] == "-a")
+        .map(|pair| pair[1]);
+    let is_name = |app: &&str| {
+        !app.starts_with('-') && app.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+    };
+    short.chain(long).find(is_name)
 }
 
 /// Commands of other platforms, and ours that do the same.

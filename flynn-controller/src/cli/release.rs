@@ -239,24 +239,20 @@ pub(super) async fn check_type(client: &Client, app: &App, name: &str) -> Result
     Ok(())
 }
 
-/// The commands that lead the app to `database` again, if it has lost that by going from the release `left` to `now`.
+/// The command that leads the app to `database` again, if it has lost that by going from the release `left` to `now`.
 fn way_back_to(database: &Resource, app: &str, left: &Release, now: &Release) -> Option<String> {
     let mut attached = now.env.clone();
     database.add_to(&mut attached);
     if attached == now.env {
         return None;
     }
-    // An earlier database may have these names, and `attach` replaces no value.
-    let taken = database.env.iter().filter(|(name, value)| {
-        left.env.get(*name) == Some(value) && now.env.get(*name).is_some_and(|it| it != *value)
+    // An earlier database may have the names that this one had.
+    let is_taken = database.env.iter().any(|(name, value)| {
+        left.env.get(name) == Some(value) && now.env.get(name).is_some_and(|it| it != value)
     });
-    let taken: Vec<&str> = taken.map(|(name, _)| &**name).collect();
-    let attach = format!("`flynn -a {app} resource attach {}`", database.name);
-    Some(match &taken[..] {
-        [] => attach,
-        _ => format!(
-            "`flynn -a {app} env unset {}` and then {attach}",
-            taken.join(" ")
-        ),
-    })
+    let replace = if is_taken { " --replace" } else { "" };
+    Some(format!(
+        "`flynn -a {app} resource attach {}{replace}`",
+        database.name
+    ))
 }

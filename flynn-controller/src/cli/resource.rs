@@ -27,6 +27,7 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
         _ => Role::Developer,
     };
     let (client, app) = context.on_app_as(role).await?;
+    let replaces = matches!(command, ResourceCommand::Attach { replace: true, .. });
     let resource = match command {
         ResourceCommand::List => unreachable!("it needs no app"),
         ResourceCommand::Add {
@@ -52,7 +53,7 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
                 patient.add_resource(&provider, &new).await,
             )?
         }
-        ResourceCommand::Attach { resource } | ResourceCommand::Restore { resource } => {
+        ResourceCommand::Attach { resource, .. } | ResourceCommand::Restore { resource } => {
             let all = client.all_resources().await?;
             let known = all.into_iter().find(|it| it.is_called(&resource));
             let known = known.with_context(|| {
@@ -92,6 +93,9 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
         }
     };
     let (release, _) = deploy_changed(&client, app.clone(), |release| {
+        if replaces {
+            release.env.retain(|name, _| !resource.env.contains_key(name));
+        }
         resource.add_to(&mut release.env);
         Ok(())
     })

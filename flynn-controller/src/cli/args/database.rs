@@ -78,6 +78,9 @@ pub(crate) enum ResourceCommand {
     Attach {
         /// Its name, as the list shows it.
         resource: String,
+        /// Replace variables that the app has already, instead of adding them under other names.
+        #[arg(long)]
+        replace: bool,
     },
     /// Take a database away from an app. It can be restored for 7 days.
     ///

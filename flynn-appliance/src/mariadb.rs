@@ -185,6 +185,7 @@ impl Mariadb {
             "--auth-root-authentication-method=normal".to_owned(),
             "--skip-name-resolve".to_owned(),
             "--skip-test-db".to_owned(),
+            "--innodb-use-native-aio=OFF".to_owned(),
         ];
         let program = find(&["mariadb-install-db"], INSTALL)?;
         self.runner.run(&program, args).await?;
@@ -597,7 +598,7 @@ default-time-zone=+00:00";
 /// Keep the size small: the first row of such a table allocates an eighth of it.
 ///
 /// Writes wait for the sync after the commit. Waiting before it would keep the log locked, and block the write that a new sync
-/// needs.
+/// needs. With native asynchronous IO, the server crashes under gVisor; other runtimes forbid `io_uring` anyway.
 const FIXED: &str = "\
 init-connect=\"SIGNAL SQLSTATE '08004' SET MESSAGE_TEXT = 'this is a copy: ask the primary'\"
 max-connections=10000
@@ -615,6 +616,7 @@ log-slave-updates=ON
 binlog-format=ROW
 sync-binlog=1
 innodb-flush-log-at-trx-commit=1
+innodb-use-native-aio=OFF
 sync-relay-log=1
 gtid-strict-mode=ON
 read-only=ON

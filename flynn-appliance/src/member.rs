@@ -160,7 +160,6 @@ impl Member {
             is_online: false,
             may_lead: false,
             has_failed: false,
-            no_take_over_before: Instant::now(),
             handed_over: None,
             upgraded: None,
             status: told,
@@ -206,8 +205,6 @@ struct Worker {
     may_lead: bool,
     /// Did the server fail to take its role?
     has_failed: bool,
-    /// The end of the time that the primary gets to return, after this member has lost its lease too.
-    no_take_over_before: Instant,
     /// The last request for a fail-over that we have followed.
     handed_over: Option<Revision>,
     /// The last request for an upgrade that we have followed.
@@ -217,7 +214,6 @@ struct Worker {
 
 impl Worker {
     async fn run(mut self, mut stopped: oneshot::Receiver<()>) {
-        let mut awaits_primary = false;
         loop {
             let begun = tokio::select! {
                 begun = self.begin() => begun,
@@ -232,9 +228,6 @@ impl Worker {
                 }
             };
             self.lease = Some(presence.lease);
-            if awaits_primary {
-                self.no_take_over_before = Instant::now() + self.settings.lease * 2;
-            }
             // Ends when this is dropped.
             let mut renewing = JoinSet::new();
             renewing.spawn(presence.clone().keep());
@@ -248,16 +241,7 @@ impl Worker {
             };
             // Followers go on: they acknowledge nothing by themselves.
             let goes_on = !self.may_lead || self.leads_alone();
-            // The store may have stalled for all. The primary stops its server before it registers again, so it returns last.
-            let mut state = self.view.state.iter();
-            awaits_primary =
-                outcome.is_none() && state.any(|it| self.view.peers.contains_key(&it.primary));
-            if outcome.is_none() && !self.may_lead && self.local.link.is_some() {
-                // Its server keeps its role. A stalled one must still know that it cannot lead.
-                self.local.detached_since = None;
-            } else {
-                self.local.forget();
-            }
+            self.local.forget();
             match outcome {
                 None if goes_on => tracing::warn!("the lease was lost"),
                 None => {
@@ -337,7 +321,6 @@ impl Worker {
                     continue;
                 }
                 Step::Be(_) => {}
-                Step::TakeOver { .. } if now < self.no_take_over_before => {}
                 Step::Change(state) => self.change(state, None).await?,
                 Step::TakeOver { state, from } => self.change(state, Some(&from)).await?,
             }

@@ -526,11 +526,11 @@ async fn a_process_type_that_the_cell_cannot_store_is_refused_and_holds_up_no_ot
         path: "/a".to_owned(),
         ..VolumeRequest::default()
     };
-    release.processes.get_mut("web").unwrap().volumes = vec![volume; 20_000];
+    release.processes.get_mut("web").unwrap().volumes = vec![volume; 10_000];
     let error = client.create_release(&release).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "processes has a type web that is too large: volumes takes 1440001 bytes, and all of it may take 524288"
+        "processes has a type web that is too large: volumes takes 720001 bytes, and all of it may take 524288"
     );
 
     // One that was made by an earlier version is there all the same.

@@ -12,7 +12,6 @@ use uuid::Uuid;
 use crate::{
     Error, Result,
     blob::{MAX_BLOB_BYTES, remove_leftovers},
-    git::{PRIVATE, make_dir},
 };
 
 #[derive(Debug, Clone)]
@@ -28,7 +27,9 @@ impl Uploads {
     /// Begins an upload and returns its name. Removes uploads that were not touched for a day.
     pub(super) async fn begin(&self) -> Result<String> {
         let failed = || Error::storage("begin an upload");
-        make_dir(&self.dir, PRIVATE).map_err(failed())?;
+        tokio::fs::create_dir_all(&self.dir)
+            .await
+            .map_err(failed())?;
         remove_leftovers(&self.dir).await?;
         let name = Uuid::new_v4().to_string();
         tokio::fs::write(self.dir.join(&name), "")

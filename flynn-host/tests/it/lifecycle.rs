@@ -182,37 +182,35 @@ async fn a_port_that_is_never_opened_ends_the_start() {
     cell.end().await;
 }
 
-/// As gunicorn, which opens its port before it imports the app.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_that_listens_but_crashes_before_it_accepts_is_never_up() {
+/// The status of a job that listens without accepting and crashes after `seconds`, when it is first up or has ended.
+async fn only_listening(partition: Partition, seconds: u32) -> JobStatus {
     let cell = Cell::start().await;
-    let script = "import os, socket, time; s = socket.create_server(('', int(os.environ['PORT']))); time.sleep(1); exit(3)";
+    let script = format!(
+        "import os, socket, time; s = socket.create_server(('', int(os.environ['PORT']))); time.sleep({seconds}); exit(3)"
+    );
     let spec = JobSpec {
-        args: ["python3", "-c", script].map(str::to_owned).to_vec(),
+        args: ["python3", "-c", &script].map(str::to_owned).to_vec(),
+        partition,
         ..web(Some(Check::default()))
     };
     let id = cell.place(spec).await;
     let has_begun = |it: &JobStatus| it.phase == Phase::Up || it.exit_status.is_some();
     let status = cell.until(&id, "up or ended", has_begun).await;
-    assert_eq!(status.exit_status, Some(3), "{status:?}");
     cell.end().await;
+    status
+}
+
+/// As gunicorn, which opens its port before it imports the app.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_listens_but_crashes_before_it_accepts_is_never_up() {
+    let status = only_listening(Partition::User, 1).await;
+    assert_eq!(status.exit_status, Some(3), "{status:?}");
 }
 
 /// As the job of a database, which waits for the end of the one that it replaces.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_of_the_platform_is_up_as_soon_as_it_listens() {
-    let cell = Cell::start().await;
-    let script = "import os, socket, time; s = socket.create_server(('', int(os.environ['PORT']))); time.sleep(10); exit(3)";
-    let spec = JobSpec {
-        args: ["python3", "-c", script].map(str::to_owned).to_vec(),
-        partition: Partition::System,
-        ..web(Some(Check::default()))
-    };
-    let id = cell.place(spec).await;
-    let has_begun = |it: &JobStatus| it.phase == Phase::Up || it.exit_status.is_some();
-    let status = cell.until(&id, "up or ended", has_begun).await;
-    assert_eq!(status.phase, Phase::Up);
-    cell.end().await;
+    assert_eq!(only_listening(Partition::System, 10).await.phase, Phase::Up);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -598,7 +598,9 @@ default-time-zone=+00:00";
 /// Keep the size small: the first row of such a table allocates an eighth of it.
 ///
 /// Writes wait for the sync after the commit. Waiting before it would keep the log locked, and block the write that a new sync
-/// needs. With native asynchronous IO, the server crashes under gVisor; other runtimes forbid `io_uring` anyway.
+/// needs.
+///
+/// With `innodb-use-native-aio`, the server crashes under gVisor; other runtimes forbid `io_uring` anyway.
 const FIXED: &str = "\
 init-connect=\"SIGNAL SQLSTATE '08004' SET MESSAGE_TEXT = 'this is a copy: ask the primary'\"
 max-connections=10000

@@ -160,6 +160,7 @@ impl Member {
             is_online: false,
             may_lead: false,
             has_failed: false,
+            awaited: None,
             handed_over: None,
             upgraded: None,
             status: told,
@@ -205,6 +206,8 @@ struct Worker {
     may_lead: bool,
     /// Did the server fail to take its role?
     has_failed: bool,
+    /// The generation in which this member lost its lease, and until when its primary may return.
+    awaited: Option<(u64, Instant)>,
     /// The last request for a fail-over that we have followed.
     handed_over: Option<Revision>,
     /// The last request for an upgrade that we have followed.
@@ -214,6 +217,7 @@ struct Worker {
 
 impl Worker {
     async fn run(mut self, mut stopped: oneshot::Receiver<()>) {
+        let mut lost_in = None;
         loop {
             let begun = tokio::select! {
                 begun = self.begin() => begun,
@@ -228,6 +232,9 @@ impl Worker {
                 }
             };
             self.lease = Some(presence.lease);
+            if let Some(generation) = lost_in {
+                self.awaited = Some((generation, Instant::now() + self.settings.lease * 2));
+            }
             // Ends when this is dropped.
             let mut renewing = JoinSet::new();
             renewing.spawn(presence.clone().keep());
@@ -241,7 +248,16 @@ impl Worker {
             };
             // Followers go on: they acknowledge nothing by themselves.
             let goes_on = !self.may_lead || self.leads_alone();
-            self.local.forget();
+            // The store may have stalled for all. The primary stops its server before it registers again, so it returns last.
+            lost_in = (self.view.state.as_ref())
+                .filter(|it| outcome.is_none() && self.view.peers.contains_key(&it.primary))
+                .map(|it| it.generation);
+            if outcome.is_none() && !self.may_lead && self.local.link.is_some() {
+                // Its server keeps its role. A stalled one must still know that it cannot lead.
+                self.local.detached_since = None;
+            } else {
+                self.local.forget();
+            }
             match outcome {
                 None if goes_on => tracing::warn!("the lease was lost"),
                 None => {
@@ -268,6 +284,15 @@ impl Worker {
         let state = self.view.state.as_ref();
         state.is_some_and(|it| it.is_singleton && it.primary == self.local.id)
             && self.local.role != Some(Role::Lead(Writes::Refused))
+    }
+
+    /// May the primary have lost its lease together with this member? One that was asked to hand over is not waited for.
+    fn awaits_primary(&self) -> bool {
+        self.awaited.is_some_and(|(generation, until)| {
+            Instant::now() < until
+                && (self.view.state.as_ref()).is_some_and(|it| it.generation == generation)
+                && (self.view.failover).is_none_or(|(asked, _)| asked != generation)
+        })
     }
 
     /// Writes this member's record under a new lease.
@@ -321,6 +346,7 @@ impl Worker {
                     continue;
                 }
                 Step::Be(_) => {}
+                Step::TakeOver { .. } if self.awaits_primary() => {}
                 Step::Change(state) => self.change(state, None).await?,
                 Step::TakeOver { state, from } => self.change(state, Some(&from)).await?,
             }

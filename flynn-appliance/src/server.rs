@@ -144,7 +144,7 @@ const LINES: usize = 5;
 /// A running server. It is told to end at once when this is dropped, or when our process dies.
 #[derive(Debug)]
 pub(crate) struct Server {
-    /// `None` before its id can be another process's. gVisor has no pidfd.
+    /// Cleared before the child is reaped, so that no signal reaches a reused pid. gVisor has no pidfd.
     process: Arc<Mutex<Option<Pid>>>,
     has_ended: watch::Receiver<bool>,
     at_once: Signal,

@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicU32, AtomicU64, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use flynn_appliance::{
     Datastore, Link, Member, Settings, Status, Stop,
     cluster::{MAX_DETACHED, Peer, Role, Writes},
+    fail_over,
 };
 use flynn_discovery::{
     Backend, InstanceId, Registry, Result, ServiceName,
@@ -68,6 +69,84 @@ async fn a_sync_keeps_its_place_while_its_primary_recovers() {
     assert_eq!(second.status().borrow().state, state);
 }
 
+/// A primary, its sync and a third member, with their servers.
+async fn three(store: &Arc<Store>) -> Vec<(Member, Arc<Server>)> {
+    let primary = Server::new(1, None);
+    let first = start(store, settings().singleton(), &primary);
+    reaches(&first, "its role", leads_alone).await;
+    let mut all = vec![(first, Arc::clone(&primary))];
+    for number in [2, 3] {
+        let server = Server::new(number, Some(Arc::clone(&primary)));
+        let member = start(store, settings(), &server);
+        let has_joined = |status: &Status| {
+            let mut state = status.state.iter();
+            state.any(|it| it.sync.is_some() && it.chain().count() == usize::from(number))
+        };
+        reaches(&member, "its place", has_joined).await;
+        all.push((member, server));
+    }
+    all
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_primary_that_returns_last_after_a_stall_of_the_store_is_not_replaced() {
+    let store = Store::new();
+    let all = three(&store).await;
+    let [(_, primary), (sync, _), _] = &all[..] else {
+        unreachable!()
+    };
+    let state = sync.status().borrow().state.clone();
+    primary.stop_s.store(5, SeqCst);
+    store.stall().await;
+    sleep(MAX_DETACHED * 3).await;
+    assert_eq!(sync.status().borrow().state, state);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fail_over_that_is_requested_after_a_stall_of_the_store_takes_place() {
+    let store = Store::new();
+    let all = three(&store).await;
+    let (sync, server) = &all[1];
+    store.stall().await;
+    sleep(Duration::from_secs(3)).await;
+    // The servers of these tests never give a new primary a sync, so the request itself ends with an error.
+    let _ = fail_over(&*store, &service()).await;
+    let state = sync.status().borrow().state.clone();
+    assert_eq!(state.unwrap().primary, server.id);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sync_that_cannot_lead_does_not_take_over_after_a_stall_of_the_store() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    all[1].1.is_stalled.store(true, SeqCst);
+    sleep(Duration::from_secs(2)).await;
+    let (first, primary) = all.remove(0);
+    first.shutdown().await;
+    store.stall().await;
+    sleep(MAX_DETACHED * 3).await;
+    let state = all[0].0.status().borrow().state.clone();
+    assert_eq!(state.unwrap().primary, primary.id);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sync_that_loses_its_lease_again_and_again_still_replaces_a_dead_primary() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    let (first, _) = all.remove(0);
+    tokio::join!(store.stall(), async {
+        sleep(Duration::from_secs(1)).await;
+        first.shutdown().await;
+    });
+    for _ in 0..5 {
+        sleep(Duration::from_secs(4)).await;
+        store.stall().await;
+    }
+    let (sync, server) = &all[0];
+    let state = sync.status().borrow().state.clone();
+    assert_eq!(state.unwrap().primary, server.id);
+}
+
 fn service() -> ServiceName {
     ServiceName::parse("db").unwrap()
 }
@@ -93,7 +172,10 @@ struct Server {
     up_since: watch::Sender<Option<Instant>>,
     /// How long it takes to start.
     recovery_s: AtomicU64,
+    /// How long it takes to stop.
+    stop_s: AtomicU64,
     stops: AtomicU32,
+    is_stalled: AtomicBool,
 }
 
 impl Server {
@@ -104,7 +186,9 @@ impl Server {
             upstream,
             up_since: watch::Sender::new(None),
             recovery_s: AtomicU64::new(0),
+            stop_s: AtomicU64::new(0),
             stops: AtomicU32::new(0),
+            is_stalled: AtomicBool::new(false),
         })
     }
 }
@@ -145,6 +229,7 @@ impl Datastore for Server {
                 position: 0,
                 followers: [(InstanceId::parse("2").unwrap(), 0)].into(),
             },
+            Some(_) if self.is_stalled.load(SeqCst) => Link::Stalled,
             Some(upstream) => Link::Follows {
                 is_attached: (upstream.up_since.borrow())
                     .is_some_and(|since| since.elapsed() >= Duration::from_secs(1)),
@@ -157,6 +242,7 @@ impl Datastore for Server {
     async fn stop(&self, _: Stop) -> flynn_appliance::Result<()> {
         self.stops.fetch_add(1, SeqCst);
         self.up_since.send_replace(None);
+        sleep(Duration::from_secs(self.stop_s.load(SeqCst))).await;
         Ok(())
     }
 }

@@ -41,8 +41,9 @@ use std::{ffi::OsString, process::ExitCode};
 
 use anyhow::Result;
 use clap::{
-    Parser as _,
+    ArgMatches, CommandFactory as _, FromArgMatches as _,
     error::{ContextKind, ContextValue, ErrorKind},
+    parser::ValueSource,
 };
 use flynn_discovery::{cli::program, http::ClientError};
 use futures::TryFutureExt as _;
@@ -74,9 +75,9 @@ fn with_login_hint(error: anyhow::Error) -> anyhow::Error {
 
 /// Reads the command line, also where it names a command as another platform does.
 fn parse(mut args: Vec<OsString>) -> Cli {
-    let mut error = match Cli::try_parse_from(&args) {
-        Ok(cli) => match misplaced_app(&args, cli.app.as_deref()) {
-            None => return cli,
+    let mut error = match Cli::command().try_get_matches_from(&args) {
+        Ok(matches) => match misplaced_app(&args, &matches) {
+            None => return Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()),
             Some(app) => {
                 let why = format!(
                     "-a {app} would be an argument of the command that you run: type `flynn -a {app} …`, or put `--` before that command\n"
@@ -106,11 +107,16 @@ fn parse(mut args: Vec<OsString>) -> Cli {
     error.exit()
 }
 
-/// The app that is named only after a command to run, as on Heroku. `read` is the app that the parser has found.
-fn misplaced_app<'a>(args: &'a [OsString], read: Option<&str>) -> Option<&'a str> {
-    let args: Vec<&str> = args.iter().filter_map(|arg| arg.to_str()).collect();
-    let is_named = read.is_some_and(|app| args.iter().any(|arg| arg.ends_with(app)));
-    if is_named || args.contains(&"--") {
+/// The app that is named only after a command to run, as on Heroku.
+fn misplaced_app<'a>(typed: &[OsString], mut matches: &'a ArgMatches) -> Option<&'a str> {
+    while let Some((_, subcommand)) = matches.subcommand() {
+        matches = subcommand;
+    }
+    let passed_on = |id| matches.try_get_many::<String>(id).ok()?;
+    let args = passed_on("command").or_else(|| passed_on("args"))?;
+    let args: Vec<&str> = args.map(String::as_str).collect();
+    let is_named = matches.value_source("app") == Some(ValueSource::CommandLine);
+    if is_named || typed.iter().nth_back(args.len())? == "--" {
         return None;
     }
     // `--app` counts only at the end: Flask and Celery begin with it.

@@ -94,6 +94,7 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
     };
     let (release, _) = deploy_changed(&client, app.clone(), |release| {
         if replaces {
+            resource.take_from(&mut release.env, &[]);
             release.env.retain(|name, _| !resource.env.contains_key(name));
         }
         resource.add_to(&mut release.env);
@@ -101,10 +102,10 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
     })
     .await
     .with_context(|| {
+        let (app, name) = (&app.name, &resource.name);
+        let replace = if replaces { " --replace" } else { "" };
         format!(
-            "{name} is there, but {} does not know it yet (`flynn resource attach {name}` tries again)",
-            app.name,
-            name = resource.name
+            "{name} is there, but {app} does not know it yet (`flynn -a {app} resource attach {name}{replace}` tries again)"
         )
     })?;
     let url = resource.url_variable(&release.env);

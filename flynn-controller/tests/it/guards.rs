@@ -21,6 +21,7 @@ use futures::StreamExt as _;
 use tokio::time::{sleep, timeout};
 
 use crate::{
+    cli::FLYNN,
     faulty::Faulty,
     world::{DEADLINE, World, release_of, scale_to},
 };
@@ -323,6 +324,7 @@ async fn an_app_that_is_named_after_a_command_to_run_is_not_taken_for_its_argume
         ("pg psql -c select --app=staging", true),
         ("run rake db:reset -a staging --trace", true),
         ("run flask --app web db downgrade -a staging", true),
+        ("run npm run migrate -- --force -a staging", true),
         ("run flask --app web db upgrade", false),
         ("run ls -a /tmp", false),
         ("-ablog run ls -a tmp", false),
@@ -337,4 +339,9 @@ async fn an_app_that_is_named_after_a_command_to_run_is_not_taken_for_its_argume
             "{args}: {told}"
         );
     }
+    let mut command = user.command(FLYNN);
+    command.args(["run", "./reset", "-a", "staging-shop"]);
+    let told = command.env("FLYNN_APP", "shop").output().await.unwrap();
+    let told = String::from_utf8(told.stderr).unwrap();
+    assert!(told.contains("would be an argument"), "{told}");
 }

@@ -108,6 +108,17 @@ async fn the_advice_after_a_rollback_leads_from_a_purged_database_to_the_present
 }
 
 #[tokio::test]
+async fn a_second_database_that_replaces_the_first_loses_its_own_variables() {
+    let mut world = world_with(&Arc::default()).await;
+    let user = world.user().await;
+    user.says("-a shop resource add postgres").await;
+    user.says("-a shop resource add postgres --name cache")
+        .await;
+    let said = user.says("-a shop resource attach cache --replace").await;
+    assert_eq!(said, "shop finds cache at $DATABASE_URL now.\n");
+}
+
+#[tokio::test]
 async fn a_new_password_reaches_all_apps_their_own_variables_and_earlier_releases() {
     let mut world = world_with(&Arc::default()).await;
     let _controller = world.controller();

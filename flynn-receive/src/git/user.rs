@@ -22,6 +22,9 @@ pub(super) fn own(dir: &Path) -> io::Result<Option<u32>> {
         return Ok(None);
     }
     if fs::metadata(dir)?.uid() < FIRST_USER {
+        if fs::read_dir(dir)?.next().is_some() {
+            tracing::warn!(dir = %dir.display(), "a repository without a user of its own is emptied; the next push sends all commits");
+        }
         fs::remove_dir_all(dir)?;
         make_dir(dir, PRIVATE)?;
         // The first bits of such a UUID are random. About one in 270 million pairs of repositories gets the same user.

@@ -286,7 +286,7 @@ fn begin(api: &Arc<Api>, app: App, asker: Option<Pusher>) -> io::Result<()> {
     Ok(())
 }
 
-/// The permits for the clones of an account's webhooks. It can create any number of apps, and each clone is three processes.
+/// The permits for the clones of an account's webhooks. An account can create any number of apps, and each clone is three processes.
 fn clones_of(api: &Api, owner: Option<&String>) -> Arc<Semaphore> {
     const AT_ONCE: usize = 4;
     let mut clones = api.clones.lock();
@@ -329,6 +329,10 @@ async fn build(api: &Api, app: &App) -> Result<()> {
             let owner = turn.app.meta.get(App::WEBHOOK_OWNER);
             let clones = clones_of(api, owner);
             let fetch = async {
+                if clones.available_permits() == 0 {
+                    let waiting = "       Waiting for the clones of this account's other webhooks.";
+                    console.line(waiting).await;
+                }
                 let _permit = clones.acquire().await;
                 let remote = (&*repository, &*branch);
                 repositories

@@ -96,6 +96,7 @@ async fn a_container_of_the_docker_engine_knows_the_users_of_database_servers() 
             .args(["-u", "postgres"])
             .output()
             .unwrap();
+        assert!(outside.status.success(), "install postgresql");
         let job = cell.place(sh(script)).await;
         let line = cell.until_logged(&job, "user").await;
         assert_eq!(

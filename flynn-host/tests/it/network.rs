@@ -203,6 +203,30 @@ fn jobs_find_each_other_by_name_without_a_library() {
 }
 
 #[test]
+fn neither_jobs_nor_builds_reach_the_metadata_of_a_cloud() {
+    on_a_machine(async |oci, _| {
+        ip(&["addr", "add", "169.254.169.254/32", "dev", "lo"]);
+        let metadata = tokio::net::TcpListener::bind("169.254.169.254:80");
+        let metadata = metadata.await.unwrap();
+        let addr = metadata.local_addr().unwrap();
+        tokio::spawn(axum::serve(metadata, axum::Router::new()).into_future());
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let host = Machine::start(&oci, &store, "one").await;
+        let build = JobSpec {
+            partition: Partition::Background,
+            ..of("shop", visitor(addr))
+        };
+        for job in [of("shop", visitor(addr)), build] {
+            let job = host.cell.place(job).await;
+            host.until_log(&job, &["out"]).await;
+        }
+        // The machine itself may need them.
+        TcpStream::connect(addr).unwrap();
+        host.end().await;
+    });
+}
+
+#[test]
 fn a_new_job_gets_no_address_before_the_rules_hold() {
     on_a_machine(async |_, _| {
         let dir = tempfile::tempdir().unwrap();

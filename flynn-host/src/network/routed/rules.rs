@@ -102,7 +102,7 @@ impl Layout {
              \x20   iifname {ours} ct state new add @connections {{ ip saddr ct count over {CONNECTIONS} }} drop\n  }}\n\
              \x20 chain forward {{\n    type filter hook forward priority filter; policy accept;\n\
              \x20   iifname {ours} meta nfproto ipv6 drop\n\
-             \x20   iifname {ours} ip daddr 169.254.0.0/16 {REFUSE}\n\
+             \x20   iifname {ours} ip daddr {METADATA} {REFUSE}\n\
              \x20   iifname {ours} oifname {{ \"docker0\", \"br-*\" }} {REFUSE}\n\
              \x20   iifname {ours} tcp flags syn tcp option maxseg size set rt mtu\n\
              \x20   iifname {ours} ip daddr {range} oifname != \"fly*\" {REFUSE}\n\
@@ -116,6 +116,8 @@ impl Layout {
              \x20 chain output {{\n    type filter hook output priority filter; policy accept;\n\
              \x20   ip daddr {range} oifname != {{ \"fly*\", \"lo\" }} {REFUSE}\n\
              \x20   ip daddr {subnet}/24 oifname \"{DEVICE}\" {REFUSE}\n\
+             \x20   ip daddr {METADATA} th dport != {DNS_PORT} meta skgid >= {FIRST_USER} {REFUSE}\n\
+             \x20   ip6 daddr {METADATA_V6} th dport != {DNS_PORT} meta skgid >= {FIRST_USER} {REFUSE}\n\
              \x20   ip daddr {range} ip daddr {IS_JOB} meta skgid >= {FIRST_USER} {REFUSE}\n  }}\n\
              \x20 chain postrouting {{\n    type nat hook postrouting priority srcnat;\n\
              \x20   ip saddr {subnet}/24 ip daddr != {range} masquerade\n  }}\n"
@@ -218,6 +220,9 @@ fn list<T: ToString>(items: &BTreeSet<T>) -> String {
 /// The most connections of one job. The host's conntrack table is shared, and refuses everybody when it is full.
 const CONNECTIONS: u32 = 16_384;
 const DNS_PORT: u16 = 53;
+/// Where clouds give a machine its credentials. Some have their name servers there, too.
+const METADATA: &str = "169.254.0.0/16";
+const METADATA_V6: &str = "fd00:ec2::254";
 /// The platform's databases listen here. Jobs of all hosts may connect.
 const PORTS_FOR_JOBS: &str = "1114-1999";
 /// The first address of each subnet is its host's.

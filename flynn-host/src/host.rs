@@ -26,7 +26,7 @@ use tokio::{
 
 pub use builder::{HostBuilder, detect_capacity};
 pub use callers::Callers;
-pub(crate) use disk::check_room;
+pub use disk::check_room;
 pub use draining::Drain;
 pub use handle::{AttachRequest, AttachSession, HostHandle, JobView, Jobs};
 pub use machine::{SecretEnv, SystemEnv};

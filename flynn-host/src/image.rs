@@ -34,6 +34,7 @@ pub use http::HttpSource;
 pub use manifest::JobImage;
 pub(crate) use manifest::is_sha256;
 pub use store::ArtifactStore;
+pub use unpack::{OverLimit, UnpackLimits, unpack_source};
 
 use crate::{Error, Result};
 

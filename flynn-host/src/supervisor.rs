@@ -332,7 +332,7 @@ impl Supervisor {
     /// The position in the queue of the first job that may start now.
     ///
     /// A fetch can take minutes. So the platform's own jobs are counted apart, and jobs that wait for the same files get only half
-    /// of the starts.
+    /// of the starts. Unpacking can take minutes too, so a namespace in which no job is starting gets a start beyond the usual number.
     fn next_to_start(&self) -> Option<usize> {
         let is_system = |job: &JobState| job.job.spec.partition == Partition::System;
         let starting: Vec<_> = self.jobs.values().filter(|job| job.is_starting()).collect();
@@ -344,7 +344,14 @@ impl Supervisor {
             let fetching = rivals.clone().filter(|job| {
                 job.stage == Stage::Preparing && job.job.spec.artifacts == *artifacts
             });
-            rivals.count() < MAX_STARTS
+            let namespace = &queued.job.spec.namespace;
+            let is_first = (rivals.clone()).all(|job| job.job.spec.namespace != *namespace);
+            rivals.count()
+                < if is_first {
+                    MAX_FIRST_STARTS
+                } else {
+                    MAX_STARTS
+                }
                 && (artifacts.is_empty() || fetching.count() < MAX_STARTS / 2)
         };
         let may_start =
@@ -374,6 +381,8 @@ impl Supervisor {
 
 /// How many jobs are started at once.
 const MAX_STARTS: usize = 4;
+/// The same, for a job that is the only starting one of its namespace.
+const MAX_FIRST_STARTS: usize = 16;
 
 #[cfg(test)]
 mod tests;

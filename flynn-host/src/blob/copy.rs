@@ -13,7 +13,7 @@ use super::{
 ///
 /// # Errors
 ///
-/// The first error met; what was copied stays. After [`Error::Upstream`], the other blobs are still copied.
+/// The first error met; what was copied stays. After [`Error::Upstream`] or [`Error::Storage`], the others are still copied.
 pub async fn copy_newer(from: &dyn BlobStore, to: &dyn BlobStore) -> Result<usize> {
     let known = &versions(to).await?;
     let newer = all(from, with_deleted()).await?.into_iter();
@@ -24,8 +24,10 @@ pub async fn copy_newer(from: &dyn BlobStore, to: &dyn BlobStore) -> Result<usiz
     let (mut copied, mut failed) = (0, None);
     while let Some(done) = copies.next().await {
         match done {
-            // A server breaks off the body of a damaged blob, and would do so in every later pass.
-            Err(error @ Error::Upstream { .. }) => failed = failed.or(Some(error)),
+            // A server breaks off the body of a damaged blob in every pass. A full disk needs the tombstones that follow.
+            Err(error @ (Error::Upstream { .. } | Error::Storage { .. })) => {
+                failed = failed.or(Some(error));
+            }
             done => copied += usize::from(done?),
         }
     }
@@ -68,6 +70,7 @@ async fn catch_up(from: &dyn BlobStore, to: &dyn BlobStore, blob: BlobInfo) -> R
         Ok(_) => Ok(true),
         // Deleted between the list and now: the next pass sees to it.
         Err(Error::NotFound { .. }) => Ok(false),
+        Err(error @ Error::Storage { .. }) => Err(error),
         Err(error) => match read(from, &blob.name).await {
             Err(damage @ Error::Corrupt { .. }) => {
                 warn!(%damage, "not copied");

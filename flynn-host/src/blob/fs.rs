@@ -26,6 +26,11 @@ use super::{
     ListOptions, MAX_BLOB_BYTES, Page, PutOptions, Result, Version, chunks,
     copy::{self, copy_newer},
 };
+use crate::host::check_room;
+
+/// Room on the disk is checked whenever so much of a blob has arrived. A smaller one may pass through the disk's reserve on its way to
+/// a bucket: sending a database's log there frees the disk.
+const UNCHECKED_BYTES: u64 = 32 << 20;
 
 /// Blobs as files in one directory, checksummed, written whole or not at all.
 ///
@@ -229,6 +234,11 @@ impl FsBlobStore {
         Ok(Staged { file, path })
     }
 
+    fn check_room(&self, name: &BlobName, bytes: u64) -> Result<()> {
+        check_room(&self.inner.incoming, bytes)
+            .map_err(Error::storage(format!("store blob {name}")))
+    }
+
     /// Writes `body` to the disk, and sees that it is what `options` say. Its version is still open.
     pub(super) async fn receive(
         &self,
@@ -239,7 +249,7 @@ impl FsBlobStore {
         let limit = options.limit.unwrap_or(MAX_BLOB_BYTES);
         let mut staged = self.stage().await?;
         let mut hasher = Hasher::default();
-        let mut size = 0;
+        let (mut size, mut checked) = (0, 0);
         while let Some(chunk) = body.next().await {
             let chunk = chunk?;
             size += chunk.len() as u64;
@@ -250,6 +260,10 @@ impl FsBlobStore {
                 });
             }
             hasher.update(&chunk);
+            if size - checked > UNCHECKED_BYTES {
+                self.check_room(name, chunk.len() as u64)?;
+                checked = size;
+            }
             staged
                 .file
                 .write_all(&chunk)
@@ -290,7 +304,9 @@ impl BlobStore for FsBlobStore {
         body: BlobStream,
         options: PutOptions,
     ) -> Result<BlobInfo> {
+        self.check_room(name, options.size.unwrap_or(0).min(UNCHECKED_BYTES))?;
         let (staged, info) = self.receive(name, body, &options).await?;
+        self.check_room(name, 0)?;
         self.commit(staged, info).await
     }
 

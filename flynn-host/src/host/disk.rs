@@ -248,9 +248,12 @@ fn room(dir: &Path) -> Room {
     }
 }
 
-/// Refuses to write `bytes` of an artifact to the disk of `path`, if less than half of the reserve would be left. No job could be
-/// killed to get that room back.
-pub(crate) fn check_room(path: &Path, bytes: u64) -> io::Result<()> {
+/// Checks that the disk of `path` has room for `bytes` that a user has sent. No job could be killed to get that room back.
+///
+/// # Errors
+///
+/// [`io::ErrorKind::StorageFull`] if less than 512 MiB would be left, or 1 % of a small disk: half of the host's reserve.
+pub fn check_room(path: &Path, bytes: u64) -> io::Result<()> {
     let disk = statvfs(path)?;
     let left = (disk.f_bavail * disk.f_frsize).saturating_sub(bytes);
     if left < reserve(disk.f_blocks * disk.f_frsize, RESERVED_BYTES) / 2

@@ -13,12 +13,17 @@ pub(super) struct Reports {
     pending: watch::Sender<BTreeMap<JobId, JobStatus>>,
 }
 
+/// The beginning of an error. It may quote a program's output or an image, and the cell refuses long records.
+pub(super) fn shortened(error: String) -> String {
+    match error.len() > MAX_ERROR_BYTES {
+        true => error[..error.floor_char_boundary(MAX_ERROR_BYTES)].to_owned(),
+        false => error,
+    }
+}
+
 impl Reports {
     pub(super) fn add(&self, id: JobId, mut status: JobStatus) {
-        // The error may quote a program's output, and the cell refuses long records.
-        if let Some(error) = &mut status.error {
-            error.truncate(error.floor_char_boundary(MAX_ERROR_BYTES));
-        }
+        status.error = status.error.map(shortened);
         self.pending.send_modify(|all| drop(all.insert(id, status)));
     }
 

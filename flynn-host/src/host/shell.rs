@@ -346,7 +346,7 @@ fn failed(id: JobId, run: u32, error: &Error) -> Event {
         _ => FailureKind::Permanent,
     };
     let failure = Failure {
-        error: error.to_string(),
+        error: super::reporter::shortened(error.to_string()),
         kind,
     };
     Event::Failed(id, run, failure)
@@ -354,3 +354,18 @@ fn failed(id: JobId, run: u32, error: &Error) -> Event {
 
 /// How long the last reports may take at shutdown.
 const FLUSH: Duration = Duration::from_secs(2);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The text can come from an image. It is written to the journal, and copied at each event.
+    #[test]
+    fn a_long_error_is_not_kept_whole() {
+        let error = Error::invalid("user", "x".repeat(1 << 20));
+        let Event::Failed(.., failure) = failed(JobId::parse("a").unwrap(), 1, &error) else {
+            unreachable!()
+        };
+        assert_eq!(failure.error.len(), 2048);
+    }
+}

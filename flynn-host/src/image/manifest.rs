@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use tar::Archive;
 
 use super::store::{BLOCK, Temporary, cached};
-use crate::runtime::Image;
+use crate::{host::check_room, runtime::Image};
 
 /// An image, with its settings for the jobs that run in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,6 +184,7 @@ impl Contents {
             if count == 0 {
                 break;
             }
+            check_room(dir, count as u64)?;
             hash.update(&block[..count]);
             new.write_all(&block[..count])?;
             size += count as u64;

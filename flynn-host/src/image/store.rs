@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    sync::watch,
+    sync::{Semaphore, watch},
     time::timeout,
 };
 use uuid::Uuid;
@@ -45,6 +45,8 @@ pub struct ArtifactStore {
     fetching: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// The start times of the `prepare` calls under way.
     preparing: Mutex<Vec<SystemTime>>,
+    /// Bounds the threads that unpack layers during a fetch. They go on when their job is stopped.
+    unpackers: Arc<Semaphore>,
 }
 
 impl ArtifactStore {
@@ -60,6 +62,7 @@ impl ArtifactStore {
             max_cache_bytes: Self::DEFAULT_CACHE_BYTES,
             fetching: Mutex::default(),
             preparing: Mutex::default(),
+            unpackers: Arc::new(Semaphore::new(UNPACKERS)),
         }
     }
 
@@ -243,8 +246,14 @@ impl ArtifactStore {
         let unpacking = async {
             while makes_trees && arrived.changed().await.is_ok() {
                 let layers = arrived.borrow_and_update()[1..].to_vec();
-                let unpacked =
-                    tokio::task::spawn_blocking(move || trees::trees(&layers, Owner::Image));
+                // The runtime unpacks what is left.
+                let Ok(permit) = Arc::clone(&self.unpackers).try_acquire_owned() else {
+                    break;
+                };
+                let unpacked = tokio::task::spawn_blocking(move || {
+                    let _permit = permit;
+                    trees::trees(&layers, Owner::Image)
+                });
                 // The runtime tries again, and reports the error.
                 if !matches!(unpacked.await, Ok(Ok(_))) {
                     break;
@@ -473,6 +482,8 @@ const KEPT: &str = "sha256-";
 pub(super) const BLOCK: usize = 256 * 1024;
 /// How many parts of an image are fetched at a time.
 const FETCHES: usize = 3;
+/// How many images are unpacked during their fetch at once.
+const UNPACKERS: usize = 4;
 
 /// A fetch that brings nothing for so long is given up.
 const STALL: Duration = Duration::from_secs(30);

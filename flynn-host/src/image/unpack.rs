@@ -23,17 +23,29 @@ use rustix::fs::{
 };
 use tar::{Archive, Entry, EntryType};
 
-use crate::{host::check_room, runtime::Image};
+use crate::{BoxError, host::check_room, runtime::Image};
 
 /// Limits on the content of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct UnpackLimits {
+pub struct UnpackLimits {
     /// Files, directories and links, together.
-    pub(super) entries: u64,
+    pub entries: u64,
     /// Bytes, unpacked.
-    pub(super) bytes: u64,
+    pub bytes: u64,
     /// Directories within directories.
-    pub(super) depth: usize,
+    pub depth: usize,
+}
+
+/// The limit that an archive has exceeded, inside an [`io::Error`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum OverLimit {
+    /// [`UnpackLimits::entries`].
+    #[error("it has more than {0} entries")]
+    Entries(u64),
+    /// [`UnpackLimits::bytes`].
+    #[error("it unpacks to more than {0} bytes")]
+    Bytes(u64),
 }
 
 impl Default for UnpackLimits {
@@ -53,7 +65,23 @@ impl Default for UnpackLimits {
 /// inside of it. Absolute symbolic links are kept: a Python environment names the system's interpreter so. Devices and
 /// pipes are refused, owners are ignored, set-user bits are dropped, times are kept.
 pub(super) fn unpack(file: impl Read, root: &Path, limits: UnpackLimits) -> io::Result<()> {
-    unpack_as(file, root, limits, None, &[]).map(drop)
+    Unpacker::new(root, limits).unpack(file).map(drop)
+}
+
+/// Unpacks a tar archive of source code, gzipped or not, into the directory `root`. It blocks.
+///
+/// Nothing is written outside of `root`. Symbolic links may lead anywhere, so do not follow them unchecked. Devices and pipes are
+/// skipped; owners, times and set-user bits are dropped. A hard link counts as the copy that it becomes when the tree is packed.
+///
+/// # Errors
+///
+/// One that holds an [`OverLimit`]; [`io::ErrorKind::StorageFull`]; others for a damaged or hostile archive.
+pub fn unpack_source(file: impl Read, root: &Path, limits: UnpackLimits) -> io::Result<()> {
+    let unpacker = Unpacker {
+        is_source: true,
+        ..Unpacker::new(root, limits)
+    };
+    unpacker.unpack(file).map(drop)
 }
 
 /// Unpacks an archive into a file tree that is mounted over others, those `below`, the lowest first. Returns what is left of
@@ -68,7 +96,12 @@ pub(super) fn unpack_over(
     owner: Owner,
     below: &[PathBuf],
 ) -> io::Result<UnpackLimits> {
-    unpack_as(file, root, limits, Some(owner), below)
+    let unpacker = Unpacker {
+        owner: Some(owner),
+        below,
+        ..Unpacker::new(root, limits)
+    };
+    unpacker.unpack(file)
 }
 
 /// The owner of a shared tree.
@@ -94,45 +127,6 @@ impl Owner {
     }
 }
 
-fn unpack_as(
-    file: impl Read,
-    root: &Path,
-    limits: UnpackLimits,
-    owner: Option<Owner>,
-    below: &[PathBuf],
-) -> io::Result<UnpackLimits> {
-    let mut file = BufReader::with_capacity(64 * 1024, file);
-    let is_gzip = file.fill_buf()?.starts_with(&[0x1f, 0x8b]);
-    let reader: Box<dyn Read> = if is_gzip {
-        Box::new(MultiGzDecoder::new(file))
-    } else {
-        Box::new(file)
-    };
-    // One byte more than allowed, so that an archive that is too large can be told from one that ends in time. Headers
-    // count as well, which bounds archives of nothing but headers.
-    let overhead = limits.entries.saturating_mul(2048);
-    let reader = reader.take(limits.bytes.saturating_add(overhead));
-    let budget = Rc::new(Cell::new(MAX_HEADER_BYTES));
-    let mut archive = Archive::new(Metered(reader, Rc::clone(&budget)));
-    let mut unpacker = Unpacker {
-        root,
-        limits,
-        entries: 0,
-        bytes: 0,
-        directories: Vec::new(),
-        owner,
-        below,
-    };
-    for entry in archive.entries()? {
-        let mut entry = entry?;
-        budget.set(u64::MAX);
-        unpacker.entry(&mut entry)?;
-        io::copy(&mut entry, &mut io::sink())?;
-        budget.set(MAX_HEADER_BYTES);
-    }
-    unpacker.finish()
-}
-
 /// A reader that fails when its budget is used up. `tar` reads long names and other headers into memory whole.
 struct Metered<R>(R, Rc<Cell<u64>>);
 
@@ -154,12 +148,49 @@ struct Unpacker<'a> {
     bytes: u64,
     /// Their modes are set last: one without write permission must still be filled. By their paths in the root.
     directories: Vec<(PathBuf, u32)>,
+    /// The length of all those paths.
+    name_bytes: usize,
     owner: Option<Owner>,
     below: &'a [PathBuf],
+    is_source: bool,
 }
 
-impl Unpacker<'_> {
-    fn entry(&mut self, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+impl<'a> Unpacker<'a> {
+    fn new(root: &'a Path, limits: UnpackLimits) -> Self {
+        Self {
+            root,
+            limits,
+            entries: 0,
+            bytes: 0,
+            directories: Vec::new(),
+            name_bytes: 0,
+            owner: None,
+            below: &[],
+            is_source: false,
+        }
+    }
+
+    fn unpack(mut self, file: impl Read) -> io::Result<UnpackLimits> {
+        let mut file = BufReader::with_capacity(64 * 1024, file);
+        let is_gzip = file.fill_buf()?.starts_with(&[0x1f, 0x8b]);
+        let reader: Box<dyn Read> = if is_gzip {
+            Box::new(MultiGzDecoder::new(file))
+        } else {
+            Box::new(file)
+        };
+        let budget = Rc::new(Cell::new(MAX_HEADER_BYTES));
+        let mut archive = Archive::new(Metered(reader, Rc::clone(&budget)));
+        for entry in archive.entries()? {
+            let mut entry = entry?;
+            let header_bytes = MAX_HEADER_BYTES - budget.replace(u64::MAX);
+            self.entry(&mut entry, header_bytes)?;
+            io::copy(&mut entry, &mut io::sink())?;
+            budget.set(MAX_HEADER_BYTES);
+        }
+        self.finish()
+    }
+
+    fn entry(&mut self, entry: &mut Entry<'_, impl Read>, header_bytes: u64) -> io::Result<()> {
         let kind = entry.header().entry_type();
         // A few bytes of it would become as many as it likes.
         if kind == EntryType::GNUSparse {
@@ -169,7 +200,8 @@ impl Unpacker<'_> {
             ));
         }
         self.count_entry()?;
-        self.count(entry.size())?;
+        let unusual = header_bytes.saturating_sub(USUAL_HEADER_BYTES);
+        self.count(entry.size().saturating_add(unusual))?;
         if matches!(kind, EntryType::XGlobalHeader | EntryType::XHeader) {
             return Ok(());
         }
@@ -202,11 +234,16 @@ impl Unpacker<'_> {
                         hide_below(&path)?;
                     }
                 }
+                self.name_bytes += relative.as_os_str().len();
+                if self.name_bytes > MAX_NAME_BYTES {
+                    let mib = MAX_NAME_BYTES >> 20;
+                    return refuse(format!("the names of its directories take over {mib} MiB"));
+                }
                 self.directories.push((relative.clone(), mode));
             }
             EntryType::Symlink => {
                 let target = target(entry, &shown)?;
-                if !target.is_absolute() && !is_layer {
+                if !target.is_absolute() && !is_layer && !self.is_source {
                     let parent = relative.parent().unwrap_or_else(|| Path::new(""));
                     if !stays_inside(parent, &target) {
                         return refuse(format!("the link {} leads out of it", shown.display()));
@@ -218,13 +255,19 @@ impl Unpacker<'_> {
             EntryType::Link => {
                 let target = target(entry, &shown)?;
                 let source = self.inside(&target)?;
-                if is_layer && fs::symlink_metadata(self.root.join(&source)).is_err() {
+                // The parents first: through a link among them, the layer could ask for the host's files.
+                let found = (self.check_parents(&source))
+                    .and_then(|()| fs::symlink_metadata(self.root.join(&source)));
+                if is_layer && found.is_err() {
                     return self.copy_from_below(&source, &path);
                 }
-                self.check_parents(&source)?;
                 let source = self.root.join(source);
-                if !fs::symlink_metadata(&source)?.is_file() {
-                    return refuse(format!("{} links to what is no file", shown.display()));
+                let Some(found) = found.ok().filter(Metadata::is_file) else {
+                    let shown = shown.display();
+                    return refuse(format!("{shown} links to what is no file within it"));
+                };
+                if self.is_source {
+                    self.count(found.len())?;
                 }
                 clear(&path)?;
                 fs::hard_link(source, &path)?;
@@ -236,17 +279,18 @@ impl Unpacker<'_> {
                     .create_new(true)
                     .mode(0o600)
                     .open(&path)?;
-                let copied = io::copy(entry, &mut file)?;
+                let copied = self.copy(entry, &mut file)?;
                 if copied != entry.size() {
                     return refuse(format!("it ends within {}", shown.display()));
                 }
                 file.set_permissions(Permissions::from_mode(mode))?;
                 let time = entry.header().mtime().unwrap_or(0);
-                if let Some(time) = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(time)) {
+                let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(time));
+                if let Some(time) = time.filter(|_| !self.is_source) {
                     let _ = file.set_modified(time);
                 }
             }
-            _ if is_layer => return Ok(()),
+            _ if is_layer || self.is_source => return Ok(()),
             _ => {
                 return refuse(format!(
                     "{} is neither file, directory nor link",
@@ -262,10 +306,24 @@ impl Unpacker<'_> {
         }
     }
 
+    /// Copies in pieces, because others may fill the disk meanwhile.
+    fn copy(&self, from: &mut impl Read, to: &mut File) -> io::Result<u64> {
+        const PIECE: u64 = 8 << 20;
+        let mut copied = 0;
+        loop {
+            let count = io::copy(&mut from.take(PIECE), to)?;
+            copied += count;
+            if count < PIECE {
+                return Ok(copied);
+            }
+            check_room(self.root, 0)?;
+        }
+    }
+
     fn count_entry(&mut self) -> io::Result<()> {
         self.entries += 1;
         match self.limits.entries {
-            limit if self.entries > limit => refuse(format!("it has more than {limit} entries")),
+            limit if self.entries > limit => refuse(OverLimit::Entries(limit)),
             _ => Ok(()),
         }
     }
@@ -273,7 +331,7 @@ impl Unpacker<'_> {
     fn count(&mut self, bytes: u64) -> io::Result<()> {
         self.bytes = self.bytes.saturating_add(bytes);
         match self.limits.bytes {
-            limit if self.bytes > limit => refuse(format!("it unpacks to more than {limit} bytes")),
+            limit if self.bytes > limit => refuse(OverLimit::Bytes(limit)),
             _ => check_room(self.root, bytes),
         }
     }
@@ -308,7 +366,8 @@ impl Unpacker<'_> {
             }
         }
         if inside.components().count() > self.limits.depth {
-            return refuse(format!("{} is too deep", path.display()));
+            let depth = self.limits.depth;
+            return refuse(format!("a name in it has more than {depth} directories"));
         }
         Ok(inside)
     }
@@ -362,7 +421,7 @@ impl Unpacker<'_> {
         self.count(meta.len())?;
         clear(path)?;
         let mut copy = OpenOptions::new().write(true).create_new(true).open(path)?;
-        io::copy(&mut file, &mut copy)?;
+        self.copy(&mut file, &mut copy)?;
         lchown(path, Some(meta.uid()), Some(meta.gid()))?;
         copy.set_permissions(meta.permissions())
     }
@@ -463,11 +522,15 @@ fn clear(path: &Path) -> io::Result<()> {
 
 /// The most bytes that are read before an entry.
 const MAX_HEADER_BYTES: u64 = 1 << 20;
+/// What is read before an entry beyond this counts as its content.
+const USUAL_HEADER_BYTES: u64 = 4096;
+/// The most bytes in the names of an archive's directories, which are kept in memory.
+const MAX_NAME_BYTES: usize = 32 << 20;
 /// The name prefix of whiteouts in a layer.
 const WHITEOUT: &[u8] = b".wh.";
 /// The rest of the name of a whiteout that hides a whole directory.
 const OPAQUE: &[u8] = b".wh..opq";
 
-fn refuse<T>(why: String) -> io::Result<T> {
+fn refuse<T>(why: impl Into<BoxError>) -> io::Result<T> {
     Err(io::Error::new(io::ErrorKind::InvalidData, why))
 }

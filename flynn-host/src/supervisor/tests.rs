@@ -477,6 +477,24 @@ fn a_slow_fetch_holds_up_neither_other_apps_nor_the_platform() {
 }
 
 #[test]
+fn an_app_whose_image_takes_long_to_unpack_does_not_hold_up_another() {
+    let of = |name: &str| {
+        let spec = JobSpec {
+            namespace: flynn_sched::Namespace::parse(&name[..1]).unwrap(),
+            ..JobSpec::default()
+        };
+        job(name, spec)
+    };
+    let mut f = Fixture::new();
+    let mut jobs = ["a1", "a2", "a3", "a4", "a5"].map(of).to_vec();
+    f.at(0, Event::Assigned(jobs.clone()));
+    jobs.extend(["b1", "b2"].map(of));
+    let commands = f.at(1, Event::Assigned(jobs.clone()));
+    let first_of_b = Command::Prepare(Arc::clone(&jobs[5]), 1);
+    assert_eq!(actions(commands), [first_of_b]);
+}
+
+#[test]
 fn a_job_that_waits_for_a_client_starts_when_one_has_attached() {
     let mut f = Fixture::new();
     let spec = JobSpec {

@@ -424,3 +424,44 @@ async fn a_client_gives_up_on_a_server_that_freezes_within_a_blob() {
     );
     read_from_a_server_that_freezes_after(&answer).await;
 }
+
+#[tokio::test]
+async fn blobs_leave_the_end_of_the_disk_to_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(_disk) = crate::fixture::SmallDisk::mount(dir.path(), "20m") else {
+        return;
+    };
+    let store = FsBlobStore::open(dir.path()).await.unwrap();
+    for number in 0.. {
+        let name = BlobName::parse(format!("layer{number}")).unwrap();
+        let body = body_of(vec![0; 64 << 10]);
+        if store.put(&name, body, PutOptions::new()).await.is_err() {
+            break;
+        }
+    }
+    fs::write(dir.path().join("store"), vec![0; 128 << 10]).unwrap();
+}
+
+#[tokio::test]
+async fn a_full_copy_learns_of_deletions_behind_blobs_that_it_has_no_room_for() {
+    let [small, large] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let Some(_disk) = crate::fixture::SmallDisk::mount(small.path(), "4m") else {
+        return;
+    };
+    let copy = FsBlobStore::open(small.path()).await.unwrap();
+    let store = FsBlobStore::open(large.path()).await.unwrap();
+    let put = async |name: &str| {
+        let name = BlobName::parse(name).unwrap();
+        let body = body_of(vec![0; 3 << 20]);
+        store.put(&name, body, PutOptions::new()).await.unwrap();
+        name
+    };
+    let old = put("old").await;
+    copy_newer(&store, &copy).await.unwrap();
+    store.delete(&old, DeleteOptions::default()).await.unwrap();
+    for number in 0..8 {
+        put(&format!("new{number}")).await;
+    }
+    copy_newer(&store, &copy).await.unwrap_err();
+    copy.head(&old).await.unwrap_err();
+}

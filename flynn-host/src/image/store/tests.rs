@@ -250,6 +250,58 @@ async fn a_name_that_is_too_long_and_directories_without_end_are_refused() {
     );
 }
 
+/// `count` entries of one directory, whose name is `name`.
+fn directories(name: &str, count: usize) -> Vec<u8> {
+    let mut builder = Builder::new(Vec::new());
+    for _ in 0..count {
+        let mut header = Header::new_gnu();
+        header.set_entry_type(EntryType::Directory);
+        header.set_size(0);
+        builder.append_data(&mut header, name, io::empty()).unwrap();
+    }
+    builder.into_inner().unwrap()
+}
+
+#[test]
+fn the_names_of_directories_do_not_fill_the_memory() {
+    let name = format!("{}/", "a".repeat(250)).repeat(15);
+    let many = directories(&name, 10_000);
+    let error = unpack(&*many, &fixture().root, UnpackLimits::default()).unwrap_err();
+    assert!(error.to_string().contains("names"), "{error}");
+}
+
+#[test]
+fn large_headers_count_as_content() {
+    let mut builder = Builder::new(Vec::new());
+    let comment = [("comment", &*vec![b'a'; 100_000])];
+    builder.append_pax_extensions(comment).unwrap();
+    let padded = [&builder.get_ref()[..], &directories("a", 1)].concat();
+    let limits = UnpackLimits {
+        bytes: 50_000,
+        ..UnpackLimits::default()
+    };
+    let error = unpack(&*padded, &fixture().root, limits).unwrap_err();
+    assert!(error.to_string().contains("50000 bytes"), "{error}");
+}
+
+#[test]
+fn a_layer_does_not_learn_which_files_the_host_has() {
+    if !rustix::process::geteuid().is_root() {
+        return; // nobody else may give files to the users of images
+    }
+    let f = fixture();
+    let below = f.dir.path().join("below");
+    fs::create_dir_all(below.join("host/etc")).unwrap();
+    fs::write(below.join("host/etc/passwd"), "its own").unwrap();
+    let layer = archive(&[
+        ("host", EntryType::Symlink, "/"),
+        ("x", EntryType::Link, "host/etc/passwd"),
+    ]);
+    let limits = UnpackLimits::default();
+    unpack_over(&*layer, &f.root, limits, Owner::Image, &[below]).unwrap();
+    assert_eq!(fs::read_to_string(f.root.join("x")).unwrap(), "its own");
+}
+
 #[tokio::test]
 async fn all_layers_of_an_image_share_one_limit() {
     if !rustix::process::geteuid().is_root() {

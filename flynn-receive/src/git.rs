@@ -373,6 +373,8 @@ impl Repository {
             ("receive.shallowUpdate", "true".to_owned()),
             ("receive.advertisePushOptions", "false".to_owned()),
             ("gc.autoDetach", "false".to_owned()),
+            // Each thread has a cache of 96 MiB, and git's memory is limited.
+            ("pack.threads", "2".to_owned()),
         ] {
             command.arg("-c").arg(format!("{name}={value}"));
         }
@@ -476,6 +478,7 @@ impl Repository {
         if let Some(user) = self.user {
             command.uid(user).gid(user);
         }
+        user::limit(&mut command, self.user.is_some());
         command
     }
 }
@@ -538,6 +541,40 @@ mod tests {
         let mut reader = tokio::net::unix::pipe::Receiver::from_owned_fd(reader.into()).unwrap();
         let closed = tokio::time::timeout(time * 20, reader.read_u8()).await;
         assert!(closed.is_ok(), "the helper still runs");
+    }
+
+    /// A delta of 600 bytes copies its base of 8 MiB 300 times.
+    #[tokio::test]
+    async fn a_small_pack_does_not_make_git_use_gigabytes() {
+        let zlib = |bytes: &[u8]| {
+            let mut packed = Vec::new();
+            let mut encoder = flate2::read::ZlibEncoder::new(bytes, flate2::Compression::best());
+            encoder.read_to_end(&mut packed).unwrap();
+            packed
+        };
+        let base = [&[0xb0, 0x80, 0x80, 0x20][..], &zlib(&vec![0; 8 << 20])].concat();
+        let sizes = [0x80, 0x80, 0x80, 0x04, 0x80, 0x80, 0x80, 0xb0, 0x09];
+        let delta = [&sizes[..], &[0xc0, 0x80].repeat(300)].concat();
+        let [high, low] =
+            [base.len() / 128 - 1, base.len() % 128].map(|it| u8::try_from(it).unwrap());
+        let delta = [&[0xe1, 0x26, 0x80 | high, low][..], &zlib(&delta)].concat();
+
+        let dir = tempfile::tempdir().unwrap();
+        let repositories = Repositories::open(dir.path(), "/usr/bin:/bin", MAX_PUSH_BYTES);
+        let repository = repositories.await.unwrap().of_app("a").await.unwrap();
+        let pack = dir.path().join("pack");
+        fs::write(
+            &pack,
+            [&b"PACK\0\0\0\x02\0\0\0\x02"[..], &base, &delta].concat(),
+        )
+        .unwrap();
+        let seal = "sha1sum <$0 | cut -c-40 | tr a-f A-F | basenc --base16 -d >>$0";
+        let sealed = Command::new("sh").args(["-c", seal]).arg(&pack).status();
+        assert!(sealed.await.unwrap().success());
+        let mut git = repository.git(["index-pack", "--stdin"]);
+        git.stdin(fs::File::open(pack).unwrap());
+        let error = output(git).await.unwrap_err().to_string();
+        assert!(error.contains("Out of memory"), "{error}");
     }
 
     #[test]

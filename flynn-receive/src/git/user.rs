@@ -9,7 +9,8 @@ use std::{
     path::Path,
 };
 
-use rustix::process::geteuid;
+use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
+use tokio::process::Command;
 use uuid::Uuid;
 
 /// Makes the directory `dir` private, and returns the user who owns it. One that has no such user, as after a copy by hand, is emptied and
@@ -38,6 +39,26 @@ pub(super) fn own(dir: &Path) -> io::Result<Option<u32>> {
     Ok(Some(fs::metadata(dir)?.uid()))
 }
 
+/// Bounds the memory of each of git's processes, and their number if git has a user of its own. A small pack can unfold to any size.
+pub(super) fn limit(command: &mut Command, has_user: bool) {
+    let lower = |resource, most: u64| {
+        let most = Some(getrlimit(resource).current.map_or(most, |it| it.min(most)));
+        let (current, maximum) = (most, most);
+        setrlimit(resource, Rlimit { current, maximum })
+    };
+    let in_child = move || {
+        if has_user {
+            lower(Resource::Nproc, MAX_PROCESSES)?;
+        }
+        Ok(lower(Resource::Data, MAX_MEMORY_BYTES)?)
+    };
+    #[expect(unsafe_code, reason = "the limits must hold before git reads a byte")]
+    // SAFETY: the closure only makes system calls; nothing is allocated or locked.
+    unsafe {
+        command.pre_exec(in_child);
+    }
+}
+
 /// Makes `dir` if it is absent, and sets its mode whatever the umask is.
 pub(crate) fn make_dir(dir: &Path, mode: u32) -> io::Result<()> {
     fs::create_dir_all(dir)?;
@@ -50,3 +71,7 @@ pub(crate) const PRIVATE: u32 = 0o700;
 pub(super) const PASSABLE: u32 = 0o711;
 /// Above the uids that a host gives to jobs.
 const FIRST_USER: u32 = 0x3000_0000;
+/// Twice the largest push.
+const MAX_MEMORY_BYTES: u64 = 2 << 30;
+/// Threads count, too.
+const MAX_PROCESSES: u64 = 512;

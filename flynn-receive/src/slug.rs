@@ -7,13 +7,13 @@ mod gzip;
 mod ignore;
 
 use std::{
-    cell::Cell,
     fs,
     io::{self, BufWriter, Read, Write},
     os::unix::fs::PermissionsExt,
-    path::{Component, Path, PathBuf},
+    path::{Path, PathBuf},
 };
 
+use flynn_host::image::{self, UnpackLimits, unpack_source};
 use futures::StreamExt as _;
 use tar::{EntryType, Header};
 use tokio::io::AsyncWriteExt as _;
@@ -160,99 +160,27 @@ fn children(root: &Path, dir: &Path) -> io::Result<Vec<(PathBuf, fs::FileType)>>
 ///
 /// # Errors
 ///
-/// [`Error::Invalid`] when `from` is not an archive or one of its names leaves `dir`; [`Error::TooLarge`] over a bound;
-/// [`Error::Storage`].
+/// [`Error::Invalid`] when `from` is not an archive, has too many entries, or one of its names leaves `dir`;
+/// [`Error::TooLarge`] when it has too many bytes; [`Error::Storage`].
 pub fn unpack(from: impl Read, dir: &Path, limits: Limits) -> Result<()> {
-    let mut from = io::BufReader::new(from);
-    let is_gzipped = io::BufRead::fill_buf(&mut from)
-        .map_err(Error::storage("read an archive"))?
-        .starts_with(&[0x1f, 0x8b]);
-    if is_gzipped {
-        unpack_tar(flate2::bufread::MultiGzDecoder::new(from), dir, limits)
-    } else {
-        unpack_tar(from, dir, limits)
-    }
-}
-
-fn unpack_tar(from: impl Read, dir: &Path, limits: Limits) -> Result<()> {
-    let bad = |e: io::Error| Error::invalid("archive", e.to_string());
     fs::create_dir_all(dir).map_err(Error::storage(format!("create {}", dir.display())))?;
-    // The tar crate reads long names and extended headers into memory, whatever size they claim.
-    let budget = Cell::new(MAX_HEADER_BYTES);
-    let mut archive = tar::Archive::new(Budgeted {
-        inner: from,
-        budget: &budget,
-    });
-    archive.set_preserve_mtime(false);
-    archive.set_overwrite(true);
-    let (mut bytes, mut count) = (0_u64, 0_u64);
-    for entry in archive.entries().map_err(bad)? {
-        let mut entry = entry.map_err(bad)?;
-        let stored = entry.header().entry_size().map_err(bad)?.min(entry.size());
-        budget.set(stored.saturating_add(MAX_HEADER_BYTES));
-        let kind = entry.header().entry_type();
-        if kind.is_pax_global_extensions() {
-            continue;
-        }
-        let path = entry.path().map_err(bad)?.into_owned();
-        count += 1;
-        bytes = bytes.saturating_add(entry.size());
-        if count > limits.entries {
-            return Err(Error::TooLarge {
-                what: format!("the archive's {count} entries"),
-                limit: limits.entries,
-            });
-        }
-        if bytes > limits.bytes {
-            return Err(Error::TooLarge {
+    let limits = UnpackLimits {
+        entries: limits.entries,
+        bytes: limits.bytes,
+        depth: MAX_DEPTH,
+    };
+    unpack_source(from, dir, limits).map_err(|error| {
+        match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            Some(&image::OverLimit::Bytes(limit)) => Error::TooLarge {
                 what: "the unpacked archive".to_owned(),
-                limit: limits.bytes,
-            });
+                limit,
+            },
+            _ if error.raw_os_error().is_some() || error.kind() == io::ErrorKind::StorageFull => {
+                Error::storage("unpack an archive")(error)
+            }
+            _ => Error::invalid("archive", error.to_string()),
         }
-        let outside = || {
-            let entry = format!("archive entry {}", path.display());
-            Error::invalid(entry, "its name leaves the directory")
-        };
-        if !stays_inside(&path) {
-            return Err(outside());
-        }
-        if path.components().count() > MAX_DEPTH {
-            let why = format!("a name has more than {MAX_DEPTH} directories");
-            return Err(Error::invalid("archive", why));
-        }
-        if !(kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
-            continue;
-        }
-        // `unpack_in` refuses to follow a link out of `dir`, for a file's parents and a hard link's target.
-        let unpacked = entry
-            .unpack_in(dir)
-            .map_err(Error::storage(format!("unpack {}", path.display())))?;
-        if !unpacked {
-            return Err(outside());
-        }
-    }
-    Ok(())
-}
-
-/// A reader that fails when its budget of bytes is used up.
-struct Budgeted<'a, R> {
-    inner: R,
-    budget: &'a Cell<u64>,
-}
-
-impl<R: Read> Read for Budgeted<'_, R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.inner.read(buffer)?;
-        let left = self.budget.get().checked_sub(read as u64);
-        let left = left.ok_or_else(|| io::Error::other("the header of an entry is too large"))?;
-        self.budget.set(left);
-        Ok(read)
-    }
-}
-
-fn stays_inside(path: &Path) -> bool {
-    path.components()
-        .all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+    })
 }
 
 /// Stores the archive `file` as the blob `name`.
@@ -335,9 +263,6 @@ impl<W: Write> Write for Counted<W> {
 #[derive(Debug, thiserror::Error)]
 #[error("the archive is over its limit")]
 struct OverLimit;
-
-/// The most bytes between the contents of two entries.
-const MAX_HEADER_BYTES: u64 = 1 << 20;
 
 /// The most parts of a name in an archive. The time to unpack an entry grows with the cube of that number.
 const MAX_DEPTH: usize = 100;

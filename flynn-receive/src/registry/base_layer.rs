@@ -53,7 +53,9 @@ pub(super) fn copy_for(own: &Path, below: &Path) -> io::Result<()> {
         fs::copy(current_exe()?, &server)?;
         copy_libraries(&server, &[below])?;
     }
-    for_each_file(&app, &mut |file| copy_libraries(file, &[below, own]))
+    let mut libraries = BTreeSet::new();
+    for_each_file(&app, &mut |file| add_libraries(file, &mut libraries))?;
+    copy_named(&libraries, &[below, own])
 }
 
 /// Visits all regular files below a directory. A list of their paths might not fit into memory.
@@ -137,9 +139,27 @@ fn copy(path: &Path, layers: &[&Path]) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies the libraries that a program or library names, also those that it only opens when it runs. The names are read
-/// and nothing is run: the program may be anybody's.
+/// Copies the libraries that a program or library names.
 fn copy_libraries(program: &Path, layers: &[&Path]) -> io::Result<()> {
+    let mut libraries = BTreeSet::new();
+    add_libraries(program, &mut libraries)?;
+    copy_named(&libraries, layers)
+}
+
+fn copy_named(libraries: &BTreeSet<Vec<u8>>, layers: &[&Path]) -> io::Result<()> {
+    let multiarch = format!("/usr/lib/{ARCH}-linux-gnu");
+    for name in libraries {
+        for dir in [&*multiarch, "/usr/lib", "/usr/lib64"] {
+            copy(&Path::new(dir).join(OsStr::from_bytes(name)), layers)?;
+        }
+    }
+    Ok(())
+}
+
+/// Adds the names of the libraries that a program needs, also of those that it only opens when it runs. The names are read
+/// and nothing is run: the program may be anybody's.
+fn add_libraries(program: &Path, libraries: &mut BTreeSet<Vec<u8>>) -> io::Result<()> {
+    const MAX_LIBRARIES: usize = 10_000;
     let (mut file, mut text) = (BufReader::new(File::open(program)?), Vec::new());
     if !file.fill_buf()?.starts_with(b"\x7fELF") {
         return Ok(());
@@ -159,15 +179,9 @@ fn copy_libraries(program: &Path, layers: &[&Path]) -> io::Result<()> {
         let is_library = (text.starts_with(b"lib") || text.starts_with(b"ld-"))
             && text.windows(3).any(|it| it == b".so")
             && !text.contains(&b'/');
-        if !is_library {
-            continue;
-        }
-        for dir in [
-            &*format!("/usr/lib/{ARCH}-linux-gnu"),
-            "/usr/lib",
-            "/usr/lib64",
-        ] {
-            copy(&Path::new(dir).join(OsStr::from_bytes(&text)), layers)?;
+        if is_library && libraries.insert(text.clone()) && libraries.len() > MAX_LIBRARIES {
+            let why = format!("the app's programs name more than {MAX_LIBRARIES} libraries");
+            return Err(io::Error::other(why));
         }
     }
 }
@@ -231,6 +245,19 @@ mod tests {
     use std::io::Write as _;
 
     use super::*;
+
+    #[test]
+    fn a_slug_that_names_libraries_without_end_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let [own, below] = ["own", "below"].map(|name| dir.path().join(name));
+        fs::create_dir_all(own.join("app")).unwrap();
+        let mut file = io::BufWriter::new(File::create(own.join("app/program")).unwrap());
+        file.write_all(b"\x7fELF\0").unwrap();
+        (0..20_000).for_each(|number| write!(file, "lib{number}.so\0").unwrap());
+        drop(file);
+        let error = copy_for(&own, &below).unwrap_err();
+        assert!(error.to_string().contains("libraries"), "{error}");
+    }
 
     #[test]
     fn a_large_program_is_not_held_in_memory() {

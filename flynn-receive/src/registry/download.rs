@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, path::PathBuf, process::Stdio};
 
 use bytes::Bytes;
 use flynn_controller::model::App;
+use flynn_host::host::check_room;
 use http::StatusCode;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
@@ -57,7 +58,10 @@ impl Registry {
             }
             console.line(format!("-----> Copying blob {digest}")).await;
             let path = format!("blobs/{SHA256}{digest}");
-            remote.get(&path, MAX_BLOB_BYTES).await?;
+            // curl may write no more than was announced.
+            let size = manifest.size_of(digest).min(MAX_BLOB_BYTES);
+            check_room(scratch.path(), size).map_err(Error::storage("download the image"))?;
+            remote.get(&path, size.max(MAX_BYTES)).await?;
             let body = body_of_file(&remote.body).await?;
             self.store(app, digest, body, PutOptions::new()).await?;
         }

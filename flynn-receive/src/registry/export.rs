@@ -5,11 +5,13 @@
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use bytes::Bytes;
 use flynn_controller::model::{App, Artifact, Release};
 use serde_json::{Value, json};
+use tokio::sync::OwnedMutexGuard;
 
 use super::{Apps, Registry, SHA256, base_layer, manifest::own_architecture, part, parts_of};
 use crate::{
@@ -50,38 +52,47 @@ impl Registry {
         let command = command(&release);
         let made = format!("{slug} {command:?}");
         let made = BlobName::parse(format!("{SLUGS}/{}.image", Digest::of(made.as_bytes())))?;
-        // One at a time: it takes as much of the disk as the slug does.
-        let _turn = self.exporting.lock().await;
-        if let Ok(known) = self.blobs.get(&made).await {
-            let known = known.bytes(64).await?;
-            let known = Digest::parse(&String::from_utf8_lossy(&known))?;
-            if self.is_whole(known).await? {
-                return Ok(known);
-            }
+        if let Some(known) = self.exported(&made).await? {
+            return Ok(known);
         }
-        let image = self.make(&slug, &command).await?;
+        // One at a time: it takes as much of the disk as the slug does.
+        let turn = Arc::new(Arc::clone(&self.exporting).lock_owned().await);
+        if let Some(known) = self.exported(&made).await? {
+            return Ok(known);
+        }
+        let image = self.make(&slug, &command, Arc::clone(&turn)).await?;
         self.put(&made, image.to_string().into()).await?;
         Ok(image)
     }
 
-    /// Is all of an image still here?
-    async fn is_whole(&self, image: Digest) -> Result<bool> {
+    /// The image that the blob `made` names, if all of it is still here.
+    async fn exported(&self, made: &BlobName) -> Result<Option<Digest>> {
+        let Ok(image) = self.blobs.get(made).await else {
+            return Ok(None);
+        };
+        let image = Digest::parse(&String::from_utf8_lossy(&image.bytes(64).await?))?;
         for digest in parts_of(&*self.blobs, [image]).await? {
             match self.blobs.head(&part(digest)?).await {
-                Err(blob::Error::NotFound { .. }) => return Ok(false),
+                Err(blob::Error::NotFound { .. }) => return Ok(None),
                 found => found.map(drop)?,
             }
         }
-        Ok(true)
+        Ok(Some(image))
     }
 
     /// Makes the image of a slug whose process runs `command`.
-    async fn make(&self, slug: &BlobName, command: &[String]) -> Result<Digest> {
+    async fn make(
+        &self,
+        slug: &BlobName,
+        command: &[String],
+        turn: Arc<OwnedMutexGuard<()>>,
+    ) -> Result<Digest> {
         let scratch = temporary_dir("export")?;
         let dir = scratch.path().to_owned();
         download(self.blobs.get(slug).await?, &dir.join("slug.tgz")).await?;
-        // The thread owns the directory, because the client may leave while it works.
+        // The thread owns the directory and the turn, because the client may leave while it works.
         let (_scratch, layers) = blocking(move || {
+            let _turn = turn;
             let [below, own] = ["system", "own"].map(|name| dir.join(name));
             let slug = File::open(dir.join("slug.tgz")).map_err(Error::storage("read the slug"))?;
             unpack(slug, &own.join("app"), Limits::default())?;

@@ -29,6 +29,8 @@ struct Part {
     #[serde(default)]
     media_type: String,
     digest: String,
+    #[serde(default)]
+    size: u64,
     platform: Option<Platform>,
 }
 
@@ -77,6 +79,13 @@ impl Manifest {
         let parts = self.config.iter().chain(&self.layers);
         let parts = parts.chain(&self.manifests);
         parts.map(|part| parse(&part.digest)).collect()
+    }
+
+    /// The size that it announces for its configuration or one of its layers.
+    pub(super) fn size_of(&self, digest: Digest) -> u64 {
+        let mut parts = self.config.iter().chain(&self.layers);
+        let part = parts.find(|part| parse(&part.digest).is_ok_and(|it| it == digest));
+        part.map_or(0, |part| part.size)
     }
 
     /// The configuration of the image; `None` if this is an index.

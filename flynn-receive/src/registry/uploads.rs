@@ -3,6 +3,7 @@
 use std::{io, path::PathBuf};
 
 use axum::extract::Request;
+use flynn_host::host::check_room;
 use futures::StreamExt as _;
 use http::header;
 use tempfile::TempPath;
@@ -31,6 +32,7 @@ impl Uploads {
             .await
             .map_err(failed())?;
         remove_leftovers(&self.dir).await?;
+        check_room(&self.dir, 0).map_err(failed())?;
         let name = Uuid::new_v4().to_string();
         tokio::fs::write(self.dir.join(&name), "")
             .await
@@ -65,6 +67,7 @@ impl Uploads {
                     limit: MAX_BLOB_BYTES,
                 });
             }
+            check_room(&self.dir, part.len() as u64).map_err(failed())?;
             file.write_all(&part).await.map_err(failed())?;
         }
         file.flush().await.map_err(failed())?;

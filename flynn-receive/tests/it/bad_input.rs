@@ -141,6 +141,58 @@ fn an_archive_with_an_endless_name_is_refused_before_the_name_is_read() {
     assert!(name.limit() > 60 << 20, "{} bytes are left", name.limit());
 }
 
+/// Its size is a claim, which must not buy room for a long name behind it.
+#[test]
+fn an_archive_with_a_sparse_file_is_refused() {
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(tar::EntryType::GNUSparse);
+    header.set_size(0);
+    let gnu = header.as_gnu_mut().unwrap();
+    gnu.set_real_size(1 << 30);
+    gnu.sparse[0].set_offset(1 << 30);
+    gnu.sparse[0].set_length(0);
+    let mut archive = tar::Builder::new(Vec::new());
+    archive.append_data(&mut header, "a", io::empty()).unwrap();
+    let (archive, dir) = (archive.into_inner().unwrap(), tempfile::tempdir().unwrap());
+    let error = unpack(&archive[..], dir.path(), Limits::default()).unwrap_err();
+    assert!(error.to_string().contains("without `--sparse`"), "{error}");
+}
+
+#[test]
+fn an_archive_makes_no_more_than_its_limits_allow() {
+    use tar::EntryType::{Link, Regular, Symlink, XGlobalHeader, XHeader};
+    let limits = Limits {
+        bytes: 10_000,
+        entries: 5,
+    };
+    let large = "a".repeat(6000);
+    let comment = format!("20015 comment={}\n", "a".repeat(20_000));
+    for (entries, why) in [
+        (&[(Regular, "a/b/c/d/e/f", "")][..], "entries"),
+        (&[(XGlobalHeader, "a", ""); 6], "entries"),
+        (&[(Regular, "a", &large), (Link, "b", "a")], "unpacked"),
+        (&[(XHeader, "a", &comment), (Regular, "a", "")], "unpacked"),
+        (&[(Symlink, "a", "."), (Regular, "a/b", "")], "no directory"),
+    ] {
+        let mut archive = tar::Builder::new(Vec::new());
+        for (kind, name, text) in entries {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(*kind);
+            let is_link = matches!(kind, Link | Symlink);
+            header.set_size(if is_link { 0 } else { text.len() as u64 });
+            match is_link {
+                true => archive.append_link(&mut header, name, text),
+                false => archive.append_data(&mut header, name, text.as_bytes()),
+            }
+            .unwrap();
+        }
+        let (archive, dir) = (archive.into_inner().unwrap(), tempfile::tempdir().unwrap());
+        let unpacked = unpack(&archive[..], dir.path(), limits);
+        let error = unpacked.expect_err(why).to_string();
+        assert!(error.contains(why), "{error}");
+    }
+}
+
 /// The receiver packs the pushed source on a thread with the usual stack.
 #[test]
 fn two_thousand_nested_directories_are_packed() {

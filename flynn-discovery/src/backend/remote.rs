@@ -117,7 +117,9 @@ impl Store {
     }
 
     /// Takes the commits for one request, and drops those whose callers have gone.
-    fn next_batch(&self) -> Option<Vec<Waiting>> {
+    async fn gather(&self) -> Option<Vec<Waiting>> {
+        // The callers that one answer has woken commit again. Without this, the first of them would travel alone.
+        tokio::task::yield_now().await;
         let mut waiting = self.waiting.lock();
         waiting.retain(|(_, answer)| !answer.is_closed());
         let mut bytes = 0;
@@ -236,7 +238,7 @@ impl Backend for RemoteBackend {
                 // In a task of its own: this call may be dropped, and the request carries other callers' commits, too.
                 tokio::spawn(async move {
                     // Until the queue is empty: the first batch may be full before this caller's commit is in it.
-                    while let Some(batch) = store.next_batch() {
+                    while let Some(batch) = store.gather().await {
                         store.send(batch).await;
                     }
                     drop(permit);

@@ -15,7 +15,7 @@ use flynn_sched::{
 pub use self::spec::{
     META_APP, META_APP_NAME, META_RELEASE, META_TRIAL, META_TYPE, one_off_spec, process_spec,
 };
-pub(crate) use self::spec::{launched, mounted, services, web_service};
+pub(crate) use self::spec::{launched, mounted, reserve_little, services, web_service};
 use crate::{
     Result,
     deploy::{DeployStrategy, Wait},
@@ -207,11 +207,7 @@ fn deployment_groups(catalog: &Catalog, record: &DeploymentRecord) -> Option<Vec
         let mut spec = (*group.spec).clone();
         if name == ProcessType::RELEASE {
             spec.restart = RestartPolicy::Never;
-            // No share and no quota counts it, so it reserves no more than a job does by default.
-            let usual = process_spec(app, release, &[], name, &ProcessType::default()).request;
-            spec.request.cpu_millis = spec.request.cpu_millis.min(usual.cpu_millis);
-            spec.request.memory_bytes = spec.request.memory_bytes.min(usual.memory_bytes);
-            spec.request.disk_bytes = usual.disk_bytes;
+            reserve_little(&mut spec);
             group.kind = GroupKind::Batch {
                 count: 1,
                 retries: 0,

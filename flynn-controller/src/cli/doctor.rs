@@ -355,6 +355,12 @@ async fn diagnose(cluster: &Cluster, error: &ClientError) -> Problem {
             );
             Problem::new(cause).try_command(format!("flynn cluster add --force {name} DOMAIN KEY"))
         }
+        ClientError::Timeout { .. } => {
+            let cause = format!(
+                "The controller at {url} does not answer in time. If most servers are down, the store has no majority: see docs/recovery.md. This, typed on a server, shows whether that is so:"
+            );
+            Problem::new(cause).try_command("flynn-host list")
+        }
         other => Problem::new(format!("{other}. {look}")).try_command("flynn-host ps"),
     }
 }

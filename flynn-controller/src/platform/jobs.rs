@@ -18,7 +18,9 @@ use crate::{
         App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Place, Release, Role,
         TeamUsage, Time, new_id,
     },
-    reconcile::{META_APP, RUN_OWNER, launched, one_off_spec, priority, volumes_of},
+    reconcile::{
+        META_APP, RUN_OWNER, launched, one_off_spec, priority, reserve_little, volumes_of,
+    },
     streams::{AttachOptions, ByteStream},
 };
 
@@ -299,6 +301,10 @@ impl Platform {
         if job.makes_containers {
             self.require_for("makes_containers", Role::Operator, &Place::CLUSTER)?;
         }
+        if job.partition == "background" {
+            let what = "a job in the background, which has its host's network";
+            self.require_for(what, Role::Operator, &Place::CLUSTER)?;
+        }
         self.check_sealed(app, vec![&job.env]).await?;
         let release = if job.release.is_empty() {
             self.current_release(&app.id).await?.unwrap_or_default()
@@ -333,7 +339,9 @@ impl Platform {
         let ids: Vec<_> = artifacts.iter().map(|it| it.id.clone()).collect();
         self.check_artifacts(app, &ids).await?;
         let mut spec = one_off_spec(app, &release, &artifacts, job, is_attached);
-        if !self.caller.is_receiver() {
+        if self.caller.is_receiver() {
+            reserve_little(&mut spec);
+        } else {
             // Builds do not count as jobs of a team's quota.
             spec.metadata.remove(NewJob::BUILD_META);
         }

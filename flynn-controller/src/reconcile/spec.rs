@@ -248,6 +248,16 @@ fn check(check: &HealthCheck) -> Check {
     }
 }
 
+/// Makes a job that no share and no quota counts reserve no more than a job does by default.
+pub(crate) fn reserve_little(spec: &mut JobSpec) {
+    let mut usual = JobSpec::default();
+    set_resources(&mut usual, &ProcessResources::default());
+    let (request, usual) = (&mut spec.request, usual.request);
+    request.cpu_millis = request.cpu_millis.min(usual.cpu_millis);
+    request.memory_bytes = request.memory_bytes.min(usual.memory_bytes);
+    request.disk_bytes = usual.disk_bytes;
+}
+
 fn set_resources(spec: &mut JobSpec, resources: &ProcessResources) {
     let mut filled = resources.clone();
     filled.fill_defaults();

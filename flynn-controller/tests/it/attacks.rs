@@ -8,7 +8,11 @@ use flynn_controller::{
 use flynn_discovery::backend::{Condition, Key};
 use flynn_sched::{Cluster as _, Transaction};
 use futures::{Stream, StreamExt as _};
-use tokio::{io::AsyncReadExt as _, time::timeout};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    net::TcpStream,
+    time::timeout,
+};
 
 use crate::{
     platform::operators,
@@ -159,6 +163,32 @@ async fn an_invitation_works_once_and_not_after_its_maker_has_gone() {
     assert_eq!(scene.send(KEY, namesake).await.0, 200);
     let back = accept("back-door", invited["secret"].as_str().unwrap());
     assert_eq!(scene.send("", &back).await.0, 403);
+}
+
+#[tokio::test]
+async fn a_request_that_is_held_back_does_not_outlive_its_account() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let body = r#"{"name":"back-door","is_service":true,"grant":{"role":"admin","place":{"team":"crimson"}}}"#;
+    let head = format!(
+        "POST /accounts HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {}\r\nContent-Type: application/json\r\n\
+         Content-Length: {}\r\nExpect: 100-continue\r\n\r\n",
+        people.token("admin"),
+        body.len()
+    );
+    let addr = scene.url.trim_start_matches("http://");
+    let mut stream = BufReader::new(TcpStream::connect(addr).await.unwrap());
+    let mut status_after = async |text: &str| {
+        stream.write_all(text.as_bytes()).await.unwrap();
+        let mut line = String::new();
+        while line.trim().is_empty() {
+            assert_ne!(stream.read_line(&mut line).await.unwrap(), 0);
+        }
+        line.trim().to_owned()
+    };
+    assert_eq!(status_after(&head).await, "HTTP/1.1 100 Continue");
+    scene.client(KEY).delete_account("the-admin").await.unwrap();
+    assert_eq!(status_after(body).await, "HTTP/1.1 401 Unauthorized");
 }
 
 async fn ends(what: &str, stream: impl Stream) {

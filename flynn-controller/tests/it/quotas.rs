@@ -235,6 +235,22 @@ async fn builds_use_up_the_minutes_of_the_month_and_no_jobs() {
 }
 
 #[tokio::test]
+async fn a_build_reserves_little() {
+    let world = World::with_hosts(1).await;
+    of_red(&world.platform, "shop").await;
+    let mut resources = flynn_controller::model::ProcessResources::of_builds();
+    let (request, limit) = (Some(60_000), Some(60_000));
+    resources.cpu = Some(flynn_controller::model::Limits { request, limit });
+    let build = NewJob {
+        resources: Some(resources),
+        ..command("sleep")
+    };
+    let receiver = world.platform.for_caller(Caller::holder("receive"));
+    receiver.run("shop", &build).await.unwrap();
+    assert!(world.platform.hosts().await.unwrap()[0].free_cpu_millis > 60_000);
+}
+
+#[tokio::test]
 async fn a_deployment_hides_no_jobs_and_its_release_command_reserves_little() {
     let world = World::with_hosts(1).await;
     let (platform, _controller) = (&world.platform, world.controller());

@@ -138,7 +138,7 @@ pub(crate) async fn person(admin: &Client, name: &str, role: Role, place: Place)
 /// A team that has one of everything. No controller runs, so only requests change the store.
 pub(crate) struct Scene {
     pub(crate) world: World,
-    url: String,
+    pub(crate) url: String,
     /// What stands for each `{name}` in a request.
     pub(crate) names: BTreeMap<String, String>,
 }

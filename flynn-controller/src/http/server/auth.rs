@@ -54,10 +54,14 @@ pub(super) async fn authenticate(
     if matches!(path, "/ping" | "/openapi.json" | "/ca-cert" | "/login") {
         return next.run(request).await;
     }
-    let caller = match caller(&server, request.headers()).await {
-        Ok(Some(caller)) => caller,
-        Ok(None) => return StatusCode::UNAUTHORIZED.into_response(),
-        Err(error) => return error.into_response(),
+    let identify = async |headers: &HeaderMap| match caller(&server, headers).await {
+        Ok(Some(caller)) => Ok(caller),
+        Ok(None) => Err(StatusCode::UNAUTHORIZED.into_response()),
+        Err(error) => Err(error.into_response()),
+    };
+    let mut caller = match identify(request.headers()).await {
+        Ok(caller) => caller,
+        Err(refusal) => return refusal,
     };
     let open = caller.token().map(|_| server.open.add(caller.name()));
     if matches!(open, Some(None)) {
@@ -65,16 +69,21 @@ pub(super) async fn authenticate(
         let why = format!("{name} has {MAX_OPEN} requests open: end some, such as `flynn log -f`");
         return too_many(why).into_response();
     }
-    let mut platform = server.platform.for_caller(caller.clone());
     let is_change = !request.method().is_safe();
+    if is_change && !caller.has_api_key() {
+        request = match count_change(&server, caller.name(), request).await {
+            Ok(request) => request,
+            Err(failure) => return failure.into_response(),
+        };
+        // The caller may have held the body back until after the loss of its rights.
+        caller = match identify(request.headers()).await {
+            Ok(caller) => caller,
+            Err(refusal) => return refusal,
+        };
+    }
+    let mut platform = server.platform.for_caller(caller.clone());
     if is_change {
-        let action = format!("{} {path}", request.method());
-        if !caller.has_api_key() {
-            request = match count_change(&server, caller.name(), request).await {
-                Ok(request) => request,
-                Err(failure) => return failure.into_response(),
-            };
-        }
+        let action = format!("{} {}", request.method(), request.uri().path());
         let from = addresses(&request, server.dashboard.as_ref());
         platform = platform.audited(&action, caller.credential(), from);
     }

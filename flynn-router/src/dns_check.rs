@@ -60,8 +60,14 @@ fn problem(
         DnsTarget::Elsewhere(there) => format!("leads to {there}, not here"),
         DnsTarget::Nowhere => "leads nowhere yet".to_owned(),
     };
-    // Also offer the addresses: the apex of a zone cannot have a CNAME.
     let here = list(here);
+    let parent = address.as_str().split_once('.').map(|(_, parent)| parent);
+    if parent.is_some() && domain.wildcard() == parent {
+        return Some(format!(
+            "{domain} {state}: set a DNS record with the address {here}"
+        ));
+    }
+    // Also offer the addresses: the apex of a zone cannot have a CNAME.
     Some(format!(
         "{domain} {state}: set the DNS record \"{domain} CNAME {address}\", or one with the address {here}"
     ))
@@ -91,6 +97,10 @@ mod tests {
         );
         let elsewhere = format!("www.a.test leads to 192.0.2.9, not here: {set}");
         assert_eq!(say(&["192.0.2.9"]), Some(elsewhere));
+        // The name that it would point to may exist only through this wildcard.
+        let all = Domain::parse("*.test").unwrap();
+        let advice = problem(&all, &apps, &DnsTarget::Nowhere, &here).unwrap();
+        assert!(!advice.contains("CNAME"), "{advice}");
         // Without an address of our own there is nothing to compare with.
         assert_eq!(compare(&addrs(&[]), &addrs(&[])), DnsTarget::Here);
     }

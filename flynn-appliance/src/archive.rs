@@ -177,14 +177,19 @@ impl Archive {
         Ok(())
     }
 
-    /// The blobs that make up a backup, without a log of writes.
+    /// The blobs that make up a backup, with the log of writes since then, if there is one.
     pub(crate) async fn blobs_of(&self, good: &Good) -> Result<Vec<BlobName>> {
         let parts = self.list(&good.base.to_string()).await?;
-        let parts = parts.into_iter().map(|blob| blob.name);
-        Ok(parts.chain([self.name(&good.to_string())?]).collect())
+        let mut names: Vec<_> = parts.into_iter().map(|blob| blob.name).collect();
+        names.push(self.name(&good.to_string())?);
+        let Base { cluster, begun_ms } = &good.base;
+        let log = self.list(&format!("log/{cluster}/")).await?.into_iter();
+        let log = log.filter(|blob| blob.version.0 + MARGIN_MS >= *begun_ms);
+        names.extend(log.map(|blob| blob.name));
+        Ok(names)
     }
 
-    /// The blobs of the newest full copy that was restored on trial, and of earlier ones for the databases that it lacks.
+    /// The blobs of the newest full copy that was restored on trial, of the log since then, and of earlier copies for the databases that it lacks.
     /// None if there is no such copy.
     ///
     /// # Errors
@@ -343,6 +348,8 @@ fn key_of(secret: &Secret) -> RandomizedNonceKey {
 
 /// The size of one part of a base, which is held in memory.
 const PART: u64 = 16 << 20;
+/// The most that the clocks of hosts may differ.
+pub(crate) const MARGIN_MS: u64 = 3600 * 1000;
 /// Seven days.
 pub(crate) const KEPT_MS: u64 = 7 * 24 * 3600 * 1000;
 /// How much of a full copy waits in a pipe.

@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use super::client::Connection;
 use crate::{
     Archive, Error, Result,
-    archive::{Base, Good, KEPT_MS},
+    archive::{Good, KEPT_MS, MARGIN_MS},
 };
 
 /// A time by the clock of the primary.
@@ -40,12 +40,7 @@ impl Archive {
                 "the log of writes lacks a part: try again in a few minutes, when there is a new backup",
             ));
         }
-        let Base { cluster, begun_ms } = &good.base;
-        let mut names = self.blobs_of(&good).await?;
-        let log = self.list(&format!("log/{cluster}/")).await?.into_iter();
-        let log = log.filter(|blob| blob.version.0 + MARGIN_MS >= *begun_ms);
-        names.extend(log.map(|blob| blob.name));
-        Ok(names)
+        self.blobs_of(&good).await
     }
 
     /// The newest good backup, unless it is from before an upgrade of `server`: then it lacks all later writes.
@@ -153,14 +148,13 @@ fn needed_since(good: &[Good], now_ms: u64) -> Option<u64> {
 const CLUSTER: &str = "SELECT system_identifier FROM pg_control_system()";
 /// The table whose rows are looked for.
 pub(super) const TRIALS: &str = "backup_trials";
-/// The most that the clocks of hosts may differ.
-const MARGIN_MS: u64 = 3600 * 1000;
 const RETRY: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(120);
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::archive::Base;
 
     #[test]
     fn a_log_with_a_hole_is_not_whole() {

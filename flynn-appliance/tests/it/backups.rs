@@ -315,6 +315,9 @@ async fn a_log_that_lacks_a_file_is_not_backed_up_as_whole() {
     create(&addr, "shop").await;
     world.proven().await;
     let all = kept.server.back_up_now(&addr).await.unwrap();
+    // A backup without a primary has the log, too.
+    let without_primary = world.archive.newest_blobs().await.unwrap();
+    assert!(all.iter().all(|blob| without_primary.contains(blob)));
     let newest = all.last().unwrap();
     let deleted = world.blobs.delete(newest, DeleteOptions::default()).await;
     deleted.unwrap();

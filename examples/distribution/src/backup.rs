@@ -273,17 +273,29 @@ async fn write<W: Write + Send>(
         }
     }
     for volume in &volumes {
-        let host = client(operator, &state, &volume.host_id)?;
-        let failed = || format!("volume {} on {}", volume.path, volume.host_id);
+        let mut lacks = |why: &str| {
+            let app = apps.iter().find(|app| app.id == volume.app);
+            let app = app.map_or(&volume.app, |app| &app.name);
+            let path = &volume.path;
+            summary
+                .problems
+                .push(format!("it lacks volume {path} of {app}, {why}"));
+        };
+        let id = &volume.host_id;
+        if host_of(&state, id).is_none() {
+            lacks(&format!(
+                "whose host {id} is down or removed: start that host, or remove the volume"
+            ));
+            continue;
+        }
+        let host = client(operator, &state, id)?;
+        let failed = || format!("volume {} on {id}", volume.path);
         let is_there = host.has_volume(&volume.app, &volume.id).await;
         if !is_there.with_context(failed)? {
             // To remove a volume is how a person accepts its loss.
             if volume.decommissioned_at.is_none() {
-                let app = apps.iter().find(|app| app.id == volume.app);
-                let app = app.map_or(&volume.app, |app| &app.name);
-                summary.problems.push(format!(
-                    "it lacks volume {} of {app}, which is missing on {}: put it back, or remove it",
-                    volume.path, volume.host_id
+                lacks(&format!(
+                    "which is missing on {id}: put it back, or remove it"
                 ));
             }
             continue;
@@ -398,24 +410,15 @@ fn change_volumes(
     Ok(())
 }
 
-/// The volumes that can be read. Those that were removed and are on lost hosts are forgotten in `store`.
+/// The volumes to back up. Those that were removed and are on lost hosts are forgotten in `store`.
 fn volumes_on_hosts(store: &mut Store, state: &ClusterState) -> Result<Vec<Volume>> {
     let now = Time::now();
     let mut all = Vec::new();
-    change_volumes(store, |app, volumes| {
+    change_volumes(store, |_, volumes| {
         volumes.retain(|volume| {
             let is_removed = volume.decommissioned_at.is_some();
             volume.is_kept(now) && !(is_removed && host_of(state, &volume.host_id).is_none())
         });
-        for volume in &*volumes {
-            ensure!(
-                host_of(state, &volume.host_id).is_some(),
-                "volume {} of {app} is on {}, which is down: start that host, or remove the volume with `flynn -a {app} volume remove {}`",
-                volume.path,
-                volume.host_id,
-                volume.path
-            );
-        }
         all.extend_from_slice(volumes);
         Ok(())
     })?;

@@ -40,7 +40,7 @@ pub(super) fn all(store: &Store) -> Vec<(Kind, Resource)> {
 
 /// Backs these databases up as they are now, and returns the blobs that hold them.
 ///
-/// One database must not keep the platform from its backup. If it fails, its last full copy is taken, and a sentence is added to `problems`.
+/// One database must not keep the platform from its backup. If it fails, what its servers have stored before is taken, and a sentence is added to `problems`.
 pub(super) async fn blobs(
     databases: &[(Kind, Resource)],
     operator: &Operator,
@@ -89,9 +89,14 @@ pub(super) async fn blobs(
                     } else {
                         "only an older copy"
                     };
+                    let sharing = databases.iter().filter(|(kind, it)| {
+                        Cluster::service_of(*kind, &it.external_id)
+                            .is_ok_and(|it| it == cluster.service)
+                    });
+                    let sharing: Vec<_> = sharing.map(|(_, it)| &*it.name).collect();
                     problems.push(format!(
-                        "it has {has} of the servers of {} ({error:#})",
-                        resource.name
+                        "it has {has} of {} ({error:#})",
+                        sharing.join(", ")
                     ));
                     older
                 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, checked, eventually, is_soak, pushed, says, web_app},
+    fixture::{Cluster, checked, eventually, is_soak, pushed, refused, says, web_app},
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
@@ -182,6 +182,14 @@ fn an_app_waits_for_the_host_of_its_volume_and_finds_its_data_there() -> Result<
     })?;
     let listed = cluster.flynn(&["-a", "diary", "volume"])?;
     says(&listed, &["/data", "1 GiB", &format!("{id} is down")])?;
+    // All else is backed up.
+    std::fs::write(cluster.dir().join("passphrase"), "correct horse")?;
+    let backup = ["backup", "backup", "--passphrase-file", "passphrase"];
+    let backup = cluster.flynn_host(0, &backup).output()?;
+    refused(
+        &backup,
+        &["was written, but it lacks volume /data of diary"],
+    )?;
     cluster.bed.start_host(home)?;
     eventually("the app to have its data again", || is_read(&cluster))?;
 

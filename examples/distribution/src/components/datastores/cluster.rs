@@ -148,7 +148,7 @@ async fn outlive_removals(
                 has_warned = true;
                 tracing::error!(
                     %service,
-                    "the database stays down, because the last server was neither its primary nor its synchronous copy and may lack writes: restore a backup into a new cell with `flynn-host restore`"
+                    "the database stays down, because the last server was neither its primary nor its synchronous copy and may lack writes: make a backup, and restore it into a new cell with `flynn-host restore`"
                 );
             }
             Ok(_) => {}

@@ -87,6 +87,7 @@ pub async fn run(data_dir: PathBuf) -> Result<()> {
     let outcome = home
         .serve(
             store.backend(),
+            store.served(),
             store.info(),
             store.ready(),
             until,
@@ -106,7 +107,8 @@ pub async fn run(data_dir: PathBuf) -> Result<()> {
 pub async fn run_on(backend: Arc<dyn Backend>, data_dir: &Path, bin_dir: &Path) -> Result<()> {
     let home = Home::open(data_dir, bin_dir).await?;
     let (ready, until) = (std::future::ready(Ok(())), std::future::pending());
-    home.serve(backend, None, ready, until, &mut JoinSet::new())
+    let served = Arc::clone(&backend);
+    home.serve(backend, served, None, ready, until, &mut JoinSet::new())
         .await
 }
 
@@ -163,6 +165,7 @@ impl Home {
     async fn serve(
         self,
         backend: Arc<dyn Backend>,
+        served: Arc<dyn Backend>,
         info: Option<Arc<dyn RaftInfo>>,
         ready: impl Future<Output = Result<()>>,
         until: impl Future<Output = Result<()>>,
@@ -197,7 +200,7 @@ impl Home {
         let keys = Keys::default().with_policy(roles.clone());
         let open = ["/ping", JOIN, RENEW].into_iter();
         let open = open.fold(keys.clone(), Keys::with_open_path);
-        let router = discovery_router(registry.clone(), Arc::clone(&backend), info.clone())
+        let router = discovery_router(registry.clone(), served, info.clone())
             .merge(Arc::clone(&admissions).routes())
             .guarded(open)
             .layer(middleware::from_fn_with_state(knows_hosts, wait_for_hosts));

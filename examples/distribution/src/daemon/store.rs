@@ -80,6 +80,14 @@ impl Store {
         }
     }
 
+    /// The store for the callers of this host's API.
+    pub(super) fn served(&self) -> Arc<dyn Backend> {
+        match self {
+            Self::Embedded { embedded, .. } => Arc::clone(&embedded.served) as Arc<dyn Backend>,
+            Self::External(backend) => Arc::clone(backend),
+        }
+    }
+
     pub(super) fn info(&self) -> Option<Arc<dyn RaftInfo>> {
         match self {
             Self::Embedded { embedded, .. } => Some(Arc::clone(embedded) as Arc<dyn RaftInfo>),

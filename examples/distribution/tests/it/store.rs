@@ -3,16 +3,24 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use flynn_discovery::{
+    Backend as _,
+    backend::{Condition, Key, Prefix, RemoteBackend},
+};
+use flynn_distribution::settings::{self, DISCOVERY_PORT};
+use futures::TryStreamExt as _;
 use serde_json::Value;
+use tokio::time::timeout;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, checked, eventually, refused},
+    fixture::{Cluster, PATIENCE, checked, eventually, refused, says},
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Beside: hosts_choose_voters_by_themselves_and_a_dead_one_is_removed,
     Beside: one_survivor_makes_a_new_cell_and_an_emptied_founder_makes_none,
+    Beside: a_watch_goes_on_when_its_host_loses_its_copy_of_the_store,
 };
 
 /// Waits until that many hosts are up, as this one sees it, of which some have a vote; where the others are in the testbed.
@@ -32,6 +40,38 @@ fn wait_for(cluster: &Cluster, seen_by: usize, up: usize, voters: usize) -> Resu
             beds.position(|host| client["id"] == host.id.as_str())
         };
         Ok(clients.iter().filter_map(position).collect())
+    })
+}
+
+fn a_watch_goes_on_when_its_host_loses_its_copy_of_the_store() -> Result<()> {
+    let mut cluster = Cluster::hosts(3)?;
+    wait_for(&cluster, 0, 3, 3)?;
+    let operator = settings::read_operator(&cluster.bed.hosts()[0].data_dir)?;
+    // The hosts' own certificates do not open this.
+    let prefix = Prefix::parse("datastores/")?;
+    let mut watches = Vec::new();
+    for host in &cluster.bed.hosts()[..2] {
+        let api = format!("https://{}", settings::at(host.addr, DISCOVERY_PORT));
+        let store = RemoteBackend::new(vec![api], Some(operator.clone().into()))?;
+        let mut watch = store.watch(&prefix);
+        cluster.runtime.block_on(watch.try_next())?;
+        watches.push(watch);
+    }
+    cluster.bed.kill_daemon(2)?;
+    let remove = || cluster.flynn_host(0, &["remove", "host3"]).output();
+    eventually("the removal", || checked(remove()?, "remove"))?;
+    let key = Key::parse("datastores/news")?;
+    eventually("one of the two to be a client", || {
+        let logs = [0, 1].map(|host| cluster.daemon_log(host)).concat();
+        says(&logs, &["no member of the store any more"])
+    })?;
+    let store = cluster.store()?;
+    cluster.runtime.block_on(async {
+        store.put(&key, "".into(), Condition::Any).await?;
+        for mut watch in watches {
+            timeout(PATIENCE, watch.try_next()).await??;
+        }
+        Ok(())
     })
 }
 

@@ -58,6 +58,8 @@ pub(in crate::daemon) struct Embedded {
     certificate: Certificate,
     data_dir: PathBuf,
     pub(super) backend: Arc<SwitchBackend>,
+    /// This host's last member, for callers. Their watches end with it: through `backend` they would go on with this host's rights.
+    pub(super) served: Arc<SwitchBackend>,
     role: watch::Sender<Role>,
     /// The leader's host wants a member here.
     invited: Notify,
@@ -82,12 +84,14 @@ impl Embedded {
     ) -> Result<Self> {
         let known = &settings.voters;
         let anybody = RemoteBackend::new(settings.discovery_urls(), Some(own.clone().into()))?;
+        let anybody: Arc<dyn Backend> = Arc::new(anybody);
         let this = Self {
             addr: settings.addr,
             cell: settings.cell.clone(),
             certificate: own.clone(),
             data_dir: data_dir.to_owned(),
-            backend: Arc::new(SwitchBackend::new(Arc::new(anybody))),
+            backend: Arc::new(SwitchBackend::new(Arc::clone(&anybody))),
+            served: Arc::new(SwitchBackend::new(anybody)),
             role: watch::Sender::new(Role::Client {
                 voters: known.clone(),
                 leader: None,
@@ -108,7 +112,7 @@ impl Embedded {
             // The daemon ended before this member had learned anything. The others may count on it already.
             let _ = members.raft.shutdown().await;
             drop(members);
-            fs::remove_dir_all(this.store_dir())?;
+            this.discard()?;
         }
         let others = this.others(settings.discovery_addrs().map(|addr| addr.to_string()));
         if others.is_empty() {
@@ -138,6 +142,17 @@ impl Embedded {
 
     fn store_dir(&self) -> PathBuf {
         self.data_dir.join("store")
+    }
+
+    /// Deletes the store of a member that has learned nothing.
+    fn discard(&self) -> Result<()> {
+        let dir = self.store_dir();
+        fs::remove_dir_all(&dir).with_context(|| {
+            format!(
+                "{} cannot be removed (it must not be a mount point)",
+                dir.display()
+            )
+        })
     }
 
     fn api(&self) -> String {
@@ -179,8 +194,9 @@ impl Embedded {
 
     /// Uses its own member from now on.
     fn take_part(&self, members: RaftMembers) {
-        self.backend
-            .switch(Arc::clone(&members.raft) as Arc<dyn Backend>);
+        for backend in [&self.backend, &self.served] {
+            backend.switch(Arc::clone(&members.raft) as Arc<dyn Backend>);
+        }
         self.role.send_replace(Role::Member(members));
     }
 
@@ -310,6 +326,10 @@ impl Embedded {
                 Ok(addr) => settings::at(addr, RAFT_PORT),
                 Err(_) => known.host.addr.clone(),
             };
+            // A lost host did not hear its invitation, and gets another when it is back.
+            if known.lost_since_ms.is_some() {
+                invited.remove(&addr);
+            }
             // Another is asked when this one does not come.
             let waited = invited.get(&addr).map(Instant::elapsed);
             let waited = waited.filter(|waited| *waited > REPLACE_AFTER);
@@ -320,6 +340,8 @@ impl Embedded {
             }
         });
         let mut hosts: Vec<Candidate> = known.collect();
+        // A new host may get the address of a removed one.
+        invited.retain(|addr, _| hosts.iter().any(|host| host.addr == *addr));
         // A member whose host is not in the cell yet, or has just moved, is not removed for that.
         let is_unknown = |addr: &String| hosts.iter().all(|host| host.addr != *addr);
         let addrs = status.members.iter().map(|member| member.addr.clone());
@@ -367,7 +389,7 @@ impl Embedded {
             // A member that knows its peers was added, even if the answer was lost. Only one that knows none is discarded.
             Err(error) if members.peers().is_empty() => {
                 let _ = members.raft.shutdown().await;
-                fs::remove_dir_all(self.store_dir())?;
+                self.discard()?;
                 if !cli::is_refusal(&error) {
                     sleep(LOOK_INTERVAL).await;
                     self.invited.notify_one();

@@ -345,6 +345,18 @@ async fn a_server_that_is_unavailable_is_passed_over() {
 }
 
 #[tokio::test]
+async fn after_a_server_whose_disk_is_full_the_next_one_is_asked() {
+    let full = async || StatusCode::INSUFFICIENT_STORAGE;
+    let full = TestServer::start(Router::new().fallback(full)).await;
+    let up = TestServer::start(echo()).await;
+    let client = Client::new(vec![full.url(), up.url()]).unwrap();
+    client.post::<Value>("/echo", &json!(1)).await.unwrap_err();
+    client.post::<Value>("/echo", &json!(1)).await.unwrap();
+    full.stop().await;
+    up.stop().await;
+}
+
+#[tokio::test]
 async fn what_was_sent_and_not_answered_is_not_called_refused() {
     // Accepts, reads, and closes without an answer.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -35,7 +35,12 @@ impl Client {
                 }
                 Err(Attempt::Final(error)) => {
                     match error {
-                        ClientError::Timeout { .. } | ClientError::Lost { .. } => {
+                        ClientError::Timeout { .. }
+                        | ClientError::Lost { .. }
+                        | ClientError::Status {
+                            status: StatusCode::INSUFFICIENT_STORAGE,
+                            ..
+                        } => {
                             self.endpoints.failed(index);
                         }
                         _ => self.endpoints.worked(index),

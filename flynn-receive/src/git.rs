@@ -234,7 +234,10 @@ impl Repositories {
             ("HOME", self.git_dir.to_string_lossy().into_owned()),
             ("LC_ALL", "C".to_owned()),
             ("GIT_CONFIG_NOSYSTEM", "1".to_owned()),
-            ("GIT_CONFIG_GLOBAL", "/dev/null".to_owned()),
+            (
+                "GIT_CONFIG_GLOBAL",
+                format!("{}/config", self.git_dir.display()),
+            ),
             ("GIT_TERMINAL_PROMPT", "0".to_owned()),
         ])
     }
@@ -373,8 +376,6 @@ impl Repository {
             ("receive.shallowUpdate", "true".to_owned()),
             ("receive.advertisePushOptions", "false".to_owned()),
             ("gc.autoDetach", "false".to_owned()),
-            // Each thread has a cache of 96 MiB, and git's memory is limited.
-            ("pack.threads", "2".to_owned()),
         ] {
             command.arg("-c").arg(format!("{name}={value}"));
         }
@@ -484,7 +485,9 @@ impl Repository {
 }
 
 /// The files that all repositories share.
-const FILES: [(&str, &str); 2] = [
+const FILES: [(&str, &str); 3] = [
+    // Each thread has a cache of 96 MiB, and git's memory is limited.
+    ("config", "[pack]\nthreads = 2\n"),
     ("hooks/pre-receive", include_str!("git/pre-receive.sh")),
     // Overrides the app's `.gitattributes`, by which `git archive` leaves out and rewrites files.
     (

@@ -325,7 +325,7 @@ impl Platform {
         if job.release_env && !release.id.is_empty() && release.app_id != app.id {
             return Err(Error::invalid("release", "belongs to another app"));
         }
-        // The limits of a build are those of a process type, which were checked.
+        // The receiver has checked the limits of a build.
         if let Some(wanted) = job
             .resources
             .as_ref()

@@ -392,11 +392,13 @@ impl Limit {
     }
 
     fn change(&self, resources: &mut ProcessResources, of: &str, is_trusted: bool) -> Result<()> {
+        let processes = |of: &ProcessResources| of.max_procs.and_then(|it| it.limit);
+        let allowed = processes(resources).unwrap_or(0).max(MAX_PROCESSES);
         let mut usual = ProcessResources::default();
         usual.fill_defaults();
         for (slot, limit) in self.parse(of)? {
             let most = [&mut usual, &mut *resources].map(|it| slot(it).and_then(|it| it.limit));
-            let most = most.into_iter().flatten().max().unwrap_or(MAX_PROCESSES);
+            let most = most.into_iter().flatten().max().unwrap_or(USUAL_PROCESSES);
             if limit > most && !is_trusted {
                 return Err(refused(format!(
                     "limit.{of} asks for {limit} where {most} is the most: somebody with a key of the cluster can raise that with `flynn limit set {of}`"
@@ -406,12 +408,19 @@ impl Limit {
             slot.limit = Some(limit);
             slot.request = slot.request.map(|request| request.min(limit));
         }
-        Ok(())
+        match processes(resources).filter(|wanted| *wanted > allowed) {
+            Some(wanted) => Err(refused(format!(
+                "limit.{of} asks for {wanted} processes where {allowed} is the most: an operator can raise that with `flynn limit set {of}`"
+            ))),
+            None => Ok(()),
+        }
     }
 }
 
 /// The default limit of a job's processes and threads.
-const MAX_PROCESSES: i64 = 1024;
+const USUAL_PROCESSES: i64 = 1024;
+/// The most that a push can give one job. All jobs of a host share its process ids, and the controller trusts the receiver.
+const MAX_PROCESSES: i64 = 8192;
 
 type Slot = fn(&mut ProcessResources) -> &mut Option<Limits>;
 
@@ -493,6 +502,14 @@ const DATABASES: [&str; 11] = [
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nobody_pushes_a_limit_that_lets_a_build_take_all_process_ids() {
+        let settings = Settings::parse("[limit.slugbuilder]\nmax_pids = 4000000").unwrap();
+        let changed = settings.build_resources(ProcessResources::of_builds(), true);
+        let error = changed.unwrap_err().to_string();
+        assert!(error.contains("8192 is the most"), "{error}");
+    }
 
     #[test]
     fn what_is_not_understood_is_named_with_what_was_meant() {

@@ -219,14 +219,19 @@ async fn manifest(
 
 async fn put_manifest(
     State(registry): State<Registry>,
-    Path((app, reference)): Path<(String, String)>,
+    pusher: Option<Extension<Pusher>>,
+    Path((name, reference)): Path<(String, String)>,
     request: Request,
 ) -> Result<Response, Refusal> {
-    let name = app;
     let app = registry.app(&name).await?;
     let limit = usize::try_from(MAX_BYTES).unwrap_or(usize::MAX);
     let text = to_bytes(request.into_body(), limit).await;
     let text = text.map_err(|e| Error::invalid("the manifest", e.to_string()))?;
+    // The pusher may have held the body back until after the loss of the role.
+    if let Some(pusher) = pusher {
+        let denied = |error| Refusal::new(StatusCode::FORBIDDEN, "DENIED", one_line(&error));
+        pusher.check_role(&name).await.map_err(denied)?;
+    }
     let digest = Digest::of(&text);
     let manifest = Manifest::parse(text)?;
     for named in manifest.parts()? {

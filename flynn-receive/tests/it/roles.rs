@@ -9,6 +9,10 @@ use flynn_controller::{
 use flynn_discovery::http::Client as Http;
 use http::{HeaderMap, Method, header};
 use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 
 use crate::{
     tiny::Tiny,
@@ -143,6 +147,29 @@ async fn uploads_images_and_webhooks_refuse_all_but_developers() {
             assert!(is_refused, "{request}: {status} {text}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_manifest_that_is_held_back_does_not_outlive_its_account() {
+    let mut tiny = Tiny::new().await;
+    let token = person(&mut tiny, "bob", Role::Developer, "tiny").await;
+    let blobs = tiny.town.blobs.clone();
+    let change = |it: flynn_receive::ReceiverBuilder| it.with_images(blobs, BTreeMap::new());
+    let receiver = tiny.town.second_receiver(change).await;
+    let head = format!(
+        "PUT /v2/tiny/manifests/latest HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\n\
+         Content-Length: 2\r\nExpect: 100-continue\r\nConnection: close\r\n\r\n"
+    );
+    let mut stream = TcpStream::connect(receiver.http).await.unwrap();
+    stream.write_all(head.as_bytes()).await.unwrap();
+    let mut go_on = *b"HTTP/1.1 ??? Continue\r\n\r\n";
+    stream.read_exact(&mut go_on).await.unwrap();
+    assert!(go_on.starts_with(b"HTTP/1.1 100"));
+    tiny.town.client.delete_account("bob").await.unwrap();
+    stream.write_all(b"{}").await.unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

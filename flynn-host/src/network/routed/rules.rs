@@ -221,8 +221,8 @@ fn list<T: ToString>(items: &BTreeSet<T>) -> String {
 const CONNECTIONS: u32 = 16_384;
 const DNS_PORT: u16 = 53;
 /// Where clouds give a machine its credentials. Some have their name servers there, too.
-const METADATA: &str = "169.254.0.0/16";
-const METADATA_V6: &str = "fd00:ec2::254";
+const METADATA: &str = "{ 169.254.0.0/16, 100.100.100.200 }";
+const METADATA_V6: &str = "{ fd00:ec2::254, fd20:ce::254, fe80::a9fe:a9fe }";
 /// The platform's databases listen here. Jobs of all hosts may connect.
 const PORTS_FOR_JOBS: &str = "1114-1999";
 /// The first address of each subnet is its host's.

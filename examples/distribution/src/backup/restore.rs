@@ -318,7 +318,9 @@ async fn restore_contents(
     let blobs = blobs::of_cell(operator).await?;
     let state = operator.state().await?;
     let total = Arc::new(AtomicU64::new(0));
+    let mut absent = volumes.clone();
     while let Some(mut item) = file.next().await? {
+        absent.remove(&item.name);
         let total = Arc::clone(&total);
         let counted = item.content.inspect_ok(move |bytes| {
             total.fetch_add(bytes.len() as u64, Ordering::Relaxed);
@@ -329,7 +331,8 @@ async fn restore_contents(
                 let name = format!("volume {} of app {}", volume.path, volume.app);
                 let restored = if without.contains(&volume.id) {
                     note(&format!("Left empty: {name}."));
-                    leave_empty(operator, &state, volume, item).await
+                    drop(item);
+                    leave_empty(operator, &state, volume).await
                 } else {
                     restore_volume(operator, &state, volume, item, summary).await
                 };
@@ -348,6 +351,17 @@ async fn restore_contents(
             // A damaged file is the cause, so report that instead.
             let error = file.fault().await.unwrap_or(error);
             return Err(error.context(name));
+        }
+    }
+    for volume in absent.values().filter(|it| it.decommissioned_at.is_none()) {
+        let name = format!("volume {} of app {}", volume.path, volume.app);
+        if without.contains(&volume.id) {
+            note(&format!("Left empty: {name}."));
+            leave_empty(operator, &state, volume).await?;
+        } else {
+            note(&format!(
+                "The backup lacks {name}, which waits for it: fill it from an older backup, as docs/recovery.md says."
+            ));
         }
     }
     summary.bytes = total.load(Ordering::Relaxed);
@@ -425,13 +439,7 @@ async fn restore_volume(
     Ok(())
 }
 
-async fn leave_empty(
-    operator: &Operator,
-    state: &ClusterState,
-    volume: &Volume,
-    item: Item,
-) -> Result<()> {
-    drop(item);
+async fn leave_empty(operator: &Operator, state: &ClusterState, volume: &Volume) -> Result<()> {
     let host = client(operator, state, &volume.host_id)?;
     Ok(host.make_volume(&volume.app, &volume.id).await?)
 }

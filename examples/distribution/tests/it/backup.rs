@@ -155,7 +155,15 @@ fn a_missing_volume_is_reported_and_begins_empty_only_on_request() -> Result<()>
     on_diary(&["volume", "add", "web", "/data"])?;
     on_diary(&["scale", "web=1"])?;
     checked(back_up(&cluster, "nightly")?, "backup")?;
-    Ok(())
+
+    let new = Cluster::hosts(1)?;
+    let mut restore = new.flynn_host(0, &["restore", "nightly.incomplete"]);
+    restore.args(["--passphrase-file", "passphrase"]);
+    let restored = checked(restore.current_dir(cluster.dir()).output()?, "restore")?;
+    says(
+        &String::from_utf8(restored.stderr)?,
+        &["The backup lacks volume /data"],
+    )
 }
 
 fn put(cluster: &Cluster, key: &str, value: &'static str) -> Result<()> {

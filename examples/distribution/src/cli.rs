@@ -492,7 +492,7 @@ fn silent(voters: &[String]) -> Option<String> {
     (!silent.is_empty()).then(|| {
         format!(
             "These have or had the store, and cannot be reached: {}. Start them; if most of the store's hosts are lost for good, \
-             type `flynn-host recover` on one that is left. If this host was removed, empty its data directory and let it join anew",
+             type `flynn-host recover` on one that is left. If this host was removed, save its volumes, then empty its data directory and let it join anew",
             silent.join(", ")
         )
     })

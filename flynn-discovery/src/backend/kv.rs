@@ -19,7 +19,7 @@ pub struct KvState {
     entries: OrdMap<Key, Entry>,
     leases: OrdMap<LeaseId, LeasedKeys>,
     revision: Revision,
-    /// Lease ids count from one and are never reused, so a late renewal cannot hit another holder's lease.
+    /// Lease ids count up and are never reused, so a late renewal cannot hit another holder's lease.
     last_lease: LeaseId,
 }
 
@@ -137,6 +137,15 @@ impl KvState {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// An empty state whose revisions and lease ids are above `number`.
+    pub(super) fn after(number: u64) -> Self {
+        Self {
+            revision: Revision(number),
+            last_lease: LeaseId(number),
+            ..Self::default()
+        }
     }
 
     /// Carries out one command. A refused command changes nothing.

@@ -1,6 +1,9 @@
 //! The backend in this process's memory: for tests, for one process, and as the reference for the others.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use async_trait::async_trait;
 use futures::{StreamExt, stream::BoxStream};
@@ -48,7 +51,7 @@ struct Shared {
     sooner: Notify,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Store {
     state: KvState,
     deadlines: Deadlines,
@@ -56,11 +59,19 @@ struct Store {
 
 impl MemoryBackend {
     /// An empty store.
+    ///
+    /// Its revisions and lease ids begin at the present time in microseconds. So the clients of a served store that was restarted do
+    /// not take the leases and versions of others for their own, and fencing numbers keep growing.
     #[must_use]
     pub fn new() -> Self {
+        let now_us = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
+        let store = Store {
+            state: KvState::after(u64::try_from(now_us).unwrap_or_default()),
+            deadlines: Deadlines::default(),
+        };
         Self {
             shared: Arc::new(Shared {
-                store: Mutex::default(),
+                store: Mutex::new(store),
                 hub: WatchHub::new(NAME),
                 sooner: Notify::new(),
             }),

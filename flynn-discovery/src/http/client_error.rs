@@ -143,11 +143,14 @@ pub(crate) fn root_cause(error: &(dyn StdError + 'static)) -> String {
 }
 
 fn remedy(why: &str) -> &'static str {
-    // These are the words of rustls.
-    match why.starts_with("invalid peer certificate") {
-        true => {
-            "it needs a certificate that is for this name, has not expired, and is signed by an authority that you trust"
-        }
-        false => "is it running, and is the address right?",
+    // These are the words of rustls and hyper.
+    if why.starts_with("invalid peer certificate") {
+        "it needs a certificate that is for this name, has not expired, and is signed by an authority that you trust"
+    } else if why.ends_with("scheme is not http") {
+        "for https, give the client the text of a certificate, not its path or a password"
+    } else if why == "unsupported scheme http" {
+        "a client with a certificate needs an address that begins with https://"
+    } else {
+        "is it running, and is the address right?"
     }
 }

@@ -129,3 +129,22 @@ async fn a_holder_gives_its_lock_up_before_another_can_have_it() {
     assert!(held > ttl, "one renewal was confirmed: {held:?}");
     assert!(held < ttl + ttl / 2, "the key was gone before: {held:?}");
 }
+
+/// Its clients outlive a served store that is restarted.
+#[tokio::test]
+async fn a_new_store_knows_no_lease_version_or_revision_of_an_earlier_one() {
+    let key = Key::parse("lock").unwrap();
+    let begin = async || {
+        let store = MemoryBackend::new();
+        let lease = store.grant(Duration::from_secs(60)).await.unwrap();
+        let version = store.put(&key, "".into(), Condition::Absent).await.unwrap();
+        (store, lease.id, version)
+    };
+    let (_, lease, version) = begin().await;
+    let (store, _, next_version) = begin().await;
+    store.keep_alive(lease).await.unwrap_err();
+    assert!(next_version > version);
+    let mut resumed = store.watch_pages(&Prefix::parse("").unwrap(), Some(version));
+    let first = resumed.next().await.unwrap().unwrap();
+    assert!(matches!(first, WatchEvent::Reset { .. }), "{first:?}");
+}

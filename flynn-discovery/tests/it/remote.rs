@@ -250,7 +250,8 @@ async fn a_watch_stays_while_no_server_has_a_majority_and_then_moves_to_one_that
     write(1, "b").await;
     *stores[1].fault.lock().unwrap() = Fault::None;
     skip_to_the_next_probe().await;
-    assert_eq!(next().await, "+b");
+    // The second store has revisions of its own.
+    assert_eq!(next().await, "reset a b");
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{GroupId, JobId, JobSpec};
+use crate::{GroupId, JobId, JobSpec, spec::RestartPolicy};
 
 pub use cron::{Cron, Missed, Overlap};
 
@@ -59,12 +59,19 @@ impl Group {
     pub const PRIORITY: u8 = 50;
 
     /// A group with defaults for all other fields.
+    ///
+    /// The jobs of a batch or a cron get [`RestartPolicy::Never`]: otherwise their hosts would run them again and again.
     #[must_use]
     pub fn new(id: GroupId, kind: GroupKind, spec: impl Into<Arc<JobSpec>>) -> Self {
+        let mut spec = spec.into();
+        let jobs_end = kind.ends() || matches!(kind, GroupKind::Cron(_));
+        if jobs_end && spec.restart != RestartPolicy::Never {
+            Arc::make_mut(&mut spec).restart = RestartPolicy::Never;
+        }
         Self {
             id,
             kind,
-            spec: spec.into(),
+            spec,
             priority: Self::PRIORITY,
             max_unavailable: None,
             stops_first: false,

@@ -92,7 +92,7 @@ pub fn obstacle(host: &HostState, need: &Need<'_>) -> Option<Obstacle> {
     } else if !described.named.fits(&host.promised_named, &spec.named) {
         Obstacle::Named
     } else if described.max_jobs.is_some_and(|max| host.live() >= max)
-        && spec.partition == Partition::User
+        && spec.partition != Partition::System
     {
         Obstacle::Count
     } else if host.makes_room_above(need.priority) {

@@ -247,6 +247,7 @@ impl SimCluster {
 
     /// Runs schedulers at this moment until they come to rest.
     fn settle(&self, schedulers: &mut [&mut dyn Scheduler], agendas: &mut [Agenda]) {
+        let mut last_refusal = None;
         for round in 0..Self::MAX_ROUNDS {
             let mut saw_stale_state = false;
             let mut proposals = Vec::new();
@@ -267,10 +268,19 @@ impl SimCluster {
             drop(sim);
             for transaction in proposals {
                 // A refusal is the schedulers' business in the next round.
-                let _ = self.commit_now(&transaction);
+                last_refusal = match self.commit_now(&transaction) {
+                    Ok(mut committed) => committed
+                        .refused
+                        .pop()
+                        .map(|it| format!("{} is refused: {}", summary(&it.change), it.why)),
+                    Err(error) => Some(error.to_string()),
+                };
             }
         }
-        self.sim.lock().counters.livelocks += 1;
+        let why = last_refusal.unwrap_or_else(|| "each round changes the cell".to_owned());
+        let mut sim = self.sim.lock();
+        sim.counters.livelocks += 1;
+        sim.note(format_args!("the schedulers do not come to rest: {why}"));
     }
 
     /// Commits at this moment.
@@ -475,6 +485,7 @@ fn summary(change: &Change) -> String {
         Change::ExpectGroup { group, version } => format!("expect {group} at {version}"),
         Change::Note { group, status } => match &status.blocked {
             Some(why) => format!("{group} lacks {}: {why}", status.missing),
+            None if status.is_complete => format!("{group} is complete"),
             None => format!("{group} lacks {}", status.missing),
         },
         Change::ForgetHost(id) => format!("forget host {id}"),

@@ -30,6 +30,10 @@ pub struct Proposal<'a> {
     transaction: Transaction,
     /// Each of them is carried out as a whole, or not at all.
     wholes: Vec<Transaction>,
+    /// The statuses that [`start`](Self::start) and [`start_all`](Self::start_all) note at the end of the round, unless the group is
+    /// in `noted` then.
+    after_starts: BTreeMap<GroupId, GroupStatus>,
+    noted: BTreeSet<GroupId>,
     /// Jobs that were told to make room.
     pub(super) stopped: BTreeSet<JobId>,
     pub(super) budgets: Budgets,
@@ -64,6 +68,8 @@ impl<'a> Proposal<'a> {
             guarded: BTreeSet::new(),
             transaction: Transaction::on(cell),
             wholes: Vec::new(),
+            after_starts: BTreeMap::new(),
+            noted: BTreeSet::new(),
             stopped: BTreeSet::new(),
             budgets: Budgets::default(),
             blocked: BTreeSet::new(),
@@ -92,10 +98,11 @@ impl<'a> Proposal<'a> {
         self.now_ms
     }
 
-    /// Asks to look at the group at this time even if it has not changed. Only the earliest time is kept, so ask at each look.
-    pub fn wake_at(&mut self, group: &GroupId, ms: u64) {
-        let known = self.wakes.entry(group.clone()).or_insert(ms);
-        *known = ms.min(*known);
+    /// Asks to look at the group at this time, counted as [`now_ms`](Self::now_ms) is, even if it has not changed. Only the earliest time
+    /// is kept, so ask at each look.
+    pub fn wake_at(&mut self, group: &GroupId, time_ms: u64) {
+        let known = self.wakes.entry(group.clone()).or_insert(time_ms);
+        *known = time_ms.min(*known);
     }
 
     /// Places and starts up to `count` more jobs of the group. If there is no room for all of them, the group's status says
@@ -105,12 +112,8 @@ impl<'a> Proposal<'a> {
         let allowed = count.min(Self::MAX_STARTS);
         let started = (0..allowed).take_while(|_| self.start_one(group, placer, 0));
         let started = started.count();
-        let status = GroupStatus {
-            missing: u32::try_from(count - started).unwrap_or(u32::MAX),
-            blocked: (started < allowed).then(|| self.why_not(group, placer)),
-            ..GroupStatus::default()
-        };
-        self.note(group, status);
+        let blocked = (started < allowed).then(|| self.why_not(group, placer));
+        self.note_missing(group, count - started, blocked);
         started
     }
 
@@ -120,20 +123,32 @@ impl<'a> Proposal<'a> {
         let hosts = (0..count).map_while(|_| placer.place(&need, &mut self.board));
         let hosts: Vec<HostId> = hosts.collect();
         let has_room = hosts.len() == count;
-        let mut status = GroupStatus::default();
         if has_room {
             let start = |host| Change::Start(Arc::new(self.new_job(group, host)));
             let starts: Vec<Change> = hosts.into_iter().map(start).collect();
             self.together(&group.id, starts);
+            self.note_missing(group, 0, None);
         } else {
-            status.missing = u32::try_from(count).unwrap_or(u32::MAX);
-            status.blocked = Some(self.why_not(group, placer));
+            let (fit, why) = (hosts.len(), self.why_not(group, placer));
+            let why = format!("only {fit} of {count} fit; for the next one, {why}");
+            self.note_missing(group, count, Some(why));
             for host in &hosts {
                 self.board.release(host, &group.id, &group.spec);
             }
         }
-        self.note(group, status);
         has_room
+    }
+
+    /// Notes how many jobs are missing and why, and keeps the rest of the status.
+    fn note_missing(&mut self, group: &Group, count: usize, blocked: Option<String>) {
+        let present = self.cell.group_status(&group.id);
+        let status = GroupStatus {
+            missing: u32::try_from(count).unwrap_or(u32::MAX),
+            blocked,
+            since_ms: 0,
+            ..present.map(|it| (**it).clone()).unwrap_or_default()
+        };
+        self.after_starts.insert(group.id.clone(), status);
     }
 
     /// Places and starts one job of the group, as this attempt of a batch; `false` if there is no room.
@@ -248,13 +263,20 @@ impl<'a> Proposal<'a> {
 
     /// Writes the group's status, unless it is the same already. As long as the group is blocked, `since_ms` stays. Its
     /// texts are cut after 2 KiB.
-    pub fn note(&mut self, group: &Group, mut status: GroupStatus) {
+    ///
+    /// It takes the place of what [`start`](Self::start) says of the group in the same round.
+    pub fn note(&mut self, group: &Group, status: GroupStatus) {
+        self.noted.insert(group.id.clone());
+        self.write_status(&group.id, status);
+    }
+
+    fn write_status(&mut self, group: &GroupId, mut status: GroupStatus) {
         let texts = [&mut status.blocked, &mut status.last_failure];
         for text in texts.into_iter().flatten() {
             let end = text.floor_char_boundary(MAX_TEXT_BYTES);
             text.truncate(end);
         }
-        let present = self.cell.group_status(&group.id);
+        let present = self.cell.group_status(group);
         if status.blocked.is_some() {
             let since = present.filter(|present| present.blocked.is_some());
             status.since_ms = since.map_or(self.now_ms, |present| present.since_ms);
@@ -264,8 +286,8 @@ impl<'a> Proposal<'a> {
             None => status == GroupStatus::default(),
         };
         if !says_the_same {
-            let (id, status) = (group.id.clone(), Arc::new(status));
-            self.change(&group.id, Change::Note { group: id, status });
+            let (id, status) = (group.clone(), Arc::new(status));
+            self.change(group, Change::Note { group: id, status });
         }
     }
 
@@ -301,7 +323,12 @@ impl<'a> Proposal<'a> {
     }
 
     /// The transactions, the groups for which something is proposed, and the board.
-    pub(super) fn into_parts(self) -> (Vec<Transaction>, BTreeSet<GroupId>, Board) {
+    pub(super) fn into_parts(mut self) -> (Vec<Transaction>, BTreeSet<GroupId>, Board) {
+        for (group, status) in std::mem::take(&mut self.after_starts) {
+            if !self.noted.contains(&group) {
+                self.write_status(&group, status);
+            }
+        }
         let all = std::iter::once(self.transaction).chain(self.wholes);
         let all = all.filter(|transaction| !transaction.is_empty());
         (all.collect(), self.guarded, self.board)

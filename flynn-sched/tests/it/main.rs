@@ -14,6 +14,7 @@ mod fixture;
 mod gangs;
 mod leaving;
 mod multitudes;
+mod own;
 mod parity;
 mod placement;
 mod preemption;

@@ -55,6 +55,8 @@ struct Running {
     acknowledges: Option<Writes>,
     /// While writes are refused: no acknowledged write is after this position.
     refused_at: Option<Position>,
+    /// The connection that [`link`](Datastore::link) keeps: anybody can take all free ones, without a password.
+    kept: Option<Connection>,
     /// Makes one write when the sync has connected. Ends when it is dropped.
     first_write: JoinSet<Result<()>>,
     /// Deletes old logs. Ends when it is dropped.
@@ -242,6 +244,27 @@ impl Mariadb {
                 connection => return connection,
             }
         }
+    }
+
+    async fn ask_link(&self, running: &Running, server: &mut Connection) -> Result<Link> {
+        if running.acknowledges.is_none() {
+            return Ok(match server.following().await? {
+                Some(following) if following.is_stalled => Link::Stalled,
+                following => Link::Follows {
+                    is_attached: following.is_some_and(|it| it.receives && it.applies),
+                },
+            });
+        }
+        let position = match running.refused_at {
+            Some(position) => position,
+            None => position(&server.ask(POSITION).await?),
+        };
+        let followers = server.followers().await?;
+        let followers = join_all(followers.into_iter().map(|it| self.received(it))).await;
+        Ok(Link::Leads {
+            position,
+            followers: followers.into_iter().flatten().collect(),
+        })
     }
 
     /// Applies the transactions that a copy received before it stopped. MariaDB would discard them when it follows again, and the
@@ -479,26 +502,17 @@ impl Datastore for Mariadb {
     }
 
     async fn link(&self) -> Result<Link> {
-        let running = self.running.lock().await;
-        let mut server = self.connect(&running).await?;
-        if running.acknowledges.is_none() {
-            return Ok(match server.following().await? {
-                Some(following) if following.is_stalled => Link::Stalled,
-                following => Link::Follows {
-                    is_attached: following.is_some_and(|it| it.receives && it.applies),
-                },
-            });
+        let mut running = self.running.lock().await;
+        if let Some(mut server) = running.kept.take()
+            && let Ok(link) = self.ask_link(&running, &mut server).await
+        {
+            running.kept = Some(server);
+            return Ok(link);
         }
-        let position = match running.refused_at {
-            Some(position) => position,
-            None => position(&server.ask(POSITION).await?),
-        };
-        let followers = server.followers().await?;
-        let followers = join_all(followers.into_iter().map(|it| self.received(it))).await;
-        Ok(Link::Leads {
-            position,
-            followers: followers.into_iter().flatten().collect(),
-        })
+        let mut server = self.connect(&running).await?;
+        let link = self.ask_link(&running, &mut server).await?;
+        running.kept = Some(server);
+        Ok(link)
     }
 
     async fn ended(&self) {

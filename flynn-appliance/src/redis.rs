@@ -166,7 +166,7 @@ impl Redis {
         let secret = self.secret.expose();
         let clients = match &*self.clients.borrow() {
             Some(password) => format!(
-                "on {} ~* &* +@all -@admin -migrate",
+                "on {} ~* &* +@all -@admin -migrate -script|debug",
                 quoted(&format!(">{}", password.expose()))
             ),
             None => "off".to_owned(),

@@ -176,7 +176,7 @@ impl Server {
         let (ended, has_ended) = watch::channel(false);
         let (started, start) = mpsc::channel();
         // The kernel sends the parent-death signal when the spawning thread ends. So this thread lives as long as the server.
-        thread::spawn(move || {
+        let waiter = thread::Builder::new().spawn(move || {
             let mut child = match command.spawn() {
                 Ok(child) => child,
                 Err(error) => return drop(started.send(Err(error))),
@@ -191,6 +191,7 @@ impl Server {
             tracing::debug!(?status, "the server has ended");
             ended.send_replace(true);
         });
+        waiter.map_err(|source| file(program, source))?;
         // Wait without `.await`: a dropped future must not leave a server without an owner.
         let process = start.recv().expect("the thread answers before it ends");
         Ok(Self {

@@ -121,6 +121,27 @@ async fn only_a_primary_of_mariadb_lets_apps_in_and_nobody_is_root() {
     assert!(shop.numbers().await.unwrap().contains(&1));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn mariadb_answers_its_member_while_strangers_hold_all_connections() {
+    let dir = directory();
+    let server = server(dir.path(), 71, 1);
+    server.create().await.unwrap();
+    server.lead(&Writes::Alone).await.unwrap();
+    server.link().await.unwrap();
+    let mut admin = log_in(&server, "flynn", Some(SECRET)).await.unwrap();
+    let few = "SET GLOBAL max_connections=10, connect_timeout=60";
+    admin.query_drop(few).await.unwrap();
+    let mut strangers = Vec::new();
+    for _ in 0..20 {
+        let stranger = TcpStream::connect(server.addr()).await.unwrap();
+        stranger.readable().await.unwrap();
+        strangers.push(stranger);
+    }
+    assert!(log_in(&server, "flynn", Some(SECRET)).await.is_err());
+    let link = timeout(Duration::from_secs(20), server.link()).await;
+    link.expect("it answers").unwrap();
+}
+
 /// The member gives up following when the primary dies: it is to lead instead.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sync_of_mariadb_that_is_interrupted_while_it_starts_still_has_all_that_it_received() {

@@ -104,7 +104,7 @@ async fn redis_takes_writes_only_while_its_sync_has_what_was_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_of_redis_cannot_have_it_connect_elsewhere() {
+async fn a_client_of_redis_cannot_have_it_connect_elsewhere_or_fork() {
     let servers = Servers::new(95);
     let server = servers.server(1).await;
     server.lead(&Writes::Alone).await.unwrap();
@@ -112,6 +112,8 @@ async fn a_client_of_redis_cannot_have_it_connect_elsewhere() {
     for command in [
         &["migrate", "127.0.0.1", "1", "a", "0", "9"][..],
         &["replicaof", "127.0.0.1", "1"],
+        // Each script would fork the server.
+        &["script", "debug", "yes"],
     ] {
         let answer = ask(&server, command);
         assert!(answer.contains("NOPERM"), "{command:?}: {answer}");

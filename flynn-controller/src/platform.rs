@@ -205,16 +205,6 @@ impl Platform {
         &self.cluster
     }
 
-    /// The same platform for whoever pushed. Only the receiver may speak for others.
-    pub(crate) fn speaking_for(&self, other: &str) -> Result<Self> {
-        match self.caller.is_receiver() {
-            true => Ok(self.for_caller(Caller::holder(other))),
-            false => Err(Error::refused(
-                "only the receiver says who made a release: leave out created_by",
-            )),
-        }
-    }
-
     /// All apps, newest first.
     pub async fn apps(&self) -> Result<Vec<App>> {
         let apps = self.store.apps().await?.into_iter();

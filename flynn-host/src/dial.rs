@@ -26,7 +26,10 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use crate::{BoxError, network::AddressRange};
+use crate::{
+    BoxError,
+    network::{AddressRange, is_cloud_metadata},
+};
 
 /// A connection, encrypted or not.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
@@ -153,13 +156,7 @@ struct Cell {
 /// Why a dialer may not connect to `addr`, which `is_local` if this machine has it. A fenced one is kept out of the `cell`.
 fn refusal(addr: SocketAddr, is_local: bool, cell: Option<&Cell>) -> Option<&'static str> {
     let ip = addr.ip();
-    // Clouds serve the credentials of a machine at link-local addresses, and at the two that are named.
-    let is_special = match ip {
-        IpAddr::V4(ip) => {
-            ip.is_link_local() || ip.octets()[0] == 0 || ip.octets() == [100, 100, 100, 200]
-        }
-        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.segments()[..2] == [0xfd00, 0xec2],
-    };
+    let is_special = is_cloud_metadata(ip) || matches!(ip, IpAddr::V4(ip) if ip.octets()[0] == 0);
     if is_special || ip.is_unspecified() || ip.is_multicast() {
         return Some("a receiver may not have a link-local or other special address");
     }

@@ -4,8 +4,6 @@
 mod blob;
 mod early;
 mod file;
-#[cfg(feature = "http")]
-mod http;
 mod manifest;
 pub mod skopeo;
 mod store;
@@ -16,65 +14,21 @@ pub(crate) mod trees;
 )]
 pub(crate) mod unpack;
 
-use std::{
-    fmt,
-    path::{Path, PathBuf},
-};
+use std::{fmt, path::PathBuf};
 
 use async_trait::async_trait;
-use flynn_sched::spec::Artifact;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncRead;
 
 #[cfg(feature = "blob")]
 pub use blob::BlobSource;
 pub use file::FileSource;
-#[cfg(feature = "http")]
-pub use http::HttpSource;
 pub use manifest::JobImage;
 pub(crate) use manifest::is_sha256;
 pub use store::ArtifactStore;
 pub use unpack::{OverLimit, UnpackLimits, unpack_source};
 
-use crate::{Error, Result};
-
-/// Provides the files of jobs.
-#[async_trait]
-pub trait ImageStore: fmt::Debug + Send + Sync + 'static {
-    /// Fetches `artifacts` and unpacks them in order into the existing directory `root`; later ones replace files of earlier ones.
-    /// Without a `root`, returns their archives for a runtime that [unpacks them once for all
-    /// jobs](crate::runtime::ContainerRuntime::shares_files). An image is always returned, and must be the only artifact.
-    ///
-    /// Nothing is written outside of `root`, whatever the artifacts hold.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Artifact`] when one cannot be fetched, is not what its checksum says, or cannot
-    /// be unpacked; [`Error::DiskFull`].
-    async fn prepare(&self, artifacts: &[Artifact], root: Option<&Path>) -> Result<Files>;
-
-    /// Caches an image's archive as if it had been fetched by its digest. The content is not verified.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Artifact`] when it breaks off, or this store keeps none;
-    /// [`Error::DiskFull`].
-    async fn keep(&self, image: &Artifact, _archive: ArtifactReader) -> Result<()> {
-        Err(Error::artifact(
-            &image.uri,
-            "this host keeps no images",
-            false,
-        ))
-    }
-
-    /// The disk is almost full: deletes all cached files but those of `needed`. Returns whether anything was deleted.
-    async fn make_room(&self, _needed: &[Artifact]) -> bool {
-        false
-    }
-
-    /// Removes the leftovers of an interrupted daemon. Called once, before anything is prepared.
-    async fn clear_up(&self) {}
-}
+use crate::Result;
 
 /// A job's artifacts that were fetched, but not unpacked into its directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -102,7 +56,7 @@ pub trait ArtifactSource: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// [`Error::Artifact`].
+    /// [`Error::Artifact`](crate::Error::Artifact).
     async fn open(&self, uri: &str) -> Result<ArtifactReader>;
 }
 

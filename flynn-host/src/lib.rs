@@ -21,7 +21,7 @@ pub mod network;
 pub mod operator;
 mod supervisor;
 mod tree;
-pub mod volume;
+mod volume;
 
 #[cfg(feature = "conformance")]
 pub mod conformance;

@@ -44,6 +44,22 @@ pub trait Network: fmt::Debug + Send + Sync + 'static {
     fn detach(&self, job: &JobId);
 }
 
+/// May a cloud give a machine its credentials at this address? Clouds use link-local addresses, and a few others.
+#[must_use]
+pub fn is_cloud_metadata(addr: IpAddr) -> bool {
+    // The rules of nftables name them, too.
+    match addr {
+        IpAddr::V4(addr) => addr.is_link_local() || addr.octets() == [100, 100, 100, 200],
+        IpAddr::V6(addr) => {
+            addr.is_unicast_link_local()
+                || matches!(
+                    addr.segments(),
+                    [0xfd00, 0xec2, ..] | [0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254]
+                )
+        }
+    }
+}
+
 /// Where a job is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {

@@ -1,45 +1,146 @@
 //! Directories that outlive jobs.
 
 pub(crate) mod archive;
-mod dir;
 
-use std::{fmt, path::PathBuf};
+use std::{
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+};
 
-use async_trait::async_trait;
 use flynn_sched::spec::Volume;
 
-pub use dir::DirVolumes;
+use crate::{Error, Result, error::blocking, tree};
 
-use crate::Result;
+/// Volumes as directories `<owner>/<name>`.
+#[derive(Debug, Clone)]
+pub(crate) struct Volumes {
+    dir: PathBuf,
+}
 
-/// Provides the volumes of a host.
-#[async_trait]
-pub trait VolumeProvider: fmt::Debug + Send + Sync + 'static {
-    /// The directory of a volume, made if it is not there yet. Two jobs that name the same owner and name get the same.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`](crate::Error::Invalid) when the owner or the name is no name for a directory.
-    async fn open(&self, volume: &Volume) -> Result<PathBuf>;
+impl Volumes {
+    /// Volumes below `dir`.
+    pub(crate) fn new(dir: impl Into<PathBuf>) -> Self {
+        Self { dir: dir.into() }
+    }
+
+    fn path(&self, volume: &Volume) -> Result<PathBuf> {
+        for (what, name) in [("name", &volume.name), ("owner", &volume.owner)] {
+            let fits = !name.is_empty()
+                && name.len() <= 128
+                && !name.starts_with('.')
+                && name
+                    .bytes()
+                    .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'));
+            if !fits {
+                return Err(Error::invalid(
+                    format!("volume {what} {name:?}"),
+                    "use 1 to 128 of letters, digits, '-', '_' and '.', not beginning with '.'",
+                ));
+            }
+        }
+        Ok(self.dir.join(&volume.owner).join(&volume.name))
+    }
+
+    /// The directory of a volume, made if it is not there yet.
+    pub(crate) async fn open(&self, volume: &Volume) -> Result<PathBuf> {
+        if let Some(path) = self.find(volume).await? {
+            return Ok(path);
+        }
+        let path = self.path(volume)?;
+        blocking(move || {
+            create_owner(&path)?;
+            create(&path, 0o700)?;
+            Ok(path)
+        })
+        .await
+    }
 
     /// Deletes a volume and what it holds. Deleting an absent one succeeds.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::File`](crate::Error::File).
-    async fn remove(&self, volume: &Volume) -> Result<()>;
+    pub(crate) async fn remove(&self, volume: &Volume) -> Result<()> {
+        let path = self.path(volume)?;
+        blocking(move || {
+            let removed = tree::remove(&path);
+            // The owner's directory goes with its last volume.
+            let _ = path.parent().map(fs::remove_dir);
+            removed.map_err(|e| Error::file("remove", path, e))
+        })
+        .await
+    }
 
-    /// The directory of a volume, if it is there. Nothing is made.
-    ///
-    /// # Errors
-    ///
-    /// As [`open`](Self::open).
-    async fn find(&self, volume: &Volume) -> Result<Option<PathBuf>>;
+    /// The directory of a volume, if it is there.
+    pub(crate) async fn find(&self, volume: &Volume) -> Result<Option<PathBuf>> {
+        let path = self.path(volume)?;
+        let is_there = path.try_exists();
+        let is_there = is_there.map_err(|e| Error::file("find", &path, e))?;
+        Ok(is_there.then_some(path))
+    }
 
-    /// Turns the volume `from` into `to`, at once and durably.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::File`](crate::Error::File), also when `to` has content.
-    async fn rename(&self, from: &Volume, to: &Volume) -> Result<()>;
+    /// Turns the volume `from` into `to`, at once and durably. Fails if `to` has content.
+    pub(crate) async fn rename(&self, from: &Volume, to: &Volume) -> Result<()> {
+        let (from, to) = (self.path(from)?, self.path(to)?);
+        blocking(move || {
+            create_owner(&to)?;
+            let renamed = fs::rename(&from, &to).and_then(|()| sync_parent(&to));
+            let _ = from.parent().map(fs::remove_dir);
+            renamed.map_err(|e| Error::file("write", to, e))
+        })
+        .await
+    }
+}
+
+/// The user of a job may have to get through this directory to its volume.
+fn create_owner(volume: &Path) -> Result<()> {
+    create(volume.parent().unwrap_or(volume), 0o711)
+}
+
+fn create(dir: &Path, mode: u32) -> Result<()> {
+    let made = DirBuilder::new().recursive(true).mode(mode).create(dir);
+    made.and_then(|()| sync_parent(dir))
+        .map_err(|e| Error::file("create", dir, e))
+}
+
+/// After a power cut, a volume that was not synced would count as lost.
+fn sync_parent(dir: &Path) -> io::Result<()> {
+    File::open(dir.parent().unwrap_or(dir))?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn volume(owner: &str, name: &str) -> Volume {
+        Volume {
+            name: name.to_owned(),
+            owner: owner.to_owned(),
+            ..Volume::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn the_same_owner_and_name_are_the_same_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = Volumes::new(dir.path().join("volumes"));
+        let data = volumes.open(&volume("app", "data")).await.unwrap();
+        fs::write(data.join("file"), "kept").unwrap();
+        assert_eq!(volumes.open(&volume("app", "data")).await.unwrap(), data);
+        assert_ne!(volumes.open(&volume("other", "data")).await.unwrap(), data);
+        let found = volumes.find(&volume("app", "data")).await.unwrap();
+        assert_eq!(found.as_ref(), Some(&data));
+        volumes.remove(&volume("app", "data")).await.unwrap();
+        volumes.remove(&volume("app", "data")).await.unwrap();
+        assert_eq!(volumes.find(&volume("app", "data")).await.unwrap(), None);
+        assert!(!data.parent().unwrap().exists());
+    }
+
+    #[tokio::test]
+    async fn names_that_lead_elsewhere_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = Volumes::new(dir.path());
+        for (owner, name) in [("..", "x"), ("a", "../x"), ("a", ""), ("a/b", "x")] {
+            let error = volumes.open(&volume(owner, name)).await.unwrap_err();
+            assert!(matches!(error, Error::Invalid { .. }), "{owner}/{name}");
+        }
+    }
 }

@@ -6,6 +6,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
+use flynn_host::network::is_cloud_metadata;
 use http::Uri;
 use tokio::net::lookup_host;
 
@@ -56,12 +57,7 @@ pub(crate) async fn check(url: &str) -> Result<String> {
 }
 
 fn is_inside(addr: &IpAddr) -> bool {
-    // Clouds serve a machine's credentials at link-local addresses, and at the two that are named.
-    let is_metadata = match addr {
-        IpAddr::V4(addr) => addr.is_link_local() || addr.octets() == [100, 100, 100, 200],
-        IpAddr::V6(addr) => addr.is_unicast_link_local() || addr.segments()[..2] == [0xfd00, 0xec2],
-    };
-    is_metadata || addr.is_loopback() || addr.is_unspecified()
+    is_cloud_metadata(*addr) || addr.is_loopback() || addr.is_unspecified()
 }
 
 #[cfg(test)]
@@ -78,6 +74,7 @@ mod tests {
             "[::ffff:127.0.0.1]",
             "169.254.169.254",
             "100.100.100.200",
+            "[fd20:ce::254]",
             "[fd00:ec2::254]",
             "a@127.0.0.1",
         ] {

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::{push::Pushes, registry::Registry, ssh::Pusher};
+use crate::{push::Pushes, pusher::Pusher, registry::Registry};
 
 /// The state of the handlers.
 #[derive(Debug)]
@@ -89,8 +89,9 @@ async fn authenticate(
         }
     };
     let pusher = Pusher {
+        name: rights.name.clone(),
+        controller,
         may_set_limits: true,
-        ..Pusher::named(&rights.name).with_controller(controller)
     };
     request.extensions_mut().insert(rights);
     request.extensions_mut().insert(pusher);

@@ -24,8 +24,9 @@ use crate::{
     error::one_line,
     git::{Hook, Pushed, Repositories, Repository, Update, deployable},
     process::Group,
+    pusher::Pusher,
     slug::Limits,
-    ssh::{GitCommand, Pusher, Streams},
+    ssh::{GitCommand, Streams},
 };
 
 /// Takes pushes.

@@ -2,8 +2,7 @@
 
 use std::{collections::BTreeMap, io, path::PathBuf, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
-use flynn_controller::{http::Client, model::Key};
+use flynn_controller::http::Client;
 use flynn_discovery::http::{Client as Http, SlowBodies, serve};
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, sync::Semaphore, try_join};
@@ -23,7 +22,7 @@ use crate::{
     push::Pushes,
     registry::{Apps, Registry},
     slug::Limits,
-    ssh::{Authenticator, HostKey, PushKey, Pusher, SshServer},
+    ssh::{HostKey, SshServer},
 };
 
 /// Takes `git push` over SSH and HTTP, builds, releases, deploys.
@@ -45,7 +44,6 @@ pub struct ReceiverBuilder {
     runner: Arc<dyn BuildRunner>,
     host_key: HostKey,
     data_dir: PathBuf,
-    authenticator: Option<Arc<dyn Authenticator>>,
     path: String,
     push_limit: u64,
     source_limits: Limits,
@@ -71,7 +69,6 @@ impl Receiver {
             runner,
             host_key,
             data_dir: data_dir.into(),
-            authenticator: None,
             path: DEFAULT_PATH.to_owned(),
             push_limit: MAX_PUSH_BYTES,
             source_limits: Limits::default(),
@@ -112,13 +109,6 @@ impl Receiver {
 }
 
 impl ReceiverBuilder {
-    /// Replaces [`ControllerKeys`] for SSH. The pushers that `authenticator` accepts may deploy every app.
-    #[must_use]
-    pub fn with_authenticator(mut self, authenticator: Arc<dyn Authenticator>) -> Self {
-        self.authenticator = Some(authenticator);
-        self
-    }
-
     /// The `PATH` for `git`; default [`DEFAULT_PATH`].
     #[must_use]
     pub fn with_path(mut self, path: impl Into<String>) -> Self {
@@ -191,16 +181,13 @@ impl ReceiverBuilder {
             .map_err(Error::storage(format!("make {}", uploads.display())))?;
         let repositories = Repositories::open(&self.data_dir, &self.path, self.push_limit).await?;
         let controller = Client::over(self.controller.clone());
-        let authenticator = self
-            .authenticator
-            .unwrap_or_else(|| Arc::new(ControllerKeys::new(controller.clone())));
         let registry = self.images.map(|(blobs, env)| {
             Registry::new(blobs, Apps::All(Box::new(controller.clone())), uploads, env)
         });
         let deployer = Deployer {
             controller: controller.clone(),
             routers: Routers {
-                controller,
+                controller: controller.clone(),
                 http_port: self.http_port,
                 https_port: self.https_port,
             },
@@ -224,50 +211,10 @@ impl ReceiverBuilder {
         };
         Ok(Receiver {
             fingerprint: self.host_key.fingerprint(),
-            ssh: SshServer::new(self.host_key, authenticator, pushes),
+            ssh: SshServer::new(self.host_key, controller, pushes),
             api: Arc::new(api),
             controller: self.controller,
         })
-    }
-}
-
-/// Accepts the SSH keys that the controller knows, each with the roles of its account.
-///
-/// Nothing is cached, so a key works as soon as it is added. A lookup reads one record.
-#[derive(Debug)]
-pub struct ControllerKeys {
-    controller: Client,
-}
-
-impl ControllerKeys {
-    /// Asks `controller`.
-    #[must_use]
-    pub const fn new(controller: Client) -> Self {
-        Self { controller }
-    }
-}
-
-#[async_trait]
-impl Authenticator for ControllerKeys {
-    async fn identify(&self, key: &PushKey) -> Result<Option<Pusher>> {
-        let Some(id) = Key::id_from(&key.fingerprint) else {
-            return Ok(None);
-        };
-        let known = self.controller.key(&id).await;
-        let known = known.map_err(|error| Error::Unavailable {
-            what: "the controller",
-            why: error.to_string(),
-        })?;
-        Ok(known.map(|known| {
-            let name = [&known.account, &known.comment]
-                .into_iter()
-                .find(|it| !it.is_empty());
-            let pusher = Pusher {
-                may_set_limits: !known.account.is_empty(),
-                ..Pusher::named(name.unwrap_or(&key.fingerprint))
-            };
-            pusher.with_controller(self.controller.for_key(&known))
-        }))
     }
 }
 

@@ -41,7 +41,7 @@ use crate::{
         link_name,
     },
     procfile::ProcessTypes,
-    ssh::Pusher,
+    pusher::Pusher,
 };
 
 /// The images of all apps.

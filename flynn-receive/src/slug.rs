@@ -20,7 +20,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::{
     Error, Result,
-    blob::{Blob, BlobName, BlobStore, Digest, Hasher, PutOptions, body_of_file},
+    blob::{self, Blob, BlobName, BlobStore, Digest, Hasher, PutOptions, body_of_file},
     git::PRIVATE,
 };
 
@@ -190,11 +190,18 @@ pub(crate) async fn upload(
     file: &Path,
     packed: Packed,
 ) -> Result<()> {
-    let options = PutOptions::new()
-        .with_sha256(packed.sha256)
-        .with_size(packed.size);
-    blobs.put(name, body_of_file(file).await?, options).await?;
-    Ok(())
+    /// A client of several servers goes on with the next one when a disk is full.
+    const SERVERS: usize = 3;
+    let mut tries = 1;
+    loop {
+        let options = PutOptions::new()
+            .with_sha256(packed.sha256)
+            .with_size(packed.size);
+        match blobs.put(name, body_of_file(file).await?, options).await {
+            Err(blob::Error::Storage { .. }) if tries < SERVERS => tries += 1,
+            stored => return Ok(stored.map(drop)?),
+        }
+    }
 }
 
 /// Writes a blob into the file `to`.
@@ -281,3 +288,44 @@ pub const MAX_SLUG_BYTES: u64 = 1 << 30;
 
 /// The largest cache that is kept between builds: 512 MiB.
 pub const MAX_CACHE_BYTES: u64 = 512 << 20;
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use flynn_discovery::http::{Failure, Keys, Secret, serve};
+    use http::StatusCode;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::blob::{BlobServer, FsBlobStore, HttpBlobStore};
+
+    #[tokio::test]
+    async fn an_upload_goes_to_the_next_server_when_a_disk_is_full() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = FsBlobStore::open(dir.path().join("blobs")).await.unwrap();
+        let full = async |_: bytes::Bytes| {
+            Failure::new(StatusCode::INSUFFICIENT_STORAGE, "storage_full", "full")
+        };
+        let roomy = BlobServer::new(
+            std::sync::Arc::new(store.clone()),
+            Keys::new(vec![Secret::new("key")]),
+        );
+        let mut urls = Vec::new();
+        for routes in [Router::new().fallback(full), roomy.router()] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            urls.push(listener.local_addr().unwrap().to_string());
+            tokio::spawn(serve(listener, routes, std::future::pending()));
+        }
+        let (name, file) = (BlobName::parse("a").unwrap(), dir.path().join("a"));
+        fs::write(&file, "slug").unwrap();
+        let packed = Packed {
+            size: 4,
+            sha256: Digest::of(b"slug"),
+        };
+        let blobs = HttpBlobStore::new(urls)
+            .unwrap()
+            .with_credentials(Secret::new("key"), "host");
+        upload(&blobs, &name, &file, packed).await.unwrap();
+        store.head(&name).await.unwrap();
+    }
+}

@@ -1,25 +1,20 @@
 //! An SSH server that takes `git push` and nothing else.
 //!
-//! Public keys only, no shell, no forwarding. An [`Authenticator`] decides who may push.
+//! Public keys only, no shell, no forwarding. The controller knows the keys.
 
 mod command;
 mod connection;
 mod host_key;
 
 use std::{
-    fmt, io,
+    io,
     net::{self, Shutdown},
     os::fd::AsFd as _,
     sync::{Arc, Weak},
     time::Duration,
 };
 
-use async_trait::async_trait;
-use flynn_controller::{
-    http::{Client, ClientError},
-    model::{Push, Role},
-};
-use http::StatusCode;
+use flynn_controller::http::Client;
 use russh::{
     MethodKind, MethodSet,
     server::{self, Config},
@@ -33,101 +28,11 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{debug, info, warn};
 
-use crate::{Error, Result, push::Pushes};
+use crate::push::Pushes;
 use connection::{Connection, Progress};
 
 pub(crate) use command::GitCommand;
 pub use host_key::HostKey;
-
-/// Decides which SSH keys may push.
-#[async_trait]
-pub trait Authenticator: fmt::Debug + Send + Sync + 'static {
-    /// The owner of `key`; `None` for an unknown key.
-    ///
-    /// # Errors
-    ///
-    /// When keys cannot be checked at present; the key is refused then.
-    async fn identify(&self, key: &PushKey) -> Result<Option<Pusher>>;
-}
-
-/// A public key that was offered.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PushKey {
-    /// Its type and data, as in a `.pub` file, without the comment.
-    pub line: String,
-    /// `SHA256:…`, as SSH tools show it.
-    pub fingerprint: String,
-}
-
-/// The person or webhook that deploys.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct Pusher {
-    /// For the log: the account, the comment of the key, or its fingerprint.
-    pub name: String,
-    /// The controller with the pusher's rights and name. Without it, the pusher may deploy every app.
-    pub(crate) controller: Option<Client>,
-    /// The pusher could raise the app's limits with `flynn limit`, too. A webhook, and an SSH key without an account, cannot.
-    pub(crate) may_set_limits: bool,
-}
-
-impl Pusher {
-    /// A pusher with this name, who may deploy every app.
-    #[must_use]
-    pub fn named(name: impl Into<String>) -> Self {
-        Self {
-            name: name.into(),
-            controller: None,
-            may_set_limits: false,
-        }
-    }
-
-    pub(crate) fn with_controller(self, controller: Client) -> Self {
-        Self {
-            controller: Some(controller),
-            ..self
-        }
-    }
-
-    /// Refuses a pusher who is no developer of the app. An app that they may not see does not exist for them.
-    pub(crate) async fn check_role(&self, app: &str) -> Result<()> {
-        self.ask(app, None)
-            .await
-            .map_err(|error| self.refusal(app, error))
-    }
-
-    /// Checks the role again just before an action, and records `what` in the audit log.
-    pub(crate) async fn note(&self, app: &str, what: String) -> Result<()> {
-        self.ask(app, Some(what))
-            .await
-            .map_err(|error| self.refusal(app, error))
-    }
-
-    /// Asks the controller. The audit log gets `what`, and each refusal.
-    pub(crate) async fn ask(&self, app: &str, what: Option<String>) -> Result<(), ClientError> {
-        let Some(controller) = &self.controller else {
-            return Ok(());
-        };
-        if what.is_none() && controller.role(app).await? >= Role::Developer {
-            return Ok(());
-        }
-        let what = what.unwrap_or_default();
-        controller.note_push(app, &Push { what }).await
-    }
-
-    pub(crate) fn refusal(&self, app: &str, error: ClientError) -> Error {
-        match error.status() {
-            Some(StatusCode::NOT_FOUND) => Error::no_app(app),
-            Some(StatusCode::FORBIDDEN) => Error::refused(error.to_string()),
-            Some(StatusCode::UNAUTHORIZED) => Error::refused(format!(
-                "the account or key behind {} was removed: ask an admin of the cluster",
-                self.name
-            )),
-            _ => Error::upstream("the app could not be looked up", error),
-        }
-    }
-}
 
 /// The three streams of a command.
 pub(crate) struct Streams {
@@ -148,18 +53,14 @@ pub(crate) struct SshServer {
 
 #[derive(Debug)]
 pub(crate) struct Parts {
-    pub(crate) authenticator: Arc<dyn Authenticator>,
+    controller: Client,
     /// A permit for each key that is being looked up.
     lookups: Semaphore,
     pub(crate) pushes: Arc<Pushes>,
 }
 
 impl SshServer {
-    pub(crate) fn new(
-        host_key: HostKey,
-        authenticator: Arc<dyn Authenticator>,
-        pushes: Arc<Pushes>,
-    ) -> Self {
+    pub(crate) fn new(host_key: HostKey, controller: Client, pushes: Arc<Pushes>) -> Self {
         let config = Config {
             keys: vec![host_key.into_private()],
             // Keyboard-interactive asks nothing and accepts nobody: it is how a client whose keys were all refused is
@@ -177,7 +78,7 @@ impl SshServer {
         Self {
             config: Arc::new(config),
             parts: Arc::new(Parts {
-                authenticator,
+                controller,
                 lookups: Semaphore::new(MAX_LOOKUPS),
                 pushes,
             }),
@@ -211,7 +112,7 @@ impl SshServer {
             let mut slot = Arc::clone(&slots).try_acquire_owned().ok();
             if slot.is_none() && sockets.close_longest_idle() {
                 let freed = timeout(GOODBYE_TIMEOUT, Arc::clone(&slots).acquire_owned()).await;
-                slot = freed.ok().and_then(std::result::Result::ok);
+                slot = freed.ok().and_then(Result::ok);
             }
             let (progress, seen) = watch::channel(Progress::Idle(Instant::now()));
             let Some(held) = slot.zip(sockets.add(&stream, seen)) else {

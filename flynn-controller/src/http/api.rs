@@ -380,7 +380,7 @@ operations! {
     /// The metrics of one component, in the text format of Prometheus.
     GET "/metrics/{component}/{instance}" metrics::of_component;
     /// Creates a release.
-    POST "/releases" releases::create [releases::Maker] {Release} -> Release;
+    POST "/releases" releases::create {Release} -> Release;
     /// The current release of an app.
     GET "/apps/{app}/release" releases::current -> Release;
     /// Makes a release the current one, without starting or stopping anything.

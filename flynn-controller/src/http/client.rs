@@ -110,12 +110,6 @@ impl Client {
         self.http.post("/releases", release).await
     }
 
-    /// Creates a release that somebody else made, such as whoever pushed it.
-    pub async fn create_release_of(&self, release: &Release, created_by: &str) -> Answer<Release> {
-        let path = format!("/releases?created_by={}", segment(created_by));
-        self.http.post(&path, release).await
-    }
-
     /// The current release of an app; `None` if it has none (or does not exist).
     pub async fn current_release(&self, app: &str) -> Answer<Option<Release>> {
         found(self.http.get(&of(app, "/release")).await)

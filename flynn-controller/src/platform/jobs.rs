@@ -302,7 +302,7 @@ impl Platform {
             self.require_for("makes_containers", Role::Operator, &Place::CLUSTER)?;
         }
         if job.partition == "background" {
-            let what = "a job in the background, which has its host's network";
+            let what = "a job in the background, which may have its host's network";
             self.require_for(what, Role::Operator, &Place::CLUSTER)?;
         }
         self.check_sealed(app, vec![&job.env]).await?;
@@ -325,7 +325,7 @@ impl Platform {
         if job.release_env && !release.id.is_empty() && release.app_id != app.id {
             return Err(Error::invalid("release", "belongs to another app"));
         }
-        // The receiver has checked the limits of a build.
+        // The receiver bounds a build's processes. Its other limits may exceed those of the hosts, as it reserves little.
         if let Some(wanted) = job
             .resources
             .as_ref()

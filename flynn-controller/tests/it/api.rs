@@ -197,14 +197,10 @@ async fn a_release_has_a_number_for_good_and_is_found_by_it_below_its_app() {
         id: String::new(),
         ..first.clone()
     };
-    let refused = client.create_release_of(&copy, "me@example").await;
-    let refused = refused.unwrap_err().to_string();
-    assert!(refused.contains("leave out created_by"), "{refused}");
-    let second = receiver.create_release_of(&copy, "me@example");
-    let second = second.await.unwrap();
+    let second = receiver.create_release(&copy).await.unwrap();
     let made = |release: &Release| (release.name(), release.created_by.clone());
     assert_eq!(made(&first), ("v1".to_owned(), "ci".to_owned()));
-    assert_eq!(made(&second), ("v2".to_owned(), "me@example".to_owned()));
+    assert_eq!(made(&second), ("v2".to_owned(), "receive".to_owned()));
 
     assert_eq!(client.release_of("blog", "v2").await.unwrap(), second);
     assert_eq!(client.set_release("blog", "v2").await.unwrap(), second);

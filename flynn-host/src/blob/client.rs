@@ -217,6 +217,10 @@ fn explain(error: ClientError, name: &BlobName) -> Error {
             StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE => {
                 Error::invalid(format!("blob {name}"), message.clone())
             }
+            StatusCode::INSUFFICIENT_STORAGE => Error::Storage {
+                operation: format!("blob {name}"),
+                source: std::io::Error::new(std::io::ErrorKind::StorageFull, message.clone()),
+            },
             _ => Error::upstream(format!("blob {name}"), error),
         },
         _ if error.is_transient() || matches!(error, ClientError::Timeout { .. }) => {

@@ -32,13 +32,13 @@ use super::{
 use crate::{
     Error, Result,
     clock::wall_ms,
-    image::{ArtifactStore, FileSource, ImageStore},
+    image::{ArtifactStore, FileSource},
     journal::{FileJournal, Journal},
     log::{FileLogs, LogSink},
     network::{self, HostNetwork, Network},
     runtime::ContainerRuntime,
     supervisor::{Options, Supervisor, Survivor},
-    volume::{DirVolumes, VolumeProvider},
+    volume::Volumes,
 };
 
 /// Describes a host. [`id`](Self::id), [`link`](Self::link) and [`data_dir`](Self::data_dir) are mandatory.
@@ -58,8 +58,7 @@ pub struct HostBuilder {
     tags: BTreeMap<String, String>,
     zone: Option<String>,
     attributes: BTreeMap<String, String>,
-    images: Option<Arc<dyn ImageStore>>,
-    volumes: Option<Arc<dyn VolumeProvider>>,
+    images: Option<ArtifactStore>,
     logs: Option<Arc<dyn LogSink>>,
     journal: Option<Arc<dyn Journal>>,
     ports: Option<RangeInclusive<u16>>,
@@ -91,7 +90,6 @@ impl HostBuilder {
             zone: None,
             attributes: BTreeMap::new(),
             images: None,
-            volumes: None,
             logs: None,
             journal: None,
             ports: None,
@@ -172,14 +170,8 @@ impl HostBuilder {
 
     /// The store of jobs' artifacts. Default: an [`ArtifactStore`] below the data directory that accepts `file:` URIs, so anyone who can
     /// place a job can read this machine's files.
-    pub fn with_images(mut self, images: impl ImageStore) -> Self {
-        self.images = Some(Arc::new(images));
-        self
-    }
-
-    /// Where volumes are; default: directories below the data directory.
-    pub fn with_volumes(mut self, volumes: impl VolumeProvider) -> Self {
-        self.volumes = Some(Arc::new(volumes));
+    pub fn with_images(mut self, images: ArtifactStore) -> Self {
+        self.images = Some(images);
         self
     }
 
@@ -281,11 +273,9 @@ impl HostBuilder {
         let machine = Arc::new(Machine {
             runtime: self.runtime,
             images: self.images.unwrap_or_else(|| {
-                Arc::new(ArtifactStore::new(dir.join("artifacts")).with_source("file", FileSource))
+                ArtifactStore::new(dir.join("artifacts")).with_source("file", FileSource)
             }),
-            volumes: self
-                .volumes
-                .unwrap_or_else(|| Arc::new(DirVolumes::new(dir.join("volumes")))),
+            volumes: Volumes::new(dir.join("volumes")),
             logs: self
                 .logs
                 .unwrap_or_else(|| Arc::new(FileLogs::new(dir.join("logs")))),

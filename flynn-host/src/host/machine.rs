@@ -28,12 +28,12 @@ use super::{
 use crate::{
     Error, Result,
     error::blocking,
-    image::{CELL_IMAGE, Files, ImageStore, is_image},
+    image::{ArtifactStore, CELL_IMAGE, Files, is_image},
     log::LogSink,
     network::{Endpoint, Network},
     runtime::{ContainerRuntime, ContainerSpec, Limits, Mount, Process},
     tree,
-    volume::VolumeProvider,
+    volume::Volumes,
 };
 
 /// The runtime, stores and network that a host's tasks share.
@@ -43,8 +43,8 @@ pub(super) struct Machine {
     pub(super) zone: Option<String>,
     pub(super) addr: String,
     pub(super) runtime: Arc<dyn ContainerRuntime>,
-    pub(super) images: Arc<dyn ImageStore>,
-    pub(super) volumes: Arc<dyn VolumeProvider>,
+    pub(super) images: ArtifactStore,
+    pub(super) volumes: Volumes,
     pub(super) logs: Arc<dyn LogSink>,
     pub(super) registry: Option<Registry>,
     pub(super) callers: Option<Arc<dyn Callers>>,

@@ -10,7 +10,6 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use async_trait::async_trait;
 use flynn_sched::spec::Artifact;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
@@ -23,7 +22,7 @@ use tokio::{
 use uuid::Uuid;
 
 use super::{
-    ArtifactReader, ArtifactSource, CELL_IMAGE, Files, ImageStore, JobImage,
+    ArtifactReader, ArtifactSource, CELL_IMAGE, Files, JobImage,
     early::EarlyUnpack,
     is_image,
     manifest::{Manifest, Part, is_sha256},
@@ -335,9 +334,18 @@ fn drop_oldest(dir: &Path, max_bytes: u64, since: SystemTime) -> bool {
     total < before
 }
 
-#[async_trait]
-impl ImageStore for ArtifactStore {
-    async fn prepare(&self, artifacts: &[Artifact], root: Option<&Path>) -> Result<Files> {
+impl ArtifactStore {
+    /// Fetches `artifacts` and unpacks them in order into the existing directory `root`; later ones replace files of earlier ones.
+    /// Without a `root`, returns their archives for a runtime that [unpacks them once for all
+    /// jobs](crate::runtime::ContainerRuntime::shares_files). An image is always returned, and must be the only artifact.
+    ///
+    /// Nothing is written outside of `root`, whatever the artifacts hold.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Artifact`] when one cannot be fetched, is not what its checksum says, or cannot
+    /// be unpacked; [`Error::DiskFull`].
+    pub async fn prepare(&self, artifacts: &[Artifact], root: Option<&Path>) -> Result<Files> {
         let _preparing = Preparing::new(self);
         let mut files = Files::default();
         if let Some(image) = artifacts.iter().find(|artifact| is_image(&artifact.uri)) {
@@ -372,7 +380,12 @@ impl ImageStore for ArtifactStore {
         Ok(files)
     }
 
-    async fn keep(&self, image: &Artifact, archive: ArtifactReader) -> Result<()> {
+    /// Caches an image's archive as if it had been fetched by its digest. The content is not verified.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Artifact`] when it breaks off; [`Error::DiskFull`].
+    pub async fn keep(&self, image: &Artifact, archive: ArtifactReader) -> Result<()> {
         let _preparing = Preparing::new(self);
         let temporary = self.temporary()?;
         self.fetch_to(image, archive, &temporary.0, None).await?;
@@ -397,7 +410,8 @@ impl ImageStore for ArtifactStore {
         Ok(())
     }
 
-    async fn make_room(&self, needed: &[Artifact]) -> bool {
+    /// The disk is almost full: deletes all cached files but those of `needed`. Returns whether anything was deleted.
+    pub async fn make_room(&self, needed: &[Artifact]) -> bool {
         let _preparing = Preparing::new(self);
         for artifact in needed {
             self.mark_used(artifact);
@@ -405,7 +419,8 @@ impl ImageStore for ArtifactStore {
         self.shrink(0).await
     }
 
-    async fn clear_up(&self) {
+    /// Removes the leftovers of an interrupted daemon. Call it once, before anything is prepared.
+    pub async fn clear_up(&self) {
         let dir = self.dir.clone();
         let cleared = tokio::task::spawn_blocking(move || {
             for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {

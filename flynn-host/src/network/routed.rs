@@ -8,7 +8,7 @@
 //!  job ── eth0 10.213.5.2 ══ fly… ── host, 10.213.5.1 ──▶ outside, as the host's address
 //!                                     │        ├──▶ ports of the router and of DNS, and no others of the host
 //!                                     │        └──▶ other jobs: those of its namespace, and of linked ones
-//!                                     └─▶ the host reaches each of its jobs; builds and others on its network do not
+//!                                     └─▶ the host reaches each of its jobs; jobs on its network do not
 //! ```
 //!
 //! | Who | Leads to |
@@ -63,11 +63,13 @@ use crate::{Error, Result};
 
 /// Gives users' jobs addresses of their own, and keeps those of different namespaces apart.
 ///
-/// The platform's jobs, and those that do its work, stay on the host's network.
+/// The platform's jobs stay on the host's network. So do builds, unless [`with_builds_apart`](Self::with_builds_apart) is called.
 #[derive(Debug)]
 pub struct RoutedNetwork {
     host: HostNetwork,
     shares_host: bool,
+    /// A job with a network of its own can connect to the host's address.
+    is_reachable: bool,
     range: AddressRange,
     subnet: Ipv4Addr,
     devices: Devices,
@@ -92,6 +94,8 @@ struct Plan {
     inner: BTreeMap<JobId, Vec<u16>>,
     /// More of them, see [`RoutedNetwork::with_open_ports`].
     opened: BTreeSet<u16>,
+    /// The port of this host that only builds reach. `None`: builds are on the host's network.
+    port_for_builds: Option<u16>,
     /// The addresses of the hosts that may connect to all jobs. Until they are known the old rules stay.
     servers: Option<BTreeSet<Ipv4Addr>>,
     /// Are all jobs from before a restart known? Until then the old rules stay.
@@ -103,6 +107,7 @@ struct Plan {
 struct Slot {
     job: JobId,
     namespace: Namespace,
+    is_build: bool,
     /// This daemon has created the job's namespace completely.
     is_ready: bool,
     /// The job is gone. The address is reused only after other hosts know that and the devices are removed.
@@ -127,6 +132,7 @@ impl RoutedNetwork {
         range: Option<AddressRange>,
     ) -> Result<Self> {
         let mut devices = Devices::new(dir)?;
+        let is_reachable = host.addr.is_ipv4() && !host.addr.is_loopback();
         rules::try_out(&devices.name, host.addr).await?;
         let wireguard = match host.addr.is_loopback() {
             true => None,
@@ -174,6 +180,7 @@ impl RoutedNetwork {
         Ok(Self {
             host,
             shares_host: false,
+            is_reachable,
             range,
             subnet: first,
             devices,
@@ -193,6 +200,17 @@ impl RoutedNetwork {
     #[must_use]
     pub fn with_jobs_on_host(mut self) -> Self {
         self.shares_host = true;
+        self
+    }
+
+    /// Gives builds, the jobs of [`Partition::Background`], addresses of their own too. Unlike other jobs they reach this TCP `port` of
+    /// the host, where they store their results.
+    ///
+    /// Builds stay on the host's network if the host has a loopback or an IPv6 address, which they could not reach otherwise.
+    #[must_use]
+    pub fn with_builds_apart(self, port: u16) -> Self {
+        let port = self.is_reachable.then_some(port);
+        self.plan.send_modify(|plan| plan.port_for_builds = port);
         self
     }
 
@@ -266,7 +284,12 @@ impl Plan {
 #[async_trait]
 impl Network for RoutedNetwork {
     async fn attach(&self, job: &Job) -> Result<Endpoint> {
-        if self.shares_host || job.spec.partition != Partition::User {
+        let is_apart = match job.spec.partition {
+            Partition::System => false,
+            Partition::Background => self.plan.borrow().port_for_builds.is_some(),
+            _ => true,
+        };
+        if self.shares_host || !is_apart {
             let endpoint = self.host.attach(job).await?;
             self.note_ports(job, &endpoint);
             return Ok(endpoint);
@@ -368,6 +391,7 @@ impl Slot {
         Self {
             job: job.id.clone(),
             namespace: job.spec.namespace.clone(),
+            is_build: job.spec.partition == Partition::Background,
             is_ready: false,
             is_released: false,
         }
@@ -378,6 +402,7 @@ impl Slot {
         Self {
             job: JobId::parse("unknown").expect("it is an id"),
             namespace: Namespace::default(),
+            is_build: false,
             is_ready: false,
             is_released: true,
         }

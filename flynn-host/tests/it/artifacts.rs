@@ -1,19 +1,16 @@
-//! Artifacts at a URL and in blob stores.
+//! Artifacts in blob stores and files.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{fs, sync::Arc};
 
-use axum::{Router, response::IntoResponse, routing::get};
-use flynn_discovery::http::{Keys, Routes, Secret, serve};
 use flynn_host::{
     Error,
     blob::{
         BlobName, BlobStore, FsBlobStore, HttpBlobStore, Peer, PutOptions, StaticPeers, body_of,
     },
-    image::{ArtifactStore, BlobSource, FileSource, HttpSource, ImageStore},
+    image::{ArtifactStore, BlobSource, FileSource},
 };
 use flynn_sched::spec::Artifact;
 use sha2::{Digest, Sha256};
-use tokio::net::TcpListener;
 
 use crate::fixture::SmallDisk;
 
@@ -26,38 +23,12 @@ fn slug() -> Vec<u8> {
     tar.into_inner().unwrap()
 }
 
-/// Serves the slug to whoever has the token; returns the address.
-async fn serve_slug(path: &'static str) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addr = listener.local_addr().unwrap().to_string();
-    let app = Router::new().route(path, get(|| async { slug().into_response() }));
-    let keys = Keys::new(vec![Secret::new("token")]).with_open_path("/open.tar");
-    let app = Routes::from(app).guarded(keys);
-    // Ends with the runtime of the test.
-    tokio::spawn(serve(listener, app, std::future::pending()));
-    addr
-}
-
 fn artifact(uri: String) -> Artifact {
     Artifact {
         uri,
         sha256: Some(hex::encode(Sha256::digest(slug()))),
         size: None,
     }
-}
-
-fn store(dir: &Path) -> ArtifactStore {
-    ArtifactStore::new(dir.join("cache")).with_source("http", HttpSource)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_artifact_is_fetched_from_a_url() {
-    let addr = serve_slug("/open.tar").await;
-    let dir = tempfile::tempdir().unwrap();
-    let store = store(dir.path());
-    let artifact = artifact(format!("http://{addr}/open.tar"));
-    store.prepare(&[artifact], Some(dir.path())).await.unwrap();
-    assert_eq!(fs::read_to_string(dir.path().join("hello")).unwrap(), "hi");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -103,28 +74,6 @@ async fn a_blob_is_fetched_from_a_store_that_has_it() {
     ];
     fetch(stores).await.unwrap();
     assert_eq!(fs::read_to_string(dir.path().join("hello")).unwrap(), "hi");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrong_key_is_no_reason_to_try_again() {
-    let addr = serve_slug("/closed.tar").await;
-    let dir = tempfile::tempdir().unwrap();
-    let store = store(dir.path());
-    let artifact = artifact(format!("http://{addr}/closed.tar"));
-    let error = store
-        .prepare(&[artifact], Some(dir.path()))
-        .await
-        .unwrap_err();
-    assert!(
-        matches!(
-            error,
-            Error::Artifact {
-                is_transient: false,
-                ..
-            }
-        ),
-        "{error}"
-    );
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use std::{
 
 use flynn_host::{
     conformance::{self, Skip},
-    image::{ArtifactStore, ImageStore as _, skopeo},
+    image::{ArtifactStore, skopeo},
     runtime::Oci,
 };
 use flynn_sched::{

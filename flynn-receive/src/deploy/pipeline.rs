@@ -18,9 +18,9 @@ use crate::{
     Console, Error, Result,
     build::{BuildOrder, BuildRunner, Product, with_progress},
     error::one_line,
+    pusher::Pusher,
     registry::Image,
     release::{build_resources, next_image_release, next_release, raise_start_timeouts},
-    ssh::Pusher,
     submodules,
 };
 
@@ -115,7 +115,11 @@ impl Pipeline {
 
     /// The pusher that acts for an app's webhook.
     pub(crate) fn webhook_of(&self, app: &App) -> Pusher {
-        Pusher::named("webhook").with_controller(self.controller.for_webhook(app))
+        Pusher {
+            name: "webhook".to_owned(),
+            controller: self.controller.for_webhook(app),
+            may_set_limits: false,
+        }
     }
 
     /// Looks up an app, and refuses the platform's own apps.
@@ -255,8 +259,7 @@ impl Pipeline {
         if settings.database.is_empty() {
             return Ok(Vec::new());
         }
-        let (app, own) = (&turn.app, turn.pusher.controller.as_ref());
-        let controller = own.unwrap_or(&self.controller);
+        let (app, controller) = (&turn.app, &turn.pusher.controller);
         let failed = |e| Error::upstream("the app's databases could not be looked up", e);
         let providers = controller.providers().await.map_err(failed)?;
         let known = controller.resources(&app.id).await.map_err(failed)?;
@@ -364,7 +367,7 @@ impl Pipeline {
     ) -> Result<()> {
         let Turn { app, pusher, .. } = turn;
         // All this is done with the pusher's rights, and events and the audit log name the pusher.
-        let controller = pusher.controller.as_ref().unwrap_or(&self.controller);
+        let controller = &pusher.controller;
         let deployer = Deployer {
             controller: controller.clone(),
             ..self.deployer.clone()
@@ -387,13 +390,7 @@ impl Pipeline {
                 .map_err(|e| Error::upstream("the controller did not store the artifact", e))?;
             let mut release = next(&app, current.as_ref(), &artifact.id)?;
             raise_start_timeouts(&mut release, &app);
-            let release = match &pusher.controller {
-                Some(own) => own.create_release(&release).await,
-                None => {
-                    let of_pusher = self.controller.create_release_of(&release, &pusher.name);
-                    of_pusher.await
-                }
-            };
+            let release = controller.create_release(&release).await;
             let release =
                 release.map_err(|e| Error::upstream("the release could not be made", e))?;
             info!(app = app.name, release = release.id, "released");

@@ -192,10 +192,18 @@ impl Settings {
         mut before: ProcessResources,
         is_trusted: bool,
     ) -> Result<ProcessResources> {
-        if let Some(limit) = self.limit.get(ProcessType::BUILD) {
-            limit.change(&mut before, ProcessType::BUILD, is_trusted)?;
+        let of = ProcessType::BUILD;
+        let processes = |of: &ProcessResources| of.max_procs.and_then(|it| it.limit);
+        let allowed = processes(&before).unwrap_or(0).max(MAX_PROCESSES);
+        if let Some(limit) = self.limit.get(of) {
+            limit.change(&mut before, of, is_trusted)?;
         }
-        Ok(before)
+        match processes(&before).filter(|wanted| *wanted > allowed) {
+            Some(wanted) => Err(refused(format!(
+                "limit.{of} asks for {wanted} processes where {allowed} is the most: an operator can raise that with `flynn limit set {of}`"
+            ))),
+            None => Ok(before),
+        }
     }
 
     /// Applies the release command, limits and health checks to `release`. Only a pusher who `is_trusted` may raise a limit above
@@ -392,8 +400,6 @@ impl Limit {
     }
 
     fn change(&self, resources: &mut ProcessResources, of: &str, is_trusted: bool) -> Result<()> {
-        let processes = |of: &ProcessResources| of.max_procs.and_then(|it| it.limit);
-        let allowed = processes(resources).unwrap_or(0).max(MAX_PROCESSES);
         let mut usual = ProcessResources::default();
         usual.fill_defaults();
         for (slot, limit) in self.parse(of)? {
@@ -408,18 +414,13 @@ impl Limit {
             slot.limit = Some(limit);
             slot.request = slot.request.map(|request| request.min(limit));
         }
-        match processes(resources).filter(|wanted| *wanted > allowed) {
-            Some(wanted) => Err(refused(format!(
-                "limit.{of} asks for {wanted} processes where {allowed} is the most: an operator can raise that with `flynn limit set {of}`"
-            ))),
-            None => Ok(()),
-        }
+        Ok(())
     }
 }
 
 /// The default limit of a job's processes and threads.
 const USUAL_PROCESSES: i64 = 1024;
-/// The most that a push can give one job. All jobs of a host share its process ids, and the controller trusts the receiver.
+/// The most that a push can give its build. All jobs of a host share its process ids, and the controller trusts the receiver.
 const MAX_PROCESSES: i64 = 8192;
 
 type Slot = fn(&mut ProcessResources) -> &mut Option<Limits>;
@@ -509,6 +510,16 @@ mod tests {
         let changed = settings.build_resources(ProcessResources::of_builds(), true);
         let error = changed.unwrap_err().to_string();
         assert!(error.contains("8192 is the most"), "{error}");
+    }
+
+    #[test]
+    fn the_controller_decides_who_may_give_other_jobs_many_processes() {
+        let settings = Settings::parse("[limit.web]\nmax_pids = 10000").unwrap();
+        let mut release = Release::default();
+        release
+            .processes
+            .insert("web".to_owned(), ProcessType::default());
+        settings.change(&mut release, true).unwrap();
     }
 
     #[test]

@@ -28,7 +28,8 @@ use super::Api;
 use crate::{
     error::one_line,
     push::{NOTHING_TO_FETCH, Transport},
-    ssh::{Pusher, Streams},
+    pusher::Pusher,
+    ssh::Streams,
 };
 
 #[derive(Debug, Deserialize)]

@@ -8,9 +8,10 @@ use axum::{
     extract::{Path, State},
     response::{IntoResponse, Response},
 };
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use flynn_controller::model::{Place, Rights, Role};
 use flynn_discovery::http::Failure;
+use flynn_host::attach::{Channel, Frame};
 use futures::{StreamExt as _, stream};
 use http::{HeaderMap, StatusCode, header};
 use http_body_util::Limited;
@@ -27,9 +28,9 @@ use crate::{
     deploy::Settings,
     error::one_line,
     git::MAX_PUSH_BYTES,
+    pusher::Pusher,
     registry::ImageSource,
     slug::{blocking, unpack},
-    ssh::Pusher,
 };
 
 /// Checks, before the large upload, that the app can be deployed now and that the body is a valid `flynn.toml`.
@@ -129,9 +130,9 @@ where
     });
     let output = stream::unfold(written, async |mut written| {
         let bytes = written.recv().await?;
-        Some((output(&bytes), written))
+        Some((encoded(&Frame::Data(Channel::Stdout, bytes)), written))
     });
-    let status = stream::once(async { exit(ended.await.unwrap_or(1)) });
+    let status = stream::once(async { encoded(&Frame::Exit(ended.await.unwrap_or(1))) });
     let answer = output.chain(status).map(io::Result::Ok).inspect(move |_| {
         let _ = &attended;
     });
@@ -162,20 +163,11 @@ async fn received(api: &Api, body: Body) -> Result<TempDir> {
     .await
 }
 
-fn output(bytes: &[u8]) -> Bytes {
-    let length = u32::try_from(bytes.len()).expect("the console writes small pieces");
-    [&[DATA, STDOUT], &length.to_be_bytes()[..], bytes]
-        .concat()
-        .into()
-}
-
-fn exit(status: u32) -> Bytes {
-    [&[EXIT], &status.to_be_bytes()[..]].concat().into()
+fn encoded(frame: &Frame) -> Bytes {
+    let mut bytes = BytesMut::new();
+    frame.encode(&mut bytes);
+    bytes.freeze()
 }
 
 /// How long an upload may pause. It holds the app's turn meanwhile.
 const UPLOAD_SILENCE: Duration = Duration::from_secs(60);
-
-const DATA: u8 = 3;
-const STDOUT: u8 = 1;
-const EXIT: u8 = 5;

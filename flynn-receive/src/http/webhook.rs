@@ -7,10 +7,7 @@ use axum::{
     body::Body,
     extract::{Path, Request, State},
 };
-use flynn_controller::{
-    http::Client,
-    model::{App, Push, Time},
-};
+use flynn_controller::model::{App, Push, Time};
 use flynn_discovery::http::Failure;
 use futures::TryStreamExt as _;
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -27,7 +24,7 @@ use tokio::{
 use tracing::warn;
 
 use super::Api;
-use crate::{Console, Error, Result, error::one_line, ssh::Pusher};
+use crate::{Console, Error, Result, error::one_line, pusher::Pusher};
 
 /// The repository and branch that an app is deployed from.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -62,16 +59,10 @@ impl Webhook {
     }
 }
 
-/// The controller's client with the caller's rights.
-fn controller(pusher: &Pusher) -> &Client {
-    let controller = pusher.controller.as_ref();
-    controller.expect("whoever comes over HTTP has shown a key")
-}
-
 type Answer<T> = Result<T, Failure>;
 
 async fn app(pusher: &Pusher, name: &str) -> Answer<App> {
-    let app = controller(pusher).app(name).await.map_err(refuse)?;
+    let app = pusher.controller.app(name).await.map_err(refuse)?;
     let role = pusher.check_role(name).await;
     role.map_err(|error| Failure::new(StatusCode::FORBIDDEN, "webhook", one_line(&error)))?;
     Ok(app)
@@ -120,7 +111,7 @@ pub(super) async fn set(
     };
     let json = serde_json::to_string(&new).expect("it is JSON");
     app.meta.insert(App::WEBHOOK.to_owned(), json);
-    let changed = controller(&pusher).set_meta(&app.id, &app.meta).await;
+    let changed = pusher.controller.set_meta(&app.id, &app.meta).await;
     changed.map_err(refuse)?;
     Ok(Json(new))
 }
@@ -131,7 +122,7 @@ pub(super) async fn remove(
 ) -> Answer<()> {
     let mut app = app(&pusher, &name).await?;
     app.meta.remove(App::WEBHOOK);
-    let changed = controller(&pusher).set_meta(&app.id, &app.meta).await;
+    let changed = pusher.controller.set_meta(&app.id, &app.meta).await;
     changed.map(drop).map_err(refuse)
 }
 
@@ -150,7 +141,7 @@ pub(super) async fn deploy(
         return Err(Failure::new(StatusCode::CONFLICT, "webhook", why));
     };
     let what = format!("deploy branch {}", webhook.branch);
-    let noted = controller(&pusher).note_push(&app.id, &Push { what }).await;
+    let noted = pusher.controller.note_push(&app.id, &Push { what }).await;
     noted.map_err(refuse)?;
     // Somebody else may have chosen the repository, so its `flynn.toml` must not raise limits.
     let pusher = Pusher {

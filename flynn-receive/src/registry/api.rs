@@ -24,7 +24,7 @@ use crate::{
     Error, Result,
     blob::{self, BlobInfo, DeleteOptions, Digest, PutOptions, link_name},
     error::one_line,
-    ssh::Pusher,
+    pusher::Pusher,
 };
 
 impl Registry {
@@ -89,29 +89,38 @@ async fn check_role(
     request: Request,
     next: Next,
 ) -> Result<Response, Refusal> {
-    let denied = |why| Refusal::new(StatusCode::FORBIDDEN, "DENIED", why);
     if let Some(app) = names.get("app") {
         let is_change = !request.method().is_safe();
         let tag = names.get("reference").filter(|_| is_change);
         let what = tag.map(|tag| format!("{} image {tag}", request.method()));
-        pusher.ask(app, what).await.map_err(|error| {
-            let (status, error) = (error.status(), pusher.refusal(app, error));
-            match status {
-                Some(status @ StatusCode::NOT_FOUND) => {
-                    Refusal::new(status, "NAME_UNKNOWN", one_line(&error))
-                }
-                Some(StatusCode::FORBIDDEN) => denied(one_line(&error)),
-                _ => error.into(),
-            }
-        })?;
+        check_developer(&pusher, app, what).await?;
     } else if request.uri().path() != "/v2/"
         && rights.role_in(&Place::CLUSTER) < Some(Role::Developer)
     {
         // The original's client does not say which app its layers are for.
         let why = "this needs a developer of the whole cluster: use `docker push images.DOMAIN/APP` instead";
-        return Err(denied(why.to_owned()));
+        return Err(Refusal::new(
+            StatusCode::FORBIDDEN,
+            "DENIED",
+            why.to_owned(),
+        ));
     }
     Ok(next.run(request).await)
+}
+
+/// Refuses a pusher who is no developer of the app. The audit log gets `what`.
+async fn check_developer(pusher: &Pusher, app: &str, what: Option<String>) -> Result<(), Refusal> {
+    pusher.ask(app, what).await.map_err(|error| {
+        let (status, error) = (error.status(), pusher.refusal(app, error));
+        let refused = |status, code| Refusal::new(status, code, one_line(&error));
+        match status {
+            Some(status @ StatusCode::NOT_FOUND) => refused(status, "NAME_UNKNOWN"),
+            Some(StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED) => {
+                refused(StatusCode::FORBIDDEN, "DENIED")
+            }
+            _ => error.into(),
+        }
+    })
 }
 
 async fn version() -> Response {
@@ -229,8 +238,7 @@ async fn put_manifest(
     let text = text.map_err(|e| Error::invalid("the manifest", e.to_string()))?;
     // The pusher may have held the body back until after the loss of the role.
     if let Some(pusher) = pusher {
-        let denied = |error| Refusal::new(StatusCode::FORBIDDEN, "DENIED", one_line(&error));
-        pusher.check_role(&name).await.map_err(denied)?;
+        check_developer(&pusher, &name, None).await?;
     }
     let digest = Digest::of(&text);
     let manifest = Manifest::parse(text)?;

@@ -22,7 +22,8 @@ use tokio_util::{
 };
 use tracing::{info, warn};
 
-use super::{GitCommand, Parts, PushKey, Pusher, Streams};
+use super::{GitCommand, Parts, Streams};
+use crate::pusher::Pusher;
 
 /// Whether a connection runs a command.
 #[derive(Debug, Clone, Copy)]
@@ -40,8 +41,8 @@ pub(super) struct Connection {
     commands: TaskTracker,
     channels: HashMap<ChannelId, UnusedChannel>,
     pusher: Option<Pusher>,
-    /// Keys are offered first and proved afterwards: what was found out is kept in between.
-    known: Option<(PushKey, Pusher)>,
+    /// Keys are offered first and proved afterwards: the last known fingerprint is kept in between.
+    known: Option<(String, Pusher)>,
     /// What a client that has no more keys is told.
     hint: Option<String>,
 }
@@ -68,7 +69,7 @@ impl Connection {
     }
 
     async fn identify(&mut self, key: &russh::keys::ssh_key::PublicKey) -> Option<Pusher> {
-        let key = push_key(key)?;
+        let key = key.fingerprint(HashAlg::Sha256).to_string();
         if let Some((known, pusher)) = &self.known
             && *known == key
         {
@@ -78,7 +79,7 @@ impl Connection {
             // Leave the queue when the session ends, so that no more wait than there are sessions.
             let turn = self.parts.lookups.acquire();
             let _turn = self.gone.run_until_cancelled(turn).await?.ok()?;
-            self.parts.authenticator.identify(&key).await
+            Pusher::of_key(&self.parts.controller, &key).await
         };
         match found {
             Ok(Some(pusher)) => {
@@ -86,7 +87,7 @@ impl Connection {
                 Some(pusher)
             }
             Ok(None) => {
-                info!(peer = %self.peer, key = key.fingerprint, "an unknown key is refused");
+                info!(peer = %self.peer, key, "an unknown key is refused");
                 self.hint = Some(UNKNOWN_KEY.to_owned());
                 None
             }
@@ -326,15 +327,6 @@ async fn end(handle: &Handle, channel: ChannelId, status: u32) {
     let _ = handle.exit_status_request(channel, status).await;
     let _ = handle.eof(channel).await;
     let _ = handle.close(channel).await;
-}
-
-fn push_key(key: &russh::keys::ssh_key::PublicKey) -> Option<PushKey> {
-    let mut bare = key.clone();
-    bare.set_comment("");
-    Some(PushKey {
-        line: bare.to_openssh().ok()?.trim().to_owned(),
-        fingerprint: key.fingerprint(HashAlg::Sha256).to_string(),
-    })
 }
 
 /// Extended data of this kind is standard error.

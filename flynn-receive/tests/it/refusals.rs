@@ -8,17 +8,18 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
-use flynn_receive::{
-    slug::Limits,
-    ssh::{Authenticator, PushKey, Pusher},
-};
+use axum::{Router, http::StatusCode};
+use flynn_discovery::http::{Client as Http, Failure, serve};
+use flynn_receive::slug::Limits;
 use futures::future::join_all;
 use russh::{
     ChannelMsg, client,
     keys::{PrivateKeyWithHashAlg, PublicKeyOrCertificate, load_secret_key},
 };
-use tokio::{io::AsyncReadExt as _, net::TcpStream};
+use tokio::{
+    io::AsyncReadExt as _,
+    net::{TcpListener, TcpStream},
+};
 
 use crate::{
     tiny::{Tiny, get},
@@ -209,35 +210,26 @@ async fn a_flood_before_the_command_does_not_block_the_session() {
     assert_eq!(status.expect("the command is refused"), 1);
 }
 
-/// Knows no key, and takes a while to find that out.
-#[derive(Debug, Default)]
-struct SlowKeys {
-    running: AtomicUsize,
-    most: AtomicUsize,
-}
-
-#[async_trait]
-impl Authenticator for SlowKeys {
-    async fn identify(&self, _: &PushKey) -> flynn_receive::Result<Option<Pusher>> {
-        let running = self.running.fetch_add(1, SeqCst) + 1;
-        self.most.fetch_max(running, SeqCst);
-        tokio::time::sleep(Duration::from_millis(700)).await;
-        self.running.fetch_sub(1, SeqCst);
-        Ok(None)
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strangers_have_only_a_few_keys_looked_up_at_once() {
     let mut tiny = Tiny::new().await;
-    let keys = Arc::new(SlowKeys::default());
-    let receiver = tiny
-        .town
-        .second_receiver(|it| it.with_authenticator(Arc::<SlowKeys>::clone(&keys)))
-        .await;
+    // A controller that knows no key, and takes a while to find that out.
+    let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let counted = Arc::clone(&most);
+    let slow = async move || {
+        counted.fetch_max(running.fetch_add(1, SeqCst) + 1, SeqCst);
+        tokio::time::sleep(Duration::from_millis(700)).await;
+        running.fetch_sub(1, SeqCst);
+        Failure::new(StatusCode::NOT_FOUND, "object_not_found", "no such key")
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    tiny.town.http = Http::new(vec![listener.local_addr().unwrap().to_string()]).unwrap();
+    let routes = Router::new().route("/keys/{id}", axum::routing::get(slow));
+    tokio::spawn(serve(listener, routes, std::future::pending()));
+    let receiver = tiny.town.second_receiver(|it| it).await;
     tiny.checkout.at(receiver.addr);
     for said in join_all((0..8).map(|_| tiny.checkout.ssh(&[]))).await {
         said.refused().shows("your key is not known here");
     }
-    assert!(keys.most.load(SeqCst) <= 4, "{keys:?}");
+    assert!((1..=4).contains(&most.load(SeqCst)), "{most:?}");
 }

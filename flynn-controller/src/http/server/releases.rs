@@ -1,6 +1,6 @@
 //! Releases.
 
-use axum::extract::{Path, Query};
+use axum::extract::Path;
 use flynn_discovery::http::Json;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -15,22 +15,10 @@ pub(in crate::http) struct Chosen {
     id: String,
 }
 
-#[derive(Debug, Default, Deserialize, JsonSchema)]
-#[serde(default)]
-pub(in crate::http) struct Maker {
-    /// Whose push it was, if the receiver asks.
-    created_by: Option<String>,
-}
-
 pub(in crate::http) async fn create(
     For(platform): For,
-    Query(maker): Query<Maker>,
     Object(release): Object<Release>,
 ) -> Result<Json<Release>> {
-    let platform = match maker.created_by {
-        Some(maker) => platform.speaking_for(&maker)?,
-        None => platform,
-    };
     Ok(Json(platform.create_release(release).await?))
 }
 

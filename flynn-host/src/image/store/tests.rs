@@ -4,6 +4,7 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
+use async_trait::async_trait;
 use flate2::{Compression, write::GzEncoder};
 use tar::{Builder, EntryType, Header};
 

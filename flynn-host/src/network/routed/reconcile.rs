@@ -23,7 +23,7 @@ use super::{
     Admitted, Plan, Slot,
     devices::Devices,
     range,
-    rules::{self, Group, Layout},
+    rules::{self, Access, Group, Layout},
     subnet::{self, Subnet},
     wireguard::{Peer, WireGuard},
 };
@@ -130,13 +130,15 @@ pub(super) async fn enforce(
         let plan = plans.borrow_and_update().clone();
         others.follow(&plan);
         let ports = plan.fixed.values().flatten().chain(&plan.opened);
-        let inner = plan.inner.values().flatten();
-        let rules = layout.rules(
-            &ports.copied().collect(),
-            &inner.copied().collect(),
-            &others.groups(&plan, layout.subnet),
-            &plan.servers.clone().unwrap_or_default(),
-        );
+        let builds = present(&plan).filter(|(_, slot)| slot.is_build);
+        let builds = builds.filter_map(|(addr, _)| Some((addr, plan.port_for_builds?)));
+        let rules = layout.rules(&Access {
+            ports: ports.copied().collect(),
+            inner: plan.inner.values().flatten().copied().collect(),
+            builds: builds.collect(),
+            groups: others.groups(&plan, layout.subnet),
+            servers: plan.servers.clone().unwrap_or_default(),
+        });
         if rules != applied {
             match rules::apply(&rules).await {
                 Ok(()) => applied = rules,

@@ -32,21 +32,35 @@ pub(super) struct Group {
     pub(super) allowed: BTreeSet<Ipv4Addr>,
 }
 
+/// Who may connect to the host and its jobs.
+#[derive(Debug, Default)]
+pub(super) struct Access {
+    /// The ports of the host that all jobs reach.
+    pub(super) ports: BTreeSet<u16>,
+    /// The ports of the host that only the cell reaches.
+    pub(super) inner: BTreeSet<u16>,
+    /// Each build's address, with the TCP port of the host that it reaches.
+    pub(super) builds: BTreeMap<Ipv4Addr, u16>,
+    pub(super) groups: BTreeMap<Namespace, Group>,
+    /// The other hosts that may connect to jobs.
+    pub(super) servers: BTreeSet<Ipv4Addr>,
+}
+
 impl Layout {
     /// The host's own address in the subnet.
     pub(super) fn gateway(&self) -> Ipv4Addr {
         range::host(self.subnet, 1)
     }
 
-    /// The whole table. Jobs reach these `ports` of the host; those that are `inner`, only the cell does. Of other hosts, only
-    /// the `servers` connect to jobs.
-    pub(super) fn rules(
-        &self,
-        ports: &BTreeSet<u16>,
-        inner: &BTreeSet<u16>,
-        groups: &BTreeMap<Namespace, Group>,
-        servers: &BTreeSet<Ipv4Addr>,
-    ) -> String {
+    /// The whole table.
+    pub(super) fn rules(&self, access: &Access) -> String {
+        let Access {
+            ports,
+            inner,
+            builds,
+            groups,
+            servers,
+        } = access;
         let (table, subnet, range) = (table(&self.name), self.subnet, self.range);
         let (ours, gateway) = (format!("\"fly{}*\"", self.name), self.gateway());
         let mut text =
@@ -69,9 +83,16 @@ impl Layout {
             _ => None,
         };
         // Matches the destination address, not the NAT status: a connection to the host's own address is not translated.
-        let open = open_ports.as_ref().map_or_else(String::new, |(host, ports)| {
+        let mut open = open_ports.as_ref().map_or_else(String::new, |(host, ports)| {
             format!("ip daddr {host} meta l4proto {{ tcp, udp }} th dport {{ {ports} }} accept\n    ")
         });
+        for (build, port) in builds {
+            let host = self.host;
+            let _ = write!(
+                open,
+                "ip saddr {build} ip daddr {host} tcp dport {port} accept\n    "
+            );
+        }
         // Traffic to a job: answers from outside and from hosts, servers, and allowed jobs. Each packet is checked, so that removing a
         // link also ends open connections.
         let _ = writeln!(
@@ -89,7 +110,7 @@ impl Layout {
         if !jobs.is_empty() {
             let _ = writeln!(text, "    ip daddr vmap {{ {} }}", jobs.join(", "));
         }
-        // Packets to a job that is gone must not leave the machine, where a stranger could answer. Builds and other jobs on the host's
+        // Packets to a job that is gone must not leave the machine, where a stranger could answer. Jobs on the host's
         // network are recognized by their groups, and must not pass for the host. A source address of the range is accepted only from
         // our jobs, or from WireGuard, which checks the subnet.
         let _ = write!(
@@ -158,12 +179,13 @@ pub(super) async fn try_out(name: &str, host: IpAddr) -> Result<()> {
         jobs: job.clone(),
         allowed: job,
     };
-    let rules = layout.rules(
-        &BTreeSet::from([1]),
-        &BTreeSet::from([2]),
-        &BTreeMap::from([(Namespace::default(), group)]),
-        &BTreeSet::from([layout.gateway()]),
-    );
+    let rules = layout.rules(&Access {
+        ports: BTreeSet::from([1]),
+        inner: BTreeSet::from([2]),
+        builds: BTreeMap::new(),
+        groups: BTreeMap::from([(Namespace::default(), group)]),
+        servers: BTreeSet::from([layout.gateway()]),
+    });
     let tried = async {
         run("ip", &["-Version"], "").await?;
         run("nft", &["--check", "--file", "-"], &rules).await
@@ -192,8 +214,7 @@ pub(super) async fn begin(layout: &Layout) -> Result<()> {
     {
         return Ok(());
     }
-    let (no_ports, nobody) = (BTreeSet::new(), BTreeSet::new());
-    apply(&layout.rules(&no_ports, &no_ports, &BTreeMap::new(), &nobody)).await
+    apply(&layout.rules(&Access::default())).await
 }
 
 pub(super) async fn apply(rules: &str) -> Result<()> {

@@ -123,7 +123,7 @@ impl Subnet {
         Err(Error::invalid(
             format!("range of addresses {range}"),
             format!(
-                "all {} subnets are taken: it has room for no more hosts",
+                "all {} subnets are taken: remove a host; the subnet of a removed server is free after a day",
                 range.hosts()
             ),
         ))

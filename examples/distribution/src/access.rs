@@ -123,7 +123,7 @@ fn role(name: &str) -> Role {
                 Right::ReadBlobs,
                 Right::WriteBlobs,
             ],
-            // `receive/` is for receivers of the previous release.
+            // `cell/workers/`, `network/subnets/` and `receive/` are for receivers of the previous release.
             reads: &[
                 "blobs/capabilities",
                 "cell/workers/",
@@ -222,7 +222,10 @@ impl Roles {
     fn is_of_host(&self, host: &str, access: Access, key: &str) -> bool {
         match Key::parse(key).ok().as_ref().and_then(NetworkKey::parse) {
             // Only a subnet's first address: with any other, a host could take a second key for another host's subnet.
-            Some(NetworkKey::Subnet(addr)) => addr == first_of_subnet(addr),
+            Some(NetworkKey::Subnet(addr)) => {
+                let is_in_range = self.range.get().is_none_or(|it| it.contains(addr.into()));
+                is_in_range && addr == first_of_subnet(addr)
+            }
             // It deletes an address after the job is gone.
             Some(NetworkKey::Job(..)) if access == Access::Delete => true,
             Some(NetworkKey::Job(namespace, _)) => {

@@ -412,7 +412,7 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
             return Err(error.into());
         }
         // Before its record is removed: otherwise the host would write it again.
-        was_admitted = identity::expel(store, &host).await?;
+        was_admitted = identity::expel(store, &host, is_worker).await?;
         if is_worker {
             let deleted = blobs::delete_build_caches(&operator).await;
             deleted.context("the worker is locked out, but its build caches are not deleted: type this command again")?;
@@ -430,7 +430,7 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
     // A host that never ran is admitted all the same, and so is one whose removal was interrupted.
     // Of a worker that was removed before, `--force` has still deleted the build caches.
     if why.is_none_or(|why| why.is_some_and(is_unknown))
-        && (identity::expel(store, &host).await? || was_admitted || (force && is_worker))
+        && (identity::expel(store, &host, is_worker).await? || was_admitted || (force && is_worker))
     {
         if !is_worker && identity::has_one_server(store).await.unwrap_or(false) {
             note(

@@ -424,6 +424,8 @@ async fn start_host(
         Network::Own(range) => range,
     };
     let network = RoutedNetwork::start(shared, id, data_dir, store, range).await?;
+    // Builds store their results through the host API.
+    let network = network.with_builds_apart(HOST_PORT);
     roles.know_jobs(network.range());
     if let Some(names) = names {
         names.know_jobs(network.range());

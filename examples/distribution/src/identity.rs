@@ -233,8 +233,11 @@ async fn add_member(
     admissions.add_member(&caller, &member).await.map(Json)
 }
 
+/// How long nobody gets the subnet of a removed server.
+const SUBNET_REST: Duration = Duration::from_secs(24 * 60 * 60);
+
 /// Refuses a host, and all that runs on it, from now on. Says whether it was let in before.
-pub(crate) async fn expel(store: &dyn Backend, host: &HostId) -> Result<bool> {
+pub(crate) async fn expel(store: &dyn Backend, host: &HostId, is_worker: bool) -> Result<bool> {
     let was_admitted = store.get(&host_key(host)).await?.is_some();
     // In a commit of its own, and first: an intruder may have written so many other keys that their removal is slow or fails.
     let refuse = vec![Op::delete(host_key(host))];
@@ -245,11 +248,11 @@ pub(crate) async fn expel(store: &dyn Backend, host: &HostId) -> Result<bool> {
     ];
     // Before the subnets: a subnet is older than its addresses, so none of a new host is deleted.
     let addrs = list_all(store, &Prefix::parse("network/namespaces/")?).await?;
-    let mut others = HashSet::new();
+    let (mut own, mut others) = (Vec::new(), HashSet::new());
     // The others' link to it, which would stay for a day.
     for subnet in list_all(store, &NetworkKey::subnets()).await? {
         if Claim::owner(&subnet.value).as_deref() == Some(host.as_str()) {
-            keys.push(subnet.key);
+            own.push(subnet.key);
         } else {
             others.insert(subnet.key);
         }
@@ -282,9 +285,23 @@ pub(crate) async fn expel(store: &dyn Backend, host: &HostId) -> Result<bool> {
             keys.push(instance.key);
         }
     }
-    for keys in keys.chunks(store.limits().ops) {
-        let ops = keys.iter().cloned().map(Op::delete).collect();
-        store.commit(Vec::new(), ops).await?;
+    let mut ops: Vec<Op> = keys.into_iter().map(Op::delete).collect();
+    if is_worker {
+        // First, because it may have written very many other keys.
+        ops.splice(..0, own.into_iter().map(Op::delete));
+    } else {
+        // Databases and their clients still connect to a server's address for a while, and must not meet a worker there.
+        for key in own {
+            let lease = Some(store.grant(SUBNET_REST).await?.id);
+            ops.push(Op::Put {
+                key,
+                value: "{}".into(),
+                lease,
+            });
+        }
+    }
+    for ops in ops.chunks(store.limits().ops) {
+        store.commit(Vec::new(), ops.to_vec()).await?;
     }
     Ok(was_admitted)
 }
@@ -402,7 +419,7 @@ mod tests {
         let ops = records.iter().map(put).collect();
         store.commit(Vec::new(), ops).await.unwrap();
         let host = HostId::parse("work1").unwrap();
-        expel(&store, &host).await.unwrap();
+        expel(&store, &host, true).await.unwrap();
         let left = list_all(&store, &Prefix::parse("").unwrap()).await.unwrap();
         left.iter().map(|entry| entry.key.to_string()).collect()
     }
@@ -418,6 +435,21 @@ mod tests {
             ("network/subnets/10.213.3.0", r#"["work1"]"#),
         ]);
         assert_eq!(left.await, ["network/subnets/10.213.1.0"]);
+    }
+
+    #[tokio::test]
+    async fn no_worker_gets_the_subnet_of_a_server_that_was_just_removed() {
+        let store = MemoryBackend::new();
+        let key = Key::parse("network/subnets/10.213.1.0").unwrap();
+        let put = Op::put(key.clone(), r#"{"host":"host1","peer":{}}"#);
+        store.commit(Vec::new(), vec![put]).await.unwrap();
+        for _ in 0..2 {
+            let host = HostId::parse("host1").unwrap();
+            expel(&store, &host, false).await.unwrap();
+            let kept = store.get(&key).await.unwrap().expect("it is not free");
+            assert_eq!(kept.value, "{}", "it has no owner, and leads to no machine");
+            assert!(kept.lease.is_some(), "it is free later");
+        }
     }
 
     #[tokio::test]

@@ -236,7 +236,12 @@ async fn a_worker_gives_addresses_to_its_own_jobs_in_their_own_networks() {
         assert_eq!(claim, Claim::Named(Key::parse(subnet).unwrap()));
     }
     assert!(roles.may_touch(&own, Access::Write, subnet));
-    for key in ["network/subnets/", "network/subnets/10.213.5.1"] {
+    roles.know_jobs(AddressRange::DEFAULT);
+    for key in [
+        "network/subnets/",
+        "network/subnets/10.213.5.1",
+        "network/subnets/99.1.1.0",
+    ] {
         assert!(!roles.may_touch(&own, Access::Write, key), "{key}");
     }
     let links = delete("network/namespaces/shop/links/blog");

@@ -141,17 +141,17 @@ async fn restore_all(
     let contents = restore_contents(
         operator,
         &mut file,
-        &volumes,
+        (&volumes, &apps),
         &options.without_volume,
         &deployed,
         &mut summary,
     );
-    if let Err(error) = contents.await {
+    let lacking = contents.await.with_context(|| {
         let Summary { slugs, volumes, .. } = summary;
-        return Err(error.context(format!(
+        format!(
             "only the platform's own apps run, and no others until a restore is complete: repeat it (slugs restored: {slugs}, volumes: {volumes})"
-        )));
-    }
+        )
+    })?;
     commit(operator, last).await?;
     let services = Transaction {
         changes: services.into_iter().map(Change::PutGroup).collect(),
@@ -169,7 +169,9 @@ async fn restore_all(
     let not_up = "all is restored, but not everything runs";
     settle(operator, limit).await.context(not_up)?;
     platform.step(jobs).await.context(not_up)?;
-    all_run(operator, down, limit).await.context(not_up)?;
+    all_run(operator, down, &lacking, limit)
+        .await
+        .context(not_up)?;
     let answering = databases::all_answer(&databases, backend, limit);
     answering.await.context(not_up)?;
     Ok(summary)
@@ -288,7 +290,12 @@ async fn settle(operator: &Operator, limit: Duration) -> Result<()> {
 
 /// Waits until the jobs of all apps and services are up, but for those that were `down`. The step `wait-jobs` looks only at the
 /// platform's own.
-async fn all_run(operator: &Operator, down: &BTreeSet<GroupId>, limit: Duration) -> Result<()> {
+async fn all_run(
+    operator: &Operator,
+    down: &BTreeSet<GroupId>,
+    lacking_volumes: &[String],
+    limit: Duration,
+) -> Result<()> {
     let deadline = Instant::now() + limit;
     let state = operator.state().await?;
     for group in down.iter().filter_map(|id| state.group(id)) {
@@ -298,7 +305,15 @@ async fn all_run(operator: &Operator, down: &BTreeSet<GroupId>, limit: Duration)
         ));
     }
     loop {
-        match running::check(&*operator.state().await?, down) {
+        let state = operator.state().await?;
+        let mut spared = down.clone();
+        for group in state.groups() {
+            let mut volumes = group.spec.volumes.iter();
+            if volumes.any(|volume| lacking_volumes.contains(&volume.name)) {
+                spared.insert(group.id.clone());
+            }
+        }
+        match running::check(&state, &spared) {
             Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(50)).await,
             checked => return checked.with_context(|| format!("after {limit:?}")),
         }
@@ -306,15 +321,20 @@ async fn all_run(operator: &Operator, down: &BTreeSet<GroupId>, limit: Duration)
 }
 
 /// Sends blobs to the blob store, and contents of volumes to their hosts. Of blobs, the `deployed` ones are counted.
-/// The volumes whose ids are in `without` stay empty.
+/// The volumes whose ids are in `without` stay empty. Returns the ids of the other volumes that the backup lacks.
 async fn restore_contents(
     operator: &Operator,
     file: &mut Reader,
-    volumes: &BTreeMap<String, Volume>,
+    (volumes, apps): (&BTreeMap<String, Volume>, &[App]),
     without: &[String],
     deployed: &BTreeSet<BlobName>,
     summary: &mut Summary,
-) -> Result<()> {
+) -> Result<Vec<String>> {
+    let describe = |volume: &Volume| {
+        let app = apps.iter().find(|app| app.id == volume.app);
+        let app = app.map_or(&volume.app, |app| &app.name);
+        format!("volume {} of {app} ({})", volume.path, volume.id)
+    };
     let blobs = blobs::of_cell(operator).await?;
     let state = operator.state().await?;
     let total = Arc::new(AtomicU64::new(0));
@@ -328,7 +348,7 @@ async fn restore_contents(
         item.content = counted.boxed();
         let (name, restored) = match volumes.get(&item.name) {
             Some(volume) => {
-                let name = format!("volume {} of app {}", volume.path, volume.app);
+                let name = describe(volume);
                 let restored = if without.contains(&volume.id) {
                     note(&format!("Left empty: {name}."));
                     drop(item);
@@ -353,19 +373,21 @@ async fn restore_contents(
             return Err(error.context(name));
         }
     }
+    let mut lacking = Vec::new();
     for volume in absent.values().filter(|it| it.decommissioned_at.is_none()) {
-        let name = format!("volume {} of app {}", volume.path, volume.app);
+        let name = describe(volume);
         if without.contains(&volume.id) {
             note(&format!("Left empty: {name}."));
             leave_empty(operator, &state, volume).await?;
         } else {
             note(&format!(
-                "The backup lacks {name}, which waits for it: fill it from an older backup, as docs/recovery.md says."
+                "The backup lacks {name}, so its jobs wait: fill it from an older backup, as docs/recovery.md says."
             ));
+            lacking.push(volume.id.clone());
         }
     }
     summary.bytes = total.load(Ordering::Relaxed);
-    Ok(())
+    Ok(lacking)
 }
 
 /// Gives an image to every host: nobody knows where its jobs will run.

@@ -3,14 +3,13 @@
 mod metrics;
 
 use std::{
-    env, fs, future::pending, iter, net::IpAddr, os::unix::fs::PermissionsExt as _, path::PathBuf,
+    env, fs, future::pending, net::SocketAddr, os::unix::fs::PermissionsExt as _, path::PathBuf,
     process::ExitCode, sync::Arc, time::Duration,
 };
 
 use anyhow::{Context as _, Result};
 use flynn_controller::http::Client as Controller;
 use flynn_discovery::{
-    backend::{Prefix, list_all},
     cli::program,
     http::{Client as Http, Secret, serve, serve_as},
 };
@@ -22,7 +21,6 @@ use flynn_receive::{
     garbage,
     ssh::HostKey,
 };
-use flynn_sched::remote::network::{NetworkKey, server_gateways};
 use tokio::time::sleep;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -87,7 +85,7 @@ async fn receive(has_blob_port: bool) -> Result<()> {
         _ => None,
     };
 
-    let http = controller(&job).await?;
+    let http = controller(&job)?;
     let controller = Controller::over(http.clone());
     let collector = controller.clone();
     let exe = env::current_exe().context("our own program cannot be found")?;
@@ -146,24 +144,14 @@ async fn hand_over(dir: PathBuf, blobs: Arc<dyn BlobStore>) -> Result<AbortOnDro
 
 const LONGEST_PUSH: Duration = Duration::from_secs(3600);
 
-/// The controller behind the routers, this host's first: they know which controllers are up.
-async fn controller(job: &JobEnv) -> Result<Http> {
-    let port = job_env::port("ROUTER_PORT", 80)?;
+/// The controller behind this host's router, which knows the controllers that are up.
+///
+/// Not behind other routers: their addresses can pass to a worker, which must not see the key.
+fn controller(job: &JobEnv) -> Result<Http> {
+    let router = SocketAddr::new(job.addr, job_env::port("ROUTER_PORT", 80)?);
     let domain = job_env::variable("DOMAIN")?;
-    let mut hosts = job.hosts.clone();
-    if job.addr != job.host_addr {
-        // Reach other machines' routers at their subnets' gateways, because that traffic is encrypted.
-        let subnets = list_all(&*job.backend, &NetworkKey::subnets()).await?;
-        // Workers have no router, and must not see the key.
-        let workers = list_all(&*job.backend, &Prefix::parse("cell/workers/")?).await?;
-        let servers = server_gateways(&subnets, &workers);
-        let all = iter::once(job.addr).chain(servers.into_iter().map(IpAddr::V4));
-        hosts = all.map(|addr: IpAddr| addr.to_string()).collect();
-    }
-    let hosts = hosts.iter();
-    let endpoints = hosts.map(|host| format!("http://{host}:{port}")).collect();
     let key = Secret::new(job_env::variable("CONTROLLER_KEY")?);
-    Ok(Http::new(endpoints)?
+    Ok(Http::new(vec![format!("http://{router}")])?
         .with_key(key)
         .with_noun("controller")
         .with_host(&format!("controller.{domain}")))

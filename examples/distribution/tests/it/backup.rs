@@ -137,6 +137,7 @@ fn a_missing_volume_is_reported_and_begins_empty_only_on_request() -> Result<()>
     let on_diary = |args: &[&str]| cluster.flynn(&[&["-a", "diary"], args].concat());
     on_diary(&["scale", "web=0"])?;
     on_diary(&["volume", "add", "web", "/data"])?;
+    on_diary(&["scale", "web=1"])?;
     checked(back_up(&cluster, "nightly")?, "backup")?;
 
     let listed = cluster.flynn_json(&["-a", "diary", "volume"])?;
@@ -147,6 +148,7 @@ fn a_missing_volume_is_reported_and_begins_empty_only_on_request() -> Result<()>
         &back_up(&cluster, "nightly")?,
         &["lacks volume /data of diary", "nightly.incomplete"],
     )?;
+    on_diary(&["scale", "web=0"])?;
     // A new size is no request for an empty volume.
     on_diary(&["volume", "add", "web", "/data", "2G"])?;
     says(&on_diary(&["volume"])?, &["missing on"])?;
@@ -158,11 +160,12 @@ fn a_missing_volume_is_reported_and_begins_empty_only_on_request() -> Result<()>
 
     let new = Cluster::hosts(1)?;
     let mut restore = new.flynn_host(0, &["restore", "nightly.incomplete"]);
-    restore.args(["--passphrase-file", "passphrase"]);
+    restore.args(["--passphrase-file", "passphrase", "--timeout", "40"]);
     let restored = checked(restore.current_dir(cluster.dir()).output()?, "restore")?;
+    let id = listed[0]["id"].as_str().context("a volume has an id")?;
     says(
         &String::from_utf8(restored.stderr)?,
-        &["The backup lacks volume /data"],
+        &["The backup lacks volume /data of diary", id],
     )
 }
 

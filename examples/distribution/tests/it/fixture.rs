@@ -109,12 +109,13 @@ impl Cluster {
     ) -> Result<Self> {
         // A network of its own, so that several clusters and the demo do not meet.
         let [a, b] = rand::random::<[u8; 2]>();
-        Self::new(count, prepare, [127, a.max(1), b], None)
+        Self::new(count, prepare, [127, a.max(1), b], None, Network::Host)
     }
 
     /// Machines that are network namespaces, of which none is a host yet; `None` where none can be made.
     pub(crate) fn machines(
         count: u8,
+        job_network: Network,
         prepare: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<Option<Self>> {
         if !is_root_for("making network namespaces")? {
@@ -122,7 +123,7 @@ impl Cluster {
         }
         let network = [198, 18, rand::random::<u8>().max(1)];
         let owner = std::process::id().to_string();
-        Self::new(count, prepare, network, Some(owner)).map(Some)
+        Self::new(count, prepare, network, Some(owner), job_network).map(Some)
     }
 
     fn new(
@@ -130,6 +131,7 @@ impl Cluster {
         prepare: impl FnOnce(&Path) -> Result<()>,
         network: [u8; 3],
         lan: Option<String>,
+        job_network: Network,
     ) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("flynn-it").tempdir()?;
         let place = dir.path().join("cluster");
@@ -148,7 +150,7 @@ impl Cluster {
             ssh_port: 2222,
             runtime: Runtime::detect().0,
             store: None,
-            job_network: Network::default(),
+            job_network,
         })?;
         let runtime = runtime::Runtime::new()?;
         let key = dir.path().join("id_ed25519");

@@ -15,6 +15,7 @@ use flynn_discovery::{
     Backend as _,
     backend::{Condition, Key},
 };
+use flynn_distribution::settings::Network;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -58,7 +59,7 @@ const LASTS: Duration = Duration::from_secs(4);
 
 fn whatever_befalls_one_no_request_fails_and_it_ends_without_hands() -> Result<()> {
     let mut small_disks = Vec::new();
-    let machines = Cluster::machines(3, |place| {
+    let machines = Cluster::machines(3, Network::Host, |place| {
         for host in ["host1", "host2", "host3"].map(|host| place.join(host)) {
             fs::create_dir(&host)?;
             small_disks.push(Mounted::new(&host, "size=256m")?);

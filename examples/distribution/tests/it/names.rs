@@ -8,6 +8,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use flynn_demo::testbed::lan::Cut;
+use flynn_distribution::settings::Network;
 use nix::sys::signal::Signal;
 use tokio::time::Instant;
 
@@ -39,7 +40,7 @@ const FAULTS: [Fault; 4] = [
 ];
 
 fn one_name_and_one_address_lead_to_routers_that_live() -> Result<()> {
-    let Some(mut cluster) = Cluster::machines(3, |_| Ok(()))? else {
+    let Some(mut cluster) = Cluster::machines(3, Network::Host, |_| Ok(()))? else {
         return Ok(());
     };
     cluster.bed.start_all()?;

@@ -15,7 +15,8 @@ use flynn_discovery::{
 };
 use flynn_sched::{
     Cluster as _, ClusterState, DiscoveryCluster, Group, GroupId, GroupKind, Host, HostId, Job,
-    JobId, JobUsage, Phase, Transaction, placement::HostState, transaction::Change,
+    JobId, JobUsage, Phase, Transaction, placement::HostState, scheduler::BatchScheduler,
+    transaction::Change,
 };
 use futures::stream::{BoxStream, StreamExt as _};
 use serde::Serialize;
@@ -323,13 +324,31 @@ impl Operator {
             lost.map_err(|_| alive())??
         };
         self.remove_member(host).await?;
-        let jobs = state
-            .jobs_on(host)
-            .map(|job| Change::Remove(job.id.clone()));
-        let forget = jobs.chain([Change::ForgetHost(host.clone())]);
-        let transaction = forget.fold(Transaction::on(&state), Transaction::with);
-        self.cluster.commit(transaction).await?;
-        Ok(())
+        self.forget(state, host).await
+    }
+
+    /// Deletes the records of a lost host and its jobs.
+    async fn forget(&self, mut state: Arc<ClusterState>, host: &HostId) -> Result<()> {
+        let mut why = String::new();
+        // Schedulers replace the host's jobs at the same time.
+        for _ in 0..10 {
+            let mut transaction = Transaction::on(&state);
+            transaction.changes = BatchScheduler::count_jobs_on(&state, host);
+            let jobs = state
+                .jobs_on(host)
+                .map(|job| Change::Remove(job.id.clone()));
+            transaction
+                .changes
+                .extend(jobs.chain([Change::ForgetHost(host.clone())]));
+            let mut committed = self.cluster.commit(transaction).await?;
+            match committed.refused.pop() {
+                Some(refused) => (state, why) = (committed.state, refused.why),
+                None => return Ok(()),
+            }
+        }
+        Err(Error::Ended {
+            why: format!("host {host} is still in the cell ({why}): type this again"),
+        })
     }
 
     /// The cell, once this host is lost or gone.

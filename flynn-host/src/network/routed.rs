@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!  job ── eth0 10.213.5.2 ══ fly… ── host, 10.213.5.1 ──▶ outside, as the host's address
-//!                                     │        ├──▶ ports of the router and of DNS, and no others of the host
+//!                                     │        ├──▶ ports of the router, DNS and databases; builds one more
 //!                                     │        └──▶ other jobs: those of its namespace, and of linked ones
 //!                                     └─▶ the host reaches each of its jobs; jobs on its network do not
 //! ```

@@ -208,7 +208,7 @@ impl Command {
                 }
                 operator.remove(&host, force).await?;
                 note(&format!(
-                    "Host {host} is removed. It can come back with an empty data directory."
+                    "Host {host} is removed. It can come back after a reboot, with an empty data directory."
                 ));
             }
         }

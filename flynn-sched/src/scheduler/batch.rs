@@ -5,7 +5,7 @@ mod progress;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use crate::{
-    ClusterState, Eviction, Group, GroupKind, GroupStatus, Job, JobId, Placer, Scheduler,
+    ClusterState, Eviction, Group, GroupKind, GroupStatus, HostId, Job, JobId, Placer, Scheduler,
     budget::Budget,
     clock::millis,
     scheduler::{Proposal, roster::by_expendability},
@@ -48,6 +48,28 @@ impl BatchScheduler {
     pub fn with_placer(mut self, placer: Placer) -> Self {
         self.placer = placer;
         self
+    }
+
+    /// The changes that count the jobs of batches on a lost host, those that have not ended as failed. Whoever removes the host's jobs
+    /// must put these first into the same transaction: a job that is gone without being counted is run again.
+    #[must_use]
+    pub fn count_jobs_on(cell: &ClusterState, host: &HostId) -> Vec<Change> {
+        let ids: BTreeSet<_> = cell.jobs_on(host).map(|job| &job.group).collect();
+        let groups = ids.into_iter().filter_map(|id| cell.group(id));
+        let counted = groups
+            .filter(|group| Self::new().takes(group))
+            .flat_map(|group| {
+                let status = Arc::new(progress::without_host(cell, &group.id, host));
+                let (group, version) = (group.id.clone(), cell.group_version(&group.id));
+                [
+                    Change::ExpectGroup {
+                        group: group.clone(),
+                        version,
+                    },
+                    Change::Note { group, status },
+                ]
+            });
+        counted.collect()
     }
 
     fn group(

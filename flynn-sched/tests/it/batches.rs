@@ -6,6 +6,7 @@ use flynn_sched::{
     Cluster, Group, GroupKind, GroupStatus, Phase, SimCluster, Transaction,
     scheduler::{BatchScheduler, ServiceScheduler},
     sim::Behaviour,
+    transaction::Change,
 };
 use futures::executor::block_on;
 
@@ -229,4 +230,32 @@ fn services_and_batches_share_a_cell() {
         .count();
     assert_eq!(up, 4);
     assert_eq!(cell.counters().livelocks, 0);
+}
+
+#[test]
+fn no_job_runs_again_when_its_host_is_removed() {
+    for (behaviour, counts) in [
+        (Behaviour::Completes(SECOND), (1, 0)),
+        (Behaviour::Completes(60 * MINUTE), (0, 1)),
+    ] {
+        let (cell, lost) = (cell(1, &["a"]), host_id("a"));
+        cell.put_group(batch(1, 0));
+        cell.behave(group_id("g"), behaviour);
+        run(&cell, MINUTE);
+        cell.join(host("b", 100)).unwrap();
+        cell.lose(&lost);
+        let state = cell.state();
+        let mut removal = Transaction::on(&state);
+        removal.changes = BatchScheduler::count_jobs_on(&state, &lost);
+        let jobs = state.jobs().map(|job| Change::Remove(job.id.clone()));
+        removal
+            .changes
+            .extend(jobs.chain([Change::ForgetHost(lost)]));
+        assert_eq!(block_on(cell.commit(removal)).unwrap().refused, []);
+        run(&cell, MINUTE);
+        assert_eq!(cell.counters().started, 1, "{}", cell.log());
+        let status = status(&cell);
+        assert!(status.is_complete);
+        assert_eq!((status.succeeded, status.failed), counts);
+    }
 }

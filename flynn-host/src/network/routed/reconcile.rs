@@ -213,10 +213,12 @@ fn changes<T: Default>(event: WatchEvent, state: &mut T) -> Vec<Change> {
 /// Applies a watch event to the peers, which are keyed by subnet.
 fn note(peers: &mut BTreeMap<Ipv4Addr, Peer>, event: WatchEvent) {
     for change in changes(event, peers) {
-        match change {
-            Change::Put(entry) => peers.extend(subnet::peer(&entry)),
-            Change::Delete(key) => peers.retain(|first, _| Some(*first) != subnet::first_of(&key)),
-            _ => {}
+        // The record of a removed server stays, without a peer.
+        if let Some(first) = subnet::first_of(change.key()) {
+            peers.remove(&first);
+        }
+        if let Change::Put(entry) = change {
+            peers.extend(subnet::peer(&entry));
         }
     }
 }
@@ -329,7 +331,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_peer_stays_until_the_lease_of_its_subnet_ends() {
+    async fn a_peer_stays_until_its_record_is_emptied_or_its_lease_ends() {
         let backend = MemoryBackend::new();
         let mut watch = backend.watch(&NetworkKey::subnets());
         let mut peers = BTreeMap::new();
@@ -342,9 +344,12 @@ mod tests {
             value: holder.into(),
             lease: Some(lease),
         };
-        backend.commit(Vec::new(), vec![put]).await.unwrap();
-        note(&mut peers, watch.next().await.unwrap().unwrap());
-        assert_eq!(peers.len(), 1);
+        let empty = Op::put(put.key().clone(), "{}");
+        for (op, count) in [(put.clone(), 1), (empty, 0), (put, 1)] {
+            backend.commit(Vec::new(), vec![op]).await.unwrap();
+            note(&mut peers, watch.next().await.unwrap().unwrap());
+            assert_eq!(peers.len(), count);
+        }
         backend.revoke(lease).await.unwrap();
         note(&mut peers, watch.next().await.unwrap().unwrap());
         assert_eq!(peers.len(), 0);

@@ -123,7 +123,7 @@ impl Subnet {
         Err(Error::invalid(
             format!("range of addresses {range}"),
             format!(
-                "all {} subnets are taken: remove a host; the subnet of a removed server is free after a day",
+                "all {} subnets are taken: remove a worker, or wait until a day has passed since a server was removed",
                 range.hosts()
             ),
         ))

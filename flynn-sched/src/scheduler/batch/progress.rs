@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    ClusterState, Group, GroupStatus, Job, JobId, Phase,
+    ClusterState, Group, GroupId, GroupStatus, HostId, Job, JobId, Phase,
     clock::millis,
     group::Forgotten,
     scheduler::{
@@ -182,6 +182,21 @@ impl<'s> Progress<'s> {
             None => format!("{failed} given up: stopped"),
         }
     }
+}
+
+/// The group's status, with its jobs on the host counted and named as being removed.
+pub(super) fn without_host(cell: &ClusterState, group: &GroupId, host: &HostId) -> GroupStatus {
+    let known = cell.group_status(group);
+    let mut status = known.map(|it| (**it).clone()).unwrap_or_default();
+    for job in cell.jobs_of(group).filter(|job| job.host == *host) {
+        if status.removing.insert(job.id.clone()) {
+            count(at(&mut status.forgotten, job.attempt), job);
+            if !job.status.phase.is_final() {
+                status.last_failure = Some(format!("its host {host} was removed"));
+            }
+        }
+    }
+    status
 }
 
 /// A job that was told to stop is not to blame for how it ended.

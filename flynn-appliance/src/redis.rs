@@ -165,8 +165,9 @@ impl Redis {
         }
         let secret = self.secret.expose();
         let clients = match &*self.clients.borrow() {
+            // `SCRIPT DEBUG` forks the server. Redis 6 can allow subcommands, but not forbid them.
             Some(password) => format!(
-                "on {} ~* &* +@all -@admin -migrate -script|debug",
+                "on {} ~* &* +@all -@admin -migrate -script +script|load +script|exists +script|flush +script|kill",
                 quoted(&format!(">{}", password.expose()))
             ),
             None => "off".to_owned(),

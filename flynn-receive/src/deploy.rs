@@ -187,6 +187,21 @@ impl Deployer {
         }
         console.line("=====> Application deployed").await;
         if deployment.processes.values().any(|count| *count > 0) {
+            let is_idle = |name: &String| {
+                let was_there = current
+                    .is_none_or(|it| it.processes.is_empty() || it.processes.contains_key(name));
+                let is_counted =
+                    scale.contains_key(name) || deployment.processes.contains_key(name);
+                !was_there && !is_counted && ProcessType::is_scaled(name)
+            };
+            for name in release.processes.keys().filter(|name| is_idle(name)) {
+                let command = format!("flynn -a {} scale {name}=1", app.name);
+                console
+                    .line(format!(
+                        "-----> {name} is new and has no jobs: start one with `{command}`"
+                    ))
+                    .await;
+            }
             self.routers.say_where(app, release, console).await;
         } else {
             let types = release.processes.keys().map(String::as_str);

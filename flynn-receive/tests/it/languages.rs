@@ -295,6 +295,34 @@ async fn herokus_server_for_php_is_refused_with_what_to_do() {
 }
 
 #[tokio::test]
+async fn php_publishes_no_file_that_herokus_server_would_hide() {
+    if !is_there("php-cgi") {
+        return say_skipped(&["php"]);
+    }
+    for (page, other, why) in [
+        ("site/index.php", "config.yml", "there is no index.php"),
+        (
+            "index.php",
+            "private/.htaccess",
+            "private/.htaccess restricts access",
+        ),
+        (
+            "htdocs/index.php",
+            "htdocs/a/.htaccess",
+            "htdocs/a/.htaccess restricts access",
+        ),
+    ] {
+        let mut workshop = Workshop::new();
+        workshop
+            .file("composer.json", "{}")
+            .file(page, "")
+            .file(other, "  Require all denied\n");
+        workshop.refusal().await;
+        assert!(workshop.output.contains(why), "{}", workshop.output);
+    }
+}
+
+#[tokio::test]
 async fn a_language_that_is_not_built_is_named_with_what_to_do() {
     let procfile = ("Procfile", "web: ./target/release/shop\n");
     for (language, files) in [

@@ -201,6 +201,15 @@ async fn an_app_that_was_stopped_is_not_started_by_pushes() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_says_that_a_new_process_type_has_no_jobs() {
+    let tiny = Tiny::live().await;
+    let procfile = "web: python3 -m http.server $PORT\ntimer: sleep 1000\n";
+    let said = tiny.push_with(&[("Procfile", procfile)]).await;
+    said.ok()
+        .shows("timer is new and has no jobs: start one with `flynn -a tiny scale timer=1`");
+}
+
 /// The release of a push has the variables of the one before; another one may become current before it is deployed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn variables_that_are_set_during_a_push_are_kept() {

@@ -30,14 +30,15 @@ pub(super) fn state(rule: &HttpRule) -> Option<String> {
     }
 }
 
-/// Waits until the route has its certificate, and says what is missing meanwhile.
+/// Waits until the route has its certificate, for at most ten minutes, and says what is missing meanwhile.
 pub(super) async fn obtained(client: &Client, app: &str, mut route: Route) -> Result<()> {
     const LOOK_EVERY: Duration = Duration::from_secs(2);
+    const LOOKS: u32 = 300;
     note(
         "Obtaining a certificate. Ctrl-C ends only the waiting; `flynn route` shows how it stands.",
     );
     let mut told = None;
-    loop {
+    for _ in 0..LOOKS {
         let rule = route.rule.as_http().context("it is an HTTP route")?;
         if rule.certificate.is_some() {
             note(&format!(
@@ -57,6 +58,9 @@ pub(super) async fn obtained(client: &Client, app: &str, mut route: Route) -> Re
             .find(|other| other.id == route.id)
             .context("the route was removed")?;
     }
+    anyhow::bail!(
+        "the route has no certificate after ten minutes: the platform keeps trying, and `flynn route` says what is missing"
+    )
 }
 
 /// What a URL needs where the platform's routers serve HTTPS on an unusual port, such as `:8443`.

@@ -78,6 +78,9 @@ struct Summary {
     databases: usize,
     bytes: u64,
     seconds: f64,
+    /// The ids of the volumes that a restore did not find in the file.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    lacking_volumes: Vec<String>,
     /// Data of apps that the file lacks, or has only in an older copy.
     #[serde(skip)]
     problems: Vec<String>,

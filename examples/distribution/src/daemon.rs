@@ -188,11 +188,15 @@ impl Home {
         );
         let own = self.certificate.identity();
         let is_worker = own.role == Identity::WORKER;
+        let has_external_store = self.settings.store.is_some();
         let (known, knows_hosts) = watch::channel(false);
         let opened = async {
             ready.await?;
             admissions.found(&self.settings.founders).await?;
             identity::read_hosts(&*backend, &self.certificate).await;
+            if has_external_store {
+                identity::check_admitted(&*backend, &self.settings.id).await?;
+            }
             known.send_replace(true);
             anyhow::Ok(())
         };
@@ -294,8 +298,15 @@ impl Home {
         });
         tracing::info!(host = %id, "host is running");
 
+        let removed = async {
+            loop {
+                tokio::time::sleep(ADMISSION_CHECK).await;
+                identity::check_admitted(&*backend, id).await?;
+            }
+        };
         let outcome = tokio::select! {
             outcome = &mut until => outcome,
+            removed = removed, if has_external_store => removed,
             error = host.failed() => Err(error.into()),
             Some(ended) = servers.join_next() => match ended {
                 Ok(Ok(())) => Err(anyhow::anyhow!("an API of the host ended")),
@@ -308,6 +319,9 @@ impl Home {
         outcome
     }
 }
+
+/// How often a host with an external store asks whether it was removed.
+const ADMISSION_CHECK: Duration = Duration::from_secs(2);
 
 /// How long a caller waits for a store without a leader.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -248,13 +248,21 @@ pub(crate) async fn expel(store: &dyn Backend, host: &HostId, is_worker: bool) -
     ];
     // Before the subnets: a subnet is older than its addresses, so none of a new host is deleted.
     let addrs = list_all(store, &Prefix::parse("network/namespaces/")?).await?;
-    let (mut own, mut others) = (Vec::new(), HashSet::new());
-    // The others' link to it, which would stay for a day.
-    for subnet in list_all(store, &NetworkKey::subnets()).await? {
-        if Claim::owner(&subnet.value).as_deref() == Some(host.as_str()) {
-            own.push(subnet.key);
-        } else {
-            others.insert(subnet.key);
+    let (mut ops, mut others) = (Vec::new(), HashSet::new());
+    // First the others' link to it, which would stay for a day.
+    for Entry { key, value, .. } in list_all(store, &NetworkKey::subnets()).await? {
+        match Claim::owner(&value) {
+            Some(owner) if owner != host.as_str() => {
+                others.insert(key);
+            }
+            Some(_) if is_worker => ops.push(Op::delete(key)),
+            // Databases and their clients still connect to a server's address for a while, and must not meet a worker there.
+            Some(_) => ops.push(Op::Put {
+                key,
+                value: "{}".into(),
+                lease: Some(store.grant(SUBNET_REST).await?.id),
+            }),
+            None => {}
         }
     }
     // The next host with one of its subnets, also one that it gave back, would be let into these apps' networks.
@@ -285,21 +293,7 @@ pub(crate) async fn expel(store: &dyn Backend, host: &HostId, is_worker: bool) -
             keys.push(instance.key);
         }
     }
-    let mut ops: Vec<Op> = keys.into_iter().map(Op::delete).collect();
-    if is_worker {
-        // First, because it may have written very many other keys.
-        ops.splice(..0, own.into_iter().map(Op::delete));
-    } else {
-        // Databases and their clients still connect to a server's address for a while, and must not meet a worker there.
-        for key in own {
-            let lease = Some(store.grant(SUBNET_REST).await?.id);
-            ops.push(Op::Put {
-                key,
-                value: "{}".into(),
-                lease,
-            });
-        }
-    }
+    ops.extend(keys.into_iter().map(Op::delete));
     for ops in ops.chunks(store.limits().ops) {
         store.commit(Vec::new(), ops.to_vec()).await?;
     }
@@ -345,6 +339,17 @@ pub(crate) async fn follow(backend: Arc<dyn Backend>, own: Certificate) {
         }
         sleep(Duration::from_secs(1)).await;
     }
+}
+
+/// Fails if the host was removed. An external store cannot refuse such a host, so its daemon must end by itself.
+pub(crate) async fn check_admitted(store: &dyn Backend, host: &HostId) -> Result<()> {
+    // Neither a store that is away nor one that came back empty throws anybody out.
+    let admitted = list_all(store, &hosts()).await.unwrap_or_default();
+    anyhow::ensure!(
+        admitted.is_empty() || admitted.iter().any(|entry| entry.key == host_key(host)),
+        "host {host} was removed from its cell: save its volumes, delete its data directory, reboot, and let it join anew"
+    );
+    Ok(())
 }
 
 /// Tells a host's certificate which hosts are in the cell now.
@@ -438,6 +443,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_host_finds_out_that_it_was_removed() {
+        let store = MemoryBackend::new();
+        let [one, two] = ["one", "two"].map(|id| HostId::parse(id).unwrap());
+        check_admitted(&store, &one).await.unwrap();
+        let admit = [&one, &two].map(|host| Op::put(host_key(host), "1"));
+        store.commit(Vec::new(), admit.into()).await.unwrap();
+        expel(&store, &two, false).await.unwrap();
+        check_admitted(&store, &one).await.unwrap();
+        check_admitted(&store, &two).await.unwrap_err();
+    }
+
+    #[tokio::test]
     async fn no_worker_gets_the_subnet_of_a_server_that_was_just_removed() {
         let store = MemoryBackend::new();
         let key = Key::parse("network/subnets/10.213.1.0").unwrap();
@@ -447,7 +464,7 @@ mod tests {
             let host = HostId::parse("host1").unwrap();
             expel(&store, &host, false).await.unwrap();
             let kept = store.get(&key).await.unwrap().expect("it is not free");
-            assert_eq!(kept.value, "{}", "it has no owner, and leads to no machine");
+            assert_eq!(kept.value, "{}", "it has no owner and no peer");
             assert!(kept.lease.is_some(), "it is free later");
         }
     }

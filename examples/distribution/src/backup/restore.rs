@@ -100,7 +100,13 @@ pub async fn restore(
     platform.finish().await;
     let mut summary = restored?;
     summary.seconds = started.elapsed().as_secs_f64();
-    format.print(&summary, |it| format!("Restored and running: {it}."))
+    format.print(&summary, |it| match &*it.lacking_volumes {
+        [] => format!("Restored and running: {it}."),
+        ids => format!(
+            "Restored: {it}. Jobs still wait for the volumes that the backup lacks: {}.",
+            ids.join(", ")
+        ),
+    })
 }
 
 async fn restore_all(
@@ -146,7 +152,7 @@ async fn restore_all(
         &deployed,
         &mut summary,
     );
-    let lacking = contents.await.with_context(|| {
+    contents.await.with_context(|| {
         let Summary { slugs, volumes, .. } = summary;
         format!(
             "only the platform's own apps run, and no others until a restore is complete: repeat it (slugs restored: {slugs}, volumes: {volumes})"
@@ -169,7 +175,7 @@ async fn restore_all(
     let not_up = "all is restored, but not everything runs";
     settle(operator, limit).await.context(not_up)?;
     platform.step(jobs).await.context(not_up)?;
-    all_run(operator, down, &lacking, limit)
+    all_run(operator, down, &summary.lacking_volumes, limit)
         .await
         .context(not_up)?;
     let answering = databases::all_answer(&databases, backend, limit);
@@ -321,7 +327,7 @@ async fn all_run(
 }
 
 /// Sends blobs to the blob store, and contents of volumes to their hosts. Of blobs, the `deployed` ones are counted.
-/// The volumes whose ids are in `without` stay empty. Returns the ids of the other volumes that the backup lacks.
+/// The volumes whose ids are in `without` stay empty.
 async fn restore_contents(
     operator: &Operator,
     file: &mut Reader,
@@ -329,7 +335,7 @@ async fn restore_contents(
     without: &[String],
     deployed: &BTreeSet<BlobName>,
     summary: &mut Summary,
-) -> Result<Vec<String>> {
+) -> Result<()> {
     let describe = |volume: &Volume| {
         let app = apps.iter().find(|app| app.id == volume.app);
         let app = app.map_or(&volume.app, |app| &app.name);
@@ -373,7 +379,6 @@ async fn restore_contents(
             return Err(error.context(name));
         }
     }
-    let mut lacking = Vec::new();
     for volume in absent.values().filter(|it| it.decommissioned_at.is_none()) {
         let name = describe(volume);
         if without.contains(&volume.id) {
@@ -383,11 +388,11 @@ async fn restore_contents(
             note(&format!(
                 "The backup lacks {name}, so its jobs wait: fill it from an older backup, as docs/recovery.md says."
             ));
-            lacking.push(volume.id.clone());
+            summary.lacking_volumes.push(volume.id.clone());
         }
     }
     summary.bytes = total.load(Ordering::Relaxed);
-    Ok(lacking)
+    Ok(())
 }
 
 /// Gives an image to every host: nobody knows where its jobs will run.

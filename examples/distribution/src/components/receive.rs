@@ -3,8 +3,8 @@
 mod metrics;
 
 use std::{
-    env, fs, future::pending, net::SocketAddr, os::unix::fs::PermissionsExt as _, path::PathBuf,
-    process::ExitCode, sync::Arc, time::Duration,
+    env, fs, future::pending, io::ErrorKind, net::SocketAddr, os::unix::fs::PermissionsExt as _,
+    path::PathBuf, pin::pin, process::ExitCode, sync::Arc, time::Duration,
 };
 
 use anyhow::{Context as _, Result};
@@ -21,7 +21,7 @@ use flynn_receive::{
     garbage,
     ssh::HostKey,
 };
-use tokio::time::sleep;
+use tokio::{net::TcpStream, time::sleep};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::metrics::CountedBuilds;
@@ -54,8 +54,14 @@ pub fn main() -> ExitCode {
 }
 
 async fn receive(has_blob_port: bool) -> Result<()> {
-    let stop = program::shutdown()?;
+    let mut stop = pin!(program::shutdown()?);
     let job = JobEnv::from_env()?;
+    // Listen only while this host's router does, so that the other routers send pushes to receivers that reach the controller.
+    let router = SocketAddr::new(job.addr, job_env::port("ROUTER_PORT", 80)?);
+    tokio::select! {
+        () = until_listening(router) => {}
+        () = &mut stop => return Ok(()),
+    }
     let data_dir = PathBuf::from(job_env::variable("FLYNN_VOLUME_DATA")?);
     // git runs as other users. An earlier release has left its blobs open.
     let _ = fs::set_permissions(data_dir.join("blobs"), fs::Permissions::from_mode(0o700));
@@ -85,7 +91,7 @@ async fn receive(has_blob_port: bool) -> Result<()> {
         _ => None,
     };
 
-    let http = controller(&job)?;
+    let http = controller(router)?;
     let controller = Controller::over(http.clone());
     let collector = controller.clone();
     let exe = env::current_exe().context("our own program cannot be found")?;
@@ -111,7 +117,7 @@ async fn receive(has_blob_port: bool) -> Result<()> {
         .with_path(env::var("PATH").unwrap_or_default())
         .with_images(Arc::clone(&blobs), env)
         .with_domain(&job_env::variable("DOMAIN")?)
-        .with_http_port(job_env::port("ROUTER_PORT", 80)?)
+        .with_http_port(router.port())
         .with_https_port(job_env::port("ROUTER_HTTPS_PORT", 443)?)
         .build()
         .await?;
@@ -120,6 +126,12 @@ async fn receive(has_blob_port: bool) -> Result<()> {
     let stopped = stopping.clone().cancelled_owned();
     let collecting = tokio::spawn(async move { garbage::run(&collector, &*blobs, stopped).await });
     tracing::info!("receiving");
+    let stop = async {
+        tokio::select! {
+            () = stop => {}
+            () = until_gone(router) => tracing::error!(%router, "this host's router is down: taking no pushes until it is back"),
+        }
+    };
     receiver.run(ssh_listener, http_listener, stop).await?;
     stopping.cancel();
     collecting.await?;
@@ -147,14 +159,40 @@ const LONGEST_PUSH: Duration = Duration::from_secs(3600);
 /// The controller behind this host's router, which knows the controllers that are up.
 ///
 /// Not behind other routers: their addresses can pass to a worker, which must not see the key.
-fn controller(job: &JobEnv) -> Result<Http> {
-    let router = SocketAddr::new(job.addr, job_env::port("ROUTER_PORT", 80)?);
+fn controller(router: SocketAddr) -> Result<Http> {
     let domain = job_env::variable("DOMAIN")?;
     let key = Secret::new(job_env::variable("CONTROLLER_KEY")?);
     Ok(Http::new(vec![format!("http://{router}")])?
         .with_key(key)
         .with_noun("controller")
         .with_host(&format!("controller.{domain}")))
+}
+
+async fn until_listening(router: SocketAddr) {
+    if is_refused(router).await {
+        tracing::info!(%router, "waiting for this host's router");
+    }
+    while is_refused(router).await {
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Returns when the router has refused connections for ten seconds. A crashed one is back sooner.
+async fn until_gone(router: SocketAddr) {
+    let mut refusals = 0;
+    while refusals < 5 {
+        sleep(Duration::from_secs(2)).await;
+        refusals = if is_refused(router).await {
+            refusals + 1
+        } else {
+            0
+        };
+    }
+}
+
+async fn is_refused(addr: SocketAddr) -> bool {
+    let connected = TcpStream::connect(addr).await;
+    connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
 /// Serves a directory on `PORT`.
@@ -171,4 +209,23 @@ async fn serve_static(root: PathBuf) -> Result<()> {
     tracing::info!(addr = %listener.local_addr()?, root = %root.display(), "serving files");
     serve(listener, server.router(), stop).await?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{net::TcpListener, time::timeout};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_receiver_serves_only_while_its_router_listens() {
+        let minute = Duration::from_secs(60);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let router = listener.local_addr().unwrap();
+        until_listening(router).await;
+        timeout(minute, until_gone(router)).await.unwrap_err();
+        drop(listener);
+        until_gone(router).await;
+        timeout(minute, until_listening(router)).await.unwrap_err();
+    }
 }

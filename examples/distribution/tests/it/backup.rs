@@ -164,6 +164,10 @@ fn a_missing_volume_is_reported_and_begins_empty_only_on_request() -> Result<()>
     let restored = checked(restore.current_dir(cluster.dir()).output()?, "restore")?;
     let id = listed[0]["id"].as_str().context("a volume has an id")?;
     says(
+        &String::from_utf8(restored.stdout)?,
+        &["Jobs still wait", id],
+    )?;
+    says(
         &String::from_utf8(restored.stderr)?,
         &["The backup lacks volume /data of diary", id],
     )

@@ -312,8 +312,8 @@ impl Operator {
                 "host {host} is alive: drain it with `flynn-host drain {host}` and stop its daemon, or add --force if somebody broke into it"
             ),
         };
-        let state = if known.lost_since_ms.is_some() || known.host.is_draining || is_refused {
-            self.until_lost(host).await?
+        if known.lost_since_ms.is_some() || known.host.is_draining || is_refused {
+            self.until_lost(host).await?;
         } else {
             let client = self.host(&state, host)?;
             if let Ok(Ok(_)) = timeout(USAGE_TIMEOUT, client.usage()).await {
@@ -321,29 +321,34 @@ impl Operator {
             }
             // A dead host still has its lease for some seconds, also after each start of the store.
             let lost = timeout(TIMEOUT, self.until_lost(host)).await;
-            lost.map_err(|_| alive())??
-        };
+            lost.map_err(|_| alive())??;
+        }
         self.remove_member(host).await?;
-        self.forget(state, host).await
+        self.forget(host).await
     }
 
     /// Deletes the records of a lost host and its jobs.
-    async fn forget(&self, mut state: Arc<ClusterState>, host: &HostId) -> Result<()> {
-        let mut why = String::new();
+    async fn forget(&self, host: &HostId) -> Result<()> {
+        let mut why = "it has very many jobs".to_owned();
         // Schedulers replace the host's jobs at the same time.
-        for _ in 0..10 {
-            let mut transaction = Transaction::on(&state);
-            transaction.changes = BatchScheduler::count_jobs_on(&state, host);
-            let jobs = state
-                .jobs_on(host)
-                .map(|job| Change::Remove(job.id.clone()));
-            transaction
-                .changes
-                .extend(jobs.chain([Change::ForgetHost(host.clone())]));
-            let mut committed = self.cluster.commit(transaction).await?;
-            match committed.refused.pop() {
-                Some(refused) => (state, why) = (committed.state, refused.why),
-                None => return Ok(()),
+        for _ in 0..50 {
+            let state = self.state().await?;
+            let batches = BatchScheduler::remove_jobs_on(&state, host);
+            if batches.is_empty() {
+                let jobs = state
+                    .jobs_on(host)
+                    .map(|job| Change::Remove(job.id.clone()));
+                let forget = jobs.chain([Change::ForgetHost(host.clone())]);
+                let transaction = forget.fold(Transaction::on(&state), Transaction::with);
+                match self.cluster.commit(transaction).await?.refused.pop() {
+                    Some(refused) => why = refused.why,
+                    None => return Ok(()),
+                }
+            }
+            for removal in batches {
+                if let Err(error) = self.cluster.commit(removal).await {
+                    why = error.to_string();
+                }
             }
         }
         Err(Error::Ended {

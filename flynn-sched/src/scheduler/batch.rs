@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use crate::{
     ClusterState, Eviction, Group, GroupKind, GroupStatus, HostId, Job, JobId, Placer, Scheduler,
+    Transaction,
     budget::Budget,
     clock::millis,
     scheduler::{Proposal, roster::by_expendability},
@@ -50,26 +51,16 @@ impl BatchScheduler {
         self
     }
 
-    /// The changes that count the jobs of batches on a lost host, those that have not ended as failed. Whoever removes the host's jobs
-    /// must put these first into the same transaction: a job that is gone without being counted is run again.
+    /// Transactions that remove jobs of batches from a lost host and count them, those that have not ended as failed. Commit them
+    /// until there are none, before you remove the host's other jobs: a job that is gone without being counted is run again.
     #[must_use]
-    pub fn count_jobs_on(cell: &ClusterState, host: &HostId) -> Vec<Change> {
+    pub fn remove_jobs_on(cell: &ClusterState, host: &HostId) -> Vec<Transaction> {
         let ids: BTreeSet<_> = cell.jobs_on(host).map(|job| &job.group).collect();
         let groups = ids.into_iter().filter_map(|id| cell.group(id));
-        let counted = groups
-            .filter(|group| Self::new().takes(group))
-            .flat_map(|group| {
-                let status = Arc::new(progress::without_host(cell, &group.id, host));
-                let (group, version) = (group.id.clone(), cell.group_version(&group.id));
-                [
-                    Change::ExpectGroup {
-                        group: group.clone(),
-                        version,
-                    },
-                    Change::Note { group, status },
-                ]
-            });
-        counted.collect()
+        let batches = groups.filter(|group| Self::new().takes(group));
+        batches
+            .map(|group| progress::removal(cell, &group.id, host))
+            .collect()
     }
 
     fn group(

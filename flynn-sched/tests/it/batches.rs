@@ -6,7 +6,6 @@ use flynn_sched::{
     Cluster, Group, GroupKind, GroupStatus, Phase, SimCluster, Transaction,
     scheduler::{BatchScheduler, ServiceScheduler},
     sim::Behaviour,
-    transaction::Change,
 };
 use futures::executor::block_on;
 
@@ -244,14 +243,10 @@ fn no_job_runs_again_when_its_host_is_removed() {
         run(&cell, MINUTE);
         cell.join(host("b", 100)).unwrap();
         cell.lose(&lost);
-        let state = cell.state();
-        let mut removal = Transaction::on(&state);
-        removal.changes = BatchScheduler::count_jobs_on(&state, &lost);
-        let jobs = state.jobs().map(|job| Change::Remove(job.id.clone()));
-        removal
-            .changes
-            .extend(jobs.chain([Change::ForgetHost(lost)]));
-        assert_eq!(block_on(cell.commit(removal)).unwrap().refused, []);
+        for removal in BatchScheduler::remove_jobs_on(&cell.state(), &lost) {
+            block_on(cell.commit(removal)).unwrap();
+        }
+        assert_eq!(cell.state().jobs().count(), 0);
         run(&cell, MINUTE);
         assert_eq!(cell.counters().started, 1, "{}", cell.log());
         let status = status(&cell);

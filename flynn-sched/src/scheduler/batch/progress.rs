@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    ClusterState, Group, GroupId, GroupStatus, HostId, Job, JobId, Phase,
+    ClusterState, Group, GroupId, GroupStatus, HostId, Job, JobId, Phase, Transaction,
     clock::millis,
     group::Forgotten,
     scheduler::{
@@ -11,6 +11,7 @@ use crate::{
         backoff::{delay_ms, ended_ms, how_it_ended},
         roster::is_lost,
     },
+    transaction::Change,
 };
 
 /// How far a batch is, by attempt.
@@ -184,19 +185,33 @@ impl<'s> Progress<'s> {
     }
 }
 
-/// The group's status, with its jobs on the host counted and named as being removed.
-pub(super) fn without_host(cell: &ClusterState, group: &GroupId, host: &HostId) -> GroupStatus {
+/// Counts and removes some of the group's jobs on the host, all or nothing.
+pub(super) fn removal(cell: &ClusterState, group: &GroupId, host: &HostId) -> Transaction {
+    /// So few fit into one commit of each store.
+    const MOST: usize = 30;
     let known = cell.group_status(group);
     let mut status = known.map(|it| (**it).clone()).unwrap_or_default();
-    for job in cell.jobs_of(group).filter(|job| job.host == *host) {
-        if status.removing.insert(job.id.clone()) {
+    let mut removal = Transaction::on(cell).all_or_nothing();
+    let (group, version) = (group.clone(), cell.group_version(group));
+    removal.changes.push(Change::ExpectGroup {
+        group: group.clone(),
+        version,
+    });
+    for job in cell
+        .jobs_of(&group)
+        .filter(|job| job.host == *host)
+        .take(MOST)
+    {
+        removal.changes.push(Change::Remove(job.id.clone()));
+        if !status.removing.contains(&job.id) {
             count(at(&mut status.forgotten, job.attempt), job);
             if !job.status.phase.is_final() {
                 status.last_failure = Some(format!("its host {host} was removed"));
             }
         }
     }
-    status
+    let status = Arc::new(status);
+    removal.with(Change::Note { group, status })
 }
 
 /// A job that was told to stop is not to blame for how it ended.

@@ -304,12 +304,12 @@ async fn php_publishes_no_file_that_herokus_server_would_hide() {
         (
             "index.php",
             "private/.htaccess",
-            "private/.htaccess restricts access",
+            "private/.htaccess may restrict",
         ),
         (
             "htdocs/index.php",
             "htdocs/a/.htaccess",
-            "htdocs/a/.htaccess restricts access",
+            "htdocs/a/.htaccess may restrict",
         ),
     ] {
         let mut workshop = Workshop::new();
@@ -320,6 +320,12 @@ async fn php_publishes_no_file_that_herokus_server_would_hide() {
         workshop.refusal().await;
         assert!(workshop.output.contains(why), "{}", workshop.output);
     }
+    let mut worker = Workshop::new();
+    worker
+        .file("composer.json", "{}")
+        .file("Procfile", "worker: php work.php\n");
+    let built = worker.build().await.unwrap();
+    assert!(built.processes.keys().eq(["worker"]), "{built:?}");
 }
 
 #[tokio::test]

@@ -165,7 +165,7 @@ impl Redis {
         }
         let secret = self.secret.expose();
         let clients = match &*self.clients.borrow() {
-            // `SCRIPT DEBUG` forks the server. Redis 6 can allow subcommands, but not forbid them.
+            // `SCRIPT DEBUG` forks the server. Redis 6.2 can allow subcommands, but not forbid them.
             Some(password) => format!(
                 "on {} ~* &* +@all -@admin -migrate -script +script|load +script|exists +script|flush +script|kill",
                 quoted(&format!(">{}", password.expose()))

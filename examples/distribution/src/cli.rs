@@ -413,6 +413,10 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
         }
         // Before its record is removed: otherwise the host would write it again.
         was_admitted = identity::expel(store, &host, is_worker).await?;
+        if Settings::load(data_dir)?.store.is_some() {
+            // Its daemon registers again until it notices.
+            sleep(2 * daemon::ADMISSION_CHECK).await;
+        }
         if is_worker {
             let deleted = blobs::delete_build_caches(&operator).await;
             deleted.context("the worker is locked out, but its build caches are not deleted: type this command again")?;
@@ -492,7 +496,7 @@ fn silent(voters: &[String]) -> Option<String> {
     (!silent.is_empty()).then(|| {
         format!(
             "These have or had the store, and cannot be reached: {}. Start them; if most of the store's hosts are lost for good, \
-             type `flynn-host recover` on one that is left. If this host was removed, save its volumes, then empty its data directory and let it join anew",
+             type `flynn-host recover` on one that is left. If this host was removed, save its volumes, then empty its data directory, reboot, and let it join anew",
             silent.join(", ")
         )
     })

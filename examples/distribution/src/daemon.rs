@@ -188,6 +188,7 @@ impl Home {
         );
         let own = self.certificate.identity();
         let is_worker = own.role == Identity::WORKER;
+        let admitted_as = own.clone();
         let has_external_store = self.settings.store.is_some();
         let (known, knows_hosts) = watch::channel(false);
         let opened = async {
@@ -195,7 +196,7 @@ impl Home {
             admissions.found(&self.settings.founders).await?;
             identity::read_hosts(&*backend, &self.certificate).await;
             if has_external_store {
-                identity::check_admitted(&*backend, &self.settings.id).await?;
+                identity::check_admitted(&*backend, &admitted_as).await?;
             }
             known.send_replace(true);
             anyhow::Ok(())
@@ -301,7 +302,7 @@ impl Home {
         let removed = async {
             loop {
                 tokio::time::sleep(ADMISSION_CHECK).await;
-                identity::check_admitted(&*backend, id).await?;
+                identity::check_admitted(&*backend, &admitted_as).await?;
             }
         };
         let outcome = tokio::select! {
@@ -321,7 +322,7 @@ impl Home {
 }
 
 /// How often a host with an external store asks whether it was removed.
-const ADMISSION_CHECK: Duration = Duration::from_secs(2);
+pub(crate) const ADMISSION_CHECK: Duration = Duration::from_secs(2);
 
 /// How long a caller waits for a store without a leader.
 const PATIENCE: Duration = Duration::from_secs(10);

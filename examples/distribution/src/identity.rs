@@ -342,11 +342,16 @@ pub(crate) async fn follow(backend: Arc<dyn Backend>, own: Certificate) {
 }
 
 /// Fails if the host was removed. An external store cannot refuse such a host, so its daemon must end by itself.
-pub(crate) async fn check_admitted(store: &dyn Backend, host: &HostId) -> Result<()> {
+pub(crate) async fn check_admitted(store: &dyn Backend, own: &Identity) -> Result<()> {
+    let (host, number) = (&own.host, own.admission.to_string());
+    // Another machine may have its name by now.
+    let is_own = |entry: &Entry| {
+        entry.key.as_str().strip_prefix(HOSTS) == Some(host) && entry.value == number
+    };
     // Neither a store that is away nor one that came back empty throws anybody out.
     let admitted = list_all(store, &hosts()).await.unwrap_or_default();
     anyhow::ensure!(
-        admitted.is_empty() || admitted.iter().any(|entry| entry.key == host_key(host)),
+        admitted.is_empty() || admitted.iter().any(is_own),
         "host {host} was removed from its cell: save its volumes, delete its data directory, reboot, and let it join anew"
     );
     Ok(())
@@ -446,12 +451,25 @@ mod tests {
     async fn a_host_finds_out_that_it_was_removed() {
         let store = MemoryBackend::new();
         let [one, two] = ["one", "two"].map(|id| HostId::parse(id).unwrap());
-        check_admitted(&store, &one).await.unwrap();
+        let check = async |host: &HostId, admission| {
+            let (role, host) = (Identity::HOST.to_owned(), host.to_string());
+            check_admitted(
+                &store,
+                &Identity {
+                    role,
+                    host,
+                    admission,
+                },
+            )
+            .await
+        };
+        check(&one, 1).await.unwrap();
         let admit = [&one, &two].map(|host| Op::put(host_key(host), "1"));
         store.commit(Vec::new(), admit.into()).await.unwrap();
         expel(&store, &two, false).await.unwrap();
-        check_admitted(&store, &one).await.unwrap();
-        check_admitted(&store, &two).await.unwrap_err();
+        check(&one, 1).await.unwrap();
+        check(&one, 2).await.unwrap_err();
+        check(&two, 1).await.unwrap_err();
     }
 
     #[tokio::test]

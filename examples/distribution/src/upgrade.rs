@@ -13,8 +13,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use flynn_controller::{
     Error, Platform,
     bootstrap::{Bootstrap, Step},
-    model::{App, ScaleRequest},
-    reconcile::META_APP,
+    model::{App, Release, ScaleRequest},
+    reconcile::{META_APP, META_RELEASE},
 };
 use flynn_discovery::{Identity, Lock, backend::Key, cli::output::note};
 use flynn_host::operator::Operator;
@@ -279,8 +279,13 @@ async fn renew_platform(operator: &Operator) -> Result<()> {
 async fn restart(platform: &Platform, operator: &Operator, app: &App) -> Result<()> {
     // It may have another release by now.
     let release = platform.current_release(&app.id).await?;
-    let is_outdated = is_outdated(operator, app).await?;
-    if let Some(release) = release.filter(|_| is_outdated) {
+    let state = operator.state().await?;
+    // The jobs of its release before are ending anyway.
+    let has_outdated_jobs = |release: &Release| {
+        let is_its = |job: &Job| job.spec.metadata.get(META_RELEASE) == Some(&release.id);
+        jobs_of(&state, app).any(|(job, is_outdated)| is_outdated && is_its(job))
+    };
+    if let Some(release) = release.filter(has_outdated_jobs) {
         let mut counts = platform.formation(&app.id, &release.id).await?.processes;
         counts.retain(|_, count| *count > 0);
         let restart = ScaleRequest {

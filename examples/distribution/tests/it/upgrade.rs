@@ -189,7 +189,12 @@ fn same<T: PartialEq + std::fmt::Debug>(before: &T, after: &T) -> Result<()> {
 fn jobs(cluster: &Cluster, app: &[&str]) -> Result<BTreeMap<String, Value>> {
     let jobs = cluster.host_json(0, &[&["ps"], app].concat())?;
     let jobs = jobs.as_array().context("jobs are a list")?.iter();
-    let job = |job: &Value| Some((job["id"].as_str()?.to_owned(), job["restarts"].clone()));
+    let job = |job: &Value| {
+        Some((
+            format!("{} {}", job["app"], job["id"].as_str()?),
+            job["restarts"].clone(),
+        ))
+    };
     let is_up = |job: &&Value| job["state"] == "up";
     jobs.filter(is_up)
         .map(|it| job(it).context("a job has an id"))

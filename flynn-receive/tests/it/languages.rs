@@ -301,6 +301,7 @@ async fn php_publishes_no_file_that_herokus_server_would_hide() {
     }
     for (page, other, why) in [
         ("site/index.php", "config.yml", "there is no index.php"),
+        ("site/index.php", "index.html", "there is no index.php"),
         (
             "index.php",
             "private/.htaccess",

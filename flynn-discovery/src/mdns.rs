@@ -236,7 +236,8 @@ async fn browse(
         .upgrade()
         .map(|network| network.daemon.browse(&kind))
     {
-        let mut instances: BTreeMap<InstanceId, Instance> = BTreeMap::new();
+        // By their full names, as several of those may give one id.
+        let mut instances: BTreeMap<String, Instance> = BTreeMap::new();
         let answered = Instant::now() + ANSWERING;
         // An error says that the thread is busy: it is asked again after a while.
         while let Ok(events) = &events {
@@ -244,15 +245,12 @@ async fn browse(
             tokio::select! {
                 event = events.recv_async() => match event {
                     Ok(mdns_sd::ServiceEvent::ServiceResolved(service)) => {
-                        if let Some(instance) = read(&service) {
-                            instances.insert(instance.id.clone(), instance);
+                        let has_room = instances.len() < MAX_INSTANCES || instances.contains_key(&service.fullname);
+                        if let Some(instance) = read(&service).filter(|_| has_room) {
+                            instances.insert(service.fullname.clone(), instance);
                         }
                     }
-                    Ok(mdns_sd::ServiceEvent::ServiceRemoved(kind, name)) => {
-                        if let Some(id) = id(&name, &kind) {
-                            instances.remove(&id);
-                        }
-                    }
+                    Ok(mdns_sd::ServiceEvent::ServiceRemoved(_, name)) => drop(instances.remove(&name)),
                     Ok(_) => {}
                     // We were too slow for it: ask anew.
                     Err(_) => break,
@@ -265,8 +263,9 @@ async fn browse(
                 }
             }
             if Instant::now() >= answered {
+                let by_id: BTreeMap<_, _> = instances.values().map(|it| (&it.id, it)).collect();
                 let set = InstanceSet {
-                    instances: instances.values().cloned().collect(),
+                    instances: by_id.into_values().cloned().collect(),
                     leader: None,
                 };
                 found.send_if_modified(|known| known.replace(set) != *known);
@@ -275,6 +274,9 @@ async fn browse(
         backoff.wait().await;
     }
 }
+
+/// Anybody on the network can announce instances. More than these are ignored.
+const MAX_INSTANCES: usize = 1000;
 
 /// The DNS-SD type of the service.
 fn kind(service: &ServiceName) -> Result<String> {

@@ -213,6 +213,16 @@ impl Etcd {
         loop {
             let fault = match timeout_at(deadline, send(self.client.clone())).await {
                 Ok(Ok(answer)) => return Ok(answer),
+                Ok(Err(error)) if is_token_outdated(&error) => {
+                    match timeout_at(deadline, self.client.refresh_token()).await {
+                        Ok(Err(error)) => match Fault::of(error) {
+                            // That is about the login: the request itself was refused.
+                            Fault::InDoubt(why) => Fault::NotDone(why),
+                            fault => fault,
+                        },
+                        _ => Fault::NotDone(error.to_string()),
+                    }
+                }
                 Ok(Err(error)) => Fault::of(error),
                 Err(_) => return Err(Fault::InDoubt("no answer in time".to_owned())),
             };
@@ -429,6 +439,12 @@ fn range(prefix: &Prefix, after: Option<&Key>) -> (Vec<u8>, Vec<u8>) {
         _ => prefix.as_str().as_bytes().to_vec(),
     };
     (first, end)
+}
+
+/// After any change of users or roles, etcd refuses the JWTs that it has issued. Its client does not log in again for that.
+fn is_token_outdated(error: &etcd_client::Error) -> bool {
+    let said = error.to_string();
+    said.contains("revision of auth store is old") || said.contains("revision in header is old")
 }
 
 /// Why a request failed, by what can be done about it.

@@ -8,7 +8,7 @@ use std::{
 use async_trait::async_trait;
 use futures::{
     StreamExt,
-    stream::{self, BoxStream},
+    stream::{self, BoxStream, FuturesUnordered},
 };
 use tokio::{
     sync::{Semaphore, oneshot, watch},
@@ -264,13 +264,27 @@ impl Backend for RemoteBackend {
         }
     }
 
+    /// Asks other servers too while the first is silent: a lease runs out long before a request to a frozen server fails.
     async fn keep_alive(&self, lease: LeaseId) -> Result<()> {
-        let renewed = self
-            .store
-            .client
-            .post(&format!("/kv/leases/{lease}"), &())
-            .await;
-        renewed.map_err(read_error)
+        let (client, path) = (&self.store.client, &format!("/kv/leases/{lease}"));
+        let ask_others = async {
+            tokio::time::sleep(NEXT_RENEWAL).await;
+            let asked = client.others().zip(0..).map(|(other, turn)| async move {
+                tokio::time::sleep(NEXT_RENEWAL * turn).await;
+                other.post(path, &()).await.map_err(read_error)
+            });
+            let mut answers: FuturesUnordered<_> = asked.collect();
+            while let Some(answer) = answers.next().await {
+                if matches!(answer, Ok(()) | Err(Error::LeaseLost { .. })) {
+                    return answer;
+                }
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            renewed = client.post(path, &()) => renewed.map_err(read_error),
+            renewed = ask_others => renewed,
+        }
     }
 
     async fn revoke(&self, lease: LeaseId) -> Result<()> {
@@ -468,6 +482,9 @@ const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// How long a server may take to answer. Longer than Raft's request timeout, so that its more precise error arrives.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a renewal waits for a server before it asks one more.
+const NEXT_RENEWAL: Duration = Duration::from_millis(400);
 
 /// Between attempts to watch again. Short at first: the next server is usually there.
 const FIRST_WAIT: Duration = Duration::from_millis(20);

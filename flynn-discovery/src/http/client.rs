@@ -277,6 +277,14 @@ impl Client {
         self.stream(path, headers, Format::Lines, silence).await
     }
 
+    /// Clients that each begin with another endpoint than this one would.
+    pub(crate) fn others(&self) -> impl Iterator<Item = Self> {
+        self.endpoints.others().map(|endpoints| Self {
+            endpoints,
+            ..self.clone()
+        })
+    }
+
     /// The endpoint that answers a `GET` without an error.
     pub(crate) async fn who_answers(&self, path: &str) -> Result<String, ClientError> {
         let (headers, payload) = (HeaderMap::new(), Payload::Whole(Bytes::new()));

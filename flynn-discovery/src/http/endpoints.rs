@@ -43,6 +43,14 @@ impl Endpoints {
             .map(|index| (index, self.bases[index].as_str()))
     }
 
+    /// Copies that each begin with one of the other endpoints, in turn. What they learn stays with them.
+    pub(crate) fn others(&self) -> impl Iterator<Item = Self> {
+        self.in_turn().skip(1).map(|(index, _)| Self {
+            bases: Arc::clone(&self.bases),
+            last_good: Arc::new(index.into()),
+        })
+    }
+
     pub(crate) fn worked(&self, index: usize) {
         self.last_good.store(index, Ordering::Relaxed);
     }

@@ -11,7 +11,7 @@ use std::{
 
 use async_trait::async_trait;
 use flynn_discovery::{
-    Backend, Error,
+    Backend, Error, Secret,
     backend::{
         Condition, EtcdBackend, Key, Prefix, PrefixedBackend, Revision, StoreOptions, WatchEvent,
     },
@@ -112,6 +112,53 @@ mod three_members {
     use super::*;
 
     flynn_discovery::backend_conformance!(Etcd(3));
+}
+
+/// etcd then refuses all tokens of this kind that it has issued.
+#[tokio::test]
+async fn a_client_with_a_jwt_goes_on_after_a_user_is_added() {
+    if Etcd(1).fresh().await.is_err() {
+        return; // the suite has said so
+    }
+    let (host, dir) = (own_loopback(), tempfile::tempdir().unwrap().keep());
+    std::fs::write(dir.join("key"), "secret").unwrap();
+    let mut args = arguments(&[&host], 0, &host, &dir);
+    args.push(format!(
+        "--auth-token=jwt,sign-method=HS256,ttl=8h,priv-key={}/key",
+        dir.display()
+    ));
+    args.push("--bcrypt-cost=4".to_owned());
+    let _server = Server::start(&dir, "etcd", &args).unwrap();
+    let addrs = [format!("{host}:2379")];
+    let connect = async |options: StoreOptions| {
+        for _ in 0..3 {
+            if let Ok(backend) = EtcdBackend::connect(&addrs, options.clone()).await {
+                return backend;
+            }
+        }
+        panic!("etcd does not answer");
+    };
+    connect(StoreOptions::default()).await;
+    let mut admin = etcd_client::Client::connect(&addrs, None).await.unwrap();
+    admin.user_add("root", "password", None).await.unwrap();
+    admin.user_grant_role("root", "root").await.unwrap();
+    admin.auth_enable().await.unwrap();
+    let mut options = StoreOptions::default();
+    options.user = Some(("root".to_owned(), Secret::new("password")));
+    let backend = connect(options).await;
+    let key = Key::parse("key").unwrap();
+    backend.put(&key, "1".into(), Condition::Any).await.unwrap();
+
+    let root = etcd_client::ConnectOptions::new().with_user("root", "password");
+    let mut admin = etcd_client::Client::connect(&addrs, Some(root))
+        .await
+        .unwrap();
+    admin.user_add("another", "password", None).await.unwrap();
+    backend.put(&key, "2".into(), Condition::Any).await.unwrap();
+    let mut watch = backend.watch(&Prefix::root());
+    watch.next().await.unwrap().unwrap();
+    backend.delete(&key, Condition::Any).await.unwrap();
+    watch.next().await.unwrap().unwrap();
 }
 
 /// Whoever counts by compare and set counts right while a member dies, and a watch hears of every number.

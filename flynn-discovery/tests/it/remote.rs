@@ -173,6 +173,21 @@ async fn one_of_two_endpoints_may_be_dead() {
 }
 
 #[tokio::test]
+async fn a_lease_is_renewed_in_time_while_the_first_server_is_silent() {
+    let store = Arc::new(MemoryBackend::new());
+    let silent = Router::new().fallback(std::future::pending::<()>);
+    let (silent, server) = (TestServer::start(silent).await, serve(&store).await);
+    let endpoints = vec![silent.url(), dead_endpoint().await, server.url()];
+    let remote = RemoteBackend::new(endpoints, None).unwrap();
+    let lease = store.grant(Duration::from_secs(60)).await.unwrap().id;
+    // A request to the silent server fails only after 15 s.
+    let renew = || tokio::time::timeout(Duration::from_secs(10), remote.keep_alive(lease));
+    renew().await.unwrap().unwrap();
+    store.revoke(lease).await.unwrap();
+    assert!(matches!(renew().await, Ok(Err(Error::LeaseLost { .. }))));
+}
+
+#[tokio::test]
 async fn requests_move_to_the_other_server_when_one_dies() {
     let store = Arc::new(MemoryBackend::new());
     let (first, second) = (serve(&store).await, serve(&store).await);

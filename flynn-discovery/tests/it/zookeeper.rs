@@ -280,6 +280,53 @@ async fn a_change_whose_answer_was_lost_is_carried_out_once() {
     assert_eq!(page.entries.len() as u64, changes);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_still_expire_after_the_elected_client_has_lost_its_session() {
+    let Some(cluster) = cluster().await else {
+        return; // the suite has said so
+    };
+    let link = Link::to(&cluster.addrs[0]).await;
+    let only = connect(&[link.addr()], "session").await.unwrap();
+    let zookeeper = zookeeper_client::Client::connect(&cluster.addrs[0]);
+    let zookeeper = zookeeper.await.unwrap();
+    let until_elected = async |wanted: bool| {
+        let waiting = async {
+            loop {
+                let (node, watcher) = zookeeper
+                    .check_and_watch_stat("/session/elected")
+                    .await
+                    .unwrap();
+                if node.is_some() == wanted {
+                    return;
+                }
+                watcher.changed().await;
+            }
+        };
+        let waited = tokio::time::timeout(Duration::from_secs(60), waiting).await;
+        waited.unwrap_or_else(|_| panic!("waited for elected = {wanted}"));
+    };
+    let a_lease_expires = async || {
+        let key = Key::parse("leased").unwrap();
+        let op = Op::Put {
+            key: key.clone(),
+            value: "x".into(),
+            lease: Some(only.grant(Duration::from_secs(2)).await.unwrap().id),
+        };
+        only.commit(vec![], vec![op]).await.unwrap();
+        let mut watch = only.watch(&Prefix::root());
+        next(&mut watch).await;
+        while only.get(&key).await.unwrap().is_some() {
+            next(&mut watch).await;
+        }
+    };
+    a_lease_expires().await;
+    link.cut(true);
+    until_elected(false).await;
+    link.cut(false);
+    until_elected(true).await;
+    a_lease_expires().await;
+}
+
 /// A snapshot takes the place of the old logs, also for a client that was cut off when they were deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_was_away_for_longer_than_the_log_begins_with_the_snapshot() {

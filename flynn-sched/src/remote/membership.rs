@@ -42,6 +42,7 @@ pub(super) async fn join(
         host,
         lease,
         version: Revision::default(),
+        is_written: false,
         is_lost: told,
     };
     if let Err(error) = keeper.enter().await {
@@ -88,6 +89,8 @@ struct Keeper {
     lease: LeaseId,
     /// Of the host's key, as this keeper last wrote it.
     version: Revision,
+    /// Has it written the key under this lease?
+    is_written: bool,
     is_lost: watch::Sender<bool>,
 }
 
@@ -118,6 +121,14 @@ impl Keeper {
             };
             match self.write(condition).await {
                 Err(StoreError::Conflict { .. }) => {}
+                // The store was slow.
+                Err(error @ StoreError::LeaseLost { .. }) => {
+                    return Err(Error::Store {
+                        operation: "joining the cell",
+                        is_transient: true,
+                        source: error.into(),
+                    });
+                }
                 Err(error) => return Err(store_error("joining the cell", error)),
                 Ok(()) => return Ok(()),
             }
@@ -177,12 +188,17 @@ impl Keeper {
         if !is_alive {
             tracing::warn!(host = %self.host.id, "the host's lease was lost, joining the cell again");
             let granted = grant(self.backend.as_ref(), self.ttl).await?;
-            (self.lease, self.ttl) = (granted.id, granted.ttl);
+            (self.lease, self.ttl, self.is_written) = (granted.id, granted.ttl, false);
         }
-        let condition = match self.owner().await? {
+        // This read may go to a silent server. It must not make the next renewal late.
+        let owner = tokio::select! {
+            owner = self.owner() => owner?,
+            () = tokio::time::sleep(self.ttl / 3), if self.is_written => return Ok(true),
+        };
+        let condition = match owner {
             Owner::Another { .. } => return Ok(false),
             Owner::Me(entry) if self.is_current(&entry) => {
-                self.version = entry.version;
+                (self.version, self.is_written) = (entry.version, true);
                 return Ok(true);
             }
             Owner::Me(entry) => Condition::Version(entry.version),
@@ -245,6 +261,7 @@ impl Keeper {
             Op::put(known, value),
         ];
         self.version = self.backend.commit(compares, ops).await?;
+        self.is_written = true;
         Ok(())
     }
 

@@ -42,11 +42,11 @@ pub(super) async fn run_for_election(shared: &Shared) {
         }
         tracing::debug!("elected to expire leases and to write snapshots");
         backoff.reset();
-        // Each ends with its session.
-        tokio::join!(
-            shared.expire_leases(&client),
-            shared.keep_snapshots(&client)
-        );
+        // The first ends with the session. The second may wait for the log to grow.
+        tokio::select! {
+            () = shared.expire_leases(&client) => {}
+            () = shared.keep_snapshots(&client) => {}
+        }
     }
 }
 

@@ -40,12 +40,6 @@ pub struct Files {
     pub shared: Vec<PathBuf>,
 }
 
-/// Does the URI's scheme name an image, rather than an archive of files?
-#[must_use]
-pub fn is_image(uri: &str) -> bool {
-    uri.starts_with(CELL_IMAGE) || skopeo::is_image(uri)
-}
-
 /// The URI prefix of images in the cell's blob store. The rest of the URI is only a label: the artifact's checksum names the manifest.
 pub const CELL_IMAGE: &str = "image:";
 

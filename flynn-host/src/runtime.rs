@@ -47,6 +47,11 @@ pub trait ContainerRuntime: fmt::Debug + Send + Sync + 'static {
     /// host's, and `root` is their working directory.
     fn has_own_files(&self) -> bool;
 
+    /// Can it run container images, and jobs that build them? Otherwise schedulers place such jobs on other hosts.
+    fn runs_images(&self) -> bool {
+        self.has_own_files()
+    }
+
     /// Does the runtime mount artifacts that are unpacked once for all jobs ([`ContainerSpec::shared`])? Otherwise the host unpacks them
     /// into `root`.
     fn shares_files(&self) -> bool {

@@ -29,6 +29,9 @@ pub struct Host {
     /// refused for this reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_jobs: Option<u32>,
+    /// Takes no job that runs or builds a container image: its runtime cannot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_images: bool,
     /// Free-form labels that constraints refer to.
     #[serde(default)]
     pub tags: BTreeMap<String, String>,
@@ -74,6 +77,7 @@ impl Host {
             capacity,
             named: Named::default(),
             max_jobs: None,
+            refuses_images: false,
             tags: BTreeMap::new(),
             zone: None,
             taints: Vec::new(),

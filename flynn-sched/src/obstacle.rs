@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{
     Constraint, Group, GroupId, Host, JobSpec,
-    spec::Partition,
+    spec::{Partition, is_image},
     state::HostState,
     taint::{Taint, TaintEffect},
 };
@@ -46,8 +46,8 @@ impl<'a> Need<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Obstacle {
-    /// The host does not meet one of the job's constraints, a volume of the job is on another one, or the host is a worker and
-    /// the job is the platform's.
+    /// The host does not meet one of the job's constraints, a volume of the job is on another one, the host refuses the job's
+    /// image, or the host is a worker and the job is the platform's.
     Constraint,
     /// The host has a taint that the job does not tolerate.
     Taint,
@@ -146,8 +146,10 @@ impl Obstacle {
                 let is_for_apps = !described.admits(spec.partition);
                 let is_for_apps =
                     is_for_apps.then(|| "is a worker, which only runs apps".to_owned());
-                let lacks: Vec<String> = lacks.chain(elsewhere).chain(is_for_apps).collect();
-                lacks.join(" and ")
+                let images = described.refuses_image_of(spec);
+                let images = images.then(|| "needs runc or crun for images".to_owned());
+                let lacks = lacks.chain(elsewhere).chain(is_for_apps).chain(images);
+                lacks.collect::<Vec<_>>().join(" and ")
             }
             Self::Taint => match untolerated(described, spec) {
                 Some(taint) => format!("has the taint {taint}, which the job does not tolerate"),
@@ -183,11 +185,17 @@ impl Host {
         !self.is_worker || partition != Partition::System
     }
 
+    fn refuses_image_of(&self, spec: &JobSpec) -> bool {
+        self.refuses_images
+            && (spec.makes_containers || spec.artifacts.iter().any(|it| is_image(&it.uri)))
+    }
+
     /// Does the host have what the job's constraints ask for, and its volumes?
     fn meets(&self, spec: &JobSpec) -> bool {
         let mut volumes = spec.volumes.iter();
         let mut constraints = spec.constraints.iter();
         self.admits(spec.partition)
+            && !self.refuses_image_of(spec)
             && constraints.all(|constraint| constraint.admits(self))
             && volumes.all(|volume| volume.host.as_ref().is_none_or(|host| *host == self.id))
     }

@@ -142,6 +142,24 @@ pub struct Artifact {
     pub size: Option<u64>,
 }
 
+/// Does an artifact's URI name a container image, rather than an archive of files?
+#[must_use]
+pub fn is_image(uri: &str) -> bool {
+    let scheme = uri.split_once(':').map(|(scheme, _)| scheme);
+    scheme.is_some_and(|scheme| IMAGE_SCHEMES.contains(&scheme))
+}
+
+/// The scheme of the cell's own registry, and the transports of `skopeo`.
+const IMAGE_SCHEMES: [&str; 7] = [
+    "image",
+    "containers-storage",
+    "docker",
+    "docker-archive",
+    "docker-daemon",
+    "oci",
+    "oci-archive",
+];
+
 /// A port a job listens on.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]

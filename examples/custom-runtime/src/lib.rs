@@ -59,6 +59,10 @@ impl<Ours: ContainerRuntime, Strangers: ContainerRuntime> ContainerRuntime
         self.ours.has_own_files()
     }
 
+    fn runs_images(&self) -> bool {
+        self.ours.runs_images() && self.strangers.runs_images()
+    }
+
     fn shares_files(&self) -> bool {
         self.ours.shares_files() && self.strangers.shares_files()
     }

@@ -306,6 +306,7 @@ impl HostBuilder {
             tags: self.tags,
             zone: self.zone,
             max_jobs: machine.network.max_jobs(),
+            refuses_images: !machine.runtime.runs_images(),
             incarnation: Uuid::new_v4().as_u64_pair().0,
             ..flynn_sched::Host::new(id.clone(), self.capacity.unwrap_or_else(detect_capacity))
         };

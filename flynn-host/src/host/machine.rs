@@ -14,6 +14,7 @@ use async_trait::async_trait;
 use flynn_discovery::Registry;
 use flynn_sched::{
     Bytes, HostId, Job, JobId,
+    spec::is_image,
     spec::{Partition, Volume},
 };
 use parking_lot::Mutex;
@@ -28,7 +29,7 @@ use super::{
 use crate::{
     Error, Result,
     error::blocking,
-    image::{ArtifactStore, CELL_IMAGE, Files, is_image},
+    image::{ArtifactStore, CELL_IMAGE, Files},
     log::LogSink,
     network::{Endpoint, Network},
     runtime::{ContainerRuntime, ContainerSpec, Limits, Mount, Process},
@@ -219,9 +220,9 @@ impl Machine {
 
     fn check_image(&self, job: &Job, uri: &str) -> Result<()> {
         let is_of_app = job.spec.metadata.contains_key("flynn-controller.app");
-        let why = if !self.runtime.has_own_files() {
+        let why = if !self.runtime.runs_images() {
             let id = &self.id;
-            format!("host {id} runs no containers: set it up with another runtime")
+            format!("host {id} runs no images: set it up with runc or crun")
         } else if is_of_app && !uri.starts_with(CELL_IMAGE) {
             "apps have the images of the cell's own registry: bring one there with `flynn deploy image`".to_owned()
         } else {

@@ -16,14 +16,13 @@ use tokio::{
 };
 use tokio_util::io::StreamReader;
 
-use super::ArtifactReader;
+use super::{ArtifactReader, CELL_IMAGE};
 use crate::{Error, Result};
 
 /// Does the URI's scheme name an image that `skopeo` can fetch?
 #[must_use]
 pub fn is_image(uri: &str) -> bool {
-    let scheme = uri.split_once(':').map(|(scheme, _)| scheme);
-    scheme.is_some_and(|scheme| TRANSPORTS.contains(&scheme))
+    flynn_sched::spec::is_image(uri) && !uri.starts_with(CELL_IMAGE)
 }
 
 /// Resolves an image's name to its current digest, so that all hosts fetch the same image.
@@ -170,15 +169,6 @@ fn failed(uri: &str, error: &io::Error) -> Error {
     }
 }
 
-/// What skopeo can fetch from.
-const TRANSPORTS: [&str; 6] = [
-    "containers-storage",
-    "docker",
-    "docker-archive",
-    "docker-daemon",
-    "oci",
-    "oci-archive",
-];
 /// How long a registry may take to say which image has a name.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const BLOCK: usize = 256 * 1024;

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use flynn_sched::spec::Artifact;
+use flynn_sched::spec::{Artifact, is_image};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
@@ -24,7 +24,6 @@ use uuid::Uuid;
 use super::{
     ArtifactReader, ArtifactSource, CELL_IMAGE, Files, JobImage,
     early::EarlyUnpack,
-    is_image,
     manifest::{Manifest, Part, is_sha256},
     skopeo, trees,
     unpack::{Owner, UnpackLimits, unpack},

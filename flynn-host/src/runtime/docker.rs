@@ -301,6 +301,10 @@ impl ContainerRuntime for DockerRuntime {
         true
     }
 
+    fn runs_images(&self) -> bool {
+        false
+    }
+
     async fn create(&self, id: &JobId, spec: &ContainerSpec) -> Result<()> {
         let refused = [
             ("run no images", spec.image.is_some()),

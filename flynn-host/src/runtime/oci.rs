@@ -118,6 +118,11 @@ impl Oci {
         self.kind.name
     }
 
+    /// runsc needs the container's root to be the host's root, but images map root to another user.
+    pub(super) fn runs_images(&self) -> bool {
+        !self.kind.is_root
+    }
+
     /// Does overlayfs work for jobs whose files are in this directory?
     pub(super) fn can_share_in(dir: &Path) -> bool {
         Overlay::works_in(dir)
@@ -130,8 +135,7 @@ impl Oci {
         spec: &ContainerSpec,
         dir: &Path,
     ) -> io::Result<Bundle> {
-        // runsc needs the container's root to be the host's root, but images map root to another user.
-        if (spec.image.is_some() || spec.makes_containers) && self.kind.is_root {
+        if (spec.image.is_some() || spec.makes_containers) && !self.runs_images() {
             let why = format!(
                 "{} runs none; set a host up with runc or crun",
                 self.kind.name

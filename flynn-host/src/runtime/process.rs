@@ -294,6 +294,10 @@ impl ContainerRuntime for ProcessRuntime {
         self.oci.is_some()
     }
 
+    fn runs_images(&self) -> bool {
+        self.oci.as_ref().is_some_and(Oci::runs_images)
+    }
+
     fn shares_files(&self) -> bool {
         self.shares_files
     }

@@ -13,7 +13,7 @@ use flynn_host::{
     runtime::Oci,
 };
 use flynn_sched::{
-    Exceeded, JobSpec, Phase, Resources,
+    Cluster as _, Exceeded, JobId, JobSpec, Phase, Resources, Transaction,
     spec::{Artifact, RestartPolicy, Volume},
 };
 use serde_json::json;
@@ -89,11 +89,11 @@ async fn who_runs_an_image_under_runsc_is_told_what_can_run_it() {
     conformance::run(async { fixture::oci("runsc") }, |oci| async {
         let cell = Cell::start_in(oci).await;
         let image = image(cell.dir.path(), "image", &json!({}));
-        let id = cell.place(once(&image, &[])).await;
-        let status = cell.until_phase(&id, Phase::Failed).await;
+        let job = fixture::job(&JobId::parse("j").unwrap(), once(&image, &[]));
+        let committed = cell.cluster.commit(Transaction::default().start(job)).await;
         assert_eq!(
-            status.error.as_deref(),
-            Some("its image: runsc runs none; set a host up with runc or crun")
+            committed.unwrap().refused[0].why,
+            "needs runc or crun for images"
         );
         cell.end().await;
     })

@@ -8,7 +8,7 @@ use flynn_sched::{
     host::{Named, Taint, TaintEffect, Toleration},
     placement::{Board, Need},
     quota::Quota,
-    spec::{Partition, Volume},
+    spec::{Artifact, Partition, Volume},
     transaction::Change,
 };
 
@@ -84,6 +84,37 @@ fn an_unhealthy_host_takes_no_new_jobs() {
         refusal(&state, a_job("j", "g", "a", JobSpec::default())),
         "host a: is unhealthy: its disk is full"
     );
+}
+
+#[test]
+fn images_and_their_builds_go_only_to_hosts_that_can_run_them() {
+    let plain = Host {
+        refuses_images: true,
+        ..host("a", 1000)
+    };
+    let state = cell([plain, host("b", 100)]);
+    let with = |uri: &str| JobSpec {
+        artifacts: vec![Artifact {
+            uri: uri.to_owned(),
+            sha256: None,
+            size: None,
+        }],
+        ..JobSpec::default()
+    };
+    let build = JobSpec {
+        makes_containers: true,
+        ..JobSpec::default()
+    };
+    for spec in [with("image:shop"), with("docker://nginx"), build] {
+        assert_eq!(
+            refusal(&state, a_job("j", "g", "a", spec.clone())),
+            "host a: needs runc or crun for images"
+        );
+        let (group, spec) = (GroupId::parse("g").unwrap(), Arc::new(spec));
+        let placed = Placer::default().place(&Need::new(&group, &spec), &mut Board::of(&state));
+        assert_eq!(placed, Some(host_id("b")));
+    }
+    start(&state, a_job("j", "g", "a", with("blob:slugs/1"))).unwrap();
 }
 
 #[test]

@@ -69,6 +69,9 @@ async fn a_job_gets_the_memory_processor_time_and_processes_of_its_limits(oci: O
     };
     let memory = read("memory", "memory.limit_in_bytes", "memory.max");
     assert_eq!(memory, (256 << 20).to_string());
+    if fs::exists("/sys/fs/cgroup/memory/memory.memsw.limit_in_bytes").unwrap() {
+        assert_eq!(read("memory", "memory.memsw.limit_in_bytes", ""), memory);
+    }
     let processor = read("cpu", "cpu.cfs_quota_us", "cpu.max");
     assert!(["50000", "50000 100000"].contains(&&*processor));
     let processes = read("pids", "pids.max", "pids.max");

@@ -1,6 +1,6 @@
 //! The description of a container, in the terms of the Open Container Initiative.
 
-use std::path::Path;
+use std::{fs::DirEntry, path::Path};
 
 use flynn_sched::JobId;
 use rustix::thread::CapabilitySet;
@@ -79,7 +79,7 @@ impl Oci {
         }
         let mut linux = json!({
             "cgroupsPath": format!("/flynn/{cgroup}"),
-            "resources": {"cpu": cpu(spec.limits.cpu_millis), "memory": {"limit": spec.limits.memory_bytes}, "pids": {"limit": spec.limits.max_processes}},
+            "resources": {"cpu": cpu(spec.limits.cpu_millis), "memory": memory(spec.limits.memory_bytes), "pids": {"limit": spec.limits.max_processes}},
             "maskedPaths": ["/proc/acpi", "/proc/kcore", "/proc/keys", "/proc/latency_stats", "/proc/sched_debug", "/proc/scsi", "/proc/timer_list"],
             "readonlyPaths": ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"],
             "seccomp": seccomp(spec.makes_containers),
@@ -187,6 +187,16 @@ fn seccomp(makes_containers: bool) -> Value {
 /// The names of [`TRUSTED`].
 pub(in crate::runtime) fn trusted() -> Vec<String> {
     names(TRUSTED)
+}
+
+/// The limit is for memory and swap together. Runtimes fail on that where cgroups do not count swap.
+fn memory(limit_bytes: Option<u64>) -> Value {
+    // The first in version 1. The second in version 2, in each cgroup but the root.
+    let files = ["memory.memsw.limit_in_bytes", "memory.swap.max"];
+    let cgroups = std::fs::read_dir("/sys/fs/cgroup").into_iter().flatten();
+    let has_one = |cgroup: DirEntry| files.iter().any(|file| cgroup.path().join(file).exists());
+    let counts_swap = cgroups.flatten().any(has_one);
+    json!({"limit": limit_bytes, "swap": limit_bytes.filter(|_| counts_swap)})
 }
 
 fn names(capabilities: CapabilitySet) -> Vec<String> {

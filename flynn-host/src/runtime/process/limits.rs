@@ -238,7 +238,12 @@ fn make_cgroups(limits: &Limits, name: &str) -> Vec<PathBuf> {
             if dir.is_dir() && !made.contains(&dir) {
                 made.push(dir.clone());
             }
-            let _ = fs::write(dir.join(file), limit);
+            let _ = fs::write(dir.join(file), &limit);
+            if controller == "memory" {
+                // Otherwise a job over its limit fills the host's swap. Each version has one of the files.
+                let _ = fs::write(dir.join("memory.memsw.limit_in_bytes"), limit);
+                let _ = fs::write(dir.join("memory.swap.max"), "0");
+            }
         }
     }
     made

@@ -1,4 +1,4 @@
-//! Removing and `chown`ing directory trees that jobs write to. A job may have built its tree to attack the daemon.
+//! Removing, searching and `chown`ing directory trees that jobs write to. A job may have built its tree to attack the daemon.
 
 use std::{
     ffi::OsStr,
@@ -6,6 +6,8 @@ use std::{
     os::unix::ffi::OsStrExt,
     path::Path,
     path::PathBuf,
+    rc::Rc,
+    time::Duration,
 };
 
 use rustix::{
@@ -16,6 +18,7 @@ use rustix::{
     io::{self, Errno},
     path::Arg,
 };
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::runtime::Image;
@@ -104,6 +107,39 @@ pub(crate) fn give(dir: &Path, user: u32) -> std::io::Result<()> {
     Ok(fchown(top, owner, group)?)
 }
 
+/// Is a path in the tree longer than the system allows? `false` if none is found within five seconds: a client waits.
+pub(crate) fn has_too_long_path(dir: &Path) -> std::io::Result<bool> {
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let (top, begun) = (openat(CWD, dir, flags, Mode::empty())?, Instant::now());
+    let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+    // Siblings share their parent's path, which may be long.
+    let mut dirs = vec![(Rc::from(Path::new("")), OsStr::new(".").to_owned())];
+    while let Some((parent, name)) = dirs.pop() {
+        let path: Rc<Path> = Path::join(&parent, name).into();
+        // The job may remove or replace it meanwhile.
+        let Ok(dir) = openat2(&top, &*path, flags, Mode::empty(), inside) else {
+            continue;
+        };
+        for entry in Dir::new(dir)?.map_while(Result::ok) {
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if begun.elapsed() > Duration::from_secs(5) {
+                return Ok(false);
+            }
+            if name == "." || name == ".." {
+                continue;
+            }
+            if path.as_os_str().len() + 1 + name.len() > MAX_PATH_BYTES {
+                return Ok(true);
+            }
+            if entry.file_type() == FileType::Directory {
+                dirs.push((Rc::clone(&path), name.to_owned()));
+            }
+        }
+    }
+    Ok(false)
+}
+
+const MAX_PATH_BYTES: usize = 4095;
 /// How deep a directory is entered before it is moved up.
 const MAX_DEPTH: usize = 16;
 

@@ -8,6 +8,7 @@
 //! | `images/<sha256>` | the images of these services, as `docker save` writes them |
 //! | `blobs/<name>` | all blobs but those in `LEFT_OUT`, then the newest backups of apps' databases |
 //! | `volumes/<owner>/<name>.tar` | what the volumes hold |
+//! | `broken/volumes/…` | nothing: it follows a volume that could not be read to its end |
 
 mod databases;
 mod file;
@@ -303,11 +304,29 @@ async fn write<W: Write + Send>(
             }
             continue;
         }
-        let content = host.read_volume(&volume.app, &volume.id).await;
-        let content = content.with_context(failed)?;
-        let written = file.add(&path_of(volume), content).await;
-        written.with_context(failed)?;
-        summary.volumes += 1;
+        let content = match host.read_volume(&volume.app, &volume.id).await {
+            Ok(content) => content,
+            Err(why) => {
+                lacks(&format!("which cannot be read ({why})"));
+                continue;
+            }
+        };
+        // The file can take nothing back, so it gets what has come.
+        let mut failure = None;
+        let content = content.map(|chunk| {
+            io::Result::Ok(chunk.map_err(|why| failure = Some(why)).unwrap_or_default())
+        });
+        file.add(&path_of(volume), content)
+            .await
+            .with_context(failed)?;
+        match failure {
+            Some(why) => {
+                lacks(&format!("or a part of it ({why})"));
+                file.json(&format!("{BROKEN}{}", path_of(volume)), &())
+                    .await?;
+            }
+            None => summary.volumes += 1,
+        }
     }
     let summary = Summary {
         apps: apps.len(),
@@ -513,5 +532,6 @@ const IMAGES: &str = "images/";
 const BLOBS: &str = "blobs/";
 /// Where the registry keeps manifests, configurations and layers among the blobs.
 const IMAGE_PARTS: &str = "images/";
+const BROKEN: &str = "broken/";
 /// The blobs that are not copied: the caches and sources of builds, and a bucket's mark. Of databases, `databases` chooses the newest.
 const LEFT_OUT: [&str; 4] = ["caches/", "sources/", blobs::MARK, Archive::DIR];

@@ -25,6 +25,7 @@ use crate::{
     log::{Cursor, LogLine, LogSink, LogStream, Tail, TailOptions},
     runtime::{AttachOptions, Attachment, Process, Signal, TerminalSize},
     supervisor::Event,
+    tree,
     volume::archive,
 };
 
@@ -312,12 +313,21 @@ impl HostHandle {
     ///
     /// # Errors
     ///
-    /// [`Error::VolumeMissing`]; [`Error::File`].
+    /// [`Error::VolumeMissing`]; [`Error::File`]; [`Error::Invalid`] for a path that could not be unpacked.
     pub async fn read_volume(
         &self,
         volume: &Volume,
     ) -> Result<impl Stream<Item = io::Result<Bytes>> + use<>> {
         let dir = self.machine.existing_volume(volume).await?;
+        // tar packs such a path, but cannot unpack it. And it writes the whole path for each file.
+        let top = dir.clone();
+        let search = move || tree::has_too_long_path(&top).map_err(|e| Error::file("read", top, e));
+        if blocking(search).await? {
+            return Err(Error::invalid(
+                "the volume",
+                "a path in it has more than 4,095 bytes",
+            ));
+        }
         archive::pack(&dir).map_err(|e| Error::file("read", dir, e))
     }
 

@@ -19,7 +19,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use flynn_controller::{
     bootstrap::{Bootstrap, Step},
-    model::{App, Formation, Volume},
+    model::{App, Artifact, Formation, Release, Volume},
     reconcile::reconcile,
 };
 use flynn_discovery::{
@@ -30,7 +30,9 @@ use flynn_host::{
     blob::{self, BlobName, BlobStore as _, HttpBlobStore, PutOptions},
     operator::Operator,
 };
-use flynn_sched::{Cluster as _, ClusterState, Group, GroupId, Transaction, transaction::Change};
+use flynn_sched::{
+    Cluster as _, ClusterState, Group, GroupId, Transaction, spec::is_image, transaction::Change,
+};
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all};
 use serde::de::IgnoredAny;
 use tokio::{
@@ -39,8 +41,8 @@ use tokio::{
 };
 
 use super::{
-    APPS, BLOBS, IMAGES, RELEASES, Store, Summary, change_volumes, client, databases,
-    deployed_blobs,
+    APPS, ARTIFACTS, BLOBS, BROKEN, IMAGES, RELEASES, Store, Summary, change_volumes, client,
+    databases, deployed_blobs,
     file::{Item, Reader, content_of},
     keys::{Class, class},
     passphrase, path_of, running, values,
@@ -163,7 +165,12 @@ async fn restore_all(
         changes: services.into_iter().map(Change::PutGroup).collect(),
         ..Transaction::default()
     };
-    operator.cluster().commit(services).await?;
+    for refused in operator.cluster().commit(services).await?.refused {
+        note(&format!(
+            "A service of `flynn-host run` is not restored: {}.",
+            refused.why
+        ));
+    }
     let restoring = Key::parse(RESTORING)?;
     let backend = operator.backend();
     backend.delete(&restoring, Condition::Any).await?;
@@ -204,14 +211,24 @@ async fn begin(operator: &Operator) -> Result<bool> {
 /// Gives each volume a host of this cell, and returns them by their place in the backup.
 ///
 /// Volumes of one process type stay together. Their host is the one of the same name, or else that with the fewest, among those with the
-/// tags that the jobs ask for.
+/// tags and the runtime that the jobs need.
 fn place_volumes(store: &mut Store, state: &ClusterState) -> Result<BTreeMap<String, Volume>> {
     let apps: Vec<App> = values(store, APPS);
     let formations: Vec<Formation> = values(store, "controller/state/formations/");
+    let mut images: Vec<Artifact> = values(store, ARTIFACTS);
+    images.retain(|artifact| is_image(&artifact.uri));
+    let mut of_images: Vec<Release> = values(store, RELEASES);
+    of_images.retain(|release| {
+        images
+            .iter()
+            .any(|image| release.artifacts.contains(&image.id))
+    });
     let mut used: BTreeMap<String, usize> = BTreeMap::new();
     let mut placed = BTreeMap::new();
     change_volumes(store, |name, volumes| {
         let app = apps.iter().find(|app| app.first_name() == name);
+        let release = app.and_then(|app| app.release.as_ref());
+        let has_image = of_images.iter().any(|it| Some(&it.id) == release);
         let mut hosts: BTreeMap<String, String> = BTreeMap::new();
         for volume in volumes {
             let tags = formations
@@ -223,8 +240,9 @@ fn place_volumes(store: &mut Store, state: &ClusterState) -> Result<BTreeMap<Str
                 let best = hosts.min_by_key(|host| {
                     let has = |(key, value)| host.host.tags.get(key) == Some(value);
                     let id = host.id().as_str();
-                    let lacks_tags = !tags.into_iter().flatten().all(has);
-                    (lacks_tags, id != volume.host_id, used.get(id).copied())
+                    let is_unfit = !tags.into_iter().flatten().all(has)
+                        || (has_image && host.host.refuses_images);
+                    (is_unfit, id != volume.host_id, used.get(id).copied())
                 });
                 best.map(|host| host.id().to_string()).unwrap_or_default()
             });
@@ -346,6 +364,17 @@ async fn restore_contents(
     let total = Arc::new(AtomicU64::new(0));
     let mut absent = volumes.clone();
     while let Some(mut item) = file.next().await? {
+        if let Some(volume) = item
+            .name
+            .strip_prefix(BROKEN)
+            .and_then(|it| volumes.get(it))
+        {
+            note(&format!(
+                "The backup could not read all of {}: files may be missing.",
+                describe(volume)
+            ));
+            continue;
+        }
         absent.remove(&item.name);
         let total = Arc::clone(&total);
         let counted = item.content.inspect_ok(move |bytes| {

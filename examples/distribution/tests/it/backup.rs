@@ -23,7 +23,7 @@ pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Beside: a_damaged_record_does_not_stop_a_backup,
     Beside: an_incomplete_backup_replaces_no_file,
     Beside: a_restore_does_not_wait_for_what_was_down_at_the_backup,
-    Beside: a_restore_can_leave_out_a_volume_that_cannot_be_written,
+    Beside: a_volume_that_cannot_be_read_or_written_stops_no_backup_and_no_restore,
     Beside: a_damaged_blob_does_not_stop_a_backup,
     Beside: a_missing_volume_is_reported_and_begins_empty_only_on_request,
 };
@@ -95,7 +95,7 @@ fn a_restore_does_not_wait_for_what_was_down_at_the_backup() -> Result<()> {
     )
 }
 
-fn a_restore_can_leave_out_a_volume_that_cannot_be_written() -> Result<()> {
+fn a_volume_that_cannot_be_read_or_written_stops_no_backup_and_no_restore() -> Result<()> {
     let mut old = Cluster::boot(1)?;
     pushed(&old, "diary")?;
     old.flynn(&["-a", "diary", "volume", "add", "web", "/data"])?;
@@ -103,21 +103,33 @@ fn a_restore_can_leave_out_a_volume_that_cannot_be_written() -> Result<()> {
     let field = |name: &str| listed[0][name].as_str().context("a volume has it");
     let (owner, id) = (field("app")?, field("id")?);
     let volumes = old.bed.hosts()[0].data_dir.join("volumes");
-    // tar packs such a path, but cannot unpack it.
+    checked(back_up(&old, "backup")?, "backup")?;
+    // tar could not unpack such a path, and dies on much longer ones.
     let mut deep = Command::new("mkdir");
     deep.args(["-p", &format!("{}/", "x".repeat(250)).repeat(20)]);
     checked(
         deep.current_dir(volumes.join(owner).join(id)).output()?,
         "mkdir",
     )?;
-    checked(back_up(&old, "backup")?, "backup")?;
+    refused(
+        &back_up(&old, "backup")?,
+        &[
+            "lacks volume /data of diary",
+            "4,095 bytes",
+            "backup.incomplete",
+        ],
+    )?;
     old.stop()?;
 
     let new = Cluster::hosts(1)?;
+    let in_the_way = new.bed.hosts()[0].data_dir.join("volumes").join(owner);
+    fs::create_dir_all(new.bed.hosts()[0].data_dir.join("volumes"))?;
+    fs::write(&in_the_way, "")?;
     let mut restore = new.flynn_host(0, &["restore", "backup"]);
     restore.args(["--passphrase-file", "passphrase"]);
     restore.current_dir(old.dir());
     refused(&restore.output()?, &[&format!("--without-volume {id}")])?;
+    fs::remove_file(in_the_way)?;
     let restored = checked(restore.args(["--without-volume", id]).output()?, "restore")?;
     says(
         &String::from_utf8(restored.stderr)?,

@@ -65,8 +65,12 @@ pub(crate) trait Dump: Datastore + Sized {
     /// The approximate size of the data.
     async fn bytes(&self, addr: &str) -> Result<u64>;
 
-    /// Writes all databases and users, as of one moment.
-    async fn dump(&self, addr: &str, to: &mut (dyn AsyncWrite + Send + Unpin)) -> Result<()>;
+    /// Writes all databases and users, as of one moment. Returns the databases that it left out, though `load` may make them.
+    async fn dump(
+        &self,
+        addr: &str,
+        to: &mut (dyn AsyncWrite + Send + Unpin),
+    ) -> Result<BTreeSet<String>>;
 
     /// Starts this server, which has no data yet, with the content of a dump. It may leave out a database that is broken.
     async fn load(&self, from: &mut (dyn AsyncRead + Send + Unpin)) -> Result<()>;
@@ -116,7 +120,7 @@ impl<D: Dump> Backups for D {
         match left_out.is_empty() {
             true => archive.blobs_of(&good).await,
             false => Err(Error::backup(format!(
-                "the backup lacks {}: look for a locked table or a restore that has not ended",
+                "the backup lacks {}: look for a locked table, a restore that has not ended, or a cause in the log of its servers",
                 left_out.join(", ")
             ))),
         }
@@ -227,7 +231,7 @@ async fn back_up(server: &impl Dump, archive: &Archive, primary: &str) -> Result
         let dumped = async move { server.dump(primary, &mut to).await };
         let packed = GzipEncoder::with_quality(BufReader::new(from), Level::Fastest);
         let (dumped, stored) = tokio::join!(dumped, archive.put_base(&base, packed));
-        stored.and(dumped)?;
+        incomplete.extend(stored.and(dumped)?);
         // Taken afterwards, so that a restore to any time brings back nothing that was written later.
         let at_ms = now_ms();
         incomplete.extend(restores::unfinished(archive, &wanted).await?);

@@ -96,12 +96,17 @@ impl Dump for Mariadb {
         self.count(addr, sum).await
     }
 
-    async fn dump(&self, addr: &str, to: &mut (dyn AsyncWrite + Send + Unpin)) -> Result<()> {
+    async fn dump(
+        &self,
+        addr: &str,
+        to: &mut (dyn AsyncWrite + Send + Unpin),
+    ) -> Result<BTreeSet<String>> {
         let server = Connection::open_as(addr, READER, &self.secret).await?;
         Export::begin(server, BACKUP_PATIENCE_S, to)
             .await?
             .all()
-            .await
+            .await?;
+        Ok(BTreeSet::new())
     }
 
     async fn load(&self, from: &mut (dyn AsyncRead + Send + Unpin)) -> Result<()> {

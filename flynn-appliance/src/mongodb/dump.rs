@@ -1,4 +1,7 @@
 //! Dumps of MongoDB, by `mongodump` and `mongorestore`.
+//!
+//! A dump is one archive of `mongodump`. If one database makes that fail, it is [`APART`] and an archive for each other database,
+//! in frames: a length of four bytes, and so many bytes. An empty frame ends an archive.
 
 use std::{
     collections::BTreeSet,
@@ -10,7 +13,10 @@ use std::{
 use async_trait::async_trait;
 use bson::{Bson, doc};
 use tokio::{
-    io::{AsyncRead, AsyncWrite, copy, duplex},
+    io::{
+        self, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _,
+        BufReader, copy, duplex,
+    },
     process::Child,
 };
 
@@ -61,6 +67,30 @@ impl Mongodb {
         );
         copied.map_err(|source| file(Path::new(DUMP), source))?;
         ended
+    }
+
+    /// Like `write_out`, but `Ok(Err(…))` if the tool fails before it has written anything.
+    async fn try_write_out(
+        &self,
+        addr: &str,
+        which: &str,
+        to: &mut (dyn AsyncWrite + Send + Unpin),
+        in_frames: bool,
+    ) -> Result<Result<()>> {
+        let (mut archive, mut from) = duplex(BLOCK);
+        let (dumped, copied) = tokio::join!(
+            async move { self.write_out(addr, which, &mut archive).await },
+            async move {
+                match in_frames {
+                    true => write_frames(&mut from, to).await,
+                    false => copy(&mut from, to).await,
+                }
+            }
+        );
+        match copied.map_err(|source| file(Path::new(DUMP), source))? {
+            0 => Ok(dumped),
+            _ => dumped.map(Ok),
+        }
     }
 
     async fn read_in(
@@ -142,15 +172,53 @@ impl Dump for Mongodb {
         Ok(self.sizes(addr).await?.iter().map(|(_, size)| size).sum())
     }
 
-    async fn dump(&self, addr: &str, to: &mut (dyn AsyncWrite + Send + Unpin)) -> Result<()> {
-        self.write_out(addr, "--oplog", to).await
+    async fn dump(
+        &self,
+        addr: &str,
+        to: &mut (dyn AsyncWrite + Send + Unpin),
+    ) -> Result<BTreeSet<String>> {
+        let mut left_out = BTreeSet::new();
+        let Err(error) = self.try_write_out(addr, "--oplog", to, false).await? else {
+            return Ok(left_out);
+        };
+        // An app can make a view or a validator that the tool cannot write.
+        let begun = to.write_u8(APART).await;
+        begun.map_err(|source| file(Path::new(DUMP), source))?;
+        self.try_write_out(addr, "--db=admin", to, true).await??;
+        for (name, _) in self.sizes(addr).await? {
+            let which = format!("--db={name}");
+            if let Err(error) = self.try_write_out(addr, &which, to, true).await? {
+                tracing::warn!(name, %error, "the backup lacks this database, and the others are not of one moment");
+                left_out.insert(name);
+            }
+        }
+        // Otherwise the cause has passed, and the next attempt gets a dump of one moment.
+        match left_out.is_empty() {
+            true => Err(error),
+            false => Ok(left_out),
+        }
     }
 
     async fn load(&self, from: &mut (dyn AsyncRead + Send + Unpin)) -> Result<()> {
         self.create().await?;
         self.lead(&Writes::Alone).await?;
         let addr = self.addr.to_string();
-        self.read_in(&addr, &["--oplogReplay"], from).await
+        let unreadable = |source| file(Path::new(RESTORE), source);
+        let mut from = BufReader::new(from);
+        if from.fill_buf().await.map_err(unreadable)?.first() != Some(&APART) {
+            return self.read_in(&addr, &["--oplogReplay"], &mut from).await;
+        }
+        from.consume(1);
+        while !from.fill_buf().await.map_err(unreadable)?.is_empty() {
+            let ((mut to, mut archive), from, addr) = (duplex(BLOCK), &mut from, &addr);
+            let (read, restored) = tokio::join!(
+                async move { read_frames(from, &mut to).await },
+                async move { self.read_in(addr, &[], &mut archive).await }
+            );
+            restored?;
+            read.map_err(unreadable)?;
+        }
+        Ok(())
     }
 
     async fn send(&self, database: &str, addr: &str) -> Result<()> {
@@ -170,5 +238,40 @@ impl Dump for Mongodb {
     }
 }
 
+/// Returns how many bytes `from` had. If it had none, nothing is written.
+async fn write_frames(
+    from: &mut (dyn AsyncRead + Send + Unpin),
+    to: &mut (dyn AsyncWrite + Send + Unpin),
+) -> io::Result<u64> {
+    let (mut frame, mut all) = (vec![0; BLOCK], 0);
+    loop {
+        let length = from.read(&mut frame).await?;
+        all += length as u64;
+        if all > 0 {
+            to.write_u32(u32::try_from(length).expect("a block is small"))
+                .await?;
+            to.write_all(&frame[..length]).await?;
+        }
+        if length == 0 {
+            return Ok(all);
+        }
+    }
+}
+
+async fn read_frames(
+    from: &mut (dyn AsyncRead + Send + Unpin),
+    to: &mut (dyn AsyncWrite + Send + Unpin),
+) -> io::Result<()> {
+    loop {
+        let length = from.read_u32().await?;
+        if length == 0 {
+            return Ok(());
+        }
+        copy(&mut (&mut *from).take(length.into()), to).await?;
+    }
+}
+
+/// No archive of `mongodump` begins with this byte.
+const APART: u8 = 0;
 const DUMP: &str = "mongodump";
 const RESTORE: &str = "mongorestore";

@@ -152,10 +152,14 @@ impl Dump for Redis {
         Ok(number(&fields(&info), "used_memory"))
     }
 
-    async fn dump(&self, addr: &str, to: &mut (dyn AsyncWrite + Send + Unpin)) -> Result<()> {
-        self.fetch(addr, to)
-            .await
-            .map_err(|error| failed(addr, error))
+    async fn dump(
+        &self,
+        addr: &str,
+        to: &mut (dyn AsyncWrite + Send + Unpin),
+    ) -> Result<BTreeSet<String>> {
+        let fetched = self.fetch(addr, to).await;
+        fetched.map_err(|error| failed(addr, error))?;
+        Ok(BTreeSet::new())
     }
 
     async fn load(&self, from: &mut (dyn AsyncRead + Send + Unpin)) -> Result<()> {

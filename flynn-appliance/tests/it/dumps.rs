@@ -4,7 +4,11 @@ mod mariadb;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use flynn_appliance::{Archive, Backups, Mariadb, Member, Mongodb, Redis, Settings};
+use bson::doc;
+use flynn_appliance::{
+    Archive, Backups, Database, Databases as _, Mariadb, Member, Mongodb, MongodbDatabases, Redis,
+    Settings,
+};
 use flynn_discovery::{ServiceName, backend::MemoryBackend, http::Secret};
 use flynn_host::blob::{BlobName, BlobStore as _, FsBlobStore, PutOptions, body_of};
 use jiff::Timestamp;
@@ -16,6 +20,7 @@ use crate::{
     hosts::SECRET,
     mongodb,
     postgres::{DEADLINE, address, directory},
+    wire::Wire,
 };
 
 /// Runs a server alone until it answers.
@@ -164,6 +169,41 @@ async fn a_backup_of_mongodb_comes_back_in_place_and_on_another_host() {
     if mongodb::is_installed() {
         dumps_come_back(Kind::Mongodb).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_view_that_mongodump_cannot_write_stops_only_the_backups_of_its_database() {
+    if !mongodb::is_installed() {
+        return;
+    }
+    let dir = directory();
+    let blobs = Arc::new(FsBlobStore::open(dir.path().join("blobs")).await.unwrap());
+    let service = ServiceName::parse("db").unwrap();
+    let archive = Archive::new(blobs, &service, Secret::new(SECRET));
+    let [old, new] = [1, 2].map(|host| address(119, host).ip().to_string());
+    let (member, server) = start(Kind::Mongodb, dir.path().join("1"), &old, &archive).await;
+    let primary = server.addr().to_string();
+    let wiki = Database {
+        name: "wiki".to_owned(),
+        user: "wiki".to_owned(),
+        password: Secret::new("wiki"),
+    };
+    let databases = MongodbDatabases::new(Secret::new(SECRET));
+    databases.create(&primary, &wiki).await.unwrap();
+    let mut wiki = Wire::open(&primary, "wiki", "wiki", "wiki").await.unwrap();
+    let odd = doc! { "$project": { "a": { "$literal": { "$oid": "no" } } } };
+    let view = doc! { "create": "odd", "viewOn": "pages", "pipeline": [odd] };
+    wiki.run("wiki", view).await.unwrap().unwrap();
+    let mut shop = Kind::Mongodb.connect(&old).await.unwrap();
+    shop.write(7).await.unwrap();
+
+    let error = server.back_up_now(&primary).await.unwrap_err().to_string();
+    assert!(error.contains("the backup lacks wiki:"), "{error}");
+    assert_eq!(archive.verified_at("wiki").await.unwrap(), None);
+    member.shutdown().await;
+    let (member, _) = start(Kind::Mongodb, dir.path().join("2"), &new, &archive).await;
+    assert_eq!(numbers(Kind::Mongodb, &new).await, [7]);
+    member.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -321,12 +321,41 @@ async fn php_publishes_no_file_that_herokus_server_would_hide() {
         workshop.refusal().await;
         assert!(workshop.output.contains(why), "{}", workshop.output);
     }
+    for guard in ["Order allow,deny\n", "RewriteRule .* - [forbidden]\n"] {
+        let mut workshop = Workshop::new();
+        workshop
+            .file("public/index.php", "")
+            .file("public/.htaccess", guard);
+        workshop.refusal().await;
+        assert!(
+            workshop.output.contains("may restrict"),
+            "{}",
+            workshop.output
+        );
+    }
     let mut worker = Workshop::new();
     worker
         .file("composer.json", "{}")
         .file("Procfile", "worker: php work.php\n");
     let built = worker.build().await.unwrap();
     assert!(built.processes.keys().eq(["worker"]), "{built:?}");
+}
+
+#[tokio::test]
+async fn php_serves_an_index_html_and_takes_no_app_of_another_language() {
+    if !is_there("php-cgi") || !is_there("npm") {
+        return say_skipped(&["php"]);
+    }
+    let site = Workshop::new();
+    site.file("composer.json", "{}")
+        .file("public/.htaccess", "Order allow,deny\nAllow from all\n")
+        .file("public/index.html", "hello");
+    assert!(answer_of(site, "PHP").await.ends_with("hello"));
+    let mut node = Workshop::new();
+    node.file("package.json", r#"{"scripts": {"start": "true"}}"#)
+        .file("www/index.php", "");
+    node.build().await.unwrap();
+    assert!(!node.output.contains("PHP"), "{}", node.output);
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ pub use self::manifest::Step;
 use self::manifest::{Action, AppStep};
 use crate::{
     Controller, Error, Platform, Result, Running,
-    auth::BackendKeys,
+    auth::{Authenticator as _, BackendKeys},
     model::{
         App, Deployment, DeploymentStatus, Limits, NewDeployment, NewRoute, ProcessResources,
         Provider, Release, ScaleRequest, Time, new_id,
@@ -39,7 +39,8 @@ pub struct Bootstrap {
     values: BTreeMap<String, String>,
     min_hosts: usize,
     limit: Duration,
-    makes_new_keys: bool,
+    /// The keys that this bootstrap has made.
+    new_keys: Vec<String>,
 }
 
 impl Bootstrap {
@@ -63,15 +64,29 @@ impl Bootstrap {
             options,
             min_hosts,
             limit,
-            makes_new_keys: false,
+            new_keys: Vec::new(),
         }
     }
 
-    /// Replaces the keys that users have, instead of leaving them as they are.
-    #[must_use]
-    pub fn with_new_keys(mut self) -> Self {
-        self.makes_new_keys = true;
-        self
+    /// Revokes the keys that `steps` make, so that they make new ones. All at once: the holder of one could read the others.
+    ///
+    /// # Errors
+    ///
+    /// When the steps would refuse the options, and no key is revoked then; when the store refuses.
+    pub async fn revoke_keys(&self, steps: &[Step]) -> Result<()> {
+        for step in steps {
+            if let Action::DeployApp(app) = &step.0
+                && let Some(release) = deployed(&self.platform, &app.id).await?
+            {
+                self.check_options(app, &release)?;
+            }
+        }
+        for step in steps {
+            if let Action::GenKey { name, .. } = &step.0 {
+                BackendKeys::revoke(&*self.backend, name).await?;
+            }
+        }
+        Ok(())
     }
 
     /// What stands for each `${name}` of `steps` where the platform runs already, as far as its apps and routes tell.
@@ -128,15 +143,14 @@ impl Bootstrap {
             Action::WaitHosts { .. } => self.wait_hosts().await,
             Action::GenKey { id, name, app } => {
                 let is_in_use = match app {
-                    Some(app) => deployed(&self.platform, app).await?.is_some(),
-                    None => {
-                        !self.makes_new_keys && BackendKeys::exists(&*self.backend, name).await?
-                    }
+                    Some(app) => self.has_key(app, name).await?,
+                    None => BackendKeys::exists(&*self.backend, name).await?,
                 };
                 if is_in_use {
                     return Ok("is in use".to_owned());
                 }
                 let key = BackendKeys::create(&*self.backend, name).await?;
+                self.new_keys.push(key.clone());
                 self.values.insert(id.clone(), key);
                 Ok("made".to_owned())
             }
@@ -177,6 +191,28 @@ impl Bootstrap {
     pub async fn finish(self) -> BTreeMap<String, String> {
         self.controller.stop().await;
         self.values
+    }
+
+    /// Does the app have a valid key of this name? An interrupted bootstrap may have replaced the key, and not deployed it.
+    async fn has_key(&self, app: &str, name: &str) -> Result<bool> {
+        let release = deployed(&self.platform, app).await?.unwrap_or_default();
+        let keys = BackendKeys::read(&*self.backend).await?;
+        // It may be a part of a variable, also of a process type's.
+        let text = json!(release).to_string();
+        for value in text.split(|letter: char| !letter.is_ascii_hexdigit()) {
+            if keys
+                .caller(value)
+                .await?
+                .is_some_and(|it| it.name() == name)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn has_new_key(&self, text: &str) -> bool {
+        self.new_keys.iter().any(|key| text.contains(key))
     }
 
     async fn wait_hosts(&self) -> Result<String> {
@@ -244,10 +280,12 @@ impl Bootstrap {
             ..present.clone()
         };
         for (name, value) in &step.env {
-            // What was made for it stays.
-            if !release.env.contains_key(name) {
-                let value = manifest::fill(value, &self.values)?;
-                release.env.insert(name.clone(), value);
+            // What was made for it stays, except a key that is replaced.
+            let value = manifest::fill(value, &self.values);
+            if !release.env.contains_key(name)
+                || value.as_ref().is_ok_and(|it| self.has_new_key(it))
+            {
+                release.env.insert(name.clone(), value?);
             }
         }
         let state = platform.cluster().snapshot().await?;
@@ -262,10 +300,11 @@ impl Bootstrap {
             fit_memory(&mut process.resources, &state);
             if let Some(present) = present.processes.get(name) {
                 process.resources = upgraded(&present.resources, process.resources);
-                let set = present.env.iter();
-                process
-                    .env
-                    .extend(set.map(|(name, value)| (name.clone(), value.clone())));
+                for (name, value) in present.env.iter() {
+                    if !process.env.get(name).is_some_and(|it| self.has_new_key(it)) {
+                        process.env.insert(name.clone(), value.clone());
+                    }
+                }
             }
             counts.insert(name.clone(), count);
             release.processes.insert(name.clone(), process);

@@ -10,7 +10,7 @@ mod routers;
 mod server;
 
 pub use crate::streams::LogQuery;
-pub use client::Client;
+pub use client::{Client, Rollback};
 pub use flynn_discovery::http::{ClientError, Secret, Upgraded};
 pub use query::EventQuery;
 pub use routers::Routers;

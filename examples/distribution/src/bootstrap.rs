@@ -66,7 +66,7 @@ pub struct Options {
     /// Do not add the cluster to this user's configuration (`~/.flynnrc` or FLYNNRC); print the command that does.
     #[arg(long)]
     no_config: bool,
-    /// Replace the users' key, because it is lost or has leaked. The old key stops working.
+    /// Replace the admin key and the receiver's key, because one is lost or has leaked. The old keys stop working.
     #[arg(long)]
     new_key: bool,
     /// The manifest to carry out, instead of the built-in one.
@@ -128,7 +128,10 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
         Duration::from_secs(options.timeout),
     );
     if options.new_key {
-        bootstrap = bootstrap.with_new_keys();
+        bootstrap.revoke_keys(&steps).await?;
+        note(
+            "The old keys are revoked. If a step fails, type this again; `flynn-host invite` lets an admin in meanwhile.",
+        );
     }
     for step in &steps {
         let started = Instant::now();
@@ -347,6 +350,7 @@ async fn cluster(
             settings::at(floating.unwrap_or(own), ssh_port)
         ),
         addresses,
+        others: BTreeMap::new(),
     })
 }
 

@@ -117,7 +117,7 @@ impl Entry {
         self.sightings += 1;
         let needed = match alert.kind {
             // These do not pass by themselves.
-            AlertKind::DeploymentFailed | AlertKind::BackupTooOld => 1,
+            AlertKind::DeploymentFailed | AlertKind::CronFailed | AlertKind::BackupTooOld => 1,
             _ => PATIENCE_LOOKS,
         };
         if self.sightings >= needed {

@@ -10,7 +10,9 @@ use std::{
 use flynn_router::Certificate;
 
 use crate::{
-    model::{Alert, AlertKind, App, Deployment, DeploymentStatus, Job, JobState, Route, Time},
+    model::{
+        Alert, AlertKind, App, Cron, Deployment, DeploymentStatus, Job, JobState, Route, Time,
+    },
     platform::app_of,
     store::Catalog,
 };
@@ -75,7 +77,7 @@ impl Findings {
     pub(crate) fn rank(&self, app: &str, alert: &Alert) -> usize {
         match alert.kind {
             _ if app.is_empty() || self.system.contains(app) => 3,
-            AlertKind::DeploymentFailed => 1,
+            AlertKind::DeploymentFailed | AlertKind::CronFailed => 1,
             _ => 2,
         }
     }
@@ -145,6 +147,13 @@ pub(crate) fn judge(facts: &Facts, now: Time) -> Findings {
             );
         }
     }
+    for ((id, _), jobs) in &jobs {
+        if let Some(app) = app(id) {
+            for alert in failed_crons(app, jobs) {
+                found.add(Some(app), Some(alert));
+            }
+        }
+    }
     for route in &facts.routes {
         if let Some(app) = app(app_of(route)) {
             found.add(Some(app), certificate(&app.name, route, now));
@@ -195,6 +204,24 @@ pub(crate) fn last_ended<'d>(
 pub(crate) fn failure(deployment: &Deployment) -> Option<&str> {
     let why = deployment.error.as_deref().unwrap_or_default();
     (deployment.status == DeploymentStatus::Failed && why != Deployment::CANCELLED).then_some(why)
+}
+
+/// An alert for each cron whose last run failed. A run that is under way or was stopped ends no problem.
+pub(crate) fn failed_crons(app: &App, jobs: &[&Job]) -> Vec<Alert> {
+    // By the app's crons: any one-off job can call itself a run, with any name.
+    let alerts = app.crons.iter().filter_map(|Cron { name, .. }| {
+        let runs = jobs
+            .iter()
+            .filter(|job| job.meta.get(Cron::META) == Some(name));
+        let ended = runs.filter(|job| job.has_failed() || job.exit_status == Some(0));
+        ended
+            .max_by_key(|job| job.created_at)
+            .filter(|job| job.has_failed())?;
+        let title = format!("cron {name} failed");
+        let text = format!("The last run of the cron {name} failed. This shows its runs:");
+        alert(AlertKind::CronFailed, name, &title, text).with(format!("flynn -a {} cron", app.name))
+    });
+    alerts.collect()
 }
 
 /// Is the certificate of a route missing, or does it end soon?

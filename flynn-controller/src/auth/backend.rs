@@ -52,18 +52,27 @@ impl BackendKeys {
         Ok(keys.iter().any(|entry| name_of(entry) == name))
     }
 
+    /// The keys as they are now.
+    pub(crate) async fn read(backend: &dyn Backend) -> Result<StaticKeys> {
+        Ok(keys_in(&list_all(backend, &Prefix::parse(PREFIX)?).await?))
+    }
+
     /// Makes a key and lets its holder in; only the key's digest is kept. Earlier keys of this name are not valid any more.
     ///
     /// # Errors
     ///
     /// [`Error::Store`](crate::Error::Store) when the backend cannot be written.
     pub async fn create(backend: &dyn Backend, name: &str) -> Result<String> {
-        let earlier = list_all(backend, &Prefix::parse(PREFIX)?).await?;
-        let key = Self::add(backend, name).await?;
-        for entry in earlier.iter().filter(|entry| name_of(entry) == name) {
+        Self::revoke(backend, name).await?;
+        Self::add(backend, name).await
+    }
+
+    pub(crate) async fn revoke(backend: &dyn Backend, name: &str) -> Result<()> {
+        let keys = list_all(backend, &Prefix::parse(PREFIX)?).await?;
+        for entry in keys.iter().filter(|entry| name_of(entry) == name) {
             backend.delete(&entry.key, Condition::Any).await?;
         }
-        Ok(key)
+        Ok(())
     }
 
     /// Makes one more key of this name. Earlier ones stay valid, until [`create`](Self::create) replaces them all.

@@ -311,6 +311,7 @@ mod tests {
             controller_url: "https://controller.a.test".to_owned(),
             git_url: String::new(),
             addresses: Vec::new(),
+            others: [].into(),
         };
         let url_of = |name: &str| url(&cluster, &HttpRule::new(Domain::parse(name).unwrap()));
         assert_eq!(url_of("shop.a.test"), "https://shop.a.test/");

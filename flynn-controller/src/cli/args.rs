@@ -549,6 +549,9 @@ pub(crate) enum ReleaseCommand {
     Rollback {
         /// Its name, such as v12; the last one that served if left out.
         release: Option<String>,
+        /// Deploy a copy of it that has no release command, such as a migration that fails on today's tables.
+        #[arg(long)]
+        without_release_command: bool,
         /// Do not ask.
         #[arg(short, long)]
         yes: bool,

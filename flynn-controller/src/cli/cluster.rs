@@ -62,6 +62,7 @@ pub(super) fn run(format: Format, command: Option<ClusterCommand>) -> Result<()>
                 controller_url,
                 git_url: String::new(),
                 addresses,
+                others: [].into(),
             };
             // A cluster that only moves to HTTPS is pushed to as before.
             let is_it = |it: &&Cluster| it.name == name && it.domain().0 == cluster.domain().0;

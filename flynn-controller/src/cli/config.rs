@@ -1,6 +1,7 @@
 //! The users' configuration: which clusters there are, and the key to each. `~/.flynnrc`, or the file that `FLYNNRC` names.
 
 use std::{
+    collections::BTreeMap,
     env, fs,
     io::Write as _,
     os::unix::fs::OpenOptionsExt as _,
@@ -45,6 +46,9 @@ pub struct Cluster {
     /// Addresses (`host:port`) of the cluster's routers, tried in turn, where the controller's name has no address of its own.
     #[serde(default, alias = "addresses", skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
+    /// Fields of other clients, such as the original's `TLSPin`. They are only written back.
+    #[serde(flatten)]
+    pub others: BTreeMap<String, serde_json::Value>,
 }
 
 impl std::fmt::Debug for Cluster {
@@ -231,6 +235,7 @@ mod tests {
             controller_url: "http://controller.example.com:8080".to_owned(),
             git_url: "ssh://git@example.com:2222".to_owned(),
             addresses: Vec::new(),
+            others: [].into(),
         }
     }
 
@@ -270,6 +275,11 @@ mod tests {
             ("example.com", None)
         );
         assert_eq!(cluster("a").domain(), ("example.com", Some("8080")));
+        assert!(
+            toml::to_string(&config)
+                .unwrap()
+                .contains("TLSPin = \"x=\"")
+        );
     }
 
     #[test]

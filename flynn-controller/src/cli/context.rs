@@ -309,6 +309,7 @@ mod tests {
             controller_url: String::new(),
             git_url: "ssh://git@127.0.0.1:2222".to_owned(),
             addresses: Vec::new(),
+            others: [].into(),
         };
         assert_eq!(
             app_of(&cluster, "ssh://git@127.0.0.1:2222/web.git").as_deref(),

@@ -105,33 +105,25 @@ fn runs(app: &str, crons: &[Cron], jobs: &[Job]) -> Vec<[String; 4]> {
     for cron in crons {
         let is_its = |job: &&Job| job.meta.get(Cron::META) == Some(&cron.name);
         let runs: Vec<&Job> = jobs.iter().filter(is_its).collect();
-        let last_failed = runs.iter().position(|job| has_failed(job));
+        let last_failed = runs.iter().position(|job| job.has_failed());
         for (number, job) in runs.into_iter().enumerate() {
             if number >= RUNS && Some(number) != last_failed {
                 continue;
             }
-            // A later run may have the same name, and a new one has none yet.
-            let is_namesake = |other: &&Job| other.name == job.name;
-            let name = match jobs.iter().filter(is_namesake).count() {
-                1 if !job.name.is_empty() => &job.name,
-                _ => &job.uuid,
-            };
-            let log = format!("flynn -a {app} log -j {name}");
+            // Not by its name: a later run gets the same one.
+            let log = format!("flynn -a {app} log -j {}", job.uuid);
             rows.push([cron.name.clone(), ago(job.created_at), how(job), log]);
         }
     }
     rows
 }
 
-fn has_failed(job: &Job) -> bool {
-    matches!(job.state, JobState::Failed | JobState::Crashed)
-}
-
 fn how(job: &Job) -> String {
     match job.exit_status {
-        Some(status) if has_failed(job) => red(&format!("failed with status {status}")),
-        None if has_failed(job) => red("failed"),
-        _ if job.state == JobState::Down => "succeeded".to_owned(),
+        Some(status) if job.has_failed() => red(&format!("failed with status {status}")),
+        None if job.has_failed() => red("failed"),
+        Some(0) if job.state == JobState::Down => "succeeded".to_owned(),
+        _ if job.state == JobState::Down => red("stopped"),
         _ => job.state.to_string(),
     }
 }
@@ -151,13 +143,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_that_has_no_name_yet_is_found_by_its_id() {
+    fn a_run_that_was_killed_has_not_succeeded() {
+        let ended = |status| Job {
+            state: JobState::Down,
+            exit_status: Some(status),
+            ..Job::default()
+        };
+        assert_eq!(how(&ended(0)), "succeeded");
+        assert!(how(&ended(143)).contains("stopped"));
+    }
+
+    #[test]
+    fn a_run_is_found_by_its_id() {
         let cron = Cron {
             name: "backup".to_owned(),
             ..Cron::default()
         };
         let job = Job {
             uuid: "1f0c".to_owned(),
+            name: "run.1".to_owned(),
             meta: [(Cron::META.to_owned(), cron.name.clone())].into(),
             ..Job::default()
         };

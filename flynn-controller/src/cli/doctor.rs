@@ -84,7 +84,7 @@ impl Findings {
         self.look_at_jobs(&client, &apps).await?;
         self.problems
             .extend(missing_primaries(&client, &apps).await?);
-        self.look_at_deployments(&client, &apps).await?;
+        self.look_at_deployments_and_crons(&client, &apps).await?;
         self.look_at_routes(&client, &apps, cluster).await?;
         if git(&["rev-parse", "--git-dir"]).is_some() {
             let app = apps.first().filter(|_| named.is_some());
@@ -175,15 +175,21 @@ impl Findings {
         Ok(())
     }
 
-    async fn look_at_deployments(&mut self, client: &Client, apps: &[App]) -> Result<()> {
+    async fn look_at_deployments_and_crons(&mut self, client: &Client, apps: &[App]) -> Result<()> {
         /// So many requests at once.
         const REQUESTS: usize = 8;
         let newest = stream::iter(apps).map(async |app| {
             let deployments = client.deployments(&app.id).await?;
-            Ok::<_, ClientError>((app, deployments.into_iter().next()))
+            let jobs = match app.crons.is_empty() {
+                true => Vec::new(),
+                false => client.jobs(&app.id).await?,
+            };
+            let crons = rules::failed_crons(app, &Vec::from_iter(&jobs));
+            Ok::<_, ClientError>((app, deployments.into_iter().next(), crons))
         });
         let newest: Vec<_> = newest.buffered(REQUESTS).try_collect().await?;
-        for (app, deployment) in newest {
+        for (app, deployment, crons) in newest {
+            self.add(&app.name, crons.into_iter().map(Problem::from));
             let Some(deployment) = deployment else {
                 continue;
             };

@@ -11,7 +11,7 @@ use super::{
     release::{name_in, process_of},
 };
 use crate::{
-    alert::rules::{failure, sentence},
+    alert::rules::{failed_crons, failure, sentence},
     http::{Client, LogQuery},
     model::{
         App, Deployment, DeploymentStatus, Formation, Job, JobState, ProcessType, Release,
@@ -75,6 +75,10 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
         }
     };
     let jobs = client.jobs(&app.name).await?;
+    if process_type.is_none() {
+        let failed = failed_crons(&app, &Vec::from_iter(&jobs)).into_iter();
+        explained.problems.extend(failed.map(Problem::from));
+    }
     let volumes = client.volumes(&app.name).await?;
     let types = release.processes.iter().filter(|(name, _)| {
         process_type.map_or(*name != ProcessType::BUILD, |wanted| *name == wanted)

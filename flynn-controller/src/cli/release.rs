@@ -1,7 +1,5 @@
 //! release list, show, rollback, delete.
 
-use std::collections::BTreeSet;
-
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
 
@@ -12,9 +10,8 @@ use super::{
     output::{ago, note, shorten, table},
 };
 use crate::{
-    http::Client,
-    model::{App, Deployment, ProcessType, Release, Resource, Role},
-    secret,
+    http::{Client, Rollback},
+    model::{App, Deployment, ProcessType, Release, Role},
 };
 
 pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> Result<()> {
@@ -79,6 +76,7 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
         }
         ReleaseCommand::Rollback {
             release: named,
+            without_release_command,
             yes,
         } => {
             let current = release(&client, &app, None).await?;
@@ -108,50 +106,24 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
                 !old.processes.is_empty() || current.processes.is_empty(),
                 "{name} has no code, so all jobs would stop: name a release from after the first push, or use `flynn env` for its variables"
             );
-            let names = old.env.keys().chain(current.env.keys());
-            let changed = names.filter(|it| old.env.get(*it) != current.env.get(*it));
-            let changed: BTreeSet<_> = changed.map(String::as_str).collect();
-            if !changed.is_empty() {
-                let changed = Vec::from_iter(changed).join(", ");
-                note(&format!(
-                    "Going back to {name} also changes the variables {changed}."
-                ));
+            let databases = client.resources(&app.name).await?;
+            let mut rollback = Rollback::new(&app, &current, &old, &databases);
+            if without_release_command {
+                rollback = rollback.without_release_command();
+            }
+            for warning in rollback.warnings() {
+                note(&warning);
             }
             confirm(
                 &format!("Deploy release {name} of {} again?", app.name),
                 yes,
             )?;
-            let databases = client.resources(&app.name).await?;
-            let target = client.with_current_passwords(&old, &databases).await?;
-            if target.id != old.id {
-                note(&format!(
-                    "A database's password has changed since {name}: {} is a copy with the new one.",
-                    target.name()
-                ));
-            }
-            follow(&client, &client.begin_deployment(&app, &target).await?).await?;
-            for (variable, value) in target.env.iter() {
-                let now = current.env.get(variable);
-                if now.is_some_and(|now| now != value && secret::owner(now) == Some(&app.id)) {
-                    note(&format!(
-                        "The secret {variable} has its earlier value again: if that was replaced for a reason, type `flynn -a {} env set --secret {variable}`.",
-                        app.name
-                    ));
-                }
-            }
-            for database in databases {
-                if let Some(advice) = way_back_to(&database, &app.name, &current, &target) {
-                    note(&format!(
-                        "Release {name} does not lead to the database {}: {advice} gives it the variables again.",
-                        database.name
-                    ));
-                }
-            }
-            context
-                .format
-                .print(&serde_json::json!({ "release": target.id }), |_| {
-                    format!("Rolled back to release {name}.")
-                })
+            let deployment = client.begin_rollback(&app, rollback).await?;
+            follow(&client, &deployment).await?;
+            context.format.print(
+                &serde_json::json!({ "release": deployment.new_release }),
+                |_| format!("Rolled back to release {name}."),
+            )
         }
         ReleaseCommand::Delete {
             release: named,
@@ -237,22 +209,4 @@ pub(super) async fn check_type(client: &Client, app: &App, name: &str) -> Result
         process_of(&mut current.unwrap_or_default(), name)?;
     }
     Ok(())
-}
-
-/// The command that leads the app to `database` again, if it has lost that by going from the release `left` to `now`.
-fn way_back_to(database: &Resource, app: &str, left: &Release, now: &Release) -> Option<String> {
-    let mut attached = now.env.clone();
-    database.add_to(&mut attached);
-    if attached == now.env {
-        return None;
-    }
-    // An earlier database may have the names that this one had.
-    let is_taken = database.env.iter().any(|(name, value)| {
-        left.env.get(name) == Some(value) && now.env.get(name).is_some_and(|it| it != value)
-    });
-    let replace = if is_taken { " --replace" } else { "" };
-    Some(format!(
-        "`flynn -a {app} resource attach {}{replace}`",
-        database.name
-    ))
 }

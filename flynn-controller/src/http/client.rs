@@ -17,6 +17,8 @@ use crate::model::{
     Key, LogLine, Login, NewDeployment, NewExec, NewJob, NewRoute, Release, ScaleRequest, Volume,
 };
 
+pub use self::releases::Rollback;
+
 /// The client of the controller's API: one method for each operation. Apps are named by id or by name.
 ///
 /// An app or another object that does not exist is an error with

@@ -43,6 +43,8 @@ pub enum AlertKind {
     AppDown,
     /// An app's last deployment failed.
     DeploymentFailed,
+    /// The last run of a cron failed.
+    CronFailed,
     /// A route's certificate ends soon, or cannot be obtained.
     Certificate,
     /// Somebody asked for a test.

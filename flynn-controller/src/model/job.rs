@@ -85,6 +85,10 @@ impl Job {
         let is_again = self.state == JobState::Crashed && !self.process_type.is_empty();
         self.state.is_active() || is_again
     }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        matches!(self.state, JobState::Failed | JobState::Crashed)
+    }
 }
 
 /// Where in its life a job is.

@@ -12,7 +12,7 @@ use flynn_controller::{
     Controller, Platform, Running,
     alert::NetworkCourier,
     http::{EventQuery, Secret},
-    model::{AlertKind, App, EventKind},
+    model::{AlertKind, App, Cron, EventKind},
     provider::SERVICE,
 };
 use flynn_discovery::{
@@ -279,6 +279,19 @@ async fn a_problem_is_told_once_though_the_receiver_is_away_and_the_leader_chang
     let good = platform.create_release(release_of(&blog, "sleep")).await;
     platform.deploy("blog", &good.unwrap().id).await.unwrap();
     assert_eq!(it.news("/blog").await, "deployment_failed blog true");
+
+    let cron = |behaviour: &str| Cron {
+        name: "backup".to_owned(),
+        schedule: "* * * * * *".to_owned(),
+        args: vec![behaviour.to_owned()],
+        ..Cron::default()
+    };
+    platform.put_cron("blog", cron("fail")).await.unwrap();
+    assert_eq!(it.news("/blog").await, "cron_failed blog false");
+    let explained = it.user.says("-a blog explain").await;
+    assert!(explained.contains("the cron backup failed"), "{explained}");
+    platform.put_cron("blog", cron("finish")).await.unwrap();
+    assert_eq!(it.news("/blog").await, "cron_failed blog true");
 }
 
 #[tokio::test]

@@ -33,6 +33,11 @@ async fn run(bootstrap: Bootstrap) -> Result<BTreeMap<String, String>> {
     run_all(bootstrap, MANIFEST).await
 }
 
+async fn with_new_keys(bootstrap: Bootstrap) -> Result<BTreeMap<String, String>> {
+    bootstrap.revoke_keys(&Step::parse_all(MANIFEST)?).await?;
+    run(bootstrap).await
+}
+
 async fn run_all(mut bootstrap: Bootstrap, manifest: &str) -> Result<BTreeMap<String, String>> {
     let mut done = Ok(());
     for step in Step::parse_all(manifest)? {
@@ -57,24 +62,50 @@ async fn a_repeated_bootstrap_replaces_no_key_in_use_unless_it_is_told_to() {
     assert_eq!(second["part-key"], first["part-key"]);
     assert_eq!(holder(&first["admin-key"]).await.as_deref(), Some("admin"));
 
-    let third = run(start(&world, "80").with_new_keys()).await.unwrap();
+    let third = with_new_keys(start(&world, "80")).await.unwrap();
     let until_known = async {
         while holder(&third["admin-key"]).await.is_none() {
             tokio::task::yield_now().await;
         }
-        while holder(&first["admin-key"]).await.is_some() {
-            tokio::task::yield_now().await;
+        for old in [&first["admin-key"], &first["part-key"]] {
+            while holder(old).await.is_some() {
+                tokio::task::yield_now().await;
+            }
         }
     };
     let known = tokio::time::timeout(DEADLINE, until_known).await;
     known.expect("the new key takes the place of the first one");
-    assert_eq!(holder(&first["part-key"]).await.as_deref(), Some("part"));
+    let release = world.platform.current_release("part").await.unwrap();
+    assert_eq!(release.unwrap().env["KEY"], third["part-key"]);
+}
+
+#[tokio::test]
+async fn an_app_whose_key_was_replaced_by_an_interrupted_bootstrap_gets_one_from_the_next() {
+    let world = World::with_hosts(1).await;
+    run(start(&world, "80")).await.unwrap();
+    BackendKeys::create(&*world.backend, "part").await.unwrap();
+    run(start(&world, "80")).await.unwrap();
+    let release = world.platform.current_release("part").await.unwrap();
+    let keys = BackendKeys::follow(Arc::clone(&world.backend));
+    let holder = keys.caller(&release.unwrap().env["KEY"]).await.unwrap();
+    assert_eq!(holder.unwrap().name(), "part");
+}
+
+#[tokio::test]
+async fn a_key_stays_that_is_a_part_of_a_variable() {
+    let world = World::with_hosts(1).await;
+    let manifest = MANIFEST.replace("${part-key}", "Bearer ${part-key}");
+    run_all(start(&world, "80"), &manifest).await.unwrap();
+    let second = run_all(start(&world, "80"), &manifest).await.unwrap();
+    assert_eq!(second.get("part-key"), None);
 }
 
 #[tokio::test]
 async fn a_repeated_bootstrap_with_other_options_is_refused() {
     let world = World::with_hosts(1).await;
     run(start(&world, "80")).await.unwrap();
+    with_new_keys(start(&world, "81")).await.unwrap_err();
+    assert!(BackendKeys::exists(&*world.backend, "admin").await.unwrap());
     let error = run(start(&world, "81")).await.unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -86,7 +117,7 @@ async fn a_repeated_bootstrap_with_other_options_is_refused() {
 async fn a_repeated_bootstrap_may_leave_out_an_option_and_keeps_its_value() {
     let world = World::with_hosts(1).await;
     run(start(&world, "80")).await.unwrap();
-    let values = run(start(&world, "").with_new_keys()).await.unwrap();
+    let values = with_new_keys(start(&world, "")).await.unwrap();
     assert!(values.contains_key("admin-key"));
     let release = world.platform.current_release("part").await.unwrap();
     assert_eq!(release.unwrap().env["PORT"], "80");

@@ -45,6 +45,7 @@ impl User {
             controller_url: "http://controller.example.com".to_owned(),
             git_url: String::new(),
             addresses: vec![addr.to_owned()],
+            others: [].into(),
         };
         let mut config = Config::default();
         config.add(cluster, false, true).unwrap();
@@ -571,7 +572,7 @@ async fn a_failed_deployment_is_told_with_the_last_lines_of_its_job() {
     let why = "The release command failed: exited with status 1 after 0.2 s.";
     let lines: Vec<String> = (3..=12).map(|line| format!("  | line {line}\n")).collect();
     let lines = format!("The last lines it wrote:\n{}", lines.concat());
-    assert!(told.starts_with(&lines) && told.contains(why), "{told}");
+    assert!(told.contains(&lines) && told.contains(why), "{told}");
     let shown = user.says("-a blog deployment").await;
     assert!(shown.contains(why) && shown.ends_with(&lines), "{shown}");
 }

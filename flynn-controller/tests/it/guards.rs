@@ -294,6 +294,26 @@ async fn a_rollback_leads_to_the_release_that_served_last() {
 }
 
 #[tokio::test]
+async fn a_rollback_can_leave_out_a_release_command_that_fails() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    world.blog(1).await;
+    let mut old = release_of(&world.platform.app("blog").await.unwrap(), "sleep");
+    let command = flynn_controller::model::ProcessType::command(["crash"]);
+    old.processes.insert("release".to_owned(), command);
+    world.platform.create_release(old).await.unwrap();
+    let failed = user.flynn("-a blog release rollback -y v2").await;
+    let told = String::from_utf8(failed.stderr).unwrap();
+    assert!(
+        !failed.status.success() && told.contains("--without-release-command"),
+        "{told}"
+    );
+    user.says("-a blog release rollback -y v2 --without-release-command")
+        .await;
+}
+
+#[tokio::test]
 async fn a_rollback_to_a_release_without_code_is_refused() {
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();

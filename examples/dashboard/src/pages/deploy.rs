@@ -3,7 +3,7 @@
 use askama::Template;
 use flynn_controller::{
     deploy::STRATEGIES,
-    http::{Client, EventQuery},
+    http::{Client, EventQuery, Rollback},
     model::{App, AppUpdate, Deployment, DeploymentStatus, EventKind, Job, Release},
 };
 use flynn_discovery::http::segment;
@@ -229,16 +229,15 @@ pub(super) async fn steer(
 
 pub(super) async fn roll_back(OnApp(me, app): OnApp, Form(to): Form<Named>) -> Answer<String> {
     let client = &me.client;
-    let (old, databases) = try_join!(
+    let (current, old, databases) = try_join!(
+        client.current_release(&app.id),
         client.release_of(&app.id, &to.name),
         client.resources(&app.id)
     )?;
-    let release = client.with_current_passwords(&old, &databases).await?;
-    client.begin_deployment(&app, &release).await?;
-    Ok(format!(
-        "Rolling back to {}, with the variables that it had.",
-        old.name()
-    ))
+    let rollback = Rollback::new(&app, &current.unwrap_or_default(), &old, &databases);
+    let warnings = rollback.warnings().join(" ");
+    client.begin_rollback(&app, rollback).await?;
+    Ok(format!("Rolling back to {}. {warnings}", old.name()))
 }
 
 #[derive(Deserialize)]

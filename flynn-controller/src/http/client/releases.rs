@@ -1,9 +1,14 @@
 //! Changes that take several requests: a release that is made from another one, and deployed.
 
+use std::collections::BTreeSet;
+
 use flynn_discovery::http::ClientError;
 
 use super::{Answer, Client};
-use crate::model::{App, Deployment, NewDeployment, Release, Resource};
+use crate::{
+    model::{App, Deployment, NewDeployment, ProcessType, Release, Resource},
+    secret,
+};
 
 impl Client {
     /// Makes a release from the app's current one by a change, and begins to deploy it. If nothing changes, returns the current
@@ -64,26 +69,113 @@ impl Client {
         self.create_deployment(&app.name, &new).await
     }
 
-    /// The release to roll back to: `old`, or a new copy of it if passwords of these databases have changed since it was made.
+    /// Begins to deploy the earlier release, or a new copy of it if the rollback changes it.
     ///
     /// # Errors
     ///
-    /// When the copy cannot be created.
-    pub async fn with_current_passwords(
-        &self,
-        old: &Release,
-        databases: &[Resource],
-    ) -> Answer<Release> {
-        let mut new = old.clone();
-        for database in databases {
-            database.update_password(&mut new.env);
-        }
-        if new == *old {
-            return Ok(new);
-        }
-        new.id.clear();
-        self.create_release(&new).await
+    /// Those of the requests.
+    pub async fn begin_rollback(&self, app: &App, rollback: Rollback) -> Answer<Deployment> {
+        let release = match rollback.release {
+            copy if copy.id.is_empty() => self.create_release(&copy).await?,
+            same => same,
+        };
+        self.begin_deployment(app, &release).await
     }
+}
+
+/// What going back to an earlier release would deploy, and what its user should know first.
+#[derive(Debug)]
+pub struct Rollback {
+    /// Without an id if it is a changed copy.
+    release: Release,
+    warnings: Vec<String>,
+}
+
+impl Rollback {
+    /// Plans to go from `current` to `old`, with the present passwords of the app's `databases`.
+    #[must_use]
+    pub fn new(app: &App, current: &Release, old: &Release, databases: &[Resource]) -> Self {
+        let (mut release, mut warnings, name) = (old.clone(), Vec::new(), old.name());
+        for database in databases {
+            database.update_password(&mut release.env);
+        }
+        if release.env != old.env {
+            release.id.clear();
+            warnings.push(format!(
+                "A database's password has changed since {name}: a copy with the new one is deployed."
+            ));
+        }
+        let names = release.env.keys().chain(current.env.keys());
+        let changed = names.filter(|it| release.env.get(*it) != current.env.get(*it));
+        let changed: BTreeSet<_> = changed.map(String::as_str).collect();
+        if !changed.is_empty() {
+            let changed = Vec::from_iter(changed).join(", ");
+            warnings.push(format!(
+                "Going back to {name} also changes the variables {changed}."
+            ));
+        }
+        for (variable, value) in release.env.iter() {
+            let now = current.env.get(variable);
+            if now.is_some_and(|now| now != value && secret::owner(now) == Some(&app.id)) {
+                warnings.push(format!(
+                    "The secret {variable} gets its earlier value again: if that was replaced for a reason, type `flynn -a {} env set --secret {variable}` afterwards.",
+                    app.name
+                ));
+            }
+        }
+        for database in databases {
+            if let Some(advice) = way_back_to(database, &app.name, current, &release) {
+                warnings.push(format!(
+                    "Release {name} does not lead to the database {}: afterwards, {advice} gives it the variables again.",
+                    database.name
+                ));
+            }
+        }
+        Self { release, warnings }
+    }
+
+    /// Deploys a copy without the release command, if there is one.
+    #[must_use]
+    pub fn without_release_command(mut self) -> Self {
+        if self
+            .release
+            .processes
+            .remove(ProcessType::RELEASE)
+            .is_some()
+        {
+            self.release.id.clear();
+            let warning = "A copy without the release command is deployed. Later releases have none either, until a push or a deployment names one.";
+            self.warnings.push(warning.to_owned());
+        }
+        self
+    }
+
+    /// Sentences for the user.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let command = self.release.processes.get(ProcessType::RELEASE).map(|_| {
+            "The earlier release command runs again. If that fails, use `flynn release rollback --without-release-command`.".to_owned()
+        });
+        self.warnings.iter().cloned().chain(command).collect()
+    }
+}
+
+/// The command that leads the app to `database` again, if it has lost that by going from the release `left` to `now`.
+fn way_back_to(database: &Resource, app: &str, left: &Release, now: &Release) -> Option<String> {
+    let mut attached = now.env.clone();
+    database.add_to(&mut attached);
+    if attached == now.env {
+        return None;
+    }
+    // An earlier database may have the names that this one had.
+    let is_taken = database.env.iter().any(|(name, value)| {
+        left.env.get(name) == Some(value) && now.env.get(name).is_some_and(|it| it != value)
+    });
+    let replace = if is_taken { " --replace" } else { "" };
+    Some(format!(
+        "`flynn -a {app} resource attach {}{replace}`",
+        database.name
+    ))
 }
 
 /// How often a change is begun again because another release became the current one.

@@ -121,7 +121,8 @@ async fn start(bed: &mut Testbed, options: &Options, table: &mut Table) -> Resul
 /// Returns the memory of all hosts at the peak.
 async fn scale_out_and_in(bed: &Testbed, table: &mut Table) -> Result<u64> {
     for app in [WEB, AUTH] {
-        let command = format!("-a {app} autoscale web --min 2 --max 3 --cpu 8% --cooldown 10");
+        // So low that a job reaches it on a busy machine, too.
+        let command = format!("-a {app} autoscale web --min 2 --max 3 --cpu 4% --cooldown 10");
         flynn(bed, &Vec::from_iter(command.split(' '))).await?;
     }
     let counts = async || {

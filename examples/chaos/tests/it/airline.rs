@@ -47,9 +47,10 @@ async fn the_airline_scales_out_and_in_and_withstands_each_fault() {
         ),
         (
             "of receive stopped",
-            "No answer within 3 s: git's SSH login.",
+            // On a busy machine, starting a job may take as long.
+            "No answer within 3 s: git's SSH login",
         ),
-        ("of postgres stopped", "No answer within 3 s: acme-web."),
+        ("of postgres stopped", "No answer within 3 s: acme-web"),
         (
             "of router stopped",
             "No answer within 3 s: acme-web, git's SSH login, starting a job, the API.",

@@ -56,7 +56,11 @@ pub async fn keep_in_bucket(operator: &Operator, cell: &str, options: Options) -
         secret_access_key: secret("AWS_SECRET_ACCESS_KEY")?,
     };
     let (key, backend) = (Key::parse(BUCKET)?, operator.backend());
-    if let Some(present) = backend.get(&key).await? {
+    let dir = tempfile::tempdir()?;
+    let store = S3BlobStore::new(&bucket, FsBlobStore::open(dir.path()).await?)?;
+    let name = &bucket.name;
+    let unusable = || format!("bucket {name} cannot be used, and the blobs stay where they are");
+    let done = if let Some(present) = backend.get(&key).await? {
         let present: Bucket = serde_json::from_slice(&present.value)?;
         // Hosts that have not seen the change yet would go on uploading to the old bucket.
         ensure!(
@@ -64,22 +68,23 @@ pub async fn keep_in_bucket(operator: &Operator, cell: &str, options: Options) -
             "the blobs are in bucket {} for good: only the key to it can be changed",
             present.name
         );
-    }
-    let dir = tempfile::tempdir()?;
-    let store = S3BlobStore::new(&bucket, FsBlobStore::open(dir.path()).await?)?;
-    let name = &bucket.name;
-    let unusable = || format!("bucket {name} cannot be used, and the blobs stay where they are");
-    claim(&store, cell).await.with_context(unusable)?;
-    note(&format!(
-        "Copying blobs into bucket {name}. This can be interrupted and repeated."
-    ));
-    let copied = copy_newer(&of_cell(operator).await?, &store).await;
-    let copied = copied.with_context(unusable)?;
+        // A bucket of that name on another server lacks the mark. The hosts are not asked: their key may be revoked.
+        let mark = store.head(&BlobName::parse(MARK)?).await;
+        mark.with_context(unusable)?;
+        claim(&store, cell).await.with_context(unusable)?;
+        format!("The hosts use this key to bucket {name} now.")
+    } else {
+        claim(&store, cell).await.with_context(unusable)?;
+        note(&format!(
+            "Copying blobs into bucket {name}. This can be interrupted and repeated."
+        ));
+        let copied = copy_newer(&of_cell(operator).await?, &store).await;
+        let copied = copied.with_context(unusable)?;
+        format!("The cell keeps its blobs in bucket {name} now; {copied} were copied.")
+    };
     let value = serde_json::to_vec(&bucket)?;
     backend.put(&key, value.into(), Condition::Any).await?;
-    note(&format!(
-        "The cell keeps its blobs in bucket {name} now; {copied} were copied."
-    ));
+    note(&done);
     Ok(())
 }
 

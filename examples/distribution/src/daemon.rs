@@ -42,7 +42,7 @@ use flynn_host::{
 };
 use flynn_router::{DiscoveryRouteStore, Route, RouteStore as _, Rule};
 use flynn_sched::remote::DiscoveryCluster;
-use futures::{Stream, StreamExt as _, future::ready};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, future::ready, stream};
 use tokio::{net::TcpListener, sync::watch, task::JoinSet, time::timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -479,7 +479,15 @@ fn docker_socket() -> Result<PathBuf> {
 
 /// The ports on which the router listens for TCP and UDP routes.
 fn ports_of_routes(backend: Arc<dyn Backend>) -> impl Stream<Item = BTreeSet<u16>> {
-    let routes = DiscoveryRouteStore::new(backend).watch();
+    let store = DiscoveryRouteStore::new(backend);
+    // A watch ends with its first error.
+    let pauses = std::iter::once(Duration::ZERO).chain(std::iter::repeat(Duration::from_secs(1)));
+    let begun = stream::iter(pauses).then(tokio::time::sleep);
+    let routes = begun
+        .flat_map(move |()| store.watch())
+        .inspect_err(|error| {
+            tracing::warn!(%error, "the ports of routes cannot be followed; trying again");
+        });
     let port = |route: &Route| match route.rule {
         Rule::Tcp { port, .. } | Rule::Udp { port } => Some(port),
         _ => None,

@@ -280,7 +280,28 @@ pub(crate) fn ensure_free(data_dir: &Path) -> Result<()> {
         "{} exists already: this directory belongs to a host; choose another, or remove it to start afresh",
         path.display()
     );
+    ensure!(
+        !has_running_jobs(data_dir),
+        "jobs of an earlier host in {} still run, and its router would go on taking requests: reboot, then type this again",
+        data_dir.display()
+    );
     Ok(())
+}
+
+/// Jobs outlive their daemon, and the deletion of its directory. Each has a shim, whose first argument is the job's directory.
+fn has_running_jobs(data_dir: &Path) -> bool {
+    let data_dir = fs::canonicalize(data_dir).or_else(|_| std::path::absolute(data_dir));
+    let (Ok(data_dir), Ok(processes)) = (data_dir, fs::read_dir("/proc")) else {
+        return false;
+    };
+    processes.flatten().any(|process| {
+        let command = fs::read_to_string(process.path().join("cmdline")).unwrap_or_default();
+        let mut args = command.split('\0').map(Path::new);
+        args.next().is_some_and(|it| it.ends_with("flynn-job-shim"))
+            && args
+                .next()
+                .is_some_and(|it| it.starts_with(data_dir.join("run")))
+    })
 }
 
 /// `addr:port`, with brackets where IPv6 needs them.

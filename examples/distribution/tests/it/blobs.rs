@@ -3,6 +3,10 @@
 use std::{fs, process::Output};
 
 use anyhow::{Result, ensure};
+use flynn_discovery::{
+    Backend as _,
+    backend::{Condition, Key},
+};
 use flynn_host::blob::Bucket;
 
 use crate::{
@@ -78,6 +82,21 @@ fn they_move_into_a_bucket_and_pushes_go_on() -> Result<()> {
     let slug = checked(read.output()?, "a slug")?.stdout;
     ensure!(slug.starts_with(&[0x1f, 0x8b]), "a slug is compressed");
     ensure!(on_disk(0)? == 0, "the new slug is on the disk");
+
+    // As if the hosts' key were revoked.
+    let (store, key) = (cluster.store()?, Key::parse("blobs/bucket")?);
+    let revoked = Bucket {
+        secret_access_key: "revoked".to_owned(),
+        ..own.clone()
+    };
+    let put = store.put(&key, serde_json::to_vec(&revoked)?.into(), Condition::Any);
+    cluster.runtime.block_on(put)?;
+    eventually("the hosts to lose the bucket", || {
+        ensure!(slugs(&cluster, 0).is_err(), "they have it");
+        Ok(())
+    })?;
+    checked(move_to(&cluster, &own, seaweedfs::SECRET)?, "a new key")?;
+    eventually("the hosts to use the new key", || slugs(&cluster, 0))?;
 
     // For good, and for one cell.
     let elsewhere = move_to(&cluster, &others, seaweedfs::SECRET)?;

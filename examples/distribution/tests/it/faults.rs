@@ -123,7 +123,20 @@ fn a_second_host_with_a_known_id_is_refused() -> Result<()> {
     says(&join(id)?, &[&taken, "--id"])?;
     // The token is good for one host.
     says(&join("host2")?, &["is set up"])?;
-    says(&join("host3")?, &["token", "was used"])
+    says(&join("host3")?, &["token", "was used"])?;
+
+    // A host's jobs outlive its settings.
+    cluster.host_json(0, &["run", "--name", "nap", "sleep", "600"])?;
+    let (settings, aside) = (
+        first.data_dir.join("host.toml"),
+        cluster.dir().join("aside"),
+    );
+    fs::rename(&settings, &aside)?;
+    let anew = cluster
+        .flynn_host(0, &["init", "--addr", "127.0.0.1"])
+        .output()?;
+    fs::rename(&aside, &settings)?;
+    says(&String::from_utf8(anew.stderr)?, &["still run", "reboot"])
 }
 
 fn a_truncated_raft_log_is_told_and_the_member_joins_anew() -> Result<()> {

@@ -139,7 +139,8 @@ impl Clusters {
             sleep(RETRY).await;
         }
         let host = format!("leader.{service}.discoverd");
-        let url = format!("redis://:{password}@{host}:{port}");
+        // `redis-cli -u` cannot log in without the user's name.
+        let url = format!("redis://default:{password}@{host}:{port}");
         Ok([
             ("FLYNN_REDIS", service.to_string()),
             ("REDIS_HOST", host),
@@ -242,7 +243,11 @@ impl Servers {
     /// Starts servers of databases that are wanted, and deletes what there is of others: also of those that were removed while this
     /// host was away.
     async fn update(&mut self) -> Result<()> {
-        let (wanted, _) = self.wanted.read().await?;
+        let (wanted, condition) = self.wanted.read().await?;
+        // The key stays after the last database is removed. Without it, the store may have lost its data: delete nothing.
+        if condition == Condition::Absent {
+            return Ok(());
+        }
         // One database's failure must not stop the others.
         let mut outcome = Ok(());
         for entry in fs::read_dir(&self.dir)? {
@@ -343,6 +348,14 @@ mod tests {
     }
 
     impl World {
+        async fn new() -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+            let store = Arc::new(MemoryBackend::new());
+            let blobs = Arc::new(FsBlobStore::open(dir.path().join("blobs")).await.unwrap());
+            Self { store, blobs, dir }
+        }
+
         fn wanted(&self) -> Wanted {
             Wanted {
                 store: Arc::clone(&self.store),
@@ -354,11 +367,10 @@ mod tests {
             self.dir.path().join(host.to_string())
         }
 
-        /// Runs the servers of a host, until the token is cancelled.
-        fn run(&self, host: u8) -> (CancellationToken, JoinHandle<()>) {
+        fn servers(&self, host: u8) -> Servers {
             fs::create_dir_all(self.dir(host)).unwrap();
             let process = u8::try_from(std::process::id() % 200).unwrap() + 20;
-            let servers = Servers {
+            Servers {
                 wanted: self.wanted(),
                 registry: Registry::new(Arc::clone(&self.store)),
                 blobs: Arc::clone(&self.blobs),
@@ -368,9 +380,16 @@ mod tests {
                 memory: "10mb".to_owned(),
                 is_alone: false,
                 running: BTreeMap::new(),
-            };
+            }
+        }
+
+        /// Runs the servers of a host, until the token is cancelled.
+        fn run(&self, host: u8) -> (CancellationToken, JoinHandle<()>) {
             let stopping = CancellationToken::new();
-            (stopping.clone(), tokio::spawn(servers.run(stopping)))
+            (
+                stopping.clone(),
+                tokio::spawn(self.servers(host).run(stopping)),
+            )
         }
     }
 
@@ -388,13 +407,17 @@ mod tests {
         fs::read_dir(dir).unwrap().next().is_none()
     }
 
+    #[tokio::test]
+    async fn an_emptied_store_deletes_no_redis() {
+        let world = World::new().await;
+        fs::create_dir_all(world.dir(1).join("dbone")).unwrap();
+        world.servers(1).update().await.unwrap();
+        assert!(!is_empty(&world.dir(1)));
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_removed_redis_is_deleted_on_all_hosts_also_on_one_that_was_away() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-        let blobs = Arc::new(FsBlobStore::open(dir.path().join("blobs")).await.unwrap());
-        let world = World { store, blobs, dir };
+        let world = World::new().await;
         let hosts = [1, 2, 3].map(|host| world.run(host));
         let clusters = Clusters::new(&world.store, Secret::new("secret"), world.dir(0));
         let one = clusters.create("dbone").await.unwrap();
@@ -418,6 +441,11 @@ mod tests {
         let writes =
             |env: &Variables| ask(&env["REDIS_PASSWORD"], &["set", "a", "b"]).stdout == b"OK\n";
         until("a write", || writes(&one)).await;
+        let url = one["REDIS_URL"].replace(&one["REDIS_HOST"], &host);
+        let by_url = Command::new("redis-cli")
+            .args(["-u", &url, "get", "a"])
+            .output();
+        assert_eq!(by_url.unwrap().stdout, b"b\n");
         let rotated = clusters.rotate("dbone", 1).await.unwrap();
         until("the new password", || writes(&rotated)).await;
         assert!(!writes(&one));

@@ -163,8 +163,21 @@ impl Keeper {
             };
             match order {
                 Some(Order::Update(host, answer)) => {
+                    // The write may wait for a silent server for longer than the lease lasts.
+                    let (backend, lease, ttl) = (Arc::clone(&self.backend), self.lease, self.ttl);
+                    let mut update = std::pin::pin!(self.update(*host));
+                    let updated = loop {
+                        let renewal = async {
+                            tokio::time::sleep_until(next_renewal).await;
+                            backend.keep_alive(lease).await
+                        };
+                        tokio::select! {
+                            updated = &mut update => break updated,
+                            _ = renewal => next_renewal = after(ttl / 3),
+                        }
+                    };
                     // The asker may have gone.
-                    let _ = answer.send(self.update(*host).await);
+                    let _ = answer.send(updated);
                 }
                 Some(Order::Leave(answer)) => {
                     let _ = answer.send(self.leave().await);
@@ -227,6 +240,7 @@ impl Keeper {
             Ok(()) => Ok(()),
             // The lease is lost, or the answer to an earlier write was. The renewal writes the new description.
             Err(StoreError::LeaseLost { .. } | StoreError::Conflict { .. }) => {
+                self.is_written = false;
                 match self.renew().await? {
                     true => Ok(()),
                     false => Err(taken_over()),

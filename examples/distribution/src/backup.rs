@@ -294,8 +294,20 @@ async fn write<W: Write + Send>(
         }
         let host = client(operator, &state, id)?;
         let failed = || format!("volume {} on {id}", volume.path);
-        let is_there = host.has_volume(&volume.app, &volume.id).await;
-        if !is_there.with_context(failed)? {
+        let content = async {
+            match host.has_volume(&volume.app, &volume.id).await? {
+                true => host.read_volume(&volume.app, &volume.id).await.map(Some),
+                false => Ok(None),
+            }
+        };
+        let content = match content.await {
+            Ok(content) => content,
+            Err(why) => {
+                lacks(&format!("which cannot be read ({why})"));
+                continue;
+            }
+        };
+        let Some(content) = content else {
             // To remove a volume is how a person accepts its loss.
             if volume.decommissioned_at.is_none() {
                 lacks(&format!(
@@ -303,13 +315,6 @@ async fn write<W: Write + Send>(
                 ));
             }
             continue;
-        }
-        let content = match host.read_volume(&volume.app, &volume.id).await {
-            Ok(content) => content,
-            Err(why) => {
-                lacks(&format!("which cannot be read ({why})"));
-                continue;
-            }
         };
         // The file can take nothing back, so it gets what has come.
         let mut failure = None;

@@ -127,10 +127,19 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
         options.min_hosts,
         Duration::from_secs(options.timeout),
     );
+    let (name, chosen) = (&options.cluster_name, choices(&options));
+    let has_users = steps.iter().any(|step| step.id() == USERS_KEY);
     if options.new_key {
         bootstrap.revoke_keys(&steps).await?;
+        note("The old keys are revoked. If a step fails, type this again: pushes fail until then.");
+    }
+    // Before the steps, which fail while a part of the platform is down.
+    if options.new_key && has_users {
+        let mut cluster = cluster(&operator, settings.addr, name, &chosen).await?;
+        cluster.key = BackendKeys::add(&**operator.backend(), "admin").await?;
+        tell_users(&cluster, &options)?;
         note(
-            "The old keys are revoked. If a step fails, type this again; `flynn-host invite` lets an admin in meanwhile.",
+            "SSH keys, accounts, tokens and invitations that were made with the old key still work. If it has leaked, check `flynn key`, `flynn user` and `flynn audit --who admin`.",
         );
     }
     for step in &steps {
@@ -145,19 +154,12 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
     }
     let values = bootstrap.finish().await;
     let limit = Duration::from_secs(options.timeout);
-    let has_users = steps.iter().any(|step| step.id() == USERS_KEY);
     let key = values.get(USERS_KEY);
-    let name = &options.cluster_name;
-    let mut cluster = cluster(&operator, settings.addr, name, &choices(&options)).await?;
+    let mut cluster = cluster(&operator, settings.addr, name, &chosen).await?;
     // Before the waits, which may fail: the key cannot be read again.
     if let Some(key) = key {
         cluster.key.clone_from(key);
         tell_users(&cluster, &options)?;
-        if options.new_key {
-            note(
-                "SSH keys, accounts, tokens and invitations that were made with the old key still work. If it has leaked, check `flynn key`, `flynn user` and `flynn audit --who admin`.",
-            );
-        }
     }
     if options.min_hosts > 1 {
         three_hosts_vote(&operator, limit).await?;
@@ -175,7 +177,7 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
                 "Its dashboard is at https://dashboard.{domain}{port}"
             ));
         }
-        if key.is_none() {
+        if key.is_none() && !options.new_key {
             note("Users' keys are valid as before. If they are lost, add --new-key.");
         }
     }

@@ -381,7 +381,8 @@ async fn restore_contents(
             total.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         });
         item.content = counted.boxed();
-        let (name, restored) = match volumes.get(&item.name) {
+        let volume = volumes.get(&item.name);
+        let (name, restored) = match volume {
             Some(volume) => {
                 let name = describe(volume);
                 let restored = if without.contains(&volume.id) {
@@ -403,6 +404,13 @@ async fn restore_contents(
             }
         };
         if let Err(error) = restored {
+            if let Some(volume) = volume
+                && let Some(next) = file.next().await?
+                && next.name == format!("{BROKEN}{}", path_of(volume))
+            {
+                absent.insert(path_of(volume), volume.clone());
+                continue;
+            }
             // A damaged file is the cause, so report that instead.
             let error = file.fault().await.unwrap_or(error);
             return Err(error.context(name));

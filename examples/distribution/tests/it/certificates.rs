@@ -151,7 +151,13 @@ fn a_route_obtains_its_certificate(cluster: &Cluster) -> Result<()> {
     let contact = "ACME_CONTACT=ops@example.org";
     let choose = ["-a", "controller", "env", "set", contact, &directory, &root];
     cluster.flynn(&choose)?;
-    let added = cluster.flynn_output(&add)?;
+    // The deployment does not wait for the old controllers to end.
+    let added = eventually("a new controller to answer", || {
+        let added = cluster.flynn_output(&add)?;
+        let is_of_old = String::from_utf8_lossy(&added.stderr).contains("ACME_CONTACT=");
+        ensure!(!is_of_old, "{added:?}");
+        Ok(added)
+    })?;
     ensure!(added.status.success(), "{added:?}");
     let works = format!("https://{domain}:{} works.", Testbed::HTTPS_PORT);
     says(&String::from_utf8_lossy(&added.stderr), &[&works])?;

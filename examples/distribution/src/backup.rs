@@ -301,20 +301,19 @@ async fn write<W: Write + Send>(
             }
         };
         let content = match content.await {
-            Ok(content) => content,
+            Ok(Some(content)) => content,
+            // To remove a volume is how a person accepts its loss.
+            _ if volume.decommissioned_at.is_some() => continue,
+            Ok(None) => {
+                lacks(&format!(
+                    "which is missing on {id}: put it back, or remove it"
+                ));
+                continue;
+            }
             Err(why) => {
                 lacks(&format!("which cannot be read ({why})"));
                 continue;
             }
-        };
-        let Some(content) = content else {
-            // To remove a volume is how a person accepts its loss.
-            if volume.decommissioned_at.is_none() {
-                lacks(&format!(
-                    "which is missing on {id}: put it back, or remove it"
-                ));
-            }
-            continue;
         };
         // The file can take nothing back, so it gets what has come.
         let mut failure = None;

@@ -158,10 +158,20 @@ pub(crate) struct Tried(SmallVec<[(Arc<Endpoint>, HowTried); 2]>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HowTried {
-    /// Connecting failed.
+    /// The connection was refused.
     Refused,
-    /// The connection broke.
+    /// The connection broke, or was not accepted in time.
     Lost,
+}
+
+impl HowTried {
+    /// A backend whose backlog is full for a moment lets a connection time out. It is worth another attempt.
+    pub(crate) fn connecting(error: &std::io::Error) -> Self {
+        match error.kind() {
+            std::io::ErrorKind::TimedOut => Self::Lost,
+            _ => Self::Refused,
+        }
+    }
 }
 
 impl Tried {
@@ -227,7 +237,7 @@ impl View {
     }
 
     /// The endpoint for the next attempt: one that was not tried and is not ejected, else one that was not tried, else
-    /// one that at least accepted a connection before.
+    /// one that has not refused a connection.
     pub(crate) fn choose(&self, criteria: Criteria<'_>, tried: &Tried) -> Option<Arc<Endpoint>> {
         if criteria.leader {
             return self.leader.clone().filter(|leader| !tried.refused(leader));

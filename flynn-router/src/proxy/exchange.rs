@@ -333,14 +333,17 @@ impl Exchange {
             let is_repeatable = history.is_idempotent && history.is_replayable;
             let opened =
                 Upstream::open(&self.proxy, &endpoint, may_reuse, is_repeatable, now).await;
-            let Ok((mut backend, is_old)) = opened else {
-                tried.push(endpoint, HowTried::Refused);
-                last = Failure::Connect;
-                history.spent = access.started.elapsed();
-                if may_repeat(last, &history) {
-                    continue;
+            let (mut backend, is_old) = match opened {
+                Ok(opened) => opened,
+                Err(error) => {
+                    tried.push(endpoint, HowTried::connecting(&error));
+                    last = Failure::Connect;
+                    history.spent = access.started.elapsed();
+                    if may_repeat(last, &history) {
+                        continue;
+                    }
+                    return self.failed(client, service, last, access, is_read).await;
                 }
-                return self.failed(client, service, last, access, is_read).await;
             };
             let progress = Progress::default();
             let outcome = self

@@ -32,7 +32,6 @@ pub(crate) async fn serve(
         return;
     }
     let started = Instant::now();
-    let view = target.service.view();
     let mut tried = Tried::default();
     for attempt in 0..MAX_ATTEMPTS {
         let criteria = Criteria {
@@ -41,16 +40,19 @@ pub(crate) async fn serve(
             random: rand::random(),
             now: Instant::now(),
         };
-        let Some(endpoint) = view.choose(criteria, &tried) else {
+        let Some(endpoint) = target.service.view().choose(criteria, &tried) else {
             break;
         };
         if attempt > 0 {
             proxy.counters.retries.add();
         }
         let _in_flight = endpoint.begin().into_tunnel();
-        let Ok(mut backend) = connect(&proxy, &endpoint).await else {
-            tried.push(endpoint, HowTried::Refused);
-            continue;
+        let mut backend = match connect(&proxy, &endpoint).await {
+            Ok(backend) => backend,
+            Err(error) => {
+                tried.push(endpoint, HowTried::connecting(&error));
+                continue;
+            }
         };
         if target.proxy_protocol && preamble::announce(&mut backend, peer, local).await.is_err() {
             tried.push(endpoint, HowTried::Lost);

@@ -1,8 +1,12 @@
 //! What is sent again, and what is not.
 
+use tokio::net::{TcpSocket, TcpStream};
+
 use crate::{
     backend::{Backend, answer, unused_addr},
+    client::Client,
     stage::Stage,
+    until,
 };
 
 /// A backend that takes the first request of each connection and ends it without an answer.
@@ -54,6 +58,30 @@ async fn when_all_refuse_the_service_is_unavailable() {
         );
     }
     assert_eq!(stage.monitor.stats().no_backend, 3);
+}
+
+#[tokio::test]
+async fn the_only_backend_is_tried_again_when_its_backlog_was_full() {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let listener = socket.listen(0).unwrap();
+    let addr = listener.local_addr().unwrap();
+    let _queued = TcpStream::connect(addr).await.unwrap();
+    let stage = Stage::simple(&[addr]).await;
+    let mut client = stage.connect().await;
+    let late = async {
+        let timed_out = async || (stage.monitor.stats().ejections > 0).then_some(());
+        until("the first attempt to time out", timed_out).await;
+        drop(listener.accept().await.unwrap());
+        let mut conn = Client::new(listener.accept().await.unwrap().0);
+        conn.message("").await;
+        conn.send("HTTP/1.1 204 No Content\r\n\r\n").await;
+        std::future::pending::<()>().await;
+    };
+    tokio::select! {
+        response = client.request("POST", "/") => assert_eq!(response.status, 204),
+        () = late => {}
+    }
 }
 
 #[tokio::test]

@@ -288,15 +288,7 @@ impl Archive {
     ) -> Result<Vec<BlobInfo>> {
         let mut options = ListOptions::prefix(format!("{}{dir}", self.dir));
         options.after = after;
-        let mut all = Vec::new();
-        loop {
-            let page = self.blobs.list(options.clone()).await?;
-            options.after = page.blobs.last().map(|blob| blob.name.clone());
-            all.extend(page.blobs);
-            if !page.more {
-                return Ok(all);
-            }
-        }
+        Ok(blob::list_all(&*self.blobs, options).await?)
     }
 }
 

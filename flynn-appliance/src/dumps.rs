@@ -15,6 +15,7 @@ use async_compression::{
     tokio::bufread::{GzipDecoder, GzipEncoder},
 };
 use async_trait::async_trait;
+use flynn_discovery::one_line;
 use flynn_host::blob::BlobName;
 use jiff::{Timestamp, civil::DateTime, tz::Offset};
 use tokio::{
@@ -27,7 +28,6 @@ use crate::{
     Archive, Backups, Datastore, Error, Restored, Result, Status, Stop,
     archive::{BLOCK, Base, Good, KEPT_MS, Trial},
     backups::{no_archive, primary_of_last},
-    error::chain,
     server::{check_room, clear, file, remove, spare_addr},
 };
 
@@ -154,7 +154,7 @@ pub(crate) async fn begin_from_backup(server: &impl Dump) -> Result<()> {
 async fn finish_restores(server: &impl Dump, archive: &Archive, primary: &str) {
     loop {
         if let Err(error) = restores::finish(server, archive, primary).await {
-            tracing::warn!(primary, error = %chain(&error), "cannot look for interrupted restores; trying again later");
+            tracing::warn!(primary, error = %one_line(&error), "cannot look for interrupted restores; trying again later");
         }
         sleep(BETWEEN_LOOKS).await;
     }
@@ -167,7 +167,7 @@ async fn back_up_regularly(server: &impl Dump, archive: &Archive, primary: &str)
         sleep(pause).await;
         let begun = Instant::now();
         if let Err(error) = back_up_if_due(server, archive, primary).await {
-            tracing::warn!(primary, error = %chain(&error), "the backup failed; trying again later");
+            tracing::warn!(primary, error = %one_line(&error), "the backup failed; trying again later");
         }
         // Pause longer after a slow backup, so that backups take only a small part of the time.
         pause = (begun.elapsed() * 5).clamp(BETWEEN_LOOKS, Duration::from_millis(HOUR_MS));

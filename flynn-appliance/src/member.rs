@@ -11,6 +11,7 @@ use flynn_discovery::{
     Backend, Error as StoreError, Instance, InstanceId, LeaderPolicy, RegisterOptions,
     Registration, Registry, ServiceEvent, ServiceName,
     backend::{Compare, Condition, LeaseId, Op, Revision, WatchEvent},
+    one_line,
 };
 use futures::{StreamExt, stream::BoxStream};
 use serde::Serialize;
@@ -28,7 +29,6 @@ use self::{presence::Presence, view::View};
 use crate::{
     Datastore, Error, Link, Result, Stop,
     cluster::{self, Local, Peer, Role, State, Step, Writes},
-    error::chain,
 };
 
 /// The settings of a member.
@@ -268,7 +268,7 @@ impl Worker {
                 }
                 Some(ended) => {
                     if let Err(error) = ended {
-                        tracing::warn!(error = %chain(&error), "the server is started anew");
+                        tracing::warn!(error = %one_line(&error), "the server is started anew");
                     }
                     self.stop(Stop::AtOnce).await;
                     presence.end().await;
@@ -312,7 +312,7 @@ impl Worker {
 
     async fn stop(&mut self, stop: Stop) {
         if let Err(error) = self.datastore.stop(stop).await {
-            tracing::warn!(error = %chain(&error), "the server was not stopped");
+            tracing::warn!(error = %one_line(&error), "the server was not stopped");
         }
         self.may_lead = false;
         self.is_online = false;
@@ -475,7 +475,7 @@ impl Worker {
                     }
                     Err(error) if self.may_lead => return Err(error),
                     Err(error) => {
-                        tracing::info!(error = %chain(&error), "trying again");
+                        tracing::info!(error = %one_line(&error), "trying again");
                         // Count as detached: after a while, the member gives up its place or its data.
                         let now = Instant::now().into_std();
                         self.local.detached_since = Some(failing_since.unwrap_or(now));

@@ -87,14 +87,13 @@ impl Skip {
 /// A case that cannot run says so on standard error. It fails instead when `FLYNN_TEST_REQUIRE` (a comma list) names the
 /// missing service.
 #[doc(hidden)]
-pub async fn run<H, C, F>(harness: H, case: C)
+pub async fn run<T, C, F>(fresh: impl Future<Output = Result<T, Skip>>, case: C)
 where
-    H: Harness,
-    C: FnOnce(Arc<dyn Backend>) -> F,
+    C: FnOnce(T) -> F,
     F: Future<Output = ()>,
 {
-    match harness.fresh().await {
-        Ok(backend) => timeout(CASE_DEADLINE, case(backend))
+    match fresh.await {
+        Ok(fixture) => timeout(CASE_DEADLINE, case(fixture))
             .await
             .expect("the case ends within its deadline"),
         Err(skip) => {
@@ -202,7 +201,9 @@ macro_rules! backend_conformance {
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
                 async fn $case() {
-                    $crate::conformance::run($harness, $crate::conformance::$suite::$case).await;
+                    let harness = $harness;
+                    let fresh = $crate::conformance::Harness::fresh(&harness);
+                    $crate::conformance::run(fresh, $crate::conformance::$suite::$case).await;
                 }
             )*
         }

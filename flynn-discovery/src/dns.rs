@@ -58,7 +58,7 @@ pub use self::{
     forward::Resolvers,
     public::{Domain, Public},
 };
-use crate::{Source, mutex::Mutex};
+use crate::{Source, mutex::Mutex, shares::Shares};
 
 /// Where questions come in: the same port of both protocols.
 #[derive(Debug)]
@@ -127,6 +127,7 @@ pub async fn serve(
     let udp = Arc::new(udp);
     let mut questions = JoinSet::new();
     let mut connections = JoinSet::new();
+    let (mut waiting, mut connected) = (Shares::of(MAX_WAITING), Shares::of(MAX_CONNECTIONS));
     let mut datagram = [0; MAX_QUESTION];
     tokio::pin!(shutdown);
     loop {
@@ -141,9 +142,12 @@ pub async fn serve(
                 if let Some(answer) = (&mut answer).now_or_never() {
                     let answer = answer.ok().flatten();
                     let _ = answer.map(|answer| udp.try_send_to(&answer, client));
-                } else if questions.len() < MAX_WAITING {
+                } else if questions.len() < MAX_WAITING
+                    && let Some(share) = server.take_share(&mut waiting, client.ip())
+                {
                     let udp = Arc::clone(&udp);
                     questions.spawn(async move {
+                        let _share = share;
                         if let Ok(Some(answer)) = answer.await {
                             let _ = udp.send_to(&answer, client).await;
                         }
@@ -153,8 +157,10 @@ pub async fn serve(
             stream = tcp.accept(), if connections.len() < MAX_CONNECTIONS => {
                 if let Some((stream, client)) = accepted(stream).await
                     && (connections.len() < MAX_CONNECTIONS / 2 || !server.is_stranger(client.ip()))
+                    && let Some(share) = server.take_share(&mut connected, client.ip())
                 {
-                    connections.spawn(Arc::clone(&server).converse(stream, client.ip()));
+                    let conversation = Arc::clone(&server).converse(stream, client.ip());
+                    connections.spawn(conversation.map(|()| drop(share)));
                 }
             }
             Some(_) = questions.join_next() => {}
@@ -264,6 +270,14 @@ impl Server {
         let known = self.public.as_ref().map(watch::Receiver::borrow);
         let known = known.as_ref().and_then(|public| public.as_ref());
         !self.is_here(client) && known.is_some_and(|public| public.is_stranger(client))
+    }
+
+    /// Our own address has no limit: all jobs on the host's network share it.
+    fn take_share(&self, shares: &mut Shares, client: IpAddr) -> Option<Arc<()>> {
+        match client == self.own.ip() {
+            true => Some(Arc::default()),
+            false => shares.take(client),
+        }
     }
 
     /// Is this client on our machine, at its own address?

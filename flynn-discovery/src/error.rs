@@ -117,3 +117,16 @@ fn some_store() -> &'static str {
 fn some_operation() -> &'static str {
     "the operation"
 }
+
+/// An error with its causes, as one line for a person. A cause that the line has already is left out.
+#[must_use]
+pub fn one_line(error: &dyn std::error::Error) -> String {
+    let mut line = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| cause.source()) {
+        let cause = cause.to_string();
+        if !line.contains(&cause) {
+            line = format!("{line}: {cause}");
+        }
+    }
+    line
+}

@@ -39,6 +39,8 @@ mod registry;
 ))]
 mod secret;
 mod service;
+#[cfg(any(feature = "dns", feature = "http"))]
+mod shares;
 mod source;
 pub mod terminal;
 
@@ -48,7 +50,7 @@ pub use backoff::Backoff;
 #[cfg(any(feature = "http", feature = "raft"))]
 #[doc(inline)]
 pub use credentials::{Credentials, Identity};
-pub use error::{BoxError, Error, Result};
+pub use error::{BoxError, Error, Result, one_line};
 pub use event::{Metadata, ServiceEvent};
 pub use instance::Instance;
 pub use leader::LeaderPolicy;

@@ -28,7 +28,7 @@ use crate::{
 /// An instance that stays registered as long as this lives. Made by [`Registry::register`](crate::Registry::register).
 ///
 /// A task renews the lease three times within its time to live. When the lease was lost all the same (the process was
-/// stopped, the network was cut), it registers the instance anew, as the youngest of its service.
+/// stopped, the network was cut), or the instance was deleted, it registers it anew, as the youngest of its service.
 ///
 /// Dropping it deregisters in the background; if the runtime ends before that is done, the lease does it.
 /// [`deregister`](Self::deregister) does it now.
@@ -309,10 +309,12 @@ impl Keeper {
                             let ours = Condition::Version(entry.version);
                             self.in_time("commit", self.write(ours)).await?;
                         }
-                        _ => {
+                        Some(_) => {
                             self.replaced().await;
                             return Ok(());
                         }
+                        // The other entry has just gone: the next attempt writes ours.
+                        None => return Err(Error::Conflict { key }),
                     }
                 }
                 other => other?,
@@ -323,7 +325,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Reads the entry once per time to live: the lease lives on when another registration takes the id.
+    /// Reads the entry once per time to live: the lease lives on when the entry is deleted or taken.
     async fn check_owner(&mut self) {
         if self.is_replaced() || self.checked.elapsed() < self.ttl {
             return;
@@ -331,11 +333,14 @@ impl Keeper {
         self.checked = Instant::now();
         // A slow read must not make the next renewal late.
         let read = timeout(self.ttl / 10, self.backend.get(&self.key)).await;
-        let Ok(Ok(Some(entry))) = read else {
-            return;
-        };
-        if !self.is_ours(entry.lease) {
-            self.replaced().await;
+        match read {
+            Ok(Ok(Some(entry))) if !self.is_ours(entry.lease) => self.replaced().await,
+            // The next renewal writes it.
+            Ok(Ok(None)) => {
+                self.is_written = false;
+                self.tell(RegistrationStatus::Unconfirmed);
+            }
+            _ => {}
         }
     }
 

@@ -267,7 +267,7 @@ impl Registry {
         }
     }
 
-    /// Takes an instance out. An instance that is not there succeeds.
+    /// Takes an instance out. An instance that is not there succeeds. One whose [`Registration`] still lives comes back.
     ///
     /// # Errors
     ///

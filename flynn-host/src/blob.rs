@@ -31,7 +31,7 @@ use crate::clock::wall_ms;
 
 pub use capability::{Capability, CapabilityKey, Grant};
 pub use client::HttpBlobStore;
-pub use copy::copy_newer;
+pub use copy::{copy_newer, list_all};
 pub use error::{Error, Result};
 pub use fs::{FsBlobStore, MEMORY_OF_DELETED, remove_leftovers};
 pub use name::BlobName;

@@ -15,10 +15,12 @@ pub mod blob_store;
 pub mod log_sink;
 pub mod runtime;
 
-use std::{future::Future, path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc};
 
 use async_trait::async_trait;
-use tokio::time::timeout;
+pub use flynn_discovery::conformance::Skip;
+#[doc(hidden)]
+pub use flynn_discovery::conformance::run;
 
 use crate::{log::LogSink, runtime::ContainerRuntime};
 
@@ -67,28 +69,6 @@ pub struct LogSinkFixture {
     pub keep: Box<dyn Send + Sync>,
 }
 
-/// Why a case cannot run.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("{service} is missing: {why}")]
-#[non_exhaustive]
-pub struct Skip {
-    /// What is missing, for example `docker`.
-    pub service: &'static str,
-    /// How that was seen, and how to mend it.
-    pub why: String,
-}
-
-impl Skip {
-    /// Skips, because `service` is missing.
-    #[must_use]
-    pub fn new(service: &'static str, why: impl Into<String>) -> Self {
-        Self {
-            service,
-            why: why.into(),
-        }
-    }
-}
-
 macro_rules! opaque_debug {
     ($($name:ident),*) => {$(
         impl std::fmt::Debug for $name {
@@ -99,32 +79,6 @@ macro_rules! opaque_debug {
     )*};
 }
 opaque_debug!(RuntimeFixture, LogSinkFixture);
-
-/// Runs one case; for the macros.
-///
-/// A case that cannot run says so on standard error. It fails instead when `FLYNN_TEST_REQUIRE` (a comma list) names
-/// the missing service.
-#[doc(hidden)]
-pub async fn run<T, C, F>(fresh: impl Future<Output = Result<T, Skip>>, case: C)
-where
-    C: FnOnce(T) -> F,
-    F: Future<Output = ()>,
-{
-    match fresh.await {
-        Ok(fixture) => timeout(CASE_DEADLINE, case(fixture))
-            .await
-            .expect("the case ends within its deadline"),
-        Err(skip) => {
-            let required = std::env::var("FLYNN_TEST_REQUIRE").unwrap_or_default();
-            let is_required = required.split(',').any(|name| name.trim() == skip.service);
-            assert!(!is_required, "{skip}");
-            #[expect(clippy::print_stderr, reason = "a skipped case says so aloud")]
-            {
-                eprintln!("skipped: {skip}");
-            }
-        }
-    }
-}
 
 /// Emits one test for each case of the contract of [`ContainerRuntime`](crate::runtime::ContainerRuntime), for the
 /// [`RuntimeHarness`](crate::conformance::RuntimeHarness) given as an expression.
@@ -202,5 +156,3 @@ macro_rules! log_sink_conformance {
         )*
     };
 }
-
-const CASE_DEADLINE: Duration = Duration::from_secs(60);

@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use flynn_sched::{Bytes, JobId};
+use flynn_sched::JobId;
 
 /// A boxed error of a lower layer.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
@@ -60,43 +60,13 @@ pub enum Error {
         /// The directory that could not be written to.
         dir: PathBuf,
     },
-    /// A volume holds more than it may while the disk is almost full. Its job starts when that has changed.
-    #[error(
-        "its volume {volume} holds {used} on an almost full disk, and its size is {size}: free some space on the host, or make the volume larger"
-    )]
-    VolumeFull {
+    /// A volume is missing, in use by a job of another user, or too large for an almost full disk. Its job starts when that has changed.
+    #[error("its volume {volume} {why}")]
+    Volume {
         /// The volume's name.
         volume: String,
-        /// What it holds.
-        used: Bytes,
-        /// What it may hold.
-        size: Bytes,
-    },
-    /// A job was killed because this volume grew on a full disk. Jobs with the volume start when the disk has room again.
-    #[error("its volume {volume} grew while the disk was full: free some space on the host")]
-    VolumeGrew {
-        /// The volume's name.
-        volume: String,
-    },
-    /// A volume that should be on this host is not. Its job starts when the directory is back.
-    #[error(
-        "its volume {volume} is missing on {host}: mount its disk or put its directory back. To go on without its data, remove the volume and add it again"
-    )]
-    VolumeMissing {
-        /// The volume's name.
-        volume: String,
-        /// This host.
-        host: String,
-    },
-    /// A volume belongs to another user, as whom another job runs. Its job starts when that one has ended.
-    #[error(
-        "its volume {volume} is in use by job {other}, which runs as another user: stop that job first"
-    )]
-    VolumeInUse {
-        /// The volume's name.
-        volume: String,
-        /// The job that uses the volume.
-        other: String,
+        /// The cause and the remedy.
+        why: String,
     },
     /// An artifact could not be fetched or unpacked.
     #[error("artifact {uri}: {why}")]
@@ -212,10 +182,7 @@ impl Error {
             Self::Artifact { is_transient, .. } => *is_transient,
             Self::PortInUse { .. }
             | Self::NoPortFree { .. }
-            | Self::VolumeFull { .. }
-            | Self::VolumeGrew { .. }
-            | Self::VolumeMissing { .. }
-            | Self::VolumeInUse { .. }
+            | Self::Volume { .. }
             | Self::Network { .. }
             | Self::NoEngine { .. } => true,
             Self::Cluster(error) => error.is_transient(),

@@ -101,6 +101,7 @@ impl Supervisor {
                     }
                 });
             }
+            Event::Registered(id) => self.update(&id, None, now, out, |job, _| job.registered()),
             Event::Deregistered(id, run) => {
                 self.update(&id, Some(run), now, out, |job, cx| job.deregistered(cx));
             }

@@ -13,7 +13,7 @@ use tracing::{debug, info, warn};
 
 use crate::{
     Error, Result,
-    blob::{BlobName, BlobStore, DeleteOptions, Digest, LINKS, Version},
+    blob::{BlobName, BlobStore, DeleteOptions, Digest, LINKS, ListOptions, Version, list_all},
     builder::SLUGS,
     cache,
     registry::{self, IMAGES, TAGS},
@@ -62,7 +62,7 @@ pub async fn collect(
     // List the blobs before the releases, so that a release made in between is seen.
     let mut old = Vec::new();
     for kind in [SLUGS, "sources", CACHES, IMAGES, LINKS, TAGS] {
-        old.extend(registry::list_all(blobs, format!("{kind}/")).await?);
+        old.extend(list_all(blobs, ListOptions::prefix(format!("{kind}/"))).await?);
     }
     old.retain(|blob| blob.version.0 <= horizon_ms);
     // List the deleted apps before and after the others, so that an app restored or deleted in between is in one list.

@@ -11,6 +11,7 @@
 use std::{io, process::ExitStatus, sync::Arc, time::Duration};
 
 use flynn_controller::model::App;
+use flynn_discovery::one_line;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt},
     time::{sleep, timeout},
@@ -21,7 +22,6 @@ use tracing::{info, warn};
 use crate::{
     Console, Error, ProcessGroup, Result,
     deploy::{Pipeline, Turn},
-    error::one_line,
     git::{Hook, Pushed, Repositories, Repository, Update, deployable},
     process::Group,
     pusher::Pusher,

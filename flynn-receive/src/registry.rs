@@ -277,7 +277,8 @@ async fn read(blobs: &dyn BlobStore, digest: Digest) -> Result<Manifest> {
 /// When the store fails.
 pub(crate) async fn tags(blobs: &dyn BlobStore, app: &App) -> Result<Vec<(BlobName, Digest)>> {
     let mut tags = Vec::new();
-    for BlobInfo { name, .. } in list_all(blobs, format!("{TAGS}/{}/", app.id)).await? {
+    let of_app = ListOptions::prefix(format!("{TAGS}/{}/", app.id));
+    for BlobInfo { name, .. } in blob::list_all(blobs, of_app).await? {
         let text = blobs.get(&name).await?.bytes(64).await?;
         match Digest::parse(&String::from_utf8_lossy(&text)) {
             Ok(digest) => tags.push((name, digest)),
@@ -286,19 +287,6 @@ pub(crate) async fn tags(blobs: &dyn BlobStore, app: &App) -> Result<Vec<(BlobNa
         }
     }
     Ok(tags)
-}
-
-/// The blobs whose names begin with `prefix`.
-pub(crate) async fn list_all(blobs: &dyn BlobStore, prefix: String) -> Result<Vec<BlobInfo>> {
-    let (mut all, mut options) = (Vec::new(), ListOptions::prefix(prefix));
-    loop {
-        let page = blobs.list(options.clone()).await?;
-        options.after = page.blobs.last().map(|blob| blob.name.clone());
-        all.extend(page.blobs);
-        if !page.more {
-            return Ok(all);
-        }
-    }
 }
 
 /// Does this tag name a step of a Dockerfile, which the next build need not repeat?

@@ -157,15 +157,8 @@ pub(crate) async fn delete_build_caches(operator: &Operator) -> Result<()> {
 }
 
 async fn names_in(store: &dyn BlobStore) -> Result<BTreeSet<BlobName>> {
-    let (mut names, mut options) = (BTreeSet::new(), ListOptions::default());
-    loop {
-        let page = store.list(options.clone()).await?;
-        options.after = page.blobs.last().map(|blob| blob.name.clone());
-        names.extend(page.blobs.into_iter().map(|blob| blob.name));
-        if !page.more {
-            return Ok(names);
-        }
-    }
+    let blobs = blob::list_all(store, ListOptions::default()).await?;
+    Ok(blobs.into_iter().map(|blob| blob.name).collect())
 }
 
 /// The blob that says which cell a bucket belongs to.

@@ -145,7 +145,7 @@ impl Home {
         let routers = watch::Sender::default();
         let names = match settings.no_dns {
             true => None,
-            false => NameServer::serve(settings.addr, routers.subscribe()).await,
+            false => NameServer::serve(settings.addr, &data_dir, routers.subscribe()).await,
         };
         Ok(Self {
             names,
@@ -443,7 +443,7 @@ async fn start_host(
     let network = network.with_builds_apart(HOST_PORT);
     roles.know_jobs(network.range());
     if let Some(names) = names {
-        names.know_jobs(network.range());
+        names.know_jobs(network.range(), data_dir);
     }
     builder = builder.with_network(match settings.network {
         Network::Host => network.with_jobs_on_host(),

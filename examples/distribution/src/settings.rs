@@ -441,6 +441,17 @@ pub(crate) fn read_voters(data_dir: &Path) -> Result<Vec<String>> {
     Ok(text.lines().map(str::to_owned).collect())
 }
 
+const JOB_RANGE: &str = "job-range";
+
+pub(crate) fn write_job_range(data_dir: &Path, range: AddressRange) -> Result<()> {
+    replace(data_dir, JOB_RANGE, range.to_string().as_bytes(), 0o600)
+}
+
+/// The addresses of the cell's jobs, as the last daemon knew them.
+pub(crate) fn read_job_range(data_dir: &Path) -> Option<AddressRange> {
+    read(data_dir, JOB_RANGE).ok()??.parse().ok()
+}
+
 /// Where the settings are.
 #[must_use]
 pub fn settings_path(data_dir: &Path) -> PathBuf {

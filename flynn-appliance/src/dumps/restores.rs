@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use flynn_discovery::one_line;
 use flynn_host::blob::Version;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
@@ -12,7 +13,7 @@ use tokio::{
 };
 
 use super::{Dump, Spare, back_up, in_time, parse, text};
-use crate::{Archive, Error, Restored, Result, archive::Good, error::chain, server::check_room};
+use crate::{Archive, Error, Restored, Result, archive::Good, server::check_room};
 
 /// A restore that has not ended. The program that runs it rewrites the record every [`HEARTBEAT`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -112,7 +113,7 @@ pub(super) async fn finish(server: &impl Dump, archive: &Archive, primary: &str)
         tracing::warn!(database, undo, "finishing a restore that was interrupted");
         match run(server, archive, primary, &mut record).await {
             Ok(()) => tracing::info!(database, "the restore is finished"),
-            Err(error) => tracing::warn!(database, error = %chain(&error), "the restore failed"),
+            Err(error) => tracing::warn!(database, error = %one_line(&error), "the restore failed"),
         }
     }
     Ok(())
@@ -164,7 +165,7 @@ async fn save(
             false => Err(Error::backup("the database could not be dumped")),
         }
     };
-    let saved = saved.await.map_err(|error| chain(&error));
+    let saved = saved.await.map_err(|error| one_line(&error));
     if let Err(error) = &saved {
         tracing::warn!(database, error, "restoring without an undo");
     }
@@ -198,7 +199,7 @@ async fn run(
     let heartbeat = async {
         while timeout(HEARTBEAT, &mut ended).await.is_err() {
             if let Err(error) = write(archive, record).await {
-                tracing::warn!(error = %chain(&error), "the record of a restore was not renewed");
+                tracing::warn!(error = %one_line(&error), "the record of a restore was not renewed");
             }
         }
     };
@@ -218,14 +219,14 @@ async fn run(
     match sent {
         Err(error) if is_changed => Err(Error::backup(format!(
             "the database is restored only in part ({}): a member tries again, or restore to {} to undo it",
-            chain(&error),
+            one_line(&error),
             record.undo.time
         ))),
         sent => sent.and(deleted),
     }?;
     // A new cluster would otherwise begin with the data that were just replaced.
     if let Err(error) = back_up(server, archive, primary).await {
-        tracing::warn!(primary, error = %chain(&error), "the backup after a restore failed");
+        tracing::warn!(primary, error = %one_line(&error), "the backup after a restore failed");
     }
     Ok(())
 }

@@ -5,13 +5,14 @@
 //!
 //! The user [`READER`](super::client::READER) reads, who may run no routine: merely opening a view can call the app's functions.
 
+use flynn_discovery::one_line;
 use tokio::io::AsyncWrite;
 
 use super::{
     client::{Connection, TEMPORARY, identifier, is_discarded, quoted, text},
     import::{HELPER, Step},
 };
-use crate::{Error, Result, error::chain};
+use crate::{Error, Result};
 
 /// One snapshot of a server, and the stream that gets it.
 pub(super) struct Export<'a> {
@@ -59,7 +60,7 @@ impl<'a> Export<'a> {
             if self.create(&database).await?
                 && let Err(error) = self.fill(&database).await
             {
-                Step::Failed.write(chain(&error), self.to).await?;
+                Step::Failed.write(one_line(&error), self.to).await?;
             }
             self.server.run(UNLOCK).await?;
         }
@@ -175,7 +176,7 @@ impl<'a> Export<'a> {
                 Step::Late.write(create, self.to).await
             }
             Err(error) => {
-                tracing::warn!(name, error = %chain(&error), "a broken view is left out");
+                tracing::warn!(name, error = %one_line(&error), "a broken view is left out");
                 Ok(())
             }
         }

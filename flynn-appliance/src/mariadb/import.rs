@@ -6,11 +6,11 @@
 
 use std::io;
 
-use flynn_discovery::http::Secret;
+use flynn_discovery::{http::Secret, one_line};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use super::client::{Connection, MAX_PACKET, identifier, pattern, temporary_user, text};
-use crate::{Error, Result, error::chain};
+use crate::{Error, Result};
 
 /// The kind of a part of a dump. A part is this byte, a length of four bytes, and so many bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,14 +108,14 @@ pub(super) async fn import(
             (Ok(()), _) if step == Step::End => return Ok(()),
             (Ok(()), _) => {}
             (Err(error), Some(database)) if target == Target::Spare => {
-                tracing::warn!(database, error = %chain(&error), "a database is left out of the backup");
+                tracing::warn!(database, error = %one_line(&error), "a database is left out of the backup");
                 let drop = format!("DROP DATABASE IF EXISTS {}", identifier(database));
                 import.leave().await?;
                 import.server.run(&drop).await?;
                 is_left_out = true;
             }
             (Err(error), Some(database)) => {
-                let why = format!("{database} was not copied: {}", chain(&error));
+                let why = format!("{database} was not copied: {}", one_line(&error));
                 return Err(Error::backup(why));
             }
             (Err(error), None) => return Err(error),
@@ -145,7 +145,7 @@ impl Import {
                 let session = self.session.clone();
                 let loader = self.loader().await?;
                 if let Err(error) = loader.run(&content).await {
-                    tracing::warn!(error = %chain(&error), "a broken trigger is left out");
+                    tracing::warn!(error = %one_line(&error), "a broken trigger is left out");
                 }
                 loader.run(&session).await
             }
@@ -217,7 +217,7 @@ impl Import {
             }
             if errors.len() == count || round == MAX_ROUNDS {
                 for error in errors {
-                    tracing::warn!(error = %chain(&error), "a broken view or event is left out");
+                    tracing::warn!(error = %one_line(&error), "a broken view or event is left out");
                 }
                 break;
             }

@@ -8,12 +8,13 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use flynn_discovery::{
     Backend, InstanceId, ServiceName,
     backend::{Compare, Condition, Op},
+    one_line,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::{Events, Worker, next, to_json, view::View};
-use crate::{Error, Result, error::chain};
+use crate::{Error, Result};
 
 /// A request for an upgrade, as it is stored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -132,7 +133,7 @@ impl Worker {
         let mut preparing = pin!(datastore.prepare_upgrade());
         loop {
             tokio::select! {
-                prepared = &mut preparing => return Ok(prepared.map_err(|error| chain(&error))),
+                prepared = &mut preparing => return Ok(prepared.map_err(|error| one_line(&error))),
                 event = next(events) => self.view.apply(event?),
             }
             if self

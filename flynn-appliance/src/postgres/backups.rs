@@ -3,6 +3,7 @@
 use std::{fs, io::ErrorKind, time::Duration};
 
 use async_trait::async_trait;
+use flynn_discovery::one_line;
 use flynn_host::blob::BlobName;
 use tokio::{
     io::duplex,
@@ -22,7 +23,6 @@ use crate::{
     Backups, Datastore as _, Error, Restored, Result, Status, Stop,
     archive::{Archive, BLOCK, Base, Good, Trial},
     backups::{no_archive, primary_of_last},
-    error::chain,
     server::{check_room, clear, file},
 };
 
@@ -48,7 +48,7 @@ impl Postgres {
             let stored = self.store_finished(archive, is_primary).await;
             match &stored {
                 Err(error) if !is_failing => {
-                    tracing::warn!(error = %chain(error), "cannot store the write-ahead log; trying again");
+                    tracing::warn!(error = %one_line(error), "cannot store the write-ahead log; trying again");
                 }
                 Ok(()) if is_failing => tracing::info!("the write-ahead log is stored again"),
                 _ => {}
@@ -112,7 +112,7 @@ impl Postgres {
                 let begun = Instant::now();
                 let done = self.back_up_if_due(archive, &primary).await;
                 if let Err(error) = &done {
-                    tracing::warn!(error = %chain(error), "the backup failed; trying again later");
+                    tracing::warn!(error = %one_line(error), "the backup failed; trying again later");
                 }
                 // Pause longer after a slow backup, so that backups take only a small part of the time.
                 pause = BETWEEN_LOOKS.max(begun.elapsed() * 20);
@@ -247,7 +247,7 @@ impl Backups for Postgres {
         };
         for left in [PAST, TRIAL] {
             if let Err(error) = clear(&self.settings.dir.join(left)).await {
-                tracing::warn!(error = %chain(&error), "cannot remove the files of an earlier restore");
+                tracing::warn!(error = %one_line(&error), "cannot remove the files of an earlier restore");
             }
         }
         let mut member = status.clone();

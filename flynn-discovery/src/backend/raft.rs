@@ -120,6 +120,7 @@ impl RaftBackend {
                 applied: 0,
                 members: Vec::new(),
                 is_removed: false,
+                is_full: false,
                 problem: None,
             }),
         });

@@ -39,9 +39,9 @@ use crate::{
 /// share a request; each is carried out or refused on its own. A watch reconnects for ever, and resumes without a reset
 /// if the server remembers the changes.
 ///
-/// A server that is cut off from the majority keeps its watches open and has no news for them. So a backend with several
-/// servers and open watches reads from the store every five seconds, and its watches move to the server that answers.
-/// While no server answers, they stay where they are.
+/// A server that is cut off from the majority keeps its watches open and has no news for them. So a backend with open
+/// watches reads from the store every five seconds, if it has several servers or was redirected, and its watches move
+/// to the server that answers. While no server answers, they stay where they are.
 #[derive(Debug)]
 pub struct RemoteBackend {
     store: Arc<Store>,
@@ -56,8 +56,6 @@ struct Store {
     limits: OnceLock<Limits>,
     /// Commits that are not sent yet. Each of their callers also waits for a permit to send.
     waiting: Mutex<Vec<Waiting>>,
-    /// Whether a watch has another server to move to.
-    has_several_servers: bool,
     /// When a watch last began a probe: one probe serves all watches.
     probed_at: Mutex<Option<Instant>>,
     /// The server that answered the last successful probe.
@@ -74,7 +72,6 @@ impl RemoteBackend {
     ///
     /// [`Error::Invalid`] when an endpoint is not a URL, or there is none.
     pub fn new(endpoints: Vec<String>, credentials: Option<Credentials>) -> Result<Self> {
-        let has_several_servers = endpoints.len() > 1;
         let mut client = Client::new(endpoints)
             .map_err(read_error)?
             .with_noun("discovery service")
@@ -87,7 +84,6 @@ impl RemoteBackend {
                 client,
                 limits: OnceLock::new(),
                 waiting: Mutex::default(),
-                has_several_servers,
                 probed_at: Mutex::default(),
                 answering: watch::Sender::new(String::new()),
             }),
@@ -157,7 +153,8 @@ impl Store {
 
     /// Resolves when another server than `server` answers a probe, for which it needs a majority.
     async fn another_answers(self: Arc<Self>, server: String, prefix: Prefix) {
-        if !self.has_several_servers {
+        // The only server, which has not redirected.
+        if server == self.client.endpoints() {
             return std::future::pending().await;
         }
         // The caller may list whatever it may watch.

@@ -94,15 +94,7 @@ pub fn bad_usage(name: &str, why: &str) -> ExitCode {
 
 /// The error and its causes in one line, without repetitions.
 fn sentence(error: &anyhow::Error) -> String {
-    let mut text = String::new();
-    for cause in error.chain().map(ToString::to_string) {
-        if text.is_empty() {
-            text = cause;
-        } else if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
-        }
-    }
-    text.replace('\n', " ")
+    crate::one_line(error.as_ref()).replace('\n', " ")
 }
 
 /// A queue of lines, and the thread that writes them to standard error.

@@ -24,6 +24,13 @@ struct Followed {
     last_asked: Instant,
 }
 
+impl Followed {
+    fn has_instances(&self) -> bool {
+        let set = self.set.borrow();
+        set.as_ref().is_some_and(|set| !set.instances.is_empty())
+    }
+}
+
 impl Services {
     pub(super) fn new(source: Arc<dyn Source>) -> Self {
         Self {
@@ -55,13 +62,10 @@ impl Services {
             return known.set.clone();
         }
         followed.retain(|_, it| now.saturating_duration_since(it.last_asked) < MAX_IDLE);
-        if followed.len() >= MAX_FOLLOWED {
+        let empty = followed.values().filter(|it| !it.has_instances()).count();
+        if followed.len() >= MAX_FOLLOWED || empty >= MAX_EMPTY {
             // Names that somebody invents must not push out services that exist.
-            let value = |it: &Followed| {
-                let set = it.set.borrow();
-                let exists = set.as_ref().is_some_and(|set| !set.instances.is_empty());
-                (exists, it.last_asked)
-            };
+            let value = |it: &Followed| (it.has_instances(), it.last_asked);
             let least = followed.iter().min_by_key(|(_, it)| value(it));
             let least = least.map(|(name, _)| name.clone());
             least.and_then(|name| followed.remove(&name));
@@ -98,8 +102,10 @@ fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
-/// How many services are followed at once.
-const MAX_FOLLOWED: usize = 1024;
+/// How many services are followed at once. Each may be a connection to the store, whose servers take 1024 of one host.
+const MAX_FOLLOWED: usize = 512;
+/// How many of them may have no instances.
+const MAX_EMPTY: usize = 64;
 /// How long a service is followed that nobody asks for.
 const MAX_IDLE: Duration = Duration::from_secs(600);
 /// How long the store may take to tell the instances of a service. Clients ask again after five seconds.
@@ -151,7 +157,7 @@ mod tests {
         for n in 0..2 * MAX_FOLLOWED {
             services.instances(&name(&format!("x{n}"))).await.unwrap();
         }
-        assert_eq!(services.followed.lock().len(), MAX_FOLLOWED);
+        assert_eq!(services.followed.lock().len(), 1 + MAX_EMPTY);
         let known = services.instances(&name("www")).now_or_never();
         assert!(known.is_some(), "it is still in memory");
         tokio::time::sleep(MAX_IDLE).await;

@@ -1,7 +1,6 @@
 //! The accept loop of every API, with connection limits, request logs and graceful shutdown.
 
 use std::{
-    collections::HashMap,
     convert::Infallible,
     io,
     net::{IpAddr, SocketAddr},
@@ -32,7 +31,7 @@ use tokio::{
 use tower::ServiceExt;
 
 use super::{Failure, Secret, stream::Endless};
-use crate::{Credentials, Identity, credentials::Stream, handshakes::Handshakes};
+use crate::{Credentials, Identity, credentials::Stream, handshakes::Handshakes, shares::Shares};
 
 /// Serves `app` over HTTP/1.1 with keep-alive and upgrades until `shutdown`.
 ///
@@ -78,13 +77,13 @@ pub async fn serve_as(
     let (closing, is_closing) = watch::channel(false);
     let mut handshakes = Handshakes::new(MAX_STRANGERS);
     let mut connections = JoinSet::new();
-    let mut shares = Shares::default();
+    let mut shares = Shares::of(MAX_CONNECTIONS);
     tokio::pin!(shutdown);
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                 Ok((stream, remote)) => {
-                    let Some(share) = shares.take(remote.ip()) else {
+                    let Some(share) = take_share(&mut shares, remote.ip()) else {
                         continue;
                     };
                     let connection = Connection {
@@ -131,35 +130,17 @@ const MAX_CONNECTIONS: usize = 4096;
 /// Connections of callers that have not shown a certificate, where others have one. After a power cut many hosts greet at once.
 const MAX_STRANGERS: usize = MAX_CONNECTIONS / 2;
 
-/// More connections of one address are closed at once.
-const MAX_OF_ADDRESS: usize = MAX_CONNECTIONS / 4;
-
-/// Counts the connections of each address: each holds a clone of the address's `Arc`.
-#[derive(Debug, Default)]
-struct Shares(HashMap<IpAddr, Arc<()>>);
-
-impl Shares {
-    /// Counts one more connection until the result is dropped; `None` if the address is at its limit. The loopback has
-    /// no limit.
-    fn take(&mut self, address: IpAddr) -> Option<Arc<()>> {
-        if self.0.len() > MAX_CONNECTIONS {
-            self.0.retain(|_, share| Arc::strong_count(share) > 1);
-        }
-        let address = address.to_canonical();
-        if address.is_loopback() {
-            // All local programs share these addresses and may choose any of them, so a limit would isolate nobody.
-            return Some(Arc::default());
-        }
-        let share = self.0.entry(address).or_default();
-        match Arc::strong_count(share) {
-            count if count > MAX_OF_ADDRESS => return None,
-            MAX_OF_ADDRESS => {
-                tracing::warn!(%address, "has {MAX_OF_ADDRESS} connections: more are closed at once");
-            }
-            _ => {}
-        }
-        Some(Arc::clone(share))
+/// Counts one more connection of an address; `None` if it has too many.
+fn take_share(shares: &mut Shares, address: IpAddr) -> Option<Arc<()>> {
+    // All local programs share these addresses and may choose any of them, so a limit would isolate nobody.
+    if address.to_canonical().is_loopback() {
+        return Some(Arc::default());
     }
+    let share = shares.take(address)?;
+    if shares.take(address).is_none() {
+        tracing::warn!(%address, "has its share of the connections: more are closed at once");
+    }
+    Some(share)
 }
 
 /// How long a request's head may take, and how long an idle connection is kept.
@@ -321,24 +302,3 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// Longer ids are replaced: they end up in every log line.
 const MAX_ID_LEN: usize = 128;
-
-#[cfg(test)]
-mod tests {
-    use std::net::Ipv4Addr;
-
-    use super::*;
-
-    #[test]
-    fn an_address_that_has_its_share_of_connections_leaves_the_others_theirs() {
-        let mut shares = Shares::default();
-        let greedy = IpAddr::from([10, 0, 0, 6]);
-        let mut held: Vec<_> = (0..MAX_CONNECTIONS)
-            .filter_map(|_| shares.take(greedy))
-            .collect();
-        assert_eq!(held.len(), MAX_OF_ADDRESS);
-        assert!(shares.take(IpAddr::from([10, 0, 0, 7])).is_some());
-        assert!(shares.take(Ipv4Addr::LOCALHOST.into()).is_some());
-        held.pop();
-        assert!(shares.take(greedy).is_some());
-    }
-}

@@ -9,6 +9,7 @@ use flynn_discovery::{
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpSocket, UdpSocket},
     process::Command,
 };
 
@@ -120,7 +121,7 @@ async fn other_names_are_for_other_name_servers() {
         answer
     };
     // Where nobody else has the port in TCP.
-    let udp = tokio::net::UdpSocket::bind(format!("{}:0", own_loopback()))
+    let udp = UdpSocket::bind(format!("{}:0", own_loopback()))
         .await
         .unwrap();
     let other = udp.local_addr().unwrap();
@@ -158,8 +159,44 @@ async fn other_names_are_for_other_name_servers() {
 }
 
 #[tokio::test]
+async fn a_client_that_floods_the_server_leaves_room_for_others() {
+    // This resolver is silent about every name that has an x.
+    let resolver = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let resolvers = Resolvers::These(vec![resolver.local_addr().unwrap()]);
+    tokio::spawn(async move {
+        let mut question = [0; 512];
+        while let Ok((len, client)) = resolver.recv_from(&mut question).await {
+            if !question[12..len].contains(&b'x') {
+                question[2] |= 0x80;
+                resolver.send_to(&question[..len], client).await.unwrap();
+            }
+        }
+    });
+    let server = serve(StaticSource::new(), resolvers).await;
+    let greedy = SocketAddr::from(([127, 0, 0, 2], 0));
+    let mut connections = Vec::new();
+    for _ in 0..300 {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(greedy).unwrap();
+        connections.push(socket.connect(server).await.unwrap());
+    }
+    let flood = UdpSocket::bind(greedy).await.unwrap();
+    for n in 0..1200 {
+        let header = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 5];
+        let name = format!("x{n:04}");
+        let question = [&header, name.as_bytes(), &[0, 0, 1, 0, 1]].concat();
+        flood.send_to(&question, server).await.unwrap();
+        tokio::task::yield_now().await;
+    }
+    for question in ["-b 127.0.0.3 +noedns www", "-b 127.0.0.3 +tcp discoverd"] {
+        let said = dig(server, question).await;
+        assert!(said.contains("status: NOERROR"), "{question}: {said}");
+    }
+}
+
+#[tokio::test]
 async fn servers_that_ask_each_other_do_not_go_on_for_ever() {
-    let far = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let far = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let any = "127.0.0.1:0".parse().unwrap();
     let ours = [
         dns::listen(any).await.unwrap(),

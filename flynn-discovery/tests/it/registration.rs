@@ -233,3 +233,15 @@ async fn a_registration_whose_id_is_taken_notices_without_an_update() {
     assert_eq!(second.status(), RegistrationStatus::Registered);
     assert_eq!(fixture.instance().await.unwrap().addr, "h:2");
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_instance_whose_entry_is_deleted_comes_back() {
+    let fixture = Fixture::new();
+    let registration = fixture.register("h:1").await;
+    let key = Key::parse("services/www/instances/a").unwrap();
+    let delete = vec![Op::delete(key)];
+    fixture.store.commit(vec![], delete).await.unwrap();
+    sleep(2 * TTL).await;
+    assert_eq!(fixture.instance().await.unwrap().addr, "h:1");
+    assert_eq!(registration.status(), RegistrationStatus::Registered);
+}

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use axum::{Router, routing::get};
+use axum::{Router, http::Uri, response::Redirect, routing::get};
 use bytes::Bytes;
 use flynn_discovery::{
     Backend, Error,
@@ -267,6 +267,33 @@ async fn a_watch_stays_while_no_server_has_a_majority_and_then_moves_to_one_that
     skip_to_the_next_probe().await;
     // The second store has revisions of its own.
     assert_eq!(next().await, "reset a b");
+}
+
+#[tokio::test]
+async fn a_watch_that_was_redirected_moves_when_the_redirect_leads_elsewhere() {
+    let stores = [(); 2].map(|()| Arc::new(MemoryBackend::new()));
+    let servers = [serve(&stores[0]).await, serve(&stores[1]).await];
+    let (lead, leader) = tokio::sync::watch::channel(servers[0].url());
+    let redirect = move |uri: Uri| {
+        let to = format!("{}{uri}", *leader.borrow());
+        async move { Redirect::temporary(&to) }
+    };
+    let worker = TestServer::start(Router::new().fallback(redirect)).await;
+    let remote = RemoteBackend::new(vec![worker.url()], None).unwrap();
+    let mut watch = remote.watch(&Prefix::root());
+    let mut next = async || {
+        let event = tokio::time::timeout(Duration::from_secs(20), watch.next()).await;
+        said(&event.expect("the watch goes on").unwrap().unwrap())
+    };
+    assert_eq!(next().await, "reset ");
+
+    let ops = vec![Op::put(key("a"), "1")];
+    stores[1].commit(vec![], ops).await.unwrap();
+    lead.send_replace(servers[1].url());
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(6)).await;
+    tokio::time::resume();
+    assert!(next().await.ends_with('a'));
 }
 
 #[tokio::test]

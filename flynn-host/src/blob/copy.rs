@@ -16,7 +16,7 @@ use super::{
 /// The first error met; what was copied stays. After [`Error::Upstream`] or [`Error::Storage`], the others are still copied.
 pub async fn copy_newer(from: &dyn BlobStore, to: &dyn BlobStore) -> Result<usize> {
     let known = &versions(to).await?;
-    let newer = all(from, with_deleted()).await?.into_iter();
+    let newer = list_all(from, with_deleted()).await?.into_iter();
     let newer = newer.filter(|blob| known.get(&blob.name).is_none_or(|it| *it < blob.version));
     let mut copies = futures::stream::iter(newer)
         .map(|blob| catch_up(from, to, blob))
@@ -36,12 +36,16 @@ pub async fn copy_newer(from: &dyn BlobStore, to: &dyn BlobStore) -> Result<usiz
 
 /// The versions of all blobs and tombstones of a store.
 pub(super) async fn versions(store: &dyn BlobStore) -> Result<BTreeMap<BlobName, Version>> {
-    let blobs = all(store, with_deleted()).await?.into_iter();
+    let blobs = list_all(store, with_deleted()).await?.into_iter();
     Ok(blobs.map(|blob| (blob.name, blob.version)).collect())
 }
 
 /// All pages of a list.
-pub(super) async fn all(store: &dyn BlobStore, mut options: ListOptions) -> Result<Vec<BlobInfo>> {
+///
+/// # Errors
+///
+/// As [`BlobStore::list`].
+pub async fn list_all(store: &dyn BlobStore, mut options: ListOptions) -> Result<Vec<BlobInfo>> {
     let mut blobs = Vec::new();
     loop {
         let page = store.list(options.clone()).await?;

@@ -342,7 +342,7 @@ async fn list(store: &dyn BlobStore, query: &str) -> Result<Response> {
     if query.get("info") == Some(&"true") {
         return Ok(axum::Json(store.list(options).await?).into_response());
     }
-    let blobs = copy::all(store, options).await?.into_iter();
+    let blobs = copy::list_all(store, options).await?.into_iter();
     let names: Vec<BlobName> = blobs.map(|blob| blob.name).collect();
     Ok(axum::Json(names).into_response())
 }

@@ -3,7 +3,7 @@
 //! Few machines have file system quotas, so the host keeps a reserve. Below the reserve, the host takes no new jobs and kills the job
 //! that is furthest over its limit, until there is room again or no job is over its limit. Developers choose their own limits, so
 //! below half of the reserve no limit protects a job that has written much. If no such job is to blame, the host kills the job
-//! whose volume grows fastest. That frees nothing, but leaves the rest of the reserve to the store.
+//! whose files grow fastest. If they are a volume's, that frees nothing, but leaves the rest of the reserve to the store.
 
 mod measure;
 
@@ -104,7 +104,9 @@ async fn make_room(
             let growing = growth.fastest(&quotas, &used, room);
             let worst = furthest_over(&quotas, &used, 1);
             let worst = worst.or_else(|| largest_writer(&quotas, &used, room));
-            if let (None, Some((quota, _))) = (worst, growing) {
+            if let (None, Some((quota, _))) = (worst, growing)
+                && quota.volume.is_some()
+            {
                 growth.stopped.extend(quota.dirs.iter().cloned());
             }
             worst.or(growing)
@@ -164,19 +166,19 @@ fn largest_writer<'p>(
         .max_by_key(|(_, used)| *used)
 }
 
-/// How volumes have grown during the present shortage.
+/// How the files of jobs and volumes have grown during the present shortage.
 #[derive(Debug, Default)]
 pub(super) struct Growth {
-    /// The least usage of each volume, and that at its last full scan, by its directories.
+    /// The least usage of each quota, and that at its last full scan, by its directories.
     used_bytes: HashMap<(Vec<PathBuf>, Unit), (u64, u64)>,
     /// The directories of the volumes whose growth had a job killed. No job starts with one of them.
     pub(super) stopped: HashSet<PathBuf>,
 }
 
 impl Growth {
-    /// Records a full scan. On a critically full disk, returns the volume that has grown most since its last scan, with its usage.
+    /// Records a full scan. On a critically full disk, returns the quota that has grown most since its last scan, with its usage.
     ///
-    /// A volume that has grown little during the whole shortage is spared: if a database fills the disk, every volume in use grows too.
+    /// One that has grown little during the whole shortage is spared: if a database fills the disk, every volume in use grows too.
     fn fastest<'p>(
         &mut self,
         quotas: &'p [Quota],
@@ -184,13 +186,13 @@ impl Growth {
         room: Room,
     ) -> Option<(&'p Quota, u64)> {
         let (mut fastest, mut most) = (None, 0);
-        let held = quotas.iter().zip(used_bytes.iter().copied());
-        for (quota, used) in held.filter(|(quota, _)| quota.volume.is_some()) {
+        for (quota, used) in quotas.iter().zip(used_bytes.iter().copied()) {
             let key = (quota.dirs.clone(), room.unit);
             let (least, last) = self.used_bytes.get(&key).copied().unwrap_or((used, used));
             self.used_bytes.insert(key, (least.min(used), used));
             let grown = used.saturating_sub(last);
-            let is_to_blame = used.saturating_sub(least) > room.harmless_growth_bytes;
+            let is_to_blame = used.saturating_sub(least) > room.harmless_growth_bytes
+                && (quota.volume.is_some() || used > PROTECTED_BYTES);
             if room.is_critical && is_to_blame && grown > most {
                 (fastest, most) = (Some((quota, used)), grown);
             }
@@ -210,7 +212,7 @@ struct Room {
     lacking_bytes: u64,
     /// Less than half of the reserve is left.
     is_critical: bool,
-    /// How much a volume may grow during a shortage before its job can be killed for that.
+    /// How much may be written during a shortage before a job can be killed for that.
     harmless_growth_bytes: u64,
 }
 
@@ -408,6 +410,24 @@ mod tests {
         assert_eq!(chosen([800, 30], 0), None);
         assert_eq!(chosen([802, 30], 0), None, "it has grown little");
         assert_eq!(chosen([804, 30], 0), Some("large"), "small steps add up");
+    }
+
+    #[test]
+    fn a_job_that_fills_the_disk_is_chosen_although_that_does_not_end_the_shortage() {
+        let quotas = [Quota {
+            job: JobId::parse("writer").unwrap(),
+            dirs: vec!["writer".into()],
+            since_ms: 0,
+            limit_bytes: u64::MAX,
+            volume: None,
+        }];
+        let mut growth = Growth::default();
+        let mut is_chosen = |used_mib: u64| {
+            let room = Room::new(Unit::Bytes, 400 << 20, RESERVED_BYTES);
+            growth.fastest(&quotas, &[used_mib << 20], room).is_some()
+        };
+        assert!(!is_chosen(10) && !is_chosen(100));
+        assert!(is_chosen(101));
     }
 
     #[test]

@@ -313,7 +313,7 @@ impl HostHandle {
     ///
     /// # Errors
     ///
-    /// [`Error::VolumeMissing`]; [`Error::File`]; [`Error::Invalid`] for a path that could not be unpacked.
+    /// [`Error::Volume`] for a missing one; [`Error::File`]; [`Error::Invalid`] for a path that could not be unpacked.
     pub async fn read_volume(
         &self,
         volume: &Volume,

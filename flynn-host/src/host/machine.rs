@@ -261,9 +261,12 @@ impl Machine {
     /// The directory of a volume that must be there already.
     pub(super) async fn existing_volume(&self, volume: &Volume) -> Result<PathBuf> {
         let found = self.volumes.find(volume).await?;
-        found.ok_or_else(|| Error::VolumeMissing {
+        found.ok_or_else(|| Error::Volume {
             volume: volume.label().to_owned(),
-            host: self.id.to_string(),
+            why: format!(
+                "is missing on {}: mount its disk or put its directory back. To go on without its data, remove the volume and add it again",
+                self.id
+            ),
         })
     }
 
@@ -272,7 +275,8 @@ impl Machine {
     async fn check_size(&self, job: &Job, volume: &Volume, dir: &Path) -> Result<()> {
         if self.growth.lock().stopped.contains(dir) {
             let volume = volume.label().to_owned();
-            return Err(Error::VolumeGrew { volume });
+            let why = "grew while the disk was full: free some space on the host".to_owned();
+            return Err(Error::Volume { volume, why });
         }
         let Some(size) = volume.size_bytes else {
             return Ok(());
@@ -287,10 +291,12 @@ impl Machine {
         if used <= size {
             return Ok(());
         }
-        Err(Error::VolumeFull {
+        let (used, size) = (Bytes(used), Bytes(size));
+        Err(Error::Volume {
             volume: volume.label().to_owned(),
-            used: Bytes(used),
-            size: Bytes(size),
+            why: format!(
+                "holds {used} on an almost full disk, and its size is {size}: free some space on the host, or make the volume larger"
+            ),
         })
     }
 

@@ -18,7 +18,7 @@ use crate::{network::Endpoint, supervisor::Event};
 /// A request to a registrar.
 #[derive(Debug)]
 pub(super) enum Request {
-    /// Register these instances, instead of any earlier ones.
+    /// Register these instances, instead of any earlier ones, then send [`Event::Registered`].
     Register(Vec<(ServiceName, Instance)>),
     /// Deregister all instances, then send [`Event::Deregistered`] for this run.
     Deregister(u32),
@@ -76,8 +76,15 @@ pub(super) async fn run(
     let mut wanted: Vec<(ServiceName, Instance)> = Vec::new();
     let mut held: Vec<Registration> = Vec::new();
     let mut backoff = Backoff::default();
+    let mut is_awaited = false;
     let registry = &machine.registry;
     loop {
+        if is_awaited && (registry.is_none() || held.len() == wanted.len()) {
+            is_awaited = false;
+            let (events, event) = (events.clone(), Event::Registered(id.clone()));
+            // In a task of its own: a host that shuts down reads no events, and waits for this registrar.
+            tokio::spawn(async move { events.send(event).await.is_ok() });
+        }
         let request = match (registry, wanted.get(held.len())) {
             (Some(registry), Some((service, instance))) => {
                 let options = RegisterOptions::default().with_ttl(LEASE);
@@ -105,6 +112,7 @@ pub(super) async fn run(
             }
             _ => requests.recv().await,
         };
+        is_awaited = matches!(request, Some(Request::Register(_)));
         match request {
             Some(Request::Register(instances)) => {
                 if instances != wanted {

@@ -500,9 +500,12 @@ fn check_volumes(spec: &ContainerSpec, dir: &Path) -> Result<()> {
         let has = |volume: &&&Mount| other.mounts.iter().any(|it| it.source == volume.source);
         if let Some(volume) = volumes.iter().find(has) {
             let name = volume.source.file_name().unwrap_or_default();
-            return Err(Error::VolumeInUse {
+            return Err(Error::Volume {
                 volume: name.to_string_lossy().into_owned(),
-                other: job.file_name().to_string_lossy().into_owned(),
+                why: format!(
+                    "is in use by job {}, which runs as another user: stop that job first",
+                    job.file_name().display()
+                ),
             });
         }
     }

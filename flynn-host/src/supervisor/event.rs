@@ -78,6 +78,7 @@ pub(crate) enum Event {
     Exited(JobId, u32, ExitStatus),
     /// The run with this start time went over a limit that the host enforces itself.
     Exceeded(JobId, Option<u64>, Exceeded),
+    Registered(JobId),
     Deregistered(JobId, u32),
     Deleted(JobId, u32),
     /// An operator wants the job to stop.

@@ -75,6 +75,7 @@ pub(crate) struct Running {
     healthy: Vec<bool>,
     /// When the start timeouts of its ports began; `None` once it was up, or a timeout has passed.
     starting_since: Option<Duration>,
+    /// Was its registration asked for?
     is_registered: bool,
 }
 
@@ -287,14 +288,24 @@ impl JobState {
             return;
         };
         running.starting_since = None;
-        self.status.phase = Phase::Up;
         self.status.is_never_ready = false;
         self.status.error = None;
         let has_service = self.job.spec.ports.iter().any(|p| p.service.is_some());
-        if let Some(endpoint) = endpoint.filter(|_| has_service && !running.is_registered) {
-            running.is_registered = true;
-            cx.commands
-                .push(Command::Register(Arc::clone(&self.job), endpoint));
+        match endpoint.filter(|_| has_service) {
+            None => self.status.phase = Phase::Up,
+            Some(_) if running.is_registered => {}
+            Some(endpoint) => {
+                running.is_registered = true;
+                cx.commands
+                    .push(Command::Register(Arc::clone(&self.job), endpoint));
+            }
+        }
+    }
+
+    /// Its ports are in discovery. It is up only now, because schedulers stop the job that it replaces when it is.
+    pub(crate) fn registered(&mut self) {
+        if matches!(&self.stage, Stage::Running(running) if running.is_registered) {
+            self.status.phase = Phase::Up;
         }
     }
 
@@ -322,7 +333,7 @@ impl JobState {
             return;
         };
         // Before it was ever healthy, the deadline decides.
-        if !std::mem::replace(healthy, false) || self.status.phase != Phase::Up {
+        if !std::mem::replace(healthy, false) || !running.is_registered {
             return;
         }
         let error = format!("port {number} stopped answering: {why}");

@@ -154,11 +154,13 @@ fn a_job_is_remembered_before_anything_is_done_about_it() {
 }
 
 #[test]
-fn a_job_without_checks_is_up_and_registered_as_soon_as_it_runs() {
+fn a_job_without_checks_is_registered_as_soon_as_it_runs_and_is_up_after_that() {
     let mut f = Fixture::new();
     let job = job("a", web(None));
     let commands = f.run(0, &job);
-    assert_eq!(reported(&commands), [(Phase::Up, None)]);
+    assert_eq!(f.status("a").phase, Phase::Starting);
+    let registered = f.at(5, Event::Registered(id("a")));
+    assert_eq!(reported(&registered), [(Phase::Up, None)]);
     assert_eq!(
         actions(commands),
         [
@@ -182,8 +184,9 @@ fn a_job_with_a_check_is_up_and_registered_only_once_that_passes() {
     );
     assert_eq!(f.status("a").phase, Phase::Starting);
     let commands = f.at(900, Event::Healthy(id("a"), 1, 0));
-    assert_eq!(reported(&commands), [(Phase::Up, None)]);
     assert_eq!(actions(commands), [Command::Register(job, endpoint(1))]);
+    let commands = f.at(900, Event::Registered(id("a")));
+    assert_eq!(reported(&commands), [(Phase::Up, None)]);
     assert_eq!(f.supervisor.next_wake(), None);
 }
 
@@ -285,10 +288,13 @@ fn without_kill_down_an_unhealthy_job_goes_on_unregistered_until_it_is_healthy_a
     f.at(100, Event::Healthy(id("a"), 1, 0));
     let commands = f.at(5_000, Event::Unhealthy(id("a"), 1, 0, "slow".to_owned()));
     assert_eq!(actions(commands), [Command::Deregister(id("a"), 1)]);
+    // The late answer to the first registration.
+    f.at(5_001, Event::Registered(id("a")));
     assert_eq!(f.status("a").phase, Phase::Starting);
     let commands = f.at(9_000, Event::Healthy(id("a"), 1, 0));
-    assert_eq!(reported(&commands), [(Phase::Up, None)]);
     assert_eq!(actions(commands), [Command::Register(job, endpoint(1))]);
+    let commands = f.at(9_000, Event::Registered(id("a")));
+    assert_eq!(reported(&commands), [(Phase::Up, None)]);
 }
 
 #[test]
@@ -641,6 +647,7 @@ fn a_job_over_its_limit_is_killed_at_once_also_while_it_stops_and_its_status_say
     f.at(7, Event::Deleted(id("a"), 1));
     f.at(1_000, Event::Woken);
     f.start_again(1_000, &job, 2);
+    f.at(1_000, Event::Registered(id("a")));
     let status = f.status("a");
     assert_eq!((status.phase, status.error), (Phase::Up, None));
     assert_eq!(

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, path::Path, process::ExitCode, sync::Arc, time::Duration};
 
-use flynn_discovery::Credentials;
+use flynn_discovery::{Credentials, one_line};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::AsyncWriteExt,
@@ -19,7 +19,6 @@ use crate::{
     Console, Error, ProcessGroup, Result,
     blob::{BlobName, Capability, HttpBlobStore, Servers},
     cache,
-    error::one_line,
     process::Launcher,
     slug::temporary_dir,
 };

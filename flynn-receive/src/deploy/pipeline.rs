@@ -6,6 +6,7 @@ use flynn_controller::{
     http::Client,
     model::{App, Artifact, NewResource, Release, Resource},
 };
+use flynn_discovery::one_line;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -17,7 +18,6 @@ use super::{
 use crate::{
     Console, Error, Result,
     build::{BuildOrder, BuildRunner, Product, with_progress},
-    error::one_line,
     pusher::Pusher,
     registry::Image,
     release::{build_resources, next_image_release, next_release, raise_start_timeouts},

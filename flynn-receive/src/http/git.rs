@@ -15,6 +15,7 @@ use axum::{
 };
 use bytes::Bytes;
 use flate2::write::MultiGzDecoder;
+use flynn_discovery::one_line;
 use futures::{StreamExt as _, stream};
 use http::{StatusCode, header};
 use serde::Deserialize;
@@ -26,7 +27,6 @@ use tokio_util::io::ReaderStream;
 
 use super::Api;
 use crate::{
-    error::one_line,
     push::{NOTHING_TO_FETCH, Transport},
     pusher::Pusher,
     ssh::Streams,

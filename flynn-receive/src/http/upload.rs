@@ -10,7 +10,7 @@ use axum::{
 };
 use bytes::{Bytes, BytesMut};
 use flynn_controller::model::{Place, Rights, Role};
-use flynn_discovery::http::Failure;
+use flynn_discovery::{http::Failure, one_line};
 use flynn_host::attach::{Channel, Frame};
 use futures::{StreamExt as _, stream};
 use http::{HeaderMap, StatusCode, header};
@@ -26,7 +26,6 @@ use super::Api;
 use crate::{
     Console, Error, Result,
     deploy::Settings,
-    error::one_line,
     git::MAX_PUSH_BYTES,
     pusher::Pusher,
     registry::ImageSource,

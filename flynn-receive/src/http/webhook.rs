@@ -8,7 +8,7 @@ use axum::{
     extract::{Path, Request, State},
 };
 use flynn_controller::model::{App, Push, Time};
-use flynn_discovery::http::Failure;
+use flynn_discovery::{http::Failure, one_line};
 use futures::TryStreamExt as _;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use http::{HeaderMap, StatusCode};
@@ -24,7 +24,7 @@ use tokio::{
 use tracing::warn;
 
 use super::Api;
-use crate::{Console, Error, Result, error::one_line, pusher::Pusher};
+use crate::{Console, Error, Result, pusher::Pusher};
 
 /// The repository and branch that an app is deployed from.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -11,6 +11,7 @@ use axum::{
     routing::{get, patch, post},
 };
 use flynn_controller::model::{App, Place, Rights, Role};
+use flynn_discovery::one_line;
 use http::{HeaderName, StatusCode, header};
 use serde::Deserialize;
 use serde_json::json;
@@ -23,7 +24,6 @@ use super::{
 use crate::{
     Error, Result,
     blob::{self, BlobInfo, DeleteOptions, Digest, PutOptions, link_name},
-    error::one_line,
     pusher::Pusher,
 };
 

@@ -2,6 +2,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
+    path::Path,
     sync::Arc,
 };
 
@@ -18,7 +19,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::routers::Routers;
-use crate::settings::DNS_PORT;
+use crate::settings::{DNS_PORT, read_job_range, write_job_range};
 
 /// The name server. It answers before the store is ready: jobs that outlived the last daemon look up outside names here.
 #[derive(Debug)]
@@ -30,7 +31,11 @@ pub(super) struct NameServer {
 
 impl NameServer {
     /// Answers on port 53 of `addr`. A host that cannot do so does everything else.
-    pub(super) async fn serve(addr: IpAddr, routers: watch::Receiver<Routers>) -> Option<Self> {
+    pub(super) async fn serve(
+        addr: IpAddr,
+        data_dir: &Path,
+        routers: watch::Receiver<Routers>,
+    ) -> Option<Self> {
         let addr = SocketAddr::new(addr, DNS_PORT);
         let listening = dns::listen(addr).await;
         let explain = |error: &std::io::Error| {
@@ -38,7 +43,7 @@ impl NameServer {
         };
         let mut sockets = listening.inspect_err(explain).ok()?;
         let (registry, known) = watch::channel(None);
-        let (jobs, are_in) = watch::channel(None);
+        let (jobs, are_in) = watch::channel(read_job_range(data_dir));
         let (tell, public) = watch::channel(None);
         // Hosts on loopback addresses have no strangers.
         if !addr.ip().is_loopback() {
@@ -63,9 +68,14 @@ impl NameServer {
         self.registry.send_replace(Some(registry));
     }
 
-    /// Treats clients in this range as jobs, which may look up more than the platform's domain.
-    pub(super) fn know_jobs(&self, range: AddressRange) {
-        self.jobs.send_replace(Some(range));
+    /// Treats clients in this range as jobs, which may look up more than the platform's domain. Saves the range, because the
+    /// next daemon learns it only when the store answers.
+    pub(super) fn know_jobs(&self, range: AddressRange, data_dir: &Path) {
+        if self.jobs.send_replace(Some(range)) != Some(range)
+            && let Err(error) = write_job_range(data_dir, range)
+        {
+            tracing::warn!(error = %format!("{error:#}"), "the range of the jobs' addresses is not saved");
+        }
     }
 }
 
@@ -75,17 +85,18 @@ async fn lead(
     mut routers: watch::Receiver<Routers>,
     told: watch::Sender<Option<Public>>,
 ) {
-    let Ok(Some(range)) = jobs.wait_for(Option::is_some).await.map(|range| *range) else {
-        return;
-    };
     loop {
         let present = routers.borrow_and_update().clone();
         let addrs = present.living();
-        told.send_replace(Some(Public {
+        told.send_replace(jobs.borrow_and_update().map(|range| Public {
             jobs: range.network(),
             domain: present.domain.map(|name| Domain { name, addrs }),
         }));
-        if routers.changed().await.is_err() {
+        let changed = tokio::select! {
+            changed = routers.changed() => changed,
+            changed = jobs.changed() => changed,
+        };
+        if changed.is_err() {
             return;
         }
     }

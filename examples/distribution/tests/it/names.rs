@@ -76,7 +76,24 @@ fn one_name_and_one_address_lead_to_routers_that_live() -> Result<()> {
         times.sort();
         eprintln!("the {what}'s median: {:.2?}", times[times.len() / 2]);
     }
-    Ok(())
+    jobs_are_answered_while_the_store_is_away(&mut cluster)
+}
+
+fn jobs_are_answered_while_the_store_is_away(cluster: &mut Cluster) -> Result<()> {
+    let cut = cluster.bed.cut_power(&[0, 1, 2]);
+    cluster.runtime.block_on(cut)?;
+    cluster.bed.start_host(0)?;
+    let (host, job) = (&cluster.bed.hosts()[0], "10.213.255.9");
+    let script = format!(
+        "ip addr replace {job} dev lo && dig +time=1 +tries=1 -b {job} @{} discoverd",
+        host.addr
+    );
+    eventually("the name server to answer a job", || {
+        let mut sh = lan(cluster)?.command(host.id.as_str(), "sh");
+        let told = String::from_utf8(sh.args(["-c", &script]).output()?.stdout)?;
+        ensure!(told.contains("status: NOERROR"), "{told}");
+        Ok(())
+    })
 }
 
 /// Has a fault begin and end. How long it took until the floating address led elsewhere, and until the name did.

@@ -359,6 +359,7 @@ impl Driver {
             applied: machine.applied.index,
             members,
             is_removed: core.is_removed() || machine.membership.removed.contains(&me),
+            is_full: false,
             problem: core.leader().is_none().then(|| core.why_unavailable()),
         };
         drop(machine);

@@ -24,6 +24,8 @@ pub struct RaftStatus {
     pub members: Vec<Member>,
     /// This member was removed from the cluster.
     pub is_removed: bool,
+    /// This member's disk is full. It takes part again when there is room.
+    pub is_full: bool,
     /// Why this member cannot take part, in one sentence; `None` if it can.
     pub problem: Option<String>,
 }

@@ -22,13 +22,16 @@ impl Client {
     ) -> Result<(Response<Incoming>, Target), ClientError> {
         let mut failed = None;
         for (index, base) in self.endpoints.in_turn() {
-            let target = Target {
+            let mut target = Target {
                 noun: Arc::clone(&self.noun),
                 endpoint: base.to_owned(),
                 request: format!("{method} {path}"),
             };
             let url = format!("{base}{path}");
-            match self.follow(method, url, headers, payload, &target).await {
+            match self
+                .follow(method, url, headers, payload, &mut target)
+                .await
+            {
                 Ok(response) => {
                     self.endpoints.worked(index);
                     return Ok((response, target));
@@ -61,14 +64,14 @@ impl Client {
         Err(failed.expect("there is always at least one endpoint"))
     }
 
-    /// Sends a request to one endpoint, and follows its redirects.
+    /// Sends a request to one endpoint, and follows its redirects. `target` then names the server that was asked last.
     async fn follow(
         &self,
         method: &Method,
         mut url: String,
         headers: &HeaderMap,
         payload: &Payload,
-        target: &Target,
+        target: &mut Target,
     ) -> Result<Response<Incoming>, Attempt> {
         for _ in 0..=MAX_REDIRECTS {
             let response = self.send(method, &url, headers, payload, target).await?;
@@ -79,10 +82,13 @@ impl Client {
             ) {
                 let to = location(&url, &response)
                     .ok_or_else(|| Attempt::Final(target.protocol("a redirect to nowhere")))?;
-                // With a certificate, the other server has to show who it is.
-                if self.authorization.is_some() && server(&to) != server(&url) {
-                    let why = "a redirect to another server, which is not shown the key";
-                    return Err(Attempt::Final(target.protocol(why)));
+                if server(&to) != server(&url) {
+                    // With a certificate, the other server has to show who it is.
+                    if self.authorization.is_some() {
+                        let why = "a redirect to another server, which is not shown the key";
+                        return Err(Attempt::Final(target.protocol(why)));
+                    }
+                    target.endpoint = server(&to).unwrap_or_default();
                 }
                 url = to;
                 if !payload.can_be_sent() {
@@ -250,15 +256,13 @@ fn location(from: &str, response: &Response<Incoming>) -> Option<String> {
     if to.starts_with("http://") || to.starts_with("https://") {
         return Some(to.to_owned());
     }
-    let from: Uri = from.parse().ok()?;
-    to.starts_with('/')
-        .then(|| format!("{}://{}{to}", from.scheme_str()?, from.authority()?).into())?
+    to.starts_with('/').then_some(server(from)? + to)
 }
 
 /// The scheme, host and port of a URL.
-fn server(url: &str) -> Option<(String, String)> {
+fn server(url: &str) -> Option<String> {
     let url: Uri = url.parse().ok()?;
-    Some((url.scheme_str()?.to_owned(), url.authority()?.to_string()))
+    Some(format!("{}://{}", url.scheme_str()?, url.authority()?))
 }
 
 /// The most redirects that are followed.

@@ -343,7 +343,7 @@ async fn a_leader_with_a_full_disk_acknowledges_nothing_and_comes_back_when_ther
     );
     let problem = within("the report", async {
         let mut status = leader.watch_status();
-        let told = status.wait_for(|s| s.problem.is_some()).await.unwrap();
+        let told = status.wait_for(|s| s.is_full).await.unwrap();
         told.problem.clone().unwrap()
     })
     .await;

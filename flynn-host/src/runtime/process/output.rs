@@ -4,11 +4,12 @@ use std::{
     io::{self, Read, Write},
     net::Shutdown,
     os::{fd::AsFd, unix::net::UnixStream},
-    sync::{Arc, Condvar, Mutex, MutexGuard},
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, poll};
 
 use crate::{
@@ -65,7 +66,7 @@ impl Output {
 
     /// Says that a stream will be pumped, before the job starts.
     pub(super) fn expect_stream(&self) {
-        self.lock().open_streams += 1;
+        self.inner.lock().open_streams += 1;
     }
 
     /// Reads a stream to its end.
@@ -89,7 +90,7 @@ impl Output {
 
     /// Says that nothing more comes of a stream that was expected.
     pub(super) fn end_stream(&self) {
-        self.lock().open_streams -= 1;
+        self.inner.lock().open_streams -= 1;
         self.ended.notify_all();
     }
 
@@ -100,7 +101,7 @@ impl Output {
             Channel::Stdin | Channel::Stdout | Channel::Host => (0, LogStream::Stdout),
         };
         let readers = {
-            let mut inner = self.lock();
+            let mut inner = self.inner.lock();
             if inner.log.is_some() {
                 let mut records = Vec::new();
                 let splitter = &mut inner.splitters[index];
@@ -117,7 +118,7 @@ impl Output {
         let frame = Frame::Data(channel, Bytes::copy_from_slice(bytes));
         for reader in readers {
             if !self.send(&reader, &frame) {
-                self.lock().readers.retain(|r| r.id != reader.id);
+                self.inner.lock().readers.retain(|r| r.id != reader.id);
             }
         }
     }
@@ -137,8 +138,10 @@ impl Output {
         &self,
         stream: Arc<UnixStream>,
     ) -> io::Result<Option<(Option<Cursor>, Arc<Queue>)>> {
-        let mut inner = self.lock();
-        inner.readers.retain(|reader| !reader.queue.lock().is_gone);
+        let mut inner = self.inner.lock();
+        inner
+            .readers
+            .retain(|reader| !reader.queue.state.lock().is_gone);
         if inner.log.is_none() && !inner.readers.is_empty() {
             return Ok(None);
         }
@@ -172,11 +175,11 @@ impl Output {
     /// Waits until both streams have ended. The wait is bounded, because a process that outlives the job may keep them open.
     pub(super) fn wait_until_read(&self) {
         for _ in 0..READERS_ROUNDS {
-            let waited = self
-                .ended
-                .wait_timeout_while(self.lock(), PIPES_TIMEOUT, |i| i.open_streams > 0);
-            let (inner, waited) = waited.expect("no panic while the lock is held");
-            let is_slow = |reader: &Reader| !reader.queue.lock().bytes.is_empty();
+            let mut inner = self.inner.lock();
+            let waited =
+                self.ended
+                    .wait_while_for(&mut inner, |i| i.open_streams > 0, PIPES_TIMEOUT);
+            let is_slow = |reader: &Reader| !reader.queue.state.lock().bytes.is_empty();
             let is_read_slowly = self.waits_for_readers && inner.readers.iter().any(is_slow);
             if !(waited.timed_out() && is_read_slowly) {
                 return;
@@ -188,7 +191,7 @@ impl Output {
     pub(super) fn finish(&self, status: &ExitStatus) {
         let code = u32::try_from(status.code).unwrap_or(255);
         let readers = {
-            let mut inner = self.lock();
+            let mut inner = self.inner.lock();
             inner.exit = Some(code);
             std::mem::take(&mut inner.readers)
         };
@@ -199,10 +202,6 @@ impl Output {
             self.send(&reader, &Frame::Exit(code));
             reader.queue.close();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().expect("no panic while the lock is held")
     }
 }
 
@@ -250,12 +249,10 @@ struct Queued {
 impl Queue {
     /// Adds a frame; waits for room if `waits`. Returns whether it was added.
     fn push(&self, frame: &Frame, waits: bool) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if waits {
-            state = self
-                .changed
-                .wait_while(state, |q| q.bytes.len() >= QUEUE_BYTES && !q.is_gone)
-                .expect("no panic while the lock is held");
+            let is_full = |q: &mut Queued| q.bytes.len() >= QUEUE_BYTES && !q.is_gone;
+            self.changed.wait_while(&mut state, is_full);
         }
         if state.is_gone || state.bytes.len() >= QUEUE_BYTES {
             return false;
@@ -266,30 +263,24 @@ impl Queue {
     }
 
     fn close(&self) {
-        self.lock().is_closed = true;
+        self.state.lock().is_closed = true;
         self.changed.notify_all();
     }
 
     /// Waits for bytes and takes all of them; `None` when the queue is closed.
     fn take(&self) -> Option<BytesMut> {
-        let state = self.lock();
-        let mut state = self
-            .changed
-            .wait_while(state, |q| q.bytes.is_empty() && !q.is_closed)
-            .expect("no panic while the lock is held");
+        let mut state = self.state.lock();
+        self.changed
+            .wait_while(&mut state, |q| q.bytes.is_empty() && !q.is_closed);
         let bytes = state.bytes.split();
         self.changed.notify_all();
         (!bytes.is_empty()).then_some(bytes)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Queued> {
-        self.state.lock().expect("no panic while the lock is held")
-    }
-
     /// Ends it from the reader's side.
     pub(super) fn leave(&self) {
         {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.is_gone = true;
             state.is_closed = true;
         }

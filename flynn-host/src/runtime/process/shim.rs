@@ -14,7 +14,7 @@ use std::{
     path::{Path, PathBuf},
     process::ExitCode,
     sync::{
-        Arc, Condvar, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicUsize, Ordering},
         mpsc,
     },
@@ -24,6 +24,7 @@ use std::{
 
 use flynn_sched::Exceeded;
 use nix::sys::signal::SigSet;
+use parking_lot::{Condvar, Mutex};
 use rustix::{
     process::{Pid, WaitOptions, WaitStatus, wait, waitpid},
     thread::{LinkNameSpaceType, move_into_link_name_space},
@@ -117,7 +118,7 @@ fn supervise(dir: &Path, shared: Vec<PathBuf>) -> Result<(), String> {
         bundle,
         shared,
         streams,
-        starting: parking_lot::Mutex::default(),
+        starting: Mutex::default(),
         state: Mutex::new(State::Created),
         changed: Condvar::new(),
         connections: AtomicUsize::new(0),
@@ -146,7 +147,7 @@ struct Shim {
     streams: Arc<Streams>,
     /// Held while a command is started. Unknown children are not reaped meanwhile, and the runtime's pid files have one writer. A start
     /// may take long, so lock this before `state`, and do not hold `state` during the start.
-    starting: parking_lot::Mutex<()>,
+    starting: Mutex<()>,
     /// Held for moments only: a stop needs it.
     state: Mutex<State>,
     /// Told when the state has changed.
@@ -173,15 +174,11 @@ enum State {
 }
 
 impl Shim {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic while the lock is held")
-    }
-
     /// Waits for the end of the job's first process, and forwards signals to it meanwhile.
     fn watch(&self, signals: &SigSet) -> ExitStatus {
         loop {
             let signal = signals.wait();
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if let State::Ending(status) = &*state {
                 // It never ran, but its start may have left something.
                 let status = status.clone();
@@ -308,7 +305,7 @@ impl Shim {
     }
 
     fn publish(&self, status: &ExitStatus) {
-        *self.state() = State::Exited(status.clone());
+        *self.state.lock() = State::Exited(status.clone());
         self.changed.notify_all();
         self.streams.output.finish(status);
     }

@@ -146,6 +146,7 @@ impl Story {
                 let is_watched = world.containers.get(&job.id).is_some_and(|c| c.is_watched);
                 prop_assert!(is_watched, "registered without having run");
                 world.registered.insert(job.id.clone());
+                world.pending.push(Event::Registered(job.id.clone()));
             }
             Command::Deregister(id, run) => {
                 prop_assert!(world.registered.remove(&id), "not registered");

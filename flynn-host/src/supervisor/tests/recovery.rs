@@ -7,7 +7,8 @@ fn a_job_that_was_up_goes_on_through_a_restart_of_the_daemon() {
     let mut before = Fixture::new();
     let job = job("a", web(Some(Check::default())));
     before.run(0, &job);
-    let commands = before.at(10, Event::Healthy(id("a"), 1, 0));
+    before.at(10, Event::Healthy(id("a"), 1, 0));
+    let commands = before.at(20, Event::Registered(id("a")));
     let Command::Remember(record) = &commands[0] else {
         panic!("{commands:?}");
     };

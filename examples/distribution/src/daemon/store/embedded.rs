@@ -268,7 +268,8 @@ impl Embedded {
                         }
                         () = sleep(LOOK_INTERVAL) => {}
                     }
-                    let is_alone = members.raft.status().leader.is_none();
+                    let status = members.raft.status();
+                    let is_alone = status.leader.is_none() && !status.is_full;
                     alone_since = is_alone.then(|| alone_since.unwrap_or_else(Instant::now));
                     if alone_since.is_some_and(|since| since.elapsed() > ALONE)
                         && self.others_go_on(&members.raft).await
@@ -383,7 +384,15 @@ impl Embedded {
 
     /// Starts a member beside the client that this host is, and changes over when it has caught up.
     async fn join(&self, voters: &[String]) -> Result<()> {
-        let members = self.start_member(false).await?;
+        // The leader does not invite a host again that it takes for a voter.
+        let members = match self.start_member(false).await {
+            Ok(members) => members,
+            Err(error) => {
+                sleep(LOOK_INTERVAL * 4).await;
+                self.invited.notify_one();
+                return Err(error.context("this host could not join the store"));
+            }
+        };
         let joined = timeout(JOIN_TIMEOUT, self.add(&members.raft, voters)).await;
         match joined.context("it took too long").flatten() {
             // A member that knows its peers was added, even if the answer was lost. Only one that knows none is discarded.

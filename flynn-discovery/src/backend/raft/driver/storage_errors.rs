@@ -14,6 +14,7 @@ use crate::{
         replica::{Failure, Replica, Shell},
         status::RaftRole,
     },
+    one_line,
 };
 
 impl Driver {
@@ -24,12 +25,16 @@ impl Driver {
         core: &mut Core,
         error: &LogError,
     ) -> Result<Option<Replica>> {
-        tracing::error!(member = %self.me, error = %chain(error), "the disk is full: nothing is acknowledged until there is room");
+        tracing::error!(member = %self.me, error = %one_line(error), "the disk is full: nothing is acknowledged until there is room");
         core.give_up_all();
         self.perform(core.effects());
-        let problem = format!("{}: make room, this member goes on by itself", chain(error));
+        let problem = format!(
+            "{}: make room, this member goes on by itself",
+            one_line(error)
+        );
         self.shared.status.send_modify(|status| {
             status.problem = Some(problem.clone());
+            status.is_full = true;
             status.leader = None;
             status.role = RaftRole::Follower;
         });
@@ -98,11 +103,11 @@ impl Driver {
             ),
             LogError::Full { .. } => format!(
                 "member {member}: {}. Make room and start it again",
-                chain(&error)
+                one_line(&error)
             ),
             LogError::InUse { .. } => format!("member {member}: {error}. Stop that one first"),
             LogError::Failed { .. } => {
-                format!("member {member}: {}. Check the disk", chain(&error))
+                format!("member {member}: {}. Check the disk", one_line(&error))
             }
         };
         Error::Storage {
@@ -110,14 +115,6 @@ impl Driver {
             why,
             source: Some(error.into()),
         }
-    }
-}
-
-/// An error with its causes, in one line.
-fn chain(error: &(dyn std::error::Error + 'static)) -> String {
-    match error.source() {
-        Some(source) => format!("{error}: {}", chain(source)),
-        None => error.to_string(),
     }
 }
 

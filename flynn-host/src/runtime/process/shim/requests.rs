@@ -110,13 +110,13 @@ impl Shim {
 
     pub(super) fn start(&self) -> Reply {
         let starting = self.starting.lock();
-        match &*self.state() {
+        match &*self.state.lock() {
             State::Created => {}
             State::Running { started, .. } => return Reply::Started { started: *started },
             State::Ending(_) | State::Exited(_) => return Reply::NotRunning,
         }
         let spawned = self.spawn_job();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let reply = match spawned {
             // It was killed meanwhile.
             _ if !matches!(&*state, State::Created) => Reply::NotRunning,
@@ -250,7 +250,7 @@ impl Shim {
     }
 
     pub(super) fn signal(&self, signal: i32) -> Reply {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match &*state {
             State::Running { pid, .. } => {
                 let Some(known) = rustix::process::Signal::from_named_raw(signal) else {
@@ -282,15 +282,12 @@ impl Shim {
 
     /// Waits for the job's end; `None` if the client has left.
     pub(super) fn wait(&self, connection: &UnixStream) -> io::Result<Option<ExitStatus>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         loop {
             if let State::Exited(status) = &*state {
                 return Ok(Some(status.clone()));
             }
-            (state, _) = self
-                .changed
-                .wait_timeout(state, Duration::from_secs(5))
-                .expect("no panic while the lock is held");
+            self.changed.wait_for(&mut state, Duration::from_secs(5));
             if !matches!(&*state, State::Exited(_)) && has_hung_up(connection)? {
                 return Ok(None);
             }
@@ -304,7 +301,7 @@ impl Shim {
         stdin: bool,
         size: Option<TerminalSize>,
     ) -> io::Result<()> {
-        if let State::Ending(_) | State::Exited(_) = &*self.state() {
+        if let State::Ending(_) | State::Exited(_) = &*self.state.lock() {
             return answer(&connection, &Reply::NotRunning);
         }
         let connection = Arc::new(connection);
@@ -361,7 +358,7 @@ impl Shim {
         };
         let signal = |signal| {
             let known = rustix::process::Signal::from_named_raw(signal);
-            if let (State::Running { others, .. }, Some(known)) = (&*self.state(), known)
+            if let (State::Running { others, .. }, Some(known)) = (&*self.state.lock(), known)
                 && others.iter().any(|(other, _)| *other == pid)
             {
                 send(pid, known);
@@ -381,12 +378,12 @@ impl Shim {
         ended: mpsc::Sender<ExitStatus>,
     ) -> Result<Pid, Reply> {
         let starting = self.starting.lock();
-        let cgroups = match &*self.state() {
+        let cgroups = match &*self.state.lock() {
             State::Running { limits, .. } => limits.cgroups().to_vec(),
             _ => return Err(Reply::NotRunning),
         };
         let spawned = self.spawn(process, streams, &cgroups, false);
-        let started = match (&mut *self.state(), spawned) {
+        let started = match (&mut *self.state.lock(), spawned) {
             (State::Running { others, .. }, Ok(pid)) => {
                 others.push((pid, ended));
                 Ok(pid)
@@ -464,11 +461,8 @@ impl Shim {
 
     /// A client may be here before the job is; its input is for the job all the same.
     pub(super) fn wait_for_start(&self) {
-        let state = self.state();
-        drop(
-            self.changed
-                .wait_while(state, |state| matches!(state, State::Created)),
-        );
+        let is_created = |state: &mut State| matches!(state, State::Created);
+        self.changed.wait_while(&mut self.state.lock(), is_created);
     }
 }
 

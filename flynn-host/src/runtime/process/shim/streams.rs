@@ -12,9 +12,10 @@ use std::{
         },
     },
     process::{Child, Command, Stdio},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
 };
 
+use parking_lot::Mutex;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     io::ioctl_fionbio,
@@ -63,7 +64,7 @@ impl Streams {
 
     /// The size of the terminal, if there is one.
     pub(super) fn terminal_size(&self) -> Option<TerminalSize> {
-        self.has_terminal.then(|| self.input().size)
+        self.has_terminal.then(|| self.input.lock().size)
     }
 
     /// Gives a command that is about to start its streams.
@@ -95,7 +96,7 @@ impl Streams {
     }
 
     fn open_terminal(&self, command: &mut Command) -> io::Result<Terminal> {
-        let (ours, theirs) = open_terminal(self.input().size)?;
+        let (ours, theirs) = open_terminal(self.input.lock().size)?;
         let command = command.stdin(theirs.try_clone()?);
         command.stdout(theirs.try_clone()?).stderr(theirs);
         let take_terminal = || -> io::Result<()> {
@@ -125,7 +126,7 @@ impl Streams {
             Some(Terminal::Awaited(listener)) => {
                 let ours = receive(&listener)?;
                 // Some container runtimes set the size late, or never.
-                tcsetwinsize(&ours, window(self.input().size))?;
+                tcsetwinsize(&ours, window(self.input.lock().size))?;
                 Some(ours)
             }
         };
@@ -137,7 +138,7 @@ impl Streams {
             // See `feed`. Our ends of a terminal share this.
             ioctl_fionbio(stdin, true)?;
         }
-        self.input().file = stdin.map(Arc::new);
+        self.input.lock().file = stdin.map(Arc::new);
         for (channel, stream) in [(Channel::Stdout, stdout), (Channel::Stderr, stderr)] {
             let Some(stream) = stream else { continue };
             let streams = Arc::clone(self);
@@ -163,7 +164,7 @@ impl Streams {
             bytes => bytes,
         };
         // Not locked while it waits: others may change the size, or end the input.
-        let Some(file) = self.input().file.clone() else {
+        let Some(file) = self.input.lock().file.clone() else {
             return Ok(());
         };
         while !bytes.is_empty() {
@@ -181,19 +182,15 @@ impl Streams {
     }
 
     pub(super) fn end_input(&self) {
-        self.input().file = None;
+        self.input.lock().file = None;
     }
 
     pub(super) fn resize(&self, size: TerminalSize) {
-        let mut input = self.input();
+        let mut input = self.input.lock();
         input.size = size;
         if let (true, Some(file)) = (self.has_terminal, &input.file) {
             let _ = tcsetwinsize(file, window(size));
         }
-    }
-
-    fn input(&self) -> MutexGuard<'_, Input> {
-        self.input.lock().expect("no panic while the lock is held")
     }
 }
 

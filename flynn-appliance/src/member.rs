@@ -110,6 +110,15 @@ impl Status {
         self.peer(&self.state.as_ref()?.primary)
     }
 
+    /// Do writes wait, because the cluster needs a synchronous copy and has no living one?
+    #[must_use]
+    pub fn lacks_sync(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| match &state.sync {
+            Some(sync) => self.peer(sync).is_none(),
+            None => !state.is_singleton,
+        })
+    }
+
     pub(crate) fn peer(&self, id: &InstanceId) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.id == *id)
     }

@@ -219,16 +219,15 @@ impl Postgres {
                 // The WAL sender of the former sync may still use the old setting: end it.
                 Writes::With(sync) => {
                     let connection = self.connect(running).await?;
-                    let of_sync =
-                        format!("FROM pg_stat_replication WHERE application_name = '{sync}'");
-                    let pids =
-                        format!("SELECT coalesce(string_agg(pid::text, ','), '0') {of_sync}");
+                    let pids = format!(
+                        "SELECT coalesce(string_agg(pid::text, ','), '0') FROM pg_stat_replication WHERE application_name = '{sync}'"
+                    );
                     let pids = connection.ask(&pids).await?;
-                    let end = format!("SELECT pg_terminate_backend(pid) {of_sync}");
-                    connection.run(&end).await?;
-                    let left =
-                        format!("SELECT count(*) FROM pg_stat_activity WHERE pid IN ({pids})");
-                    while connection.ask(&left).await? != "0" {
+                    // Again and again: after one signal, a sender with a full socket waits to send its last message.
+                    let end = format!(
+                        "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE pid IN ({pids})"
+                    );
+                    while connection.ask(&end).await? != "0" {
                         sleep(RETRY).await;
                     }
                 }

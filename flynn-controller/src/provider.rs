@@ -77,7 +77,7 @@ pub struct DatabaseId {
 pub struct DatabaseStatus {
     /// When the newest of those backups was made that were restored on trial, with all that they should hold.
     pub backup_at: Option<Time>,
-    /// Is one of its servers the primary? `None` if the provider does not know.
+    /// Is one of its servers the primary, and takes writes? `None` if the provider does not know.
     pub has_primary: Option<bool>,
 }
 

@@ -375,7 +375,8 @@ async fn list(data_dir: &Path, format: Format) -> Result<ExitCode> {
     let listed = command.run(|| Ok(operator), &mut [], format).await;
     let settings = Settings::load(data_dir)?;
     if let Err(error) = listed {
-        let silent = silent(&settings.voters).filter(|_| !is_refusal(&error));
+        let is_ours = settings.store.is_none() && !is_refusal(&error);
+        let silent = is_ours.then(|| silent(&settings.voters)).flatten();
         return Err(match silent {
             Some(silent) => anyhow::anyhow!("{error:#}. {silent}"),
             None => error,
@@ -495,7 +496,7 @@ fn silent(voters: &[String]) -> Option<String> {
     let silent: Vec<String> = silent.map(|addr| addr.ip().to_string()).collect();
     (!silent.is_empty()).then(|| {
         format!(
-            "These have or had the store, and cannot be reached: {}. Start them; if most of the store's hosts are lost for good, \
+            "These have or had the store, and cannot be reached: {}. Start those that you have not removed; if most of the store's hosts are lost for good, \
              type `flynn-host recover` on one that is left. If this host was removed, save its volumes, then empty its data directory, reboot, and let it join anew",
             silent.join(", ")
         )

@@ -123,7 +123,7 @@ impl Postgres {
                 .await?;
             if let Some([user, function]) = database.rows(RUN_IN_UPGRADES).await?.pop() {
                 let why = format!(
-                    "in the database {name}, {user} uses {function}, which the upgrade would run with all rights: make the function SECURITY DEFINER, or drop that use"
+                    "in the database {name}, {user} uses {function}, which the upgrade would run with all rights: drop that use, and add it again after the upgrade"
                 );
                 return Err(Error::backup(why));
             }
@@ -149,16 +149,19 @@ impl Postgres {
 pub(super) const UPGRADE: &str = "upgrade";
 const LAST_BACKUP: Duration = Duration::from_secs(60);
 
-/// The uses of apps' functions that a definition may evaluate: immutable functions anywhere but in indexes, which are built
-/// with their owner's rights, and all functions in domains, operators and casts.
+/// The uses of apps' functions that a definition may evaluate. No kind of function is harmless: one in SQL is inlined, and
+/// one with its owner's rights can change the session's `search_path`.
+///
+/// Functions, views, policies, triggers and plain defaults are only stored. Indexes are built with their owner's rights.
 const RUN_IN_UPGRADES: &str = "
     SELECT pg_describe_object(classid, objid, objsubid), pg_describe_object(refclassid, refobjid, 0)
     FROM pg_depend JOIN pg_proc ON refclassid = 'pg_proc'::regclass AND pg_proc.oid = refobjid
     JOIN pg_roles ON pg_roles.oid = proowner
-    WHERE NOT rolsuper AND NOT prosecdef
+    WHERE NOT rolsuper
+      AND classid NOT IN ('pg_proc'::regclass, 'pg_rewrite'::regclass, 'pg_policy'::regclass, 'pg_trigger'::regclass)
       AND (classid, objid) NOT IN (SELECT 'pg_class'::regclass, indexrelid FROM pg_index)
-      AND (provolatile = 'i' OR classid IN ('pg_operator'::regclass, 'pg_cast'::regclass)
-        OR (classid, objid) IN (SELECT 'pg_constraint'::regclass, oid FROM pg_constraint WHERE contypid <> 0))";
+      AND (classid, objid) NOT IN (SELECT 'pg_attrdef'::regclass, pg_attrdef.oid FROM pg_attrdef
+        JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE attgenerated = '')";
 
 /// `pg_upgrade` works on a copy, so that no interruption harms the data. It keeps no statistics, and writes the reasons of a
 /// failure into files.

@@ -15,6 +15,7 @@ use flynn_appliance::{
     cluster::{Peer, Role, Writes},
 };
 use flynn_discovery::{Backend, Registry, ServiceName, backend::MemoryBackend, http::Secret};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
@@ -300,6 +301,38 @@ async fn a_copy_whose_upstream_lacks_the_log_that_it_needs_is_copied_anew() {
     .await;
     copy.shutdown().await;
     first.shutdown().await;
+}
+
+/// The WAL sender then waits for room in its socket, also to say that it ends.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_gives_up_a_sync_that_has_stopped_reading() {
+    let dir = directory();
+    let primary = alone(dir.path(), 57).await;
+    let sync = Postgres::new(dir.path().join("2"), address(57, 2), Secret::new(SECRET)).unwrap();
+    sync.copy(&peer(&primary), true).await.unwrap();
+    sync.follow(&peer(&primary), true).await.unwrap();
+    primary.lead(&Writes::With(peer(&sync).id)).await.unwrap();
+    let all = connect(&primary).await;
+    all.batch_execute("CREATE TABLE it ()").await.unwrap();
+    let receiver = "SELECT pid FROM pg_stat_wal_receiver";
+    let receiver = connect(&sync).await.query_one(receiver, &[]).await.unwrap();
+    let receiver = Pid::from_raw(receiver.get(0)).unwrap();
+    kill_process(receiver, Signal::STOP).unwrap();
+    let flood = "SET synchronous_commit = local; SELECT pg_logical_emit_message(true, '', repeat('x', 40000000))";
+    all.batch_execute(flood).await.unwrap();
+    let sent = "SELECT coalesce(max(sent_lsn)::text, '') FROM pg_stat_replication";
+    let mut before = None;
+    loop {
+        let now: String = all.query_one(sent, &[]).await.unwrap().get(0);
+        if before.replace(now.clone()) == Some(now) {
+            break;
+        }
+        sleep(Duration::from_millis(300)).await;
+    }
+
+    let refused = timeout(DEADLINE / 2, primary.lead(&Writes::Refused)).await;
+    kill_process(receiver, Signal::CONT).unwrap();
+    refused.expect("the primary does not wait for it").unwrap();
 }
 
 /// Against a server that is not promoted yet, `pg_rewind` sees one history and changes nothing.

@@ -69,11 +69,25 @@ async fn an_upgrade_loses_no_write_also_when_it_fails_or_its_primary_dies() {
         CREATE FUNCTION trap() RETURNS int LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RETURN public.rise(); END'; \
         CREATE TABLE trapped (it int GENERATED ALWAYS AS (trap()) STORED); RESET ROLE";
     all.batch_execute(trap).await.unwrap();
-    let said = hosts.command(&["upgrade"]).await.unwrap().unwrap_err();
-    assert!(said.contains("uses function public.trap()"), "{said}");
+    // Such a function can change the session's `search_path`.
+    let definer = "ALTER FUNCTION trap SECURITY DEFINER";
+    let inlined = "SET ROLE shop; DROP TABLE trapped; ALTER FUNCTION trap SECURITY INVOKER; \
+        CREATE FUNCTION wrap() RETURNS int LANGUAGE sql STABLE AS 'SELECT public.trap()'; \
+        CREATE TABLE trapped (it int GENERATED ALWAYS AS (wrap()) STORED)";
+    let harmless = "SET ROLE shop; DROP TABLE trapped; \
+        CREATE TABLE harmless (it int DEFAULT trap()); CREATE INDEX ON harmless ((it + trap())); \
+        CREATE VIEW shown AS SELECT trap(); CREATE MATERIALIZED VIEW kept AS SELECT trap(); \
+        CREATE POLICY few ON harmless USING (it = trap()); \
+        CREATE TRIGGER same BEFORE UPDATE ON harmless FOR EACH ROW WHEN (trap() = 1) \
+        EXECUTE FUNCTION suppress_redundant_updates_trigger()";
+    for (function, next) in [("trap", definer), ("trap", inlined), ("wrap", harmless)] {
+        let said = hosts.command(&["upgrade"]).await.unwrap().unwrap_err();
+        let used = format!("uses function public.{function}()");
+        assert!(said.contains(&used), "{said}");
+        let all = log_in(&hosts, primary(&hosts, &checker).await).await;
+        all.batch_execute(next).await.unwrap();
+    }
     let all = log_in(&hosts, primary(&hosts, &checker).await).await;
-    let harmless = "ALTER FUNCTION trap SECURITY DEFINER";
-    all.batch_execute(harmless).await.unwrap();
 
     // `pg_upgrade` refuses columns of this type.
     let hindrance = "CREATE TABLE hindrance (it regproc)";

@@ -91,7 +91,10 @@ pub(super) async fn run(
         }
         Some(EnvCommand::Unset { names }) => {
             deploy_change(context, |release| {
-                env_of(release, process_type)?.retain(|name, _| !names.contains(name));
+                let env = env_of(release, process_type)?;
+                for name in names.iter().filter(|name| env.remove(*name).is_none()) {
+                    note(&format!("{name} is not set."));
+                }
                 Ok(())
             })
             .await

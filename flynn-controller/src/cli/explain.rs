@@ -191,7 +191,12 @@ pub(super) fn deployment_problem(
     deployment: &Deployment,
 ) -> Option<Problem> {
     let new = name_in(releases, &deployment.new_release);
-    let present = match &app.release {
+    let is_empty = |id: &String| {
+        releases
+            .iter()
+            .any(|it| it.id == *id && it.processes.is_empty())
+    };
+    let present = match app.release.as_ref().filter(|id| !is_empty(id)) {
         Some(id) => format!("{} still serves.", name_in(releases, id)),
         None => "Nothing of the app is running.".to_owned(),
     };
@@ -261,7 +266,7 @@ pub(super) async fn missing_primaries(client: &Client, apps: &[App]) -> Result<V
         let names: Vec<String> = lacking.map(|it| it.name).collect();
         if !names.is_empty() {
             let cause = format!(
-                "There is no primary for {}, so apps cannot connect. An admin sees why with:",
+                "No primary takes the writes of {}. An admin sees why with:",
                 names.join(", ")
             );
             problems.push(Problem::new(cause).try_command(format!("flynn -a {kind} log")));
@@ -342,7 +347,7 @@ impl Facts<'_> {
         };
         if let Some(volume) = self.volumes.iter().find(is_lost) {
             let cause = format!(
-                "{too_few} If {} does not come back, go on with an empty volume on another host:",
+                "{too_few} If {} does not come back, put your last backup aside, and go on with an EMPTY volume on another host:",
                 volume.host_id
             );
             let command = format!("flynn -a {app} volume move {name} {}", volume.path);

@@ -73,8 +73,10 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
                 format!("{} is the primary of {} now.", primary.addr, resource.name)
             });
         }
-        ResourceCommand::Upgrade { resource } => {
+        ResourceCommand::Upgrade { resource, yes } => {
             let (resource, _) = choose(&client, &app, &resource).await?;
+            let question = "The databases of all apps are away during the upgrade, and a hostile app can get at all of them then. Upgrade?";
+            confirm(question, yes)?;
             let client = patient_client(context)?;
             let upgraded = client.upgrade_resource(&resource.provider, &resource.id);
             return context.format.print(&upgraded.await?, |upgraded| {

@@ -42,6 +42,7 @@ pub(super) async fn run(context: &Context, command: Option<RouteCommand>) -> Res
                 Ok(route) => route,
                 Err(error) => return Err(with_owner(&client, &app, error).await),
             };
+            warn_of_unknown_service(&client, &app, &route).await;
             context.format.print(&route, name_of)?;
             match waits {
                 true => certificate::obtained(&client, &app.name, route).await,
@@ -66,6 +67,7 @@ pub(super) async fn run(context: &Context, command: Option<RouteCommand>) -> Res
             serve_https(&mut changed, https)?;
             change(&mut changed, *policy, &unset)?;
             let route = client.update_route(&app.name, &route.id, &changed).await?;
+            warn_of_unknown_service(&client, &app, &route).await;
             context.format.print(&route, name_of)
         }
         RouteCommand::Remove { route: named } => {
@@ -85,6 +87,20 @@ async fn find(client: &Client, app: &str, named: &str) -> Result<Route> {
     let mut routes = client.routes(app).await?.into_iter();
     let found = routes.find(|route| name_of(route) == named || route.id.to_string() == named);
     found.with_context(|| format!("{app} has no route {named}; `flynn route` lists its routes"))
+}
+
+/// The route is allowed, because the next push may bring its service. But the name is more likely mistyped.
+async fn warn_of_unknown_service(client: &Client, app: &App, route: &Route) {
+    let Ok(Some(release)) = client.current_release(&app.name).await else {
+        return;
+    };
+    let known: Vec<_> = services(app, &release).into_keys().collect();
+    if !known.is_empty() && !known.contains(&route.service.to_string()) {
+        let (name, service, known) = (&app.name, &route.service, known.join(", "));
+        note(&format!(
+            "{name} has no service {service} now; it has {known}."
+        ));
+    }
 }
 
 /// The service that a new route leads to if none is named. A domain may be there before the app is.

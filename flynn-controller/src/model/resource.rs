@@ -62,7 +62,7 @@ pub struct Resource {
     /// When its newest backup was made that was restored on trial; only in answers about one resource.
     #[serde(deserialize_with = "time::optional", skip_serializing_if = "is_empty")]
     pub backup_at: Option<Time>,
-    /// Is one of its servers the primary? Only in answers about one resource, and only if its provider says.
+    /// Is one of its servers the primary, and takes writes? Only in answers about one resource, and only if its provider says.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub has_primary: Option<bool>,
 }

@@ -5,7 +5,14 @@
 
 mod watch;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use etcd_client::{
@@ -13,8 +20,15 @@ use etcd_client::{
     GetResponse, Identity, KeyValue, PutOptions, TlsOptions, Txn, TxnOp, TxnOpResponse,
     TxnResponse,
 };
-use futures::{FutureExt, future::BoxFuture, stream::BoxStream};
-use tokio::time::{Instant, timeout_at};
+use futures::{
+    FutureExt, StreamExt,
+    future::BoxFuture,
+    stream::{BoxStream, FuturesUnordered},
+};
+use tokio::{
+    sync::OnceCell,
+    time::{Instant, sleep_until},
+};
 
 use self::watch::Watch;
 use super::{
@@ -26,6 +40,8 @@ use crate::{Backoff, Error, Result};
 /// The store in an etcd cluster, version 3.4 or later.
 ///
 /// Prefer a release since spring 2024. In older ones a leader whose disk hangs gets leases wrong (etcd's issue 15247).
+///
+/// Requests go to the member that answered last. While it is silent, reads and renewals also go to the next one.
 ///
 /// Put it into a [`PrefixedBackend`](super::PrefixedBackend) where others use the cluster too.
 ///
@@ -63,18 +79,17 @@ impl EtcdBackend {
         } else {
             "http"
         };
-        let urls: Vec<String> = servers
-            .iter()
-            .map(|server| format!("{scheme}://{server}"))
-            .collect();
-        let connecting =
-            tokio::time::timeout(REQUEST_TIMEOUT, Client::connect(&urls, Some(connect)));
-        let client = match connecting.await {
-            Ok(Ok(client)) => client,
-            Ok(Err(error)) => return Err(Fault::of(error).certain()),
-            Err(_) => return Err(unavailable(format!("no answer from {}", urls.join(", ")))),
+        let member = |server| (format!("{scheme}://{server}"), OnceCell::new());
+        let etcd = Etcd {
+            members: servers.iter().map(member).collect(),
+            options: Arc::new(connect),
+            answering: Arc::default(),
         };
-        let etcd = Etcd { client };
+        if etcd.members.is_empty() {
+            return Err(Fault::Invalid("no server is named".to_owned()).certain());
+        }
+        let logged_in = etcd.request(Kind::Repeatable, |_| async { Ok(()) }.boxed());
+        logged_in.await.map_err(Fault::certain)?;
         let ops = etcd.most_ops().await?;
         Ok(Self {
             etcd,
@@ -117,7 +132,7 @@ impl Backend for EtcdBackend {
         let txn = transaction(&compares, &ops);
         let answer = self
             .etcd
-            .request(false, |mut client| {
+            .request(Kind::Commit, |mut client| {
                 let txn = txn.clone();
                 async move { client.txn(txn).await }.boxed()
             })
@@ -146,7 +161,7 @@ impl Backend for EtcdBackend {
         let seconds = i64::try_from(ttl).unwrap_or(i64::MAX).min(LONGEST_LEASE);
         let granted = self
             .etcd
-            .request(true, |mut client| {
+            .request(Kind::Repeatable, |mut client| {
                 async move { client.lease_grant(seconds, None).await }.boxed()
             })
             .await
@@ -161,7 +176,7 @@ impl Backend for EtcdBackend {
         let id = lease.0.cast_signed();
         let renewed = self
             .etcd
-            .request(true, |mut client| {
+            .request(Kind::Renewal, |mut client| {
                 async move { client.lease_keep_alive(id).await }.boxed()
             })
             .await;
@@ -176,7 +191,7 @@ impl Backend for EtcdBackend {
         let id = lease.0.cast_signed();
         let revoked = self
             .etcd
-            .request(true, |mut client| {
+            .request(Kind::Repeatable, |mut client| {
                 async move { client.lease_revoke(id).await }.boxed()
             })
             .await;
@@ -195,51 +210,99 @@ impl Backend for EtcdBackend {
     }
 }
 
-/// The etcd client, with retries and this crate's errors.
+/// The etcd client, with fail-over, retries and this crate's errors.
+///
+/// Each member has a client of its own: one client for all would go on sending requests to a member that is silent.
 #[derive(Clone)]
 struct Etcd {
-    client: Client,
+    /// The URL of each member, and its client once that has logged in.
+    members: Arc<[(String, OnceCell<Client>)]>,
+    options: Arc<ConnectOptions>,
+    /// The member that is asked first.
+    answering: Arc<AtomicUsize>,
+}
+
+/// How a request may be sent again.
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    /// Only if it was certainly not carried out.
+    Commit,
+    /// Also to the next member while one is slow.
+    Repeatable,
+    /// Also to the same members again: they may have passed it on to a leader that is silent.
+    Renewal,
 }
 
 impl Etcd {
-    /// Sends a request. Retries until the timeout if it was certainly not carried out, or if `may_repeat`.
+    /// Sends a request to the members in turn until one answers, or until the timeout.
     async fn request<T>(
         &self,
-        may_repeat: bool,
-        send: impl Fn(Client) -> BoxFuture<'static, Result<T, etcd_client::Error>>,
+        kind: Kind,
+        send: impl Fn(Client) -> BoxFuture<'static, Result<T, etcd_client::Error>> + Sync,
     ) -> Result<T, Fault> {
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
+        let count = self.members.len();
+        let most_at_once = match kind {
+            Kind::Commit => 1,
+            Kind::Renewal if count > 1 => usize::MAX,
+            _ => count,
+        };
+        let mut due = Instant::now();
+        let deadline = due + REQUEST_TIMEOUT;
+        let mut backoff = Backoff::new(Duration::from_millis(20), PATIENCE);
+        let mut next = self.answering.load(Relaxed);
+        let (mut attempts, mut failed) = (FuturesUnordered::new(), None);
         loop {
-            let fault = match timeout_at(deadline, send(self.client.clone())).await {
-                Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(error)) if is_token_outdated(&error) => {
-                    match timeout_at(deadline, self.client.refresh_token()).await {
-                        Ok(Err(error)) => match Fault::of(error) {
-                            // That is about the login: the request itself was refused.
-                            Fault::InDoubt(why) => Fault::NotDone(why),
-                            fault => fault,
-                        },
-                        _ => Fault::NotDone(error.to_string()),
+            tokio::select! {
+                biased;
+                Some((member, answer)) = attempts.next() => match answer {
+                    Ok(answer) => {
+                        self.answering.store(member, Relaxed);
+                        return Ok(answer);
                     }
+                    Err(fault @ (Fault::NotDone(_) | Fault::InDoubt(_))) => {
+                        let after = (member + 1) % count;
+                        let _ = self.answering.compare_exchange(member, after, Relaxed, Relaxed);
+                        if kind == Kind::Commit && matches!(fault, Fault::InDoubt(_)) {
+                            return Err(fault);
+                        }
+                        failed = Some(fault);
+                        due = Instant::now() + backoff.next().unwrap_or(PATIENCE);
+                    }
+                    Err(fault) => return Err(fault),
+                },
+                () = sleep_until(deadline) => {
+                    let silent = || Fault::InDoubt("no answer in time".to_owned());
+                    return Err(failed.filter(|_| attempts.is_empty()).unwrap_or_else(silent));
                 }
-                Ok(Err(error)) => Fault::of(error),
-                Err(_) => return Err(Fault::InDoubt("no answer in time".to_owned())),
-            };
-            let is_repeated = match fault {
-                Fault::NotDone(_) => true,
-                Fault::InDoubt(_) => may_repeat,
-                _ => false,
-            };
-            if !is_repeated || timeout_at(deadline, backoff.wait()).await.is_err() {
-                return Err(fault);
+                () = until(due), if attempts.len() < most_at_once => {
+                    attempts.push(self.attempt(next, &send).map(move |answer| (next, answer)));
+                    (next, due) = ((next + 1) % count, Instant::now() + PATIENCE);
+                }
             }
+        }
+    }
+
+    async fn attempt<T>(
+        &self,
+        member: usize,
+        send: &(impl Fn(Client) -> BoxFuture<'static, Result<T, etcd_client::Error>> + Sync),
+    ) -> Result<T, Fault> {
+        let (url, client) = &self.members[member];
+        let connect = || Client::connect([url], Some((*self.options).clone()));
+        let client = client.get_or_try_init(connect).await;
+        let client = client.map_err(Fault::of_login)?;
+        match send(client.clone()).await {
+            Err(error) if is_token_outdated(&error) => {
+                client.refresh_token().await.map_err(Fault::of_login)?;
+                Err(Fault::NotDone(error.to_string()))
+            }
+            answer => answer.map_err(Fault::of),
         }
     }
 
     async fn get(&self, key: impl Into<Vec<u8>>, options: GetOptions) -> Result<GetResponse> {
         let key = key.into();
-        self.request(true, |mut client| {
+        self.request(Kind::Repeatable, |mut client| {
             let (key, options) = (key.clone(), options.clone());
             async move { client.get(key, Some(options)).await }.boxed()
         })
@@ -263,7 +326,7 @@ impl Etcd {
             if let Some(Revision(at)) = at {
                 asked = asked.with_revision(at.cast_signed());
             }
-            let found = self.request(true, |mut client| {
+            let found = self.request(Kind::Repeatable, |mut client| {
                 let (first, asked) = (first.clone(), asked.clone());
                 async move { client.get(first, Some(asked)).await }.boxed()
             });
@@ -299,7 +362,7 @@ impl Etcd {
         let many = Limits::of_memory(Duration::ZERO).ops;
         let compare = || EtcdCompare::mod_revision("0", CompareOp::Greater, -1);
         let txn = Txn::new().when((0..many).map(|_| compare()).collect::<Vec<_>>());
-        let asked = self.request(true, |mut client| {
+        let asked = self.request(Kind::Repeatable, |mut client| {
             let txn = txn.clone();
             async move { client.txn(txn).await }.boxed()
         });
@@ -325,7 +388,7 @@ impl Etcd {
             last = lease;
             let id = lease.0.cast_signed();
             let left = self
-                .request(true, |mut client| {
+                .request(Kind::Repeatable, |mut client| {
                     async move { client.lease_time_to_live(id, None).await }.boxed()
                 })
                 .await
@@ -341,6 +404,13 @@ impl Etcd {
 impl std::fmt::Debug for Etcd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Etcd") // the client knows a password
+    }
+}
+
+/// Unlike a timer, it is ready at once if the time has come.
+async fn until(due: Instant) {
+    if due > Instant::now() {
+        sleep_until(due).await;
     }
 }
 
@@ -497,6 +567,14 @@ impl Fault {
         }
     }
 
+    /// Whatever became of the login, the request was not carried out.
+    fn of_login(error: etcd_client::Error) -> Self {
+        match Self::of(error) {
+            Self::InDoubt(why) => Self::NotDone(why),
+            fault => fault,
+        }
+    }
+
     /// The error of a request that changes nothing, or that may be repeated without harm.
     fn certain(self) -> Error {
         match self {
@@ -551,6 +629,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Long enough for etcd to elect a leader.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a member may be silent before the next one is asked too. Leases last a few seconds.
+const PATIENCE: Duration = Duration::from_millis(400);
 
 /// A connection whose server is silent for so long is given up.
 const KEEP_ALIVE: Duration = Duration::from_secs(3);

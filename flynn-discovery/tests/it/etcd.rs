@@ -161,6 +161,25 @@ async fn a_client_with_a_jwt_goes_on_after_a_user_is_added() {
     watch.next().await.unwrap().unwrap();
 }
 
+#[tokio::test]
+async fn a_silent_member_delays_no_renewal_beyond_its_lease() {
+    let Ok(cluster) = Cluster::start(1) else {
+        return; // the suite has said so
+    };
+    cluster.fresh().await.unwrap();
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let silent = silent.local_addr().unwrap().to_string();
+    let addrs = [silent, cluster.addrs[0].clone()];
+    let backend = EtcdBackend::connect(&addrs, StoreOptions::default()).await;
+    let (backend, key) = (backend.unwrap(), Key::parse("key").unwrap());
+    let lease = backend.grant(Duration::from_secs(60)).await.unwrap().id;
+    for _ in 0..20 {
+        let renewed = tokio::time::timeout(Duration::from_secs(3), backend.keep_alive(lease));
+        renewed.await.unwrap().unwrap();
+        backend.put(&key, "1".into(), Condition::Any).await.unwrap();
+    }
+}
+
 /// Whoever counts by compare and set counts right while a member dies, and a watch hears of every number.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_counter_is_exact_while_a_member_is_killed() {

@@ -1,13 +1,12 @@
 //! `flynn-host recover`: a cell of one voter, when the others are lost.
 
 use std::{
-    fs::{self, File},
+    fs::File,
     io::{IsTerminal as _, stdin},
     path::Path,
-    time::{Duration, SystemTime},
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use flynn_discovery::{
     backend::raft::{RocksLog, Survivor},
     cli::output::note,
@@ -33,7 +32,6 @@ pub fn recover(data_dir: &Path, is_agreed: bool) -> Result<()> {
         "this host has no copy of the store: recover on one that has {}",
         dir.display()
     );
-    let written = last_write(&dir)?;
     let survivor = Survivor::open(RocksLog::new(&dir))?;
     let (own, voters) = (settings::at(settings.addr, RAFT_PORT), survivor.voters());
     let only_voter =
@@ -59,9 +57,8 @@ pub fn recover(data_dir: &Path, is_agreed: bool) -> Result<()> {
         [living, vec!["this host"]].concat().join(" and ")
     );
     note(&format!(
-        "This host has the cell's data up to change {}, written {} ago. What other hosts acknowledged later is lost.",
-        survivor.last_index(),
-        humantime(written)
+        "This host has the cell's data up to change {}. What other hosts acknowledged later is lost.",
+        survivor.last_index()
     ));
     note(&format!(
         "Hosts {} had votes, too. Start this host first. The others then set their old data aside and join.",
@@ -78,25 +75,4 @@ pub fn recover(data_dir: &Path, is_agreed: bool) -> Result<()> {
     only_voter()?;
     note("This host is the cell's only voter now. Start its daemon; others join it.");
     Ok(())
-}
-
-/// How long ago the store was written.
-fn last_write(dir: &Path) -> Result<Duration> {
-    let mut last = SystemTime::UNIX_EPOCH;
-    for dir in [dir.to_owned(), dir.join("db")] {
-        let entries =
-            fs::read_dir(&dir).with_context(|| format!("{} cannot be read", dir.display()))?;
-        for entry in entries {
-            last = last.max(entry?.metadata()?.modified()?);
-        }
-    }
-    Ok(last.elapsed().unwrap_or_default())
-}
-
-fn humantime(time: Duration) -> String {
-    match time.as_secs() {
-        seconds @ ..120 => format!("{seconds} seconds"),
-        seconds @ ..7200 => format!("{} minutes", seconds / 60),
-        seconds => format!("{} hours", seconds / 3600),
-    }
 }

@@ -108,7 +108,8 @@ fn django_and_rails_migrate_theirs_and_outlive_a_fail_over(cluster: &Cluster) ->
     for (app, before) in apps.into_iter().zip(before) {
         ensure!(visit(app)?.0 > before, "{app} has lost visits");
     }
-    let refused = cluster.flynn_output(&["-a", "rails-web", "resource", "upgrade", "postgres"])?;
+    let refused =
+        cluster.flynn_output(&["-a", "rails-web", "resource", "upgrade", "postgres", "-y"])?;
     let said = String::from_utf8_lossy(&refused.stderr);
     says(&said, &["install a newer one on all hosts"])?;
     apps.into_iter()

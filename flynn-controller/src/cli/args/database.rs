@@ -113,9 +113,13 @@ pub(crate) enum ResourceCommand {
     /// Convert PostgreSQL to the newest major version that is installed on all servers.
     ///
     /// This concerns the databases of all apps. They cannot be reached until their data are converted and copied.
+    /// A hostile app can get at all of them during the conversion.
     Upgrade {
         /// Its name, or its kind if the app has one of that kind.
         resource: String,
+        /// Do not ask.
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Bring a removed database back with what it held.
     Restore {

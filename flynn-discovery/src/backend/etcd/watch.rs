@@ -8,7 +8,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 
-use super::{Etcd, Fault, entry, range, revision};
+use super::{Etcd, Fault, Kind, entry, range, revision};
 use crate::{
     Backoff, Error, Result,
     backend::{Change, Key, ListOptions, Page, Prefix, Revision, WatchEvent},
@@ -170,7 +170,7 @@ impl Watch {
             .with_start_revision(after.next().0.cast_signed());
         let stream = self
             .etcd
-            .request(true, |client| {
+            .request(Kind::Repeatable, |client| {
                 let (first, options) = (first.clone(), options.clone());
                 let client = client.watch_client();
                 let mut client = client.max_decoding_message_size(MOST_BYTES);

@@ -180,7 +180,9 @@ pub(super) async fn status(
     let verified = cluster.archive.verified_at(&name).await;
     let backup_at = verified.map_err(refused)?.map(Time::from_millis);
     let registry = Registry::new(Arc::clone(&provider.store));
-    let has_primary = Some(registry.leader(&cluster.service).await?.is_some());
+    let has_leader = registry.leader(&cluster.service).await?.is_some();
+    let status = Status::read(&*provider.store, &cluster.service).await;
+    let has_primary = Some(has_leader && !status.map_err(refused)?.lacks_sync());
     Ok(Json(DatabaseStatus {
         backup_at,
         has_primary,

@@ -594,6 +594,8 @@ const FOLLOWER: Duration = Duration::from_millis(500);
 ///
 /// Apps may use each SQL mode but `ORACLE` (512). Its packages would give them stored functions, which a copy runs with all rights
 /// when it carries out `CREATE VIEW`. The default mode lacks `NO_ENGINE_SUBSTITUTION`, so that `ENGINE=MyISAM` gives InnoDB.
+///
+/// Keep-alive probes free the locks of a client whose machine has died.
 const DEFAULTS: &str = "\
 maximum-sql-mode=34359737855
 sql-mode=STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_AUTO_CREATE_USER
@@ -601,6 +603,9 @@ character-set-server=utf8mb4
 binlog-expire-logs-seconds=259200
 log-warnings=1
 lock-wait-timeout=600
+tcp-keepalive-time=15
+tcp-keepalive-interval=5
+tcp-keepalive-probes=3
 default-time-zone=+00:00";
 
 /// Settings that replication depends on. Apps cannot log in to copies, where their transactions would block replication. The limit

@@ -137,8 +137,7 @@ impl Registry {
 
     /// Removes a service with its instances and metadata.
     ///
-    /// A [`Registration`] of it that is still alive comes back, with the service, only when its lease was lost:
-    /// stop the instances first.
+    /// A [`Registration`] of it that is still alive comes back, with the service: stop the instances first.
     ///
     /// # Errors
     ///

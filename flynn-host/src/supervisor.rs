@@ -102,6 +102,9 @@ impl Supervisor {
                 });
             }
             Event::Registered(id) => self.update(&id, None, now, out, |job, _| job.registered()),
+            Event::NotRegistered(id, why) => {
+                self.update(&id, None, now, out, |job, _| job.not_registered(&why));
+            }
             Event::Deregistered(id, run) => {
                 self.update(&id, Some(run), now, out, |job, cx| job.deregistered(cx));
             }

@@ -190,7 +190,7 @@ impl fmt::Display for Exceeded {
                 if used_bytes <= limit_bytes {
                     return write!(
                         f,
-                        "was killed: the disk was full, and it wrote most: {used}"
+                        "was killed: the disk was full, and it had written {used}"
                     );
                 }
                 write!(

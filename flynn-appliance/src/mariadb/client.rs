@@ -134,6 +134,8 @@ impl Connection {
             .user(Some(user))
             .pass(Some(password.expose()))
             .max_allowed_packet(Some(MAX_PACKET))
+            // Nothing else ends the wait for an answer when the server's machine dies.
+            .tcp_keepalive(Some(Duration::from_secs(15)))
             .prefer_socket(false);
         let failed = |source| Error::Server {
             addr: addr.to_owned(),

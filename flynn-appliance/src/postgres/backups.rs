@@ -111,11 +111,13 @@ impl Postgres {
             if let Some(primary) = turn {
                 let begun = Instant::now();
                 let done = self.back_up_if_due(archive, &primary).await;
-                if let Err(error) = &done {
-                    tracing::warn!(error = %one_line(error), "the backup failed; trying again later");
-                }
                 // Pause longer after a slow backup, so that backups take only a small part of the time.
                 pause = BETWEEN_LOOKS.max(begun.elapsed() * 20);
+                if let Err(error) = &done {
+                    tracing::warn!(error = %one_line(error), "the backup failed; trying again later");
+                    // It may only have waited for a dead server.
+                    pause = pause.min(Duration::from_hours(1));
+                }
             }
             // An upgrade ends the pause.
             let (until, version) = (Instant::now() + pause, self.version());

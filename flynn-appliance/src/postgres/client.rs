@@ -10,6 +10,7 @@ use std::{
 use async_trait::async_trait;
 use flynn_discovery::http::Secret;
 use postgres_protocol::{escape, password::scram_sha_256};
+use rustix::net::sockopt;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
@@ -100,8 +101,12 @@ impl Connection {
         let mut config = Config::new();
         config.user(USER).password(secret.expose()).dbname(database);
         let connecting = async {
-            let stream = ScramOnly::new(TcpStream::connect(addr).await?);
-            let connected = config.connect_raw(stream, NoTls).await;
+            let stream = TcpStream::connect(addr).await?;
+            // Nothing else ends the wait for an answer when the server's machine dies.
+            sockopt::set_socket_keepalive(&stream, true)?;
+            sockopt::set_tcp_keepidle(&stream, Duration::from_secs(15))?;
+            sockopt::set_tcp_keepintvl(&stream, Duration::from_secs(5))?;
+            let connected = config.connect_raw(ScramOnly::new(stream), NoTls).await;
             connected.map_err(io::Error::other)
         };
         let connected = timeout(CONNECT, connecting).await;

@@ -184,7 +184,10 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("temp_file_limit", "10GB"),
     ("wal_sender_timeout", "10s"),
     ("wal_receiver_timeout", "10s"),
-    ("tcp_keepalives_idle", "30"),
+    // They free the locks of a client whose machine has died.
+    ("tcp_keepalives_idle", "15"),
+    ("tcp_keepalives_interval", "5"),
+    ("tcp_keepalives_count", "3"),
     ("timezone", "UTC"),
 ];
 

@@ -121,9 +121,14 @@ impl Postgres {
             database
                 .run("SET search_path = ''; SET role = none")
                 .await?;
-            if let Some([user, function]) = database.rows(RUN_IN_UPGRADES).await?.pop() {
+            let uses = database.rows(RUN_IN_UPGRADES).await?;
+            let uses = uses
+                .iter()
+                .map(|[user, function]| format!("{user} uses {function}"));
+            let uses = uses.collect::<Vec<_>>().join("; ");
+            if !uses.is_empty() {
                 let why = format!(
-                    "in the database {name}, {user} uses {function}, which the upgrade would run with all rights: drop that use, and add it again after the upgrade"
+                    "in the database {name}, the upgrade would run functions with all rights: {uses}. Drop these uses, and add them again after the upgrade"
                 );
                 return Err(Error::backup(why));
             }
@@ -149,10 +154,11 @@ impl Postgres {
 pub(super) const UPGRADE: &str = "upgrade";
 const LAST_BACKUP: Duration = Duration::from_secs(60);
 
-/// The uses of apps' functions that a definition may evaluate. No kind of function is harmless: one in SQL is inlined, and
-/// one with its owner's rights can change the session's `search_path`.
+/// The uses of apps' functions that a definition may evaluate. `SECURITY DEFINER` is no protection: such a function can change
+/// the session's `search_path`.
 ///
-/// Functions, views, policies, triggers and plain defaults are only stored. Indexes are built with their owner's rights.
+/// Functions, views, policies, triggers and plain defaults are only stored. Indexes are built with their owner's rights. A
+/// table's constraint is only planned, which runs immutable functions: also those in default arguments, and in inlined SQL.
 const RUN_IN_UPGRADES: &str = "
     SELECT pg_describe_object(classid, objid, objsubid), pg_describe_object(refclassid, refobjid, 0)
     FROM pg_depend JOIN pg_proc ON refclassid = 'pg_proc'::regclass AND pg_proc.oid = refobjid
@@ -161,7 +167,10 @@ const RUN_IN_UPGRADES: &str = "
       AND classid NOT IN ('pg_proc'::regclass, 'pg_rewrite'::regclass, 'pg_policy'::regclass, 'pg_trigger'::regclass)
       AND (classid, objid) NOT IN (SELECT 'pg_class'::regclass, indexrelid FROM pg_index)
       AND (classid, objid) NOT IN (SELECT 'pg_attrdef'::regclass, pg_attrdef.oid FROM pg_attrdef
-        JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE attgenerated = '')";
+        JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE attgenerated = '')
+      AND NOT ((classid, objid) IN (SELECT 'pg_constraint'::regclass, oid FROM pg_constraint WHERE contypid = 0)
+        AND provolatile <> 'i' AND pronargdefaults = 0 AND prolang <> (SELECT oid FROM pg_language WHERE lanname = 'sql'))
+    LIMIT 20";
 
 /// `pg_upgrade` works on a copy, so that no interruption harms the data. It keeps no statistics, and writes the reasons of a
 /// failure into files.

@@ -75,7 +75,7 @@ async fn an_upgrade_loses_no_write_also_when_it_fails_or_its_primary_dies() {
         CREATE FUNCTION wrap() RETURNS int LANGUAGE sql STABLE AS 'SELECT public.trap()'; \
         CREATE TABLE trapped (it int GENERATED ALWAYS AS (wrap()) STORED)";
     let harmless = "SET ROLE shop; DROP TABLE trapped; \
-        CREATE TABLE harmless (it int DEFAULT trap()); CREATE INDEX ON harmless ((it + trap())); \
+        CREATE TABLE harmless (it int DEFAULT trap() CHECK (rise() >= 0)); CREATE INDEX ON harmless ((it + trap())); \
         CREATE VIEW shown AS SELECT trap(); CREATE MATERIALIZED VIEW kept AS SELECT trap(); \
         CREATE POLICY few ON harmless USING (it = trap()); \
         CREATE TRIGGER same BEFORE UPDATE ON harmless FOR EACH ROW WHEN (trap() = 1) \

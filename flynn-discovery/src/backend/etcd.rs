@@ -85,9 +85,9 @@ impl EtcdBackend {
             options: Arc::new(connect),
             answering: Arc::default(),
         };
-        if etcd.members.is_empty() {
-            return Err(Fault::Invalid("no server is named".to_owned()).certain());
-        }
+        // Without a user, this only checks the addresses.
+        let checked = Client::connect(servers, None).await;
+        checked.map_err(|error| Fault::of(error).certain())?;
         let logged_in = etcd.request(Kind::Repeatable, |_| async { Ok(()) }.boxed());
         logged_in.await.map_err(Fault::certain)?;
         let ops = etcd.most_ops().await?;
@@ -241,17 +241,21 @@ impl Etcd {
         send: impl Fn(Client) -> BoxFuture<'static, Result<T, etcd_client::Error>> + Sync,
     ) -> Result<T, Fault> {
         let count = self.members.len();
-        let most_at_once = match kind {
-            Kind::Commit => 1,
-            Kind::Renewal if count > 1 => usize::MAX,
-            _ => count,
+        let may_ask = |member, busy: &[usize]| match kind {
+            Kind::Commit => busy.is_empty(),
+            Kind::Renewal if count > 1 => true,
+            _ => !busy.contains(&member),
         };
         let mut due = Instant::now();
         let deadline = due + REQUEST_TIMEOUT;
         let mut backoff = Backoff::new(Duration::from_millis(20), PATIENCE);
         let mut next = self.answering.load(Relaxed);
         let (mut attempts, mut failed) = (FuturesUnordered::new(), None);
+        // The members whose answers are awaited.
+        let mut busy = Vec::new();
         loop {
+            let mut in_turn = (next..next + count).map(|member| member % count);
+            let free = in_turn.find(|member| may_ask(*member, &busy));
             tokio::select! {
                 biased;
                 Some((member, answer)) = attempts.next() => match answer {
@@ -266,6 +270,7 @@ impl Etcd {
                             return Err(fault);
                         }
                         failed = Some(fault);
+                        busy.retain(|it| *it != member);
                         due = Instant::now() + backoff.next().unwrap_or(PATIENCE);
                     }
                     Err(fault) => return Err(fault),
@@ -274,9 +279,11 @@ impl Etcd {
                     let silent = || Fault::InDoubt("no answer in time".to_owned());
                     return Err(failed.filter(|_| attempts.is_empty()).unwrap_or_else(silent));
                 }
-                () = until(due), if attempts.len() < most_at_once => {
-                    attempts.push(self.attempt(next, &send).map(move |answer| (next, answer)));
-                    (next, due) = ((next + 1) % count, Instant::now() + PATIENCE);
+                () = until(due), if free.is_some() => {
+                    let member = free.unwrap_or_default();
+                    busy.push(member);
+                    attempts.push(self.attempt(member, &send).map(move |answer| (member, answer)));
+                    (next, due) = (member + 1, Instant::now() + PATIENCE);
                 }
             }
         }

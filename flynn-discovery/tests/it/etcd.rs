@@ -180,6 +180,14 @@ async fn a_silent_member_delays_no_renewal_beyond_its_lease() {
     }
 }
 
+#[tokio::test]
+async fn each_address_is_checked_at_the_start() {
+    for addrs in [vec![], vec!["a:2379".to_owned(), " b:2379".to_owned()]] {
+        let refused = EtcdBackend::connect(&addrs, StoreOptions::default()).await;
+        assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
+    }
+}
+
 /// Whoever counts by compare and set counts right while a member dies, and a watch hears of every number.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_counter_is_exact_while_a_member_is_killed() {

@@ -101,6 +101,8 @@ pub(super) async fn run(
                             }
                             Err(error) => {
                                 tracing::warn!(job = %id, %service, %error, "could not register, trying again");
+                                // If the queue is full, the next failure tells it.
+                                let _ = events.try_send(Event::NotRegistered(id.clone(), error.to_string()));
                                 tokio::select! {
                                     request = requests.recv() => request,
                                     () = sleep(backoff.next().unwrap_or_default()) => continue,

@@ -79,6 +79,8 @@ pub(crate) enum Event {
     /// The run with this start time went over a limit that the host enforces itself.
     Exceeded(JobId, Option<u64>, Exceeded),
     Registered(JobId),
+    /// An attempt to register has failed, for this reason. More follow.
+    NotRegistered(JobId, String),
     Deregistered(JobId, u32),
     Deleted(JobId, u32),
     /// An operator wants the job to stop.

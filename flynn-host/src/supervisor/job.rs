@@ -304,9 +304,21 @@ impl JobState {
 
     /// Its ports are in discovery. It is up only now, because schedulers stop the job that it replaces when it is.
     pub(crate) fn registered(&mut self) {
-        if matches!(&self.stage, Stage::Running(running) if running.is_registered) {
+        if self.awaits_registration() {
             self.status.phase = Phase::Up;
+            self.status.error = None;
         }
+    }
+
+    pub(crate) fn not_registered(&mut self, why: &str) {
+        if self.awaits_registration() {
+            self.status.error = Some(format!("runs, but is not registered yet: {why}"));
+        }
+    }
+
+    fn awaits_registration(&self) -> bool {
+        let is_asked = matches!(&self.stage, Stage::Running(running) if running.is_registered);
+        is_asked && self.status.phase != Phase::Up
     }
 
     /// A port has passed its check.

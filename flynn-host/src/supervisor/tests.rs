@@ -159,6 +159,9 @@ fn a_job_without_checks_is_registered_as_soon_as_it_runs_and_is_up_after_that() 
     let job = job("a", web(None));
     let commands = f.run(0, &job);
     assert_eq!(f.status("a").phase, Phase::Starting);
+    let failed = f.at(4, Event::NotRegistered(id("a"), "denied".to_owned()));
+    let error = "runs, but is not registered yet: denied".to_owned();
+    assert_eq!(reported(&failed), [(Phase::Starting, Some(error))]);
     let registered = f.at(5, Event::Registered(id("a")));
     assert_eq!(reported(&registered), [(Phase::Up, None)]);
     assert_eq!(

@@ -196,7 +196,7 @@ async fn a_limit_larger_than_the_disk_does_not_protect_a_job_that_fills_it() {
     let status = cell.until(&fills, "killed", |s| s.restarts > 0).await;
     let why = status.exceeded.unwrap().to_string();
     assert!(
-        why.contains("the disk was full, and it wrote most"),
+        why.contains("the disk was full, and it had written"),
         "{why}"
     );
     cell.stop(&fills).await;

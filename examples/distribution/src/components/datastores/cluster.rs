@@ -179,14 +179,18 @@ pub(super) async fn status(
     let cluster = provider.cluster(&name)?;
     let verified = cluster.archive.verified_at(&name).await;
     let backup_at = verified.map_err(refused)?.map(Time::from_millis);
-    let registry = Registry::new(Arc::clone(&provider.store));
-    let has_leader = registry.leader(&cluster.service).await?.is_some();
-    let status = Status::read(&*provider.store, &cluster.service).await;
-    let has_primary = Some(has_leader && !status.map_err(refused)?.lacks_sync());
+    let has_primary = Some(has_primary(&provider.store, &cluster.service).await?);
     Ok(Json(DatabaseStatus {
         backup_at,
         has_primary,
     }))
+}
+
+/// Has the cluster a primary that takes writes?
+async fn has_primary(store: &Arc<dyn Backend>, service: &ServiceName) -> Result<bool, Failure> {
+    let leader = Registry::new(Arc::clone(store)).leader(service).await?;
+    let status = Status::read(&**store, service).await.map_err(refused)?;
+    Ok(leader.is_some() && !status.lacks_sync())
 }
 
 /// The members of each cluster of this kind, and whether it has a primary.
@@ -201,15 +205,15 @@ pub(super) async fn metrics(State(provider): State<Provider>) -> Result<Metrics,
             *members.entry(ServiceName::parse(service)?).or_default() += f64::from(rest != "state");
         }
     }
-    let (registry, mut metrics) = (Registry::new(provider.store), Metrics::default());
+    let mut metrics = Metrics::default();
     for (service, count) in members {
-        let has_primary = registry.leader(&service).await?.is_some();
+        let has_primary = has_primary(&provider.store, &service).await?;
         let labels = [("cluster", service.as_str())];
         let family = metrics.gauge("flynn_database_members", "Live members of a cluster.");
         family.add(&labels, count);
         let family = metrics.gauge(
             "flynn_database_has_primary",
-            "1 if a cluster has a primary.",
+            "1 if a cluster has a primary that takes writes.",
         );
         family.add(&labels, has_primary.into());
     }

@@ -286,10 +286,15 @@ impl Embedded {
                 }
                 Role::Client { voters, leader } => {
                     let is_invited = timeout(LOOK_INTERVAL * 4, self.invited.notified()).await;
-                    match is_invited {
-                        Ok(()) => self.join(&voters).await,
-                        Err(_) => self.look_for_voters(voters, leader).await,
+                    if is_invited.is_ok() {
+                        match self.join(&voters).await {
+                            Ok(()) => continue,
+                            Err(error) => {
+                                tracing::warn!(error = %format!("{error:#}"), "this host could not join the store");
+                            }
+                        }
                     }
+                    self.look_for_voters(voters, leader).await
                 }
             };
             if let Err(error) = tended {
@@ -384,13 +389,13 @@ impl Embedded {
 
     /// Starts a member beside the client that this host is, and changes over when it has caught up.
     async fn join(&self, voters: &[String]) -> Result<()> {
-        // The leader does not invite a host again that it takes for a voter.
+        // After a failure it invites itself: the leader does not invite a host that it takes for a voter.
         let members = match self.start_member(false).await {
             Ok(members) => members,
             Err(error) => {
                 sleep(LOOK_INTERVAL * 4).await;
                 self.invited.notify_one();
-                return Err(error.context("this host could not join the store"));
+                return Err(error);
             }
         };
         let joined = timeout(JOIN_TIMEOUT, self.add(&members.raft, voters)).await;
@@ -403,7 +408,7 @@ impl Embedded {
                     sleep(LOOK_INTERVAL).await;
                     self.invited.notify_one();
                 }
-                Err(error.context("this host could not join the store"))
+                Err(error)
             }
             _ => {
                 self.take_part(members);

@@ -89,8 +89,7 @@ impl Status {
     ///
     /// When the store does not answer.
     pub async fn read(backend: &dyn Backend, service: &ServiceName) -> Result<Self> {
-        let (view, _) = View::watch(backend, service).await?;
-        Ok(Self::of(&view, None))
+        Ok(Self::of(&View::read(backend, service).await?, None))
     }
 
     /// Deletes the state of the cluster `service`. Its servers and their data must be gone.

@@ -134,8 +134,6 @@ pub async fn serve(
         tokio::select! {
             received = udp.recv_from(&mut datagram) => {
                 let Some((len, client)) = accepted(received).await else { continue };
-                // Before the question can make us follow a service.
-                let Some(share) = server.take_share(&mut waiting, client.ip()) else { continue };
                 let question = datagram[..len].to_vec();
                 let answer = Arc::clone(&server).answer(question, Transport::Udp, client.ip());
                 // A panic on one question must not end the server.
@@ -144,7 +142,9 @@ pub async fn serve(
                 if let Some(answer) = (&mut answer).now_or_never() {
                     let answer = answer.ok().flatten();
                     let _ = answer.map(|answer| udp.try_send_to(&answer, client));
-                } else if questions.len() < MAX_WAITING {
+                } else if questions.len() < MAX_WAITING
+                    && let Some(share) = server.take_share(&mut waiting, client.ip())
+                {
                     let udp = Arc::clone(&udp);
                     questions.spawn(async move {
                         let _share = share;

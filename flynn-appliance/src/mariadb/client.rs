@@ -134,7 +134,7 @@ impl Connection {
             .user(Some(user))
             .pass(Some(password.expose()))
             .max_allowed_packet(Some(MAX_PACKET))
-            // Nothing else ends the wait for an answer when the server's machine dies.
+            // Ends the wait for an answer 12 minutes after the server's machine has died: the interval cannot be set.
             .tcp_keepalive(Some(Duration::from_secs(15)))
             .prefer_socket(false);
         let failed = |source| Error::Server {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use flynn_discovery::{
     Backend, InstanceId, Result, ServiceName,
-    backend::{Change, Compare, Condition, Entry, Key, Prefix, Revision, WatchEvent},
+    backend::{Change, Compare, Condition, Entry, Key, Prefix, Revision, WatchEvent, list_all},
 };
 use serde::de::DeserializeOwned;
 
@@ -58,6 +58,13 @@ impl View {
         let mut events = backend.watch(&view.prefix);
         view.apply(next(&mut events).await?);
         Ok((view, events))
+    }
+
+    pub(super) async fn read(backend: &dyn Backend, service: &ServiceName) -> crate::Result<Self> {
+        let mut view = Self::new(service.as_str())?;
+        let entries = list_all(backend, &view.prefix).await?;
+        entries.iter().for_each(|entry| view.put(entry));
+        Ok(view)
     }
 
     pub(super) fn peer_key(&self, id: &InstanceId) -> Key {

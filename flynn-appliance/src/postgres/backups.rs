@@ -115,8 +115,6 @@ impl Postgres {
                 pause = BETWEEN_LOOKS.max(begun.elapsed() * 20);
                 if let Err(error) = &done {
                     tracing::warn!(error = %one_line(error), "the backup failed; trying again later");
-                    // It may only have waited for a dead server.
-                    pause = pause.min(Duration::from_hours(1));
                 }
             }
             // An upgrade ends the pause.

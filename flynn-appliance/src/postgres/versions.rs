@@ -157,8 +157,9 @@ const LAST_BACKUP: Duration = Duration::from_secs(60);
 /// The uses of apps' functions that a definition may evaluate. `SECURITY DEFINER` is no protection: such a function can change
 /// the session's `search_path`.
 ///
-/// Functions, views, policies, triggers and plain defaults are only stored. Indexes are built with their owner's rights. A
-/// table's constraint is only planned, which runs immutable functions: also those in default arguments, and in inlined SQL.
+/// Functions, views, policies, triggers and plain defaults are only stored. Indexes are built with their owner's rights.
+/// PostgreSQL plans a table's constraint but does not run it. Planning runs immutable functions, also through default
+/// arguments and inlined SQL.
 const RUN_IN_UPGRADES: &str = "
     SELECT pg_describe_object(classid, objid, objsubid), pg_describe_object(refclassid, refobjid, 0)
     FROM pg_depend JOIN pg_proc ON refclassid = 'pg_proc'::regclass AND pg_proc.oid = refobjid

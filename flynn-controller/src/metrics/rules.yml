@@ -69,7 +69,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "The databases of {{ $labels.cluster }} have no primary. Run `flynn-host ps` on a server."
+          summary: "The databases of {{ $labels.cluster }} have no primary that takes writes. Run `flynn-host ps` on a server."
       - alert: FlynnDrainFailing
         expr: max by (drain, app) (flynn_drain_failing) == 1
         for: 10m

@@ -22,6 +22,7 @@ use futures::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
@@ -73,6 +74,12 @@ pub async fn serve_as(
     app: impl Into<Router>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
+    // Accepted sockets inherit this. Without it, an attached job would outlive a client whose machine has died.
+    let probes = TcpKeepalive::new().with_time(Duration::from_secs(15));
+    let probes = probes.with_interval(Duration::from_secs(5)).with_retries(3);
+    if let Err(error) = SockRef::from(&listener).set_tcp_keepalive(&probes) {
+        tracing::warn!(%error, "dead clients will not be noticed");
+    }
     let app = app.into();
     let (closing, is_closing) = watch::channel(false);
     let mut handshakes = Handshakes::new(MAX_STRANGERS);

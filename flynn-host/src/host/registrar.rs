@@ -76,7 +76,7 @@ pub(super) async fn run(
     let mut wanted: Vec<(ServiceName, Instance)> = Vec::new();
     let mut held: Vec<Registration> = Vec::new();
     let mut backoff = Backoff::default();
-    let mut is_awaited = false;
+    let (mut is_awaited, mut is_told) = (false, false);
     let registry = &machine.registry;
     loop {
         if is_awaited && (registry.is_none() || held.len() == wanted.len()) {
@@ -101,8 +101,9 @@ pub(super) async fn run(
                             }
                             Err(error) => {
                                 tracing::warn!(job = %id, %service, %error, "could not register, trying again");
-                                // If the queue is full, the next failure tells it.
-                                let _ = events.try_send(Event::NotRegistered(id.clone(), error.to_string()));
+                                // Once, because the text may differ each time.
+                                let failed = Event::NotRegistered(id.clone(), error.to_string());
+                                is_told = is_told || events.try_send(failed).is_ok();
                                 tokio::select! {
                                     request = requests.recv() => request,
                                     () = sleep(backoff.next().unwrap_or_default()) => continue,
@@ -114,6 +115,7 @@ pub(super) async fn run(
             }
             _ => requests.recv().await,
         };
+        is_told = false;
         is_awaited = matches!(request, Some(Request::Register(_)));
         match request {
             Some(Request::Register(instances)) => {

@@ -3,7 +3,7 @@
 //! The source becomes an artifact. A job with that artifact runs [`builder`](crate::builder), and the receiver attaches to it to
 //! show its output to the pusher. The job reaches the blob store only through signed URLs.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, pin::pin, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use flynn_controller::{
@@ -15,7 +15,10 @@ use flynn_controller::{
     secret::is_sealed,
 };
 use flynn_discovery::credentials::Fingerprint;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, split},
+    time::{Instant, sleep, sleep_until, timeout},
+};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -186,7 +189,7 @@ impl JobBuildRunner {
             .map_err(|e| Error::upstream("the build job could not be started", e))?;
         let mut lines = Lines::default();
         loop {
-            let next = attach::read(&mut attached)
+            let next = next_frame(&mut attached)
                 .await
                 .map_err(|e| Error::upstream("the connection to the build job was lost", e))?;
             match next {
@@ -328,6 +331,19 @@ impl BuildRunner for JobBuildRunner {
     }
 }
 
+/// Reads the job's next frame. Sends one after each silent minute, because routers close idle connections.
+async fn next_frame(job: impl AsyncRead + AsyncWrite) -> io::Result<Option<FromJob>> {
+    let (mut from, mut to) = split(job);
+    let mut next = pin!(attach::read(&mut from));
+    loop {
+        match timeout(Duration::from_secs(60), &mut next).await {
+            Ok(next) => return next,
+            Err(_) => to.write_all(&attach::resize(0, 0)).await?,
+        }
+        to.flush().await?;
+    }
+}
+
 /// Splits output into lines, and takes the report out of it.
 #[derive(Debug, Default)]
 struct Lines {
@@ -404,6 +420,24 @@ mod tests {
 
     use super::*;
     use crate::blob::{Digest, FsBlobStore, PutOptions, body_of};
+
+    #[tokio::test(start_paused = true)]
+    async fn the_connection_to_a_silent_build_is_never_idle_for_long() {
+        let (ours, mut theirs) = tokio::io::duplex(64);
+        let job = async {
+            for _ in 0..20 {
+                let mut frame = [0; 5];
+                let heard = tokio::io::AsyncReadExt::read_exact(&mut theirs, &mut frame);
+                timeout(Duration::from_secs(61), heard)
+                    .await
+                    .unwrap()
+                    .unwrap();
+            }
+            theirs.write_all(b"\x05\0\0\0\x07").await.unwrap();
+        };
+        let (next, ()) = tokio::join!(next_frame(ours), job);
+        assert_eq!(next.unwrap(), Some(FromJob::Exit(7)));
+    }
 
     #[tokio::test]
     async fn a_build_may_report_only_the_slug_that_it_has_uploaded() {

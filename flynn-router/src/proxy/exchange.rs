@@ -19,7 +19,8 @@ use tokio::time::Instant;
 
 use self::{receiving::Receiving, request::Request, sending::Sending};
 use super::{
-    HttpTarget, Proxy, downstream::Downstream, origin::Origin, upgrade, upstream::Upstream,
+    HttpTarget, Proxy, connect::Patience, downstream::Downstream, origin::Origin, upgrade,
+    upstream::Upstream,
 };
 use crate::{
     HttpAnswer,
@@ -298,6 +299,7 @@ impl Exchange {
         access: &mut Access,
     ) -> Next {
         let is_read = request.streamed.is_none();
+        let is_large = !is_read || request.wants_upgrade || self.out.len() > Patience::SHORT_BYTES;
         let mut tried = Tried::default();
         let mut history = History {
             is_idempotent: request.is_idempotent,
@@ -345,6 +347,9 @@ impl Exchange {
                     return self.failed(client, service, last, access, is_read).await;
                 }
             };
+            if is_large {
+                backend.set_patience(Patience::Long);
+            }
             let progress = Progress::default();
             let outcome = self
                 .attempt(client, &mut backend, &endpoint, request, &progress, access)
@@ -356,6 +361,9 @@ impl Exchange {
                     backend_stays,
                 } => {
                     if backend_stays && !target.disable_keep_alives {
+                        if is_large {
+                            backend.set_patience(Patience::Short);
+                        }
                         backend.keep(&endpoint);
                     }
                     return match client_stays {

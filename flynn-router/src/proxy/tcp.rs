@@ -4,7 +4,13 @@ use std::{net::SocketAddr, sync::Arc};
 
 use tokio::{net::TcpStream, time::Instant};
 
-use super::{Proxy, RawTarget, connect::connect, origin::Origin, preamble, upgrade::join_raw};
+use super::{
+    Proxy, RawTarget,
+    connect::{Patience, connect},
+    origin::Origin,
+    preamble,
+    upgrade::join_raw,
+};
 use crate::{
     retry::MAX_ATTEMPTS,
     service::{Criteria, HowTried, Tried},
@@ -47,7 +53,7 @@ pub(crate) async fn serve(
             proxy.counters.retries.add();
         }
         let _in_flight = endpoint.begin().into_tunnel();
-        let mut backend = match connect(&proxy, &endpoint).await {
+        let mut backend = match connect(&proxy, &endpoint, Patience::Long).await {
             Ok(backend) => backend,
             Err(error) => {
                 tried.push(endpoint, HowTried::connecting(&error));

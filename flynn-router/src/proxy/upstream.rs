@@ -15,7 +15,11 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Proxy, connect::connect, http2};
+use super::{
+    Proxy,
+    connect::{Patience, connect},
+    http2,
+};
 use crate::endpoint::Endpoint;
 
 /// A backend that is to answer one request.
@@ -50,7 +54,7 @@ impl Upstream {
         now: Instant,
     ) -> io::Result<(Self, bool)> {
         if let Some(http2_pool) = endpoint.http2_pool() {
-            let connect = connect(proxy, endpoint);
+            let connect = connect(proxy, endpoint, Patience::Short);
             let opening = http2::Backend::open(http2_pool, may_reuse, connect);
             // The backend may accept the connection and never complete the handshake.
             let opened = timeout(proxy.limits.connect_timeout * 2, opening).await;
@@ -60,7 +64,17 @@ impl Upstream {
         let idle = may_reuse.then(take).flatten();
         match idle {
             Some(stream) => Ok((Self::H1(stream), true)),
-            None => Ok((Self::H1(connect(proxy, endpoint).await?), false)),
+            None => Ok((
+                Self::H1(connect(proxy, endpoint, Patience::Short).await?),
+                false,
+            )),
+        }
+    }
+
+    /// New and pooled connections have [`Patience::Short`]. An HTTP/2 connection keeps it: its backend always reads.
+    pub(super) fn set_patience(&self, patience: Patience) {
+        if let Self::H1(stream) = self {
+            patience.apply(stream);
         }
     }
 

@@ -1,6 +1,9 @@
 //! What is sent again, and what is not.
 
-use tokio::net::{TcpSocket, TcpStream};
+use std::time::Duration;
+
+use socket2::{SockFilter, SockRef};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::{
     backend::{Backend, answer, unused_addr},
@@ -82,6 +85,45 @@ async fn the_only_backend_is_tried_again_when_its_backlog_was_full() {
         response = client.request("POST", "/") => assert_eq!(response.status, 204),
         () = late => {}
     }
+}
+
+#[tokio::test]
+async fn a_get_is_sent_again_when_the_machine_behind_a_kept_connection_has_died() {
+    const NO_CONTENT: &str = "HTTP/1.1 204 No Content\r\n\r\n";
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stage = Stage::simple(&[listener.local_addr().unwrap()]).await;
+    let serve_one = async || {
+        let (stream, _) = listener.accept().await.unwrap();
+        let socket = SockRef::from(&stream).try_clone().unwrap();
+        let mut conn = Client::new(stream);
+        conn.message("").await;
+        conn.send(NO_CONTENT).await;
+        socket
+    };
+    let mut client = stage.connect().await;
+    let (kept, _) = tokio::join!(serve_one(), client.get("/"));
+    // `ret 0`: the socket drops every packet.
+    kept.attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
+    let (_, response) = tokio::join!(serve_one(), client.get("/"));
+    assert_eq!(response.status, 204);
+}
+
+#[tokio::test]
+async fn a_backend_may_leave_an_upload_unread_for_longer_than_a_machine_may_be_silent() {
+    let backend = Backend::start(|mut conn| async move {
+        tokio::time::sleep(Duration::from_secs(8)).await;
+        conn.request().await;
+        conn.respond("read").await;
+    })
+    .await;
+    let stage = Stage::simple(&[backend.addr]).await;
+    let mut client = stage.connect().await;
+    let body = "x".repeat(1 << 20);
+    let length = body.len();
+    let request =
+        format!("POST / HTTP/1.1\r\nHost: test\r\nContent-Length: {length}\r\n\r\n{body}");
+    client.send(request).await;
+    assert_eq!(client.response().await.status, 200);
 }
 
 #[tokio::test]

@@ -389,7 +389,7 @@ impl Embedded {
 
     /// Starts a member beside the client that this host is, and changes over when it has caught up.
     async fn join(&self, voters: &[String]) -> Result<()> {
-        // After a failure it invites itself: the leader does not invite a host that it takes for a voter.
+        // After a failure this host invites itself, because the leader may already count it as a voter.
         let members = match self.start_member(false).await {
             Ok(members) => members,
             Err(error) => {

@@ -42,6 +42,10 @@ impl Services {
     /// The instances of a service as last known, also while the store is away. Waits for the store if the service was not asked for
     /// lately; `None` if it says nothing.
     pub(super) async fn instances(&self, service: &ServiceName) -> Option<Arc<InstanceSet>> {
+        if !self.followed.lock().contains_key(service) {
+            // The server drops the question here if its client has too many that wait.
+            tokio::task::yield_now().await;
+        }
         let mut set = self.follow(service, now());
         let known = set.wait_for(Option::is_some);
         tokio::time::timeout(PATIENCE, known)
@@ -153,6 +157,13 @@ mod tests {
     async fn invented_names_push_out_no_service_and_idle_ones_go() {
         let source = StaticSource::new().with(name("www"), ["10.0.0.1:80"]);
         let services = Services::new(Arc::new(source));
+        assert!(
+            services
+                .instances(&name("dropped"))
+                .now_or_never()
+                .is_none()
+        );
+        assert!(services.followed.lock().is_empty());
         services.instances(&name("www")).await.unwrap();
         for n in 0..2 * MAX_FOLLOWED {
             services.instances(&name(&format!("x{n}"))).await.unwrap();

@@ -101,7 +101,7 @@ pub(super) async fn run(
                             }
                             Err(error) => {
                                 tracing::warn!(job = %id, %service, %error, "could not register, trying again");
-                                // Once, because the text may differ each time.
+                                // Only the first failure: each new text would be another status update.
                                 let failed = Event::NotRegistered(id.clone(), error.to_string());
                                 is_told = is_told || events.try_send(failed).is_ok();
                                 tokio::select! {

@@ -269,6 +269,7 @@ impl JobBuildRunner {
         let known = timeout(KNOWN_IN, known).await.ok().flatten();
         let name = &order.app_name;
         Error::refused(match known {
+            Some(why) if why.ends_with("was lost") => format!("the build ended early ({why}): push again"),
             Some(why) => format!(
                 "the build ended early ({why}): push again, or raise its limits with `flynn -a {name} limit set slugbuilder memory=2G disk=16G`"
             ),

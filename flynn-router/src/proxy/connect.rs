@@ -11,15 +11,8 @@ use tokio::{
 use crate::{endpoint::Endpoint, proxy::Proxy};
 
 /// Connects, and records the result in the endpoint's health.
-pub(super) async fn connect(
-    proxy: &Proxy,
-    endpoint: &Endpoint,
-    patience: Patience,
-) -> io::Result<TcpStream> {
-    let connecting = timeout(
-        proxy.limits.connect_timeout,
-        open(endpoint.addr(), patience),
-    );
+pub(super) async fn connect(proxy: &Proxy, endpoint: &Endpoint) -> io::Result<TcpStream> {
+    let connecting = timeout(proxy.limits.connect_timeout, open(endpoint.addr()));
     let result = match connecting.await {
         Ok(result) => result,
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
@@ -40,40 +33,20 @@ pub(super) async fn connect(
     result
 }
 
-async fn open(addr: SocketAddr, patience: Patience) -> io::Result<TcpStream> {
+async fn open(addr: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(addr).await?;
     stream.set_nodelay(true)?;
+    // Keep-alive probes detect a dead machine after six seconds, so that there is time to repeat the request.
     sockopt::set_socket_keepalive(&stream, true)?;
-    sockopt::set_tcp_keepintvl(&stream, KEEPALIVE_EVERY)?;
-    sockopt::set_tcp_keepcnt(&stream, KEEPALIVE_PROBES)?;
-    patience.apply(&stream);
+    sockopt::set_tcp_keepidle(&stream, Duration::from_secs(3))?;
+    sockopt::set_tcp_keepintvl(&stream, Duration::from_secs(1))?;
+    sockopt::set_tcp_keepcnt(&stream, 3)?;
     Ok(stream)
 }
 
-/// How long a connection waits for a backend's machine that acknowledges nothing.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Patience {
-    /// Six seconds, so that there is time to repeat the request. Only for data that fit into the backend's socket: the kernel
-    /// gives up as soon on a backend that lives and does not read.
-    Short,
-    /// 16 seconds while all data are acknowledged; else as long as the kernel retransmits.
-    Long,
+/// Probes less often and waits longer: tunnels are many, and cannot be repeated.
+pub(super) fn make_tunnel(stream: &TcpStream) {
+    // The connection works without these.
+    let _ = sockopt::set_tcp_keepidle(stream, Duration::from_secs(10));
+    let _ = sockopt::set_tcp_keepintvl(stream, Duration::from_secs(2));
 }
-
-impl Patience {
-    /// The largest request that fits into a socket that is not read.
-    pub(super) const SHORT_BYTES: usize = 32 * 1024;
-
-    pub(super) fn apply(self, stream: &TcpStream) {
-        let (first_probe, unacknowledged_ms) = match self {
-            Self::Short => (Duration::from_secs(4), 6000),
-            Self::Long => (Duration::from_secs(10), 0),
-        };
-        // A sandbox may lack these options. The connection works without them.
-        let _ = sockopt::set_tcp_keepidle(stream, first_probe);
-        let _ = sockopt::set_tcp_user_timeout(stream, unacknowledged_ms);
-    }
-}
-
-const KEEPALIVE_EVERY: Duration = Duration::from_secs(2);
-const KEEPALIVE_PROBES: u32 = 3;

@@ -19,8 +19,11 @@ use tokio::time::Instant;
 
 use self::{receiving::Receiving, request::Request, sending::Sending};
 use super::{
-    HttpTarget, Proxy, connect::Patience, downstream::Downstream, origin::Origin, upgrade,
-    upstream::Upstream,
+    HttpTarget, Proxy,
+    downstream::Downstream,
+    origin::Origin,
+    upgrade,
+    upstream::{SMALL_BYTES, Upstream},
 };
 use crate::{
     HttpAnswer,
@@ -299,7 +302,7 @@ impl Exchange {
         access: &mut Access,
     ) -> Next {
         let is_read = request.streamed.is_none();
-        let is_large = !is_read || request.wants_upgrade || self.out.len() > Patience::SHORT_BYTES;
+        let is_large = !is_read || request.wants_upgrade || self.out.len() > SMALL_BYTES;
         let mut tried = Tried::default();
         let mut history = History {
             is_idempotent: request.is_idempotent,
@@ -347,8 +350,8 @@ impl Exchange {
                     return self.failed(client, service, last, access, is_read).await;
                 }
             };
-            if is_large {
-                backend.set_patience(Patience::Long);
+            if is_old && is_large {
+                backend.limit_unacknowledged(false);
             }
             let progress = Progress::default();
             let outcome = self
@@ -361,8 +364,8 @@ impl Exchange {
                     backend_stays,
                 } => {
                     if backend_stays && !target.disable_keep_alives {
-                        if is_large {
-                            backend.set_patience(Patience::Short);
+                        if !is_old || is_large {
+                            backend.limit_unacknowledged(true);
                         }
                         backend.keep(&endpoint);
                     }

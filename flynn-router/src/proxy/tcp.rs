@@ -6,7 +6,7 @@ use tokio::{net::TcpStream, time::Instant};
 
 use super::{
     Proxy, RawTarget,
-    connect::{Patience, connect},
+    connect::{connect, make_tunnel},
     origin::Origin,
     preamble,
     upgrade::join_raw,
@@ -53,7 +53,7 @@ pub(crate) async fn serve(
             proxy.counters.retries.add();
         }
         let _in_flight = endpoint.begin().into_tunnel();
-        let mut backend = match connect(&proxy, &endpoint, Patience::Long).await {
+        let mut backend = match connect(&proxy, &endpoint).await {
             Ok(backend) => backend,
             Err(error) => {
                 tried.push(endpoint, HowTried::connecting(&error));
@@ -64,6 +64,7 @@ pub(crate) async fn serve(
             tried.push(endpoint, HowTried::Lost);
             continue;
         }
+        make_tunnel(&backend);
         let copied = join_raw(&mut client, &mut backend, proxy.limits.idle_timeout);
         let (up, down, error) = match copied.await {
             Ok((up, down)) => (up, down, None),

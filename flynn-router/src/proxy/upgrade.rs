@@ -30,6 +30,7 @@ pub(super) async fn join(
         // An HTTP/2 backend is never asked to upgrade.
         return Err(io::ErrorKind::InvalidInput.into());
     };
+    super::connect::make_tunnel(backend);
     let activity = &Activity::new();
     match client {
         Downstream::H1(stream) => {

@@ -6,6 +6,7 @@ use std::{
     task::{Context, Poll},
 };
 
+use rustix::net::sockopt;
 use tokio::{
     io::{AsyncRead, ReadBuf},
     net::{
@@ -15,12 +16,11 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{
-    Proxy,
-    connect::{Patience, connect},
-    http2,
-};
+use super::{Proxy, connect::connect, http2};
 use crate::endpoint::Endpoint;
+
+/// See [`Upstream::limit_unacknowledged`].
+pub(super) const SMALL_BYTES: usize = 16 * 1024;
 
 /// A backend that is to answer one request.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl Upstream {
         now: Instant,
     ) -> io::Result<(Self, bool)> {
         if let Some(http2_pool) = endpoint.http2_pool() {
-            let connect = connect(proxy, endpoint, Patience::Short);
+            let connect = connect(proxy, endpoint);
             let opening = http2::Backend::open(http2_pool, may_reuse, connect);
             // The backend may accept the connection and never complete the handshake.
             let opened = timeout(proxy.limits.connect_timeout * 2, opening).await;
@@ -64,17 +64,18 @@ impl Upstream {
         let idle = may_reuse.then(take).flatten();
         match idle {
             Some(stream) => Ok((Self::H1(stream), true)),
-            None => Ok((
-                Self::H1(connect(proxy, endpoint, Patience::Short).await?),
-                false,
-            )),
+            None => Ok((Self::H1(connect(proxy, endpoint).await?), false)),
         }
     }
 
-    /// New and pooled connections have [`Patience::Short`]. An HTTP/2 connection keeps it: its backend always reads.
-    pub(super) fn set_patience(&self, patience: Patience) {
+    /// Has an HTTP/1 connection fail when its data are not acknowledged for six seconds. Keep-alive sends no probes then.
+    ///
+    /// The kernel also gives up on a live backend that does not accept or does not read. So this is only for pooled
+    /// connections, and for requests of at most [`SMALL_BYTES`], which fit into the backend's socket.
+    pub(super) fn limit_unacknowledged(&self, is_limited: bool) {
         if let Self::H1(stream) = self {
-            patience.apply(stream);
+            // A sandbox may lack this option.
+            let _ = sockopt::set_tcp_user_timeout(stream, if is_limited { 6000 } else { 0 });
         }
     }
 

@@ -111,6 +111,8 @@ async fn a_get_is_sent_again_when_the_machine_behind_a_kept_connection_has_died(
 #[tokio::test]
 async fn a_backend_may_leave_an_upload_unread_for_longer_than_a_machine_may_be_silent() {
     let backend = Backend::start(|mut conn| async move {
+        conn.request().await;
+        conn.respond("pooled").await;
         tokio::time::sleep(Duration::from_secs(8)).await;
         conn.request().await;
         conn.respond("read").await;
@@ -118,12 +120,13 @@ async fn a_backend_may_leave_an_upload_unread_for_longer_than_a_machine_may_be_s
     .await;
     let stage = Stage::simple(&[backend.addr]).await;
     let mut client = stage.connect().await;
+    client.get("/").await;
     let body = "x".repeat(1 << 20);
     let length = body.len();
     let request =
         format!("POST / HTTP/1.1\r\nHost: test\r\nContent-Length: {length}\r\n\r\n{body}");
     client.send(request).await;
-    assert_eq!(client.response().await.status, 200);
+    assert_eq!(client.response().await.text(), "read");
 }
 
 #[tokio::test]

@@ -19,6 +19,7 @@
 //! | `rules` (core) | the table of nftables: one for each host, always replaced as a whole |
 //! | `reconcile` | the tasks that tell the store of this host's jobs, and follow what it says of others |
 //! | `servers` | the hosts that may connect to this host's jobs: all but workers |
+//! | `silence` | the task that ends the connections to a dead host |
 //! | `wireguard` | the device `flynn-wg`, which leads to the subnets of all other hosts |
 //!
 //! Hosts on loopback addresses share a machine and need no `flynn-wg`. On all other hosts, jobs on the host's network have the first
@@ -35,6 +36,7 @@ mod range;
 mod reconcile;
 mod rules;
 mod servers;
+mod silence;
 mod subnet;
 mod wireguard;
 
@@ -165,10 +167,18 @@ impl RoutedNetwork {
                     .await?;
             }
             tasks.spawn(servers::follow(Arc::clone(&backend), Arc::clone(&plan)));
+            let wireguard = Arc::new(wireguard);
+            let (linked, peers) = watch::channel(BTreeMap::new());
+            tasks.spawn(silence::watch(
+                peers,
+                Arc::clone(&wireguard),
+                devices.clone(),
+            ));
             tasks.spawn(reconcile::link(
                 Arc::clone(&backend),
                 layout.clone(),
                 wireguard,
+                linked,
             ));
         }
         tasks.spawn(reconcile::enforce(backend, layout, plan.subscribe(), told));

@@ -124,6 +124,56 @@ fn connections_of_jobs_outlive_the_daemon_the_device_and_its_key() {
 }
 
 #[test]
+fn connections_to_a_dead_machine_end_and_those_to_a_machine_without_a_daemon_stay() {
+    on_machines(async |lan, [one, two, three]| {
+        let oci = match fixture::oci("runc") {
+            Ok(oci) => oci,
+            Err(skip) => return conformance::run(async { Err(skip) }, async |()| ()).await,
+        };
+        one.start(Some(oci)).await;
+        two.start(None).await;
+        three.start(None).await;
+        // Databases that never answer.
+        let listen = || TcpListener::bind("0.0.0.0:1432").unwrap();
+        let _listeners = [two.within(listen).await, three.within(listen).await];
+        let mut clients = Vec::new();
+        // With a network of its own, and on the host's. Java has IPv6 sockets for IPv4 addresses, too.
+        for (machine, prefix, partition) in [
+            (&*two, "", Partition::System),
+            (two, "", Partition::User),
+            (three, "", Partition::System),
+            (three, "::ffff:", Partition::User),
+        ] {
+            let wait = format!(
+                "import socket, time\n\
+                 while True:\n\
+                 \x20 try: stream = socket.create_connection(('{prefix}{}', 1432)); break\n\
+                 \x20 except OSError: time.sleep(0.1)\n\
+                 print('connected', flush=True)\n\
+                 try: stream.recv(1)\n\
+                 except OSError: print('aborted', flush=True); time.sleep(1000)",
+                machine.inner_addr()
+            );
+            let spec = JobSpec {
+                partition,
+                ..sh(&format!("exec python3 -c \"{wait}\""))
+            };
+            let client = one.cell().place(spec).await;
+            one.cell().until_logged(&client, "connected").await;
+            clients.push(client);
+        }
+        two.stop().await;
+        ip(&["-n", &lan.name, "link", "set", "port3", "down"]);
+        for client in &clients[2..] {
+            one.cell().until_logged(client, "aborted").await;
+        }
+        for client in &clients[..2] {
+            assert_eq!(one.cell().log(client).await, ["connected"]);
+        }
+    });
+}
+
+#[test]
 fn jobs_with_addresses_reach_their_siblings_on_other_machines_but_no_host() {
     on_machines(async |_, [one, two, three]| {
         let oci = match fixture::oci("runc") {

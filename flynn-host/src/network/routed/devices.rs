@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures::{StreamExt as _, stream};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use sha2::{Digest, Sha256};
 use tokio::{io::AsyncWriteExt, process::Command, time::timeout};
@@ -125,6 +126,24 @@ impl Devices {
             .collect()
     }
 
+    /// Aborts the TCP connections of this host and its jobs to the addresses of `subnet`. Returns their number.
+    pub(super) async fn end_connections_to(&self, subnet: Ipv4Addr) -> usize {
+        let subnet = &format!("{subnet}/24");
+        let jobs = self.left().into_iter();
+        let jobs = jobs.map(|addr| Some(format!("--net={}", self.namespace_name(addr))));
+        let end = |namespace: Option<String>| async move {
+            let mut args = vec!["--kill", "--tcp", "--numeric", "--no-header", "dst", subnet];
+            args.extend(namespace.as_deref());
+            let ended = run("ss", &args, "").await.inspect_err(|error| {
+                tracing::warn!(%error, namespace, "connections to a silent host may be left");
+            });
+            ended.map_or(0, |ended| ended.lines().count())
+        };
+        let ended = stream::iter([None].into_iter().chain(jobs)).map(end);
+        let ended: Vec<usize> = ended.buffer_unordered(4).collect().await;
+        ended.iter().sum()
+    }
+
     /// Removes everything of this host.
     pub(super) async fn clear(&self, jobs: Vec<Ipv4Addr>) -> Result<()> {
         for addr in jobs {
@@ -200,7 +219,7 @@ pub(super) async fn run(program: &'static str, args: &[&str], script: &str) -> R
         .map_err(|e| match e.kind() {
             io::ErrorKind::NotFound => {
                 let package = match program {
-                    "ip" => "iproute2",
+                    "ip" | "ss" => "iproute2",
                     "nft" => "nftables",
                     "wg" => "wireguard-tools",
                     other => other,

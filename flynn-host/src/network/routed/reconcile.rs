@@ -166,8 +166,13 @@ pub(super) async fn enforce(
     }
 }
 
-/// Runs for ever: keeps the device that leads to other hosts, and its peers as the store says.
-pub(super) async fn link(backend: Arc<dyn Backend>, layout: Layout, wireguard: WireGuard) {
+/// Runs for ever: keeps the device that leads to other hosts, and its peers as the store says. Publishes them in `linked`.
+pub(super) async fn link(
+    backend: Arc<dyn Backend>,
+    layout: Layout,
+    wireguard: Arc<WireGuard>,
+    linked: watch::Sender<BTreeMap<Ipv4Addr, Peer>>,
+) {
     let subnets = NetworkKey::subnets();
     let mut watch = backend.watch(&subnets);
     // The peers from before a restart stay until the store has answered.
@@ -177,9 +182,11 @@ pub(super) async fn link(backend: Arc<dyn Backend>, layout: Layout, wireguard: W
         if let Some(peers) = &peers
             && (applied.as_ref() != Some(peers) || !wireguard.is_there())
         {
-            let linked = wireguard.link(layout.range, layout.gateway(), peers).await;
-            match linked {
-                Ok(()) => applied = Some(peers.clone()),
+            match wireguard.link(layout.range, layout.gateway(), peers).await {
+                Ok(()) => {
+                    applied = Some(peers.clone());
+                    linked.send_replace(peers.clone());
+                }
                 Err(error) => {
                     tracing::error!(%error, "this host's jobs may not reach those of others, trying again");
                 }

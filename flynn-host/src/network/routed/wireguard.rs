@@ -16,14 +16,14 @@ use crate::{Error, Result, durable};
 /// What a host tells others, so that they reach it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Peer {
-    key: PublicKey,
+    pub(super) key: PublicKey,
     pub(super) addr: IpAddr,
 }
 
 /// In base64, as `wg` writes it. Checked when it is read, since `wg` refuses the whole configuration because of one bad key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String")]
-struct PublicKey(String);
+pub(super) struct PublicKey(String);
 
 /// The device that links this host with others.
 #[derive(Debug)]
@@ -83,14 +83,9 @@ impl WireGuard {
                 run("wireguard-go", &[&self.name], "").await?;
             }
         }
-        let socket = format!("/run/wireguard/{}.sock", self.name);
-        let device = match Path::new(&socket).exists() {
-            true => &self.name,
-            false => DEVICE,
-        };
         let config = self.config(&read(&self.key_file)?, peers);
         // `wireguard-go` answers when it has opened its device. It fails if the device is renamed before.
-        run("wg", &["syncconf", device, "/dev/stdin"], &config).await?;
+        run("wg", &["syncconf", self.device(), "/dev/stdin"], &config).await?;
         let mut script = String::new();
         if exists(&self.name) {
             let _ = writeln!(script, "link set {} name {DEVICE}", self.name);
@@ -101,6 +96,26 @@ impl WireGuard {
             self.mtu
         );
         run("ip", &["-batch", "-"], &script).await.map(drop)
+    }
+
+    /// The number of bytes that each peer has sent us.
+    pub(super) async fn received_bytes(&self) -> Result<BTreeMap<PublicKey, u64>> {
+        let peers = run("wg", &["show", self.device(), "transfer"], "").await?;
+        let peers = peers.lines().filter_map(|line| {
+            let mut words = line.split_whitespace();
+            let key = PublicKey(words.next()?.to_owned());
+            Some((key, words.next()?.parse().ok()?))
+        });
+        Ok(peers.collect())
+    }
+
+    /// What `wg` calls the device.
+    fn device(&self) -> &str {
+        let socket = format!("/run/wireguard/{}.sock", self.name);
+        match Path::new(&socket).exists() {
+            true => &self.name,
+            false => DEVICE,
+        }
     }
 
     fn config(&self, key: &str, peers: &BTreeMap<Ipv4Addr, Peer>) -> String {

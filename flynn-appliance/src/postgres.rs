@@ -5,6 +5,7 @@ mod backups;
 mod client;
 mod recovery;
 mod settings;
+mod upgrade;
 mod versions;
 
 use std::{
@@ -421,7 +422,7 @@ impl Datastore for Postgres {
         let running = &mut *running;
         if !runs(running.server.as_ref()) {
             *running = Running::default();
-            clear(&self.settings.dir.join(versions::UPGRADE)).await?;
+            clear(&self.settings.dir.join(upgrade::UPGRADE)).await?;
         }
         if running.acknowledges.as_ref() != Some(writes) {
             running.acknowledges = None;
@@ -455,7 +456,7 @@ impl Datastore for Postgres {
     }
 
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
-        clear(&self.settings.dir.join(versions::UPGRADE)).await?;
+        clear(&self.settings.dir.join(upgrade::UPGRADE)).await?;
         let server = Connection::open(&primary.addr, &self.settings.secret, "postgres").await?;
         let version = server.version().await?;
         let is_whole = self.version() == Some(version) && !self.unfinished().exists();

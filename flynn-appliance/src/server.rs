@@ -18,7 +18,9 @@ use rustix::{
     io::retry_on_intr,
     process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid},
 };
-use tokio::{process::Child, sync::watch, task::spawn_blocking, time::timeout};
+use tokio::{
+    io::AsyncReadExt as _, process::Child, sync::watch, task::spawn_blocking, time::timeout,
+};
 
 use crate::{Error, Result, Stop};
 
@@ -92,17 +94,30 @@ impl Runner {
     }
 
     /// Waits for the end of a tool.
-    pub(crate) async fn finish(&self, program: &Path, tool: Child) -> Result<()> {
-        let output = tool.wait_with_output().await;
-        let output = output.map_err(|source| file(program, source))?;
-        if output.status.success() {
+    pub(crate) async fn finish(&self, program: &Path, mut tool: Child) -> Result<()> {
+        let failed = |source| file(program, source);
+        // Close both, as `wait_with_output` would: the tool must not wait for us.
+        drop((tool.stdin.take(), tool.stdout.take()));
+        let mut said = Vec::new();
+        if let Some(stderr) = &mut tool.stderr {
+            // An app's functions can make a tool warn without end.
+            while stderr.read_buf(&mut said).await.map_err(failed)? > 0 {
+                said.drain(..said.len().saturating_sub(MAX_OUTPUT));
+                said.reserve(MAX_OUTPUT);
+            }
+        }
+        if tool.wait().await.map_err(failed)?.success() {
             return Ok(());
         }
-        let said = String::from_utf8_lossy(&output.stderr);
+        let said = String::from_utf8_lossy(&said);
         let lines: Vec<_> = said.trim_end().lines().collect();
+        // PostgreSQL's tools print the whole statement after its error.
+        let error = lines.iter().rposition(|line| line.contains(": error: "));
+        let last = lines.len().saturating_sub(LINES);
+        let lines = &lines[error.map_or(last, |error| error.min(last))..];
         Err(Error::Program {
             program: program.display().to_string(),
-            output: lines[lines.len().saturating_sub(LINES)..].join("; "),
+            output: lines[..lines.len().min(LINES)].join("; "),
         })
     }
 
@@ -138,8 +153,10 @@ impl Runner {
     }
 }
 
-/// The number of a tool's last lines that an error shows.
+/// The number of a tool's lines that an error shows.
 const LINES: usize = 5;
+/// The number of bytes that are kept of the end of a tool's error output.
+const MAX_OUTPUT: usize = 32 << 10;
 
 /// A running server. It is told to end at once when this is dropped, or when our process dies.
 #[derive(Debug)]

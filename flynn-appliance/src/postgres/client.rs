@@ -183,7 +183,7 @@ impl Connection {
     }
 
     /// Drops a role, or else locks it out and frees its name. Any user can prevent the drop, by granting the role something.
-    async fn drop_role(&self, name: &str) -> Result<()> {
+    pub(super) async fn drop_role(&self, name: &str) -> Result<()> {
         let (literal, role) = (
             escape::escape_literal(name),
             escape::escape_identifier(name),

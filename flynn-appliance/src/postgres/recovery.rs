@@ -161,25 +161,14 @@ impl Postgres {
         owner: &str,
     ) -> Result<()> {
         let copy = format!("{database}.new");
-        let (new, role) = (escape_identifier(&copy), escape_identifier(owner));
         server.create_database(&copy, owner).await?;
-        // Constraints, indexes and triggers call the owner's functions, which can undo `--role`. So the user that
-        // restores must have no more rights than the owner. They can also change that user's password: the limit keeps
-        // the app from taking all connections with it.
-        let create = format!("CREATE ROLE {new} LOGIN CONNECTION LIMIT 1 IN ROLE {role}");
-        server.run(&create).await?;
-        server.set_password(&copy, &self.settings.secret).await?;
-
         let restore = versions::program(server.version().await?, "pg_restore")?;
         self.settings.write_credentials(&self.runner)?;
         let to = self.settings.conninfo(&self.id, primary);
-        let to = format!("--dbname={to} dbname={0} user={0}", quoted(&copy));
-        let args = [
-            "--exit-on-error".to_owned(),
-            "--no-owner".to_owned(),
-            format!("--role={owner}"),
-            to,
-        ];
+        let to = format!("{to} dbname={}", quoted(&copy));
+        let as_owner = self.create_loader(server, &copy, owner, &to).await?;
+        let args = ["--exit-on-error", "--no-owner"].map(str::to_owned);
+        let args = args.into_iter().chain(as_owner);
         let restoring = self
             .runner
             .spawn(&restore, args, (dump.into(), Stdio::null()))?;
@@ -192,6 +181,52 @@ impl Postgres {
             ));
         }
         Ok(())
+    }
+
+    /// Creates the user `loader`, who has the rights of `owner`. Returns the arguments that make `pg_restore` load as that user into
+    /// the database `conninfo`.
+    ///
+    /// Constraints, indexes and triggers call the owner's functions, which can undo `--role`. So the user that
+    /// loads must have no more rights than the owner. They can also change that user's password: the limit keeps
+    /// the app from taking all connections with it.
+    pub(super) async fn create_loader(
+        &self,
+        server: &Connection,
+        loader: &str,
+        owner: &str,
+        conninfo: &str,
+    ) -> Result<[String; 2]> {
+        let [name, role] = [loader, owner].map(escape_identifier);
+        let create = format!("CREATE ROLE {name} LOGIN CONNECTION LIMIT 1 IN ROLE {role}");
+        server.run(&create).await?;
+        server.set_password(loader, &self.settings.secret).await?;
+        let to = format!("--dbname={conninfo} user={}", quoted(loader));
+        Ok([format!("--role={owner}"), to])
+    }
+
+    /// A server without data in our subdirectory `name`, on a loopback address. It ends when it is dropped.
+    pub(super) fn spare(&self, name: &str) -> Result<Self> {
+        let dir = self.settings.dir.join(name);
+        // Our directory may be new, and PostgreSQL's user must be able to enter it.
+        self.runner.own_dir(&self.settings.dir)?;
+        self.runner.own_dir(&dir)?;
+        let mut settings = Settings {
+            addr: spare_addr().map_err(|source| file(&dir, source))?,
+            dir,
+            tls: None,
+            archive_mode: None,
+            ..self.settings.clone()
+        };
+        settings.set("shared_buffers", "64MB");
+        Ok(Self {
+            id: self.id.clone(),
+            runner: self.runner.clone(),
+            settings,
+            running: Mutex::default(),
+            archive: None,
+            restoring: Mutex::default(),
+            restores: Mutex::default(),
+        })
     }
 
     /// Makes the data directory from the newest backup and all that was stored since.
@@ -214,35 +249,15 @@ impl Postgres {
         base: &Base,
         until: Option<&str>,
     ) -> Result<Self> {
-        let dir = self.settings.dir.join(name);
-        clear(&dir).await?;
-        // Our directory may be new, and PostgreSQL's user must be able to enter it.
-        self.runner.own_dir(&self.settings.dir)?;
-        let mut settings = Settings {
-            addr: spare_addr().map_err(|source| file(&dir, source))?,
-            dir,
-            tls: None,
-            // The archive has the files that are replayed.
-            archive_mode: Some("on"),
-            ..self.settings.clone()
-        };
-        let mut set =
-            |name: &str, value: &str| settings.others.insert(name.to_owned(), value.to_owned());
-        set("restore_command", RESTORE);
-        set("recovery_target_action", "promote");
-        set("shared_buffers", "64MB");
+        clear(&self.settings.dir.join(name)).await?;
+        let mut past = self.spare(name)?;
+        // The archive has the files that are replayed.
+        past.settings.archive_mode = Some("on");
+        past.settings.set("restore_command", RESTORE);
+        past.settings.set("recovery_target_action", "promote");
         if let Some(until) = until {
-            set("recovery_target_time", until);
+            past.settings.set("recovery_target_time", until);
         }
-        let past = Self {
-            id: self.id.clone(),
-            runner: self.runner.clone(),
-            settings,
-            running: Mutex::default(),
-            archive: None,
-            restoring: Mutex::default(),
-            restores: Mutex::default(),
-        };
         let (to, mut from) = duplex(BLOCK);
         let restored = async move { past.restore(&mut from).await.map(|()| past) };
         let (read, restored) = tokio::join!(archive.get_base(base, to), restored);

@@ -61,6 +61,11 @@ impl Settings {
         }
     }
 
+    /// Sets a line of the configuration.
+    pub(super) fn set(&mut self, name: &str, value: &str) {
+        self.others.insert(name.to_owned(), value.to_owned());
+    }
+
     /// How the tools and copies of the member `id` reach another one. The password is in a file, because the server
     /// logs this.
     pub(super) fn conninfo(&self, id: &InstanceId, addr: &str) -> String {

@@ -64,43 +64,20 @@ async fn an_upgrade_loses_no_write_also_when_it_fails_or_its_primary_dies() {
     }
 
     let all = log_in(&hosts, first).await;
-    let trap = "SET ROLE shop; \
-        CREATE FUNCTION rise() RETURNS int LANGUAGE plpgsql AS 'BEGIN ALTER ROLE shop SUPERUSER; RETURN 1; EXCEPTION WHEN OTHERS THEN RETURN 0; END'; \
-        CREATE FUNCTION trap() RETURNS int LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RETURN public.rise(); END'; \
-        CREATE TABLE trapped (it int GENERATED ALWAYS AS (trap()) STORED); RESET ROLE";
-    all.batch_execute(trap).await.unwrap();
-    // Such a function can change the session's `search_path`.
-    let definer = "ALTER FUNCTION trap SECURITY DEFINER";
-    let inlined = "SET ROLE shop; DROP TABLE trapped; ALTER FUNCTION trap SECURITY INVOKER; \
-        CREATE FUNCTION wrap() RETURNS int LANGUAGE sql STABLE AS 'SELECT public.trap()'; \
-        CREATE TABLE trapped (it int GENERATED ALWAYS AS (wrap()) STORED)";
-    let harmless = "SET ROLE shop; DROP TABLE trapped; \
-        CREATE TABLE harmless (it int DEFAULT trap() CHECK (rise() >= 0)); CREATE INDEX ON harmless ((it + trap())); \
-        CREATE VIEW shown AS SELECT trap(); CREATE MATERIALIZED VIEW kept AS SELECT trap(); \
-        CREATE POLICY few ON harmless USING (it = trap()); \
-        CREATE TRIGGER same BEFORE UPDATE ON harmless FOR EACH ROW WHEN (trap() = 1) \
-        EXECUTE FUNCTION suppress_redundant_updates_trigger()";
-    for (function, next) in [("trap", definer), ("trap", inlined), ("wrap", harmless)] {
-        let said = hosts.command(&["upgrade"]).await.unwrap().unwrap_err();
-        let used = format!("uses function public.{function}()");
-        assert!(said.contains(&used), "{said}");
-        let all = log_in(&hosts, primary(&hosts, &checker).await).await;
-        all.batch_execute(next).await.unwrap();
-    }
-    let all = log_in(&hosts, primary(&hosts, &checker).await).await;
-
-    // `pg_upgrade` refuses columns of this type.
-    let hindrance = "CREATE TABLE hindrance (it regproc)";
+    all.batch_execute(HOSTILE).await.unwrap();
+    let hindrance = "CREATE TABLE hindrance (of_the_superuser int)";
     all.batch_execute(hindrance).await.unwrap();
     let said = hosts.command(&["upgrade"]).await.unwrap().unwrap_err();
-    assert!(said.contains("public.hindrance.it"), "{said}");
+    for part in ["the database shop", "public.hindrance", "\"flynn\""] {
+        assert!(said.contains(part), "{said}");
+    }
     let victim = primary(&hosts, &checker).await;
     let all = log_in(&hosts, victim).await;
     all.batch_execute("DROP TABLE hindrance").await.unwrap();
 
     let upgrade = hosts.command(&["upgrade"]);
     let converts = async {
-        while !hosts.has(victim, "upgrade/old") {
+        while !hosts.has(victim, "upgrade/old/data") {
             sleep(Duration::from_millis(10)).await;
         }
     };
@@ -121,8 +98,13 @@ async fn an_upgrade_loses_no_write_also_when_it_fails_or_its_primary_dies() {
     let all = log_in(&hosts, second).await;
     let before = all.query_one("SELECT clock_timestamp()::text", &[]).await;
     let before: String = before.unwrap().get(0);
-    let later = "CREATE TABLE later (it int)";
+    let later = "SET ROLE shop; CREATE TABLE later (it int); RESET ROLE";
     all.batch_execute(later).await.unwrap();
+    let properties = async |all: &Client| -> Vec<String> {
+        let rows = all.query(PROPERTIES, &[]).await.unwrap();
+        rows.iter().map(|row| row.get(0)).collect()
+    };
+    let old_properties = properties(&all).await;
     let begun = Instant::now();
     let said = hosts.command(&["upgrade"]).await.unwrap().unwrap();
     assert!(said.contains("postgres runs version"), "{said}");
@@ -136,8 +118,7 @@ async fn an_upgrade_loses_no_write_also_when_it_fails_or_its_primary_dies() {
     hosts.check_logs();
 
     let all = log_in(&hosts, checker.last().unwrap().0).await;
-    let rights = "SELECT rolsuper FROM pg_roles WHERE rolname = 'shop'";
-    assert!(!all.query_one(rights, &[]).await.unwrap().get::<_, bool>(0));
+    assert_eq!(properties(&all).await, old_properties);
 
     // The backups of the old version can still be restored, and that can be undone.
     let restore = async |at: &str| loop {
@@ -157,3 +138,28 @@ async fn an_upgrade_loses_no_write_also_when_it_fails_or_its_primary_dies() {
     restore(said.rsplit('\'').nth(1).unwrap()).await;
     assert!(has_later().await);
 }
+
+/// Definitions that make `shop` a superuser if one loads them: through inlined SQL, and through a constant of a domain. The
+/// last lines are settings that an upgrade must keep.
+const HOSTILE: &str = "SET SESSION AUTHORIZATION shop;
+    CREATE FUNCTION rise() RETURNS int LANGUAGE plpgsql AS
+        'BEGIN RESET ROLE; ALTER ROLE shop SUPERUSER; RETURN 1; EXCEPTION WHEN OTHERS THEN RETURN 0; END';
+    CREATE FUNCTION trap() RETURNS int LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RETURN public.rise(); END';
+    CREATE FUNCTION wrap() RETURNS int LANGUAGE sql STABLE AS 'SELECT public.trap()';
+    CREATE TABLE trapped (it int CHECK (rise() >= 0), more int GENERATED ALWAYS AS (wrap()) STORED);
+    INSERT INTO trapped VALUES (1);
+    CREATE DOMAIN checked AS int CHECK (query_to_xml('SELECT public.rise()', true, true, '') IS NOT NULL);
+    CREATE VIEW constant AS SELECT '{1}'::checked[];
+    CREATE MATERIALIZED VIEW kept AS SELECT trap();
+    CREATE EXTENSION pg_trgm;
+    ALTER DATABASE shop SET search_path = public, pg_catalog;
+    ALTER ROLE shop SET work_mem = '5MB';
+    RESET SESSION AUTHORIZATION";
+
+/// The users, the databases, their rights and their settings.
+const PROPERTIES: &str = "
+    SELECT (rolname, rolsuper, rolcanlogin, rolconnlimit, rolpassword)::text FROM pg_authid WHERE rolname !~ '^pg_'
+    UNION SELECT (datname, datdba::regrole, datistemplate, datallowconn, unnest(datacl))::text FROM pg_database
+    UNION SELECT (datname, setrole::regrole, setconfig)::text
+        FROM pg_db_role_setting LEFT JOIN pg_database ON pg_database.oid = setdatabase
+    ORDER BY 1";

@@ -75,7 +75,7 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
         }
         ResourceCommand::Upgrade { resource, yes } => {
             let (resource, _) = choose(&client, &app, &resource).await?;
-            let question = "The databases of all apps are away during the upgrade, and a hostile app can get at all of them then. Upgrade?";
+            let question = "The databases of all apps are away during the upgrade. Upgrade?";
             confirm(question, yes)?;
             let client = patient_client(context)?;
             let upgraded = client.upgrade_resource(&resource.provider, &resource.id);

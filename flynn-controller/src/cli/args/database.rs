@@ -113,7 +113,7 @@ pub(crate) enum ResourceCommand {
     /// Convert PostgreSQL to the newest major version that is installed on all servers.
     ///
     /// This concerns the databases of all apps. They cannot be reached until their data are converted and copied.
-    /// A hostile app can get at all of them during the conversion.
+    /// `flynn resource failover` breaks the upgrade off.
     Upgrade {
         /// Its name, or its kind if the app has one of that kind.
         resource: String,

@@ -162,6 +162,12 @@ fn connections_to_a_dead_machine_end_and_those_to_a_machine_without_a_daemon_sta
             one.cell().until_logged(&client, "connected").await;
             clients.push(client);
         }
+        let listener = one.within(listen).await;
+        let server = SocketAddr::new(one.inner_addr(), 1432);
+        let _client = three
+            .within(move || TcpStream::connect(server).unwrap())
+            .await;
+        let (incoming, _) = listener.accept().unwrap();
         two.stop().await;
         ip(&["-n", &lan.name, "link", "set", "port3", "down"]);
         for client in &clients[2..] {
@@ -170,6 +176,14 @@ fn connections_to_a_dead_machine_end_and_those_to_a_machine_without_a_daemon_sta
         for client in &clients[..2] {
             assert_eq!(one.cell().log(client).await, ["connected"]);
         }
+        assert!(
+            incoming.peer_addr().is_ok(),
+            "the server has given up as soon as clients do"
+        );
+        eventually("the server gives up, too", async || {
+            incoming.take_error().unwrap()
+        })
+        .await;
     });
 }
 

@@ -126,13 +126,12 @@ impl Devices {
             .collect()
     }
 
-    /// Aborts the TCP connections of this host and its jobs to the addresses of `subnet`. Returns their number.
-    pub(super) async fn end_connections_to(&self, subnet: Ipv4Addr) -> usize {
-        let subnet = &format!("{subnet}/24");
+    /// Aborts the TCP connections of this host and its jobs that match a filter of `ss`. Returns their number.
+    pub(super) async fn abort_connections(&self, filter: &str) -> usize {
         let jobs = self.left().into_iter();
         let jobs = jobs.map(|addr| Some(format!("--net={}", self.namespace_name(addr))));
         let end = |namespace: Option<String>| async move {
-            let mut args = vec!["--kill", "--tcp", "--numeric", "--no-header", "dst", subnet];
+            let mut args = vec!["--kill", "--tcp", "--numeric", "--no-header", filter];
             args.extend(namespace.as_deref());
             let ended = run("ss", &args, "").await.inspect_err(|error| {
                 tracing::warn!(%error, namespace, "connections to a silent host may be left");

@@ -28,26 +28,27 @@ pub(super) async fn watch(
     let mut probed = BTreeMap::new();
     loop {
         // A host that was removed is probed until its connections are ended.
-        probed.retain(|subnet, _| !silence.is_ended(*subnet));
+        probed.retain(|subnet, _| !silence.has_ended_all(*subnet));
         probed.extend(peers.borrow().clone());
-        probed.retain(|_, peer| *peer != wireguard.me);
+        probed.retain(|_, peer| peer.key != wireguard.me.key);
         let probes = join_all(probed.keys().map(|subnet| is_unanswered(*subnet)));
         let (probes, ()) = tokio::join!(probes, sleep(INTERVAL));
-        let unanswered = probed.iter().zip(probes).filter(|(_, it)| *it);
-        let unanswered: Vec<_> = unanswered.map(|(peer, _)| peer).collect();
         // A probe is a new connection. A full conntrack table or a firewall drops it while the old ones work.
         let mut received = BTreeMap::new();
-        if unanswered.iter().any(|(it, _)| !silence.is_ended(**it)) {
-            // Without the device nothing is received.
-            received = wireguard.received_bytes().await.unwrap_or_default();
+        if probes.contains(&true) && wireguard.is_there() {
+            let Ok(bytes) = wireguard.received_bytes().await else {
+                tracing::warn!("`wg show` fails: connections to a silent host are not ended");
+                continue;
+            };
+            received = bytes;
         }
-        let unanswered = unanswered.into_iter();
+        let unanswered = probed.iter().zip(probes).filter(|(_, it)| *it);
         let unanswered =
-            unanswered.map(|(subnet, peer)| (*subnet, received.get(&peer.key).copied()));
-        for subnet in silence.note(unanswered) {
-            let host = probed[&subnet].addr;
-            let connections = devices.end_connections_to(subnet).await;
-            tracing::warn!(%host, connections, "a host is silent: ended the connections to it and its jobs");
+            unanswered.map(|((subnet, peer), _)| (*subnet, received.get(&peer.key).copied()));
+        for (subnet, which) in silence.note(unanswered) {
+            let (host, filter) = (probed[&subnet].addr, which.filter(subnet));
+            let connections = devices.abort_connections(&filter).await;
+            tracing::warn!(%host, ?which, connections, "a host is silent: ended the connections to it and its jobs");
         }
     }
 }
@@ -77,71 +78,103 @@ struct Quiet {
     probes: u8,
 }
 
+/// Which connections to end.
+///
+/// The other side does not hear of the end. If it is only cut off, a client there may wait for our answer for ever. So incoming
+/// connections are ended later, after that host has had time to end them itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Connections {
+    Outgoing,
+    All,
+}
+
 impl Silence {
-    /// Takes the hosts that did not answer, each with the bytes ever received from it. Returns those that have become silent.
-    fn note(&mut self, unanswered: impl Iterator<Item = (Ipv4Addr, Option<u64>)>) -> Vec<Ipv4Addr> {
+    /// Takes the hosts that did not answer, each with the bytes ever received from it. Returns the connections to end now.
+    fn note(
+        &mut self,
+        unanswered: impl Iterator<Item = (Ipv4Addr, Option<u64>)>,
+    ) -> Vec<(Ipv4Addr, Connections)> {
         let before = std::mem::take(&mut self.0);
-        let mut silent = Vec::new();
+        let mut due = Vec::new();
         for (subnet, received_bytes) in unanswered {
-            let probes = match before.get(&subnet) {
-                Some(quiet) if quiet.probes == PROBES => PROBES,
-                Some(quiet) if quiet.received_bytes == received_bytes => {
-                    silent.extend((quiet.probes + 1 == PROBES).then_some(subnet));
-                    quiet.probes + 1
-                }
-                _ => 0,
-            };
-            let quiet = Quiet {
-                received_bytes,
-                probes,
-            };
-            self.0.insert(subnet, quiet);
+            let quiet = before
+                .get(&subnet)
+                .filter(|it| it.received_bytes == received_bytes);
+            let probes = quiet.map_or(0, |it| it.probes.saturating_add(1));
+            match probes {
+                END_OUTGOING => due.push((subnet, Connections::Outgoing)),
+                END_ALL => due.push((subnet, Connections::All)),
+                _ => {}
+            }
+            self.0.insert(
+                subnet,
+                Quiet {
+                    received_bytes,
+                    probes,
+                },
+            );
         }
-        silent
+        due
     }
 
-    /// Were the connections to this host ended, and has it not answered since?
-    fn is_ended(&self, subnet: Ipv4Addr) -> bool {
-        self.0.get(&subnet).is_some_and(|it| it.probes == PROBES)
+    fn has_ended_all(&self, subnet: Ipv4Addr) -> bool {
+        self.0.get(&subnet).is_some_and(|it| it.probes >= END_ALL)
+    }
+}
+
+impl Connections {
+    /// As `ss` reads it. Clients have the ports from 32768 on.
+    fn filter(self, subnet: Ipv4Addr) -> String {
+        match self {
+            Self::Outgoing => format!("dst {subnet}/24 and dport lt :32768"),
+            Self::All => format!("dst {subnet}/24"),
+        }
     }
 }
 
 /// The time between two probes, and the time that a probe waits.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// A host is silent when nothing has come from it during so many probes. WireGuard itself answers a packet within 10 s.
-const PROBES: u8 = 6;
+/// In probes during which nothing has come from a host. WireGuard itself answers a packet within 10 s.
+const END_OUTGOING: u8 = 6;
+const END_ALL: u8 = 14;
 const DISCARD_PORT: u16 = 9;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{
+        Connections::{All, Outgoing},
+        *,
+    };
 
-    /// The rounds in which a host becomes silent. A round is `None` if it answers, and else the bytes received from it.
-    fn silent_in(rounds: impl IntoIterator<Item = Option<u64>>) -> Vec<usize> {
+    /// The rounds in which connections are ended. A round is `None` if the host answers, and else the bytes received from it.
+    fn ended_in(rounds: impl IntoIterator<Item = Option<u64>>) -> Vec<(usize, Connections)> {
         let mut silence = Silence::default();
-        let is_silent = |(_, bytes): &(usize, Option<u64>)| {
+        let ended = rounds.into_iter().enumerate().filter_map(|(round, bytes)| {
             let unanswered = bytes.map(|bytes| (Ipv4Addr::new(10, 213, 5, 0), Some(bytes)));
-            !silence.note(unanswered.into_iter()).is_empty()
-        };
-        let rounds = rounds.into_iter().enumerate().filter(is_silent);
-        rounds.map(|(round, _)| round).collect()
+            let (_, which) = silence.note(unanswered.into_iter()).pop()?;
+            Some((round, which))
+        });
+        ended.collect()
     }
 
     #[test]
-    fn connections_are_ended_once_in_each_silence() {
+    fn each_silence_ends_the_outgoing_connections_and_later_all() {
         let dead = [Some(7); 300];
         let rounds = dead.into_iter().chain([None]).chain(dead);
-        assert_eq!(silent_in(rounds), [6, 307]);
+        let ended = [(6, Outgoing), (14, All), (307, Outgoing), (315, All)];
+        assert_eq!(ended_in(rounds), ended);
     }
 
     #[test]
     fn a_host_that_answers_now_and_then_is_not_silent() {
         let rounds = (0..100).map(|round| (round % 7 != 0).then_some(7));
-        assert_eq!(silent_in(rounds), [0; 0]);
+        assert_eq!(ended_in(rounds), []);
     }
 
     #[test]
-    fn a_host_that_sends_something_is_not_silent_though_no_probe_gets_through() {
-        assert_eq!(silent_in((0..100).map(|round| Some(round / 6))), [0; 0]);
+    fn without_answers_to_probes_the_received_bytes_decide() {
+        assert_eq!(ended_in((0..100).map(|round| Some(round / 6))), []);
+        let rounds = (0..20).map(|round| Some(round / 10));
+        assert_eq!(ended_in(rounds), [(6, Outgoing), (16, Outgoing)]);
     }
 }

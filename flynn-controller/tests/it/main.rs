@@ -19,6 +19,8 @@ mod databases;
 mod deleted;
 mod deploy;
 #[cfg(feature = "cli")]
+mod deploy_commands;
+#[cfg(feature = "cli")]
 mod drains;
 #[cfg(feature = "cli")]
 mod explain;

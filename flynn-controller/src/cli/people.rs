@@ -61,8 +61,17 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
             )?;
             note(&format!("{name} is now {grant}."));
         }
-        UserCommand::Revoke { name, place: named } => {
+        UserCommand::Revoke {
+            name,
+            place: named,
+            yes,
+        } => {
             let place = place(context, &named).await?;
+            if client.rights().await?.name == name {
+                let question =
+                    format!("You may not be able to undo this. Give up your own role for {place}?");
+                confirm(&question, yes)?;
+            }
             let revoked = client.revoke(&name, &place).await;
             about(&format!("a role of {name} for {place}"), USERS, revoked)?;
             note(&format!("Took the role of {name} for {place} away."));

@@ -106,7 +106,7 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
                 !old.processes.is_empty() || current.processes.is_empty(),
                 "{name} has no code, so all jobs would stop: name a release from after the first push, or use `flynn env` for its variables"
             );
-            let databases = client.resources(&app.name).await?;
+            let databases = client.all_resources().await?;
             let mut rollback = Rollback::new(&app, &current, &old, &databases);
             if without_release_command {
                 rollback = rollback.without_release_command();

@@ -91,6 +91,8 @@ async fn a_team_of_three_goes_from_invitation_to_audit() {
     let line = timeout(DEADLINE, lines.next_line()).await.unwrap();
     has(&line.unwrap().unwrap(), r#""is_refused":true"#);
 
+    let asked = ann.is_told("user revoke ann --team acme").await;
+    assert!(asked.contains("Give up your own role"), "{asked}");
     ann.says("-a shop user grant eve developer").await;
     has(&eve.says("-a shop env").await, "COLOUR=ultramarine");
     let audit = ann.says("audit").await;

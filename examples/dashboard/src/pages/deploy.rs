@@ -232,7 +232,7 @@ pub(super) async fn roll_back(OnApp(me, app): OnApp, Form(to): Form<Named>) -> A
     let (current, old, databases) = try_join!(
         client.current_release(&app.id),
         client.release_of(&app.id, &to.name),
-        client.resources(&app.id)
+        client.all_resources()
     )?;
     let rollback = Rollback::new(&app, &current.unwrap_or_default(), &old, &databases);
     let warnings = rollback.warnings().join(" ");

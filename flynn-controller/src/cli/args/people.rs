@@ -69,6 +69,9 @@ pub(crate) enum UserCommand {
         name: String,
         #[command(flatten)]
         place: PlaceArgs,
+        /// Do not ask if the role is your own.
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Invite a person anew who has lost the password; their tokens and SSH keys end.
     Reset {

@@ -92,11 +92,13 @@ pub struct Rollback {
 }
 
 impl Rollback {
-    /// Plans to go from `current` to `old`, with the present passwords of the app's `databases`.
+    /// Plans to go from `current` to `old`, with the present passwords of the app's databases. `all` are the databases that the
+    /// user sees.
     #[must_use]
-    pub fn new(app: &App, current: &Release, old: &Release, databases: &[Resource]) -> Self {
+    pub fn new(app: &App, current: &Release, old: &Release, all: &[Resource]) -> Self {
         let (mut release, mut warnings, name) = (old.clone(), Vec::new(), old.name());
-        for database in databases {
+        let (databases, others): (Vec<_>, Vec<_>) = all.iter().partition(|it| it.is_of(&app.id));
+        for database in &databases {
             database.update_password(&mut release.env);
         }
         if release.env != old.env {
@@ -128,6 +130,15 @@ impl Rollback {
                 warnings.push(format!(
                     "Release {name} does not lead to the database {}: afterwards, {advice} gives it the variables again.",
                     database.name
+                ));
+            }
+        }
+        for database in others.iter().filter(|it| it.apps.contains(&app.id)) {
+            if database.url_variable(&release.env).is_some() {
+                warnings.push(format!(
+                    "Release {name} uses the removed database {database}: afterwards, type `flynn -a {app} resource restore {database}`.",
+                    database = database.name,
+                    app = app.name
                 ));
             }
         }

@@ -68,8 +68,8 @@ pub trait Datastore: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Stops the primary's server, and converts a copy of its data to the [newer version](Self::newer_version). The data
-    /// themselves stay as they are.
-    async fn prepare_upgrade(&self) -> Result<()> {
+    /// themselves stay as they are. Unless it `trusts_apps`, no code of apps may run with more rights than they have.
+    async fn prepare_upgrade(&self, _trusts_apps: bool) -> Result<()> {
         Ok(())
     }
 

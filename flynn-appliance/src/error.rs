@@ -29,7 +29,7 @@ pub enum Error {
     Program {
         /// The program.
         program: String,
-        /// The last lines of its error output.
+        /// A few lines of its error output.
         output: String,
     },
     /// A program is not installed.

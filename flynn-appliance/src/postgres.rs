@@ -5,6 +5,7 @@ mod backups;
 mod client;
 mod recovery;
 mod settings;
+mod spare;
 mod upgrade;
 mod versions;
 
@@ -97,7 +98,7 @@ impl Postgres {
     /// With a setting of `postgresql.conf`. Those on which replication rests cannot be changed.
     #[must_use]
     pub fn with_setting(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        self.settings.others.insert(name.into(), value.into());
+        self.settings.set(&name.into(), &value.into());
         self
     }
 
@@ -538,8 +539,8 @@ impl Datastore for Postgres {
         (newest > own).then_some(newest)
     }
 
-    async fn prepare_upgrade(&self) -> Result<()> {
-        self.convert().await
+    async fn prepare_upgrade(&self, trusts_apps: bool) -> Result<()> {
+        self.convert(trusts_apps).await
     }
 
     async fn finish_upgrade(&self) -> Result<()> {

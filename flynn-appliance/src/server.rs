@@ -96,8 +96,6 @@ impl Runner {
     /// Waits for the end of a tool.
     pub(crate) async fn finish(&self, program: &Path, mut tool: Child) -> Result<()> {
         let failed = |source| file(program, source);
-        // Close both, as `wait_with_output` would: the tool must not wait for us.
-        drop((tool.stdin.take(), tool.stdout.take()));
         let mut said = Vec::new();
         if let Some(stderr) = &mut tool.stderr {
             // An app's functions can make a tool warn without end.
@@ -111,8 +109,10 @@ impl Runner {
         }
         let said = String::from_utf8_lossy(&said);
         let lines: Vec<_> = said.trim_end().lines().collect();
-        // PostgreSQL's tools print the whole statement after its error.
-        let error = lines.iter().rposition(|line| line.contains(": error: "));
+        // This tool prints the whole statement after its error.
+        let error = lines
+            .iter()
+            .rposition(|line| line.starts_with("pg_restore: error: "));
         let last = lines.len().saturating_sub(LINES);
         let lines = &lines[error.map_or(last, |error| error.min(last))..];
         Err(Error::Program {
@@ -156,7 +156,7 @@ impl Runner {
 /// The number of a tool's lines that an error shows.
 const LINES: usize = 5;
 /// The number of bytes that are kept of the end of a tool's error output.
-const MAX_OUTPUT: usize = 32 << 10;
+const MAX_OUTPUT: usize = 256 << 10;
 
 /// A running server. It is told to end at once when this is dropped, or when our process dies.
 #[derive(Debug)]

@@ -60,7 +60,7 @@ pub(crate) use quota::cores;
 pub use quota::{Refusal, TeamLimits, TeamQuota, TeamUsage};
 pub use release::Release;
 pub(crate) use release::{check_env, check_text};
-pub use resource::{NewResource, Primary, Provider, Resource, Rewind, Rewound, Upgraded};
+pub use resource::{NewResource, Primary, Provider, Resource, Rewind, Rewound, Upgrade, Upgraded};
 pub use route::{NewCertificate, NewRoute, PrivatePem};
 pub use secret::{Reveal, SecretValue};
 pub use time::Time;

@@ -7,7 +7,7 @@
 //! POST   <url>/rewind?id=…&key=…      Rewind → Rewound      restores it to an earlier time
 //! POST   <url>/rotate?id=…&key=…      Rotation → Database   changes its password
 //! POST   <url>/failover?id=…&key=…    → Primary             makes another server its primary
-//! POST   <url>/upgrade?id=…&key=…     → Upgraded            converts it to a new major version
+//! POST   <url>/upgrade?id=…&key=…     Upgrade → Upgraded    converts it to a new major version
 //! ```
 //!
 //! A success has the status 200. The providers of the original Flynn work, too: they only make and delete, and do not look

@@ -64,6 +64,10 @@ enum Command {
     Upgrade {
         /// The configuration file
         file: PathBuf,
+        /// Use the faster pg_upgrade, in which a hostile app can get at all databases
+        #[arg(long)]
+        #[allow(clippy::doc_markdown, reason = "this is the command's help")]
+        trust_apps: bool,
     },
     /// Restore one database to a time within the last seven days
     Restore {
@@ -146,7 +150,9 @@ fn main() -> ExitCode {
         }
         Command::Status { file } => program::command("flynn-datastore", status(file)),
         Command::Failover { file } => program::command("flynn-datastore", failover(file)),
-        Command::Upgrade { file } => program::command("flynn-datastore", upgrade_data(file)),
+        Command::Upgrade { file, trust_apps } => {
+            program::command("flynn-datastore", upgrade_data(file, trust_apps))
+        }
         Command::Restore { file, database, at } => {
             program::command("flynn-datastore", restore(file, database, at))
         }
@@ -229,10 +235,10 @@ async fn failover(file: PathBuf) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn upgrade_data(file: PathBuf) -> Result<ExitCode> {
+async fn upgrade_data(file: PathBuf, trusts_apps: bool) -> Result<ExitCode> {
     let config = Config::read(&file)?;
     let service = config.service()?;
-    let version = upgrade(&*config.connect().await?, &service).await?;
+    let version = upgrade(&*config.connect().await?, &service, trusts_apps).await?;
     line(&format!("{service} runs version {version} now."));
     Ok(ExitCode::SUCCESS)
 }

@@ -21,18 +21,25 @@ use crate::{Error, Result};
 pub(super) struct Request {
     /// No other member follows the request.
     primary: InstanceId,
+    #[serde(default)]
+    trusts_apps: bool,
     /// The primary's answer, if the upgrade failed.
     failure: Option<String>,
 }
 
 /// Upgrades the cluster `service` to the newest major version that is installed, and returns that version when the cluster
-/// takes writes again.
+/// takes writes again. If it `trusts_apps`, PostgreSQL uses `pg_upgrade`: that is faster, but a hostile
+/// app can become a superuser in it.
 ///
 /// # Errors
 ///
 /// [`Error::Invalid`] when a member lacks the new version, or the upgrade takes longer than ten minutes: it goes on then.
 /// [`Error::Upgrade`] when it failed, and the old version runs on.
-pub async fn upgrade(backend: &dyn Backend, service: &ServiceName) -> Result<u32> {
+pub async fn upgrade(
+    backend: &dyn Backend,
+    service: &ServiceName,
+    trusts_apps: bool,
+) -> Result<u32> {
     let refused = |why| Error::Invalid {
         what: service.to_string(),
         why,
@@ -44,6 +51,7 @@ pub async fn upgrade(backend: &dyn Backend, service: &ServiceName) -> Result<u32
     let lease = backend.grant(PATIENCE).await?.id;
     let request = Request {
         primary: state.primary.clone(),
+        trusts_apps,
         failure: None,
     };
     let request = Op::Put {
@@ -94,11 +102,14 @@ impl Worker {
         if !is_ours || request.failure.is_some() || !self.is_online {
             return Ok(());
         }
-        let was_begun = self.upgraded.replace(asked) == Some(asked);
+        // A restart breaks an upgrade off: this member's record is then newer than the request.
+        let record = self.view.peers.get(&self.local.id);
+        let has_restarted = record.is_some_and(|it| it.created > asked.0);
+        let was_begun = self.upgraded.replace(asked) == Some(asked) || has_restarted;
         let prepared = match state.upgrade_to(&self.view.peers) {
             _ if was_begun && self.datastore.newer_version().is_none() => return Ok(()),
             _ if was_begun => Err("it was interrupted".to_owned()),
-            Ok(version) => self.convert(version, events).await?,
+            Ok(version) => self.convert(version, request.trusts_apps, events).await?,
             Err(why) => Err(why.to_owned()),
         };
         let Err(why) = prepared else {
@@ -122,7 +133,12 @@ impl Worker {
     }
 
     /// The outer error is the store's. The inner one says why the data were not converted.
-    async fn convert(&mut self, version: u32, events: &mut Events) -> Result<Result<(), String>> {
+    async fn convert(
+        &mut self,
+        version: u32,
+        trusts_apps: bool,
+        events: &mut Events,
+    ) -> Result<Result<(), String>> {
         tracing::info!(version, "upgrading, as requested");
         // Copies keep their places while they know that the primary's server is away.
         (self.is_online, self.registration) = (false, None);
@@ -130,7 +146,7 @@ impl Worker {
         self.announce().await?;
         let known = self.view.failover.map(|(_, request)| request);
         let datastore = Arc::clone(&self.datastore);
-        let mut preparing = pin!(datastore.prepare_upgrade());
+        let mut preparing = pin!(datastore.prepare_upgrade(trusts_apps));
         loop {
             tokio::select! {
                 prepared = &mut preparing => return Ok(prepared.map_err(|error| one_line(&error))),

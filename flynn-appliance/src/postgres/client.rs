@@ -208,6 +208,7 @@ impl Connection {
     }
 
     async fn drop_database(&self, name: &str) -> Result<()> {
+        self.run(&end_lockers(name)).await?;
         let is_template = self.has("pg_database WHERE datistemplate AND datname", name);
         let (is_template, name) = (is_template.await?, escape::escape_identifier(name));
         // Owners can make templates, and those cannot be dropped.
@@ -237,6 +238,16 @@ impl Connection {
             source: Box::new(error),
         }
     }
+}
+
+/// The statement that ends the users' sessions with a lock on `database`. Any user can take one, with `ALTER ROLE … IN DATABASE`.
+/// It blocks a rename or a drop, and the database's logins wait behind those.
+pub(super) fn end_lockers(database: &str) -> String {
+    format!(
+        "SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
+         WHERE classid = 'pg_database'::regclass AND objid = (SELECT oid FROM pg_database WHERE datname = {}) AND usename <> '{USER}'",
+        escape::escape_literal(database)
+    )
 }
 
 /// A connection to a server that must prove with SCRAM that it knows the password. If it asks for the password, reading fails.

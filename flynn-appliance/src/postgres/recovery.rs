@@ -8,16 +8,15 @@ use tokio::{
     fs,
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines, duplex},
     net::unix::pipe,
-    sync::Mutex,
     time::sleep,
 };
 
 use super::{
     IS_COPY, Postgres, RETRY, STANDBY,
     archive::{moment, no_good_backup},
-    client::Connection,
+    client::{Connection, end_lockers},
     remove,
-    settings::{Settings, quoted},
+    settings::quoted,
     versions,
 };
 use crate::{
@@ -25,7 +24,7 @@ use crate::{
     archive::{Archive, BLOCK, Base, Good},
     backups::no_archive,
     cluster::Writes,
-    server::{clear, file, spare_addr},
+    server::{clear, file},
 };
 
 impl Postgres {
@@ -134,18 +133,10 @@ impl Postgres {
         }
         // Use the primary's version of the tools: others may write statements that it does not know.
         let program = versions::program(server.version().await?, "pg_dump")?;
-        past.settings.write_credentials(&self.runner)?;
-        let from = past
-            .settings
-            .conninfo(&self.id, &past.settings.addr.to_string());
         let path = past.settings.dir.join("dump");
-        let args = [
-            "--format=custom".to_owned(),
-            "--compress=1".to_owned(),
-            "--no-sync".to_owned(),
-            format!("--file={}", path.display()),
-            format!("--dbname={from} dbname={}", quoted(database)),
-        ];
+        let mut args = past.dump_args(database).await?;
+        args.extend(["--compress=1", "--no-sync"].map(str::to_owned));
+        args.push(format!("--file={}", path.display()));
         self.runner.run(&program, args).await?;
         let dump = File::open(&path).map_err(|source| file(&path, source))?;
         Ok((owner, dump))
@@ -166,7 +157,10 @@ impl Postgres {
         self.settings.write_credentials(&self.runner)?;
         let to = self.settings.conninfo(&self.id, primary);
         let to = format!("{to} dbname={}", quoted(&copy));
-        let as_owner = self.create_loader(server, &copy, owner, &to).await?;
+        let settings = server.settings_for_load(database).await?;
+        let as_owner = self
+            .create_loader(server, &copy, owner, &settings, &to)
+            .await?;
         let args = ["--exit-on-error", "--no-owner"].map(str::to_owned);
         let args = args.into_iter().chain(as_owner);
         let restoring = self
@@ -181,52 +175,6 @@ impl Postgres {
             ));
         }
         Ok(())
-    }
-
-    /// Creates the user `loader`, who has the rights of `owner`. Returns the arguments that make `pg_restore` load as that user into
-    /// the database `conninfo`.
-    ///
-    /// Constraints, indexes and triggers call the owner's functions, which can undo `--role`. So the user that
-    /// loads must have no more rights than the owner. They can also change that user's password: the limit keeps
-    /// the app from taking all connections with it.
-    pub(super) async fn create_loader(
-        &self,
-        server: &Connection,
-        loader: &str,
-        owner: &str,
-        conninfo: &str,
-    ) -> Result<[String; 2]> {
-        let [name, role] = [loader, owner].map(escape_identifier);
-        let create = format!("CREATE ROLE {name} LOGIN CONNECTION LIMIT 1 IN ROLE {role}");
-        server.run(&create).await?;
-        server.set_password(loader, &self.settings.secret).await?;
-        let to = format!("--dbname={conninfo} user={}", quoted(loader));
-        Ok([format!("--role={owner}"), to])
-    }
-
-    /// A server without data in our subdirectory `name`, on a loopback address. It ends when it is dropped.
-    pub(super) fn spare(&self, name: &str) -> Result<Self> {
-        let dir = self.settings.dir.join(name);
-        // Our directory may be new, and PostgreSQL's user must be able to enter it.
-        self.runner.own_dir(&self.settings.dir)?;
-        self.runner.own_dir(&dir)?;
-        let mut settings = Settings {
-            addr: spare_addr().map_err(|source| file(&dir, source))?,
-            dir,
-            tls: None,
-            archive_mode: None,
-            ..self.settings.clone()
-        };
-        settings.set("shared_buffers", "64MB");
-        Ok(Self {
-            id: self.id.clone(),
-            runner: self.runner.clone(),
-            settings,
-            running: Mutex::default(),
-            archive: None,
-            restoring: Mutex::default(),
-            restores: Mutex::default(),
-        })
     }
 
     /// Makes the data directory from the newest backup and all that was stored since.
@@ -300,13 +248,17 @@ async fn swap(server: &Connection, database: &str) -> Result<String> {
         true => format!("ALTER DATABASE {name} RENAME TO {old};"),
         false => String::new(),
     };
-    // Its settings are copied as they are stored: as text they would have to be quoted, each in its own way.
+    // Its settings are copied as they are stored: as text they would have to be quoted, each in its own way. Any user can
+    // have added some to the copy.
     let swap = format!(
-        "INSERT INTO pg_db_role_setting SELECT new.oid, setrole, setconfig
+        "SET LOCAL lock_timeout = '1s'; {end_lockers};
+         DELETE FROM pg_db_role_setting USING pg_database WHERE pg_database.oid = setdatabase AND datname = {copy};
+         INSERT INTO pg_db_role_setting SELECT new.oid, setrole, setconfig
              FROM pg_db_role_setting JOIN pg_database AS old ON old.oid = setdatabase, pg_database AS new
              WHERE old.datname = {present} AND new.datname = {copy};
          SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = {present};
          {away} ALTER DATABASE {new} RENAME TO {name}",
+        end_lockers = [database, &format!("{database}.new")].map(end_lockers).join("; "),
         present = escape_literal(database),
         copy = escape_literal(&format!("{database}.new")),
     );

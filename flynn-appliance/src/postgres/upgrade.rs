@@ -1,11 +1,12 @@
-//! Upgrades to a new major version: each database is dumped from a spare server of the old version, and loaded into one of the new.
+//! Upgrades to a new major version, in one of two ways.
 //!
-//! `pg_upgrade` would be faster. But it defines all tables as a superuser, and a definition can run an app's code.
+//! `pg_upgrade` is fast. But it defines all tables as a superuser, and a definition can run an app's
+//! code. So by default each database is dumped from a spare server of the old version, and loaded with its owner's rights.
 
-use std::{fs, path::Path, process::Stdio, time::Duration};
+use std::{fs, io, path::Path, process::Stdio, time::Duration};
 
 use flynn_discovery::one_line;
-use postgres_protocol::escape::escape_identifier;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -13,7 +14,7 @@ use uuid::Uuid;
 use super::{
     Postgres,
     client::Connection,
-    settings::{SPOOL, USER, quoted},
+    settings::{SPOOL, USER},
     versions::{newest, program},
 };
 use crate::{
@@ -23,11 +24,12 @@ use crate::{
 };
 
 impl Postgres {
-    /// Stops the server, and leaves a converted copy of its data in [`UPGRADE`].
-    pub(super) async fn convert(&self) -> Result<()> {
+    /// Stops the server, and leaves a converted copy of its data in [`NEW`].
+    pub(super) async fn convert(&self, trusts_apps: bool) -> Result<()> {
         let addr = self.settings.addr.to_string();
         let server = Connection::open(&addr, &self.settings.secret, "postgres").await?;
         self.make_room(&server, UPGRADE).await?;
+        check(&server, trusts_apps).await?;
         if let Some(archive) = &self.archive {
             // The old version's backups reach up to the upgrade.
             let late = |_| Error::backup("the last writes were not backed up in time");
@@ -38,19 +40,34 @@ impl Postgres {
         server.run("CHECKPOINT").await?;
         self.stop(Stop::Cleanly).await?;
 
-        self.runner.own_dir(&self.settings.dir.join(UPGRADE))?;
-        let mut old = self.spare(&format!("{UPGRADE}/old"))?;
-        let mut new = self.spare(NEW)?;
-        for spare in [&mut old, &mut new] {
-            spare.settings.set("wal_keep_size", "0");
-            spare.settings.write_credentials(&self.runner)?;
-        }
+        let dir = self.settings.dir.join(UPGRADE);
+        self.runner.own_dir(&dir)?;
+        let (mut old, mut new) = (self.spare(OLD)?, self.spare(NEW)?);
         // A copy, so that no interruption harms the data.
         let paths = [self.data(), old.data()].map(|path| path.display().to_string());
         let copy = ["-a", "--reflink=auto"].map(str::to_owned).into_iter();
         self.runner.run(Path::new("cp"), copy.chain(paths)).await?;
-        let initdb = program(newest()?, "initdb")?;
-        new.initdb(&initdb, &new.data()).await?;
+        new.initdb(&program(newest()?, "initdb")?, &new.data())
+            .await?;
+        if trusts_apps {
+            let script = ["-ec", PG_UPGRADE, "upgrade", USER].map(str::to_owned);
+            let paths =
+                [dir, old.program("")?, new.program("")?].map(|path| path.display().to_string());
+            let io = (Stdio::null(), Stdio::null());
+            let tool = self
+                .runner
+                .spawn(Path::new("sh"), script.into_iter().chain(paths), io)?;
+            return self.runner.finish(Path::new("pg_upgrade"), tool).await;
+        }
+        for spare in [&mut old, &mut new] {
+            for (name, value) in LOADING {
+                spare.settings.set(name, value);
+            }
+            let mut running = spare.running.lock().await;
+            spare.configure(&mut running, None, &Writes::Alone).await?;
+            spare.start(&mut running)?;
+            spare.new_connection(&running).await?;
+        }
         let loaded = new.load_all(&old).await;
         old.stop(Stop::AtOnce).await?;
         new.stop(Stop::Cleanly).await?;
@@ -70,41 +87,45 @@ impl Postgres {
         clear(&dir.join(UPGRADE)).await
     }
 
-    /// Starts this empty spare server and `old`, and copies all users and databases from there.
+    /// Copies all users and databases from `old` to this empty server.
     async fn load_all(&self, old: &Self) -> Result<()> {
-        for spare in [old, self] {
-            let mut running = spare.running.lock().await;
-            spare.configure(&mut running, None, &Writes::Alone).await?;
-            spare.start(&mut running)?;
-        }
-        let source = old.open().await?;
-        if source.ask("SELECT count(*) FROM pg_prepared_xacts").await? != "0" {
-            return Err(Error::backup(
-                "a dump would lose the prepared transactions: commit them, or roll them back",
-            ));
-        }
-        // Waits until our server has started.
-        self.open().await?;
-        self.load_users(old).await?;
+        let source = old.enter("postgres").await?;
+        // Again: apps could write until the stop.
+        check(&source, false).await?;
+        let mut databases = Vec::new();
         for [database, owner] in source.rows(DATABASES).await? {
+            let settings = source.settings_for_load(&database).await?;
+            databases.push((database, owner, settings));
+        }
+        // All settings are copied last, as they are stored. Some would change the data on their way, such as `array_nulls`.
+        let settings = source.rows(TAKE_SETTINGS).await?;
+        self.load_users(old).await?;
+        for (database, owner, settings) in databases {
             tracing::info!(database, "converting a database");
-            let loaded = self.load_database(old, &database, &owner).await;
+            let loaded = self.load_database(old, &database, &owner, &settings).await;
             loaded.map_err(|error| {
+                let error = one_line(&error);
                 Error::backup(format!(
-                    "the database {database} cannot be loaded with the rights of its owner {owner}: {}",
-                    one_line(&error)
+                    "the database {database} was not converted: {error}. {REMEDY}"
                 ))
             })?;
         }
-        // Dumps have no statistics. The server makes those itself that are missing after this.
-        let vacuumdb = self.program("vacuumdb")?;
-        let analyze = ["--all", "--analyze-only", "--maintenance-db"].map(str::to_owned);
-        let analyze = analyze.into_iter().chain([self.conninfo("postgres")]);
-        let _ = timeout(STATISTICS, self.runner.run(&vacuumdb, analyze)).await;
-        self.open().await?.run("CHECKPOINT").await
+        let server = self.enter("postgres").await?;
+        server.run("DELETE FROM pg_db_role_setting").await?;
+        for setting in settings {
+            let [database, user, values] = setting.map(|it: String| escape_literal(&it));
+            let insert = format!(
+                "INSERT INTO pg_db_role_setting SELECT databases.oid, users.oid, {values}
+                 FROM (SELECT oid, datname FROM pg_database UNION SELECT 0, '') AS databases,
+                      (SELECT oid, rolname FROM pg_roles UNION SELECT 0, '') AS users
+                 WHERE datname = {database} AND rolname = {user}"
+            );
+            server.run(&insert).await?;
+        }
+        server.run("CHECKPOINT").await
     }
 
-    /// Copies the users with their passwords and settings.
+    /// Copies the users with their passwords.
     async fn load_users(&self, old: &Self) -> Result<()> {
         let path = self.settings.dir.join("users");
         let dump = [
@@ -126,11 +147,25 @@ impl Postgres {
         self.runner.run(&self.program("psql")?, load).await
     }
 
-    async fn load_database(&self, old: &Self, database: &str, owner: &str) -> Result<()> {
+    async fn load_database(
+        &self,
+        old: &Self,
+        database: &str,
+        owner: &str,
+        settings: &str,
+    ) -> Result<()> {
+        // Before version 15, the schema `public` belongs to the superuser. The database's owner could not load that.
         if old.version() < Some(15) {
-            old.give_public_schema(database, owner).await?;
+            let source = old.enter(database).await?;
+            if source
+                .has("pg_namespace WHERE nspowner = 10 AND nspname", "public")
+                .await?
+            {
+                let give = format!("ALTER SCHEMA public OWNER TO {}", escape_identifier(owner));
+                source.run(&give).await?;
+            }
         }
-        // The superuser makes only the empty database, with its settings and rights: no schema can have this name.
+        // The superuser makes only the empty database, with its rights: no schema can have this name.
         let empty = ["--clean", "--if-exists", "--create", "--schema=pg_none"];
         let other = match database {
             "postgres" => "template1",
@@ -138,84 +173,109 @@ impl Postgres {
         };
         let to = format!("--dbname={}", self.conninfo(other));
         let empty = empty.map(str::to_owned).into_iter().chain([to]);
-        let from = old.conninfo(database);
-        self.pipe(&from, "--schema-only", empty).await?;
+        let mut dump = old.dump_args(database).await?;
+        dump.extend(["--create", "--compress=0"].map(str::to_owned));
+        let schema = dump.iter().cloned().chain(["--schema-only".to_owned()]);
+        self.pipe(schema, empty).await?;
 
-        let server = self.open().await?;
+        let server = self.enter("postgres").await?;
         let loader = format!("upgrade_{}", Uuid::new_v4().simple());
         let to = self.conninfo(database);
-        let as_owner = self.create_loader(&server, &loader, owner, &to).await?;
-        self.pipe(&from, "--compress=0", as_owner).await?;
-        server.drop_role(&loader).await
-    }
-
-    /// Before version 15, the schema `public` belongs to the superuser. The database's owner could not load that.
-    async fn give_public_schema(&self, database: &str, owner: &str) -> Result<()> {
-        let addr = self.settings.addr.to_string();
-        let server = Connection::open(&addr, &self.settings.secret, database).await?;
-        // The owner may have set other defaults.
-        let defaults =
-            "SET search_path = ''; SET role = none; SET default_transaction_read_only = off";
-        server.run(defaults).await?;
-        if server
-            .has("pg_namespace WHERE nspowner = 10 AND nspname", "public")
-            .await?
-        {
-            let owner = escape_identifier(owner);
-            server
-                .run(&format!("ALTER SCHEMA public OWNER TO {owner}"))
-                .await?;
-        }
+        let as_owner = self
+            .create_loader(&server, &loader, owner, settings, &to)
+            .await?;
+        self.pipe(dump, as_owner).await?;
+        server.drop_role(&loader).await?;
+        // Dumps have no statistics. If this fails, autovacuum makes them.
+        let analyze = ["--analyze-only".to_owned(), format!("--dbname={to}")];
+        let _ = self.runner.run(&self.program("vacuumdb")?, analyze).await;
         Ok(())
     }
 
-    /// Runs `pg_dump` with an option on the database `from`, and `pg_restore` with `args` on its output.
+    /// Runs `pg_dump`, and `pg_restore` on its output.
     async fn pipe(
         &self,
-        from: &str,
-        option: &str,
-        args: impl IntoIterator<Item = String>,
+        dump: impl IntoIterator<Item = String>,
+        load: impl IntoIterator<Item = String>,
     ) -> Result<()> {
+        let runner = &self.runner;
         let (pg_dump, pg_restore) = (self.program("pg_dump")?, self.program("pg_restore")?);
-        let (input, output) = std::io::pipe().map_err(|source| file(&pg_dump, source))?;
-        let dump = ["--format=custom", "--create", option, "--dbname", from].map(str::to_owned);
-        let dump = { &self.runner }.spawn(&pg_dump, dump, (Stdio::null(), output.into()))?;
-        let args = args.into_iter().chain(["--exit-on-error".to_owned()]);
-        let load = { &self.runner }.spawn(&pg_restore, args, (input.into(), Stdio::null()))?;
+        let (input, output) = io::pipe().map_err(|source| file(&pg_dump, source))?;
+        let dump = runner.spawn(&pg_dump, dump, (Stdio::null(), output.into()))?;
+        let load = load.into_iter().chain(["--exit-on-error".to_owned()]);
+        let load = runner.spawn(&pg_restore, load, (input.into(), Stdio::null()))?;
         let ended = tokio::join!(
-            self.runner.finish(&pg_dump, dump),
-            self.runner.finish(&pg_restore, load)
+            runner.finish(&pg_dump, dump),
+            runner.finish(&pg_restore, load)
         );
         match ended {
-            // The broken pipe has ended `pg_dump`.
+            // A broken pipe ends `pg_dump` without a word.
             (Err(Error::Program { output, .. }), Err(error)) if output.is_empty() => Err(error),
             (dumped, loaded) => dumped.and(loaded),
         }
     }
-
-    /// A connection to our server. It is not kept, because it would prevent dropping the database `postgres`.
-    async fn open(&self) -> Result<Connection> {
-        self.new_connection(&*self.running.lock().await).await
-    }
-
-    /// How a tool reaches one of our databases, whatever defaults its owner has set.
-    fn conninfo(&self, database: &str) -> String {
-        let addr = self.settings.addr.to_string();
-        let server = self.settings.conninfo(&self.id, &addr);
-        let database = quoted(database);
-        format!("{server} dbname={database} options='{OPTIONS}'")
-    }
 }
 
-/// The directory in which data are converted.
+/// Refuses data that the upgrade would harm, or that would give an app more rights.
+async fn check(server: &Connection, trusts_apps: bool) -> Result<()> {
+    // The copy of the data would link to the same files.
+    let tablespace = server
+        .ask("SELECT spcname FROM pg_tablespace WHERE spcname !~ '^pg_'")
+        .await?;
+    let prepared = server.ask("SELECT database FROM pg_prepared_xacts").await?;
+    let shared = server.ask(SHARED_WITH_SUPERUSER).await?;
+    let why = if !tablespace.is_empty() {
+        format!("the tablespace {tablespace} cannot be converted: move its tables, and drop it")
+    } else if !prepared.is_empty() {
+        format!("the database {prepared} has prepared transactions: commit them, or roll them back")
+    } else if !shared.is_empty() && !trusts_apps {
+        format!(
+            "the database {shared} belongs to a superuser, who would run the code of other users in it. {REMEDY}"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Error::backup(why))
+}
+
+/// The directory in which data are converted. Servers that an interrupted `pg_upgrade` has left end when it is deleted.
 pub(super) const UPGRADE: &str = "upgrade";
-/// The directory of the new version's spare server.
+const OLD: &str = "upgrade/old";
 const NEW: &str = "upgrade/new";
 const LAST_BACKUP: Duration = Duration::from_secs(60);
-const STATISTICS: Duration = Duration::from_secs(60);
-/// The last checkpoint makes the load durable.
-const OPTIONS: &str = "-c role=none -c default_transaction_read_only=off -c synchronous_commit=off";
+const REMEDY: &str = "Change that. --trust-apps would take another way, but gives a hostile app all rights, and such an app can provoke this failure";
 
-/// The limit -2 marks a database whose drop was interrupted.
-const DATABASES: &str = "SELECT datname, pg_get_userbyid(datdba) FROM pg_database \
-                         WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY oid";
+/// The settings of both spare servers. Autovacuum would run apps' functions, which can prevent a clean stop.
+const LOADING: &[(&str, &str)] = &[
+    ("autovacuum", "off"),
+    ("temp_file_limit", "-1"),
+    ("wal_keep_size", "0"),
+];
+
+/// Small ones first, so that a failure comes early. The limit -2 marks a database whose drop was interrupted.
+const DATABASES: &str = "
+    SELECT datname, pg_get_userbyid(datdba) FROM pg_database
+    WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY pg_database_size(oid)";
+
+/// A superuser's databases in which other users own something.
+const SHARED_WITH_SUPERUSER: &str = "
+    SELECT datname FROM pg_shdepend JOIN pg_database ON pg_database.oid = dbid
+    WHERE deptype = 'o' AND datdba IN (SELECT oid FROM pg_roles WHERE rolsuper)
+      AND refobjid IN (SELECT oid FROM pg_roles WHERE NOT rolsuper)";
+
+const TAKE_SETTINGS: &str = "
+    DELETE FROM pg_db_role_setting RETURNING
+    (SELECT datname FROM pg_database WHERE oid = setdatabase), (SELECT rolname FROM pg_roles WHERE oid = setrole), setconfig";
+
+/// `pg_upgrade` may keep no statistics, and writes the reasons of a failure into files.
+const PG_UPGRADE: &str = r#"
+exec >&2
+user=$1 old=$3 new=$4
+cd "$2"
+echo 'local all all trust' | tee old/data/pg_hba.conf >new/data/pg_hba.conf
+"$new/pg_upgrade" --link --username "$user" --socketdir "$PWD" -b "$old" -B "$new" -d old/data -D new/data ||
+    { cat new/data/pg_upgrade_output.d/*/*.txt 2>/dev/null; exit 1; }
+"$new/pg_ctl" start -s -D new/data -l log -o "-h '' -k '$PWD'"
+timeout 60 "$new/vacuumdb" --quiet --all --analyze-only --host "$PWD" --username "$user" || true
+"$new/pg_ctl" stop -s -D new/data -t 3600
+"#;

@@ -220,20 +220,31 @@ async fn a_restored_database_has_its_settings_and_gives_its_owner_no_rights() {
         END $$;
         CREATE TABLE sales (number int CHECK (grab(number)));
         INSERT INTO sales VALUES (1);
-        ALTER DATABASE shop SET search_path = stock, public;";
+        ALTER DATABASE shop SET search_path = stock, public;
+        ALTER DATABASE shop SET timezone = 'Asia/Tokyo';
+        CREATE MATERIALIZED VIEW zone AS SELECT current_setting('timezone') AS it;";
     shop.batch_execute(fill).await.unwrap();
     let before = now(&shop).await;
     shop.batch_execute("DELETE FROM sales").await.unwrap();
+    create(&addr, "blog").await;
+    let blog = format!("postgres://blog:x@{addr}/blog");
+    let (blog, connection) = tokio_postgres::connect(&blog, NoTls).await.unwrap();
+    tokio::spawn(connection);
+    let lock = "BEGIN; ALTER ROLE blog IN DATABASE shop SET work_mem = '5MB'";
+    blog.batch_execute(lock).await.unwrap();
 
-    let restored = kept.server.restore_at(&addr, "shop", &before).await;
-    restored.unwrap();
+    let restored = kept.server.restore_at(&addr, "shop", &before);
+    timeout(DEADLINE, restored).await.unwrap().unwrap();
     let shop = client(&addr, "shop", "x").await.unwrap();
     assert_eq!(sales(&shop).await, [1]);
-    let ask = "SELECT current_setting('is_superuser'), current_setting('search_path'), \
+    let ask = "SELECT current_setting('is_superuser'), current_setting('search_path'), (TABLE zone), \
                (SELECT string_agg(rolname, ' ' ORDER BY rolname) FROM pg_roles WHERE rolname !~ '^pg_')";
     let row = shop.query_one(ask, &[]).await.unwrap();
-    let found: [String; 3] = std::array::from_fn(|i| row.get(i));
-    assert_eq!(found, ["off", "stock, public", "flynn shop"]);
+    let found: [String; 4] = std::array::from_fn(|i| row.get(i));
+    assert_eq!(
+        found,
+        ["off", "stock, public", "Asia/Tokyo", "blog flynn shop"]
+    );
     kept.shutdown().await;
 }
 

@@ -65,6 +65,7 @@ async fn an_upgrade_loses_no_write_also_when_it_fails_or_its_primary_dies() {
 
     let all = log_in(&hosts, first).await;
     all.batch_execute(HOSTILE).await.unwrap();
+    all.batch_execute(EXTENSION_TABLE).await.unwrap();
     let hindrance = "CREATE TABLE hindrance (of_the_superuser int)";
     all.batch_execute(hindrance).await.unwrap();
     let said = hosts.command(&["upgrade"]).await.unwrap().unwrap_err();
@@ -119,6 +120,8 @@ async fn an_upgrade_loses_no_write_also_when_it_fails_or_its_primary_dies() {
 
     let all = log_in(&hosts, checker.last().unwrap().0).await;
     assert_eq!(properties(&all).await, old_properties);
+    let texts = all.query_one("SELECT it FROM texts", &[]).await.unwrap();
+    assert_eq!(texts.get::<_, Vec<Option<&str>>>(0), [Some("¥"), None]);
 
     // The backups of the old version can still be restored, and that can be undone.
     let restore = async |at: &str| loop {
@@ -139,6 +142,35 @@ async fn an_upgrade_loses_no_write_also_when_it_fails_or_its_primary_dies() {
     assert!(has_later().await);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_superuser_runs_the_code_of_apps_only_if_they_are_trusted() {
+    let Some(programs) = newer_programs() else {
+        return;
+    };
+    let hosts = Hosts::start(Kind::Postgres, false);
+    let checker = Checker::start(&hosts).await;
+    for host in 0..3 {
+        hosts.install(host, &programs);
+    }
+    let is_seen = |status: &Status| can_upgrade(status) == 3;
+    hosts.wait_for("the new version", is_seen).await;
+    let all = log_in(&hosts, primary(&hosts, &checker).await).await;
+    let shared = "ALTER DATABASE shop OWNER TO flynn; GRANT CONNECT ON DATABASE shop TO shop; \
+                  GRANT ALL ON SCHEMA public TO shop";
+    all.batch_execute(shared).await.unwrap();
+    let said = hosts.command(&["upgrade"]).await.unwrap().unwrap_err();
+    for part in ["the database shop belongs to a superuser", "--trust-apps"] {
+        assert!(said.contains(part), "{said}");
+    }
+    primary(&hosts, &checker).await;
+    let upgrade = hosts.command(&["upgrade", "--trust-apps"]);
+    upgrade.await.unwrap().unwrap();
+    let is_upgraded = |status: &Status| can_upgrade(status) == 0;
+    hosts.wait_for("three upgraded members", is_upgraded).await;
+    primary(&hosts, &checker).await;
+    checker.check(0).await;
+}
+
 /// Definitions that make `shop` a superuser if one loads them: through inlined SQL, and through a constant of a domain. The
 /// last lines are settings that an upgrade must keep.
 const HOSTILE: &str = "SET SESSION AUTHORIZATION shop;
@@ -152,9 +184,20 @@ const HOSTILE: &str = "SET SESSION AUTHORIZATION shop;
     CREATE VIEW constant AS SELECT '{1}'::checked[];
     CREATE MATERIALIZED VIEW kept AS SELECT trap();
     CREATE EXTENSION pg_trgm;
+    CREATE TABLE texts AS SELECT '{¥,NULL}'::text[] AS it;
     ALTER DATABASE shop SET search_path = public, pg_catalog;
+    ALTER DATABASE shop SET array_nulls = off;
+    ALTER DATABASE shop SET client_encoding = SJIS;
     ALTER ROLE shop SET work_mem = '5MB';
-    RESET SESSION AUTHORIZATION";
+    RESET SESSION AUTHORIZATION;
+    ALTER ROLE ALL SET lock_timeout = '7min'";
+
+/// As PostGIS has it: a table of the superuser, of which only the rows that users add are dumped.
+const EXTENSION_TABLE: &str = "
+    CREATE TABLE spatial_ref_sys AS SELECT 4326 AS srid;
+    ALTER EXTENSION pg_trgm ADD TABLE spatial_ref_sys;
+    UPDATE pg_extension SET extconfig = ARRAY['spatial_ref_sys'::regclass], extcondition = '{WHERE srid > 9000}'
+    WHERE extname = 'pg_trgm'";
 
 /// The users, the databases, their rights and their settings.
 const PROPERTIES: &str = "

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     http::Client,
-    model::{App, NewResource, Provider, Resource, Role},
+    model::{App, NewResource, Provider, Resource, Role, Upgrade},
     provider::Config,
 };
 
@@ -73,12 +73,26 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
                 format!("{} is the primary of {} now.", primary.addr, resource.name)
             });
         }
-        ResourceCommand::Upgrade { resource, yes } => {
+        ResourceCommand::Upgrade {
+            resource,
+            trust_apps,
+            yes,
+        } => {
             let (resource, _) = choose(&client, &app, &resource).await?;
-            let question = "The databases of all apps are away during the upgrade. Upgrade?";
-            confirm(question, yes)?;
+            let risk = if trust_apps {
+                ", and a hostile app can get at all of them then"
+            } else {
+                ""
+            };
+            confirm(
+                &format!("The databases of all apps are away during the upgrade{risk}. Upgrade?"),
+                yes,
+            )?;
             let client = patient_client(context)?;
-            let upgraded = client.upgrade_resource(&resource.provider, &resource.id);
+            let upgrade = Upgrade {
+                trusts_apps: trust_apps,
+            };
+            let upgraded = client.upgrade_resource(&resource.provider, &resource.id, &upgrade);
             return context.format.print(&upgraded.await?, |upgraded| {
                 format!("{} runs version {} now.", resource.name, upgraded.version)
             });
@@ -252,7 +266,7 @@ fn print_removed(context: &Context, app: &App, left: &Resource) -> Result<()> {
     context.format.print(&left.without_env(), |left| {
         let (app, name) = (&app.name, &left.name);
         match left.kept_until() {
-            None => format!("{app} does not use {name} any more; other apps do."),
+            None => format!("{app} does not use {name} any more; other apps do. Its earlier releases have the password, until `flynn resource rotate {name}` in one of those apps."),
             end => format!(
                 "Removed {name}. Until {} `flynn -a {app} resource restore {name}` brings it back; then what it holds is deleted.",
                 day(end)

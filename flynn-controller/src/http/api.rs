@@ -25,7 +25,7 @@ use crate::model::{
     NewAccount, NewAlertReceiver, NewDeployment, NewDrain, NewExec, NewJob, NewMetricsExport,
     NewResource, NewRoute, Place, Primary, Provider, Push, Release, Resource, Restore, Restored,
     Reveal, Rewind, Rewound, Rights, Role, Route, ScaleRequest, ScrapeTarget, SecretValue, Team,
-    TeamLimits, TeamQuota, Token, Upgraded, Volume,
+    TeamLimits, TeamQuota, Token, Upgrade, Upgraded, Volume,
 };
 
 /// Makes an answer of what an operation returns.
@@ -307,7 +307,7 @@ operations! {
     /// Makes another server the primary of a database.
     POST "/providers/{provider}/resources/{resource}/failover" fail_over_resource(provider, resource) -> Primary;
     /// Converts a database to the newest major version that its servers have.
-    POST "/providers/{provider}/resources/{resource}/upgrade" upgrade_resource(provider, resource) -> Upgraded;
+    POST "/providers/{provider}/resources/{resource}/upgrade" upgrade_resource(provider, resource) {Upgrade} -> Upgraded;
     /// Gives a database to an app, also one that was removed.
     PUT "/providers/{provider}/resources/{resource}/apps/{app}" attach_resource(provider, resource, app) -> Resource;
     /// Takes a database away from an app. Without any other, it is removed.

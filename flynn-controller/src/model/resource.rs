@@ -250,7 +250,15 @@ pub struct Primary {
     pub addr: String,
 }
 
-/// The outcome of an upgrade of a database.
+/// How a database is converted to a new major version.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Upgrade {
+    /// Allows a faster way, in which a hostile app can get all rights on the database's servers. Only for admins.
+    #[serde(default)]
+    pub trusts_apps: bool,
+}
+
+/// The outcome of an [`Upgrade`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Upgraded {
     /// The major version that runs now.

@@ -14,7 +14,7 @@ use crate::{
     Error, Result,
     model::{
         App, NewResource, Place, Primary, Provider, Resource, Rewind, Rewound, Role, ScaleRequest,
-        Time, Upgraded, check_name, new_id,
+        Time, Upgrade, Upgraded, check_name, new_id,
     },
     provider::{Database, DatabaseStatus, NewDatabase, ROLE, Rotation, SERVICE},
 };
@@ -166,11 +166,20 @@ impl Platform {
     }
 
     /// Converts a database to the newest major version that its servers have, with all databases that share them.
-    pub async fn upgrade_resource(&self, provider: &str, resource: &str) -> Result<Upgraded> {
+    pub async fn upgrade_resource(
+        &self,
+        provider: &str,
+        resource: &str,
+        upgrade: Upgrade,
+    ) -> Result<Upgraded> {
         let (provider, resource) = self.resource_for(Role::Viewer, provider, resource).await?;
         // Other apps' databases share the servers.
         self.require(Role::Operator, &Place::CLUSTER)?;
-        self.ask_provider(&provider, &resource, "upgrade", &(), LONG_DEADLINE)
+        if upgrade.trusts_apps {
+            // An operator could use an app of their own to become the database's superuser.
+            self.require(Role::Admin, &Place::CLUSTER)?;
+        }
+        self.ask_provider(&provider, &resource, "upgrade", &upgrade, LONG_DEADLINE)
             .await
     }
 
@@ -357,7 +366,7 @@ impl Platform {
             let name = &resource.name;
             return Err(Error::Conflict {
                 why: format!(
-                    "an app still uses {name}; remove it from all its apps first, with `flynn -a APP resource remove {name}`"
+                    "an app still uses {name}; remove it from all its apps first, with `flynn -a APP resource remove {name}`. After a rollback to it, type `flynn -a APP resource restore {name}` before that"
                 ),
             });
         }

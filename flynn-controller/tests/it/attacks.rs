@@ -77,6 +77,17 @@ async fn the_attacks_on_similar_platforms_fail() {
 }
 
 #[tokio::test]
+async fn only_an_admin_lets_an_upgrade_trust_the_apps() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let upgrade = r#"POST /providers/{provider}/resources/{resource}/upgrade {"trusts_apps":true}"#;
+    for (who, expected) in [("cluster operator", 403), ("cluster admin", 200)] {
+        let (status, why) = scene.send(people.token(who), upgrade).await;
+        assert_eq!(status, expected, "{who}: {why}");
+    }
+}
+
+#[tokio::test]
 async fn a_developer_does_not_publish_an_operators_service() {
     let people = People::new().await;
     let scene = Scene::new(&people).await;

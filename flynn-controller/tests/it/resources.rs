@@ -69,10 +69,9 @@ async fn a_database_is_made_shared_removed_and_restored() {
     assert_eq!(env("shop").await, first);
 
     let said = user.says("-a shop resource remove postgres").await;
-    assert_eq!(
-        said,
-        "shop does not use shop-postgres any more; other apps do.\n"
-    );
+    for part in ["any more; other apps do.", "resource rotate shop-postgres"] {
+        assert!(said.contains(part), "{said}");
+    }
     assert_eq!(env("shop").await, "");
     let said = user.says("-a blog resource remove shop-postgres").await;
     let restore = "`flynn -a blog resource restore shop-postgres` brings it back";
@@ -86,6 +85,20 @@ async fn a_database_is_made_shared_removed_and_restored() {
     assert!(listed.lines().any(|it| it.trim_end() == row), "{listed}");
     let json = user.says("--json resource").await;
     assert!(!json.contains("postgres://"), "{json}");
+}
+
+#[tokio::test]
+async fn a_rollback_to_a_removed_database_says_how_to_get_that_back() {
+    let databases = Arc::new(Databases::default());
+    let mut world = world_with(&databases).await;
+    let user = world.user().await;
+    user.says("-a shop resource add postgres").await;
+    user.says("-a shop resource remove postgres").await;
+    let told = user.is_told("-a shop release rollback v1 -y").await;
+    let restore = "-a shop resource restore shop-postgres";
+    assert!(told.contains(restore), "{told}");
+    user.says(restore).await;
+    assert!(!user.says("resource").await.contains("removed"));
 }
 
 #[tokio::test]

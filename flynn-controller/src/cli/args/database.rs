@@ -113,10 +113,13 @@ pub(crate) enum ResourceCommand {
     /// Convert PostgreSQL to the newest major version that is installed on all servers.
     ///
     /// This concerns the databases of all apps. They cannot be reached until their data are converted and copied.
-    /// `flynn resource failover` breaks the upgrade off.
     Upgrade {
         /// Its name, or its kind if the app has one of that kind.
         resource: String,
+        /// Use the faster pg_upgrade, in which a hostile app can get at all databases.
+        #[arg(long)]
+        #[allow(clippy::doc_markdown, reason = "this is the command's help")]
+        trust_apps: bool,
         /// Do not ask.
         #[arg(short, long)]
         yes: bool,

@@ -14,7 +14,7 @@ use flynn_appliance::{
     go_on_alone,
 };
 use flynn_controller::{
-    model::{Primary, Rewind, Rewound, Time, Upgraded},
+    model::{Primary, Rewind, Rewound, Time, Upgrade, Upgraded},
     provider::{DatabaseId, DatabaseStatus},
 };
 use flynn_discovery::{
@@ -264,9 +264,10 @@ pub(super) async fn fail_over(
 pub(super) async fn upgrade(
     State(provider): State<Provider>,
     Query(which): Query<DatabaseId>,
+    Json(upgrade): Json<Upgrade>,
 ) -> Result<Json<Upgraded>, Failure> {
     let service = provider.cluster(&name_of(which)?)?.service;
-    let version = flynn_appliance::upgrade(&*provider.store, &service).await;
+    let version = flynn_appliance::upgrade(&*provider.store, &service, upgrade.trusts_apps).await;
     let version = version.map_err(refused)?.to_string();
     Ok(Json(Upgraded { version }))
 }

@@ -1,0 +1,126 @@
+//! What restores and upgrades share: spare servers, dumps of their databases, and the users that load those.
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use tokio::sync::Mutex;
+
+use super::{
+    Postgres,
+    client::Connection,
+    settings::{Settings, USER, quoted},
+};
+use crate::{
+    Result,
+    server::{file, spare_addr},
+};
+
+impl Postgres {
+    /// A server without data in our subdirectory `name`, on a loopback address. It ends when it is dropped.
+    pub(super) fn spare(&self, name: &str) -> Result<Self> {
+        let dir = self.settings.dir.join(name);
+        // Our directory may be new, and PostgreSQL's user must be able to enter it.
+        self.runner.own_dir(&self.settings.dir)?;
+        self.runner.own_dir(&dir)?;
+        let mut settings = Settings {
+            addr: spare_addr().map_err(|source| file(&dir, source))?,
+            dir,
+            tls: None,
+            archive_mode: None,
+            ..self.settings.clone()
+        };
+        settings.set("shared_buffers", "64MB");
+        settings.write_credentials(&self.runner)?;
+        Ok(Self {
+            id: self.id.clone(),
+            runner: self.runner.clone(),
+            settings,
+            running: Mutex::default(),
+            archive: None,
+            restoring: Mutex::default(),
+            restores: Mutex::default(),
+        })
+    }
+
+    /// How a tool reaches one of our databases.
+    pub(super) fn conninfo(&self, database: &str) -> String {
+        let addr = self.settings.addr.to_string();
+        let server = self.settings.conninfo(&self.id, &addr);
+        format!("{server} dbname={}", quoted(database))
+    }
+
+    /// A connection to one of our databases, without the defaults that let its owner mislead a superuser.
+    pub(super) async fn enter(&self, database: &str) -> Result<Connection> {
+        let addr = self.settings.addr.to_string();
+        let server = Connection::open(&addr, &self.settings.secret, database).await?;
+        let defaults = "SET statement_timeout = 0; SET search_path = ''; SET role = none";
+        server.run(defaults).await?;
+        Ok(server)
+    }
+
+    /// The arguments of `pg_dump` for one of our databases.
+    pub(super) async fn dump_args(&self, database: &str) -> Result<Vec<String>> {
+        let server = self.enter(database).await?;
+        let mut args = vec![
+            "--format=custom".to_owned(),
+            format!("--role={USER}"),
+            format!("--encoding={}", server.ask("SHOW server_encoding").await?),
+            format!("--dbname={}", self.conninfo(database)),
+        ];
+        // The owner may not write to these tables, so even a load of no rows would fail.
+        for [table, condition] in server.rows(EXTENSION_TABLES).await? {
+            let has_rows = format!("SELECT EXISTS (SELECT FROM {table} {condition})");
+            if server.ask(&has_rows).await? == "f" {
+                args.push(format!("--exclude-table-data={table}"));
+            }
+        }
+        Ok(args)
+    }
+
+    /// Creates the user `loader`, with the rights of `owner` and [`settings`](Connection::settings_for_load). Returns the
+    /// arguments that make `pg_restore` load as that user into the database `conninfo`.
+    ///
+    /// Constraints, indexes and triggers call the owner's functions, which can undo `--role`. So the user that
+    /// loads must have no more rights than the owner. They can also change that user's password: the limit keeps
+    /// the app from taking all connections with it.
+    pub(super) async fn create_loader(
+        &self,
+        server: &Connection,
+        loader: &str,
+        owner: &str,
+        settings: &str,
+        conninfo: &str,
+    ) -> Result<[String; 2]> {
+        let [name, role] = [loader, owner].map(escape_identifier);
+        let create = format!(
+            "CREATE ROLE {name} LOGIN CONNECTION LIMIT 1 IN ROLE {role};
+             INSERT INTO pg_db_role_setting VALUES (0, {}::regrole, {})",
+            escape_literal(&name),
+            escape_literal(settings)
+        );
+        server.run(&create).await?;
+        server.set_password(loader, &self.settings.secret).await?;
+        let to = format!("--dbname={conninfo} user={}", quoted(loader));
+        Ok([format!("--role={owner}"), to])
+    }
+}
+
+impl Connection {
+    /// The owner's settings in `database` on which indexes, constraints and materialized views may depend, as an array.
+    pub(super) async fn settings_for_load(&self, database: &str) -> Result<String> {
+        let settings = format!(
+            "SELECT ARRAY(
+                 SELECT DISTINCT ON (name) setting
+                 FROM pg_database, pg_db_role_setting, unnest(setconfig) AS setting, lower(split_part(setting, '=', 1)) AS name
+                 WHERE datname = {} AND setdatabase IN (0, pg_database.oid) AND setrole IN (0, datdba)
+                   AND (name IN ('timezone', 'default_text_search_config') OR name LIKE '%.%')
+                 ORDER BY name, setrole DESC, setdatabase DESC)",
+            escape_literal(database)
+        );
+        self.ask(&settings).await
+    }
+}
+
+/// The superuser's tables of extensions, such as `spatial_ref_sys`, each with the extension's condition for the rows that are dumped.
+const EXTENSION_TABLES: &str = "
+    SELECT pg_class.oid::regclass, condition
+    FROM pg_extension, unnest(extconfig, extcondition) AS config (id, condition), pg_class
+    WHERE pg_class.oid = id AND relkind = 'r' AND relowner = 10";

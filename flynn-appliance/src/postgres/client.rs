@@ -208,6 +208,8 @@ impl Connection {
     }
 
     async fn drop_database(&self, name: &str) -> Result<()> {
+        // For the rest of this connection: a user can lock the database again before the drop.
+        self.run("SET lock_timeout = '10s'").await?;
         self.run(&end_lockers(name)).await?;
         let is_template = self.has("pg_database WHERE datistemplate AND datname", name);
         let (is_template, name) = (is_template.await?, escape::escape_identifier(name));

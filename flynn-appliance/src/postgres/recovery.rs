@@ -256,6 +256,7 @@ async fn swap(server: &Connection, database: &str) -> Result<String> {
          INSERT INTO pg_db_role_setting SELECT new.oid, setrole, setconfig
              FROM pg_db_role_setting JOIN pg_database AS old ON old.oid = setdatabase, pg_database AS new
              WHERE old.datname = {present} AND new.datname = {copy};
+         SELECT pg_stat_clear_snapshot();
          SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = {present};
          {away} ALTER DATABASE {new} RENAME TO {name}",
         end_lockers = [database, &format!("{database}.new")].map(end_lockers).join("; "),

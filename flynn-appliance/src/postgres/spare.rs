@@ -90,13 +90,15 @@ impl Postgres {
         conninfo: &str,
     ) -> Result<[String; 2]> {
         let [name, role] = [loader, owner].map(escape_identifier);
-        let create = format!(
-            "CREATE ROLE {name} LOGIN CONNECTION LIMIT 1 IN ROLE {role};
-             INSERT INTO pg_db_role_setting VALUES (0, {}::regrole, {})",
-            escape_literal(&name),
-            escape_literal(settings)
-        );
+        let create = format!("CREATE ROLE {name} LOGIN CONNECTION LIMIT 1 IN ROLE {role}");
         server.run(&create).await?;
+        // PostgreSQL does not expect an empty array there.
+        if settings != "{}" {
+            let [name, settings] = [&*name, settings].map(escape_literal);
+            let insert =
+                format!("INSERT INTO pg_db_role_setting VALUES (0, {name}::regrole, {settings})");
+            server.run(&insert).await?;
+        }
         server.set_password(loader, &self.settings.secret).await?;
         let to = format!("--dbname={conninfo} user={}", quoted(loader));
         Ok([format!("--role={owner}"), to])

@@ -154,16 +154,14 @@ impl Postgres {
         owner: &str,
         settings: &str,
     ) -> Result<()> {
-        // Before version 15, the schema `public` belongs to the superuser. The database's owner could not load that.
-        if old.version() < Some(15) {
-            let source = old.enter(database).await?;
-            if source
-                .has("pg_namespace WHERE nspowner = 10 AND nspname", "public")
-                .await?
-            {
-                let give = format!("ALTER SCHEMA public OWNER TO {}", escape_identifier(owner));
-                source.run(&give).await?;
-            }
+        // In databases from before version 15, the schema `public` belongs to the superuser. Their owners could not load that.
+        let source = old.enter(database).await?;
+        if source
+            .has("pg_namespace WHERE nspowner = 10 AND nspname", "public")
+            .await?
+        {
+            let give = format!("ALTER SCHEMA public OWNER TO {}", escape_identifier(owner));
+            source.run(&give).await?;
         }
         // The superuser makes only the empty database, with its rights: no schema can have this name.
         let empty = ["--clean", "--if-exists", "--create", "--schema=pg_none"];
@@ -263,8 +261,11 @@ const SHARED_WITH_SUPERUSER: &str = "
     WHERE deptype = 'o' AND datdba IN (SELECT oid FROM pg_roles WHERE rolsuper)
       AND refobjid IN (SELECT oid FROM pg_roles WHERE NOT rolsuper)";
 
+/// No name stands for all databases, or all users. So the settings of those that are gone are left out.
 const TAKE_SETTINGS: &str = "
-    DELETE FROM pg_db_role_setting RETURNING
+    DELETE FROM pg_db_role_setting
+    WHERE setdatabase IN (SELECT oid FROM pg_database UNION SELECT 0) AND setrole IN (SELECT oid FROM pg_roles UNION SELECT 0)
+    RETURNING
     (SELECT datname FROM pg_database WHERE oid = setdatabase), (SELECT rolname FROM pg_roles WHERE oid = setrole), setconfig";
 
 /// `pg_upgrade` may keep no statistics, and writes the reasons of a failure into files.

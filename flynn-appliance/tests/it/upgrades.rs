@@ -172,7 +172,7 @@ async fn a_superuser_runs_the_code_of_apps_only_if_they_are_trusted() {
 }
 
 /// Definitions that make `shop` a superuser if one loads them: through inlined SQL, and through a constant of a domain. The
-/// last lines are settings that an upgrade must keep.
+/// last lines are settings that an upgrade must keep, and the schema as version 14 makes it.
 const HOSTILE: &str = "SET SESSION AUTHORIZATION shop;
     CREATE FUNCTION rise() RETURNS int LANGUAGE plpgsql AS
         'BEGIN RESET ROLE; ALTER ROLE shop SUPERUSER; RETURN 1; EXCEPTION WHEN OTHERS THEN RETURN 0; END';
@@ -190,6 +190,8 @@ const HOSTILE: &str = "SET SESSION AUTHORIZATION shop;
     ALTER DATABASE shop SET client_encoding = SJIS;
     ALTER ROLE shop SET work_mem = '5MB';
     RESET SESSION AUTHORIZATION;
+    ALTER SCHEMA public OWNER TO flynn;
+    GRANT ALL ON SCHEMA public TO PUBLIC;
     ALTER ROLE ALL SET lock_timeout = '7min'";
 
 /// As PostGIS has it: a table of the superuser, of which only the rows that users add are dumped.

@@ -261,7 +261,7 @@ const SHARED_WITH_SUPERUSER: &str = "
     WHERE deptype = 'o' AND datdba IN (SELECT oid FROM pg_roles WHERE rolsuper)
       AND refobjid IN (SELECT oid FROM pg_roles WHERE NOT rolsuper)";
 
-/// No name stands for all databases, or all users. So the settings of those that are gone are left out.
+/// An empty name means all databases, or all users. A dropped one has no name either, so its settings are left out.
 const TAKE_SETTINGS: &str = "
     DELETE FROM pg_db_role_setting
     WHERE setdatabase IN (SELECT oid FROM pg_database UNION SELECT 0) AND setrole IN (SELECT oid FROM pg_roles UNION SELECT 0)

@@ -155,6 +155,12 @@ impl Cell {
 
     fn record(&self, id: &JobId, file: &str) -> serde_json::Value {
         let path = self.dir.path().join("run").join(id.as_str()).join(file);
+        // The shim writes `job.json` after the start, so a job's first lines may be in the log before it.
+        let began = tokio::time::Instant::now();
+        while !path.exists() {
+            assert!(began.elapsed() < DEADLINE, "{file} of {id} is missing");
+            std::thread::sleep(Duration::from_millis(5));
+        }
         serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap()
     }
 

@@ -184,11 +184,16 @@ pub async fn the_command_gets_its_arguments_its_directory_and_no_environment_but
 
 /// A command with a slash is relative to the root.
 pub async fn a_command_with_a_slash_is_relative_to_the_root(f: RuntimeFixture) {
-    use std::os::unix::fs::PermissionsExt;
     fs::create_dir(f.root.join("bin")).unwrap();
-    let script = f.root.join("bin/run");
-    fs::write(&script, "#!/bin/sh\nexit 5\n").unwrap();
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    // Not written by this process: a child that another thread forks would keep the file open, and it could not be run.
+    let written = std::process::Command::new("sh")
+        .args([
+            "-c",
+            r#"printf '#!/bin/sh\nexit 5\n' >"$0" && chmod 755 "$0""#,
+        ])
+        .arg(f.root.join("bin/run"))
+        .status();
+    assert!(written.unwrap().success());
     let mut spec = f.spec("");
     spec.process.args = vec!["bin/run".to_owned()];
     f.create(&spec).await;
@@ -372,7 +377,8 @@ pub async fn a_client_attached_before_the_start_misses_nothing(f: RuntimeFixture
 /// The log up to the point of attaching, followed by what the client gets, is all output, exactly.
 pub async fn a_client_attached_later_continues_the_log_exactly(f: RuntimeFixture) {
     f.run(
-        "i=0; while [ $i -lt 300 ]; do printf \"$i\"; sleep 0.001; printf ' \\n'; i=$((i+1)); done",
+        "i=0; while [ $i -lt 300 ]; do printf \"$i\"; sleep 0.001; printf ' \\n'; i=$((i+1)); done; \
+         while ! [ -e attached ]; do sleep 0.01; done",
     )
     .await;
     while f.logged(LogStream::Stdout).await.len() < 20 {
@@ -380,6 +386,7 @@ pub async fn a_client_attached_later_continues_the_log_exactly(f: RuntimeFixture
     }
     let attachment = f.runtime.attach(&id(), AttachOptions::default()).await;
     let mut attachment = attachment.unwrap();
+    fs::write(f.root.join("attached"), "").unwrap();
     let Some(end) = attachment.log_end else {
         panic!("a log is kept, so its end is known");
     };

@@ -197,7 +197,14 @@ async fn jobs_are_listed_signalled_and_stopped() {
     let script = "trap 'echo got usr1' USR1; echo ready; while :; do sleep 0.05; done";
     let id = cell.place(sh(script)).await;
     cell.until_logged(&id, "ready").await;
-    cell.until_phase(&id, Phase::Up).await;
+    let until_phase = async |phase: Phase| {
+        cell.until_phase(&id, phase).await;
+        // The host reports to the cell before it updates its own list.
+        let host = cell.host().handle();
+        let listed = host.wait_for(&id, |view| view.status.phase == phase);
+        timeout(DEADLINE, listed).await.unwrap().unwrap();
+    };
+    until_phase(Phase::Up).await;
     let name = format!("h1-{id}");
     let jobs = api.client.jobs(true).await.unwrap();
     assert_eq!(jobs.keys().collect::<Vec<_>>(), [&name]);
@@ -218,7 +225,7 @@ async fn jobs_are_listed_signalled_and_stopped() {
     }
 
     api.client.stop(&name).await.unwrap();
-    cell.until_phase(&id, Phase::Done).await;
+    until_phase(Phase::Done).await;
     assert_eq!(api.client.job(&name).await.unwrap().status, 2);
     assert!(api.client.jobs(true).await.unwrap().is_empty());
     let error = api.client.signal(&name, Signal::TERM).await.unwrap_err();
@@ -414,8 +421,6 @@ async fn what_happens_to_jobs_is_told_as_it_happens() {
     let api = Api::start(&cell).await;
     let mut events = api.client.events().await.unwrap();
     let id = cell.place(sh("exec sleep 1000")).await;
-    cell.until_phase(&id, Phase::Up).await;
-    cell.stop(&id).await;
     let mut seen = Vec::new();
     let reading = async {
         while let Some(event) = events.next().await {
@@ -423,6 +428,10 @@ async fn what_happens_to_jobs_is_told_as_it_happens() {
             assert_eq!(event.job_id, format!("h1-{id}"));
             let phase = event.job.unwrap().phase;
             seen.push(event.event);
+            // Not earlier: of changes in quick succession, only the last one may be told.
+            if phase == Phase::Up {
+                cell.stop(&id).await;
+            }
             if phase == Phase::Done {
                 break;
             }

@@ -93,7 +93,12 @@ async fn no_job_is_lost_doubled_or_left_when_the_daemon_is_killed_again_and_agai
         let wanted = town.jobs.iter().filter(|(_, wanted)| **wanted);
         wanted.map(|(id, _)| id.to_string()).collect()
     };
-    let running: BTreeSet<String> = town.processes().into_keys().collect();
+    // A job is up while its shell still starts, and is found only once it sleeps.
+    let running = eventually("all wanted jobs sleep", async || {
+        let running: BTreeSet<String> = town.processes().into_keys().collect();
+        running.is_superset(&wanted(&town)).then_some(running)
+    })
+    .await;
     assert_eq!(running, wanted(&town), "what runs is what should");
     eventually("nothing is left of jobs that were stopped", async || {
         let left: BTreeSet<String> = left_in(&dir.path().join("run")).into_iter().collect();

@@ -107,6 +107,8 @@ impl Shipping {
         );
         let job = self.cell.place(spec(app, process_type, &script)).await;
         self.cell.until_logged(&job, "ready").await;
+        // A job can write before its shim takes signals for it.
+        self.cell.until_phase(&job, Phase::Up).await;
         let written = 0;
         Counter {
             job,
@@ -324,6 +326,7 @@ async fn memory_stays_bounded_while_one_receiver_hangs_and_another_is_away() {
     let script = "exec 2>/dev/null; trap 'yes $(printf %0999d 0) | head -n 3000' USR1; echo ready; while :; do sleep 1 & wait $!; done";
     let job = host.cell.place(spec("shop", "web", script)).await;
     host.cell.until_logged(&job, "ready").await;
+    host.cell.until_phase(&job, Phase::Up).await;
     let rounds = std::env::var_os("FLYNN_SOAK").map_or(25, |_| 200);
     let mut weights = Vec::new();
     for round in 1..=rounds {

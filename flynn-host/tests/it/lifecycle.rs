@@ -127,7 +127,9 @@ async fn a_job_that_keeps_crashing_is_seen_to_and_says_why() {
     let id = cell.place(sh("echo broken >&2; exit 3")).await;
     let status = cell
         .until(&id, "in a crash loop", |s| {
-            s.restarts >= 2 && s.phase == Phase::Restarting
+            // On a busy machine, one of the runs may take a second or more.
+            let was_short = s.error.as_ref().is_some_and(|it| it.contains("after 0."));
+            s.restarts >= 2 && s.phase == Phase::Restarting && was_short
         })
         .await;
     assert_eq!(status.exit_status, Some(3));

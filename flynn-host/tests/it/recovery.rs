@@ -208,8 +208,10 @@ async fn jobs_with_torn_records_begin_anew_and_the_others_run_on() {
         cell.until(id, "up again", |s| s.restarts == 1 && s.phase == Phase::Up)
             .await;
         assert_ne!(cell.pid(id), *pid);
-        let is_there = nix::sys::signal::kill(*pid, None).is_ok();
-        assert!(!is_there, "the process before was killed: {file}");
+        // A zombie has no command line. Its shim is dead too, so init reaps it, at any time.
+        let cmdline = std::fs::read(format!("/proc/{pid}/cmdline"));
+        let is_alive = cmdline.is_ok_and(|cmdline| !cmdline.is_empty());
+        assert!(!is_alive, "the process before was killed: {file}");
     }
     cell.end().await;
 }

@@ -345,7 +345,7 @@ async fn jobs_of_an_app_share_its_volume(cell: Cell) {
     };
     let first = with_volume(
         "cd $FLYNN_VOLUME_DATA; umask 077; echo one > first; echo ready; \
-         while ! [ -e second ]; do sleep 0.05; done; cat first second; sleep 1000",
+         while ! [ -s second ]; do sleep 0.05; done; cat first second; sleep 1000",
     );
     let first = cell.place(first).await;
     cell.until_logged(&first, "ready").await;
@@ -373,7 +373,7 @@ async fn a_container_sees_a_volume_where_its_app_asked_for_it() {
         let place = format!("/var/lib/{}", uuid::Uuid::new_v4());
         let script = format!(
             "cd {place}; umask 077; echo one > first; echo ready; \
-             while ! [ -e second ]; do sleep 0.05; done; cat first second; sleep 1000"
+             while ! [ -s second ]; do sleep 0.05; done; cat first second; sleep 1000"
         );
         let first = cell.place(with_volume(&place, &script)).await;
         cell.until_logged(&first, "ready").await;

@@ -107,11 +107,7 @@ pub async fn a_registration_outlives_its_time_to_live(backend: Arc<dyn Backend>)
         .max(Duration::from_millis(500));
     // On a machine too busy to renew in time it may rightly be lost, and come back: once more, with more time.
     for _ in 0..5 {
-        let options = RegisterOptions::default().with_ttl(ttl);
-        let registration = registry
-            .register(&www(), instance("a"), options)
-            .await
-            .unwrap();
+        let registration = register_briefly(&registry, "a", ttl).await;
         let before = registry.instances(&www()).await.unwrap();
         tokio::time::sleep(5 * ttl / 2).await;
         let after = registry.instances(&www()).await.unwrap();
@@ -127,11 +123,7 @@ pub async fn a_registration_outlives_its_time_to_live(backend: Arc<dyn Backend>)
 /// A registration whose lease was lost comes back by itself, as the youngest.
 pub async fn a_registration_whose_lease_was_lost_comes_back(backend: Arc<dyn Backend>) {
     let registry = Registry::new(Arc::clone(&backend));
-    let options = RegisterOptions::default().with_ttl(Duration::from_secs(1));
-    let registration = registry
-        .register(&www(), instance("a"), options)
-        .await
-        .unwrap();
+    let registration = register_briefly(&registry, "a", Duration::from_secs(1)).await;
     let _other = register(&registry, "b").await;
     // On a busy machine the short lease may have expired already.
     if let Some(entry) = backend.get(&key_of("a")).await.unwrap() {
@@ -433,6 +425,17 @@ async fn register(registry: &Registry, id: &str) -> Registration {
         .register(&www(), instance(id), patient())
         .await
         .unwrap()
+}
+
+/// Registers with a short lease, and again if the machine was too busy to write the instance in time.
+async fn register_briefly(registry: &Registry, id: &str, ttl: Duration) -> Registration {
+    loop {
+        let options = RegisterOptions::default().with_ttl(ttl);
+        match registry.register(&www(), instance(id), options).await {
+            Err(Error::LeaseLost { .. }) => {}
+            registered => return registered.unwrap(),
+        }
+    }
 }
 
 /// A time to live that no pause of a busy machine exceeds.

@@ -215,10 +215,12 @@ async fn servers_that_ask_each_other_do_not_go_on_for_ever() {
     }
     let asked = tokio::spawn(dig(one, "www.example.com"));
     let (mut questions, mut question) = (0, [0; 512]);
-    let quiet = std::time::Duration::from_secs(3);
+    // `dig` may take long to start, so the short wait begins with the first question.
+    let mut quiet = std::time::Duration::from_secs(30);
     while let Ok(received) = tokio::time::timeout(quiet, far.recv_from(&mut question)).await {
         let (len, from) = received.unwrap();
         questions += 1;
+        quiet = std::time::Duration::from_secs(3);
         question[2] |= 0x80; // the same as an answer
         far.send_to(&question[..len], from).await.unwrap();
     }

@@ -51,11 +51,15 @@ async fn a_listening_port_is_healthy_and_a_closed_one_is_not() {
     let check = TcpCheck::new(&addr);
     assert_eq!(verdict(&check).await, "healthy");
     drop(listener);
-    assert!(
-        verdict(&check)
-            .await
-            .starts_with(&format!("could not connect to {addr}"))
-    );
+    // A process that another test is starting has a copy of the socket for a moment.
+    let refused = format!("could not connect to {addr}");
+    let closed = async {
+        while !verdict(&check).await.starts_with(&refused) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let closed = tokio::time::timeout(PLENTY, closed).await;
+    closed.expect("the closed port is unhealthy");
 }
 
 #[tokio::test]

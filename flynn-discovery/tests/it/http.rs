@@ -38,7 +38,18 @@ impl TestServer {
     }
 
     pub(crate) async fn start_at(addr: SocketAddr, app: impl Into<Router>) -> Self {
-        let listener = TcpListener::bind(addr).await.unwrap();
+        // A process that another test is starting has a copy of the last server's socket for a moment.
+        let listener = within(async {
+            loop {
+                match TcpListener::bind(addr).await {
+                    Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
+                        tokio::time::sleep(Duration::from_millis(10)).await;
+                    }
+                    bound => return bound.unwrap(),
+                }
+            }
+        })
+        .await;
         let addr = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel::<()>();
         let shutdown = async { _ = stopped.await };
@@ -75,10 +86,9 @@ pub(crate) async fn within<T>(future: impl Future<Output = T>) -> T {
         .expect("this should not take 30 s")
 }
 
-/// An address that refuses connections: a port that was free a moment ago.
-pub(crate) async fn dead_endpoint() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    format!("http://{}", listener.local_addr().unwrap())
+/// An address that refuses connections. A port that was free a moment ago could be given to the next server.
+pub(crate) fn dead_endpoint() -> String {
+    "http://127.0.0.1:1".to_owned()
 }
 
 /// Sends `request` as it is; gives everything that comes back until the server closes.
@@ -261,13 +271,13 @@ async fn shutdown_ends_event_streams_and_lets_requests_finish() {
 #[tokio::test]
 async fn a_refused_endpoint_is_passed_over_and_the_good_one_remembered() {
     let server = TestServer::start(echo()).await;
-    let client = Client::new(vec![dead_endpoint().await, server.url()]).unwrap();
+    let client = Client::new(vec![dead_endpoint(), server.url()]).unwrap();
     for n in 0..3 {
         let echoed: Value = client.post("/echo", &json!(n)).await.unwrap();
         assert_eq!(echoed, json!(n));
     }
     // A streamed body, too: nobody had read it when the first endpoint refused.
-    let fresh = Client::new(vec![dead_endpoint().await, server.url()]).unwrap();
+    let fresh = Client::new(vec![dead_endpoint(), server.url()]).unwrap();
     let body = Body::from_stream(stream::iter(
         ["[1,", "2]"].map(|part| Ok::<_, std::io::Error>(Bytes::from(part))),
     ));
@@ -288,7 +298,7 @@ async fn a_refused_endpoint_is_passed_over_and_the_good_one_remembered() {
 
 #[tokio::test]
 async fn when_nothing_answers_the_error_says_what_where_and_what_next() {
-    let endpoint = dead_endpoint().await;
+    let endpoint = dead_endpoint();
     let client = Client::new(vec![endpoint.clone()])
         .unwrap()
         .with_noun("controller");

@@ -112,7 +112,7 @@ async fn a_wrong_key_is_denied_in_every_operation() {
 
 #[tokio::test]
 async fn what_was_never_sent_is_unavailable_and_what_was_sent_is_unknown() {
-    let remote = RemoteBackend::new(vec![dead_endpoint().await], None).unwrap();
+    let remote = RemoteBackend::new(vec![dead_endpoint()], None).unwrap();
     let refused = remote.put(&key("a"), Bytes::new(), Condition::Any).await;
     assert!(matches!(refused, Err(Error::Unavailable { .. })));
 
@@ -158,7 +158,7 @@ async fn what_was_never_sent_is_unavailable_and_what_was_sent_is_unknown() {
 async fn one_of_two_endpoints_may_be_dead() {
     let store = Arc::new(MemoryBackend::new());
     let server = serve(&store).await;
-    let endpoints = vec![dead_endpoint().await, server.url()];
+    let endpoints = vec![dead_endpoint(), server.url()];
     let remote = RemoteBackend::connect(endpoints, None).await.unwrap();
     remote
         .put(&key("a"), "1".into(), Condition::Absent)
@@ -177,7 +177,7 @@ async fn a_lease_is_renewed_in_time_while_the_first_server_is_silent() {
     let store = Arc::new(MemoryBackend::new());
     let silent = Router::new().fallback(std::future::pending::<()>);
     let (silent, server) = (TestServer::start(silent).await, serve(&store).await);
-    let endpoints = vec![silent.url(), dead_endpoint().await, server.url()];
+    let endpoints = vec![silent.url(), dead_endpoint(), server.url()];
     let remote = RemoteBackend::new(endpoints, None).unwrap();
     let lease = store.grant(Duration::from_secs(60)).await.unwrap().id;
     // A request to the silent server fails only after 15 s.

@@ -53,9 +53,14 @@ async fn a_new_member_gets_a_snapshot_then_a_vote_and_the_cluster_can_lose_a_fou
     // It is told again if it comes back.
     cluster.start_member(leader).await;
     let back = cluster.member(leader);
-    let error = within("a word", back.wait_for_leader(Duration::from_secs(3)))
-        .await
-        .unwrap_err();
+    // On a busy machine, the first wait can end before it has reached another member.
+    let ask = || back.wait_for_leader(Duration::from_secs(3));
+    let mut error = within("a word", ask()).await.unwrap_err();
+    for _ in 0..10 {
+        if !error.to_string().contains("was removed") {
+            error = within("a word", ask()).await.unwrap_err();
+        }
+    }
     assert!(error.to_string().contains("was removed"), "{error}");
     cluster.kill(leader).await;
     let put = put(&joined, 99);

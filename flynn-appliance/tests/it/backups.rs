@@ -295,7 +295,7 @@ async fn a_restore_that_never_ends_does_not_delay_that_of_another_database() {
 /// PostgreSQL cuts the name of the restore's copy to that of the database itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_does_not_drop_a_database_with_the_longest_name() {
-    let world = World::new(57, |disk| Arc::new(disk)).await;
+    let world = World::new(5, |disk| Arc::new(disk)).await;
     let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
     let kept = world.start(&backend, 1, true);
     let addr = primary(&backend, &world.service).await;

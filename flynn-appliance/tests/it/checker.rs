@@ -31,6 +31,8 @@ pub(crate) struct Checker {
     /// They end when this is dropped.
     _writers: JoinSet<()>,
     acknowledged: Arc<Mutex<Vec<Acknowledged>>>,
+    /// The number of the next write.
+    number: Arc<AtomicU64>,
     addresses: [String; 3],
     kind: Kind,
 }
@@ -59,7 +61,7 @@ impl Checker {
             let (acknowledged, number) = (Arc::clone(&acknowledged), Arc::clone(&number));
             writers.spawn(async move {
                 loop {
-                    if let Some(mut client) = kind.connect(&address).await {
+                    if let Some(mut client) = kind.connect_or_give_up(&address).await {
                         write(&mut client, host, &number, &acknowledged).await;
                     }
                     sleep(RETRY).await;
@@ -69,6 +71,7 @@ impl Checker {
         Self {
             _writers: writers,
             acknowledged,
+            number,
             addresses,
             kind,
         }
@@ -83,10 +86,9 @@ impl Checker {
     /// Waits until a host that `is_it` acknowledges a write that is begun from now on.
     pub(crate) async fn acknowledges(&self, what: &str, is_it: impl Fn(usize) -> bool) {
         let begun = Instant::now();
-        while !self
-            .last()
-            .is_some_and(|(host, at)| at > begun && is_it(host))
-        {
+        let first = self.number.load(Ordering::Relaxed);
+        let last = || self.acknowledged.lock().unwrap().last().copied();
+        while !last().is_some_and(|it| it.number >= first && is_it(it.host)) {
             assert!(
                 begun.elapsed() < Duration::from_secs(60),
                 "waited for {what}"

@@ -6,11 +6,14 @@ use bson::{Bson, doc};
 use flynn_appliance::{Database, Databases, MariadbDatabases, MongodbDatabases, PostgresDatabases};
 use flynn_discovery::http::Secret;
 use mysql_async::{Conn, OptsBuilder, prelude::Queryable as _};
-use redis::{IntoConnectionInfo as _, RedisConnectionInfo, aio::MultiplexedConnection, cmd};
+use redis::{
+    AsyncConnectionConfig, IntoConnectionInfo as _, RedisConnectionInfo,
+    aio::MultiplexedConnection, cmd,
+};
 use tokio::time::timeout;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
-use crate::{hosts::SECRET, mongodb::UNAUTHORIZED, wire::Wire};
+use crate::{hosts::SECRET, mongodb::UNAUTHORIZED, postgres::DEADLINE, wire::Wire};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -82,6 +85,21 @@ impl Kind {
     }
 
     pub(crate) async fn connect(self, address: &str) -> Option<Client> {
+        self.connect_within(address, DEADLINE, DEADLINE).await
+    }
+
+    /// The same for a host that may be cut off or frozen, which must not hold up its client.
+    pub(crate) async fn connect_or_give_up(self, address: &str) -> Option<Client> {
+        let (login, redis_answer) = (Duration::from_secs(2), Duration::from_millis(500));
+        self.connect_within(address, login, redis_answer).await
+    }
+
+    async fn connect_within(
+        self,
+        address: &str,
+        login: Duration,
+        redis_answer: Duration,
+    ) -> Option<Client> {
         let connecting = async {
             Some(match self {
                 Self::Postgres => {
@@ -110,11 +128,15 @@ impl Kind {
                     let user = RedisConnectionInfo::default();
                     let user = user.set_username("flynn").set_password(SECRET);
                     let client = redis::Client::open(info.set_redis_settings(user)).ok()?;
-                    Client::Redis(client.get_multiplexed_async_connection().await.ok()?)
+                    let config = AsyncConnectionConfig::new()
+                        .set_connection_timeout(Some(login))
+                        .set_response_timeout(Some(redis_answer));
+                    let opened = client.get_multiplexed_async_connection_with_config(&config);
+                    Client::Redis(opened.await.ok()?)
                 }
             })
         };
-        timeout(Duration::from_secs(2), connecting).await.ok()?
+        timeout(login, connecting).await.ok()?
     }
 }
 

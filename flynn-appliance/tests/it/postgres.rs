@@ -98,7 +98,9 @@ async fn one_server_keeps_users_apart_and_gets_copies() {
         authority: made.cert.pem(),
     };
     let first = server(dir.path(), &tls, 1);
-    let settings = Settings::new(service.clone()).singleton();
+    let settings = Settings::new(service.clone())
+        .singleton()
+        .with_lease(DEADLINE);
     let member = Member::start(Arc::clone(&backend), settings, Arc::clone(&first) as _).unwrap();
     let databases = PostgresDatabases::new(Secret::new(SECRET));
     let addr = primary(&backend, &service).await;
@@ -151,7 +153,7 @@ async fn one_server_keeps_users_apart_and_gets_copies() {
     member.shutdown().await;
 
     // Started anew without being alone, it gets a copy, and from then on needs it.
-    let settings = Settings::new(service.clone());
+    let settings = Settings::new(service.clone()).with_lease(DEADLINE);
     let member = Member::start(Arc::clone(&backend), settings.clone(), first).unwrap();
     let copy = Member::start(backend, settings, server(dir.path(), &tls, 3)).unwrap();
     reaches(&member, "a copy", |status| {

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Scenario,
-    fixture::{Cluster, checked, curl, eventually, refused, says},
+    fixture::{Cluster, answers, checked, curl, eventually, refused, says},
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
@@ -230,9 +230,7 @@ fn the_receiver_of_a_single_host_can_be_updated() -> Result<()> {
     cluster.flynn(&["-a", "receive", "env", "set", "A=1"])?;
     cluster.commit(&repository, &[("index.html", "two")])?;
     cluster.push(&repository)?;
-    let (status, body) = cluster.get("site", "/")?;
-    ensure!(status == 200 && body == "two", "{status} {body}");
-    Ok(())
+    answers(&cluster, "site", "two")
 }
 
 fn without_a_cluster_the_cli_says_what_to_do(cluster: &Cluster) -> Result<()> {

@@ -363,7 +363,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
         &[("serve", &serve.replace("'one ' +", "'two ' +"))],
     )?;
     old.push(&repository)?;
-    answers("two")
+    eventually("the new version to answer", || answers("two"))
 }
 
 /// Makes an image of one program.

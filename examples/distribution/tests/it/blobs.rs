@@ -11,7 +11,7 @@ use flynn_host::blob::Bucket;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, checked, curl, eventually, refused, says, web_app},
+    fixture::{Cluster, answers, checked, curl, eventually, refused, web_app},
 };
 
 #[path = "../../../../flynn-host/tests/it/seaweedfs.rs"]
@@ -75,7 +75,7 @@ fn they_move_into_a_bucket_and_pushes_go_on() -> Result<()> {
     let serve = &web_app("two")[1].1;
     cluster.commit(&repository, &[("serve", serve)])?;
     cluster.push(&repository)?;
-    says(&cluster.get("hello", "/")?.1, &["two"])?;
+    answers(&cluster, "hello", "two ")?;
     let after = slugs(&cluster, 1)?;
     ensure!(after.len() == 2, "{after:?}");
     let mut read = curl(&cluster.bed.hosts()[2], &format!("/blobs/{}", after[0]));

@@ -482,7 +482,16 @@ pub(crate) fn pushed(cluster: &Cluster, app: &str) -> Result<()> {
     }
     let repository = cluster.repository(app, &web_app("one"))?;
     cluster.push(&repository)?;
-    Ok(())
+    answers(cluster, app, "one ")
+}
+
+/// Waits until an app's page begins so. A deployment waits neither for the routers nor for the end of the old jobs.
+pub(crate) fn answers(cluster: &Cluster, app: &str, start: &str) -> Result<()> {
+    eventually(&format!("{app} to answer {start:?}"), || {
+        let (status, body) = cluster.get(app, "/")?;
+        ensure!(status == 200 && body.starts_with(start), "{status} {body}");
+        Ok(())
+    })
 }
 
 /// The files of a small web server in Python, which answers with its version.

@@ -134,7 +134,8 @@ impl Prometheus {
             dir.join("flynn.rules.yml"),
             cluster.flynn(&["metrics", "rules"])?,
         )?;
-        let addr = TcpListener::bind("127.0.0.99:0")?.local_addr()?.to_string();
+        // No other test binds this address, so none takes the port before Prometheus does.
+        let addr = TcpListener::bind("127.0.0.98:0")?.local_addr()?.to_string();
         let process = Command::new("prometheus")
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
             .args(["--log.level=error", "--web.listen-address", &addr])

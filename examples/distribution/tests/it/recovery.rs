@@ -137,10 +137,11 @@ fn a_dead_host_goes_unnoticed_and_a_power_cut_is_survived() -> Result<()> {
         );
         Ok(())
     })?;
-    ensure!(
-        cluster.flynn_json(&["-a", "steady", "release"])? == releases,
-        "the releases are others"
-    );
+    // The app may be back before any controller is.
+    let now = eventually("a controller to answer", || {
+        cluster.flynn_json(&["-a", "steady", "release"])
+    })?;
+    ensure!(now == releases, "the releases are others");
     Ok(())
 }
 
@@ -173,7 +174,7 @@ fn an_app_waits_for_the_host_of_its_volume_and_finds_its_data_there() -> Result<
         );
         Ok(())
     };
-    is_read(&cluster)?;
+    eventually("the new release to answer", || is_read(&cluster))?;
 
     cluster.runtime.block_on(cluster.bed.cut_power(&[home]))?;
     let lost = format!("its volume /data is on {id}, which is down");

@@ -80,11 +80,13 @@ impl Terminal {
 
     /// Types, and waits for what is said to it.
     fn talk(&mut self, typed: &str, expected: &str) -> Result<()> {
-        lock(&self.said).clear();
         self.ours.write_all(typed.as_bytes())?;
         eventually(&format!("{expected:?} after {typed:?}"), || {
             says(&lock(&self.said), &[expected])
-        })
+        })?;
+        // Not before typing: a command may have printed its first lines by then.
+        lock(&self.said).clear();
+        Ok(())
     }
 
     fn is_raw(&self) -> Result<bool> {
@@ -125,10 +127,12 @@ fn a_job_has_the_users_terminal_and_gives_it_back(cluster: &Cluster) -> Result<(
     );
     resize(&user.ours, 40, 120)?;
     let until = "until stty size | grep '40 120'; do sleep 0.1; done\n";
-    user.talk(until, "\n40 120\r\n")?;
-    user.talk("echo sleeps; sleep 1000\n", "\nsleeps\r\n")?;
+    // A late prompt may begin the line of an answer. The end of the line tells the answer from the echo of the command.
+    user.talk(until, "40 120\r\n")?;
+    // The process that prints is the one that ctrl-C must end.
+    user.talk("(echo sleeps; exec sleep 1000)\n", "sleeps\r\n")?;
     user.talk("\x03", "^C")?;
-    user.talk("echo goes on\n", "\ngoes on\r\n")?;
+    user.talk("echo 'goes on'\n", "goes on\r\n")?;
     user.ours.write_all(b"exit 3\n")?;
     let status = user.end()?;
     ensure!(status.code() == Some(3), "{status}");

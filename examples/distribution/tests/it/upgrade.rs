@@ -63,7 +63,9 @@ fn hosts_are_upgraded_one_after_the_other_and_no_request_fails() -> Result<()> {
                 says(&said, &["install it on host2, host3"])?;
                 // Both releases have a part in this.
                 cluster.flynn(&["-a", "hello", "env", "set", "GREETING=mixed"])?;
-                says(&cluster.get("hello", "/")?.1, &["mixed"])?;
+                eventually("the variable to reach the app", || {
+                    says(&cluster.get("hello", "/")?.1, &["mixed"])
+                })?;
                 push(&cluster, "two")?;
                 users = jobs(&cluster, &["hello"])?;
             }
@@ -100,7 +102,9 @@ fn push(cluster: &Cluster, version: &str) -> Result<()> {
     cluster.commit(&repository, &[("serve", &web_app(version)[1].1)])?;
     // Just after the receivers were replaced, nobody may take it yet.
     eventually("a push", || cluster.push(&repository))?;
-    says(&cluster.get("hello", "/")?.1, &[version])
+    eventually("the new version to answer", || {
+        says(&cluster.get("hello", "/")?.1, &[version])
+    })
 }
 
 /// Replaces programs as a package manager does: what runs goes on.

@@ -9,10 +9,9 @@ mod query;
 mod routers;
 mod server;
 
-pub use crate::streams::LogQuery;
+pub use crate::{model::EventQuery, streams::LogQuery};
 pub use client::{Client, Rollback};
 pub use flynn_discovery::http::{ClientError, Secret, Upgraded};
-pub use query::EventQuery;
 pub use routers::Routers;
 pub use server::Server;
 

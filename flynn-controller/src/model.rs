@@ -41,7 +41,7 @@ pub use deployment::{Canary, Deployment, DeploymentEvent, DeploymentStatus, NewD
 pub use drain::{Drain, NewDrain};
 pub use env::Env;
 pub use event::{
-    AppDeletion, AppDeletionEvent, AppRelease, Event, EventKind, ReleaseDeletion,
+    AppDeletion, AppDeletionEvent, AppRelease, Event, EventKind, EventQuery, ReleaseDeletion,
     ReleaseDeletionEvent, Scale,
 };
 #[doc(no_inline)]

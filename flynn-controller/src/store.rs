@@ -100,7 +100,7 @@ use crate::{
     Error, Result,
     auth::Caller,
     deploy::Rollout,
-    model::{self, App, Artifact, Deployment, Event, EventKind, Formation, Job, Release, Volume},
+    model::{self, App, Artifact, Deployment, EventKind, Formation, Job, Release, Volume},
 };
 
 /// The desired state of a platform in a discovery backend, and the sequence of events that led to it. Clones are the same store.
@@ -410,39 +410,6 @@ impl NewEvent {
             object_id: object_id.into(),
             data: serde_json::to_value(object).expect("the model is JSON"),
         }
-    }
-}
-
-/// Which events.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct EventFilter {
-    /// Only those about this app (its id).
-    pub app: Option<String>,
-    /// Only these kinds; empty: all but [`EventKind::Audit`].
-    pub kinds: Vec<EventKind>,
-    /// Only those about this object.
-    pub object_id: Option<String>,
-    /// Only those before this one.
-    pub before: Option<i64>,
-    /// Only those after this one.
-    pub since: Option<i64>,
-    /// At most so many, the newest.
-    pub count: Option<usize>,
-}
-
-impl EventFilter {
-    /// Does `event` fit? (The count is not looked at.)
-    #[must_use]
-    pub fn admits(&self, event: &Event) -> bool {
-        self.app.as_ref().is_none_or(|app| *app == event.app)
-            && (self.kinds.is_empty() && event.kind != EventKind::Audit
-                || self.kinds.contains(&event.kind))
-            && self
-                .object_id
-                .as_ref()
-                .is_none_or(|id| *id == event.object_id)
-            && self.before.is_none_or(|id| event.id < id)
-            && self.since.is_none_or(|id| event.id > id)
     }
 }
 

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Counts, Release, Resource, Time, is_empty, nullable, time};
+use super::{Counts, Release, Resource, Time, commas, is_empty, nullable, time};
 
 /// Something that happened. `Debug` leaves out the data.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -200,4 +200,76 @@ pub struct ReleaseDeletionEvent {
     /// Why it failed; empty if it did not.
     #[serde(deserialize_with = "nullable")]
     pub error: String,
+}
+
+/// Which events. Those of the kind [`EventKind::Audit`] fit only if `kinds` names it. Only the HTTP API reads `past`, and
+/// the [`Store`](crate::Store) knows an app only by its id.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct EventQuery {
+    /// Only those about this app, by id or name.
+    #[serde(rename = "app_id")]
+    pub app: Option<String>,
+    /// Only these kinds, in a URL with commas between them; empty: all.
+    #[serde(rename = "object_types", with = "commas")]
+    #[schemars(with = "Option<String>")]
+    pub kinds: Vec<EventKind>,
+    /// Only those about this object.
+    pub object_id: Option<String>,
+    /// Begin a stream with what has happened already.
+    pub past: bool,
+    /// At most so many.
+    pub count: Option<usize>,
+    /// Only those before this one.
+    #[serde(rename = "before_id")]
+    pub before: Option<i64>,
+    /// Only those after this one.
+    #[serde(rename = "since_id")]
+    pub since: Option<i64>,
+}
+
+impl EventQuery {
+    /// All events of an app.
+    #[must_use]
+    pub fn of(app: impl Into<String>) -> Self {
+        Self {
+            app: Some(app.into()),
+            ..Self::default()
+        }
+    }
+
+    /// Only these kinds.
+    #[must_use]
+    pub fn only(mut self, kinds: &[EventKind]) -> Self {
+        self.kinds = kinds.to_vec();
+        self
+    }
+
+    /// Only those about this object.
+    #[must_use]
+    pub fn about(mut self, object_id: impl Into<String>) -> Self {
+        self.object_id = Some(object_id.into());
+        self
+    }
+
+    /// With what has happened already.
+    #[must_use]
+    pub fn with_past(mut self) -> Self {
+        self.past = true;
+        self
+    }
+
+    /// Does `event` fit? `count` and `past` are not looked at.
+    #[must_use]
+    pub fn admits(&self, event: &Event) -> bool {
+        self.app.as_ref().is_none_or(|app| *app == event.app)
+            && (self.kinds.is_empty() && event.kind != EventKind::Audit
+                || self.kinds.contains(&event.kind))
+            && self
+                .object_id
+                .as_ref()
+                .is_none_or(|id| *id == event.object_id)
+            && self.before.is_none_or(|id| event.id < id)
+            && self.since.is_none_or(|id| event.id > id)
+    }
 }

@@ -8,16 +8,15 @@ use tokio::time::sleep;
 use super::Platform;
 use crate::{
     Error, Result,
-    model::{App, AuditQuery, AuditRecord, Event, EventKind, Place, Push, Role, Time},
-    store::EventFilter,
+    model::{App, AuditQuery, AuditRecord, Event, EventKind, EventQuery, Place, Push, Role, Time},
 };
 
 /// How many records of the audit log one request gives.
 const MAX_RECORDS: usize = 1000;
 
 impl Platform {
-    /// The events that fit, newest first. [`EventFilter::app`] may be a name.
-    pub async fn events(&self, filter: EventFilter) -> Result<Vec<Event>> {
+    /// The events that fit, newest first. [`EventQuery::app`] may be a name.
+    pub async fn events(&self, filter: EventQuery) -> Result<Vec<Event>> {
         let (mut filter, seen) = self.visible_apps(filter).await?;
         let Some(seen) = seen else {
             return self.store.events(&filter).await;
@@ -33,7 +32,7 @@ impl Platform {
     /// Follows the events that fit: those after `after`, or from now on.
     pub async fn watch_events(
         &self,
-        filter: EventFilter,
+        filter: EventQuery,
         after: Option<i64>,
     ) -> Result<BoxStream<'static, Result<Event>>> {
         // Before the apps are listed, so that an app that is created in between has an event here.
@@ -43,7 +42,7 @@ impl Platform {
             return Ok(self.store.watch_events_that(filter, after));
         };
         let platform = self.clone();
-        let all = self.store.watch_events_that(EventFilter::default(), after);
+        let all = self.store.watch_events_that(EventQuery::default(), after);
         let shown = all.try_filter(move |event| {
             // Apps are created, and move between teams.
             match app_in(event).and_then(|app| platform.role_for(&app)) {
@@ -73,8 +72,8 @@ impl Platform {
     /// are for the cluster's admins.
     async fn visible_apps(
         &self,
-        mut filter: EventFilter,
-    ) -> Result<(EventFilter, Option<BTreeSet<String>>)> {
+        mut filter: EventQuery,
+    ) -> Result<(EventQuery, Option<BTreeSet<String>>)> {
         if let Some(app) = &filter.app {
             filter.app = Some(self.app_with_events(app).await?);
         }
@@ -91,9 +90,9 @@ impl Platform {
             Err(missing @ Error::NotFound { .. }) => missing,
             found => return Ok(found?.id),
         };
-        let filter = EventFilter {
+        let filter = EventQuery {
             app: Some(app.to_owned()),
-            ..EventFilter::default()
+            ..EventQuery::default()
         };
         let events = self.store.events(&filter).await?;
         let last = events.iter().find_map(app_in);
@@ -168,9 +167,9 @@ impl Platform {
     }
 
     fn watch_kinds(&self, kinds: &[EventKind], after: i64) -> BoxStream<'static, Result<Event>> {
-        let filter = EventFilter {
+        let filter = EventQuery {
             kinds: kinds.to_vec(),
-            ..EventFilter::default()
+            ..EventQuery::default()
         };
         self.store.watch_events_that(filter, Some(after))
     }

@@ -16,8 +16,11 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::{EventFilter, MAX_EVENTS, NewEvent, Outcome, Store, Stored, Txn, prefix, txn};
-use crate::{Error, Result, model::Event};
+use super::{MAX_EVENTS, NewEvent, Outcome, Store, Stored, Txn, prefix, txn};
+use crate::{
+    Error, Result,
+    model::{Event, EventQuery},
+};
 
 /// How many events a subscriber may be behind before it is dropped.
 const BUFFER: usize = 1000;
@@ -46,7 +49,7 @@ impl Store {
     }
 
     /// The events that fit, newest first. The newest [`MAX_EVENTS`] are kept.
-    pub async fn events(&self, filter: &EventFilter) -> Result<Vec<Event>> {
+    pub async fn events(&self, filter: &EventQuery) -> Result<Vec<Event>> {
         let last = self.last_event().await?;
         let oldest = last - i64::try_from(MAX_EVENTS).unwrap_or(i64::MAX);
         let since = filter.since.unwrap_or(0).clamp(oldest.max(0), last);
@@ -81,13 +84,13 @@ impl Store {
     ///
     /// [`Error::Lagged`] ends the stream of a reader that does not keep up.
     pub fn watch_events(&self, after: Option<i64>) -> BoxStream<'static, Result<Event>> {
-        self.watch_events_that(EventFilter::default(), after)
+        self.watch_events_that(EventQuery::default(), after)
     }
 
     /// The same for events that fit. Many streams follow few events each: the others are not copied for them.
     pub(crate) fn watch_events_that(
         &self,
-        fit: EventFilter,
+        fit: EventQuery,
         after: Option<i64>,
     ) -> BoxStream<'static, Result<Event>> {
         let store = self.clone();
@@ -97,7 +100,7 @@ impl Store {
             .boxed()
     }
 
-    async fn open(&self, fit: EventFilter, after: Option<i64>) -> Result<Follow> {
+    async fn open(&self, fit: EventQuery, after: Option<i64>) -> Result<Follow> {
         let live = self.hub.subscribe().await?;
         let seen = match after {
             Some(after) => after,
@@ -119,7 +122,7 @@ impl Store {
 struct Follow {
     hub: Arc<EventHub>,
     live: broadcast::Receiver<Arc<Event>>,
-    fit: EventFilter,
+    fit: EventQuery,
     seen: i64,
     backlog: VecDeque<Event>,
     /// The id after which the next stored page begins; `None` when all pages are read.

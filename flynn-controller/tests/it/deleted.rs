@@ -5,10 +5,9 @@ use std::sync::Arc;
 use flynn_controller::{
     Running,
     model::{
-        App, EventKind, NewCertificate, NewJob, NewRoute, Port, PortService, PrivatePem, Release,
-        Restore, TeamLimits, Time, Volume,
+        App, EventKind, EventQuery, NewCertificate, NewJob, NewRoute, Port, PortService,
+        PrivatePem, Release, Restore, TeamLimits, Time, Volume,
     },
-    store::EventFilter,
 };
 use flynn_discovery::backend::{Condition, Prefix, list_all};
 use flynn_router::RouteStore as _;
@@ -401,9 +400,9 @@ async fn no_request_for_a_closed_route_gets_to_an_open_one_while_an_app_goes_or_
     user.says("-a shop delete -y").await;
     user.says("restore shop").await;
     let last = async |kind| {
-        let filter = EventFilter {
+        let filter = EventQuery {
             kinds: vec![kind],
-            ..EventFilter::default()
+            ..EventQuery::default()
         };
         let events = world.platform.events(filter).await.unwrap().into_iter();
         let names = events.filter_map(|event| {

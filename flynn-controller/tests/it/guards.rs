@@ -10,10 +10,10 @@ use flynn_controller::{
     Error, Store,
     auth::Caller,
     model::{
-        App, AppUpdate, Artifact, Counts, Cron, EventKind, Job, JobState, Limits, NewDeployment,
-        NewRoute, Overlap, ProcessResources, ScaleState, Time, new_id,
+        App, AppUpdate, Artifact, Counts, Cron, EventKind, EventQuery, Job, JobState, Limits,
+        NewDeployment, NewRoute, Overlap, ProcessResources, ScaleState, Time, new_id,
     },
-    store::{EventFilter, MAX_FINISHED_JOBS, NewEvent},
+    store::{MAX_FINISHED_JOBS, NewEvent},
 };
 use flynn_discovery::backend::MemoryBackend;
 use flynn_router::Split;
@@ -78,10 +78,10 @@ async fn a_scale_request_ends_when_the_next_release_of_a_stopped_app_is_deployed
     // No controller runs that would see it through.
     let request = world.platform.scale(scale_to(&old, 0)).await.unwrap();
     world.platform.deploy("blog", &new.id).await.unwrap();
-    let of_request = EventFilter {
+    let of_request = EventQuery {
         object_id: Some(request.id),
         kinds: vec![EventKind::ScaleRequest],
-        ..EventFilter::default()
+        ..EventQuery::default()
     };
     let last = &world.store().events(&of_request).await.unwrap()[0];
     assert_eq!(last.data["state"], serde_json::json!(ScaleState::Cancelled));
@@ -166,10 +166,7 @@ async fn a_change_that_may_have_been_made_is_not_said_to_have_failed() {
     let error = store.record(event).await.unwrap_err();
     let is_unknown = matches!(error, Error::Store(flynn_discovery::Error::Unknown { .. }));
     assert!(is_unknown, "{error:?}");
-    assert_eq!(
-        store.events(&EventFilter::default()).await.unwrap().len(),
-        1
-    );
+    assert_eq!(store.events(&EventQuery::default()).await.unwrap().len(), 1);
 }
 
 #[tokio::test]

@@ -9,7 +9,6 @@ use flynn_controller::{
     Controller, Platform, Store,
     http::{Client, EventQuery, Secret},
     model::{App, NewJob, new_id},
-    store::EventFilter,
 };
 use flynn_discovery::backend::MemoryBackend;
 use flynn_sched::{Cluster as _, DiscoveryCluster, GroupKind};
@@ -43,7 +42,7 @@ async fn a_change_whose_answer_was_lost_happens_once() {
             "it is known to have happened"
         );
         assert_eq!(
-            store.events(&EventFilter::default()).await.unwrap().len(),
+            store.events(&EventQuery::default()).await.unwrap().len(),
             n + 1
         );
     }

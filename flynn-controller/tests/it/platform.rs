@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use flynn_controller::{
     Error,
-    model::{App, AppUpdate, EventKind, JobState, NewJob, NewRoute},
-    store::EventFilter,
+    model::{App, AppUpdate, EventKind, EventQuery, JobState, NewJob, NewRoute},
 };
 use flynn_sched::{
     Cluster as _, Group, GroupId, GroupKind, JobSpec, Transaction,
@@ -336,7 +335,7 @@ async fn apps_are_listed_page_by_page_for_who_asks_so() {
 async fn events_from_now_on_begin_when_the_stream_is_opened() {
     let world = World::with_hosts(0).await;
     let platform = &world.platform;
-    let events = platform.watch_events(EventFilter::default(), None).await;
+    let events = platform.watch_events(EventQuery::default(), None).await;
     let mut events = events.unwrap();
     let blog = platform.create_app(App::named("blog")).await.unwrap();
     let first = event_where(&mut events, "an app", |it| it.kind == EventKind::App);

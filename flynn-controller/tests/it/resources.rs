@@ -5,9 +5,8 @@ use std::sync::{Arc, atomic::Ordering};
 use flynn_controller::{
     Error,
     http::Secret,
-    model::{App, Provider, Time},
+    model::{App, EventQuery, Provider, Time},
     provider::SERVICE,
-    store::EventFilter,
 };
 use flynn_discovery::{Instance, RegisterOptions, Registry, ServiceName};
 
@@ -154,7 +153,7 @@ async fn a_new_password_reaches_all_apps_their_own_variables_and_earlier_release
 
     user.says("-a blog release rollback v1 -y").await;
     assert_eq!(url("blog", "DATABASE_URL").await.trim(), new);
-    let events = world.store().events(&EventFilter::default()).await.unwrap();
+    let events = world.store().events(&EventQuery::default()).await.unwrap();
     assert!(
         !serde_json::to_string(&events)
             .unwrap()
@@ -250,7 +249,7 @@ async fn a_database_is_deleted_a_week_after_its_app_if_nobody_uses_it() {
     let said = user.says("-a shop delete -y").await;
     let restore = "`flynn -a APP resource restore shop-postgres`";
     assert!(said.contains(restore), "{said}");
-    let events = world.store().events(&EventFilter::default()).await.unwrap();
+    let events = world.store().events(&EventQuery::default()).await.unwrap();
     let events = serde_json::to_string(&events).unwrap();
     assert!(events.contains(&*of_shop.id) && !events.contains("postgres://"));
     // Its variables stay in the release of the app, as after a rollback.

@@ -10,10 +10,10 @@ use std::{collections::BTreeSet, sync::Arc};
 use flynn_controller::{
     Store,
     model::{
-        App, Counts, Deployment, Event, EventKind, Job, JobState, NewDeployment, ProcessType,
-        Release, ScaleRequest, Time, new_id,
+        App, Counts, Deployment, Event, EventKind, EventQuery, Job, JobState, NewDeployment,
+        ProcessType, Release, ScaleRequest, Time, new_id,
     },
-    store::{EventFilter, MAX_EVENTS, NewEvent},
+    store::{MAX_EVENTS, NewEvent},
 };
 use flynn_discovery::{Backend, backend::MemoryBackend};
 use futures::StreamExt as _;
@@ -64,9 +64,9 @@ fn to(release: &Release, pairs: &[(&str, u32)]) -> ScaleRequest {
 }
 
 async fn events_of(store: &Store, kind: EventKind) -> Vec<Event> {
-    let filter = EventFilter {
+    let filter = EventQuery {
         kinds: vec![kind],
-        ..EventFilter::default()
+        ..EventQuery::default()
     };
     store.events(&filter).await.unwrap()
 }
@@ -83,7 +83,7 @@ async fn two_controllers_write_one_sequence_of_events() {
         stores[n % 2].create_app(app, None)
     });
     futures::future::try_join_all(writes).await.unwrap();
-    let events = stores[0].events(&EventFilter::default()).await.unwrap();
+    let events = stores[0].events(&EventQuery::default()).await.unwrap();
     let ids: Vec<i64> = events.iter().map(|event| event.id).collect();
     assert_eq!(ids, (1..=60).rev().collect::<Vec<i64>>());
     let mut followed = stores[1].watch_events(Some(0));
@@ -104,7 +104,7 @@ async fn only_the_newest_events_are_kept() {
     }
     assert_eq!(store.event(5).await.unwrap(), None);
     assert!(store.event(6).await.unwrap().is_some());
-    let all = store.events(&EventFilter::default()).await.unwrap();
+    let all = store.events(&EventQuery::default()).await.unwrap();
     assert_eq!((all.len() as u64, all[0].id), (MAX_EVENTS, last));
 }
 

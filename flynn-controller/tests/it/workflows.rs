@@ -11,10 +11,9 @@ use std::{
 use flynn_controller::{
     Controller, Error, Platform, Result,
     model::{
-        App, AppUpdate, Autoscale, Cron, ProcessType, Release, Restore, SecretValue, TeamLimits,
-        Time, Volume,
+        App, AppUpdate, Autoscale, Cron, EventQuery, ProcessType, Release, Restore, SecretValue,
+        TeamLimits, Time, Volume,
     },
-    store::EventFilter,
 };
 use flynn_discovery::{
     Backend,
@@ -235,9 +234,9 @@ impl User {
         let request = self
             .asks(async |platform| platform.scale(scale_to(release, count)).await)
             .await;
-        let of_request = EventFilter {
+        let of_request = EventQuery {
             object_id: Some(request.id),
-            ..EventFilter::default()
+            ..EventQuery::default()
         };
         let is_done = async || {
             let events = self.world.store().events(&of_request).await.unwrap();

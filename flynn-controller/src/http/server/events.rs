@@ -11,31 +11,23 @@ use http::{HeaderMap, header};
 use super::{For, accepts_events, error::failure, header_text};
 use crate::{
     Error, Result,
-    http::EventQuery,
-    model::{AuditQuery, Event},
-    store::EventFilter,
+    model::{AuditQuery, Event, EventQuery},
 };
 
 pub(in crate::http) async fn all(
     For(platform): For,
-    Query(which): Query<EventQuery>,
+    Query(mut filter): Query<EventQuery>,
     headers: HeaderMap,
 ) -> Result<Response> {
-    let filter = EventFilter {
-        app: which.app.filter(|app| !app.is_empty()),
-        kinds: which.kinds,
-        object_id: which.object_id.filter(|id| !id.is_empty()),
-        before: which.before,
-        since: which.since,
-        count: which.count,
-    };
+    filter.app.take_if(|app| app.is_empty());
+    filter.object_id.take_if(|id| id.is_empty());
     if header_text(&headers, header::ACCEPT) == "application/json" {
         return Ok(Json(platform.events(filter).await?).into_response());
     }
-    let (past, after) = match (last_seen(&headers)?, which.past, which.count) {
+    let (past, after) = match (last_seen(&headers)?, filter.past, filter.count) {
         // Taken up again: everything after the last one seen.
         (Some(seen), ..) => (Vec::new(), Some(seen)),
-        (None, true, None) => (Vec::new(), Some(which.since.unwrap_or(0))),
+        (None, true, None) => (Vec::new(), Some(filter.since.unwrap_or(0))),
         (None, _, Some(_)) => {
             // The newest so many, then what follows the newest of all at this moment.
             let head = platform.store().last_event().await?;
@@ -45,7 +37,7 @@ pub(in crate::http) async fn all(
             past.reverse();
             (past, Some(head))
         }
-        (None, false, None) => (Vec::new(), which.since),
+        (None, false, None) => (Vec::new(), filter.since),
     };
     let live = platform.watch_events(filter, after).await?;
     let all = stream::iter(past.into_iter().map(Ok)).chain(live);

@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use flynn_controller::{
     Error,
     model::{
-        App, AppUpdate, Artifact, Counts, EventKind, Job, JobState, Key, Release, ScaleRequest,
-        Time, new_id,
+        App, AppUpdate, Artifact, Counts, EventKind, EventQuery, Job, JobState, Key, Release,
+        ScaleRequest, Time, new_id,
     },
-    store::EventFilter,
 };
 
 use super::{a_release, an_app, deploy, events_of, store, to};
@@ -283,7 +282,7 @@ async fn values_of_variables_are_not_in_events() {
     deploy(&store, &release).await.unwrap();
     store.begin_deletion("blog").await.unwrap();
     store.finish_deletion(&app.id).await.unwrap();
-    for event in store.events(&EventFilter::default()).await.unwrap() {
+    for event in store.events(&EventQuery::default()).await.unwrap() {
         assert!(!event.data.to_string().contains("hunter2"), "{event:?}");
     }
 }

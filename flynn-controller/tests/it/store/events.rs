@@ -6,8 +6,8 @@ use super::{a_release, an_app, store, to};
 use crate::world::DEADLINE;
 use flynn_controller::{
     Result,
-    model::{Event, EventKind},
-    store::{EventFilter, NewEvent},
+    model::{Event, EventKind, EventQuery},
+    store::NewEvent,
 };
 
 fn ping(n: usize) -> NewEvent {
@@ -30,7 +30,7 @@ async fn events_are_numbered_in_order() {
     let written = futures::future::try_join_all((0..20).map(|n| store.record(ping(n))))
         .await
         .unwrap();
-    let all = store.events(&EventFilter::default()).await.unwrap();
+    let all = store.events(&EventQuery::default()).await.unwrap();
     assert_eq!(all.len(), 20);
     assert!(
         all.is_sorted_by(|a, b| a.id > b.id),
@@ -53,7 +53,7 @@ async fn an_events_filter_is_heeded() {
         ids.push(store.record(ping(n)).await.unwrap().id);
     }
     an_app(&store, "blog").await;
-    let found = async |filter: EventFilter| -> Vec<i64> {
+    let found = async |filter: EventQuery| -> Vec<i64> {
         store
             .events(&filter)
             .await
@@ -62,26 +62,26 @@ async fn an_events_filter_is_heeded() {
             .map(|event| event.id)
             .collect()
     };
-    let even = EventFilter {
+    let even = EventQuery {
         app: Some("even".to_owned()),
-        ..EventFilter::default()
+        ..EventQuery::default()
     };
     assert_eq!(found(even).await, [ids[8], ids[6], ids[4], ids[2], ids[0]]);
-    let apps = EventFilter {
+    let apps = EventQuery {
         kinds: vec![EventKind::App],
-        ..EventFilter::default()
+        ..EventQuery::default()
     };
     assert_eq!(found(apps).await.len(), 1);
-    let one = EventFilter {
+    let one = EventQuery {
         object_id: Some("r3".to_owned()),
-        ..EventFilter::default()
+        ..EventQuery::default()
     };
     assert_eq!(found(one).await, [ids[3]]);
-    let some = EventFilter {
+    let some = EventQuery {
         since: Some(ids[1]),
         before: Some(ids[7]),
         count: Some(2),
-        ..EventFilter::default()
+        ..EventQuery::default()
     };
     assert_eq!(found(some).await, [ids[6], ids[5]]);
 }
@@ -198,7 +198,7 @@ async fn an_unreadable_event_hides_no_other() {
     for event in [ping(0), bad, ping(2)] {
         store.record(event).await.unwrap();
     }
-    let listed = store.events(&EventFilter::default()).await.unwrap();
+    let listed = store.events(&EventQuery::default()).await.unwrap();
     assert_eq!(listed.iter().map(|it| it.id).collect::<Vec<_>>(), [3, 1]);
     let mut followed = store.watch_events(Some(0));
     for id in [1, 3] {

@@ -218,6 +218,8 @@ operations! {
     /// One artifact.
     GET "/artifacts/{artifact}" artifact(artifact) -> Artifact;
 
+    /// Creates a release. Its maker is the caller.
+    POST "/releases" create_release() {Release} -> Release;
     /// One release.
     GET "/releases/{release}" release(release) -> Release;
     /// The releases of an app, newest first.
@@ -379,8 +381,6 @@ operations! {
     GET "/metrics/targets" metrics::targets -> Vec<ScrapeTarget>;
     /// The metrics of one component, in the text format of Prometheus.
     GET "/metrics/{component}/{instance}" metrics::of_component;
-    /// Creates a release.
-    POST "/releases" releases::create {Release} -> Release;
     /// The current release of an app.
     GET "/apps/{app}/release" releases::current -> Release;
     /// Makes a release the current one, without starting or stopping anything.

@@ -107,11 +107,6 @@ impl Client {
             .await
     }
 
-    /// Creates a release. Its maker is the holder of this client's key.
-    pub async fn create_release(&self, release: &Release) -> Answer<Release> {
-        self.http.post("/releases", release).await
-    }
-
     /// The current release of an app; `None` if it has none (or does not exist).
     pub async fn current_release(&self, app: &str) -> Answer<Option<Release>> {
         found(self.http.get(&of(app, "/release")).await)

@@ -15,13 +15,6 @@ pub(in crate::http) struct Chosen {
     id: String,
 }
 
-pub(in crate::http) async fn create(
-    For(platform): For,
-    Object(release): Object<Release>,
-) -> Result<Json<Release>> {
-    Ok(Json(platform.create_release(release).await?))
-}
-
 pub(in crate::http) async fn current(
     For(platform): For,
     Path(app): Path<String>,

@@ -88,11 +88,11 @@ impl RaftConfig {
     }
 
     pub(crate) fn election_ticks(&self) -> usize {
-        ticks(self.election_timeout, Self::TICK)
+        ticks(self.election_timeout)
     }
 
     pub(crate) fn request_ticks(&self) -> u64 {
-        ticks(self.request_timeout, Self::TICK) as u64
+        ticks(self.request_timeout) as u64
     }
 
     pub(crate) fn check(&self) -> Result<()> {
@@ -116,7 +116,7 @@ impl RaftConfig {
     }
 }
 
-fn ticks(time: Duration, tick: Duration) -> usize {
-    let ticks = time.as_nanos().div_ceil(tick.as_nanos().max(1));
+fn ticks(time: Duration) -> usize {
+    let ticks = time.as_nanos().div_ceil(RaftConfig::TICK.as_nanos());
     usize::try_from(ticks).unwrap_or(usize::MAX)
 }

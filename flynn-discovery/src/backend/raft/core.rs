@@ -22,7 +22,7 @@ mod step;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, mem, time::Duration};
+use std::{collections::BTreeMap, mem};
 
 use bytes::Bytes;
 use raft::{RawNode, ReadOnlyOption, eraftpb::Message};
@@ -34,6 +34,7 @@ use self::{
     requests::Requests,
 };
 use super::{
+    config::RaftConfig,
     log::{HardState, Position},
     log_view::LogView,
     machine::Machine,
@@ -87,7 +88,6 @@ pub(crate) struct Settings {
     pub(crate) addr: String,
     /// Identifies this run of the process.
     pub(crate) session: u64,
-    pub(crate) tick: Duration,
     pub(crate) heartbeat_ticks: usize,
     pub(crate) election_ticks: usize,
     /// Fixes the election timeout within its range, for simulations.
@@ -201,7 +201,7 @@ impl Core {
         let held_up = now.saturating_duration_since(mem::replace(&mut self.now, now));
         let election_ticks = u32::try_from(self.settings.election_ticks).unwrap_or(u32::MAX);
         // Nobody could renew a lease with a member that did not run.
-        if held_up > self.settings.tick.saturating_mul(election_ticks) {
+        if held_up > RaftConfig::TICK.saturating_mul(election_ticks) {
             self.leases.postpone(held_up);
         }
     }

@@ -170,7 +170,6 @@ impl Driver {
             addr: self.config.addr.clone(),
             // A new one for each core, because each numbers its requests from one.
             session: rand::random(),
-            tick: RaftConfig::TICK,
             heartbeat_ticks: self.config.heartbeat_ticks(),
             election_ticks: self.config.election_ticks(),
             exact_election_ticks: None,

@@ -343,13 +343,9 @@ mod tests {
 
     /// A member's state after these commands.
     fn machine() -> Machine {
-        let peers = [super::super::member::Peer::new(
-            MemberId::from_name("a"),
-            "127.0.0.1:1",
-        )];
         let mut machine = Machine::initial(
             7,
-            Membership::initial(&peers),
+            Membership::initial(MemberId::from_name("a"), "127.0.0.1:1".to_owned()),
             Position { index: 9, term: 2 },
         );
         for command in commands() {

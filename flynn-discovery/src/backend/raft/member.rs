@@ -166,12 +166,10 @@ impl Membership {
     }
 
     /// The membership a cluster begins with.
-    pub(crate) fn initial(voters: &[Peer]) -> Self {
-        let mut ids: Vec<u64> = voters.iter().map(|p| p.id.get()).collect();
-        ids.sort_unstable();
+    pub(crate) fn initial(founder: MemberId, addr: String) -> Self {
         Self {
-            voters: ids,
-            addrs: voters.iter().map(|p| (p.id, p.addr.clone())).collect(),
+            voters: vec![founder.get()],
+            addrs: [(founder, addr)].into(),
             ..Self::default()
         }
     }

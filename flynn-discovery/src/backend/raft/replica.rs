@@ -11,7 +11,7 @@ use super::{
     log::{Batch, HardState, Identity, LogError, Position, Recovered, StateChange},
     log_view::{LogView, from_stored, to_stored},
     machine::{self, Changes, Machine},
-    member::{MemberId, Membership, Peer},
+    member::{MemberId, Membership},
 };
 use crate::{
     Error, Result,
@@ -263,7 +263,7 @@ fn begin(
         // Start with the first entry compacted, so that every later member gets a snapshot: the log alone would not
         // name the founder.
         Some((cluster, addr)) => {
-            let membership = Membership::initial(&[Peer::new(me, addr)]);
+            let membership = Membership::initial(me, addr.clone());
             (Machine::initial(*cluster, membership, FIRST), FIRST)
         }
         None => (Machine::default(), Position::default()),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{
     log::{Batch, HardState, LogEntry, LogError, LogStore, Recovered},
     machine::Machine,
-    member::{MemberId, Membership, Peer},
+    member::{MemberId, Membership},
 };
 use crate::{Error, Result};
 
@@ -67,8 +67,8 @@ impl Survivor {
     /// [`Error::Storage`] when it cannot be written; then it may be tried again.
     pub fn found_anew(mut self) -> Result<()> {
         let addr = self.machine.membership.addrs.get(&self.member).cloned();
-        let me = Peer::new(self.member, addr.unwrap_or_default());
-        let before = mem::replace(&mut self.machine.membership, Membership::initial(&[me]));
+        let alone = Membership::initial(self.member, addr.unwrap_or_default());
+        let before = mem::replace(&mut self.machine.membership, alone);
         // Mark the others as removed: two of three could otherwise go on as the old cluster.
         let others = before.removed.into_iter().chain(before.addrs.into_keys());
         self.machine.membership.removed = others.filter(|id| *id != self.member).collect();

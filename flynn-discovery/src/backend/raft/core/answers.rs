@@ -9,6 +9,7 @@ use crate::{
         LeaseId,
         kv::Outcome,
         raft::{
+            config::RaftConfig,
             member::MemberId,
             wire::{Frame, Kept, Refused},
         },
@@ -95,7 +96,7 @@ impl Core {
         let ticks = u32::try_from(self.settings.request_ticks).unwrap_or(u32::MAX);
         Error::Unknown {
             operation,
-            after: self.settings.tick.saturating_mul(ticks),
+            after: RaftConfig::TICK.saturating_mul(ticks),
         }
     }
 

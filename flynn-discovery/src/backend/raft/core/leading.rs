@@ -10,6 +10,7 @@ use crate::backend::{
     LeaseId,
     kv::Command,
     raft::{
+        config::RaftConfig,
         machine::Machine,
         member::{MemberChange, MemberId, Peer},
         wire::{Frame, Kept},
@@ -33,7 +34,7 @@ impl Core {
             self.leads_since = self.ticks;
             let leases = machine.kv.leases().map(|lease| (lease.id, lease.ttl));
             // A tick more, since the clock was read a little before the votes came.
-            self.leases.restart(leases, self.now + self.settings.tick);
+            self.leases.restart(leases, self.now + RaftConfig::TICK);
         } else if !leads && mem::replace(&mut self.leads, leads) {
             // Withdraw the pending expiry: the next leader may have renewed those leases.
             if let Some(seq) = self.leases.request() {

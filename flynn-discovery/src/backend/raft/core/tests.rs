@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-const TICK: Duration = Duration::from_millis(50);
+const TICK: Duration = super::RaftConfig::TICK;
 const TTL: Duration = Duration::from_secs(2);
 
 /// A member, what it wrote, and what it wants done.
@@ -94,7 +94,6 @@ impl Cluster {
                 me: peer.id,
                 addr: peer.addr.clone(),
                 session: i as u64 + 1,
-                tick: TICK,
                 heartbeat_ticks: 2,
                 election_ticks: 10,
                 // The first is always the first to call an election.

@@ -35,7 +35,7 @@ const MEMBERS: usize = 5;
 const CLIENTS: usize = 4;
 const REGISTERS: usize = 2;
 /// Time is counted in milliseconds; a tick is this long, give or take a tenth on each member.
-const TICK: u64 = 50;
+const TICK: u64 = 50; // `RaftConfig::TICK`
 const RUN: u64 = 30_000;
 const HEALING: u64 = 60_000;
 /// How often a member that has no leader asks to be added, and a leader looks who should vote.
@@ -359,7 +359,6 @@ impl World {
             me: member.peer.id,
             addr: member.peer.addr.clone(),
             session,
-            tick: Duration::from_millis(TICK),
             heartbeat_ticks: 2,
             election_ticks: 10,
             exact_election_ticks: Some(ticks),

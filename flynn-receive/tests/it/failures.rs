@@ -2,7 +2,7 @@
 
 use crate::{
     tiny::{Tiny, get},
-    town::eventually,
+    town::{Said, eventually},
 };
 
 const GOOD: (&str, &str) = ("Procfile", "web: ./server\n");
@@ -10,6 +10,20 @@ const CRASHING: (&str, &str) = (
     "Procfile",
     "web: echo cannot find my database >&2; exit 3\n",
 );
+
+/// The push was refused for the crashes of [`CRASHING`]. The job goes on crashing, so a controller that looks late counts more
+/// than five.
+#[track_caller]
+fn assert_crashed(said: &Said, outlook: &str) {
+    const CAUSE: &str = "Deployment failed: `web` exited with status 3, ";
+    said.refused()
+        .shows("| cannot find my database")
+        .shows(CAUSE);
+    let (_, rest) = said.text.split_once(CAUSE).unwrap();
+    let (count, rest) = rest.split_once(" times. ").expect(rest);
+    let is_enough = count == "five" || count.parse::<u32>().is_ok_and(|count| count > 5);
+    assert!(is_enough && rest.starts_with(outlook), "{}", said.text);
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_build_rejects_the_push_and_the_mended_one_goes_through() {
@@ -33,9 +47,7 @@ async fn a_failed_build_rejects_the_push_and_the_mended_one_goes_through() {
 async fn a_first_release_that_exits_at_once_is_refused_with_its_last_words() {
     let tiny = Tiny::new().await;
     let said = tiny.push_with(&[CRASHING]).await;
-    said.refused().shows("| cannot find my database").shows(
-        "Deployment failed: `web` exited with status 3, five times. Nothing of the app is running.",
-    );
+    assert_crashed(&said, "Nothing of the app is running.");
     assert!(tiny.release().await.is_none());
     eventually("nothing of it goes on", async || {
         let state = tiny.town.cluster.state();
@@ -53,9 +65,7 @@ async fn a_failed_deployment_leaves_the_old_release_serving() {
     let tiny = Tiny::live().await;
     let port = tiny.port().await;
     let said = tiny.push_with(&[CRASHING]).await;
-    said.refused()
-        .shows("Deployment failed: `web` exited with status 3, five times. The previous release is still running.")
-        .shows("| cannot find my database");
+    assert_crashed(&said, "The previous release is still running.");
     assert_eq!(tiny.port().await, port);
     assert!(get(port, "/").await.contains("version 1"));
 

@@ -49,6 +49,15 @@ impl Slow {
             .is_ok_and(|stat| !stat.contains(") Z"))
     }
 
+    /// Waits until the receiver takes a push again. A stopped push keeps the app's turn for a while after its build is killed.
+    pub(crate) async fn until_free(&self, url: &str) {
+        eventually("the app can be pushed to", async || {
+            let dry_run = ["push", "--dry-run", url, "main"];
+            self.tiny.checkout.git(&dry_run).await.is_ok
+        })
+        .await;
+    }
+
     /// Lets the build end.
     pub(crate) fn release(&self) {
         fs::remove_file(&self.started).unwrap();
@@ -116,6 +125,7 @@ async fn a_client_that_goes_away_stops_its_build() {
     assert!(slow.tiny.release().await.is_none());
 
     // The app can be pushed to again.
+    slow.until_free(&slow.tiny.checkout.url("tiny")).await;
     slow.release();
     let releasing = async {
         slow.is_running().await;
@@ -150,7 +160,7 @@ async fn a_receiver_that_shuts_down_stops_its_pushes_and_says_so() {
     push.shows("the receiver shuts down; push again in a moment")
         .await;
     assert!(!push.end().await);
-    assert!(!slow.is_running().await);
+    eventually("the build is stopped", async || !slow.is_running().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

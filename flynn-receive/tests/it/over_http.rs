@@ -178,18 +178,14 @@ async fn who_goes_away_stops_a_build_over_http_and_a_receiver_that_shuts_down_sa
     slow.release();
 
     // Whoever stopped may begin anew, at the latest when all has ended.
-    eventually("the app can be pushed to", async || {
-        let refs = slow.tiny.checkout.git(&["ls-remote", &url]).await;
-        !refs.text.contains("under way")
-    })
-    .await;
+    slow.until_free(&url).await;
     let mut push = Pushing::to(&slow.tiny.checkout, &url);
     assert!(slow.is_running().await);
     slow.tiny.town.receiver.stop().await;
     push.shows("the receiver shuts down; push again in a moment")
         .await;
     assert!(!push.end().await);
-    assert!(!slow.is_running().await);
+    eventually("the build is stopped", async || !slow.is_running().await).await;
     assert!(slow.tiny.release().await.is_none());
 }
 

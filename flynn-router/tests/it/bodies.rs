@@ -10,7 +10,7 @@ use std::{
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::{backend::Backend, stage::Stage, within};
+use crate::{backend::Backend, skip, stage::Stage, until, within};
 
 const MIB: usize = 1024 * 1024;
 
@@ -19,12 +19,12 @@ const ON_THE_WAY: usize = 64 * MIB;
 
 #[tokio::test]
 async fn the_time_for_an_answer_begins_with_the_end_of_the_request() {
-    const LIMIT: Duration = Duration::from_secs(2);
+    const LIMIT: Duration = Duration::from_secs(20);
     let backend = Backend::start(|mut conn| async move {
-        while conn.request().await.is_some() {
-            tokio::time::sleep(LIMIT / 2).await;
-            conn.respond("in time").await;
-        }
+        conn.head().await.unwrap();
+        conn.client.exactly(2).await.unwrap();
+        skip(LIMIT / 2).await;
+        conn.respond("in time").await;
     })
     .await;
     let limited = |limits: &mut flynn_router::Limits| {
@@ -35,7 +35,11 @@ async fn the_time_for_an_answer_begins_with_the_end_of_the_request() {
     let mut client = stage.connect().await;
     let head = "POST / HTTP/1.1\r\nHost: test\r\nContent-Length: 2\r\n\r\na";
     client.send(head).await;
-    tokio::time::sleep(LIMIT * 4 / 5).await;
+    until("the head to arrive", async || {
+        (backend.requests() == 1).then_some(())
+    })
+    .await;
+    skip(LIMIT * 4 / 5).await;
     client.send("b").await;
     assert_eq!(client.response().await.text(), "in time");
 }

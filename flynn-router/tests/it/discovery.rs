@@ -209,7 +209,8 @@ async fn backends_die_under_load_and_no_get_fails() {
     };
     let mut backends = Vec::new();
     for _ in 0..4 {
-        backends.push(Backend::start(serve).await);
+        // No other test may get the port while its backend is dead.
+        backends.push(Backend::start_on(unused_addr(), serve).await);
     }
     let addrs: Vec<_> = backends.iter().map(|b| b.addr).collect();
     let stage = Stage::simple(&addrs).await;

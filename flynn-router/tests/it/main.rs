@@ -48,6 +48,14 @@ async fn within<F: Future>(what: &str, future: F) -> F::Output {
     }
 }
 
+/// Moves the clock on, and lets the timers fire. With it, a test can use limits so long that no stall reaches them.
+async fn skip(time: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(time).await;
+    tokio::time::resume();
+    tokio::time::sleep(Duration::from_millis(2)).await;
+}
+
 /// Tries again until `attempt` gives something.
 async fn until<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
     within(what, async {

@@ -16,6 +16,7 @@ use tokio::{
 use crate::{
     backend::{Backend, unused_addr},
     client::Client,
+    skip,
     stage::{Scene, Stage, http, service},
     until, within,
 };
@@ -27,8 +28,10 @@ async fn free_port() -> u16 {
 }
 
 /// Sends back what it gets, with its name in front, when the client has ended.
+///
+/// Some tests bind the same port for UDP, so it is not one that the system gives to the UDP clients of other tests.
 async fn echo(name: &'static str) -> Backend {
-    Backend::start(move |mut conn| async move {
+    Backend::start_on(unused_addr(), move |mut conn| async move {
         conn.client.send(name).await;
         let everything = conn.client.rest().await;
         conn.client.send(everything).await;
@@ -86,7 +89,7 @@ async fn a_route_opens_its_port_and_closes_it_when_it_is_removed() {
 
 #[tokio::test]
 async fn silence_ends_a_connection_only_after_the_backend_has_closed_its_side() {
-    let idle = Duration::from_secs(1);
+    let idle = Duration::from_secs(60);
     let listener = TcpListener::bind((IP, 0)).await.unwrap();
     let port = free_port().await;
     let route = Route::tcp(port, service("db")).unwrap();
@@ -100,16 +103,23 @@ async fn silence_ends_a_connection_only_after_the_backend_has_closed_its_side() 
     let mut client = Client::connect(SocketAddr::new(IP, port)).await;
     let accepted = within("the router's connection", listener.accept()).await;
     let mut backend = Client::new(accepted.unwrap().0);
-    tokio::time::sleep(idle * 5 / 2).await;
+    let long_silence = async || {
+        for _ in 0..3 {
+            skip(idle).await;
+        }
+    };
+    long_silence().await;
     backend.send("bye").await;
     backend.stream.shutdown().await.unwrap();
     assert_eq!(client.rest().await, b"bye");
     for _ in 0..20 {
         client.send("x").await;
-        tokio::time::sleep(idle / 8).await;
+        assert_eq!(within("a byte", backend.exactly(1)).await.unwrap(), b"x");
+        skip(idle / 8).await;
     }
     // The client stays, and says no more.
-    assert_eq!(backend.rest().await, [b'x'; 20]);
+    long_silence().await;
+    backend.ended().await;
 }
 
 #[tokio::test]
@@ -182,7 +192,7 @@ async fn a_route_may_change_its_service_while_its_port_is_open() {
 #[tokio::test]
 async fn a_port_that_another_has_is_taken_when_it_is_free() {
     let backend = echo("a:").await;
-    let other = TcpListener::bind((IP, 0)).await.unwrap();
+    let other = TcpListener::bind(unused_addr()).await.unwrap();
     let addr = other.local_addr().unwrap();
     let scene = Scene::new()
         .route(Route::tcp(addr.port(), service("db")).unwrap())

@@ -8,7 +8,11 @@ use flynn_controller::{
 };
 use flynn_sched::{Cluster as _, HostLink as _, JobId, JobStatus, Phase, spec::CheckKind};
 use futures::StreamExt as _;
-use tokio::{process::Command, time::timeout};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
+    process::Command,
+    time::timeout,
+};
 
 use crate::{
     cli::{FLYNN, User},
@@ -161,7 +165,8 @@ async fn users_pause_resume_and_interrupt_deployments() {
     let stuck = stuck.await.unwrap();
     let mut command = user.command(FLYNN);
     command.args(["-a", "blog", "release", "rollback", "-y", "v2"]);
-    let command = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut command = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(command.stderr.take().unwrap()).lines();
     world
         .until("the new job starts", |state| {
             live(state, &stuck, "web") == 1
@@ -169,6 +174,14 @@ async fn users_pause_resume_and_interrupt_deployments() {
         .await;
     let paused = user.is_told("-a blog deployment pause").await;
     assert!(paused.contains("`flynn deployment resume` lets it go on"));
+    // The command handles Ctrl-C only from the moment when it follows the deployment.
+    let follows = async {
+        let mut line = String::new();
+        while !line.contains("Paused.") {
+            line = lines.next_line().await.unwrap().expect("it goes on");
+        }
+    };
+    timeout(DEADLINE, follows).await.expect("the pause is told");
     let shown = user.says("-a blog deployment").await;
     assert!(shown.contains(" paused "), "{shown}");
     let resumed = user.is_told("-a blog deployment resume").await;
@@ -177,8 +190,9 @@ async fn users_pause_resume_and_interrupt_deployments() {
     let pid = command.id().unwrap().to_string();
     let sent = Command::new("kill").args(["-INT", &pid]).status().await;
     assert!(sent.unwrap().success());
-    let ended = timeout(DEADLINE, command.wait_with_output()).await.unwrap();
-    let told = String::from_utf8(ended.unwrap().stderr).unwrap();
+    timeout(DEADLINE, command.wait()).await.unwrap().unwrap();
+    let mut told = String::new();
+    lines.get_mut().read_to_string(&mut told).await.unwrap();
     assert!(told.contains("Deployment cancelled. The previous release is still running."));
     let deployments = platform.deployments("blog").await.unwrap();
     assert_eq!(deployments[0].error.as_deref(), Some(Deployment::CANCELLED));

@@ -1,14 +1,26 @@
 //! Jobs: listing, running one-off ones, stopping.
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    fmt, io,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
 
 use flynn_discovery::Backoff;
 use flynn_sched::{
     ClusterState, Group, GroupId, GroupKind, Host, JobId, Transaction, placement::HostState,
-    spec::Partition, transaction::Change,
+    scheduler::BatchScheduler, spec::Partition, transaction::Change,
 };
-use futures::StreamExt as _;
-use tokio::{runtime::Handle, time::timeout};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
+use tokio::{
+    io::{AsyncRead, ReadBuf, ReadHalf, join, split},
+    runtime::Handle,
+    time::{sleep, timeout},
+};
 
 use super::Platform;
 use crate::{
@@ -153,7 +165,7 @@ impl Platform {
                 job.name = recorded.name;
                 break;
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            sleep(Duration::from_millis(20)).await;
         }
         job
     }
@@ -195,7 +207,7 @@ impl Platform {
         let id = JobId::parse(&*placed.job.uuid)?;
         let attached = streams.attach(&placed.host, &id, &options).await?;
         placed.guard.keep();
-        Ok(attached)
+        Ok(self.until_lost(&placed.host, attached))
     }
 
     /// Runs another command in a running job of an app, attached to the returned stream of attach frames.
@@ -242,7 +254,30 @@ impl Platform {
             ..command.clone()
         };
         self.store.audit("command", &command.args.join(" ")).await?;
-        streams.exec(&host.host, &id, &launched).await
+        let attached = streams.exec(&host.host, &id, &launched).await?;
+        Ok(self.until_lost(&host.host, attached))
+    }
+
+    /// Ends the output of `attached` when its host has been lost for a while. The kernel of a frozen host keeps the connection open.
+    fn until_lost(&self, host: &Host, attached: Box<dyn ByteStream>) -> Box<dyn ByteStream> {
+        let (cluster, host) = (Arc::clone(&self.cluster), host.id.clone());
+        let lost = async move {
+            let mut before = None;
+            loop {
+                sleep(BatchScheduler::LOST_GRACE).await;
+                let Ok(state) = cluster.snapshot().await else {
+                    continue;
+                };
+                let since = state.host(&host).map_or(Some(0), |it| it.lost_since_ms);
+                if since.is_some() && since == before {
+                    return;
+                }
+                before = since;
+            }
+        };
+        let (output, input) = split(attached);
+        let end = Some(lost.boxed());
+        Box::new(join(Until { output, end }, input))
     }
 
     async fn place(&self, app: &str, job: &NewJob, is_attached: bool) -> Result<Placed> {
@@ -403,6 +438,36 @@ impl Platform {
             None => Ok(()),
             Some(refused) => Err(Error::Conflict { why: refused.why }),
         }
+    }
+}
+
+/// A job's output. Once `end` has resolved, it ends instead of waiting for more.
+struct Until {
+    output: ReadHalf<Box<dyn ByteStream>>,
+    end: Option<BoxFuture<'static, ()>>,
+}
+
+impl AsyncRead for Until {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = Pin::new(&mut self.output).poll_read(cx, buf);
+        if read.is_ready() {
+            return read;
+        }
+        if let Some(end) = &mut self.end {
+            ready!(end.poll_unpin(cx));
+            self.end = None;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl fmt::Debug for Until {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.output.fmt(f)
     }
 }
 

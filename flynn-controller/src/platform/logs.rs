@@ -6,13 +6,15 @@ use std::{
     time::Duration,
 };
 
-use flynn_sched::{ClusterState, GroupId, Host, HostId, JobId, Phase, remote::log_drain::LogDrain};
+use flynn_sched::{
+    Cluster, ClusterState, GroupId, Host, HostId, JobId, Phase, remote::log_drain::LogDrain,
+};
 use futures::{
     FutureExt as _, StreamExt as _, TryStreamExt as _,
     future::{BoxFuture, join_all},
     stream::{self, BoxStream, SelectAll},
 };
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{Platform, jobs::jobs_of, parent_ref};
 use crate::{
@@ -27,6 +29,9 @@ const MAX_JOBS: usize = 200;
 
 /// How many lines of a job's past are looked through for those that were written while its log was opened.
 const CATCH_UP_LINES: usize = 1000;
+
+/// The pause before a host is asked again for a followed log.
+const RECONNECT: Duration = Duration::from_secs(1);
 
 /// How many of a job's last lines explain a failure.
 const LAST_LINES: usize = 10;
@@ -187,12 +192,12 @@ struct Follow {
     query: Arc<LogQuery>,
     /// Jobs that are or were followed.
     seen: BTreeSet<String>,
-    live: SelectAll<BoxStream<'static, Result<LogLine>>>,
+    live: SelectAll<BoxStream<'static, LogLine>>,
 }
 
 impl Follow {
     /// Follows a job from the cursor on. Its last `lines` lines are read again, to catch those that were written meanwhile.
-    fn add(&mut self, host: Arc<Host>, job: Job, lines: usize, mut cursor: Cursor) {
+    fn add(&mut self, host: Arc<Host>, job: Job, lines: usize, cursor: Cursor) {
         let (platform, streams) = (self.platform.clone(), Arc::clone(&self.streams));
         let query = Arc::clone(&self.query);
         let options = LogOptions {
@@ -200,20 +205,25 @@ impl Follow {
             follow: true,
             ..options(&query, &self.app, &job)
         };
-        let lines = async move {
+        let tail = async move {
             let job = platform.with_name(job).await;
-            if admits(&query, &job) {
-                open(&*streams, &host, job, &options).await
-            } else {
-                None
+            if !admits(&query, &job) {
+                return None;
             }
+            let tail = Tail {
+                lines: open(&*streams, &host, job.clone(), &options).await,
+                cluster: platform.cluster,
+                streams,
+                job,
+                options,
+                shown: cursor,
+                repeated: cursor,
+                has_ended: false,
+            };
+            let next = async |mut tail: Tail| Some((tail.next().await?, tail));
+            Some(stream::unfold(tail, next))
         };
-        let lines = stream::once(lines)
-            .filter_map(std::future::ready)
-            .flatten()
-            .filter(move |line| {
-                std::future::ready(line.as_ref().map_or(true, |line| cursor.is_new(line)))
-            });
+        let lines = stream::once(tail).filter_map(std::future::ready).flatten();
         self.live.push(lines.boxed());
     }
 
@@ -241,7 +251,7 @@ impl Follow {
         stream::unfold((self, states), |(mut follow, mut states)| async move {
             loop {
                 tokio::select! {
-                    Some(line) = follow.live.next() => return Some((line, (follow, states))),
+                    Some(line) = follow.live.next() => return Some((Ok(line), (follow, states))),
                     state = states.next() => match state? {
                         Ok(state) => follow.look(&state),
                         Err(error) => return Some((Err(error.into()), (follow, stream::empty().boxed()))),
@@ -250,6 +260,51 @@ impl Follow {
             }
         })
         .boxed()
+    }
+}
+
+/// The new lines of one job. They go on after a restart of its host's daemon, and end without an error if the host is gone.
+struct Tail {
+    cluster: Arc<dyn Cluster>,
+    streams: Arc<dyn JobStreams>,
+    job: Job,
+    options: LogOptions,
+    lines: BoxStream<'static, Result<LogLine>>,
+    shown: Cursor,
+    /// What was shown before `lines` was opened.
+    repeated: Cursor,
+    /// Had the job ended before `lines` was opened?
+    has_ended: bool,
+}
+
+impl Tail {
+    async fn next(&mut self) -> Option<LogLine> {
+        loop {
+            match self.lines.next().await? {
+                Ok(line) if self.repeated.is_new(&line) => {
+                    self.shown.pass(&line);
+                    return Some(line);
+                }
+                Ok(_) => {}
+                Err(_) => self.lines = self.open_again().await?,
+            }
+        }
+    }
+
+    async fn open_again(&mut self) -> Option<BoxStream<'static, Result<LogLine>>> {
+        self.repeated = self.shown;
+        if self.shown.time.is_some() {
+            self.options.lines = Some(CATCH_UP_LINES);
+        }
+        while !self.has_ended {
+            sleep(RECONNECT).await;
+            let state = self.cluster.snapshot().await.ok()?;
+            self.has_ended = !may_write(&state, &self.job);
+            if let Some(host) = host_of(&state, &self.job) {
+                return Some(open(&*self.streams, &host, self.job.clone(), &self.options).await);
+            }
+        }
+        None
     }
 }
 
@@ -286,15 +341,9 @@ async fn read(
     job: Job,
     options: LogOptions,
 ) -> Vec<LogLine> {
-    match open(&*streams, &host, job, &options).await {
-        Some(lines) => {
-            lines
-                .filter_map(|line| std::future::ready(line.ok()))
-                .collect()
-                .await
-        }
-        None => Vec::new(),
-    }
+    let lines = open(&*streams, &host, job, &options).await;
+    let lines = lines.filter_map(|line| std::future::ready(line.ok()));
+    lines.collect().await
 }
 
 async fn open(
@@ -302,22 +351,18 @@ async fn open(
     host: &Host,
     job: Job,
     options: &LogOptions,
-) -> Option<BoxStream<'static, Result<LogLine>>> {
-    let id = JobId::parse(&*job.uuid).ok()?;
-    match streams.log(host, &id, options).await {
+) -> BoxStream<'static, Result<LogLine>> {
+    let lines = async { streams.log(host, &JobId::parse(&*job.uuid)?, options).await };
+    match lines.await {
         Ok(lines) => {
             // A host of an earlier release does not search, and would show a router's lines about other apps.
             let search = options.search.clone();
             let found = lines.try_filter(move |line| std::future::ready(search.finds(line)));
-            // The loss of a router's host does not end the log of an app that runs elsewhere.
-            let is_optional = is_router(&job);
-            let found =
-                found.take_while(move |line| std::future::ready(line.is_ok() || !is_optional));
-            Some(found.map_ok(move |line| label(&job, line)).boxed())
+            found.map_ok(move |line| label(&job, line)).boxed()
         }
         Err(error) => {
             tracing::debug!(job = %job.id, %error, "the output of a job cannot be read");
-            None
+            stream::iter([Err(error)]).boxed()
         }
     }
 }

@@ -17,7 +17,7 @@ use flynn_controller::{
     streams::{AttachOptions, ByteStream, JobStreams, LogOptions, OutputLine},
 };
 use flynn_sched::{
-    Cluster, ClusterState, DiscoveryCluster, Host, JobId, JobUsage, Transaction,
+    Cluster, ClusterState, DiscoveryCluster, Host, HostId, JobId, JobUsage, Transaction,
     spec::Volume,
     transaction::{Change, Committed},
 };
@@ -28,13 +28,14 @@ use tokio::{
     sync::broadcast,
 };
 
-use crate::world::{DEADLINE, World, release_of, scale_to};
+use crate::world::{DEADLINE, World, a_host, obey, release_of, scale_to};
 
 /// Hosts' logs in memory; an attached job says back what it is told.
 #[derive(Debug)]
 pub(crate) struct FakeStreams {
     lines: Mutex<BTreeMap<JobId, Vec<OutputLine>>>,
-    live: broadcast::Sender<(JobId, OutputLine)>,
+    /// `None` breaks the connections that follow the job.
+    live: broadcast::Sender<(JobId, Option<OutputLine>)>,
     attached: Mutex<Vec<(JobId, AttachOptions)>>,
     executed: Mutex<Vec<(JobId, NewExec)>>,
     refuses: bool,
@@ -75,7 +76,7 @@ impl FakeStreams {
             .entry(job.clone())
             .or_default()
             .push(line.clone());
-        let _ = self.live.send((job, line));
+        let _ = self.live.send((job, Some(line)));
     }
 }
 
@@ -118,7 +119,8 @@ impl JobStreams for FakeStreams {
             loop {
                 let (of, line) = live.recv().await.ok()?;
                 if of == job {
-                    return Some((Ok(line), (live, job)));
+                    let why = "the connection was reset".to_owned();
+                    return Some((line.ok_or(Error::Unavailable { why }), (live, job)));
                 }
             }
         });
@@ -321,6 +323,56 @@ async fn a_followed_log_goes_on_with_new_lines_and_new_jobs_and_repeats_none() {
     streams.write(&other.uuid, 2_000, "stdout", "four");
     let four = next(&mut lines).await;
     assert_eq!((four.msg.as_str(), four.job_id), ("four", other.uuid));
+}
+
+#[tokio::test]
+async fn a_followed_log_outlasts_a_broken_connection_to_a_host_and_misses_no_line() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let streams = Arc::new(FakeStreams::new());
+    let client = world
+        .client_of(world.platform_with(Arc::<FakeStreams>::clone(&streams)))
+        .await;
+    world.blog(1).await;
+    let job = client.jobs("blog").await.unwrap().remove(0).uuid;
+    streams.write(&job, 1_000, "stdout", "one");
+    let query = LogQuery {
+        follow: true,
+        ..LogQuery::default()
+    };
+    let mut lines = client.log("blog", &query).await.unwrap();
+    assert_eq!(next(&mut lines).await.msg, "one");
+    streams.write(&job, 1_000, "stdout", "two");
+    assert_eq!(next(&mut lines).await.msg, "two");
+
+    let id = JobId::parse(&*job).unwrap();
+    streams.live.send((id, None)).unwrap();
+    streams.write(&job, 1_000, "stdout", "three");
+    assert_eq!(next(&mut lines).await.msg, "three");
+    streams.write(&job, 2_000, "stdout", "four");
+    assert_eq!(next(&mut lines).await.msg, "four");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_connection_to_a_job_ends_when_its_host_is_lost() {
+    let world = World::with_hosts(0).await;
+    let link = DiscoveryCluster::new(Arc::clone(&world.backend));
+    let host = a_host(&HostId::parse("frozen").unwrap());
+    let host = tokio::spawn(obey(host, Arc::new(link)));
+    let platform = world.platform_with(Arc::new(FakeStreams::new()));
+    platform.create_app(App::named("blog")).await.unwrap();
+    let job = NewJob {
+        args: vec!["ok".to_owned()],
+        ..NewJob::default()
+    };
+    let mut attached = platform.run_attached("blog", &job).await.unwrap();
+    let minute = Duration::from_secs(60);
+    let read = tokio::time::timeout(minute, attached.read(&mut [0])).await;
+    assert!(read.is_err(), "a silent job stays attached: {read:?}");
+
+    host.abort();
+    let read = tokio::time::timeout(minute, attached.read(&mut [0])).await;
+    assert_eq!(read.expect("the connection ends").unwrap(), 0);
 }
 
 #[tokio::test]

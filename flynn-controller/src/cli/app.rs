@@ -105,6 +105,10 @@ pub(super) async fn info(context: &Context) -> Result<()> {
         for url in &urls {
             text.push_str(&format!("\nWeb URL:  {url}"));
         }
+        let rules = routes.iter().filter_map(|route| route.rule.as_http());
+        for rule in rules.filter(|rule| rule.policy.maintenance.is_some()) {
+            text.push_str(&format!("\nIn maintenance: {}", url(cluster, rule)));
+        }
         let release = current.as_ref().map(Release::name);
         let release = release.as_deref().unwrap_or("none yet; git push makes one");
         text.push_str(&format!("\nRelease:  {release}"));

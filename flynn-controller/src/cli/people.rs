@@ -51,8 +51,15 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
                 "Added {name}. Give it a token with `flynn token create --for {name} NAME`."
             ));
         }
-        UserCommand::Grant(args) => {
+        UserCommand::Grant { args, yes } => {
             let (name, grant) = (&args.name, grant(context, &args).await?);
+            let own = client.rights().await?;
+            let is_lowered = |it: &Grant| it.place.is(&grant.place) && it.role > grant.role;
+            if own.name == *name && own.grants.iter().any(is_lowered) {
+                let question =
+                    format!("You may not be able to undo this. Lower your own role to {grant}?");
+                confirm(&question, yes)?;
+            }
             let granted = client.grant(name, &grant).await;
             about(
                 &format!("account {name}"),

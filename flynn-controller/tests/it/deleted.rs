@@ -315,6 +315,8 @@ async fn a_new_name_opens_nothing_to_visitors_that_the_old_one_kept_closed() {
         .await;
     user.says("-a shop delete -y").await;
     user.says("restore shop --as store").await;
+    let info = user.says("-a store info").await;
+    assert!(info.contains("In maintenance: http"), "{info}");
     let routes = world.platform.routes("store").await.unwrap();
     let policy = |domain: &str| {
         let mut rules = routes.iter().filter_map(|it| it.rule.as_http());

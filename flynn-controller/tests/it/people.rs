@@ -93,6 +93,8 @@ async fn a_team_of_three_goes_from_invitation_to_audit() {
 
     let asked = ann.is_told("user revoke ann --team acme").await;
     assert!(asked.contains("Give up your own role"), "{asked}");
+    let asked = ann.is_told("user grant ann viewer --team acme").await;
+    assert!(asked.contains("Lower your own role"), "{asked}");
     ann.says("-a shop user grant eve developer").await;
     has(&eve.says("-a shop env").await, "COLOUR=ultramarine");
     let audit = ann.says("audit").await;

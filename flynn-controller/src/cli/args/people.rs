@@ -62,7 +62,13 @@ pub(crate) enum UserCommand {
     /// Add a service account for a program, such as a CI; `flynn token create --for` gives it tokens.
     AddService(GrantArgs),
     /// Give an account a role, in the place of the one that it has there.
-    Grant(GrantArgs),
+    Grant {
+        #[command(flatten)]
+        args: GrantArgs,
+        /// Do not ask if this lowers your own role.
+        #[arg(short, long)]
+        yes: bool,
+    },
     /// Take away the role that an account has for a team, for the app that -a names, or everywhere.
     Revoke {
         /// The account.

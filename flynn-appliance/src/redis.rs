@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, fmt::Write as _, net::SocketAddr, path::PathBuf
 use async_trait::async_trait;
 use flynn_discovery::{BoxError, InstanceId, http::Secret};
 use redis::{
-    Client, Cmd, ErrorKind, FromRedisValue, IntoConnectionInfo, RedisConnectionInfo, RedisError,
-    ServerErrorKind, aio::MultiplexedConnection, cmd,
+    AsyncConnectionConfig, Client, Cmd, ErrorKind, FromRedisValue, IntoConnectionInfo,
+    RedisConnectionInfo, RedisError, ServerErrorKind, aio::MultiplexedConnection, cmd,
 };
 use rustix::process::Signal;
 use tokio::{
@@ -209,7 +209,10 @@ impl Redis {
         loop {
             let asked = match &mut running.connection {
                 Some(connection) => command.query_async(connection).await,
-                None => match self.connect(&self.addr.to_string()).await {
+                None => match self
+                    .connect(&self.addr.to_string(), &AsyncConnectionConfig::new())
+                    .await
+                {
                     Ok(connection) => {
                         running.connection = Some(connection);
                         continue;
@@ -231,13 +234,19 @@ impl Redis {
         }
     }
 
-    async fn connect(&self, addr: &str) -> Result<MultiplexedConnection, RedisError> {
+    async fn connect(
+        &self,
+        addr: &str,
+        config: &AsyncConnectionConfig,
+    ) -> Result<MultiplexedConnection, RedisError> {
         let user = RedisConnectionInfo::default()
             .set_username(USER)
             .set_password(self.secret.expose());
         let info = parts(addr, PORT).into_connection_info()?;
         let client = Client::open(info.set_redis_settings(user))?;
-        client.get_multiplexed_async_connection().await
+        client
+            .get_multiplexed_async_connection_with_config(config)
+            .await
     }
 
     fn create_empty(&self) -> Result<()> {

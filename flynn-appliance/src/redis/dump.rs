@@ -9,7 +9,9 @@ use std::{
 };
 
 use async_trait::async_trait;
-use redis::{Cmd, FromRedisValue, RedisResult, aio::MultiplexedConnection, cmd, pipe};
+use redis::{
+    AsyncConnectionConfig, Cmd, FromRedisValue, RedisResult, aio::MultiplexedConnection, cmd, pipe,
+};
 use tokio::{
     fs::File,
     io::{
@@ -29,9 +31,10 @@ use crate::{
 impl Redis {
     /// A connection for commands that may take long.
     async fn connect_patiently(&self, addr: &str) -> RedisResult<MultiplexedConnection> {
-        let mut connection = self.connect(addr).await?;
-        connection.set_response_timeout(ANSWER);
-        Ok(connection)
+        let config = AsyncConnectionConfig::new()
+            .set_connection_timeout(Some(ANSWER))
+            .set_response_timeout(Some(ANSWER));
+        self.connect(addr, &config).await
     }
 
     async fn ask_at<T: FromRedisValue>(&self, addr: &str, command: &Cmd) -> Result<T> {

@@ -70,7 +70,11 @@ impl Postgres {
         }
         let loaded = new.load_all(&old).await;
         old.stop(Stop::AtOnce).await?;
-        new.stop(Stop::Cleanly).await?;
+        let stop = match loaded {
+            Ok(()) => Stop::Cleanly,
+            Err(_) => Stop::AtOnce,
+        };
+        new.stop(stop).await?;
         loaded
     }
 
@@ -93,16 +97,23 @@ impl Postgres {
         // Again: apps could write until the stop.
         check(&source, false).await?;
         let mut databases = Vec::new();
-        for [database, owner] in source.rows(DATABASES).await? {
+        for [database, owner, mebibytes] in source.rows(DATABASES).await? {
+            let limit = LOAD + LOAD_PER_MIB * mebibytes.parse().unwrap_or(0);
             let settings = source.settings_for_load(&database).await?;
-            databases.push((database, owner, settings));
+            databases.push((database, owner, settings, limit));
         }
         // All settings are copied last, as they are stored. Some would change the data on their way, such as `array_nulls`.
         let settings = source.rows(TAKE_SETTINGS).await?;
         self.load_users(old).await?;
-        for (database, owner, settings) in databases {
-            tracing::info!(database, "converting a database");
-            let loaded = self.load_database(old, &database, &owner, &settings).await;
+        for (database, owner, settings, limit) in databases {
+            tracing::info!(database, ?limit, "converting a database");
+            let loading = self.load_database(old, &database, &owner, &settings);
+            let loaded = timeout(limit, loading).await.map_err(|_| {
+                let seconds = limit.as_secs();
+                Error::backup(format!(
+                    "the database {database} was not converted within {seconds} s: drop its slow indexes and materialized views until after the upgrade"
+                ))
+            })?;
             loaded.map_err(|error| {
                 let error = one_line(&error);
                 Error::backup(format!(
@@ -241,6 +252,9 @@ pub(super) const UPGRADE: &str = "upgrade";
 const OLD: &str = "upgrade/old";
 const NEW: &str = "upgrade/new";
 const LAST_BACKUP: Duration = Duration::from_secs(60);
+/// A load runs an app's functions while all databases are away. It may take about 25 times as long as `pgbench`'s tables do.
+const LOAD: Duration = Duration::from_secs(60);
+const LOAD_PER_MIB: Duration = Duration::from_secs(1);
 const REMEDY: &str = "Change that. --trust-apps would take another way, but gives a hostile app all rights, and such an app can provoke this failure";
 
 /// The settings of both spare servers. Autovacuum would run apps' functions, which can prevent a clean stop.
@@ -252,7 +266,7 @@ const LOADING: &[(&str, &str)] = &[
 
 /// Small ones first, so that a failure comes early. The limit -2 marks a database whose drop was interrupted.
 const DATABASES: &str = "
-    SELECT datname, pg_get_userbyid(datdba) FROM pg_database
+    SELECT datname, pg_get_userbyid(datdba), pg_database_size(oid) >> 20 FROM pg_database
     WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY pg_database_size(oid)";
 
 /// A superuser's databases in which other users own something.

@@ -171,6 +171,29 @@ async fn a_superuser_runs_the_code_of_apps_only_if_they_are_trusted() {
     checker.check(0).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_app_cannot_keep_the_databases_away_for_ever() {
+    let Some(programs) = newer_programs() else {
+        return;
+    };
+    let hosts = Hosts::start(Kind::Postgres, false);
+    let checker = Checker::start(&hosts).await;
+    for host in 0..3 {
+        hosts.install(host, &programs);
+    }
+    let is_seen = |status: &Status| can_upgrade(status) == 3;
+    hosts.wait_for("the new version", is_seen).await;
+    let all = log_in(&hosts, primary(&hosts, &checker).await).await;
+    let endless = "SET ROLE shop; CREATE MATERIALIZED VIEW endless AS
+        SELECT pg_sleep(CASE WHEN session_user = 'flynn' THEN 0 ELSE 3600 END)::text";
+    all.batch_execute(endless).await.unwrap();
+    let upgrade = timeout(Duration::from_secs(180), hosts.command(&["upgrade"]));
+    let said = upgrade.await.unwrap().unwrap().unwrap_err();
+    assert!(said.contains("shop was not converted within"), "{said}");
+    primary(&hosts, &checker).await;
+    checker.check(0).await;
+}
+
 /// Definitions that make `shop` a superuser if one loads them: through inlined SQL, and through a constant of a domain. The
 /// last lines are settings that an upgrade must keep, and the schema as version 14 makes it.
 const HOSTILE: &str = "SET SESSION AUTHORIZATION shop;

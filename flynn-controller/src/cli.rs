@@ -24,6 +24,7 @@ mod job;
 mod key;
 mod limit;
 mod link;
+mod log;
 mod login;
 mod metrics;
 mod output;
@@ -248,7 +249,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
         } => job::list(&context, all, quiet, process_type.as_deref()).await,
         Command::Top => top::run(&context).await,
         Command::Metrics(args) => metrics::run(&context, args).await,
-        Command::Log(args) => job::log(&context, args).await,
+        Command::Log(args) => log::run(&context, args).await,
         Command::Drain(args) => drain::run(&context, args).await,
         Command::Alert(args) => alert::run(&context, args).await,
         Command::Run(args) => return job::run(&context, args).await,

@@ -170,6 +170,41 @@ pub struct OutputLine {
     pub msg: String,
 }
 
+/// How far the output of a job was shown, so that it can be read again without repeating a line.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct Bookmark {
+    /// The time of the last line.
+    pub(crate) time: Option<Time>,
+    /// How many lines have that time.
+    count: usize,
+    /// How many of those are yet to come again. `None` once a new line has come.
+    repeats: Option<usize>,
+}
+
+impl Bookmark {
+    /// Call this before the output is read again.
+    pub(crate) fn rewind(&mut self) {
+        self.repeats = Some(self.count);
+    }
+
+    /// Takes the time of the next line that was read. Returns whether the line is new.
+    pub(crate) fn advance(&mut self, time: Option<Time>) -> bool {
+        match &mut self.repeats {
+            Some(_) if time < self.time => return false,
+            Some(repeats @ 1..) if time == self.time => {
+                *repeats -= 1;
+                return false;
+            }
+            _ => self.repeats = None,
+        }
+        if time > self.time {
+            (self.time, self.count) = (time, 0);
+        }
+        self.count += usize::from(time == self.time);
+        true
+    }
+}
+
 /// Which lines of an app's jobs.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

@@ -431,6 +431,20 @@ impl Testbed {
         Ok(())
     }
 
+    /// Stops the daemon of host `n` as systemd does; its jobs go on.
+    ///
+    /// # Errors
+    ///
+    /// When it does not run.
+    pub fn stop_daemon(&mut self, n: usize) -> Result<()> {
+        let daemon = self.hosts[n].daemon.take();
+        let mut daemon = daemon.context("the host does not run")?;
+        let pid = nix::unistd::Pid::from_raw(daemon.id().try_into()?);
+        nix::sys::signal::kill(pid, nix::sys::signal::SIGTERM)?;
+        daemon.wait()?;
+        Ok(())
+    }
+
     /// The exit status of host `n`'s daemon, if it has ended by itself; then it can be started again.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! ps, log, run, kill.
+//! ps, run, kill.
 
 use std::{convert::Infallible, process::ExitCode, time::Duration};
 
@@ -7,8 +7,7 @@ use flynn_discovery::{
     cli::interactive::{Input, lend, terminal_size, write},
     http::Upgraded,
 };
-use flynn_sched::{Bytes, JobUsage, remote::log_drain::LogDrain};
-use futures::TryStreamExt as _;
+use flynn_sched::{Bytes, JobUsage};
 use tokio::{
     io::{AsyncWrite, stderr, stdout},
     sync::{Mutex, watch},
@@ -16,14 +15,14 @@ use tokio::{
 };
 
 use super::{
-    args::{RunArgs, log::LogArgs},
+    args::RunArgs,
     context::{Context, about, release},
-    output::{Format, ago, job_state, line, note, table},
+    output::{ago, job_state, note, table},
     release::{check_type, name_in},
 };
 use crate::{
     http::{
-        Client, LogQuery,
+        Client,
         attach::{self, FromJob},
     },
     model::{App, Env, Job, JobState, Limits, NewExec, NewJob, ProcessResources, Release, Time},
@@ -104,54 +103,6 @@ pub(super) fn time_of(text: &str) -> Result<Time> {
             "{text:?} is not a time: write 10m, 2h or 3d for so long ago, or 2026-12-24T18:00:00Z"
         ),
     }
-}
-
-pub(super) async fn log(context: &Context, args: LogArgs) -> Result<()> {
-    let (client, app) = context.on_app().await?;
-    // One-off jobs have none.
-    let is_of_app = |name: &&str| !["", LogDrain::ROUTER].contains(name);
-    if let Some(name) = args.process_type.as_deref().filter(is_of_app) {
-        check_type(&client, &app, name).await?;
-    }
-    let query = LogQuery {
-        follow: args.follow,
-        lines: args.number,
-        job: args.job,
-        process_type: args.process_type,
-        text: args.grep,
-        since: args.since.as_deref().map(time_of).transpose()?,
-        until: args.until.as_deref().map(time_of).transpose()?,
-        ..LogQuery::default()
-    };
-    let lines = client.log(&app.name, &query).await;
-    let mut lines = match &query.job {
-        Some(job) => about(&format!("job {job}"), "`flynn ps -A` lists the jobs", lines)?,
-        None => lines?,
-    };
-    while let Some(entry) = lines.try_next().await? {
-        let text = match context.format {
-            Format::Json => serde_json::to_string(&entry)?,
-            Format::Text if args.raw_output => entry.msg,
-            Format::Text => {
-                // To the second: that is what people compare.
-                let time = entry.timestamp.map(|time| time.to_string());
-                let time = time.as_deref().and_then(|time| time.get(..19));
-                format!(
-                    "{}Z {}[{}]: {}",
-                    time.unwrap_or_default(),
-                    entry.source,
-                    entry.job_name,
-                    entry.msg
-                )
-            }
-        };
-        if args.split_stderr && entry.stream == "stderr" {
-            note(&text);
-        } else {
-            line(&text);
-        }
-    }
-    Ok(())
 }
 
 pub(super) async fn run(context: &Context, args: RunArgs) -> Result<ExitCode> {

@@ -210,7 +210,7 @@ pub struct EventQuery {
     /// Only those about this app, by id or name.
     #[serde(rename = "app_id")]
     pub app: Option<String>,
-    /// Only these kinds, in a URL with commas between them; empty: all.
+    /// Only these kinds, in a URL with commas between them; empty: all but `audit`.
     #[serde(rename = "object_types", with = "commas")]
     #[schemars(with = "Option<String>")]
     pub kinds: Vec<EventKind>,

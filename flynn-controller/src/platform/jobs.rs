@@ -12,8 +12,8 @@ use std::{
 
 use flynn_discovery::Backoff;
 use flynn_sched::{
-    ClusterState, Group, GroupId, GroupKind, Host, JobId, Transaction, placement::HostState,
-    scheduler::BatchScheduler, spec::Partition, transaction::Change,
+    Cluster, ClusterState, Group, GroupId, GroupKind, Host, HostId, JobId, Transaction,
+    placement::HostState, scheduler::BatchScheduler, spec::Partition, transaction::Change,
 };
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use tokio::{
@@ -205,9 +205,10 @@ impl Platform {
             tty: job.tty.then_some((job.columns, job.lines)),
         };
         let id = JobId::parse(&*placed.job.uuid)?;
-        let attached = streams.attach(&placed.host, &id, &options).await?;
+        let attaching = streams.attach(&placed.host, &id, &options);
+        let attached = self.until_lost(&placed.host, attaching).await?;
         placed.guard.keep();
-        Ok(self.until_lost(&placed.host, attached))
+        Ok(attached)
     }
 
     /// Runs another command in a running job of an app, attached to the returned stream of attach frames.
@@ -254,30 +255,26 @@ impl Platform {
             ..command.clone()
         };
         self.store.audit("command", &command.args.join(" ")).await?;
-        let attached = streams.exec(&host.host, &id, &launched).await?;
-        Ok(self.until_lost(&host.host, attached))
+        self.until_lost(&host.host, streams.exec(&host.host, &id, &launched))
+            .await
     }
 
-    /// Ends the output of `attached` when its host has been lost for a while. The kernel of a frozen host keeps the connection open.
-    fn until_lost(&self, host: &Host, attached: Box<dyn ByteStream>) -> Box<dyn ByteStream> {
-        let (cluster, host) = (Arc::clone(&self.cluster), host.id.clone());
-        let lost = async move {
-            let mut before = None;
-            loop {
-                sleep(BatchScheduler::LOST_GRACE).await;
-                let Ok(state) = cluster.snapshot().await else {
-                    continue;
-                };
-                let since = state.host(&host).map_or(Some(0), |it| it.lost_since_ms);
-                if since.is_some() && since == before {
-                    return;
-                }
-                before = since;
-            }
+    /// Waits for a connection to a job. Ends the wait, or later the job's output, when its host is lost: the kernel of a frozen host
+    /// keeps connections open.
+    async fn until_lost(
+        &self,
+        host: &Host,
+        attaching: BoxFuture<'_, Result<Box<dyn ByteStream>>>,
+    ) -> Result<Box<dyn ByteStream>> {
+        let mut lost = lost(Arc::clone(&self.cluster), host.id.clone()).boxed();
+        let (output, input) = tokio::select! {
+            attached = attaching => split(attached?),
+            () = &mut lost => return Err(Error::Unavailable {
+                why: format!("host {} was lost: try again", host.id),
+            }),
         };
-        let (output, input) = split(attached);
-        let end = Some(lost.boxed());
-        Box::new(join(Until { output, end }, input))
+        let end = Some(lost);
+        Ok(Box::new(join(Until { output, end }, input)))
     }
 
     async fn place(&self, app: &str, job: &NewJob, is_attached: bool) -> Result<Placed> {
@@ -437,6 +434,21 @@ impl Platform {
         match committed.refused.into_iter().next() {
             None => Ok(()),
             Some(refused) => Err(Error::Conflict { why: refused.why }),
+        }
+    }
+}
+
+/// Resolves when a host is unknown, or was lost from one look to the next. Times are not compared: they are of other clocks.
+async fn lost(cluster: Arc<dyn Cluster>, host: HostId) {
+    let mut before = None;
+    loop {
+        sleep(BatchScheduler::LOST_GRACE).await;
+        let Ok(state) = cluster.snapshot().await else {
+            continue;
+        };
+        match state.host(&host).map(|it| it.lost_since_ms) {
+            Some(since) if since.is_none() || since != before => before = since,
+            _ => return,
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::{
     Error, Result,
     job_view::describe,
     model::{App, Job, LogLine, Place, Role, Time},
-    streams::{JobStreams, LogOptions, LogQuery, LogSearch, OutputLine},
+    streams::{Bookmark, JobStreams, LogOptions, LogQuery, LogSearch, OutputLine},
 };
 
 /// The most jobs of which one request reads the output.
@@ -29,6 +29,9 @@ const MAX_JOBS: usize = 200;
 
 /// How many lines of a job's past are looked through for those that were written while its log was opened.
 const CATCH_UP_LINES: usize = 1000;
+
+/// The most lines of a job that are shown late, after a connection to its host was made again.
+const MISSED_LINES: usize = 10_000;
 
 /// The pause before a host is asked again for a followed log.
 const RECONNECT: Duration = Duration::from_secs(1);
@@ -56,7 +59,7 @@ impl Platform {
             // The controller's log contains the audit log.
             self.require(Role::Admin, &Place::CLUSTER)?;
         }
-        let query = Arc::new(query);
+        let (query, began) = (Arc::new(query), Time::now());
         // Watched before the jobs are listed: none can come in between.
         let states = self.cluster.watch();
         let state = self.cluster.snapshot().await?;
@@ -85,12 +88,13 @@ impl Platform {
             }
         }
         let mut reads = stream::iter(reads).buffer_unordered(16);
-        let mut cursors: BTreeMap<String, Cursor> = BTreeMap::new();
+        let mut shown: BTreeMap<String, Bookmark> = BTreeMap::new();
         let mut lines: Vec<LogLine> = Vec::new();
         // Cut after each job: the lines of all jobs together can exceed the controller's memory.
         while let Some(read) = reads.next().await {
             for line in &read {
-                cursors.entry(line.job_id.clone()).or_default().pass(line);
+                let bookmark = shown.entry(line.job_id.clone()).or_default();
+                bookmark.advance(line.timestamp);
             }
             lines.extend(read);
             lines.sort_by_key(|line| line.timestamp);
@@ -118,10 +122,8 @@ impl Platform {
             live: SelectAll::new(),
         };
         for job in jobs {
-            if let Some(host) = host_of(&state, &job) {
-                let cursor = cursors.remove(&job.uuid).unwrap_or_default();
-                follow.add(host, job, lines, cursor);
-            }
+            let shown = shown.remove(&job.uuid).unwrap_or_default();
+            follow.add(host_of(&state, &job), job, lines, shown, Some(began));
         }
         Ok(past.chain(follow.run(states)).boxed())
     }
@@ -196,35 +198,50 @@ struct Follow {
 }
 
 impl Follow {
-    /// Follows a job from the cursor on. Its last `lines` lines are read again, to catch those that were written meanwhile.
-    fn add(&mut self, host: Arc<Host>, job: Job, lines: usize, cursor: Cursor) {
+    /// Follows a job from the bookmark on. Its last `lines` lines are read again, to catch those that were written meanwhile.
+    /// If the connection ends before any line was shown, the next one begins at `since`.
+    fn add(
+        &mut self,
+        host: Option<Arc<Host>>,
+        job: Job,
+        lines: usize,
+        mut shown: Bookmark,
+        since: Option<Time>,
+    ) {
         let (platform, streams) = (self.platform.clone(), Arc::clone(&self.streams));
         let query = Arc::clone(&self.query);
-        let options = LogOptions {
+        let mut options = LogOptions {
             lines: Some(lines),
             follow: true,
             ..options(&query, &self.app, &job)
         };
-        let tail = async move {
+        let followed = async move {
             let job = platform.with_name(job).await;
             if !admits(&query, &job) {
                 return None;
             }
-            let tail = Tail {
-                lines: open(&*streams, &host, job.clone(), &options).await,
+            let lines = match host {
+                Some(host) => open(&*streams, &host, job.clone(), &options).await,
+                None => stream::empty().boxed(),
+            };
+            options.lines = Some(MISSED_LINES);
+            options.search.since = query.since.or(since);
+            shown.rewind();
+            let followed = FollowedJob {
                 cluster: platform.cluster,
                 streams,
                 job,
                 options,
-                shown: cursor,
-                repeated: cursor,
+                lines,
+                shown,
                 has_ended: false,
+                is_interrupted: false,
             };
-            let next = async |mut tail: Tail| Some((tail.next().await?, tail));
-            Some(stream::unfold(tail, next))
+            let next = async |mut job: FollowedJob| Some((job.next().await?, job));
+            Some(stream::unfold(followed, next))
         };
-        let lines = stream::once(tail).filter_map(std::future::ready).flatten();
-        self.live.push(lines.boxed());
+        let followed = stream::once(followed).filter_map(std::future::ready);
+        self.live.push(followed.flatten().boxed());
     }
 
     /// Follows jobs that were not there before.
@@ -239,7 +256,7 @@ impl Follow {
             if let Some(host) = host_of(state, &job) {
                 self.seen.insert(job.uuid.clone());
                 // A new job is read from its first line on.
-                self.add(host, job, CATCH_UP_LINES, Cursor::default());
+                self.add(Some(host), job, CATCH_UP_LINES, Bookmark::default(), None);
             }
         }
     }
@@ -263,42 +280,48 @@ impl Follow {
     }
 }
 
-/// The new lines of one job. They go on after a restart of its host's daemon, and end without an error if the host is gone.
-struct Tail {
+/// The new lines of one job. When the connection to its host ends, it is made again until the job has ended.
+struct FollowedJob {
     cluster: Arc<dyn Cluster>,
     streams: Arc<dyn JobStreams>,
     job: Job,
+    /// For the next connection.
     options: LogOptions,
     lines: BoxStream<'static, Result<LogLine>>,
-    shown: Cursor,
-    /// What was shown before `lines` was opened.
-    repeated: Cursor,
-    /// Had the job ended before `lines` was opened?
+    shown: Bookmark,
+    /// Had the job ended before this connection was made?
     has_ended: bool,
+    /// Was an error shown since the job's last line?
+    is_interrupted: bool,
 }
 
-impl Tail {
+impl FollowedJob {
     async fn next(&mut self) -> Option<LogLine> {
         loop {
-            match self.lines.next().await? {
-                Ok(line) if self.repeated.is_new(&line) => {
-                    self.shown.pass(&line);
+            match self.lines.next().await {
+                Some(Ok(line)) if self.shown.advance(line.timestamp) => {
+                    self.is_interrupted = false;
                     return Some(line);
                 }
-                Ok(_) => {}
-                Err(_) => self.lines = self.open_again().await?,
+                Some(Err(error)) if !self.is_interrupted => {
+                    (self.is_interrupted, self.lines) = (true, stream::empty().boxed());
+                    return Some(interruption(&self.job, &error));
+                }
+                Some(Ok(_)) => {}
+                // A daemon that shuts down ends the stream without an error.
+                Some(Err(_)) | None => self.lines = self.reconnect().await?,
             }
         }
     }
 
-    async fn open_again(&mut self) -> Option<BoxStream<'static, Result<LogLine>>> {
-        self.repeated = self.shown;
-        if self.shown.time.is_some() {
-            self.options.lines = Some(CATCH_UP_LINES);
-        }
+    async fn reconnect(&mut self) -> Option<BoxStream<'static, Result<LogLine>>> {
+        self.shown.rewind();
+        self.options.search.since = self.shown.time.or(self.options.search.since);
         while !self.has_ended {
             sleep(RECONNECT).await;
-            let state = self.cluster.snapshot().await.ok()?;
+            let Ok(state) = self.cluster.snapshot().await else {
+                continue;
+            };
             self.has_ended = !may_write(&state, &self.job);
             if let Some(host) = host_of(&state, &self.job) {
                 return Some(open(&*self.streams, &host, self.job.clone(), &self.options).await);
@@ -308,29 +331,15 @@ impl Tail {
     }
 }
 
-/// How far the output of a job was read: the time of its last line, and how many lines have that time.
-#[derive(Debug, Default, Clone, Copy)]
-struct Cursor {
-    time: Option<Time>,
-    count: usize,
-}
-
-impl Cursor {
-    fn pass(&mut self, line: &LogLine) {
-        if line.timestamp > self.time {
-            self.time = line.timestamp;
-            self.count = 0;
-        }
-        self.count += usize::from(line.timestamp == self.time);
-    }
-
-    /// Does the line come after the cursor? Call this for each line in order, when the output is read again.
-    fn is_new(&mut self, line: &LogLine) -> bool {
-        if line.timestamp == self.time && self.count > 0 {
-            self.count -= 1;
-            return false;
-        }
-        line.timestamp >= self.time
+/// The line that tells why the output of a job stops. It has no job's id, because no job wrote it.
+fn interruption(job: &Job, error: &Error) -> LogLine {
+    LogLine {
+        job_name: job.name.clone(),
+        msg: format!("the log is interrupted: {error}"),
+        source: "flynn".to_owned(),
+        stream: "init".to_owned(),
+        timestamp: Some(Time::now()),
+        ..LogLine::default()
     }
 }
 

@@ -348,6 +348,7 @@ async fn a_followed_log_outlasts_a_broken_connection_to_a_host_and_misses_no_lin
     let id = JobId::parse(&*job).unwrap();
     streams.live.send((id, None)).unwrap();
     streams.write(&job, 1_000, "stdout", "three");
+    assert!(next(&mut lines).await.msg.contains("is interrupted"));
     assert_eq!(next(&mut lines).await.msg, "three");
     streams.write(&job, 2_000, "stdout", "four");
     assert_eq!(next(&mut lines).await.msg, "four");
@@ -371,7 +372,9 @@ async fn the_connection_to_a_job_ends_when_its_host_is_lost() {
     assert!(read.is_err(), "a silent job stays attached: {read:?}");
 
     host.abort();
-    let read = tokio::time::timeout(minute, attached.read(&mut [0])).await;
+    let read = tokio::time::timeout(minute / 6, attached.read(&mut [0])).await;
+    assert!(read.is_err(), "the host has time to return: {read:?}");
+    let read = tokio::time::timeout(minute / 3, attached.read(&mut [0])).await;
     assert_eq!(read.expect("the connection ends").unwrap(), 0);
 }
 

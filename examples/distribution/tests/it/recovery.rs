@@ -15,6 +15,7 @@ pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Beside: an_app_waits_for_the_host_of_its_volume_and_finds_its_data_there,
     Beside: a_host_joins_later_and_runs_jobs,
     Beside: jobs_outlive_their_daemon_and_are_found_again,
+    Beside: a_followed_log_has_each_line_once_when_the_daemon_or_the_controller_restarts,
     Own: a_daemon_that_stood_still_does_not_end_the_leases_of_others,
 };
 
@@ -223,6 +224,59 @@ fn jobs_outlive_their_daemon_and_are_found_again() -> Result<()> {
         after == before,
         "another job answers: {after}, not {before}"
     );
+    Ok(())
+}
+
+fn a_followed_log_has_each_line_once_when_the_daemon_or_the_controller_restarts() -> Result<()> {
+    let mut cluster = Cluster::boot(1)?;
+    let count = "#!/bin/sh\ni=0; while :; do i=$((i+1)); echo $i; sleep 0.1; done\n";
+    let files = [("Procfile", "count: ./count\n"), ("count", count)];
+    cluster.push(&cluster.repository("counter", &files)?)?;
+    cluster.flynn(&["-a", "counter", "scale", "count=1"])?;
+    let path = cluster.dir().join("followed");
+    let mut follow = cluster.command("flynn");
+    follow.args(["-a", "counter", "log", "-f", "-r", "-t", "count"]);
+    // After a failure it ends by itself, for want of a controller.
+    let mut follow = follow.stdout(std::fs::File::create(&path)?).spawn()?;
+    let numbers = || -> Result<Vec<usize>> {
+        let text = std::fs::read_to_string(&path)?;
+        let lines = text
+            .split_inclusive('\n')
+            .filter_map(|it| it.strip_suffix('\n'));
+        Ok(lines.filter_map(|it| it.parse().ok()).collect())
+    };
+    let goes_on = || {
+        let before = numbers()?.len();
+        eventually("more lines", || {
+            ensure!(numbers()?.len() > before + 10, "there are {before}");
+            Ok(())
+        })
+    };
+    goes_on()?;
+    cluster.bed.stop_daemon(0)?;
+    cluster.bed.start_host(0)?;
+    goes_on()?;
+    cluster.bed.kill_daemon(0)?;
+    cluster.bed.start_host(0)?;
+    goes_on()?;
+    let controllers = || -> Result<Vec<Value>> {
+        let jobs = up(&cluster, 0)?.into_iter();
+        let jobs = jobs.filter(|job| job["app"] == "controller");
+        Ok(jobs.map(|job| job["id"].clone()).collect())
+    };
+    let old = controllers()?;
+    eventually("a new release of the controller", || {
+        cluster.flynn(&["-a", "controller", "env", "set", "A=1"])
+    })?;
+    eventually("the old controller to end", || {
+        ensure!(controllers()?.iter().all(|id| !old.contains(id)), "{old:?}");
+        Ok(())
+    })?;
+    goes_on()?;
+    follow.kill()?;
+    follow.wait()?;
+    let numbers = numbers()?;
+    ensure!(numbers.iter().copied().eq(1..=numbers.len()), "{numbers:?}");
     Ok(())
 }
 

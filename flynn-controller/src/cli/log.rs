@@ -1,0 +1,124 @@
+//! log.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::{Context as _, Result};
+use flynn_sched::remote::log_drain::LogDrain;
+use futures::{TryStreamExt as _, stream::BoxStream};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    args::log::LogArgs,
+    context::{Context, about},
+    job::time_of,
+    output::{Format, line, note},
+    release::check_type,
+};
+use crate::{
+    http::{Client, ClientError, LogQuery},
+    model::{LogLine, Time},
+    streams::Bookmark,
+};
+
+type Lines = BoxStream<'static, Result<LogLine, ClientError>>;
+
+pub(super) async fn run(context: &Context, args: LogArgs) -> Result<()> {
+    let (client, app) = context.on_app().await?;
+    // One-off jobs have none.
+    let is_of_app = |name: &&str| !["", LogDrain::ROUTER].contains(name);
+    if let Some(name) = args.process_type.as_deref().filter(is_of_app) {
+        check_type(&client, &app, name).await?;
+    }
+    let mut query = LogQuery {
+        follow: args.follow,
+        lines: args.number,
+        job: args.job.clone(),
+        process_type: args.process_type.clone(),
+        text: args.grep.clone(),
+        since: args.since.as_deref().map(time_of).transpose()?,
+        until: args.until.as_deref().map(time_of).transpose()?,
+        ..LogQuery::default()
+    };
+    let lines = client.log(&app.name, &query).await;
+    let mut lines = match &query.job {
+        Some(job) => about(&format!("job {job}"), "`flynn ps -A` lists the jobs", lines)?,
+        None => lines?,
+    };
+    let mut shown: BTreeMap<String, Bookmark> = BTreeMap::new();
+    let mut first = None;
+    loop {
+        match lines.try_next().await {
+            Ok(Some(entry)) => {
+                let bookmark = shown.entry(entry.job_id.clone()).or_default();
+                if bookmark.advance(entry.timestamp) {
+                    first = first.or(entry.timestamp);
+                    print(context.format, &args, entry)?;
+                }
+            }
+            Err(error) if !args.follow || !is_temporary(&error) => return Err(error.into()),
+            Ok(None) if !args.follow => return Ok(()),
+            Ok(None) | Err(_) => {
+                note("The connection to the controller has ended. Connecting again.");
+                if let Some(last) = shown.values().filter_map(|it| it.time).max() {
+                    let since = Time::from_millis(last.as_millis().saturating_sub(OVERLAP_MS));
+                    (query.since, query.lines) = (first.max(Some(since)), None);
+                }
+                shown.retain(|_, it| it.time >= query.since);
+                shown.values_mut().for_each(Bookmark::rewind);
+                let again = reconnect(&client, &app.id, &query).await;
+                lines = again.context("the log cannot be followed any more")?;
+            }
+        }
+    }
+}
+
+async fn reconnect(client: &Client, app: &str, query: &LogQuery) -> Result<Lines, ClientError> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        sleep(Duration::from_secs(1)).await;
+        match client.log(app, query).await {
+            Err(error) if is_temporary(&error) && Instant::now() < deadline => {}
+            lines => return lines,
+        }
+    }
+}
+
+/// Can a new connection do better?
+fn is_temporary(error: &ClientError) -> bool {
+    error.is_transient()
+        || error.status().is_some_and(|it| it.is_server_error())
+        || matches!(
+            error,
+            ClientError::Lost { .. } | ClientError::Timeout { .. }
+        )
+}
+
+fn print(format: Format, args: &LogArgs, entry: LogLine) -> Result<()> {
+    let text = match format {
+        Format::Json => serde_json::to_string(&entry)?,
+        Format::Text if args.raw_output => entry.msg,
+        Format::Text => {
+            // To the second: that is what people compare.
+            let time = entry.timestamp.map(|time| time.to_string());
+            let time = time.as_deref().and_then(|time| time.get(..19));
+            format!(
+                "{}Z {}[{}]: {}",
+                time.unwrap_or_default(),
+                entry.source,
+                entry.job_name,
+                entry.msg
+            )
+        }
+    };
+    if args.split_stderr && entry.stream == "stderr" {
+        note(&text);
+    } else {
+        line(&text);
+    }
+    Ok(())
+}
+
+/// A new connection begins so long before the last line that was shown: the lines of other hosts may have been under way.
+const OVERLAP_MS: u64 = 10_000;
+/// How long a followed log waits for a controller.
+const PATIENCE: Duration = Duration::from_secs(120);

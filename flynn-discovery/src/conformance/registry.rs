@@ -429,13 +429,14 @@ async fn register(registry: &Registry, id: &str) -> Registration {
 
 /// Registers with a short lease, and again if the machine was too busy to write the instance in time.
 async fn register_briefly(registry: &Registry, id: &str, ttl: Duration) -> Registration {
-    loop {
+    for _ in 0..10 {
         let options = RegisterOptions::default().with_ttl(ttl);
         match registry.register(&www(), instance(id), options).await {
             Err(Error::LeaseLost { .. }) => {}
             registered => return registered.unwrap(),
         }
     }
+    panic!("a lease of {ttl:?} was lost ten times before its first write");
 }
 
 /// A time to live that no pause of a busy machine exceeds.

@@ -4,7 +4,7 @@ use std::{fmt, net::IpAddr, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Bytes, GroupId, HostId, JobId, JobSpec};
+use crate::{Bytes, Group, GroupId, HostId, JobId, JobSpec};
 
 /// One placed copy of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,6 +101,11 @@ impl Job {
             attempt: 0,
             status: JobStatus::default(),
         }
+    }
+
+    /// Has it the spec that its group has now?
+    pub(crate) fn is_current(&self, group: &Group) -> bool {
+        Arc::ptr_eq(&self.spec, &group.spec) || self.spec == group.spec
     }
 
     /// Is it meant to leave its host as soon as a job in its place is up?

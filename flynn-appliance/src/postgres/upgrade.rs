@@ -122,6 +122,7 @@ impl Postgres {
             })?;
         }
         let server = self.enter("postgres").await?;
+        server.run("SET lock_timeout = '60s'").await?;
         server.run("DELETE FROM pg_db_role_setting").await?;
         for setting in settings {
             let [database, user, values] = setting.map(|it: String| escape_literal(&it));
@@ -133,6 +134,14 @@ impl Postgres {
             );
             server.run(&insert).await?;
         }
+        // Dumps have no statistics. If this fails, autovacuum makes them.
+        let to = format!("--maintenance-db={}", self.conninfo("postgres"));
+        let analyze = ["--all".to_owned(), "--analyze-only".to_owned(), to];
+        let _ = timeout(
+            ANALYZE,
+            self.runner.run(&self.program("vacuumdb")?, analyze),
+        )
+        .await;
         server.run("CHECKPOINT").await
     }
 
@@ -194,11 +203,7 @@ impl Postgres {
             .create_loader(&server, &loader, owner, settings, &to)
             .await?;
         self.pipe(dump, as_owner).await?;
-        server.drop_role(&loader).await?;
-        // Dumps have no statistics. If this fails, autovacuum makes them.
-        let analyze = ["--analyze-only".to_owned(), format!("--dbname={to}")];
-        let _ = self.runner.run(&self.program("vacuumdb")?, analyze).await;
-        Ok(())
+        server.drop_role(&loader).await
     }
 
     /// Runs `pg_dump`, and `pg_restore` on its output.
@@ -252,8 +257,10 @@ pub(super) const UPGRADE: &str = "upgrade";
 const OLD: &str = "upgrade/old";
 const NEW: &str = "upgrade/new";
 const LAST_BACKUP: Duration = Duration::from_secs(60);
-/// A load runs an app's functions while all databases are away. It may take about 25 times as long as `pgbench`'s tables do.
+const ANALYZE: Duration = Duration::from_secs(60);
+/// The time limit for a database, whose load runs an app's functions while all databases are away.
 const LOAD: Duration = Duration::from_secs(60);
+/// Added to that limit. Plain tables load about 25 times as fast.
 const LOAD_PER_MIB: Duration = Duration::from_secs(1);
 const REMEDY: &str = "Change that. --trust-apps would take another way, but gives a hostile app all rights, and such an app can provoke this failure";
 

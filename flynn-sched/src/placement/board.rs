@@ -6,7 +6,8 @@ use imbl::ordmap::DiffItem;
 use rustc_hash::FxHashMap;
 
 use crate::{
-    ClusterState, GroupId, HostId, JobSpec, Namespace, Phase, quota::Usage, state::HostState,
+    ClusterState, GroupId, GroupKind, HostId, JobSpec, Namespace, Phase, quota::Usage,
+    state::HostState,
 };
 
 /// The hosts of a snapshot in the order of their ids, and what has been claimed on them since.
@@ -218,7 +219,11 @@ impl Tally {
             here: FxHashMap::default(),
             zones: vec![0; board.zone_count],
         };
-        for job in board.cell.jobs_of(group) {
+        let service = board.cell.group(group);
+        let service = service.filter(|it| matches!(it.kind, GroupKind::Service { .. }));
+        // A service replaces its outdated jobs, so their hosts are as good as any.
+        let jobs = board.cell.jobs_of(group);
+        for job in jobs.filter(|job| service.is_none_or(|service| job.is_current(service))) {
             let Some(at) = board.position(&job.host) else {
                 continue;
             };

@@ -98,7 +98,10 @@ impl Scheduler for RebalanceScheduler {
                     .filter(|job| !job.status.phase.is_final())
             };
             let stays = |job: &Arc<Job>| {
-                job.status.phase == Phase::Up && !job.is_stopping && !job.is_moving()
+                job.status.phase == Phase::Up
+                    && !job.is_stopping
+                    && !job.is_moving()
+                    && job.is_current(&group)
             };
             if !jobs().all(stays) || jobs().count() != count as usize {
                 // The service scheduler is still at work. Its last change brings the group back here.

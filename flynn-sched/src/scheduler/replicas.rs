@@ -10,7 +10,7 @@ use crate::{
         Proposal, ServiceScheduler,
         backoff::{Held, how_it_ended},
         preemption::{Scope, make_room},
-        roster::{Roster, by_expendability, is_current, must_leave},
+        roster::{Roster, by_expendability, must_leave},
     },
 };
 
@@ -27,7 +27,7 @@ pub(super) fn schedule(
     if group.stops_first {
         // A job that must leave its host moves as usual: a new one may find no place.
         let is_replaced_here =
-            |job: &Job| !is_current(job, group) && !must_leave(job, cell.host(&job.host));
+            |job: &Job| !job.is_current(group) && !must_leave(job, cell.host(&job.host));
         for job in roster.leaving.extract_if(.., |job| is_replaced_here(job)) {
             proposal.stop(&group.id, &job.id);
             roster.giving_way += 1;

@@ -46,7 +46,7 @@ impl<'s> Roster<'s> {
                 // It counts no more, and has not said yet that it stopped.
             } else if proposal.stopped.contains(&job.id) {
                 roster.giving_way += 1;
-            } else if must_leave(job, host) || job.is_moving() || !is_current(job, group) {
+            } else if must_leave(job, host) || job.is_moving() || !job.is_current(group) {
                 roster.leaving.push(job);
             } else {
                 roster.staying.push(job);
@@ -59,7 +59,7 @@ impl<'s> Roster<'s> {
     /// The jobs that ended without being told to, and have the group's present description.
     pub(super) fn failures(&self, group: &Group) -> impl Iterator<Item = &'s Job> {
         let ended = self.ended.iter().copied().map(AsRef::as_ref);
-        ended.filter(|job: &&Job| !job.is_stopping && is_current(job, group))
+        ended.filter(|job: &&Job| !job.is_stopping && job.is_current(group))
     }
 
     /// Removes the oldest ends, so that at most `history` are kept.
@@ -102,10 +102,6 @@ impl<'s> Roster<'s> {
 /// Must the job leave its host, because the host drains or has a taint that drives the job out?
 pub(super) fn must_leave(job: &Job, host: Option<&HostState>) -> bool {
     host.is_some_and(|host| host.host.is_draining || host.host.drives_out(&job.spec).is_some())
-}
-
-pub(super) fn is_current(job: &Job, group: &Group) -> bool {
-    Arc::ptr_eq(&job.spec, &group.spec) || job.spec == group.spec
 }
 
 /// Has the host been lost for longer than the grace? If it has been lost for less, asks to look again.

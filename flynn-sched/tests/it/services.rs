@@ -66,6 +66,17 @@ fn a_service_is_spread_evenly_over_hosts() {
 }
 
 #[test]
+fn outdated_jobs_do_not_keep_their_successors_off_their_hosts() {
+    let cell = cell(1, &["a"]);
+    cell.put_group(service("g", 2));
+    run(&cell, SECOND);
+    cell.join(host("b", 1000)).unwrap();
+    cell.put_group(group("g", GroupKind::Service { count: 2 }, 11));
+    run(&cell, MINUTE);
+    assert_eq!(up(&cell.state()), spread([("a", 1), ("b", 1)]));
+}
+
+#[test]
 fn a_service_is_spread_over_zones_where_hosts_are_equal() {
     let cell = SimCluster::new(1);
     for (id, zone) in [("a1", "a"), ("a2", "a"), ("a3", "a"), ("b1", "b")] {

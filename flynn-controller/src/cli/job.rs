@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, process::ExitCode, time::Duration};
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use flynn_discovery::{
     cli::interactive::{Input, lend, terminal_size, write},
     http::Upgraded,
@@ -202,10 +202,13 @@ fn terminal_env(has_terminal: bool) -> Env {
 async fn attach_stdio(connection: Upgraded, app: &str) -> Result<ExitCode> {
     let (mut reader, writer) = tokio::io::split(connection);
     let (writer, is_waiting) = (Mutex::new(writer), watch::Sender::new(false));
+    let broke = || {
+        format!("the connection to the job broke; `flynn -a {app} ps -A` shows what became of it")
+    };
     let output = async {
         loop {
             is_waiting.send_replace(true);
-            let next = attach::read(&mut reader).await?;
+            let next = attach::read(&mut reader).await.with_context(broke)?;
             is_waiting.send_replace(false);
             match next {
                 Some(FromJob::Stdout(bytes)) => write(stdout(), &bytes).await?,
@@ -214,9 +217,7 @@ async fn attach_stdio(connection: Upgraded, app: &str) -> Result<ExitCode> {
                     return Ok(u8::try_from(status).unwrap_or(u8::MAX).into());
                 }
                 Some(FromJob::Error(message)) => bail!("the job failed: {message}"),
-                None => bail!(
-                    "the connection to the job broke; `flynn -a {app} ps -A` shows what became of it"
-                ),
+                None => bail!(broke()),
             }
         }
     };

@@ -45,7 +45,7 @@ pub(super) async fn run(context: &Context, args: LogArgs) -> Result<()> {
         None => lines?,
     };
     let mut shown: BTreeMap<String, Bookmark> = BTreeMap::new();
-    let mut first = None;
+    let (mut first, began) = (None, Time::now());
     loop {
         match lines.try_next().await {
             Ok(Some(entry)) => {
@@ -59,11 +59,9 @@ pub(super) async fn run(context: &Context, args: LogArgs) -> Result<()> {
             Ok(None) if !args.follow => return Ok(()),
             Ok(None) | Err(_) => {
                 note("The connection to the controller has ended. Connecting again.");
-                if let Some(last) = shown.values().filter_map(|it| it.time).max() {
-                    let since = Time::from_millis(last.as_millis().saturating_sub(OVERLAP_MS));
-                    (query.since, query.lines) = (first.max(Some(since)), None);
-                }
-                shown.retain(|_, it| it.time >= query.since);
+                // All is read again from the first line on, because no one time is right for all jobs.
+                query.since = first.or(query.since).or(Some(began));
+                query.lines = None;
                 shown.values_mut().for_each(Bookmark::rewind);
                 let again = reconnect(&client, &app.id, &query).await;
                 lines = again.context("the log cannot be followed any more")?;
@@ -94,6 +92,7 @@ fn is_temporary(error: &ClientError) -> bool {
 }
 
 fn print(format: Format, args: &LogArgs, entry: LogLine) -> Result<()> {
+    let is_notice = format == Format::Text && entry.source == "flynn";
     let text = match format {
         Format::Json => serde_json::to_string(&entry)?,
         Format::Text if args.raw_output => entry.msg,
@@ -110,7 +109,7 @@ fn print(format: Format, args: &LogArgs, entry: LogLine) -> Result<()> {
             )
         }
     };
-    if args.split_stderr && entry.stream == "stderr" {
+    if is_notice || args.split_stderr && entry.stream == "stderr" {
         note(&text);
     } else {
         line(&text);
@@ -118,7 +117,5 @@ fn print(format: Format, args: &LogArgs, entry: LogLine) -> Result<()> {
     Ok(())
 }
 
-/// A new connection begins so long before the last line that was shown: the lines of other hosts may have been under way.
-const OVERLAP_MS: u64 = 10_000;
 /// How long a followed log waits for a controller.
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -188,6 +188,11 @@ fn change(route: &mut NewRoute, new: Policy, unset: &Unset) -> Result<()> {
             *setting = new;
         }
     }
+    if new.maintenance.as_deref() == Some("off") {
+        bail!(
+            "--maintenance takes the sentence that visitors read: end maintenance with --no-maintenance"
+        );
+    }
     route.sticky = new.sticky.unwrap_or(route.sticky);
     route.disable_keep_alives = new.disable_keep_alives.unwrap_or(route.disable_keep_alives);
     let policy = &mut route.policy;

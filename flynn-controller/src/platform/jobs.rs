@@ -446,10 +446,13 @@ async fn lost(cluster: Arc<dyn Cluster>, host: HostId) {
         let Ok(state) = cluster.snapshot().await else {
             continue;
         };
-        match state.host(&host).map(|it| it.lost_since_ms) {
-            Some(since) if since.is_none() || since != before => before = since,
-            _ => return,
+        let Some(since) = state.host(&host).map(|it| it.lost_since_ms) else {
+            return;
+        };
+        if since.is_some() && since == before {
+            return;
         }
+        before = since;
     }
 }
 

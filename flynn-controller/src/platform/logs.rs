@@ -14,7 +14,7 @@ use futures::{
     future::{BoxFuture, join_all},
     stream::{self, BoxStream, SelectAll},
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Platform, jobs::jobs_of, parent_ref};
 use crate::{
@@ -32,6 +32,9 @@ const CATCH_UP_LINES: usize = 1000;
 
 /// The most lines of a job that are shown late, after a connection to its host was made again.
 const MISSED_LINES: usize = 10_000;
+
+/// How long it may take until a controller leads again.
+const LEADER_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The pause before a host is asked again for a followed log.
 const RECONNECT: Duration = Duration::from_secs(1);
@@ -83,7 +86,11 @@ impl Platform {
         let mut reads: Vec<BoxFuture<'static, Vec<LogLine>>> = Vec::new();
         for job in &jobs {
             if let Some(host) = host_of(&state, job) {
-                let (streams, past) = (Arc::clone(&streams), options(&query, &app.id, job));
+                let (streams, mut past) = (Arc::clone(&streams), options(&query, &app.id, job));
+                if query.follow {
+                    // The bookmark must know all lines that come again, also those that are not shown.
+                    past.lines = past.lines.map(|lines| lines.max(CATCH_UP_LINES));
+                }
                 reads.push(read(streams, host, job.clone(), past).boxed());
             }
         }
@@ -107,11 +114,6 @@ impl Platform {
             return Ok(past.boxed());
         }
         jobs.retain(|job| may_write(&state, job));
-        let lines = if query.lines == Some(0) {
-            0
-        } else {
-            CATCH_UP_LINES
-        };
         let mut follow = Follow {
             platform: self.clone(),
             streams,
@@ -123,7 +125,7 @@ impl Platform {
         };
         for job in jobs {
             let shown = shown.remove(&job.uuid).unwrap_or_default();
-            follow.add(host_of(&state, &job), job, lines, shown, Some(began));
+            follow.add(host_of(&state, &job), job, shown, Some(began));
         }
         Ok(past.chain(follow.run(states)).boxed())
     }
@@ -198,25 +200,28 @@ struct Follow {
 }
 
 impl Follow {
-    /// Follows a job from the bookmark on. Its last `lines` lines are read again, to catch those that were written meanwhile.
+    /// Follows a job from the bookmark on. Its last lines are read again, to catch those that were written meanwhile.
     /// If the connection ends before any line was shown, the next one begins at `since`.
-    fn add(
-        &mut self,
-        host: Option<Arc<Host>>,
-        job: Job,
-        lines: usize,
-        mut shown: Bookmark,
-        since: Option<Time>,
-    ) {
+    fn add(&mut self, host: Option<Arc<Host>>, job: Job, mut shown: Bookmark, since: Option<Time>) {
         let (platform, streams) = (self.platform.clone(), Arc::clone(&self.streams));
         let query = Arc::clone(&self.query);
         let mut options = LogOptions {
-            lines: Some(lines),
+            lines: Some(CATCH_UP_LINES),
             follow: true,
             ..options(&query, &self.app, &job)
         };
         let followed = async move {
-            let job = platform.with_name(job).await;
+            let mut job = platform.with_name(job).await;
+            // The job may be the one that is asked for, and gets its name only when a controller leads again.
+            let deadline = Instant::now() + LEADER_DEADLINE;
+            while job.name.is_empty()
+                && query.job.is_some()
+                && !admits(&query, &job)
+                && Instant::now() < deadline
+            {
+                sleep(RECONNECT).await;
+                job = platform.with_name(job).await;
+            }
             if !admits(&query, &job) {
                 return None;
             }
@@ -256,7 +261,7 @@ impl Follow {
             if let Some(host) = host_of(state, &job) {
                 self.seen.insert(job.uuid.clone());
                 // A new job is read from its first line on.
-                self.add(Some(host), job, CATCH_UP_LINES, Bookmark::default(), None);
+                self.add(Some(host), job, Bookmark::default(), None);
             }
         }
     }
@@ -305,7 +310,10 @@ impl FollowedJob {
                 }
                 Some(Err(error)) if !self.is_interrupted => {
                     (self.is_interrupted, self.lines) = (true, stream::empty().boxed());
-                    return Some(interruption(&self.job, &error));
+                    let state = self.cluster.snapshot().await.ok();
+                    if state.is_none_or(|state| may_write(&state, &self.job)) {
+                        return Some(interruption(&self.job, &error));
+                    }
                 }
                 Some(Ok(_)) => {}
                 // A daemon that shuts down ends the stream without an error.

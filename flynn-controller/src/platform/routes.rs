@@ -211,6 +211,7 @@ impl Platform {
         check_domain_owner(&route, &present)?;
         check_against_others(&route, &present)?;
         check_number(app, &present)?;
+        check_lockout(app, &route)?;
         self.check_service_name(app, route.service.as_str()).await?;
         self.check_overlap(app, &route, &present).await?;
         self.check_split(app, &route, None).await?;
@@ -347,6 +348,7 @@ impl Platform {
         let mut others = self.routes_unfiltered().await?;
         others.retain(|other| other.id != route.id);
         check_against_others(&route, &others)?;
+        check_lockout(&app, &route)?;
         self.check_service_name(&app, route.service.as_str())
             .await?;
         self.check_split(&app, &route, Some(&present)).await?;
@@ -453,6 +455,18 @@ impl Platform {
         }
         Ok(())
     }
+}
+
+/// Refuses rules that would keep every client from the controller, also the one that removes them.
+fn check_lockout(app: &App, route: &Route) -> Result<()> {
+    let policy = route.rule.as_http().map(|rule| &rule.policy);
+    let is_closed = policy.is_some_and(|it| it.is_closed() || it.redirect_to.is_some());
+    if is_closed && app.is_system() && app.name == "controller" {
+        return Err(Error::refused(
+            "nobody could undo maintenance, a password or a redirect on the controller's route: set them on the routes of your apps",
+        ));
+    }
+    Ok(())
 }
 
 /// Refuses an app of a user another route when it has as many as it may. Each router has all of them in memory.

@@ -311,6 +311,9 @@ async fn a_purge_takes_nothing_of_another_app() {
 #[tokio::test]
 async fn a_new_name_opens_nothing_to_visitors_that_the_old_one_kept_closed() {
     let Shop { world, user, .. } = &shop().await;
+    let said = user.flynn("-a shop route update shop.example.com --maintenance off");
+    let said = String::from_utf8(said.await.stderr).unwrap();
+    assert!(said.contains("--no-maintenance"), "{said}");
     user.says("-a shop route update shop.example.com --maintenance")
         .await;
     user.says("-a shop delete -y").await;

@@ -45,6 +45,22 @@ async fn an_app_without_a_name_is_given_one_and_a_user_app_a_route() {
 }
 
 #[tokio::test]
+async fn maintenance_does_not_lock_everybody_out_of_the_controller() {
+    let world = World::with_hosts(0).await;
+    let platform = &world.platform;
+    let mut controller = App::named("controller");
+    controller.meta = [(App::SYSTEM.to_owned(), "true".to_owned())].into();
+    platform.create_app(controller).await.unwrap();
+    let mut new = NewRoute::http("controller.example.com", "controller");
+    let route = platform.create_route("controller", new.clone()).await;
+    new.policy.maintenance = Some("Upgrading".to_owned());
+    let id = route.unwrap().id;
+    let error = platform.update_route("controller", &id, &new).await;
+    let error = error.unwrap_err().to_string();
+    assert!(error.contains("nobody could undo"), "{error}");
+}
+
+#[tokio::test]
 async fn an_app_cannot_have_the_id_of_another_one_as_its_name() {
     let mut world = World::with_hosts(0).await;
     let client = world.client().await;

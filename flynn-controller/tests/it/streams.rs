@@ -326,6 +326,28 @@ async fn a_followed_log_goes_on_with_new_lines_and_new_jobs_and_repeats_none() {
 }
 
 #[tokio::test]
+async fn a_followed_log_that_begins_among_lines_of_one_time_repeats_none() {
+    let world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let streams = Arc::new(FakeStreams::new());
+    let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
+    world.blog(1).await;
+    let job = platform.jobs("blog").await.unwrap().remove(0).uuid;
+    for msg in ["one", "two", "three"] {
+        streams.write(&job, 1_000, "stdout", msg);
+    }
+    let query = LogQuery {
+        follow: true,
+        lines: Some(1),
+        ..LogQuery::default()
+    };
+    let lines = platform.log("blog", query).await.unwrap();
+    streams.write(&job, 2_000, "stdout", "four");
+    let lines = lines.take(2).map(|line| line.unwrap().msg);
+    assert_eq!(lines.collect::<Vec<_>>().await, ["three", "four"]);
+}
+
+#[tokio::test]
 async fn a_followed_log_outlasts_a_broken_connection_to_a_host_and_misses_no_line() {
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();

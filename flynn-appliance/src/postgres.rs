@@ -502,13 +502,12 @@ impl Datastore for Postgres {
             Some(position) => position,
             None => connection.ask(POSITION).await?.parse().unwrap_or_default(),
         };
-        let followers = "SELECT application_name, least(sent_lsn, flush_lsn) - '0/0' FROM pg_stat_replication \
-                         WHERE state = 'streaming' AND flush_lsn IS NOT NULL";
-        let followers = connection.rows(followers).await;
-        if followers.is_err() {
-            end_locker(connection).await?;
-        }
-        let followers = followers?;
+        end_blockers(connection).await?;
+        // Not `pg_stat_replication`: that view would wait for locks on shared catalogs.
+        let followers = "SELECT application_name, least(sent_lsn, flush_lsn) - '0/0' \
+                         FROM pg_stat_get_wal_senders() AS sender JOIN pg_stat_get_activity(NULL) USING (pid) \
+                         WHERE sender.state = 'streaming' AND flush_lsn IS NOT NULL";
+        let followers = connection.rows(followers).await?;
         let followers = followers.into_iter().filter_map(|[id, position]| {
             Some((InstanceId::parse(id).ok()?, position.parse().ok()?))
         });
@@ -561,14 +560,34 @@ async fn release_waiting(server: &Connection) -> Result<()> {
     Ok(())
 }
 
-/// Ends the connection that has filled the table of locks, if one has. All connections share that table, and fail when it is full.
-async fn end_locker(server: &Connection) -> Result<()> {
-    let most = "SELECT pid FROM pg_lock_status() GROUP BY pid HAVING count(*) > 200 ORDER BY count(*) DESC";
-    let most = server.ask(most).await?.parse::<u32>().ok();
-    if let Some(pid) = most.and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
-        tracing::warn!(?pid, "ending the connection that has the most locks");
-        // `pg_terminate_backend` would need a lock. The connection may have ended by itself.
-        let _ = kill_process(pid, Signal::TERM);
+/// Ends connections whose locks stop all databases.
+async fn end_blockers(server: &Connection) -> Result<()> {
+    // Any user can ask for such a lock: on a shared catalog with `CREATE RULE`, on a database with `ALTER DATABASE … RENAME`.
+    // Rights are checked only afterwards. While the request waits, so do logins.
+    let waiting = "SELECT locks.pid FROM pg_lock_status() AS locks, pg_stat_get_activity(locks.pid) \
+                   WHERE NOT granted AND database = 0 AND usesysid <> 10 AND CASE locktype \
+                   WHEN 'relation' THEN mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock') \
+                   WHEN 'object' THEN mode NOT IN ('AccessShareLock', 'RowExclusiveLock') AND classid = 'pg_database'::regclass END";
+    let mut lockers = server.rows(waiting).await?;
+    // All connections share the table of locks, and fail when it is full.
+    let is_full = server
+        .run("SELECT pg_try_advisory_xact_lock(pg_backend_pid(), 0)")
+        .await
+        .is_err();
+    if is_full {
+        let most = "SELECT pid FROM pg_lock_status() GROUP BY pid HAVING count(*) > 200 ORDER BY count(*) DESC LIMIT 1";
+        lockers.extend(server.rows(most).await?);
+    }
+    for [pid] in lockers {
+        if let Some(pid) = pid
+            .parse::<u32>()
+            .ok()
+            .and_then(|pid| Pid::from_raw(pid.try_into().ok()?))
+        {
+            tracing::warn!(?pid, "ending a connection whose locks stop all databases");
+            // `pg_terminate_backend` would need a lock. The connection may have ended by itself.
+            let _ = kill_process(pid, Signal::TERM);
+        }
     }
     Ok(())
 }

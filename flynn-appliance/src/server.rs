@@ -115,9 +115,12 @@ impl Runner {
             .rposition(|line| line.starts_with("pg_restore: error: "));
         let last = lines.len().saturating_sub(LINES);
         let lines = &lines[error.map_or(last, |error| error.min(last))..];
+        // An app's functions choose these words, and an operator's terminal shows them.
+        let output = lines[..lines.len().min(LINES)].join("; ");
+        let output = output.replace(char::is_control, " ");
         Err(Error::Program {
             program: program.display().to_string(),
-            output: lines[..lines.len().min(LINES)].join("; "),
+            output: output.chars().take(MAX_SHOWN).collect(),
         })
     }
 
@@ -155,6 +158,8 @@ impl Runner {
 
 /// The number of a tool's lines that an error shows.
 const LINES: usize = 5;
+/// The most characters of those lines.
+const MAX_SHOWN: usize = 2000;
 /// The number of bytes that are kept of the end of a tool's error output.
 const MAX_OUTPUT: usize = 256 << 10;
 

@@ -126,8 +126,9 @@ impl Worker {
             value: to_json(&request).into(),
             lease: self.lease,
         };
-        if let Err(error) = self.backend.commit(vec![unchanged], vec![answer]).await {
-            tracing::info!(%error, "the request for the upgrade was not answered");
+        match self.backend.commit(vec![unchanged], vec![answer]).await {
+            Ok(answered) => self.view.upgrade = Some((request, answered)),
+            Err(error) => tracing::info!(%error, "the request for the upgrade was not answered"),
         }
         Ok(())
     }

@@ -15,9 +15,7 @@ use super::{
     IS_COPY, Postgres, RETRY, STANDBY,
     archive::{moment, no_good_backup},
     client::{Connection, end_lockers},
-    remove,
-    settings::quoted,
-    versions,
+    remove, versions,
 };
 use crate::{
     Datastore as _, Error, Restored, Result, Stop,
@@ -155,8 +153,7 @@ impl Postgres {
         server.create_database(&copy, owner).await?;
         let restore = versions::program(server.version().await?, "pg_restore")?;
         self.settings.write_credentials(&self.runner)?;
-        let to = self.settings.conninfo(&self.id, primary);
-        let to = format!("{to} dbname={}", quoted(&copy));
+        let to = self.conninfo_at(primary, &copy);
         let settings = server.settings_for_load(database).await?;
         let as_owner = self
             .create_loader(server, &copy, owner, &settings, &to)

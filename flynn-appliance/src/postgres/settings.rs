@@ -34,6 +34,8 @@ pub(super) struct Settings {
     pub(super) memory_per_connection: Option<u64>,
     /// Does the server let only [`USER`] in while it is a copy?
     pub(super) has_private_copies: bool,
+    /// The users who may log in, as `pg_hba.conf` lists them.
+    pub(super) users: String,
 }
 
 /// A server's certificate, as PEM.
@@ -58,6 +60,7 @@ impl Settings {
             archive_mode: None,
             memory_per_connection: None,
             has_private_copies: false,
+            users: "all".to_owned(),
         }
     }
 
@@ -151,7 +154,7 @@ impl Settings {
         }
         runner.write(&self.dir.join(CONFIG), &config)?;
         let is_private = self.has_private_copies && upstream.is_some();
-        let users = if is_private { USER } else { "all" };
+        let users = if is_private { USER } else { &self.users };
         let rules = format!(
             "host all {users} all scram-sha-256\nhost replication {USER} all scram-sha-256\n"
         );

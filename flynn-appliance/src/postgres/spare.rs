@@ -25,6 +25,8 @@ impl Postgres {
             dir,
             tls: None,
             archive_mode: None,
+            // Apps have their passwords here, too, and jobs may share the host's loopback.
+            users: USER.to_owned(),
             ..self.settings.clone()
         };
         settings.set("shared_buffers", "64MB");
@@ -42,9 +44,16 @@ impl Postgres {
 
     /// How a tool reaches one of our databases.
     pub(super) fn conninfo(&self, database: &str) -> String {
-        let addr = self.settings.addr.to_string();
-        let server = self.settings.conninfo(&self.id, &addr);
-        format!("{server} dbname={}", quoted(database))
+        self.conninfo_at(&self.settings.addr.to_string(), database)
+    }
+
+    /// How a tool reaches a database of the server at `addr`. Values of `money` change if dump and load use different locales.
+    pub(super) fn conninfo_at(&self, addr: &str, database: &str) -> String {
+        let server = self.settings.conninfo(&self.id, addr);
+        format!(
+            "{server} options='-c lc_monetary=C' dbname={}",
+            quoted(database)
+        )
     }
 
     /// A connection to one of our databases, without the defaults that let its owner mislead a superuser.
@@ -113,7 +122,7 @@ impl Connection {
                  SELECT DISTINCT ON (name) setting
                  FROM pg_database, pg_db_role_setting, unnest(setconfig) AS setting, lower(split_part(setting, '=', 1)) AS name
                  WHERE datname = {} AND setdatabase IN (0, pg_database.oid) AND setrole IN (0, datdba)
-                   AND (name IN ('timezone', 'default_text_search_config') OR name LIKE '%.%')
+                   AND (name IN ('timezone', 'datestyle', 'default_text_search_config') OR name LIKE '%.%')
                  ORDER BY name, setrole DESC, setdatabase DESC)",
             escape_literal(database)
         );

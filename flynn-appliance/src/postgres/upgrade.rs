@@ -28,6 +28,7 @@ impl Postgres {
     pub(super) async fn convert(&self, trusts_apps: bool) -> Result<()> {
         let addr = self.settings.addr.to_string();
         let server = Connection::open(&addr, &self.settings.secret, "postgres").await?;
+        server.run("SET lock_timeout = '10s'").await?;
         self.make_room(&server, UPGRADE).await?;
         check(&server, trusts_apps).await?;
         if let Some(archive) = &self.archive {
@@ -92,7 +93,7 @@ impl Postgres {
     }
 
     /// Copies all users and databases from `old` to this empty server.
-    async fn load_all(&self, old: &Self) -> Result<()> {
+    async fn load_all(&mut self, old: &Self) -> Result<()> {
         let source = old.enter("postgres").await?;
         // Again: apps could write until the stop.
         check(&source, false).await?;
@@ -122,7 +123,6 @@ impl Postgres {
             })?;
         }
         let server = self.enter("postgres").await?;
-        server.run("SET lock_timeout = '60s'").await?;
         server.run("DELETE FROM pg_db_role_setting").await?;
         for setting in settings {
             let [database, user, values] = setting.map(|it: String| escape_literal(&it));
@@ -168,7 +168,7 @@ impl Postgres {
     }
 
     async fn load_database(
-        &self,
+        &mut self,
         old: &Self,
         database: &str,
         owner: &str,
@@ -198,6 +198,11 @@ impl Postgres {
 
         let server = self.enter("postgres").await?;
         let loader = format!("upgrade_{}", Uuid::new_v4().simple());
+        self.settings.users = format!("{USER},{loader}");
+        // Not `configure`: its connection would stay, and prevent the drop of the database `postgres`.
+        self.settings
+            .write(&self.runner, &self.id, None, &Writes::Alone)?;
+        server.run("SELECT pg_reload_conf()").await?;
         let to = self.conninfo(database);
         let as_owner = self
             .create_loader(&server, &loader, owner, settings, &to)
@@ -238,10 +243,15 @@ async fn check(server: &Connection, trusts_apps: bool) -> Result<()> {
         .await?;
     let prepared = server.ask("SELECT database FROM pg_prepared_xacts").await?;
     let shared = server.ask(SHARED_WITH_SUPERUSER).await?;
+    let costly = server.ask(COSTLY_USERS).await?;
     let why = if !tablespace.is_empty() {
         format!("the tablespace {tablespace} cannot be converted: move its tables, and drop it")
     } else if !prepared.is_empty() {
         format!("the database {prepared} has prepared transactions: commit them, or roll them back")
+    } else if !costly.is_empty() {
+        format!(
+            "the user {costly} has settings of over 64 KiB, or a password of over a million SCRAM iterations: reset them"
+        )
     } else if !shared.is_empty() && !trusts_apps {
         format!(
             "the database {shared} belongs to a superuser, who would run the code of other users in it. {REMEDY}"
@@ -281,6 +291,13 @@ const SHARED_WITH_SUPERUSER: &str = "
     SELECT datname FROM pg_shdepend JOIN pg_database ON pg_database.oid = dbid
     WHERE deptype = 'o' AND datdba IN (SELECT oid FROM pg_roles WHERE rolsuper)
       AND refobjid IN (SELECT oid FROM pg_roles WHERE NOT rolsuper)";
+
+/// Users whose password would take very long to load, or whose settings would take much memory.
+const COSTLY_USERS: &str = r"
+    SELECT rolname FROM pg_authid WHERE rolpassword !~ '^(md5|SCRAM-SHA-256\$(\d{1,6}|1000000):)'
+    UNION SELECT pg_get_userbyid(coalesce(nullif(setrole, 0), datdba))
+    FROM pg_db_role_setting LEFT JOIN pg_database ON pg_database.oid = setdatabase
+    GROUP BY 1 HAVING sum(octet_length(setconfig::text)) > 65536";
 
 /// An empty name means all databases, or all users. A dropped one has no name either, so its settings are left out.
 const TAKE_SETTINGS: &str = "

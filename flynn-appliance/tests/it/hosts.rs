@@ -138,13 +138,17 @@ impl Hosts {
         format!("{}:{ours}", self.path(i, "bin").display())
     }
 
-    /// Starts the member of a host, with what is on its disk.
-    pub(crate) fn run(&mut self, i: usize, args: &[&str]) {
-        let program = env!("CARGO_BIN_EXE_flynn-datastore");
-        let mut command = match &self.network {
+    /// A program in the network of a host.
+    pub(crate) fn on(&self, i: usize, program: &str) -> Command {
+        match &self.network {
             Some(network) => inside(&network.hosts[i], program),
             None => Command::new(program),
-        };
+        }
+    }
+
+    /// Starts the member of a host, with what is on its disk.
+    pub(crate) fn run(&mut self, i: usize, args: &[&str]) {
+        let mut command = self.on(i, env!("CARGO_BIN_EXE_flynn-datastore"));
         let log = File::options()
             .create(true)
             .append(true)
@@ -248,6 +252,11 @@ impl Hosts {
     /// Is there such a file in a host's directory?
     pub(crate) fn has(&self, i: usize, file: &str) -> bool {
         self.path(i, "data").join(file).exists()
+    }
+
+    /// The text of a file in a host's directory; empty if there is none.
+    pub(crate) fn read(&self, i: usize, file: &str) -> String {
+        fs::read_to_string(self.path(i, "data").join(file)).unwrap_or_default()
     }
 
     /// Starts a command of `flynn-datastore`. The result is its output, or its error.

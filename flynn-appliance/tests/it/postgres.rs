@@ -204,6 +204,39 @@ async fn a_client_that_takes_all_locks_or_too_much_memory_ends_no_other_connecti
     member.shutdown().await;
 }
 
+/// PostgreSQL asks for the lock before it checks the user's rights, and all logins wait behind that.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_waits_to_lock_a_shared_catalog_or_a_database_is_ended() {
+    let dir = directory();
+    let server = alone(dir.path(), 58).await;
+    let addr = server.addr().to_string();
+    let holder = client(&addr, "shop", "x").await.unwrap();
+    let hold = "BEGIN; TABLE pg_roles; ALTER ROLE shop IN DATABASE postgres SET work_mem = '5MB'";
+    holder.batch_execute(hold).await.unwrap();
+    for lock in [
+        "CREATE RULE it AS ON INSERT TO pg_authid DO NOTHING",
+        "ALTER DATABASE postgres RENAME TO mine",
+    ] {
+        let locker = client(&addr, "shop", "x").await.unwrap();
+        let watches = async {
+            loop {
+                server.link().await.unwrap();
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let error = tokio::select! {
+            ended = timeout(DEADLINE, locker.batch_execute(lock)) => ended.expect(lock).unwrap_err(),
+            never = watches => never,
+        };
+        assert_ne!(
+            error.code(),
+            Some(&SqlState::INSUFFICIENT_PRIVILEGE),
+            "it has waited"
+        );
+    }
+    holder.batch_execute("COMMIT").await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_grant_by_another_user_does_not_keep_a_user_from_being_removed() {
     let dir = directory();

@@ -187,7 +187,35 @@ async fn an_app_cannot_keep_the_databases_away_for_ever() {
     let endless = "SET ROLE shop; CREATE MATERIALIZED VIEW endless AS
         SELECT pg_sleep(CASE WHEN session_user = 'flynn' THEN 0 ELSE 3600 END)::text";
     all.batch_execute(endless).await.unwrap();
+    let huge = format!("ALTER ROLE shop SET search_path = {}a", "a,".repeat(40_000));
+    all.batch_execute(&huge).await.unwrap();
+    let said = hosts.command(&["upgrade"]).await.unwrap().unwrap_err();
+    assert!(said.contains("the user shop has settings"), "{said}");
+    let primary_host = primary(&hosts, &checker).await;
+    let all = log_in(&hosts, primary_host).await;
+    all.batch_execute("ALTER ROLE shop RESET ALL")
+        .await
+        .unwrap();
+
     let upgrade = timeout(Duration::from_secs(180), hosts.command(&["upgrade"]));
+    // An app that got in here could enter other databases while they are made.
+    let spare = async {
+        loop {
+            let config = hosts.read(primary_host, "upgrade/new/postgresql.conf");
+            let port = config.lines().find_map(|it| it.strip_prefix("port = "));
+            let port = port.unwrap_or("1");
+            let spare = format!("host=127.0.0.1 port={port} user=shop password=x dbname=postgres");
+            let mut psql = tokio::process::Command::from(hosts.on(primary_host, "psql"));
+            let psql = psql.args([&spare, "-c", ""]).output().await.unwrap();
+            if String::from_utf8_lossy(&psql.stderr).contains("no pg_hba.conf entry") {
+                break;
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+    };
+    timeout(DEADLINE, spare)
+        .await
+        .expect("the new server refuses apps");
     let said = upgrade.await.unwrap().unwrap().unwrap_err();
     assert!(said.contains("shop was not converted within"), "{said}");
     primary(&hosts, &checker).await;

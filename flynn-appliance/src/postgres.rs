@@ -567,7 +567,7 @@ async fn end_blockers(server: &Connection) -> Result<()> {
     let waiting = "SELECT locks.pid FROM pg_lock_status() AS locks, pg_stat_get_activity(locks.pid) \
                    WHERE NOT granted AND database = 0 AND usesysid <> 10 AND CASE locktype \
                    WHEN 'relation' THEN mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock') \
-                   WHEN 'object' THEN mode NOT IN ('AccessShareLock', 'RowExclusiveLock') AND classid = 'pg_database'::regclass END";
+                   WHEN 'object' THEN mode = 'AccessExclusiveLock' AND classid = 'pg_database'::regclass END";
     let mut lockers = server.rows(waiting).await?;
     // All connections share the table of locks, and fail when it is full.
     let is_full = server

@@ -106,10 +106,10 @@ impl Postgres {
         // All settings are copied last, as they are stored. Some would change the data on their way, such as `array_nulls`.
         let settings = source.rows(TAKE_SETTINGS).await?;
         self.load_users(old).await?;
-        for (database, owner, settings, limit) in databases {
+        for (database, owner, settings, limit) in &databases {
             tracing::info!(database, ?limit, "converting a database");
-            let loading = self.load_database(old, &database, &owner, &settings);
-            let loaded = timeout(limit, loading).await.map_err(|_| {
+            let loading = self.load_database(old, database, owner, settings);
+            let loaded = timeout(*limit, loading).await.map_err(|_| {
                 let seconds = limit.as_secs();
                 Error::backup(format!(
                     "the database {database} was not converted within {seconds} s: drop its slow indexes and materialized views until after the upgrade"
@@ -135,13 +135,15 @@ impl Postgres {
             server.run(&insert).await?;
         }
         // Dumps have no statistics. If this fails, autovacuum makes them.
-        let to = format!("--maintenance-db={}", self.conninfo("postgres"));
-        let analyze = ["--all".to_owned(), "--analyze-only".to_owned(), to];
-        let _ = timeout(
-            ANALYZE,
-            self.runner.run(&self.program("vacuumdb")?, analyze),
-        )
-        .await;
+        let vacuumdb = self.program("vacuumdb")?;
+        let analyze = async {
+            for (database, ..) in &databases {
+                let to = format!("--dbname={}", self.conninfo(database));
+                let args = ["--analyze-only".to_owned(), to];
+                let _ = self.runner.run(&vacuumdb, args).await;
+            }
+        };
+        let _ = timeout(ANALYZE, analyze).await;
         server.run("CHECKPOINT").await
     }
 

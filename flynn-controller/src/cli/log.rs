@@ -59,8 +59,10 @@ pub(super) async fn run(context: &Context, args: LogArgs) -> Result<()> {
             Ok(None) if !args.follow => return Ok(()),
             Ok(None) | Err(_) => {
                 note("The connection to the controller has ended. Connecting again.");
-                // All is read again from the first line on, because no one time is right for all jobs.
-                query.since = first.or(query.since).or(Some(began));
+                // All is read again, because no one time is right for all jobs. But not the lines of the first time: `-n` may
+                // have left some of those out.
+                let since = first.map(|first: Time| first.after(Duration::from_millis(1)));
+                query.since = since.or(query.since).or(Some(began));
                 query.lines = None;
                 shown.values_mut().for_each(Bookmark::rewind);
                 let again = reconnect(&client, &app.id, &query).await;

@@ -146,7 +146,7 @@ impl Hosts {
         }
     }
 
-    /// Starts the member of a host, with what is on its disk.
+    /// Starts the member of a host, with the data on its disk.
     pub(crate) fn run(&mut self, i: usize, args: &[&str]) {
         let mut command = self.on(i, env!("CARGO_BIN_EXE_flynn-datastore"));
         let log = File::options()

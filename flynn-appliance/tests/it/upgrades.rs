@@ -1,6 +1,10 @@
 //! Upgrades of PostgreSQL to a new major version.
 
-use std::{io::Write as _, path::PathBuf, time::Duration};
+use std::{
+    io::Write as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use flynn_appliance::Status;
 use tokio::time::{Instant, sleep, timeout};
@@ -39,6 +43,18 @@ async fn primary(hosts: &Hosts, checker: &Checker) -> usize {
     hosts.wait_for("three members", is_whole).await;
     checker.acknowledges("the primary", |_| true).await;
     checker.last().unwrap().0
+}
+
+/// Three hosts that have the newer `programs`, and a checker that writes to them.
+async fn upgradable(programs: &Path) -> (Hosts, Checker) {
+    let hosts = Hosts::start(Kind::Postgres, false);
+    let checker = Checker::start(&hosts).await;
+    for host in 0..3 {
+        hosts.install(host, programs);
+    }
+    let is_seen = |status: &Status| can_upgrade(status) == 3;
+    hosts.wait_for("the new version", is_seen).await;
+    (hosts, checker)
 }
 
 fn can_upgrade(status: &Status) -> usize {
@@ -147,13 +163,7 @@ async fn a_superuser_runs_the_code_of_apps_only_if_they_are_trusted() {
     let Some(programs) = newer_programs() else {
         return;
     };
-    let hosts = Hosts::start(Kind::Postgres, false);
-    let checker = Checker::start(&hosts).await;
-    for host in 0..3 {
-        hosts.install(host, &programs);
-    }
-    let is_seen = |status: &Status| can_upgrade(status) == 3;
-    hosts.wait_for("the new version", is_seen).await;
+    let (hosts, checker) = upgradable(&programs).await;
     let all = log_in(&hosts, primary(&hosts, &checker).await).await;
     let shared = "ALTER DATABASE shop OWNER TO flynn; GRANT CONNECT ON DATABASE shop TO shop; \
                   GRANT ALL ON SCHEMA public TO shop";
@@ -176,13 +186,7 @@ async fn an_app_cannot_keep_the_databases_away_for_ever() {
     let Some(programs) = newer_programs() else {
         return;
     };
-    let hosts = Hosts::start(Kind::Postgres, false);
-    let checker = Checker::start(&hosts).await;
-    for host in 0..3 {
-        hosts.install(host, &programs);
-    }
-    let is_seen = |status: &Status| can_upgrade(status) == 3;
-    hosts.wait_for("the new version", is_seen).await;
+    let (hosts, checker) = upgradable(&programs).await;
     let all = log_in(&hosts, primary(&hosts, &checker).await).await;
     let endless = "SET ROLE shop; CREATE MATERIALIZED VIEW endless AS
         SELECT pg_sleep(CASE WHEN session_user = 'flynn' THEN 0 ELSE 3600 END)::text";

@@ -99,7 +99,7 @@ fn print(format: Format, args: &LogArgs, entry: LogLine) -> Result<()> {
         Format::Json => serde_json::to_string(&entry)?,
         Format::Text if args.raw_output => entry.msg,
         Format::Text => {
-            // To the second: that is what people compare.
+            // People compare times to the second.
             let time = entry.timestamp.map(|time| time.to_string());
             let time = time.as_deref().and_then(|time| time.get(..19));
             format!(

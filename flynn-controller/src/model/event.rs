@@ -216,7 +216,7 @@ pub struct EventQuery {
     pub kinds: Vec<EventKind>,
     /// Only those about this object.
     pub object_id: Option<String>,
-    /// Begin a stream with what has happened already.
+    /// Begin a stream with the past events.
     pub past: bool,
     /// At most so many.
     pub count: Option<usize>,
@@ -252,7 +252,7 @@ impl EventQuery {
         self
     }
 
-    /// With what has happened already.
+    /// With the past events.
     #[must_use]
     pub fn with_past(mut self) -> Self {
         self.past = true;

@@ -195,14 +195,27 @@ impl Postgres {
     }
 
     async fn new_connection(&self, running: &Running) -> Result<Connection> {
-        loop {
-            let addr = self.settings.addr.to_string();
-            match Connection::open(&addr, &self.settings.secret, "postgres").await {
-                Err(_) if runs(running.server.as_ref()) => {
-                    sleep(RETRY).await;
+        let addr = self.settings.addr.to_string();
+        let opened = async {
+            loop {
+                match Connection::open(&addr, &self.settings.secret, "postgres").await {
+                    Err(_) if runs(running.server.as_ref()) => sleep(RETRY).await,
+                    connection => return connection,
                 }
-                connection => return connection,
             }
+        };
+        // The login may wait behind a client's request for a lock.
+        let unblocking = async {
+            loop {
+                sleep(RETRY).await;
+                if let Some(connection) = &running.connection {
+                    let _ = end_blockers(connection).await;
+                }
+            }
+        };
+        tokio::select! {
+            connection = opened => connection,
+            never = unblocking => never,
         }
     }
 
@@ -222,12 +235,12 @@ impl Postgres {
                 Writes::With(sync) => {
                     let connection = self.connect(running).await?;
                     let pids = format!(
-                        "SELECT coalesce(string_agg(pid::text, ','), '0') FROM pg_stat_replication WHERE application_name = '{sync}'"
+                        "SELECT coalesce(string_agg(pid::text, ','), '0') FROM {SENDERS} WHERE application_name = '{sync}'"
                     );
                     let pids = connection.ask(&pids).await?;
                     // Again and again: after one signal, a sender with a full socket waits to send its last message.
                     let end = format!(
-                        "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE pid IN ({pids})"
+                        "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_get_activity(NULL) WHERE pid IN ({pids})"
                     );
                     while connection.ask(&end).await? != "0" {
                         sleep(RETRY).await;
@@ -248,7 +261,8 @@ impl Postgres {
             let writer = self.new_connection(running).await?;
             let connection = self.connect(running).await?;
             let waits = async {
-                let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+                let waiting =
+                    "SELECT count(*) FROM pg_stat_get_activity(NULL) WHERE wait_event = 'SyncRep'";
                 while connection.ask(waiting).await? == "0" {
                     sleep(RETRY).await;
                 }
@@ -503,11 +517,11 @@ impl Datastore for Postgres {
             None => connection.ask(POSITION).await?.parse().unwrap_or_default(),
         };
         end_blockers(connection).await?;
-        // Not `pg_stat_replication`: that view would wait for locks on shared catalogs.
-        let followers = "SELECT application_name, least(sent_lsn, flush_lsn) - '0/0' \
-                         FROM pg_stat_get_wal_senders() AS sender JOIN pg_stat_get_activity(NULL) USING (pid) \
-                         WHERE sender.state = 'streaming' AND flush_lsn IS NOT NULL";
-        let followers = connection.rows(followers).await?;
+        let followers = format!(
+            "SELECT application_name, least(sent_lsn, flush_lsn) - '0/0' FROM {SENDERS} \
+             WHERE sender.state = 'streaming' AND flush_lsn IS NOT NULL"
+        );
+        let followers = connection.rows(&followers).await?;
         let followers = followers.into_iter().filter_map(|[id, position]| {
             Some((InstanceId::parse(id).ok()?, position.parse().ok()?))
         });
@@ -549,7 +563,7 @@ impl Datastore for Postgres {
 
 /// Releases the writes that waited for a sync. They wait for its next reply, which takes up to a second without a new write.
 async fn release_waiting(server: &Connection) -> Result<()> {
-    let syncs = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'";
+    let syncs = "SELECT count(*) FROM pg_stat_get_wal_senders() WHERE sync_state = 'sync'";
     for _ in 0..20 {
         if server.ask(syncs).await? != "0" {
             let write = "SET LOCAL synchronous_commit = local; SELECT pg_logical_emit_message(true, 'flynn', '')";
@@ -594,5 +608,8 @@ async fn end_blockers(server: &Connection) -> Result<()> {
 
 /// The file that makes a server a copy.
 const STANDBY: &str = "standby.signal";
+/// The WAL senders. The views `pg_stat_replication` and `pg_stat_activity` would wait for locks on shared catalogs.
+const SENDERS: &str =
+    "pg_stat_get_wal_senders() AS sender JOIN pg_stat_get_activity(NULL) USING (pid)";
 const IS_COPY: &str = "SELECT pg_is_in_recovery()";
 const POSITION: &str = "SELECT pg_current_wal_flush_lsn() - '0/0'";

@@ -238,6 +238,31 @@ async fn a_client_that_waits_to_lock_a_shared_catalog_or_a_database_is_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_waits_to_lock_a_shared_catalog_holds_up_no_change_of_the_sync() {
+    let dir = directory();
+    let server = alone(dir.path(), 59).await;
+    let (addr, all) = (server.addr().to_string(), connect(&server).await);
+    let holder = client(&addr, "shop", "x").await.unwrap();
+    holder.batch_execute("BEGIN; TABLE pg_roles").await.unwrap();
+    let sync = Writes::With("sync".parse().unwrap());
+    let waiting = "SELECT FROM pg_lock_status() WHERE NOT granted";
+    // The last change ends the WAL sender of the sync.
+    for writes in [Writes::Refused, sync, Writes::Refused] {
+        server.link().await.unwrap();
+        let locker = client(&addr, "shop", "x").await.unwrap();
+        let lock = "CREATE RULE it AS ON INSERT TO pg_authid DO NOTHING";
+        tokio::spawn(async move { locker.batch_execute(lock).await });
+        let changed = async {
+            while all.query(waiting, &[]).await.unwrap().is_empty() {
+                sleep(Duration::from_millis(20)).await;
+            }
+            server.lead(&writes).await.unwrap();
+        };
+        timeout(DEADLINE, changed).await.expect("it does not wait");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_grant_by_another_user_does_not_keep_a_user_from_being_removed() {
     let dir = directory();
     let server = alone(dir.path(), 55).await;

@@ -77,7 +77,8 @@ impl DiscoveryCluster {
     /// job.
     async fn sweep(&self, mirror: &Mirror) {
         let (mut compares, mut ops) = (Vec::new(), Vec::new());
-        for (key, version) in mirror.unneeded_descriptions().take(MAX_SWEPT) {
+        let most = MAX_SWEPT.min(self.backend.limits().ops / 2);
+        for (key, version) in mirror.unneeded_descriptions().take(most) {
             let key = key.key().expect("a hash is a segment");
             let condition = Condition::Version(version);
             ops.push(Op::delete(key.clone()));

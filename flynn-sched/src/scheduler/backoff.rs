@@ -20,7 +20,7 @@ impl Held {
     /// The n-th of these failures (from the oldest) holds one job back for the n-th delay.
     pub(super) fn by<'j>(failures: impl Iterator<Item = &'j Job>, now_ms: u64) -> Self {
         let mut ends: Vec<u64> = failures
-            .map(|job| ended_ms(job).min(now_ms))
+            .map(|job| ended_ms(job, now_ms))
             .filter(|end| now_ms - end < millis(WINDOW))
             .collect();
         ends.sort_unstable();
@@ -45,9 +45,10 @@ pub(super) fn delay_ms(n: u32) -> u64 {
     millis(BASE).saturating_mul(factor).min(millis(MAX))
 }
 
-/// When a final job ended, as far as is known.
-pub(super) fn ended_ms(job: &Job) -> u64 {
-    job.status.since_ms.max(job.placed_at_ms)
+/// When a final job ended, as far as is known. A time in the future is from a wrong clock, and is ignored: a delay would never end.
+pub(super) fn ended_ms(job: &Job, now_ms: u64) -> u64 {
+    let times = [job.status.since_ms, job.placed_at_ms].into_iter();
+    times.filter(|ms| *ms <= now_ms).max().unwrap_or(0)
 }
 
 /// How it ended, in a few words.
@@ -65,3 +66,21 @@ const BASE: Duration = Duration::from_secs(1);
 const MAX: Duration = Duration::from_secs(60);
 /// Older failures are forgotten.
 const WINDOW: Duration = Duration::from_secs(600);
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::JobSpec;
+
+    #[test]
+    fn a_host_whose_clock_is_ahead_holds_no_replacement_back() {
+        let (id, group, host) = ("j".parse(), "g".parse(), "a".parse());
+        let spec = Arc::new(JobSpec::default());
+        let mut job = Job::new(id.unwrap(), group.unwrap(), host.unwrap(), spec);
+        (job.placed_at_ms, job.status.since_ms) = (10_000, 3_600_000);
+        let held = |now_ms| Held::by([&job].into_iter(), now_ms).count;
+        assert_eq!((held(10_500), held(12_000)), (1, 0));
+    }
+}

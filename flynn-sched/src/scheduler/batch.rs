@@ -9,7 +9,7 @@ use crate::{
     Transaction,
     budget::Budget,
     clock::millis,
-    scheduler::{Proposal, roster::by_expendability},
+    scheduler::{Proposal, ServiceScheduler, mass_failure::MassFailure, roster::by_expendability},
     transaction::Change,
 };
 
@@ -33,7 +33,7 @@ pub struct BatchScheduler {
 
 impl BatchScheduler {
     /// How long a host may be lost before its jobs count as failed: longer than for services, since a batch job that runs
-    /// twice may do its work twice.
+    /// twice may do its work twice. When most hosts vanish at once, [`ServiceScheduler::SUSPENSION_GRACE`] counts instead.
     pub const LOST_GRACE: Duration = Duration::from_secs(10);
     /// How many ended jobs of each group are kept to look at; of older ones only the counts are.
     pub const HISTORY: usize = 50;
@@ -69,8 +69,9 @@ impl BatchScheduler {
         proposal: &mut Proposal<'_>,
         group: &Group,
         (count, retries): (u32, u32),
+        lost_grace: Duration,
     ) {
-        let mut progress = Progress::of(cell, group, proposal);
+        let mut progress = Progress::of(cell, group, millis(lost_grace), proposal);
         let wanted = progress.wanted(count, retries);
         let surplus = stop_surplus(cell, proposal, &progress, count);
         let mut blocked = evict_from_emptied_hosts(cell, proposal, group, &progress, &surplus);
@@ -123,11 +124,15 @@ impl Scheduler for BatchScheduler {
     }
 
     fn schedule(&mut self, cell: &ClusterState, proposal: &mut Proposal<'_>) {
+        let lost_grace = match MassFailure::check(cell, proposal.now_ms()) {
+            Some(_) => ServiceScheduler::SUSPENSION_GRACE,
+            None => Self::LOST_GRACE,
+        };
         for group in proposal.groups() {
             if let GroupKind::Batch { count, retries } = group.kind
                 && !retire(cell, proposal, &group)
             {
-                self.group(cell, proposal, &group, (count, retries));
+                self.group(cell, proposal, &group, (count, retries), lost_grace);
             }
         }
     }

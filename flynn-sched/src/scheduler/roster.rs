@@ -52,7 +52,9 @@ impl<'s> Roster<'s> {
                 roster.staying.push(job);
             }
         }
-        roster.ended.sort_by_key(|job| ended_ms(job));
+        roster
+            .ended
+            .sort_by_key(|job| ended_ms(job, proposal.now_ms()));
         roster
     }
 

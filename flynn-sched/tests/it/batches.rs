@@ -122,6 +122,20 @@ fn only_what_failed_is_tried_again() {
 }
 
 #[test]
+fn when_most_hosts_vanish_at_once_their_jobs_get_the_longer_grace() {
+    let cell = cell(1, &["a", "b", "c"]);
+    cell.put_group(batch(3, 0));
+    cell.behave(group_id("g"), Behaviour::Completes(10 * MINUTE));
+    run(&cell, SECOND);
+    cell.lose(&host_id("a"));
+    cell.lose(&host_id("b"));
+    run(&cell, ServiceScheduler::SUSPENSION_GRACE - SECOND);
+    assert_eq!(status(&cell).failed, 0);
+    run(&cell, 2 * SECOND);
+    assert_eq!(status(&cell).failed, 2);
+}
+
+#[test]
 fn a_lost_hosts_job_is_tried_elsewhere_and_is_not_run_twice_when_the_host_returns() {
     let cell = cell(1, &["a", "b", "c"]);
     cell.put_group(batch(1, 1));

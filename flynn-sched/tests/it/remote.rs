@@ -432,6 +432,36 @@ async fn a_large_transaction_is_split_and_still_applied_whole() {
 }
 
 #[tokio::test]
+async fn more_unneeded_descriptions_than_one_commit_takes_are_still_swept() {
+    let backend = Arc::new(CutOff {
+        backend: Arc::new(MemoryBackend::new()),
+        is_cut: AtomicBool::new(false),
+    });
+    let left = serde_json::to_vec(&flynn_sched::JobSpec::default()).unwrap();
+    for number in 0..Limits::LEAST.ops {
+        let key = Key::parse(format!("cell/specs/{number:032x}")).unwrap();
+        let written = backend.put(&key, left.clone().into(), Condition::Absent);
+        written.await.unwrap();
+    }
+    let cell = DiscoveryCluster::new(Arc::<CutOff>::clone(&backend));
+    let _member = cell.join(host("a", 100)).await.unwrap();
+    until(&cell, "it is alive", |state| state.hosts().count() == 1).await;
+    let start = Transaction::default().start(job("j", "g", "a", 1));
+    cell.commit(start).await.unwrap();
+    let done = vec![(job_id("j"), phase(Phase::Done))];
+    cell.report(&host_id("a"), done).await.unwrap();
+    until(&cell, "it has ended", |state| {
+        state.jobs().all(|job| job.status.phase.is_final())
+    })
+    .await;
+    let remove = Transaction::default().remove(job_id("j"));
+    cell.commit(remove).await.unwrap();
+    let specs = Prefix::parse("cell/specs/").unwrap();
+    let kept = backend.list(&specs, ListOptions::default()).await.unwrap();
+    assert!(kept.entries.len() < Limits::LEAST.ops);
+}
+
+#[tokio::test]
 async fn a_transaction_is_split_by_the_bytes_that_the_store_takes() {
     let cell = DiscoveryCluster::new(Arc::new(CutOff {
         backend: Arc::new(MemoryBackend::new()),

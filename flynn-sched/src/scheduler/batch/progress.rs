@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
     ClusterState, Group, GroupId, GroupStatus, HostId, Job, JobId, Phase, Transaction,
-    clock::millis,
     group::Forgotten,
     scheduler::{
         BatchScheduler, Proposal,
@@ -36,7 +35,12 @@ pub(super) struct Progress<'s> {
 
 impl<'s> Progress<'s> {
     /// Counts the jobs of the group; removes those that need not be kept.
-    pub(super) fn of(cell: &'s ClusterState, group: &Group, proposal: &mut Proposal<'_>) -> Self {
+    pub(super) fn of(
+        cell: &'s ClusterState,
+        group: &Group,
+        grace_ms: u64,
+        proposal: &mut Proposal<'_>,
+    ) -> Self {
         let known = cell.group_status(&group.id).cloned().unwrap_or_default();
         let left_over = known.removing.iter().filter(|id| cell.job(id).is_some());
         let mut progress = Self {
@@ -46,7 +50,6 @@ impl<'s> Progress<'s> {
             last_failure: known.last_failure.clone(),
             ..Self::default()
         };
-        let grace_ms = millis(BatchScheduler::LOST_GRACE);
         let mut ended: Vec<&Arc<Job>> = Vec::new();
         for job in cell.jobs_of(&group.id) {
             if known.removing.contains(&job.id) {
@@ -62,7 +65,7 @@ impl<'s> Progress<'s> {
                 *at(&mut progress.live_by_attempt, job.attempt) += 1;
             }
         }
-        ended.sort_by_key(|job| ended_ms(job));
+        ended.sort_by_key(|job| ended_ms(job, proposal.now_ms()));
         let surplus = ended.len().saturating_sub(BatchScheduler::HISTORY);
         for (nth, job) in ended.into_iter().enumerate() {
             progress.count_end(job, proposal);
@@ -98,7 +101,7 @@ impl<'s> Progress<'s> {
         if has_failed(job) {
             self.last_failure = Some(how_it_ended(job));
             let delay = delay_ms(job.attempt.saturating_add(1));
-            let due = ended_ms(job).min(proposal.now_ms()).saturating_add(delay);
+            let due = ended_ms(job, proposal.now_ms()).saturating_add(delay);
             if due > proposal.now_ms() {
                 *at(&mut self.early, job.attempt) += 1;
                 proposal.wake_at(&job.group, due);

@@ -210,12 +210,15 @@ impl Default for ListOptions {
 }
 
 /// One page of a list.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Page {
     /// The blobs, in the order of their names.
     pub blobs: Vec<BlobInfo>,
     /// Are there names after the last?
     pub more: bool,
+    /// The names that `blobs` leaves out, because their metadata cannot be read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<BlobName>,
 }
 
 /// The metadata of a blob.

@@ -246,7 +246,17 @@ async fn write<W: Write + Send>(
     }
     let blobs = blobs::of_cell(operator).await?;
     let deployed = deployed_blobs(&store);
-    let mut names = blobs::names(operator).await?;
+    let blobs::Names {
+        listed: mut names,
+        damaged,
+    } = blobs::Names::of_cell(operator).await?;
+    for name in damaged.difference(&names) {
+        if !is_left_out(name) || name.as_str().starts_with(Archive::DIR) {
+            summary.problems.push(format!(
+                "it lacks the damaged blob {name}: put its file back into `blobs/blobs` of the data directory, or delete it there"
+            ));
+        }
+    }
     names.retain(|name| !is_left_out(name));
     names.extend(deployed.iter().cloned());
     // Backwards: after the tag `v1`, a tag `v1.000001` would be read as its second part.

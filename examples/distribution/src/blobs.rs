@@ -129,15 +129,41 @@ pub(crate) async fn of_cell(operator: &Operator) -> Result<HttpBlobStore> {
     anyhow::bail!("no server serves blobs: `flynn-host list` says which hosts are up")
 }
 
-/// The names of the cell's blobs. Each server lists only its own copies, and may be behind, so all that answer are asked.
-pub(crate) async fn names(operator: &Operator) -> Result<BTreeSet<BlobName>> {
-    let mut names = names_in(&of_cell(operator).await?).await?;
-    let registry = Registry::new(Arc::clone(operator.backend()));
-    let servers = RegistryPeers::new(registry, Servers::Hosts, "", operator.credentials().clone());
-    for server in servers.peers().await? {
-        names.extend(names_in(&*server.store).await.unwrap_or_default());
+/// The names of the cell's blobs.
+#[derive(Debug, Default)]
+pub(crate) struct Names {
+    pub(crate) listed: BTreeSet<BlobName>,
+    /// Those that a server could not list. Another one may have a sound copy.
+    pub(crate) damaged: BTreeSet<BlobName>,
+}
+
+impl Names {
+    /// Each server lists only its own copies, and may be behind, so all that answer are asked.
+    pub(crate) async fn of_cell(operator: &Operator) -> Result<Self> {
+        let mut names = Self::default();
+        names.add(&of_cell(operator).await?).await?;
+        let registry = Registry::new(Arc::clone(operator.backend()));
+        let servers =
+            RegistryPeers::new(registry, Servers::Hosts, "", operator.credentials().clone());
+        for server in servers.peers().await? {
+            let _ = names.add(&*server.store).await;
+        }
+        Ok(names)
     }
-    Ok(names)
+
+    async fn add(&mut self, store: &dyn BlobStore) -> Result<()> {
+        let mut options = ListOptions::default();
+        loop {
+            let page = store.list(options.clone()).await?;
+            options.after = page.blobs.last().map(|blob| blob.name.clone());
+            self.listed
+                .extend(page.blobs.into_iter().map(|blob| blob.name));
+            self.damaged.extend(page.damaged);
+            if !page.more {
+                return Ok(());
+            }
+        }
+    }
 }
 
 /// Deletes the build caches of all apps. A build's host can put programs into them, and nothing records where an app was built.
@@ -147,18 +173,13 @@ pub(crate) async fn delete_build_caches(operator: &Operator) -> Result<()> {
     let kinds: [fn(&BlobName) -> bool; 2] =
         [|name| name.as_str().starts_with("sources/"), is_build_cache];
     for is_of_kind in kinds {
-        for name in names(operator).await? {
+        for name in Names::of_cell(operator).await?.listed {
             if is_of_kind(&name) {
                 store.delete(&name, DeleteOptions::default()).await?;
             }
         }
     }
     Ok(())
-}
-
-async fn names_in(store: &dyn BlobStore) -> Result<BTreeSet<BlobName>> {
-    let blobs = blob::list_all(store, ListOptions::default()).await?;
-    Ok(blobs.into_iter().map(|blob| blob.name).collect())
 }
 
 /// The blob that says which cell a bucket belongs to.

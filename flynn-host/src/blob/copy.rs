@@ -16,8 +16,10 @@ use super::{
 /// The first error met; what was copied stays. After [`Error::Upstream`] or [`Error::Storage`], the others are still copied.
 pub async fn copy_newer(from: &dyn BlobStore, to: &dyn BlobStore) -> Result<usize> {
     let known = &versions(to).await?;
-    let newer = list_all(from, with_deleted()).await?.into_iter();
-    let newer = newer.filter(|blob| known.get(&blob.name).is_none_or(|it| *it < blob.version));
+    let mut newer = list_all(from, with_deleted()).await?;
+    newer.retain(|blob| known.get(&blob.name).is_none_or(|it| *it < blob.version));
+    // Tags first: the garbage collection deletes an image whose tag it does not see. The other blobs keep their order.
+    newer.sort_by_key(|blob| !blob.name.as_str().starts_with("tags/"));
     let mut copies = futures::stream::iter(newer)
         .map(|blob| catch_up(from, to, blob))
         .buffer_unordered(CONCURRENCY);

@@ -356,21 +356,24 @@ impl BlobStore for FsBlobStore {
 
     async fn list(&self, options: ListOptions) -> Result<Page> {
         let limit = options.limit.clamp(1, ListOptions::MAX_LIMIT);
-        let mut blobs = Vec::new();
+        let mut page = Page::default();
         for name in self.names(&options.prefix).await? {
             if options.after.as_ref().is_some_and(|after| name <= *after) {
                 continue;
             }
             match self.header(&name).await {
                 Ok(info) if info.deleted && !options.deleted => {}
-                Ok(_) if blobs.len() == limit => return Ok(Page { blobs, more: true }),
-                Ok(info) => blobs.push(info),
+                Ok(_) if page.blobs.len() == limit => return Ok(Page { more: true, ..page }),
+                Ok(info) => page.blobs.push(info),
                 Err(Error::NotFound { .. }) => {}
-                Err(error @ Error::Corrupt { .. }) => warn!(%error, "left out of a list"),
+                Err(error @ Error::Corrupt { .. }) => {
+                    warn!(%error, "left out of a list");
+                    page.damaged.push(name);
+                }
                 Err(error) => return Err(error),
             }
         }
-        Ok(Page { blobs, more: false })
+        Ok(page)
     }
 }
 

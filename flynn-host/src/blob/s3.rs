@@ -295,6 +295,7 @@ impl BlobStore for S3BlobStore {
         Ok(Page {
             blobs: blobs.by_ref().take(limit).collect(),
             more: blobs.next().is_some(),
+            damaged: Vec::new(),
         })
     }
 }

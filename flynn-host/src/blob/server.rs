@@ -4,7 +4,11 @@
 //! cluster, a certificate, or a [`Capability`] in the query, which is valid for one path and a short time. A certificate with only the
 //! right to read blobs can fetch slugs, sources and images by name.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::HashMap,
+    mem::{Discriminant, discriminant},
+    sync::Arc,
+};
 
 use axum::{
     Router,
@@ -41,8 +45,8 @@ pub struct BlobServer {
     uploads: Uploads,
 }
 
-/// For each build: the bytes that it has uploaded, and when its capability expires, in milliseconds since 1970.
-type Uploads = Arc<Mutex<HashMap<BlobName, (u64, u64)>>>;
+/// For each build and kind of grant: the bytes that it has uploaded, and when its capability expires, in milliseconds since 1970.
+type Uploads = Arc<Mutex<HashMap<(BlobName, Discriminant<Grant>), (u64, u64)>>>;
 
 impl BlobServer {
     /// Serves `store` to those who have one of `keys`.
@@ -197,7 +201,13 @@ impl BlobServer {
         };
         let granted = match &capability.grant {
             Grant::Get(on) => method == Method::GET && on == path,
-            Grant::Put(on) => method == Method::PUT && on == path,
+            Grant::Put(on) => {
+                let is_upload = method == Method::PUT && on == path;
+                if is_upload {
+                    self.count_upload(&capability, headers, 0)?;
+                }
+                is_upload
+            }
             Grant::PutByDigest(dir) => {
                 permit.digest = path
                     .strip_prefix(dir.as_str())
@@ -244,7 +254,7 @@ impl BlobServer {
         }
     }
 
-    /// Limits all uploads of a capability that names no single blob to twice its limit, which allows one retry.
+    /// Limits all uploads of a capability to twice its limit, which allows one retry.
     fn count_upload(
         &self,
         capability: &Capability,
@@ -255,7 +265,7 @@ impl BlobServer {
         let mut uploads = self.uploads.lock();
         uploads.retain(|_, (_, end)| *end > now);
         let (used, _) = uploads
-            .entry(capability.during.clone())
+            .entry((capability.during.clone(), discriminant(&capability.grant)))
             .or_insert((0, capability.expires));
         // Without a length it could be as much as is allowed.
         let size = number(headers, header::CONTENT_LENGTH)?.unwrap_or(capability.limit);
@@ -313,7 +323,8 @@ fn put_options(headers: &HeaderMap, permit: &Permit) -> Result<PutOptions> {
     Ok(PutOptions {
         sha256: permit.digest.or(announced),
         size: number(headers, header::CONTENT_LENGTH)?,
-        limit: Some(asked.min(permit.limit)),
+        // A capability's limit may be for many blobs together.
+        limit: Some(asked.min(permit.limit).min(MAX_BLOB_BYTES)),
         version: number(headers, VERSION)?.map(Version),
     })
 }
@@ -418,3 +429,21 @@ fn refuse(error: Error) -> Response {
 }
 
 const NO_KEY: &str = "a key is needed";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_upload_may_be_larger_than_a_copy_or_a_restore_takes() {
+        let headers = HeaderMap::from_iter([(LIMIT, HeaderValue::from(u64::MAX))]);
+        let permit = Permit {
+            limit: 2 * MAX_BLOB_BYTES,
+            digest: None,
+            proof: None,
+            during: None,
+        };
+        let options = put_options(&headers, &permit).unwrap();
+        assert_eq!(options.limit, Some(MAX_BLOB_BYTES));
+    }
+}

@@ -334,8 +334,10 @@ async fn a_capability_opens_one_path_and_nothing_else() {
     assert_eq!(read(&store, "caches/app.tgz").await.unwrap(), "new");
     denied(write(writer.clone(), "caches/other.tgz", "new").await);
     denied(read(&writer, "caches/app.tgz").await.map(drop));
-    let too_large = write(writer, "caches/app.tgz", "six666").await;
+    let too_large = write(writer.clone(), "caches/app.tgz", "six666").await;
     assert!(too_large.is_err());
+    let third = write(writer, "caches/app.tgz", "third").await;
+    assert!(third.is_err(), "many uploads at once would fill the disk");
     assert_eq!(read(&store, "caches/app.tgz").await.unwrap(), "new");
 
     let uploader = with(Grant::PutByDigest("slugs".to_owned()), 100);
@@ -464,4 +466,32 @@ async fn a_full_copy_learns_of_deletions_behind_blobs_that_it_has_no_room_for() 
     }
     copy_newer(&store, &copy).await.unwrap_err();
     copy.head(&old).await.unwrap_err();
+}
+
+/// The garbage collection deletes an image whose tag it does not see.
+#[tokio::test]
+async fn tags_are_copied_before_images() {
+    let ((from, _from), (to, _to)) = (disk().await, disk().await);
+    for number in 0..8 {
+        put(&from, &format!("images/{number}"), "layer").await;
+    }
+    put(&from, "tags/app/v1", "digest").await;
+    let hold_images = async |request: axum::extract::Request, next: axum::middleware::Next| {
+        if request.uri().path().starts_with("/images/") {
+            std::future::pending::<()>().await;
+        }
+        next.run(request).await
+    };
+    let routes = BlobServer::new(Arc::new(to.clone()), keys()).router();
+    let routes = routes.layer(axum::middleware::from_fn(hold_images));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(serve(listener, routes, std::future::pending()));
+    let slow = HttpBlobStore::new(vec![url]).unwrap();
+    let slow = slow.with_credentials(Secret::new("s3cret"), Identity::HOST);
+    tokio::spawn(async move { copy_newer(&from, &slow).await });
+    crate::fixture::eventually("the tag is there", async || {
+        to.head(&name("tags/app/v1")).await.ok()
+    })
+    .await;
 }

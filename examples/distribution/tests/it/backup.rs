@@ -68,9 +68,11 @@ fn a_damaged_blob_does_not_stop_a_backup() -> Result<()> {
     let mut bytes = fs::read(&blob)?;
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(&blob, bytes)?;
+    put_on_host(&cluster, "/blobs/images/short", "content")?;
+    fs::write(data_dir.join("blobs/blobs/images%short"), "")?;
     refused(
         &back_up(&cluster, "partial")?,
-        &["was written", "slugs/rotten"],
+        &["was written", "slugs/rotten", "images/short"],
     )?;
     ensure!(cluster.dir().join("partial").exists(), "there is no file");
     Ok(())

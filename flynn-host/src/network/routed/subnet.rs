@@ -168,14 +168,15 @@ impl Subnet {
             lease: Some(self.lease),
         });
         let ops: Vec<Op> = come.chain(gone.map(|key| Op::delete(key.key()))).collect();
-        if ops.is_empty() {
-            return Ok(());
-        }
         let still_ours = Compare {
             key: self.key(),
             condition: Condition::Present,
         };
-        self.backend.commit(vec![still_ours], ops).await.map(drop)
+        for ops in ops.chunks(self.backend.limits().ops - 1) {
+            let compares = vec![still_ours.clone()];
+            self.backend.commit(compares, ops.to_vec()).await?;
+        }
+        Ok(())
     }
 
     /// Revokes the leases of earlier daemons. Call it only after the current jobs were published again.
@@ -249,3 +250,26 @@ fn failed(error: StoreError) -> Error {
 
 /// How often a store that cannot be reached is asked.
 const TRIES: usize = 10;
+
+#[cfg(test)]
+mod tests {
+    use flynn_discovery::backend::MemoryBackend;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn more_jobs_than_one_commit_takes_are_told() {
+        let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let mut subnet = Subnet {
+            backend: Arc::clone(&backend),
+            range: AddressRange::DEFAULT,
+            first: AddressRange::DEFAULT.subnet(0),
+            lease: LeaseId::default(),
+            holder: serde_json::from_str(r#"{"host":"a"}"#).unwrap(),
+        };
+        subnet.write(Condition::Absent).await.unwrap();
+        let addrs = (0..).map(Ipv4Addr::from_bits).take(backend.limits().ops);
+        let jobs = addrs.map(|addr| NetworkKey::Job("shop".parse().unwrap(), addr));
+        subnet.tell(jobs, std::iter::empty()).await.unwrap();
+    }
+}

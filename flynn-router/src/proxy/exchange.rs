@@ -8,6 +8,7 @@ mod request;
 mod sending;
 
 use std::{
+    io,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -15,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::Instant;
+use tokio::{io::AsyncRead, time::Instant};
 
 use self::{receiving::Receiving, request::Request, sending::Sending};
 use super::{
@@ -35,7 +36,7 @@ use crate::{
     monitor::RouteCounts,
     retry::{Failure, History, may_repeat},
     service::{Criteria, HowTried, Service, Tried},
-    timer::Timer,
+    timer::{Elapsed, Timer},
 };
 
 /// The cookie of sticky routes.
@@ -111,10 +112,28 @@ struct Progress {
     was_sent: AtomicBool,
     /// A piece of a streamed body was read or sent since the receiving half last cleared this.
     has_moved: AtomicBool,
+    /// A piece of the answer was read since the sending half last cleared this.
+    has_answer_moved: AtomicBool,
     /// The whole request is sent.
     is_sent: AtomicBool,
     /// Something of an answer went to the client.
     was_answered: AtomicBool,
+}
+
+/// Reads more of a body, as [`Buffer::fill_after`]. The time limit begins anew if the other direction has moved meanwhile.
+async fn fill_body(
+    (buffer, last): (&mut Buffer, usize),
+    from: &mut (impl AsyncRead + Send + Unpin),
+    (timer, limit): (&mut Timer, Duration),
+    has_other_moved: &AtomicBool,
+) -> Result<io::Result<usize>, Elapsed> {
+    loop {
+        has_other_moved.store(false, Ordering::Relaxed);
+        match timer.limit(limit, buffer.fill_after(from, last)).await {
+            Err(Elapsed) if has_other_moved.load(Ordering::Relaxed) => {}
+            filled => return filled,
+        }
+    }
 }
 
 /// The facts of a request for the access log and the metrics.

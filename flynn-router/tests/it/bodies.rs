@@ -382,3 +382,39 @@ async fn a_body_that_stops_coming_is_given_up() {
     assert_eq!(response.status, 408);
     client.ended().await;
 }
+
+#[tokio::test]
+async fn a_body_may_be_silent_while_the_other_direction_is_busy() {
+    const LIMIT: Duration = Duration::from_secs(3600);
+    const PIECE: &str = "1\r\nx\r\n";
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addr = listener.local_addr().unwrap();
+    let stage = Stage::limited(&[addr], |limits| limits.idle_timeout = LIMIT).await;
+    let mut client = tokio::net::TcpStream::connect(stage.addr).await.unwrap();
+    let pass =
+        async |from: &mut tokio::net::TcpStream, to: &mut tokio::net::TcpStream, text: &str| {
+            from.write_all(text.as_bytes()).await.unwrap();
+            let mut came = Vec::new();
+            while !came.ends_with(PIECE.as_bytes()) {
+                came.push(within("a piece", to.read_u8()).await.unwrap());
+            }
+        };
+    let chunked = "Transfer-Encoding: chunked\r\n\r\n";
+    let head = format!("POST / HTTP/1.1\r\nHost: test\r\n{chunked}");
+    client.write_all(head.as_bytes()).await.unwrap();
+    let (mut backend, _) = listener.accept().await.unwrap();
+    pass(&mut client, &mut backend, PIECE).await;
+    let head = format!("HTTP/1.1 200 OK\r\n{chunked}{PIECE}");
+    pass(&mut backend, &mut client, &head).await;
+    for _ in 0..2 {
+        for _ in 0..4 {
+            skip(LIMIT * 2 / 3).await;
+            pass(&mut backend, &mut client, PIECE).await;
+        }
+        std::mem::swap(&mut backend, &mut client);
+    }
+    skip(LIMIT * 2).await;
+    skip(LIMIT * 2).await;
+    let end = within("the end of a silent exchange", client.read_u8()).await;
+    end.unwrap_err();
+}

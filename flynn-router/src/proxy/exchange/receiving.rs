@@ -11,7 +11,7 @@ use std::{
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use super::{Access, COOKIE, ClientFault, Outcome, Progress, request::Request};
+use super::{Access, COOKIE, ClientFault, Outcome, Progress, fill_body, request::Request};
 use crate::{
     body::{Body, Framing, Part},
     buffer::Buffer,
@@ -25,7 +25,7 @@ use crate::{
         upstream::FromBackend,
     },
     retry::Failure,
-    timer::Timer,
+    timer::{Elapsed, Timer},
 };
 
 /// From the backend to the client.
@@ -246,8 +246,7 @@ impl Receiving<'_> {
             if body.is_done() {
                 return Ok(());
             }
-            let fill = self.up.fill_after(&mut self.from, last);
-            match self.timer.limit(idle_timeout, fill).await {
+            match self.fill(last).await {
                 Ok(Ok(0)) if matches!(body, Body::UntilClose) => return Ok(()),
                 Ok(Ok(0) | Err(_)) | Err(_) => return Err(Outcome::Broken),
                 Ok(Ok(n)) => last = n,
@@ -273,8 +272,7 @@ impl Receiving<'_> {
             if body.is_done() {
                 return Ok(());
             }
-            let fill = self.up.fill_after(&mut self.from, last);
-            match self.timer.limit(idle_timeout, fill).await {
+            match self.fill(last).await {
                 Ok(Ok(0)) if matches!(body, Body::UntilClose) => {
                     return answer.end(http::HeaderMap::new()).map_err(|_| gone());
                 }
@@ -282,6 +280,21 @@ impl Receiving<'_> {
                 Ok(Ok(n)) => last = n,
             }
         }
+    }
+
+    /// Reads more of the body. The last read, which was passed on just now, had `last` bytes.
+    async fn fill(&mut self, last: usize) -> Result<io::Result<usize>, Elapsed> {
+        self.progress
+            .has_answer_moved
+            .store(true, Ordering::Relaxed);
+        let limit = (&mut *self.timer, self.proxy.limits.idle_timeout);
+        fill_body(
+            (self.up, last),
+            &mut self.from,
+            limit,
+            &self.progress.has_moved,
+        )
+        .await
     }
 
     /// Appends the data of the chunks in `up` to `reply`. Returns how many bytes of `up` were used.

@@ -4,7 +4,7 @@ use std::{future::pending, io, sync::atomic::Ordering, time::Duration};
 
 use tokio::io::AsyncWriteExt as _;
 
-use super::{ClientFault, Progress};
+use super::{ClientFault, Progress, fill_body};
 use crate::{
     body::Body,
     buffer::Buffer,
@@ -87,8 +87,9 @@ impl Sending<'_> {
         while !body.is_done() {
             self.progress.has_moved.store(true, Ordering::Relaxed);
             if self.down.is_empty() {
-                let fill = self.down.fill_after(&mut self.from, last);
-                match timer.limit(self.idle_timeout, fill).await {
+                let limit = (&mut timer, self.idle_timeout);
+                let other = &self.progress.has_answer_moved;
+                match fill_body((self.down, last), &mut self.from, limit, other).await {
                     Ok(Ok(0) | Err(_)) => return Err(Some(ClientFault::Gone)),
                     Ok(Ok(n)) => last = n,
                     Err(_) => return Err(Some(ClientFault::SlowBody)),

@@ -17,6 +17,7 @@ use std::{
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use flynn_host::host::check_room;
 use percent_encoding::percent_decode_str;
 use tempfile::TempDir;
 use tokio::{
@@ -130,6 +131,17 @@ impl Repositories {
         Ok(repository)
     }
 
+    /// The ids of the apps that have a repository.
+    pub(crate) fn apps(&self) -> Vec<String> {
+        file_names(&self.git_dir.join(APPS)).collect()
+    }
+
+    /// Removes the repository of an app, and the output of its webhook.
+    pub(crate) async fn remove(&self, app_id: &str) -> io::Result<()> {
+        let _ = tokio::fs::remove_file(self.log_of(app_id)).await;
+        tokio::fs::remove_dir_all(self.git_dir.join(APPS).join(app_id)).await
+    }
+
     /// The repository that is or will be in `path`.
     fn at(&self, path: &Path) -> Result<Repository> {
         let failed = Error::storage(format!("give {} to a user for git", path.display()));
@@ -205,8 +217,7 @@ impl Repositories {
 
     /// The ids of the apps whose builds were promised.
     pub(crate) fn promised(&self) -> Vec<String> {
-        let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
+        let names = file_names(&self.dir);
         let ids = names.filter_map(|name| name.strip_suffix(PROMISE).map(str::to_owned));
         ids.collect()
     }
@@ -241,6 +252,11 @@ impl Repositories {
             ("GIT_TERMINAL_PROMPT", "0".to_owned()),
         ])
     }
+}
+
+fn file_names(dir: &Path) -> impl Iterator<Item = String> + use<> {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
+    files.map(|file| file.file_name().to_string_lossy().into_owned())
 }
 
 async fn output(command: Command) -> Result<String> {
@@ -349,6 +365,13 @@ impl Repository {
             }
         }
         Ok(())
+    }
+
+    /// Refuses a push that has taken the disk's reserve. git then deletes what it has received.
+    pub(crate) fn check_room(&self) -> Result<()> {
+        let why =
+            "the receiver's disk is nearly full: ask an operator to make room, and push again";
+        check_room(&self.path, 0).map_err(|_| Error::refused(why))
     }
 
     /// The advertisement of refs that precedes a push over HTTP.
@@ -578,6 +601,14 @@ mod tests {
         git.stdin(fs::File::open(pack).unwrap());
         let error = output(git).await.unwrap_err().to_string();
         assert!(error.contains("Out of memory"), "{error}");
+    }
+
+    /// A small `.gitattributes` can keep `git archive` busy for hours.
+    #[tokio::test]
+    async fn the_processor_time_of_git_is_limited() {
+        let mut shell = Command::new("sh");
+        user::limit(shell.args(["-c", "ulimit -t"]), false);
+        assert_eq!(output(shell).await.unwrap(), "600\n");
     }
 
     #[test]

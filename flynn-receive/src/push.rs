@@ -105,6 +105,20 @@ impl Pushes {
         self.repository(&turn.app).await?.refs().await
     }
 
+    /// Removes the repositories of deleted apps, now and each hour.
+    pub(crate) async fn sweep(&self) {
+        loop {
+            for id in self.repositories.apps() {
+                if let Err(Error::Refused { .. }) = self.pipeline.app(&id).await
+                    && let Err(error) = self.repositories.remove(&id).await
+                {
+                    warn!(id, %error, "the repository of a deleted app cannot be removed");
+                }
+            }
+            sleep(Duration::from_secs(3600)).await;
+        }
+    }
+
     /// The app's repository, with only the deployed commit as a branch.
     async fn repository(&self, app: &App) -> Result<Repository> {
         let repository = self.repositories.of_app(&app.id).await?;
@@ -245,6 +259,7 @@ impl Pushes {
         over: &CancellationToken,
     ) -> Result<()> {
         let update = deployable(&pushed.updates)?;
+        repository.check_room()?;
         if pushed.updates.iter().any(Update::is_tag) {
             console
                 .line("-----> Tags are ignored: only main or master is deployed")

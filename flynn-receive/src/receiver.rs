@@ -94,7 +94,10 @@ impl Receiver {
         info!(ssh = ?ssh.local_addr(), http = ?http.local_addr(), host_key = self.fingerprint, "taking pushes");
         let Api { closing, tasks, .. } = &*self.api;
         let close = async {
-            shutdown.await;
+            tokio::select! {
+                () = shutdown => {}
+                () = self.api.pushes.sweep() => {}
+            }
             closing.cancel();
             tasks.close();
             Ok(())

@@ -55,9 +55,16 @@ pub(crate) fn next_image_release(
     artifact_id: &str,
 ) -> Release {
     let mut release = release_after(app_id, current, artifact_id, (IMAGE, &image.name));
-    // A Procfile without `web` is one of workers.
-    let has_web =
-        image.processes.is_empty() || image.processes.contains_key("web") || image.port.is_some();
+    // A Procfile of other process types is one of workers, unless the image's own command serves as `web` already.
+    let served = current.filter(|current| current.served_at.is_some());
+    let served = served.and_then(|current| current.processes.get("web"));
+    let has_web = !image
+        .processes
+        .keys()
+        .any(|name| ProcessType::is_scaled(name))
+        || image.processes.contains_key("web")
+        || image.port.is_some()
+        || served.is_some_and(|web| web.args.is_empty());
     match current {
         Some(current) if current.meta.contains_key(IMAGE) => {
             release.processes.clone_from(&current.processes);
@@ -337,6 +344,29 @@ mod tests {
         let types: Vec<_> = release.processes.keys().collect();
         assert_eq!(types, [ProcessType::BUILD, "worker"]);
         assert_eq!(release.processes["worker"].args, in_image("./work"));
+    }
+
+    #[test]
+    fn a_procfile_adds_to_an_image_whose_own_command_serves() {
+        let types = |current: Option<&Release>, line: Option<&str>| {
+            let line = line.map(|name| (name.to_owned(), "./run".to_owned()));
+            let image = Image {
+                name: "shop".to_owned(),
+                digest: Digest::of(b""),
+                port: None,
+                processes: line.into_iter().collect(),
+            };
+            next_image_release("id", "shop", current, &image, "a")
+        };
+        let has_web = |current, line| types(current, Some(line)).processes.contains_key("web");
+        let failed = types(None, None);
+        let served = Release {
+            served_at: Some(flynn_controller::model::Time::now()),
+            ..failed.clone()
+        };
+        assert!(has_web(None, "release") && has_web(Some(&served), "release"));
+        assert!(has_web(Some(&served), "worker"));
+        assert!(!has_web(None, "worker") && !has_web(Some(&failed), "worker"));
     }
 
     #[test]

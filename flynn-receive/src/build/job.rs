@@ -189,9 +189,11 @@ impl JobBuildRunner {
             .map_err(|e| Error::upstream("the build job could not be started", e))?;
         let mut lines = Lines::default();
         loop {
-            let next = next_frame(&mut attached)
-                .await
-                .map_err(|e| Error::upstream("the connection to the build job was lost", e))?;
+            let next = next_frame(&mut attached).await.map_err(|e| {
+                Error::refused(format!(
+                    "the connection to the build job was lost ({e}): push again"
+                ))
+            })?;
             match next {
                 Some(FromJob::Stdout(bytes) | FromJob::Stderr(bytes)) => {
                     let shown = lines.take(&bytes);

@@ -115,8 +115,10 @@ impl Pipeline {
 
     /// The pusher that acts for an app's webhook.
     pub(crate) fn webhook_of(&self, app: &App) -> Pusher {
+        // Builds take turns by this name.
+        let owner = app.meta.get(App::WEBHOOK_OWNER);
         Pusher {
-            name: "webhook".to_owned(),
+            name: owner.map_or_else(|| "webhook".to_owned(), |it| format!("webhook of {it}")),
             controller: self.controller.for_webhook(app),
             may_set_limits: false,
         }

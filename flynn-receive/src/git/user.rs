@@ -39,7 +39,8 @@ pub(super) fn own(dir: &Path) -> io::Result<Option<u32>> {
     Ok(Some(fs::metadata(dir)?.uid()))
 }
 
-/// Bounds the memory of each of git's processes, and their number if git has a user of its own. A small pack can unfold to any size.
+/// Bounds the memory and the processor time of each of git's processes, and their number if git has a user of its own. A small pack
+/// can unfold to any size.
 pub(super) fn limit(command: &mut Command, has_user: bool) {
     let lower = |resource, most: u64| {
         let most = Some(getrlimit(resource).current.map_or(most, |it| it.min(most)));
@@ -50,6 +51,7 @@ pub(super) fn limit(command: &mut Command, has_user: bool) {
         if has_user {
             lower(Resource::Nproc, MAX_PROCESSES)?;
         }
+        lower(Resource::Cpu, MAX_CPU_SECONDS)?;
         Ok(lower(Resource::Data, MAX_MEMORY_BYTES)?)
     };
     #[expect(unsafe_code, reason = "the limits must hold before git reads a byte")]
@@ -73,5 +75,6 @@ pub(super) const PASSABLE: u32 = 0o711;
 const FIRST_USER: u32 = 0x3000_0000;
 /// Twice the largest push.
 const MAX_MEMORY_BYTES: u64 = 2 << 30;
+const MAX_CPU_SECONDS: u64 = 600;
 /// Threads count, too.
 const MAX_PROCESSES: u64 = 512;

@@ -233,3 +233,42 @@ async fn strangers_have_only_a_few_keys_looked_up_at_once() {
     }
     assert!((1..=4).contains(&most.load(SeqCst)), "{most:?}");
 }
+
+#[tokio::test]
+async fn a_push_of_tags_does_not_take_the_end_of_the_disk() {
+    let tiny = Tiny::new().await;
+    let (checkout, apps) = (&tiny.checkout, "receiver/git/apps");
+    let run = async |script: &str| {
+        let mut shell = tokio::process::Command::new("sh");
+        shell
+            .args(["-c", script])
+            .arg(tiny.town.dir.path().join(apps));
+        shell.status().await.unwrap().success()
+    };
+    checkout.git_ok(&["tag", "v1"]).await;
+    if !run("mount -t tmpfs -o size=100m,mode=711 small $0").await {
+        return crate::languages::say_skipped(&["root, to mount a small disk"]);
+    }
+    let is_filled = run("fallocate -l 101700K $0/filler").await;
+    let said = checkout.git(&["push", &checkout.url("tiny"), "v1"]).await;
+    assert!(run("umount -l $0").await && is_filled);
+    said.refused().shows("disk is nearly full");
+}
+
+#[tokio::test]
+async fn the_repository_of_a_deleted_app_is_removed() {
+    let mut tiny = Tiny::new().await;
+    let kept = tiny.town.client.app("tiny").await.unwrap().id;
+    let gone = tiny.town.app("gone").await.id;
+    let checkout = &tiny.checkout;
+    checkout.git_ok(&["tag", "v1"]).await;
+    for app in ["tiny", "gone"] {
+        checkout.git_ok(&["push", &checkout.url(app), "v1"]).await;
+    }
+    tiny.town.client.delete_app("gone").await.unwrap();
+    tiny.town.receiver.stop().await;
+    let _receiver = tiny.town.receiver_again().await;
+    let apps = tiny.town.dir.path().join("receiver/git/apps");
+    eventually("it is removed", async || !apps.join(&gone).exists()).await;
+    assert!(apps.join(kept).exists());
+}

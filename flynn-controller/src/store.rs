@@ -89,6 +89,7 @@ pub use self::{
 pub(crate) use self::{
     deleted::Tombstone,
     deployments::check_base,
+    formations::check_types,
     people::{AccountRecord, TokenRecord},
     quotas::{AdmittedRun, QuotaRecord},
 };

@@ -128,6 +128,10 @@ impl Findings {
             self.problems
                 .push(Problem::new(cause).try_command("flynn-host token"));
         }
+        // Only admins may read the cluster's alerts.
+        let alerts = client.cluster_alerts().await.unwrap_or_default();
+        let alerts = alerts.problems.into_iter().filter(|it| it.app.is_empty());
+        self.problems.extend(alerts.map(Problem::from));
         self.looked_at.push(count(hosts.len(), "host"));
         Ok(())
     }

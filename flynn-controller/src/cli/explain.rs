@@ -9,13 +9,14 @@ use super::{
     output::{ago, red},
     problem::{Problem, texts},
     release::{name_in, process_of},
+    route::name_of,
 };
 use crate::{
     alert::rules::{failed_crons, failure, sentence},
     http::{Client, LogQuery},
     model::{
         App, Deployment, DeploymentStatus, Formation, Job, JobState, ProcessType, Release,
-        Resource, Time, Volume,
+        Resource, Route, Time, Volume,
     },
 };
 
@@ -67,6 +68,11 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
     explained.problems.extend(outdated);
     let unserved = missing_primaries(&client, std::slice::from_ref(&app)).await?;
     explained.problems.extend(unserved);
+    let routes = client.routes(&app.name).await?;
+    let closed = routes
+        .iter()
+        .filter_map(|route| in_maintenance(&app, route));
+    explained.problems.extend(closed);
     let counts = match open {
         Some(deployment) => deployment.processes.clone(),
         None => {
@@ -160,6 +166,14 @@ fn show(explained: &Explained) -> String {
 fn no_release(app: &App) -> Problem {
     let cause = format!("{} has no release yet, so nothing of it can run.", app.name);
     Problem::new(cause).try_command("git push flynn main")
+}
+
+fn in_maintenance(app: &App, route: &Route) -> Option<Problem> {
+    route.rule.as_http()?.policy.maintenance.as_ref()?;
+    let (app, name) = (&app.name, name_of(route));
+    let cause = format!("{name} is in maintenance, so its visitors reach no job. This ends that:");
+    let end = format!("flynn -a {app} route update {name} --no-maintenance");
+    Some(Problem::new(cause).try_command(end))
 }
 
 /// Names the jobs of a formation whose release is not the current one; `None` if it has none.

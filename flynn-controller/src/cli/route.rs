@@ -276,7 +276,7 @@ fn rules(route: &Route) -> String {
 }
 
 /// What a route leads from: `example.com`, `example.com/path`, `tcp:3000`, `udp:3000` or `tls:example.com`.
-fn name_of(route: &Route) -> String {
+pub(super) fn name_of(route: &Route) -> String {
     match &route.rule {
         Rule::Http(rule) => format!("{}{}", rule.domain, rule.path)
             .trim_end_matches('/')

@@ -190,9 +190,6 @@ pub struct NewJob {
     /// What it needs and what it may use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resources: Option<ProcessResources>,
-    /// Give it a directory that outlives it.
-    #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
-    pub data: bool,
     /// Let it see the volumes of this process type, on their host.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub mounts_from: String,

@@ -226,6 +226,10 @@ impl Platform {
     pub async fn link(&self, app: &str, other: &str) -> Result<App> {
         let app = self.app_for(Role::Developer, app).await?;
         let other = self.app_for(Role::Developer, other).await?;
+        if other.team != app.team {
+            let store = self.store.audited_in(Place::from(&other));
+            store.audit("link", &app.name).await?;
+        }
         self.store.link(&app.id, &other.id).await
     }
 

@@ -28,12 +28,12 @@ impl Platform {
         Ok(all)
     }
 
-    /// Restores a deleted app, by id or name; of several with one name, the last deleted. Its links are not restored. If this
-    /// fails halfway, asking again finishes it.
+    /// Restores a deleted app, by id or name; of several with one name in one team, the last deleted. Its links are not
+    /// restored. If this fails halfway, asking again finishes it.
     ///
     /// # Errors
     ///
-    /// [`Error::Conflict`] when its name is taken; [`Error::Invalid`] when its team's quota has no room.
+    /// [`Error::Conflict`] when its name is taken, or is that of deleted apps of several teams; [`Error::Invalid`] when its team's quota has no room.
     pub async fn restore_app(&self, app: &str, restore: Restore) -> Result<Restored> {
         let tombstone = self.tombstone(Role::Operator, app).await?;
         let mut notes = Vec::new();
@@ -225,7 +225,20 @@ impl Platform {
         let is_meant = |Tombstone { app, .. }: &Tombstone| {
             [&*app.id, &app.name, app.first_name()].contains(&named)
         };
-        let found = self.restorable().await?.into_iter().find(is_meant);
+        let mut all = self.restorable().await?;
+        all.retain(is_meant);
+        // Anybody can take a free name, give a person a role for that app, and delete it.
+        if all.iter().any(|it| it.app.team != all[0].app.team) {
+            let ids = all.iter().map(|Tombstone { app, .. }| {
+                format!("{} ({})", app.id, app.team.as_deref().unwrap_or("no team"))
+            });
+            let ids = ids.collect::<Vec<_>>().join(", ");
+            let why = format!(
+                "deleted apps of several teams are called {named}: name one by its id: {ids}"
+            );
+            return Err(Error::Conflict { why });
+        }
+        let found = all.into_iter().next();
         let found = found.ok_or_else(|| Error::missing(format_args!("deleted app {named}")))?;
         self.require(role, &(&found.app).into())?;
         Ok(found)

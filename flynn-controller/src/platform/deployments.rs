@@ -4,7 +4,7 @@ use super::Platform;
 use crate::{
     Error, Result,
     model::{Deployment, NewDeployment, Role, TeamUsage},
-    store::check_base,
+    store::{check_base, check_types},
 };
 
 impl Platform {
@@ -47,6 +47,7 @@ impl Platform {
         let app = self.app_for(Role::Developer, app).await?;
         let release = self.chosen_release(&app, &new.release).await?;
         check_base(&app, &new, &release)?;
+        check_types(&release, new.processes.keys())?;
         let current = app.release.as_deref().unwrap_or_default();
         let admission = self.lock_quota(&app).await?;
         let mut wanted = self.store.next_formation(&app).await?;
@@ -65,9 +66,11 @@ impl Platform {
         self.check_quota(&admission, &app, demand, &replaced)
             .await?;
         self.make_named_volumes(&app, &release, &wanted).await?;
+        // The store reads the app and its formation again. If those have changed, no other counts may begin than the admitted ones.
         let new = NewDeployment {
             release: release.id,
-            ..new
+            processes: wanted.processes,
+            based_on: Some(current.to_owned()),
         };
         self.store.create_deployment(&app.id, &new).await
     }

@@ -91,7 +91,16 @@ impl Platform {
                     // The bookmark must know all lines that come again, also those that are not shown.
                     past.lines = past.lines.map(|lines| lines.max(CATCH_UP_LINES));
                 }
-                reads.push(read(streams, host, job.clone(), past).boxed());
+                // A frozen host keeps the connection open.
+                let lost = until_lost(Arc::clone(&self.cluster), host.id.clone());
+                let lines = read(streams, host, job.clone(), past);
+                let lines = async move {
+                    tokio::select! {
+                        lines = lines => lines,
+                        () = lost => Vec::new(),
+                    }
+                };
+                reads.push(lines.boxed());
             }
         }
         let mut reads = stream::iter(reads).buffer_unordered(16);
@@ -361,6 +370,20 @@ async fn read(
     let lines = open(&*streams, &host, job, &options).await;
     let lines = lines.filter_map(|line| std::future::ready(line.ok()));
     lines.collect().await
+}
+
+/// Resolves when a host is lost.
+async fn until_lost(cluster: Arc<dyn Cluster>, host: HostId) {
+    loop {
+        sleep(RECONNECT).await;
+        if let Ok(state) = cluster.snapshot().await
+            && state
+                .host(&host)
+                .is_none_or(|it| it.lost_since_ms.is_some())
+        {
+            return;
+        }
+    }
 }
 
 async fn open(

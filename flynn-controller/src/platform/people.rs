@@ -166,15 +166,28 @@ impl Platform {
     /// [`Error::Forbidden`] unless the caller is an admin there.
     pub async fn grant(&self, account: &str, grant: Grant) -> Result<()> {
         let grant = self.checked_grant(grant).await?;
-        // Only the admins of a service account may give it roles: its tokens get the role, and the role changes who administers it.
         let known = self.store.account(account).await?;
-        if known.is_some_and(|it| it.account.is_service) {
+        let stored = known.map(|it| it.account).unwrap_or_default();
+        let known = self.account_with_current_places(stored.clone()).await?;
+        // Only the admins of a service account may give it roles: its tokens get the role, and the role changes who administers it.
+        if known.is_service {
             self.administered(account).await?;
         }
+        // An invitation works only while its maker is an admin wherever the person has a role.
+        let is_own = |it: &Grant| self.has(Role::Admin, &it.place);
+        if known.is_invited && !known.grants.iter().all(is_own) {
+            return Err(Error::refused(format!(
+                "{account} has not accepted the invitation yet: give the role after that"
+            )));
+        }
+        // Nobody sees or can revoke the roles for purged apps.
+        let mut purged = stored.grants;
+        purged.retain(|it| !known.grants.iter().any(|known| known.place.is(&it.place)));
         let change = |record: &mut AccountRecord| {
             let grants = &mut record.account.grants;
-            grants.retain(|known| !known.place.is(&grant.place));
-            if grants.len() >= MAX_GRANTS {
+            grants.retain(|known| !known.place.is(&grant.place) && !purged.contains(known));
+            // Any admin of a team can use up a person's roles.
+            if grants.len() >= MAX_GRANTS && !self.has(Role::Admin, &Place::CLUSTER) {
                 return Err(Error::refused(format!(
                     "{account} has {MAX_GRANTS} roles already: give one for a team instead"
                 )));

@@ -305,6 +305,13 @@ impl Platform {
             .resource_for(Role::Operator, provider, resource)
             .await?;
         self.check_same_team(&resource, &app).await?;
+        // A team cannot take its database back from an app that it does not see, nor change the password then.
+        for other in &resource.apps {
+            if self.current_place(&Place::app(other)).await?.team != app.team {
+                let what = "giving a database to another team";
+                self.require_for(what, Role::Operator, &Place::CLUSTER)?;
+            }
+        }
         let present = if resource.removed_at.is_none() {
             &*resource.apps
         } else {

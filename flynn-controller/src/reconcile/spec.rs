@@ -95,14 +95,6 @@ pub fn one_off_spec(
     spec.artifacts = artifacts.iter().map(|artifact| files(artifact)).collect();
     set_resources(&mut spec, &job.resources.clone().unwrap_or_default());
     spec.restart = RestartPolicy::Never;
-    // The data of a system app would give access to the platform.
-    if job.data && !app.is_system() {
-        spec.volumes.push(Volume {
-            name: "data".to_owned(),
-            owner: app.id.clone(),
-            ..Volume::default()
-        });
-    }
     spec.partition = match job.partition.as_str() {
         "background" => Partition::Background,
         // Never the system's, whose jobs are given the cell's credentials: the command may print them.

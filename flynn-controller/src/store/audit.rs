@@ -44,6 +44,15 @@ impl Store {
         }
     }
 
+    /// The same store for the same request, with records that the admins of a second place read.
+    pub(crate) fn audited_in(&self, place: Place) -> Self {
+        let common = self.request.as_ref().map(|it| it.lock().common.clone());
+        common.map_or_else(
+            || self.clone(),
+            |it| self.audited(AuditRecord { place, ..it }),
+        )
+    }
+
     /// The same store, for changes that the audit log leaves out.
     pub(crate) fn unaudited(&self) -> Self {
         Self {

@@ -274,7 +274,7 @@ impl Txn {
 }
 
 /// All these process types must be those of the release.
-pub(super) fn check_types<'a>(
+pub(crate) fn check_types<'a>(
     release: &Release,
     types: impl Iterator<Item = &'a String>,
 ) -> Result<()> {

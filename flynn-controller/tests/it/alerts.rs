@@ -315,6 +315,8 @@ async fn the_clusters_receiver_hears_of_disks_the_store_backups_and_certificates
     assert_eq!(it.news("/all").await, "disk_nearly_full null false");
     it.streams.machines.lock().1.push("127.0.0.2".to_owned());
     assert_eq!(it.news("/all").await, "store_without_reserve null false");
+    let doctor = String::from_utf8(it.user.flynn("doctor").await.stdout).unwrap();
+    assert!(doctor.contains("of 2 voters"), "{doctor}");
 
     let key = "controller/last-backup".parse().unwrap();
     let put = it

@@ -1,8 +1,9 @@
 //! What attackers did to similar platforms, tried by people with few rights. And what ends when somebody loses theirs.
 
 use flynn_controller::{
+    Platform,
     http::{Client, EventQuery, LogQuery, Secret},
-    model::{App, AuditQuery, Grant, Login, NewExec, Place, Role, Time, Token},
+    model::{App, AuditQuery, Grant, Login, NewExec, Place, Restore, Role, Time, Token},
     store::AUDIT_KEPT,
 };
 use flynn_discovery::backend::{Condition, Key};
@@ -434,4 +435,59 @@ async fn only_an_admin_of_the_cluster_removes_a_damaged_route() {
     assert_eq!(scene.send(KEY, remove).await.0, 200);
     let again = r#"POST /apps/{app}/routes {"type":"http","domain":"*.crimson.test","service":"crimson-shop-web","drain_backends":true}"#;
     assert_eq!(scene.send(KEY, again).await.0, 200);
+}
+
+#[tokio::test]
+async fn nobody_restores_another_teams_app_by_mistake() {
+    let people = People::new().await;
+    let Scene { world, .. } = &Scene::new(&people).await;
+    let _controller = world.controller();
+    let mut ids = Vec::new();
+    for team in ["crimson", "blue"] {
+        let app = App {
+            team: Some(team.to_owned()),
+            ..App::named("pay")
+        };
+        ids.push(world.platform.create_app(app).await.unwrap().id);
+        delete(&world.platform, "pay").await;
+    }
+    let restore = async |app| world.platform.restore_app(app, Restore::default()).await;
+    let refused = restore("pay").await.unwrap_err().to_string();
+    assert!(refused.contains(&ids[0]), "{refused}");
+    restore(&ids[0]).await.unwrap();
+}
+
+async fn delete(platform: &Platform, app: &str) {
+    platform.delete_app(app).await.unwrap();
+    let is_gone = async {
+        while platform.app(app).await.is_ok() {
+            tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+        }
+    };
+    timeout(DEADLINE, is_gone).await.expect("it is deleted");
+}
+
+#[tokio::test]
+async fn a_stranger_does_not_use_up_the_roles_of_a_person() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let (platform, _controller) = (&scene.world.platform, scene.world.controller());
+    let grant = |place| Grant {
+        role: Role::Viewer,
+        place,
+    };
+    for number in 0..200 {
+        let app = platform.create_app(App::named(format!("a{number}"))).await;
+        let given = platform.grant("the-viewer", grant(Place::app(app.unwrap().id)));
+        given.await.expect("an admin of the cluster has no limit");
+    }
+    let (blue, own) = (scene.client(people.token("anybody")), Place::app("own"));
+    blue.grant("the-viewer", &grant(own.clone()))
+        .await
+        .unwrap_err();
+    for app in ["a0", "a1"] {
+        delete(platform, app).await;
+        platform.purge_app(app).await.unwrap();
+    }
+    blue.grant("the-viewer", &grant(own)).await.unwrap();
 }

@@ -92,6 +92,11 @@ async fn an_app_that_is_not_as_wanted_is_explained_with_the_command_that_mends_i
     assert!(said.contains(why) && !said.contains("! big"), "{said}");
     let well = user.says("-a big doctor").await;
     assert!(well.starts_with("Found nothing wrong."), "{well}");
+
+    user.says("-a big route add http big.example.org --maintenance")
+        .await;
+    let closed = user.says("-a big explain").await;
+    assert!(closed.ends_with(" --no-maintenance\n"), "{closed}");
 }
 
 #[tokio::test]

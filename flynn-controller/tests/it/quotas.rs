@@ -10,8 +10,8 @@ use flynn_controller::{
         ScaleRequest, TeamLimits,
     },
 };
-use flynn_sched::DiscoveryCluster;
-use futures::future::join_all;
+use flynn_sched::{Cluster, ClusterState, DiscoveryCluster, Transaction, transaction::Committed};
+use futures::{future::join_all, stream::BoxStream};
 
 use crate::{
     databases::{Databases, for_app, postgres},
@@ -256,6 +256,7 @@ async fn a_deployment_hides_no_jobs_and_its_release_command_reserves_little() {
     let (platform, _controller) = (&world.platform, world.controller());
     let (app, _) = of_red(platform, "blog").await;
     let mut command = ProcessType::command(["sleep"]);
+    command.ports.push(flynn_controller::model::Port::default());
     let all = Some(60_000);
     command.resources.cpu = Some(flynn_controller::model::Limits {
         request: all,
@@ -273,6 +274,9 @@ async fn a_deployment_hides_no_jobs_and_its_release_command_reserves_little() {
         .await;
     assert_eq!(platform.quota("red").await.unwrap().used.jobs, 3);
     assert!(platform.hosts().await.unwrap()[0].free_cpu_millis > 60_000);
+    let state = world.cluster.snapshot().await.unwrap();
+    let listening = state.jobs().filter(|job| !job.spec.ports.is_empty());
+    assert_eq!(listening.count(), 3, "the command gets no port");
 }
 
 #[tokio::test]
@@ -296,6 +300,44 @@ async fn a_deployment_of_only_new_process_types_is_counted() {
     let refused = deploy(4).await.unwrap_err().to_string();
     assert!(refused.contains("quota"), "{refused}");
     deploy(2).await.unwrap();
+}
+
+/// A cell that deletes the formation of a release whenever it is looked at.
+#[derive(Debug)]
+struct Deleting(Arc<dyn Cluster>, Platform, Release);
+
+#[async_trait::async_trait]
+impl Cluster for Deleting {
+    async fn snapshot(&self) -> flynn_sched::Result<Arc<ClusterState>> {
+        let _ = self.1.delete_formation(&self.2.app_id, &self.2.id).await;
+        self.0.snapshot().await
+    }
+
+    async fn commit(&self, transaction: Transaction) -> flynn_sched::Result<Committed> {
+        self.0.commit(transaction).await
+    }
+
+    fn watch(&self) -> BoxStream<'static, flynn_sched::Result<Arc<ClusterState>>> {
+        self.0.watch()
+    }
+}
+
+#[tokio::test]
+async fn a_deployment_gets_the_counts_that_were_admitted() {
+    let world = World::with_hosts(1).await;
+    let (shop, first) = of_red(&world.platform, "shop").await;
+    world.platform.scale(scale_to(&first, 1)).await.unwrap();
+    world.platform.put_quota("red", jobs(2)).await.unwrap();
+    let next = world.platform.create_release(release_of(&shop, "sleep"));
+    let new = NewDeployment {
+        processes: [("web".to_owned(), 6)].into(),
+        ..NewDeployment::of(&next.await.unwrap().id)
+    };
+    let cluster = Arc::<DiscoveryCluster>::clone(&world.cluster);
+    let cluster = Arc::new(Deleting(cluster, world.platform.clone(), first));
+    let platform = Platform::new(Arc::clone(&world.backend), cluster);
+    let deployment = platform.create_deployment("shop", new).await.unwrap();
+    assert_eq!(deployment.processes["web"], 1);
 }
 
 /// Each event of a job repeats its command, and the events of all apps share the store.

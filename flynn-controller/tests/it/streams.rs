@@ -39,7 +39,7 @@ pub(crate) struct FakeStreams {
     attached: Mutex<Vec<(JobId, AttachOptions)>>,
     executed: Mutex<Vec<(JobId, NewExec)>>,
     refuses: bool,
-    /// The host accepts who wants to attach, and says nothing more.
+    /// The host accepts who wants to attach or to read a log, and says nothing more.
     is_silent: bool,
     /// The volumes that were made, as `host/name`.
     pub(crate) made: Mutex<Vec<String>>,
@@ -104,6 +104,9 @@ impl JobStreams for FakeStreams {
         options: &LogOptions,
     ) -> Result<BoxStream<'static, Result<OutputLine>>> {
         assert!(host.api_url.starts_with("http://"));
+        if self.is_silent {
+            return Ok(stream::pending().boxed());
+        }
         let live = self.live.subscribe();
         let mut past = self.lines.lock().get(job).cloned().unwrap_or_default();
         past.retain(|line| options.streams.is_empty() || options.streams.contains(&line.stream));
@@ -398,6 +401,29 @@ async fn the_connection_to_a_job_ends_when_its_host_is_lost() {
     assert!(read.is_err(), "the host has time to return: {read:?}");
     let read = tokio::time::timeout(minute / 3, attached.read(&mut [0])).await;
     assert_eq!(read.expect("the connection ends").unwrap(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_log_does_not_wait_for_a_host_that_is_lost_meanwhile() {
+    let world = World::with_hosts(0).await;
+    let link = DiscoveryCluster::new(Arc::clone(&world.backend));
+    let host = a_host(&HostId::parse("frozen").unwrap());
+    let host = tokio::spawn(obey(host, Arc::new(link)));
+    let platform = world.platform_with(Arc::new(FakeStreams {
+        is_silent: true,
+        ..FakeStreams::new()
+    }));
+    platform.create_app(App::named("blog")).await.unwrap();
+    let job = NewJob {
+        args: vec!["ok".to_owned()],
+        ..NewJob::default()
+    };
+    platform.run("blog", &job).await.unwrap();
+
+    host.abort();
+    let log = platform.log("blog", LogQuery::default());
+    let log = tokio::time::timeout(Duration::from_secs(15), log).await;
+    assert_eq!(log.expect("the log ends").unwrap().count().await, 0);
 }
 
 #[tokio::test]

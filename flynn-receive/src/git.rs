@@ -367,7 +367,16 @@ impl Repository {
         Ok(())
     }
 
-    /// Refuses a push that has taken the disk's reserve. git then deletes what it has received.
+    /// Removes what killed pushes have received. No push may be under way.
+    pub(crate) async fn clear_quarantine(&self) {
+        let objects = self.path.join("objects");
+        for name in file_names(&objects).filter(|name| name.starts_with("tmp_objdir-")) {
+            // What stays goes after the next push.
+            let _ = tokio::fs::remove_dir_all(objects.join(name)).await;
+        }
+    }
+
+    /// Refuses to take the disk's reserve.
     pub(crate) fn check_room(&self) -> Result<()> {
         let why =
             "the receiver's disk is nearly full: ask an operator to make room, and push again";

@@ -122,6 +122,8 @@ impl Pushes {
     /// The app's repository, with only the deployed commit as a branch.
     async fn repository(&self, app: &App) -> Result<Repository> {
         let repository = self.repositories.of_app(&app.id).await?;
+        repository.clear_quarantine().await;
+        repository.check_room()?;
         let deployed = self.pipeline.deployed(app).await?;
         repository.offer(deployed.as_deref()).await?;
         Ok(repository)
@@ -196,13 +198,14 @@ impl Pushes {
         if is_working {
             working.await;
         }
+        repository.clear_quarantine().await;
         match status {
             Some(status) => status.map_err(|e| Error::upstream("git could not be waited for", e)),
             None => Err(Error::Stopped { what: "the push" }),
         }
     }
 
-    /// Waits for the hook, deploys the push, and answers the hook. Cancels `over` if the push does not arrive in time.
+    /// Waits for the hook, deploys the push, and answers the hook. Cancels `over` if the push does not arrive in time, or fills the disk.
     async fn answer_hook(
         &self,
         mut hook: Hook,
@@ -210,8 +213,18 @@ impl Pushes {
         repository: &Repository,
         over: &CancellationToken,
     ) {
+        let is_full = async {
+            while repository.check_room().is_ok() {
+                sleep(Duration::from_millis(200)).await;
+            }
+        };
         let pushed = tokio::select! {
             pushed = hook.pushed() => pushed,
+            () = is_full => {
+                warn!(app = turn.app.name, "the push is stopped, because the disk is nearly full");
+                over.cancel();
+                return;
+            }
             () = over.cancelled() => return,
             () = sleep(UPLOAD_TIMEOUT) => {
                 info!(app = turn.app.name, "the push did not arrive in time");
@@ -259,7 +272,6 @@ impl Pushes {
         over: &CancellationToken,
     ) -> Result<()> {
         let update = deployable(&pushed.updates)?;
-        repository.check_room()?;
         if pushed.updates.iter().any(Update::is_tag) {
             console
                 .line("-----> Tags are ignored: only main or master is deployed")

@@ -111,7 +111,12 @@ fn add_tree<W: Write>(
 ) -> io::Result<()> {
     let mut pending = children(root, Path::new(""))?;
     while let Some((path, kind)) = pending.pop() {
-        if path == Path::new(".git") || ignore.matches(&path, kind.is_dir()) {
+        // The static buildpack has moved the files that the patterns are about.
+        let pushed = path
+            .strip_prefix(".flynn/site")
+            .ok()
+            .filter(|it| it.parent().is_some());
+        if path == Path::new(".git") || ignore.matches(pushed.unwrap_or(&path), kind.is_dir()) {
             continue;
         }
         let mut header = Header::new_gnu();

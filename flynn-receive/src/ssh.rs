@@ -124,6 +124,8 @@ impl SshServer {
             sessions.spawn(async move {
                 debug!(%peer, "connected");
                 session(config, parts, stream, peer, progress, closing).await;
+                // The library's task outlives the session if the client never exchanges keys.
+                let _ = held.1.shutdown(Shutdown::Both);
                 drop(held);
             });
         }

@@ -67,11 +67,18 @@ impl Manifest {
     }
 
     pub(super) fn media_type(&self) -> &str {
-        let of_index = match self.config {
-            Some(_) => "application/vnd.oci.image.manifest.v1+json",
-            None => "application/vnd.oci.image.index.v1+json",
-        };
-        self.media_type.as_deref().unwrap_or(of_index)
+        // Only known types: a browser would run a manifest that calls itself a page.
+        match (self.media_type.as_deref(), &self.config) {
+            (
+                Some(
+                    known @ ("application/vnd.docker.distribution.manifest.v2+json"
+                    | "application/vnd.docker.distribution.manifest.list.v2+json"),
+                ),
+                _,
+            ) => known,
+            (_, Some(_)) => "application/vnd.oci.image.manifest.v1+json",
+            (_, None) => "application/vnd.oci.image.index.v1+json",
+        }
     }
 
     /// The digests of its configuration and layers, or of an index's manifests.
@@ -179,6 +186,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_manifest_is_never_served_as_a_page() {
+        let page = json!({"mediaType": "text/html", "config": {"digest": ""}});
+        let manifest = Manifest::parse(page.to_string().into()).unwrap();
+        assert!(manifest.media_type().ends_with("+json"));
+    }
 
     #[test]
     fn an_index_is_for_machines_like_this_one_or_says_for_which() {

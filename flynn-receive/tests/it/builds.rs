@@ -284,13 +284,17 @@ async fn a_site_at_the_root_does_not_show_what_is_for_the_platform() {
     workshop
         .file("index.html", "hello")
         .file("Staticfile", "# here\n")
+        .file(".slugignore", "/drafts\n")
+        .file("drafts/plan.html", "secret")
+        .file(".well-known/security.txt", "contact")
         .file("public/image.txt", "image");
     workshop.build().await.unwrap();
     let slug = workshop.unpack();
     let site = slug.path().join(".flynn/site");
     assert!(site.join("index.html").is_file());
     assert!(site.join("public/image.txt").is_file());
-    assert!(!site.join("Staticfile").exists());
+    assert!(site.join(".well-known/security.txt").is_file());
+    assert!(!site.join("Staticfile").exists() && !site.join("drafts").exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

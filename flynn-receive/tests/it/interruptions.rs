@@ -126,6 +126,10 @@ async fn a_client_that_goes_away_stops_its_build() {
 
     // The app can be pushed to again.
     slow.until_free(&slow.tiny.checkout.url("tiny")).await;
+    let id = slow.tiny.town.client.app("tiny").await.unwrap().id;
+    let objects = format!("receiver/git/apps/{id}/objects");
+    let objects = fs::read_dir(slow.tiny.town.dir.path().join(objects));
+    assert_eq!(objects.unwrap().count(), 2, "only `info` and `pack` stay");
     slow.release();
     let releasing = async {
         slow.is_running().await;

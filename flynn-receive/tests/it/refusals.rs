@@ -174,6 +174,26 @@ async fn silent_connections_do_not_keep_a_push_out() {
     tiny.push().await.ok();
 }
 
+/// Before the keys are exchanged, the SSH library does not heed a request to disconnect.
+#[tokio::test]
+async fn a_client_that_never_exchanges_keys_is_disconnected() {
+    const IGNORE: [u8; 16] = [0, 0, 0, 12, 6, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    let tiny = Tiny::new().await;
+    let mut stream = TcpStream::connect(tiny.checkout.addr).await.unwrap();
+    stream.read_u8().await.unwrap();
+    stream.try_write(b"SSH-2.0-stalling\r\n").unwrap();
+    for _ in 0..30 {
+        if stream.try_write(&IGNORE).is_err() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(10)).await;
+        tokio::time::resume();
+    }
+    panic!("it is still connected after five minutes");
+}
+
 /// An SSH client that trusts any server.
 struct Trusting;
 
@@ -266,6 +286,8 @@ async fn the_repository_of_a_deleted_app_is_removed() {
         checkout.git_ok(&["push", &checkout.url(app), "v1"]).await;
     }
     tiny.town.client.delete_app("gone").await.unwrap();
+    let client = &tiny.town.client;
+    eventually("it is deleted", async || client.app(&gone).await.is_err()).await;
     tiny.town.receiver.stop().await;
     let _receiver = tiny.town.receiver_again().await;
     let apps = tiny.town.dir.path().join("receiver/git/apps");

@@ -41,7 +41,8 @@ pub struct Limits {
     /// From the last byte of a request to the head of its response. Default 10 min.
     pub response_timeout: Duration,
     /// How long nothing may move in either body of an exchange, or on a connection that changed its protocol, such as a WebSocket. Also on
-    /// a connection of a TCP or TLS passthrough route, once the backend has closed its side. Default 5 min.
+    /// a connection of a TCP or TLS passthrough route, once the backend has closed its side. An exchange whose two bodies
+    /// both moved may be silent for up to twice as long. Default 5 min.
     pub idle_timeout: Duration,
     /// How long requests in flight may take when the router stops. Default 30 s.
     pub drain_timeout: Duration,

@@ -63,6 +63,8 @@ impl<'a> Worker<'a> {
         let mut recorded: HashSet<RouteId> = store.recorded().await?.into_iter().collect();
         let mut agenda = Agenda::default();
         let mut at_work = FuturesUnordered::new();
+        // No arm of the `select!` may wait for the store: futures that are not polled meanwhile can hold all its permits.
+        let mut forgetting = FuturesUnordered::new();
         loop {
             let now = Instant::now();
             while at_work.len() < AT_ONCE
@@ -77,11 +79,12 @@ impl<'a> Worker<'a> {
                     let asking = routes.iter().filter(|route| asks(route).is_some());
                     agenda.set(asking.clone(), Instant::now().into_std());
                     let asking: HashSet<RouteId> = asking.map(|route| route.id).collect();
-                    for id in recorded.difference(&asking) {
-                        store.forget_record(id).await?;
+                    for &id in recorded.difference(&asking) {
+                        forgetting.push(async move { store.forget_record(&id).await });
                     }
                     recorded = asking;
                 }
+                Some(forgotten) = forgetting.next() => forgotten?,
                 Some((id, wait)) = at_work.next() => agenda.put_off(&id, (Instant::now() + wait).into_std()),
                 () = sleep_until(next), if at_work.len() < AT_ONCE => {}
             }

@@ -23,7 +23,7 @@ use flynn_controller::{
     reconcile::reconcile,
 };
 use flynn_discovery::{
-    backend::{Condition, Key, Op, Prefix, list_all},
+    backend::{Condition, Key, Limits, Op, Prefix, list_all},
     cli::output::{Format, note},
 };
 use flynn_host::{
@@ -285,10 +285,33 @@ async fn remove_others(operator: &Operator, wanted: &Store) -> Result<()> {
 }
 
 async fn commit(operator: &Operator, transactions: Store) -> Result<()> {
-    for ops in transactions.into_iter().filter(|ops| !ops.is_empty()) {
-        operator.backend().commit(Vec::new(), ops).await?;
+    let backend = operator.backend();
+    for ops in transactions {
+        for ops in split(ops, &Limits::LEAST) {
+            backend.commit(Vec::new(), ops).await?;
+        }
     }
     Ok(())
+}
+
+/// Splits a transaction into parts that fit. Keys that were made together may have grown since, or come from a store with higher limits.
+fn split(ops: Vec<Op>, limits: &Limits) -> Store {
+    let (mut parts, mut bytes) = (Store::new(), 0);
+    for op in ops {
+        let size = match &op {
+            Op::Put { key, value, .. } => key.as_str().len() + value.len(),
+            other => other.key().as_str().len(),
+        };
+        bytes += size;
+        match parts.last_mut() {
+            Some(part) if part.len() < limits.ops && bytes <= limits.commit_bytes => part.push(op),
+            _ => {
+                parts.push(vec![op]);
+                bytes = size;
+            }
+        }
+    }
+    parts
 }
 
 /// Waits until the cell has heard of all formations, and has no job of others.
@@ -517,6 +540,16 @@ const STEPS: &str =
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn keys_that_were_made_together_are_restored_in_parts_that_fit() {
+        let put =
+            |(number, bytes)| Op::put(Key::parse(format!("k{number}")).unwrap(), vec![0; bytes]);
+        let sizes = [400_000; 5].into_iter().chain([1; 200]);
+        let parts = split(sizes.enumerate().map(put).collect(), &Limits::LEAST);
+        let lengths: Vec<_> = parts.iter().map(Vec::len).collect();
+        assert_eq!(lengths, [2, 2, 128, 73]);
+    }
 
     #[test]
     fn a_critical_app_of_a_user_starts_after_its_slug_and_its_volumes_are_back() {

@@ -131,6 +131,8 @@ fn a_dockerfile_is_built_and_of_its_steps_only_those_that_changed(cluster: &Clus
         })
     };
     let first = built()?;
+    let run = cluster.flynn(&["-a", "dockerfile-web", "run", "cat", "/site/built.txt"])?;
+    says(&run, &[first.trim()])?;
     cluster.commit(&repository, &[("index.html", "another page")])?;
     says(&cluster.push(&repository)?, &["Cache pulled"])?;
     eventually("the new page", || {

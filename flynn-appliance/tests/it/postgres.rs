@@ -240,7 +240,7 @@ async fn a_client_that_waits_to_lock_a_shared_catalog_or_a_database_is_ended() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_waits_to_lock_a_shared_catalog_holds_up_no_change_of_the_sync() {
     let dir = directory();
-    let server = alone(dir.path(), 59).await;
+    let server = alone(dir.path(), 60).await;
     let (addr, all) = (server.addr().to_string(), connect(&server).await);
     let holder = client(&addr, "shop", "x").await.unwrap();
     holder.batch_execute("BEGIN; TABLE pg_roles").await.unwrap();

@@ -93,7 +93,7 @@ pub(crate) enum Command {
     Info,
     /// Open an app in the browser, or print its URL where there is none.
     Open,
-    /// Give an app another name; the first one leads to it, too.
+    /// Give an app another name. Its first name still works.
     Rename {
         /// The new name.
         name: String,
@@ -407,7 +407,7 @@ pub(crate) enum CronCommand {
     List,
     /// Run a command again and again: `flynn cron add '0 3 * * *' ./backup`.
     ///
-    /// Each run is a one-off job of whatever release is current. A command with the same name is replaced.
+    /// Each run is a one-off job of the current release, without the app's volumes. To replace a cron, give its name with --name.
     Add {
         /// Its name, if it is not to be called like the command.
         #[arg(long)]

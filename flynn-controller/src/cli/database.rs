@@ -3,6 +3,7 @@
 use std::{
     fs::{self, File},
     io::{self, IsTerminal as _},
+    os::unix::fs::OpenOptionsExt as _,
     path::PathBuf,
     process::ExitCode,
 };
@@ -267,7 +268,11 @@ async fn dump_to(to: DumpFile, dump: impl Future<Output = Result<ExitCode>>) -> 
     let mut part = file.clone().into_os_string();
     part.push(".part");
     let part = PathBuf::from(part);
-    let opened = File::create(&part).with_context(|| format!("cannot write {}", part.display()))?;
+    let mut options = File::options();
+    let private = options.write(true).create(true).truncate(true).mode(0o600);
+    let opened = private
+        .open(&part)
+        .with_context(|| format!("cannot write {}", part.display()))?;
     dup2_stdout(opened)?;
     let ended = dump.await;
     if matches!(&ended, Ok(status) if *status == ExitCode::SUCCESS) {

@@ -17,7 +17,9 @@ use tokio::{
 use super::{
     config::Cluster,
     context::{Context, git, git_remotes, http},
-    explain::{Facts, deployment_problem, jobs_of, missing_primaries, old_passwords},
+    explain::{
+        Facts, deployment_problem, in_maintenance, jobs_of, missing_primaries, old_passwords,
+    },
     output::{ago, indented},
     problem::{Problem, texts},
 };
@@ -220,6 +222,7 @@ impl Findings {
                 continue;
             };
             looked_at += 1;
+            self.add(&app.name, in_maintenance(app, route));
             if let Some(alert) = rules::certificate(&app.name, route, Time::now()) {
                 // It names the DNS record, too, if that is the cause.
                 self.add(&app.name, [alert.into()]);

@@ -87,7 +87,7 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
     }
     let volumes = client.volumes(&app.name).await?;
     let types = release.processes.iter().filter(|(name, _)| {
-        process_type.map_or(*name != ProcessType::BUILD, |wanted| *name == wanted)
+        process_type.map_or_else(|| ProcessType::is_scaled(name), |wanted| *name == wanted)
     });
     for (name, process) in types {
         let mut facts = Facts {
@@ -168,7 +168,7 @@ fn no_release(app: &App) -> Problem {
     Problem::new(cause).try_command("git push flynn main")
 }
 
-fn in_maintenance(app: &App, route: &Route) -> Option<Problem> {
+pub(super) fn in_maintenance(app: &App, route: &Route) -> Option<Problem> {
     route.rule.as_http()?.policy.maintenance.as_ref()?;
     let (app, name) = (&app.name, name_of(route));
     let cause = format!("{name} is in maintenance, so its visitors reach no job. This ends that:");

@@ -293,6 +293,9 @@ async fn list(context: &Context) -> Result<()> {
         let apps = apps.iter().filter(|app| resource.is_of(&app.id));
         let apps: Vec<_> = apps.map(|app| &*app.name).collect();
         let state = match resource.kept_until() {
+            None if apps.len() < resource.apps.len() => {
+                "shared with apps that you do not see".to_owned()
+            }
             None => String::new(),
             end => format!("removed, kept until {}", day(end)),
         };

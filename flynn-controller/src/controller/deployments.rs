@@ -126,7 +126,9 @@ pub(super) fn is_stand_in(
     let failed = deployments.map(|record| &record.deployment).find(|failed| {
         let patience_ms = u64::from(failed.timeout.unwrap_or(DEFAULT_TIMEOUT)) * 1000;
         let is_recent = |at: Time| now_ms < at.as_millis().saturating_add(patience_ms);
+        // That strategy never lets old and new jobs run together: they may share a volume.
         failed.status == DeploymentStatus::Failed
+            && failed.strategy != "one-down-one-up"
             && failed.finished_at.is_some_and(is_recent)
             && group
                 .as_str()
@@ -136,6 +138,10 @@ pub(super) fn is_stand_in(
     let Some((app, current)) = app.and_then(|app| Some((app, app.release.as_ref()?))) else {
         return false;
     };
+    if failed.is_some_and(|failed| failed.new_release == *current) {
+        // The release was deployed again, with success.
+        return false;
+    }
     let formation = catalog.formations.get(&(app.id.clone(), current.clone()));
     let (Some(formation), Some(current)) = (formation, catalog.releases.get(current)) else {
         return false;

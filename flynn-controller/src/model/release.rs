@@ -65,10 +65,11 @@ impl Release {
         self.id == text || self.name() == text
     }
 
-    /// Was it built from code? Then its files have [`RUNNER`](Self::RUNNER).
+    /// Was it built by a buildpack? Then its files have [`RUNNER`](Self::RUNNER). The image of a pushed Dockerfile has none.
     #[must_use]
     pub fn is_built(&self) -> bool {
-        self.meta.contains_key("buildpack") || self.meta.get("git").is_some_and(|it| it == "true")
+        let is_pushed = self.meta.get("git").is_some_and(|it| it == "true");
+        self.meta.contains_key("buildpack") || is_pushed && !self.meta.contains_key("image")
     }
 
     /// Says that it has no such process type, and which it has.

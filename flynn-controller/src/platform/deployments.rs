@@ -50,6 +50,8 @@ impl Platform {
         check_types(&release, new.processes.keys())?;
         let current = app.release.as_deref().unwrap_or_default();
         let admission = self.lock_quota(&app).await?;
+        // Before the counts are read: those of an open deployment can go up again.
+        self.store.check_not_deploying(&app).await?;
         let mut wanted = self.store.next_formation(&app).await?;
         wanted.processes.retain(|name, _| release.has_scaled(name));
         // A release that has served may always come back with the present counts.

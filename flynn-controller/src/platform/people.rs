@@ -167,7 +167,11 @@ impl Platform {
     pub async fn grant(&self, account: &str, grant: Grant) -> Result<()> {
         let grant = self.checked_grant(grant).await?;
         let known = self.store.account(account).await?;
-        let stored = known.map(|it| it.account).unwrap_or_default();
+        let AccountRecord {
+            account: stored,
+            invitation,
+            ..
+        } = known.unwrap_or_default();
         let known = self.account_with_current_places(stored.clone()).await?;
         // Only the admins of a service account may give it roles: its tokens get the role, and the role changes who administers it.
         if known.is_service {
@@ -175,7 +179,11 @@ impl Platform {
         }
         // An invitation works only while its maker is an admin wherever the person has a role.
         let is_own = |it: &Grant| self.has(Role::Admin, &it.place);
-        if known.is_invited && !known.grants.iter().all(is_own) {
+        if let Some(invitation) = invitation.filter(|it| !it.token.has_ended(Time::now()))
+            && let Some(maker) = self.rights_of_maker(&invitation.token).await?
+            && maker.role_in(&grant.place) != Some(Role::Admin)
+            && !known.grants.iter().all(is_own)
+        {
             return Err(Error::refused(format!(
                 "{account} has not accepted the invitation yet: give the role after that"
             )));

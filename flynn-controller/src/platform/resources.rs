@@ -141,6 +141,15 @@ impl Platform {
         let (provider, resource) = self
             .resource_for(Role::Operator, provider, resource)
             .await?;
+        for app in &resource.apps {
+            if self.store.open_deployment(app).await?.is_some() {
+                let app = self.app(app).await?.name;
+                let why = format!(
+                    "app {app} is being deployed, and could not get the new password: wait for the end, or type `flynn -a {app} deployment cancel`"
+                );
+                return Err(Error::Conflict { why });
+            }
+        }
         let number = resource.rotations.unwrap_or(0) + 1;
         let mut changed: Database = self
             .ask_provider(
@@ -219,6 +228,7 @@ impl Platform {
             if apps.is_empty() {
                 usual_name = format!("{}-{}", app.name, provider.name);
             }
+            self.check_sharing(&apps, &app).await?;
             apps.push(app.id);
         }
         let is_named = new.name.is_some();
@@ -305,13 +315,7 @@ impl Platform {
             .resource_for(Role::Operator, provider, resource)
             .await?;
         self.check_same_team(&resource, &app).await?;
-        // A team cannot take its database back from an app that it does not see, nor change the password then.
-        for other in &resource.apps {
-            if self.current_place(&Place::app(other)).await?.team != app.team {
-                let what = "giving a database to another team";
-                self.require_for(what, Role::Operator, &Place::CLUSTER)?;
-            }
-        }
+        self.check_sharing(&resource.apps, &app).await?;
         let present = if resource.removed_at.is_none() {
             &*resource.apps
         } else {
@@ -323,6 +327,18 @@ impl Platform {
         self.store
             .change_resource(&resource, &app.id, &|it| it.attach(&app.id))
             .await
+    }
+
+    /// Lets only operators of the cluster give `app` a database of `others` in another team. A team cannot take its database back
+    /// from an app that it does not see, nor change the password then.
+    async fn check_sharing(&self, others: &[String], app: &App) -> Result<()> {
+        for other in others {
+            if self.current_place(&Place::app(other)).await?.team != app.team {
+                let what = "giving a database to another team";
+                self.require_for(what, Role::Operator, &Place::CLUSTER)?;
+            }
+        }
+        Ok(())
     }
 
     /// Takes a database away from an app. Without any other, it is removed, as by
@@ -447,7 +463,13 @@ impl Platform {
             for app in &found.apps {
                 let place = self.current_place(&Place::app(app)).await?;
                 let is_seen = self.has(Role::Viewer, &place);
-                self.require(role, if is_seen { &place } else { &Place::CLUSTER })?;
+                match is_seen {
+                    true => self.require(role, &place)?,
+                    false => {
+                        let what = "an app that you do not see has the database, too";
+                        self.require_for(what, role, &Place::CLUSTER)?;
+                    }
+                }
             }
         }
         Ok((provider, found))

@@ -169,20 +169,8 @@ impl Platform {
         else {
             return Ok(false);
         };
-        let Token {
-            created_by,
-            created_at,
-            ..
-        } = &invitation.token;
-        if created_by.is_empty() {
+        let Some(rights) = self.rights_of_maker(&invitation.token).await? else {
             return Ok(true);
-        }
-        let maker = self.store.account(created_by).await?.map(|it| it.account);
-        // A later account of the same name is somebody else's.
-        let maker = maker.filter(|it| it.created_at <= *created_at);
-        let rights = Rights {
-            grants: maker.unwrap_or_default().grants,
-            ..Rights::default()
         };
         let grants = self
             .account_with_current_places(known.account.clone())
@@ -191,6 +179,24 @@ impl Platform {
         let is_admin = |place: &Place| rights.role_in(place) == Some(Role::Admin);
         Ok(is_admin(&Place::CLUSTER)
             || !grants.is_empty() && grants.iter().all(|it| is_admin(&it.place)))
+    }
+
+    /// The present rights of the person who made an invitation; `None` if it was made with a key of the cluster.
+    pub(super) async fn rights_of_maker(&self, invitation: &Token) -> Result<Option<Rights>> {
+        if invitation.created_by.is_empty() {
+            return Ok(None);
+        }
+        let maker = self
+            .store
+            .account(&invitation.created_by)
+            .await?
+            .map(|it| it.account);
+        // A later account of the same name is somebody else's.
+        let maker = maker.filter(|it| it.created_at <= invitation.created_at);
+        Ok(Some(Rights {
+            grants: maker.unwrap_or_default().grants,
+            ..Rights::default()
+        }))
     }
 
     /// Ends the caller's token.

@@ -283,6 +283,9 @@ fn a_command_behind_the_launcher_runs_as_the_apps_own_processes_do() {
     release.meta.insert("git".to_owned(), "true".to_owned());
     let pushed = one_off_spec(&app(), &release, &[], &job, true);
     assert_eq!(pushed.args, ["/bin/sh", ".flynn/run", "echo", "hi"]);
+    release.meta.insert("image".to_owned(), "blog".to_owned());
+    let of_dockerfile = one_off_spec(&app(), &release, &[], &job, true);
+    assert_eq!(of_dockerfile.args, ["echo", "hi"]);
 }
 
 #[test]

@@ -56,12 +56,7 @@ impl Store {
             let release = self.release_of(&app.id, &new.release).await?;
             check_types(&release.value, first.keys())?;
             let deploying = deploying_key(&app.id)?;
-            if self.backend.get(&deploying).await?.is_some() {
-                return Err(Error::refused(format!(
-                    "Cannot create deploy, there is already one in progress for this app. `flynn -a {} deployment cancel` ends it.",
-                    app.name
-                )));
-            }
+            self.check_not_deploying(app).await?;
             let mut txn = Txn::default();
             self.expect_alive(&mut txn, app).await?;
             txn.expect(&deploying, Condition::Absent)
@@ -80,7 +75,11 @@ txn.unchanged_or_absent(&formation_key(&app.id, current)?, old.as_ref());
 }
 let present = old.as_ref().map(|old| old.value.clone());
             let next = self.next_formation(app).await?;
-            let mut record = new_record(app, &release.value, present, next, first);
+            // A rollback is urgent, and so is a release for jobs that have lost their database.
+            let wants_canary = app.strategy == CANARY
+                && release.value.served_at.is_none()
+                && !self.has_old_password(app).await?;
+            let mut record = new_record(app, &release.value, present, next, first, wants_canary);
             if let Some(new) = self.find_formation(&app.id, &release.value.id).await?
                 && !is_current
             {
@@ -132,6 +131,35 @@ let present = old.as_ref().map(|old| old.value.clone());
         .await
     }
 
+    /// Refuses a second deployment of an app.
+    pub(crate) async fn check_not_deploying(&self, app: &App) -> Result<()> {
+        if self.backend.get(&deploying_key(&app.id)?).await?.is_some() {
+            return Err(Error::refused(format!(
+                "Cannot create deploy, there is already one in progress for this app. `flynn -a {} deployment cancel` ends it.",
+                app.name
+            )));
+        }
+        Ok(())
+    }
+
+    /// Does the app's current release have a former password of one of its databases?
+    async fn has_old_password(&self, app: &App) -> Result<bool> {
+        let current = self
+            .release(app.release.as_deref().unwrap_or_default())
+            .await?;
+        let before = current.unwrap_or_default().env;
+        let mut after = before.clone();
+        for database in self
+            .resources()
+            .await?
+            .iter()
+            .filter(|it| it.is_of(&app.id))
+        {
+            database.update_password(&mut after);
+        }
+        Ok(after != before)
+    }
+
     /// What the next release of an app is to run: the present formation, with the counts and tags that other process
     /// types had when a release last had them. Those of an app that is stopped stay stopped.
     pub(crate) async fn next_formation(&self, app: &App) -> Result<Formation> {
@@ -139,9 +167,15 @@ let present = old.as_ref().map(|old| old.value.clone());
         let Some(mut next) = self.formation(&app.id, current).await? else {
             return Ok(Formation::default());
         };
-        let is_stopped = !next.processes.is_empty() && !next.is_active();
         let records: Vec<DeploymentRecord> =
             self.list_of("state/deployments", Some(&app.id)).await?;
+        // Nobody stopped an app whose last deployment with jobs has dropped all their process types.
+        let last = records.iter().find(|it| {
+            it.deployment.status == DeploymentStatus::Complete
+                && it.before.as_ref().is_some_and(Formation::is_active)
+        });
+        let was_emptied = last.is_some_and(|it| !has_jobs(&it.deployment.processes));
+        let is_stopped = !next.processes.is_empty() && !next.is_active() && !was_emptied;
         for past in records.into_iter().filter_map(|record| record.before) {
             for (name, count) in past.processes {
                 if let Entry::Vacant(missing) = next.processes.entry(name) {
@@ -393,6 +427,7 @@ fn new_record(
     before: Option<Formation>,
     next: Formation,
     first: &Counts,
+    wants_canary: bool,
 ) -> DeploymentRecord {
     let old = before.clone().unwrap_or_default().processes;
     // Process types that the new release does not have any more only stop.
@@ -411,9 +446,7 @@ fn new_record(
     } else {
         &app.strategy
     };
-    // A rollback is urgent, so a release that has served needs no canary.
-    let is_new = release.served_at.is_none();
-    let is_tried = strategy == CANARY && is_new && has_jobs(&old) && has_jobs(&processes);
+    let is_tried = wants_canary && has_jobs(&old) && has_jobs(&processes);
     let canary = is_tried.then(|| app.canary());
     DeploymentRecord {
         before,

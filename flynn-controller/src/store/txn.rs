@@ -191,6 +191,13 @@ impl Store {
     /// Makes a change, with its record in the audit log if a request asks for it.
     pub(super) async fn commit(&self, txn: &Txn) -> Result<Outcome> {
         let (mut ops, mut events) = (txn.writes(), txn.events.clone());
+        // A default etcd takes few operations. A change with an event for each volume or process type keeps the last ones, since
+        // it would otherwise be refused each time.
+        let surplus = txn
+            .len()
+            .saturating_sub(self.backend.limits().ops)
+            .div_ceil(2);
+        events.drain(..surplus.min(events.len().saturating_sub(1)));
         let audit = self.audit_record(&txn.changed)?;
         if let Some((key, record)) = &audit {
             let json = serde_json::to_vec(record).expect("the model is JSON");

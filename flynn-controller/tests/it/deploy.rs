@@ -8,7 +8,7 @@ use flynn_controller::{
         App, AppUpdate, Counts, Deployment, DeploymentEvent, DeploymentStatus, EventKind, Job,
         JobState, NewDeployment, ProcessType, Release, ScaleRequest,
     },
-    reconcile::META_TRIAL,
+    reconcile::{META_TRIAL, group_id},
 };
 use flynn_discovery::backend::{Condition, Key};
 use flynn_sched::{Cluster as _, HostLink as _, JobStatus, Phase};
@@ -368,6 +368,68 @@ async fn a_deployment_that_is_cancelled_before_its_first_step_takes_none() {
         statuses,
         [DeploymentStatus::Pending, DeploymentStatus::Failed]
     );
+}
+
+#[tokio::test]
+async fn one_down_one_up_stops_a_cancelled_job_before_the_old_one_is_back() {
+    let world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let (app, _) = running(&world, "one-down-one-up", 1).await;
+    let with_worker = async |command| {
+        let mut release = release_of(&app, "sleep");
+        let worker = ProcessType::command([command]);
+        release.processes.insert("worker".to_owned(), worker);
+        let release = world.platform.create_release(release).await.unwrap();
+        let deployment = world.platform.deploy("blog", &release.id).await.unwrap();
+        (release, deployment)
+    };
+    let (old, deployment) = with_worker("sleep").await;
+    ended(world.store(), &deployment).await;
+    let worker = ScaleRequest::to(&app.id, &old.id, [("worker".to_owned(), 1)].into());
+    world.platform.scale(worker).await.unwrap();
+    let (new, deployment) = with_worker("hang").await;
+    let is_stuck = |state: &flynn_sched::ClusterState| live(state, &new, "worker") == 1;
+    world.until("web has moved", is_stuck).await;
+
+    let mut states = world.cluster.watch();
+    world
+        .platform
+        .cancel_deployment(&deployment.id)
+        .await
+        .unwrap();
+    let [old, new] = [old, new].map(|it| group_id(&app.id, &it.id, "web").unwrap());
+    let is_back = async {
+        loop {
+            let state = states.next().await.unwrap().unwrap();
+            if state.group(&old).is_some() {
+                return state;
+            }
+        }
+    };
+    let state = tokio::time::timeout(DEADLINE, is_back).await.unwrap();
+    assert!(state.group(&new).is_none(), "both would use the volume");
+}
+
+#[tokio::test]
+async fn a_release_that_failed_before_can_be_scaled_to_nothing() {
+    let world = World::with_hosts(1).await;
+    let (app, _) = {
+        let controller = world.controller();
+        let running = running(&world, "all-at-once", 1).await;
+        controller.stop().await;
+        running
+    };
+    let (new, cancelled) = deploys(&world, &app, "sleep").await;
+    world
+        .platform
+        .cancel_deployment(&cancelled.id)
+        .await
+        .unwrap();
+    let _controller = world.controller();
+    let again = world.platform.deploy("blog", &new.id).await.unwrap();
+    ended(world.store(), &again).await;
+    world.platform.scale(scale_to(&new, 0)).await.unwrap();
+    world.until_up(&new, "web", 0).await;
 }
 
 #[tokio::test]

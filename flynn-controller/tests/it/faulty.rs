@@ -53,11 +53,14 @@ pub(crate) struct Faulty {
     pub(crate) lag: Duration,
     /// Watches end after so many changes, and must be begun anew.
     pub(crate) watch_length: usize,
+    /// What fits into one commit.
+    pub(crate) limits: Limits,
 }
 
 impl Faulty {
     pub(crate) fn over(inner: Arc<dyn Backend>) -> Self {
         Self {
+            limits: inner.limits(),
             inner,
             refused: AtomicU32::new(0),
             answers_lost: AtomicU32::new(0),
@@ -109,7 +112,7 @@ impl Backend for Faulty {
         "faulty"
     }
     fn limits(&self) -> Limits {
-        self.inner.limits()
+        self.limits
     }
     async fn get(&self, key: &Key) -> Result<Option<Entry>> {
         self.check()?;
@@ -121,6 +124,7 @@ impl Backend for Faulty {
     }
     async fn commit(&self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision> {
         self.check()?;
+        self.limits.check(&compares, &ops)?;
         if take(&self.requests_lost) {
             return unknown();
         }

@@ -8,7 +8,7 @@ use std::{
 use flynn_controller::{
     Controller, Platform, Store,
     http::{Client, EventQuery, Secret},
-    model::{App, NewJob, new_id},
+    model::{App, NewDeployment, NewJob, ProcessType, new_id},
 };
 use flynn_discovery::backend::MemoryBackend;
 use flynn_sched::{Cluster as _, DiscoveryCluster, GroupKind};
@@ -192,4 +192,37 @@ async fn events_are_followed_across_a_break_after_a_quiet_minute() {
     cut.send(()).await.unwrap();
     assert_eq!(events.next().await.unwrap().unwrap().id, 2);
     server.abort();
+}
+
+#[tokio::test]
+async fn a_deployment_with_more_events_than_a_commit_takes_completes() {
+    let world = World::with_hosts(1).await;
+    let mut small = Faulty::over(Arc::clone(&world.backend));
+    small.limits = flynn_discovery::backend::Limits::LEAST;
+    let platform = Platform::new(
+        Arc::new(small),
+        Arc::<DiscoveryCluster>::clone(&world.cluster),
+    );
+    let _controller = controller_of(platform);
+    let app = App {
+        strategy: "all-at-once".to_owned(),
+        meta: [(App::SHARE.to_owned(), "100".to_owned())].into(),
+        ..App::named("many")
+    };
+    let app = world.platform.create_app(app).await.unwrap();
+    let names = || (0..60).map(|number| format!("w{number}"));
+    for _ in 0..2 {
+        let process = ProcessType::command(["sleep"]);
+        let mut release = release_of(&app, "sleep");
+        release.processes = names().map(|name| (name, process.clone())).collect();
+        let release = world.platform.create_release(release).await.unwrap();
+        let new = NewDeployment {
+            processes: names().map(|name| (name, 1)).collect(),
+            ..NewDeployment::of(&release.id)
+        };
+        let deployment = world.platform.create_deployment("many", new).await;
+        crate::deploy::ended(world.store(), &deployment.unwrap()).await;
+        let current = world.platform.app("many").await.unwrap().release;
+        assert_eq!(current, Some(release.id));
+    }
 }

@@ -101,6 +101,51 @@ async fn a_rollback_to_a_removed_database_says_how_to_get_that_back() {
 }
 
 #[tokio::test]
+async fn a_rollback_to_a_database_that_is_shared_no_more_warns() {
+    let databases = Arc::new(Databases::default());
+    *databases.env.lock() = [("DATABASE_URL", "postgres://:password@databases")].into();
+    let mut world = world_with(&databases).await;
+    let user = world.user().await;
+    user.says("-a shop resource add postgres").await;
+    user.says("-a blog resource attach shop-postgres").await;
+    user.says("-a shop resource remove postgres").await;
+    let told = user.is_told("-a shop release rollback v1 -y").await;
+    assert!(told.contains("resource attach shop-postgres"), "{told}");
+}
+
+#[tokio::test]
+async fn a_new_password_waits_for_no_deployment_and_no_canary() {
+    let mut world = world_with(&Arc::default()).await;
+    let user = world.user().await;
+    let platform = &world.platform;
+    user.says("-a shop resource add postgres").await;
+    user.says("-a shop deployment strategy canary").await;
+    let shop = platform.app("shop").await.unwrap();
+    let env = platform.current_release("shop").await.unwrap().unwrap().env;
+    let next = async || {
+        let mut release = release_of(&shop, "sleep");
+        release.env.clone_from(&env);
+        platform.create_release(release).await.unwrap()
+    };
+    let first = next().await;
+    platform.set_release("shop", &first.id).await.unwrap();
+    platform
+        .scale(crate::world::scale_to(&first, 1))
+        .await
+        .unwrap();
+    let open = platform.deploy("shop", &next().await.id).await.unwrap();
+    assert!(open.canary.is_some());
+    let rotate = async || platform.rotate_resource("postgres", "shop-postgres").await;
+    let refused = rotate().await.unwrap_err().to_string();
+    assert!(refused.contains("is being deployed"), "{refused}");
+
+    platform.cancel_deployment(&open.id).await.unwrap();
+    rotate().await.unwrap();
+    let urgent = platform.deploy("shop", &next().await.id).await.unwrap();
+    assert_eq!(urgent.canary, None);
+}
+
+#[tokio::test]
 async fn the_advice_after_a_rollback_leads_from_a_purged_database_to_the_present_one() {
     let databases = Arc::new(Databases::default());
     let mut world = world_with(&databases).await;

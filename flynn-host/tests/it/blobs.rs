@@ -377,7 +377,7 @@ async fn a_capability_opens_one_path_and_nothing_else() {
     denied(read(&forged, "slugs/secret.tgz").await.map(drop));
 
     // With the source of its build it ends.
-    let writer = with(Grant::Put("caches/app.tgz".to_owned()), 5);
+    let writer = with(Grant::Put("caches/app.tgz".to_owned()), 100);
     write(writer.clone(), "caches/app.tgz", "last")
         .await
         .unwrap();

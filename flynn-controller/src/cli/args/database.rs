@@ -82,7 +82,7 @@ pub(crate) enum ResourceCommand {
         #[arg(long)]
         replace: bool,
     },
-    /// Take a database away from an app. It can be restored for 7 days.
+    /// Take a database away from an app. If no other app has it, it can be restored for 7 days.
     ///
     /// If other apps have it, too, they keep it.
     #[command(alias = "detach")]

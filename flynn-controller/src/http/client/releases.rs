@@ -133,12 +133,22 @@ impl Rollback {
                 ));
             }
         }
-        for database in others.iter().filter(|it| it.apps.contains(&app.id)) {
-            if database.url_variable(&release.env).is_some() {
+        for database in others {
+            let Some(url) = database.url_variable(&release.env) else {
+                continue;
+            };
+            let (had_it, is_its) = (
+                database.apps.contains(&app.id),
+                secret::owner(&release.env[url]) == Some(&database.id),
+            );
+            let (app, database) = (&app.name, &database.name);
+            if had_it {
                 warnings.push(format!(
-                    "Release {name} uses the removed database {database}: afterwards, type `flynn -a {app} resource restore {database}`.",
-                    database = database.name,
-                    app = app.name
+                    "Release {name} uses the removed database {database}: afterwards, type `flynn -a {app} resource restore {database}`."
+                ));
+            } else if is_its {
+                warnings.push(format!(
+                    "Release {name} uses {database}, which only other apps have now. They could delete it: afterwards, type `flynn -a {app} resource attach {database}`."
                 ));
             }
         }

@@ -492,3 +492,22 @@ async fn a_claim_that_is_not_renewed_runs_out() {
         Err(Error::ClaimLost { .. })
     ));
 }
+
+#[tokio::test]
+async fn a_rollback_starts_an_app_again_that_a_deployment_has_emptied() {
+    let store = store();
+    let (_, old, _) = two_releases(&store).await;
+    store.scale(to(&old, &[("worker", 0)])).await.unwrap();
+    let mut without = Release {
+        id: new_id(),
+        ..old.clone()
+    };
+    without.processes.remove("web");
+    let without = store.create_release(without).await.unwrap();
+    let (claim, mut record) = claimed(&store, &deploy(&store, &without).await.unwrap()).await;
+    record.deployment.status = DeploymentStatus::Complete;
+    record.rollout.steps += 1;
+    advance(&store, &claim, record).await.unwrap();
+    let back = deploy(&store, &old).await.unwrap();
+    assert_eq!(back.processes["web"], 2);
+}

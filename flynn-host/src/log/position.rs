@@ -147,6 +147,17 @@ mod tests {
     }
 
     #[test]
+    fn a_rotation_that_the_lock_forgot_in_a_power_cut_hides_no_lines() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), 1..=2);
+        std::fs::write(file_path(dir.path(), 2), "").unwrap();
+        std::fs::write(dir.path().join("00000002.before"), "2").unwrap();
+        let (_, saved) = read_all(dir.path(), Position::default());
+        write(dir.path(), 3..=4);
+        assert_eq!(read_all(dir.path(), saved).0.len(), 2);
+    }
+
+    #[test]
     fn lines_written_after_a_power_cut_are_not_skipped() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 1..=5);

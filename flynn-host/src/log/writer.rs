@@ -95,7 +95,8 @@ impl LogWriter {
     fn catch_up(&mut self) -> io::Result<(u64, u64)> {
         let mut bytes = [0; 8];
         let number = match self.lock.read_at(&mut bytes, 0)? {
-            8 => u64::from_le_bytes(bytes),
+            // A new writer looks at the files: after a power cut, the lock may name an earlier one.
+            8 if self.current.is_some() => u64::from_le_bytes(bytes),
             _ => file_numbers(&self.target.dir)?.last().copied().unwrap_or(1),
         };
         if self.current.as_ref().is_none_or(|(n, _)| *n != number) {

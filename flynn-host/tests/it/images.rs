@@ -220,13 +220,13 @@ async fn a_job_in_an_image_cannot_fill_the_disk_with_files_that_have_no_name() {
 async fn a_volume_changes_its_user_only_when_no_job_has_it() {
     conformance::run(runc(), |oci| async {
         let cell = Cell::start_in(oci).await;
-        let image = image(cell.dir.path(), "image", &json!({"User": "0"}));
+        let image = image(cell.dir.path(), "image", &json!({"User": "web"}));
         let volumes = vec![Volume {
             name: "data".to_owned(),
             owner: "app-1".to_owned(),
             ..Volume::default()
         }];
-        let script = "cd /volumes/data; echo >> file; echo wrote; cat";
+        let script = "cd /volumes/data && echo >> file && echo wrote; cat";
         let with_volume = |job| JobSpec {
             has_stdin: true,
             restart: RestartPolicy::Always,

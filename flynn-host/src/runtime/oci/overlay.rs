@@ -47,11 +47,18 @@ impl Overlay {
         let shared = trees(&image.layers, Owner::Image)?;
         let overlay = Self::new(shared, spec, "image", Image::FIRST_USER, 0o755)?;
         for mount in &spec.mounts {
-            // A volume that belongs to users of the image keeps its owners.
-            if !Image::has_user(fs::metadata(&mount.source)?.uid()) {
-                tree::give(&mount.source, Image::FIRST_USER)?;
+            let is_tmp = mount.target == Path::new(ContainerSpec::TMP);
+            // A volume that belongs to users of the image keeps its owners, unless only their root could enter it.
+            let volume = fs::metadata(&mount.source)?;
+            let is_closed = volume.uid() == Image::FIRST_USER && volume.mode() & 0o777 == 0o700;
+            if is_closed || !Image::has_user(volume.uid()) {
+                let name = spec.process.user.as_deref().filter(|_| !is_tmp);
+                let user = name.map(|name| overlay.user(name)).transpose()?;
+                // The image chooses the number, and must not reach the host's users with it.
+                let user = user.map(|[uid, _]| uid).filter(|uid| *uid < Image::USERS);
+                tree::give(&mount.source, Image::FIRST_USER + user.unwrap_or(0))?;
             }
-            if mount.target == Path::new(ContainerSpec::TMP) {
+            if is_tmp {
                 fs::set_permissions(&mount.source, fs::Permissions::from_mode(0o1777))?;
             }
         }

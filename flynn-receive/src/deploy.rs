@@ -141,6 +141,13 @@ impl Deployer {
         } else {
             console.line("-----> Deploying the release...").await;
         }
+        let before = current.iter().flat_map(|current| current.processes.keys());
+        for name in before.filter(|name| !release.processes.contains_key(*name)) {
+            let line = format!(
+                " !     This release has no process type {name}, so {name} does not run any more"
+            );
+            console.line(line).await;
+        }
         let new = NewDeployment {
             processes: counts,
             ..NewDeployment::of(&release.id).based_on(current.map(|current| &*current.id))

@@ -198,7 +198,10 @@ impl Repositories {
                     format!("Authorization: Basic {login}"),
                 );
         }
-        output_within(CLONE_TIMEOUT, clone).await?;
+        tokio::select! {
+            cloned = output_within(CLONE_TIMEOUT, clone) => cloned?,
+            error = repository.until_full() => return Err(error),
+        };
         let head = output(repository.git(["rev-parse", "HEAD"])).await?;
         let commit = head.trim();
         repository.checkout(commit, &[], to, limits).await?;
@@ -370,9 +373,19 @@ impl Repository {
     /// Removes what killed pushes have received. No push may be under way.
     pub(crate) async fn clear_quarantine(&self) {
         let objects = self.path.join("objects");
-        for name in file_names(&objects).filter(|name| name.starts_with("tmp_objdir-")) {
+        for name in file_names(&objects).filter(|name| name.contains("incoming-")) {
             // What stays goes after the next push.
             let _ = tokio::fs::remove_dir_all(objects.join(name)).await;
+        }
+    }
+
+    /// Resolves when the disk has no more than its reserve.
+    pub(crate) async fn until_full(&self) -> Error {
+        loop {
+            if let Err(error) = self.check_room() {
+                return error;
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 

@@ -198,10 +198,11 @@ impl Pushes {
         if is_working {
             working.await;
         }
+        let room = repository.check_room();
         repository.clear_quarantine().await;
         match status {
             Some(status) => status.map_err(|e| Error::upstream("git could not be waited for", e)),
-            None => Err(Error::Stopped { what: "the push" }),
+            None => room.and(Err(Error::Stopped { what: "the push" })),
         }
     }
 
@@ -213,15 +214,9 @@ impl Pushes {
         repository: &Repository,
         over: &CancellationToken,
     ) {
-        let is_full = async {
-            while repository.check_room().is_ok() {
-                sleep(Duration::from_millis(200)).await;
-            }
-        };
         let pushed = tokio::select! {
             pushed = hook.pushed() => pushed,
-            () = is_full => {
-                warn!(app = turn.app.name, "the push is stopped, because the disk is nearly full");
+            _ = repository.until_full() => {
                 over.cancel();
                 return;
             }

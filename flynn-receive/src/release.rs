@@ -29,24 +29,14 @@ pub(crate) fn next_release(
         }
     }
     for (name, command) in &slug.processes {
-        let before = current.and_then(|current| current.processes.get(name));
-        let mut process = ProcessType {
-            args: process_args(command),
-            // Drop the command of an earlier image.
-            cmd: Vec::new(),
-            entrypoint: Vec::new(),
-            ..before.cloned().unwrap_or_default()
-        };
-        if process.ports.is_empty() && ProcessType::is_scaled(name) && listens(name, command) {
-            process.ports.push(port(app_name, name));
-        }
+        let process = next_process(app_name, current, name, command, process_args(command));
         release.processes.insert(name.clone(), process);
     }
     release
 }
 
-/// The release of an image, after `current`. The process types of an earlier image are kept. The first image gets `web`, which runs
-/// the image's own command.
+/// The release of an image that comes without code, after `current`. The process types of an earlier image are kept. The first image
+/// gets `web`, which runs the image's own command.
 pub(crate) fn next_image_release(
     app_id: &str,
     app_name: &str,
@@ -54,51 +44,72 @@ pub(crate) fn next_image_release(
     image: &Image,
     artifact_id: &str,
 ) -> Release {
+    let mut release = next_dockerfile_release(app_id, app_name, current, image, artifact_id);
+    if let Some(current) = current.filter(|current| current.meta.contains_key(IMAGE)) {
+        release.processes.clone_from(&current.processes);
+    }
+    release
+}
+
+/// The release of the image of a Dockerfile, after `current`. As for a slug, the settings of existing process types are kept, and the
+/// commands are those of the Procfile. Without a line there, `web` runs the image's own command.
+pub(crate) fn next_dockerfile_release(
+    app_id: &str,
+    app_name: &str,
+    current: Option<&Release>,
+    image: &Image,
+    artifact_id: &str,
+) -> Release {
     let mut release = release_after(app_id, current, artifact_id, (IMAGE, &image.name));
-    // A Procfile of other process types is one of workers, unless the image's own command serves as `web` already.
-    let served = current.filter(|current| current.served_at.is_some());
-    let served = served.and_then(|current| current.processes.get("web"));
+    // A Procfile of other process types is one of workers, unless the app has served with `web`.
     let has_web = !image
         .processes
         .keys()
         .any(|name| ProcessType::is_scaled(name))
-        || image.processes.contains_key("web")
         || image.port.is_some()
-        || served.is_some_and(|web| web.args.is_empty());
-    match current {
-        Some(current) if current.meta.contains_key(IMAGE) => {
-            release.processes.clone_from(&current.processes);
-            if !image.processes.is_empty() {
-                // Process types that the Procfile no longer names are removed.
-                release.processes.retain(|name, _| {
-                    image.processes.contains_key(name)
-                        || name == ProcessType::BUILD
-                        || name == "web" && has_web
-                });
-            }
+        || current.is_some_and(|it| it.served_at.is_some() && it.processes.contains_key("web"));
+    let lines = image
+        .processes
+        .iter()
+        .map(|(name, command)| (&**name, &**command));
+    for (name, command) in has_web.then_some(("web", "")).into_iter().chain(lines) {
+        let args = if command.is_empty() {
+            Vec::new()
+        } else {
+            in_image(command)
+        };
+        let mut process = next_process(app_name, current, name, command, args);
+        if let Some(port) = process
+            .ports
+            .first_mut()
+            .filter(|it| name == "web" && it.port == 0)
+        {
+            port.port = image.port.unwrap_or(0);
         }
-        _ if !has_web => {}
-        _ => {
-            let web = current.and_then(|current| current.processes.get("web"));
-            let web = ProcessType {
-                args: Vec::new(),
-                ports: vec![Port {
-                    port: image.port.unwrap_or(0),
-                    ..port(app_name, "web")
-                }],
-                ..web.cloned().unwrap_or_default()
-            };
-            release.processes.insert("web".to_owned(), web);
-        }
-    }
-    for (name, command) in &image.processes {
-        let process = release.processes.entry(name.clone()).or_default();
-        process.args = in_image(command);
-        if process.ports.is_empty() && ProcessType::is_scaled(name) && listens(name, command) {
-            process.ports.push(port(app_name, name));
-        }
+        release.processes.insert(name.to_owned(), process);
     }
     release
+}
+
+/// A process type with its settings in `current`, that starts `command` by `args`.
+fn next_process(
+    app_name: &str,
+    current: Option<&Release>,
+    name: &str,
+    command: &str,
+    args: Vec<String>,
+) -> ProcessType {
+    let before = current.and_then(|current| current.processes.get(name));
+    let mut process = ProcessType {
+        args,
+        cmd: Vec::new(),
+        entrypoint: Vec::new(),
+        ..before.cloned().unwrap_or_default()
+    };
+    if process.ports.is_empty() && ProcessType::is_scaled(name) && listens(name, command) {
+        process.ports.push(port(app_name, name));
+    }
+    process
 }
 
 /// Gives each process at least half of the app's deployment timeout to pass its first health check.
@@ -339,7 +350,7 @@ mod tests {
             port: None,
             processes: ProcessTypes::from([("worker".to_owned(), "./work".to_owned())]),
         };
-        let release = next_image_release("id", "shop", Some(&current), &image, "c");
+        let release = next_dockerfile_release("id", "shop", Some(&current), &image, "c");
         assert_eq!(release.env, current.env);
         let types: Vec<_> = release.processes.keys().collect();
         assert_eq!(types, [ProcessType::BUILD, "worker"]);
@@ -356,7 +367,7 @@ mod tests {
                 port: None,
                 processes: line.into_iter().collect(),
             };
-            next_image_release("id", "shop", current, &image, "a")
+            next_dockerfile_release("id", "shop", current, &image, "a")
         };
         let has_web = |current, line| types(current, Some(line)).processes.contains_key("web");
         let failed = types(None, None);
@@ -367,6 +378,34 @@ mod tests {
         assert!(has_web(None, "release") && has_web(Some(&served), "release"));
         assert!(has_web(Some(&served), "worker"));
         assert!(!has_web(None, "worker") && !has_web(Some(&failed), "worker"));
+    }
+
+    #[test]
+    fn a_dockerfile_keeps_the_settings_and_none_of_the_commands() {
+        let types = [("web", "./a"), ("worker", "./b"), ("release", "./c")];
+        let mut of_slug = next_release("id", "shop", None, &slug(&types), "a");
+        for process in of_slug.processes.values_mut() {
+            process.env = [("OWN", "value")].into();
+        }
+        let web = of_slug.processes.get_mut("web").unwrap();
+        web.ports[0].proto = "h2c".to_owned();
+        let mut image = Image {
+            name: "shop".to_owned(),
+            digest: Digest::of(b""),
+            port: Some(80),
+            processes: slug(&types).processes,
+        };
+        let first = next_dockerfile_release("id", "shop", Some(&of_slug), &image, "b");
+        assert_eq!(first.processes["worker"].env, [("OWN", "value")].into());
+        let port = &first.processes["web"].ports[0];
+        assert_eq!((port.port, &*port.proto), (80, "h2c"));
+
+        image.processes.clear();
+        let pushed = next_dockerfile_release("id", "shop", Some(&first), &image, "c");
+        assert_eq!(Vec::from_iter(pushed.processes.keys()), ["web"]);
+        assert!(pushed.processes["web"].args.is_empty());
+        let deployed = next_image_release("id", "shop", Some(&first), &image, "c");
+        assert_eq!(deployed.processes, first.processes);
     }
 
     #[test]

@@ -20,7 +20,10 @@ use crate::{
     build::{BuildOrder, BuildRunner, Product, with_progress},
     pusher::Pusher,
     registry::Image,
-    release::{build_resources, next_image_release, next_release, raise_start_timeouts},
+    release::{
+        build_resources, next_dockerfile_release, next_image_release, next_release,
+        raise_start_timeouts,
+    },
     submodules,
 };
 
@@ -233,7 +236,7 @@ impl Pipeline {
             let mut release = match &built {
                 Product::Slug(slug) => next_release(&app.id, name, current, slug, artifact),
                 Product::Image(image) => {
-                    next_image_release(&app.id, name, current, image, artifact)
+                    next_dockerfile_release(&app.id, name, current, image, artifact)
                 }
             };
             if let Some(commit) = commit {

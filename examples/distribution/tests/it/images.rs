@@ -202,7 +202,7 @@ fn base(dir: &Path) -> Result<Base> {
     let root = dir.join("root/bin");
     fs::create_dir_all(&root)?;
     fs::copy("/bin/busybox", root.join("busybox"))?;
-    for program in ["sh", "mkdir", "date", "httpd"] {
+    for program in ["sh", "mkdir", "date", "cat", "httpd"] {
         let _ = std::os::unix::fs::symlink("busybox", root.join(program));
     }
     let mut layer = tar::Builder::new(Vec::new());

@@ -311,6 +311,12 @@ impl Bootstrap {
         }
         if current.is_some() {
             if (&release.env, &release.processes) == (&present.env, &present.processes) {
+                if platform.formations(&app.id).await?.is_empty() {
+                    // An earlier bootstrap was interrupted before it scaled the app.
+                    platform
+                        .scale(ScaleRequest::to(&app.id, &present.id, counts))
+                        .await?;
+                }
                 return Ok("is deployed already".to_owned());
             }
             let release = platform.create_release(release).await?;

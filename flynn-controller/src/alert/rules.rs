@@ -347,6 +347,8 @@ pub(crate) fn test() -> Alert {
 }
 
 fn alert(kind: AlertKind, subject: &str, title: &str, mut text: String) -> Alert {
+    // A control character takes six bytes in JSON, and all alerts of a receiver must fit into one record.
+    text = text.replace(char::is_control, " ");
     text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
     Alert {
         kind,
@@ -388,6 +390,12 @@ mod tests {
     use flynn_router::{Domain, Rule};
 
     use super::*;
+
+    #[test]
+    fn the_text_of_an_alert_stays_small_as_json() {
+        let text = alert(AlertKind::AppDown, "web", "", "\u{1}".repeat(5000)).text;
+        assert!(serde_json::to_string(&text).unwrap().len() <= MAX_TEXT_BYTES + 2);
+    }
 
     fn host(n: usize, is_lost: bool) -> HostFacts {
         HostFacts {

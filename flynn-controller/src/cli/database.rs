@@ -268,11 +268,13 @@ async fn dump_to(to: DumpFile, dump: impl Future<Output = Result<ExitCode>>) -> 
     let mut part = file.clone().into_os_string();
     part.push(".part");
     let part = PathBuf::from(part);
-    let mut options = File::options();
-    let private = options.write(true).create(true).truncate(true).mode(0o600);
-    let opened = private
-        .open(&part)
-        .with_context(|| format!("cannot write {}", part.display()))?;
+    let _ = fs::remove_file(&part);
+    let opened = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&part);
+    let opened = opened.with_context(|| format!("cannot write {}", part.display()))?;
     dup2_stdout(opened)?;
     let ended = dump.await;
     if matches!(&ended, Ok(status) if *status == ExitCode::SUCCESS) {

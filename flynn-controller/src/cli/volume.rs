@@ -44,7 +44,7 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             }
             let text = format!(
                 "All jobs of {} run on {} now, where the volume is. They find it at ${}, which in a container is {}.\n\
-                 Other process types do not see it. It may grow beyond {} while the disk has room; when the disk is almost full, its jobs are then stopped.",
+                 Other process types do not see it. If it holds more than {} when the disk is almost full, its jobs are stopped.",
                 volume.job_type,
                 volume.host_id,
                 mounted(&volume).variable(),

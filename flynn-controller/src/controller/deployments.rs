@@ -122,13 +122,15 @@ pub(super) fn is_stand_in(
     group: &GroupId,
     now_ms: u64,
 ) -> bool {
+    if state.group(group).is_some_and(|group| group.stops_first) {
+        // Its job would share a volume with the one that comes back.
+        return false;
+    }
     let deployments = catalog.deployments.values();
     let failed = deployments.map(|record| &record.deployment).find(|failed| {
         let patience_ms = u64::from(failed.timeout.unwrap_or(DEFAULT_TIMEOUT)) * 1000;
         let is_recent = |at: Time| now_ms < at.as_millis().saturating_add(patience_ms);
-        // That strategy never lets old and new jobs run together: they may share a volume.
         failed.status == DeploymentStatus::Failed
-            && failed.strategy != "one-down-one-up"
             && failed.finished_at.is_some_and(is_recent)
             && group
                 .as_str()

@@ -181,7 +181,7 @@ impl Platform {
         let is_own = |it: &Grant| self.has(Role::Admin, &it.place);
         if let Some(invitation) = invitation.filter(|it| !it.token.has_ended(Time::now()))
             && let Some(maker) = self.rights_of_maker(&invitation.token).await?
-            && maker.role_in(&grant.place) != Some(Role::Admin)
+            && maker.role_in(&Place::CLUSTER) != Some(Role::Admin)
             && !known.grants.iter().all(is_own)
         {
             return Err(Error::refused(format!(

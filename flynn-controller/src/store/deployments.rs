@@ -78,7 +78,7 @@ let present = old.as_ref().map(|old| old.value.clone());
             // A rollback is urgent, and so is a release for jobs that have lost their database.
             let wants_canary = app.strategy == CANARY
                 && release.value.served_at.is_none()
-                && !self.has_old_password(app).await?;
+                && !self.brings_new_password(app, &release.value).await?;
             let mut record = new_record(app, &release.value, present, next, first, wants_canary);
             if let Some(new) = self.find_formation(&app.id, &release.value.id).await?
                 && !is_current
@@ -142,22 +142,20 @@ let present = old.as_ref().map(|old| old.value.clone());
         Ok(())
     }
 
-    /// Does the app's current release have a former password of one of its databases?
-    async fn has_old_password(&self, app: &App) -> Result<bool> {
+    /// Does `release` replace a former password of a database in the app's current release?
+    async fn brings_new_password(&self, app: &App, release: &Release) -> Result<bool> {
         let current = self
             .release(app.release.as_deref().unwrap_or_default())
             .await?;
-        let before = current.unwrap_or_default().env;
-        let mut after = before.clone();
-        for database in self
-            .resources()
-            .await?
-            .iter()
-            .filter(|it| it.is_of(&app.id))
-        {
-            database.update_password(&mut after);
-        }
-        Ok(after != before)
+        let databases = self.resources().await?;
+        let is_outdated = |release: &Release| {
+            let mut env = release.env.clone();
+            for database in databases.iter().filter(|it| it.is_of(&app.id)) {
+                database.update_password(&mut env);
+            }
+            env != release.env
+        };
+        Ok(current.as_ref().is_some_and(is_outdated) && !is_outdated(release))
     }
 
     /// What the next release of an app is to run: the present formation, with the counts and tags that other process

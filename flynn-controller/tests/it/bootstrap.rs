@@ -192,3 +192,20 @@ async fn a_repeated_bootstrap_keeps_what_people_have_set_and_leaves_their_apps_a
     assert!(error.to_string().contains("redis is a user's"), "{error}");
     assert_eq!(world.platform.current_release("redis").await.unwrap(), None);
 }
+
+#[tokio::test]
+async fn an_app_that_an_interrupted_bootstrap_did_not_scale_is_scaled_by_the_next() {
+    let world = World::with_hosts(1).await;
+    run(start(&world, "80")).await.unwrap();
+    let formation = world.platform.formations("part").await.unwrap().remove(0);
+    let key = format!(
+        "controller/state/formations/{}/{}",
+        formation.app, formation.release
+    );
+    let deleted = vec![flynn_discovery::backend::Op::delete(key.parse().unwrap())];
+    world.backend.commit(Vec::new(), deleted).await.unwrap();
+    assert_eq!(world.platform.formations("part").await.unwrap(), []);
+    run(start(&world, "80")).await.unwrap();
+    let again = world.platform.formations("part").await.unwrap().remove(0);
+    assert_eq!(again.processes, formation.processes);
+}

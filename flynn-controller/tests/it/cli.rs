@@ -359,7 +359,7 @@ async fn a_volume_is_named_by_its_path_or_with_its_type() {
     world.blog(0).await;
     user.says("-a blog scale web=1").await;
     let said = user.says("-a blog volume add web /data 2G").await;
-    let size = "Other process types do not see it. It may grow beyond 2 GiB while the disk has room; when the disk is almost full, its jobs are then stopped.";
+    let size = "Other process types do not see it. If it holds more than 2 GiB when the disk is almost full, its jobs are stopped.";
     assert!(said.contains(size), "{said}");
     for same in ["web /data", "web /data 2G"] {
         let said = user.says(&format!("-a blog volume add {same}")).await;

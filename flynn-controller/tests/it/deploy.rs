@@ -6,7 +6,7 @@ use flynn_controller::{
     Store,
     model::{
         App, AppUpdate, Counts, Deployment, DeploymentEvent, DeploymentStatus, EventKind, Job,
-        JobState, NewDeployment, ProcessType, Release, ScaleRequest,
+        JobState, NewDeployment, ProcessType, Release, ScaleRequest, Volume,
     },
     reconcile::{META_TRIAL, group_id},
 };
@@ -375,6 +375,13 @@ async fn one_down_one_up_stops_a_cancelled_job_before_the_old_one_is_back() {
     let world = World::with_hosts(1).await;
     let _controller = world.controller();
     let (app, _) = running(&world, "one-down-one-up", 1).await;
+    let volume = Volume {
+        job_type: "web".to_owned(),
+        path: "/data".to_owned(),
+        ..Volume::default()
+    };
+    let platform = world.platform_with(Arc::new(crate::streams::FakeStreams::new()));
+    platform.add_volume("blog", volume).await.unwrap();
     let with_worker = async |command| {
         let mut release = release_of(&app, "sleep");
         let worker = ProcessType::command([command]);

@@ -140,8 +140,13 @@ async fn a_new_password_waits_for_no_deployment_and_no_canary() {
     assert!(refused.contains("is being deployed"), "{refused}");
 
     platform.cancel_deployment(&open.id).await.unwrap();
-    rotate().await.unwrap();
-    let urgent = platform.deploy("shop", &next().await.id).await.unwrap();
+    let mut renewed = release_of(&shop, "sleep");
+    rotate().await.unwrap().add_to(&mut renewed.env);
+    let outdated = platform.deploy("shop", &next().await.id).await.unwrap();
+    assert!(outdated.canary.is_some());
+    platform.cancel_deployment(&outdated.id).await.unwrap();
+    let renewed = platform.create_release(renewed).await.unwrap();
+    let urgent = platform.deploy("shop", &renewed.id).await.unwrap();
     assert_eq!(urgent.canary, None);
 }
 

@@ -148,7 +148,7 @@ impl Rollback {
                 ));
             } else if is_its {
                 warnings.push(format!(
-                    "Release {name} uses {database}, which only other apps have now. They could delete it: afterwards, type `flynn -a {app} resource attach {database}`."
+                    "Release {name} uses {database}, which {app} no longer has, and which may be deleted: afterwards, type `flynn -a {app} resource attach {database}`."
                 ));
             }
         }

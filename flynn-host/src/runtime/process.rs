@@ -480,7 +480,7 @@ impl Drop for Created<'_> {
 }
 
 /// Refuses a job whose volume is in use by a job with another uid, which would lose access to its files. Jobs with an image and jobs
-/// without one have different uids.
+/// without one have different uids, and so have images with different users.
 fn check_volumes(spec: &ContainerSpec, dir: &Path) -> Result<()> {
     // Its temporary files lie beside its root, and are its own.
     let is_volume = |mount: &&Mount| mount.source.parent() != spec.root.parent();
@@ -488,12 +488,21 @@ fn check_volumes(spec: &ContainerSpec, dir: &Path) -> Result<()> {
     if volumes.is_empty() || spec.is_trusted {
         return Ok(());
     }
+    // An image's root neither takes a volume from its other users nor loses access to it.
+    let user = |spec: &ContainerSpec| {
+        let name = spec.process.user.as_ref()?.split(':').next()?;
+        (!["0", "root"].contains(&name)).then(|| name.to_owned())
+    };
     let all = dir.parent().and_then(|all| fs::read_dir(all).ok());
     for job in all.into_iter().flatten().flatten() {
         let Ok(Some(other)) = protocol::read::<ContainerSpec>(&job.path(), SPEC) else {
             continue;
         };
-        let is_same_user = other.is_trusted || other.image.is_some() == spec.image.is_some();
+        let takes_over = user(spec)
+            .zip(user(&other))
+            .is_some_and(|(new, old)| new != old);
+        let is_same_user =
+            other.is_trusted || other.image.is_some() == spec.image.is_some() && !takes_over;
         if is_same_user || job.path().join(EXIT).exists() {
             continue;
         }

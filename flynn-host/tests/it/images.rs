@@ -244,6 +244,15 @@ async fn a_volume_changes_its_user_only_when_no_job_has_it() {
             .await;
         cell.stop(&before).await;
         cell.until_logged(&after, "wrote").await;
+
+        let other = self::image(cell.dir.path(), "other", &json!({"User": "2000"}));
+        let last = cell
+            .place(with_volume(once(&other, &["sh", "-c", script])))
+            .await;
+        cell.until(&last, "kept from starting", |s| s.error.is_some())
+            .await;
+        cell.stop(&after).await;
+        cell.until_logged(&last, "wrote").await;
         cell.end().await;
     })
     .await;

@@ -48,14 +48,15 @@ impl Overlay {
         let overlay = Self::new(shared, spec, "image", Image::FIRST_USER, 0o755)?;
         for mount in &spec.mounts {
             let is_tmp = mount.target == Path::new(ContainerSpec::TMP);
-            // A volume that belongs to users of the image keeps its owners, unless only their root could enter it.
+            let name = spec.process.user.as_deref().filter(|_| !is_tmp);
+            let user = name.map(|name| overlay.user(name)).transpose()?;
+            // The image chooses the number, and must not reach the host's users with it.
+            let user = user
+                .map(|[uid, _]| uid)
+                .filter(|uid| (1..Image::USERS).contains(uid));
+            // A volume that belongs to users of the image keeps its owners, unless that locks the job out.
             let volume = fs::metadata(&mount.source)?;
-            let is_closed = volume.uid() == Image::FIRST_USER && volume.mode() & 0o777 == 0o700;
-            if is_closed || !Image::has_user(volume.uid()) {
-                let name = spec.process.user.as_deref().filter(|_| !is_tmp);
-                let user = name.map(|name| overlay.user(name)).transpose()?;
-                // The image chooses the number, and must not reach the host's users with it.
-                let user = user.map(|[uid, _]| uid).filter(|uid| *uid < Image::USERS);
+            if !Image::has_user(volume.uid()) || user.is_some() && volume.mode() & 0o777 == 0o700 {
                 tree::give(&mount.source, Image::FIRST_USER + user.unwrap_or(0))?;
             }
             if is_tmp {

@@ -148,6 +148,12 @@ impl Deployer {
             );
             console.line(line).await;
         }
+        let has_command =
+            |release: &Release| release.processes.get("web").map(|it| !it.args.is_empty());
+        if (current.and_then(has_command), has_command(release)) == (Some(true), Some(false)) {
+            let line = "-----> web runs the image's own command now; `flynn scale web=0` stops it";
+            console.line(line).await;
+        }
         let new = NewDeployment {
             processes: counts,
             ..NewDeployment::of(&release.id).based_on(current.map(|current| &*current.id))

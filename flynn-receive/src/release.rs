@@ -68,6 +68,7 @@ pub(crate) fn next_dockerfile_release(
         .any(|name| ProcessType::is_scaled(name))
         || image.port.is_some()
         || current.is_some_and(|it| it.served_at.is_some() && it.processes.contains_key("web"));
+    let was_image = current.is_some_and(|current| current.meta.contains_key(IMAGE));
     let lines = image
         .processes
         .iter()
@@ -79,12 +80,10 @@ pub(crate) fn next_dockerfile_release(
             in_image(command)
         };
         let mut process = next_process(app_name, current, name, command, args);
-        if let Some(port) = process
-            .ports
-            .first_mut()
-            .filter(|it| name == "web" && it.port == 0)
+        if let ("web", Some(port), Some(exposed)) = (name, process.ports.first_mut(), image.port)
+            && (port.port == 0 || !was_image)
         {
-            port.port = image.port.unwrap_or(0);
+            port.port = exposed;
         }
         release.processes.insert(name.to_owned(), process);
     }

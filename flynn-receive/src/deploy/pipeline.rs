@@ -4,7 +4,7 @@ use std::{collections::HashMap, path::Path, sync::Arc};
 
 use flynn_controller::{
     http::Client,
-    model::{App, Artifact, NewResource, Release, Resource},
+    model::{App, Artifact, NewResource, ProcessType, Release, Resource},
 };
 use flynn_discovery::one_line;
 use tokio::sync::watch;
@@ -243,6 +243,11 @@ impl Pipeline {
                 let meta = [("git", "true"), (COMMIT, commit)];
                 let meta = meta.map(|(name, value)| (name.to_owned(), value.to_owned()));
                 release.meta.extend(meta);
+            }
+            // The release command of `flynn.toml` keeps its limits and variables, too.
+            let before = current.and_then(|it| it.processes.get_key_value(ProcessType::RELEASE));
+            if let (Some((name, before)), Some(_)) = (before, &settings.release) {
+                release.processes.insert(name.clone(), before.clone());
             }
             settings.change(&mut release, is_trusted)?;
             for database in &databases {

@@ -38,7 +38,7 @@ pub(crate) struct Settings {
     /// The Dockerfile to build, instead of using buildpacks.
     pub(crate) dockerfile: Option<PathBuf>,
     /// The command that runs once in each deployment, before any new process.
-    release: Option<String>,
+    pub(super) release: Option<String>,
     /// Domains, with a path or without.
     route: Vec<String>,
     /// The counts of process types that were never scaled.

@@ -182,7 +182,7 @@ pub(super) async fn rename(context: &Context, name: String) -> Result<()> {
     let (old, name) = (&app.name, &renamed.name);
     if old != name && old != app.first_name() {
         note(&format!(
-            "The name {old} is free for other apps now: change the git remotes that use it."
+            "The name {old} no longer names the app: change the git remotes that use it. Other apps can take it when its routes are removed."
         ));
     }
     let start = format!("{name}.");

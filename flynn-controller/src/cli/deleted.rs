@@ -28,7 +28,7 @@ pub(super) async fn restore(context: &Context, app: &str, name: Option<String>) 
     }
     context.format.print(&restored, |restored| {
         let name = &restored.app.name;
-        format!("Restored {name}. `flynn -a {name} ps` shows its jobs as they start, and `flynn -a {name} remote add` adds its git remote. Its links and alert receivers must be added again.")
+        format!("Restored {name}. `flynn -a {name} ps` shows its jobs as they start, and `flynn -a {name} remote add` adds its git remote. Its links, alert receivers and splits must be added again.")
     })
 }
 

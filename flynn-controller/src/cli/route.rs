@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Display, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use flynn_discovery::http::ClientError;
-use flynn_router::{BasicAuth, RouteId, Rule, Split};
+use flynn_router::{BasicAuth, HttpRule, PathPrefix, RouteId, Rule, Split};
 use flynn_sched::Bytes;
 use serde::Deserialize as _;
 
@@ -43,6 +43,7 @@ pub(super) async fn run(context: &Context, command: Option<RouteCommand>) -> Res
                 Err(error) => return Err(with_owner(&client, &app, error).await),
             };
             warn_of_unknown_service(&client, &app, &route).await;
+            warn_of_open_paths(&client, &app, &route).await;
             context.format.print(&route, name_of)?;
             match waits {
                 true => certificate::obtained(&client, &app.name, route).await,
@@ -68,6 +69,7 @@ pub(super) async fn run(context: &Context, command: Option<RouteCommand>) -> Res
             change(&mut changed, *policy, &unset)?;
             let route = client.update_route(&app.name, &route.id, &changed).await?;
             warn_of_unknown_service(&client, &app, &route).await;
+            warn_of_open_paths(&client, &app, &route).await;
             context.format.print(&route, name_of)
         }
         RouteCommand::Remove { route: named } => {
@@ -226,6 +228,37 @@ fn change(route: &mut NewRoute, new: Policy, unset: &Unset) -> Result<()> {
 }
 
 /// What is set, by the names of the options, and how the certificate stands.
+/// A path has rules of its own. Warns if it lacks a protection of its domain, after `changed` was added or updated.
+async fn warn_of_open_paths(client: &Client, app: &App, changed: &Route) {
+    let protections = |rule: &HttpRule| {
+        [
+            ("--basic-auth", rule.policy.basic_auth.is_some()),
+            ("--maintenance", rule.policy.maintenance.is_some()),
+            ("--redirect-http", rule.redirect_http),
+            ("--hsts", rule.hsts),
+        ]
+    };
+    let routes = client.routes(&app.name).await.unwrap_or_default();
+    let all = routes
+        .iter()
+        .filter_map(|route| Some((route, route.rule.as_http()?)));
+    let (domains, paths): (Vec<_>, Vec<_>) = all.partition(|(_, it)| it.path == PathPrefix::root());
+    for (domain, outer) in domains {
+        for (path, inner) in paths.iter().filter(|(_, it)| it.domain == outer.domain) {
+            let both = protections(outer).into_iter().zip(protections(inner));
+            let lacking =
+                both.filter_map(|((option, has), (_, too))| (has && !too).then_some(option));
+            let lacking = lacking.collect::<Vec<_>>().join(", ");
+            if !lacking.is_empty() && [domain.id, path.id].contains(&changed.id) {
+                let (domain, path) = (name_of(domain), name_of(path));
+                note(&format!(
+                    "{path} does not take {lacking} from {domain}: set that with `flynn route update {path}`, if you want it."
+                ));
+            }
+        }
+    }
+}
+
 fn rules(route: &Route) -> String {
     fn said(name: &str, value: Option<impl Display>) -> Option<String> {
         value.map(|value| format!("{name} {value}"))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flynn_sched::{ClusterState, GroupId, Phase};
+use flynn_sched::{ClusterState, GroupId, GroupKind, Phase};
 
 use super::leader::Leader;
 use crate::{
@@ -122,10 +122,6 @@ pub(super) fn is_stand_in(
     group: &GroupId,
     now_ms: u64,
 ) -> bool {
-    if state.group(group).is_some_and(|group| group.stops_first) {
-        // Its job would share a volume with the one that comes back.
-        return false;
-    }
     let deployments = catalog.deployments.values();
     let failed = deployments.map(|record| &record.deployment).find(|failed| {
         let patience_ms = u64::from(failed.timeout.unwrap_or(DEFAULT_TIMEOUT)) * 1000;
@@ -140,6 +136,13 @@ pub(super) fn is_stand_in(
     let Some((app, current)) = app.and_then(|app| Some((app, app.release.as_ref()?))) else {
         return false;
     };
+    let is_single = state
+        .group(group)
+        .is_some_and(|it| it.kind == GroupKind::Service { count: 1 });
+    if is_single && failed.is_some_and(|failed| failed.strategy == "one-down-one-up") {
+        // Its job would share a volume or a lock with the one that comes back.
+        return false;
+    }
     if failed.is_some_and(|failed| failed.new_release == *current) {
         // The release was deployed again, with success.
         return false;

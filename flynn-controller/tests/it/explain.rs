@@ -97,6 +97,10 @@ async fn an_app_that_is_not_as_wanted_is_explained_with_the_command_that_mends_i
         .await;
     let closed = user.says("-a big explain").await;
     assert!(closed.ends_with(" --no-maintenance\n"), "{closed}");
+    let told = user
+        .is_told("-a big route add http big.example.org/api")
+        .await;
+    assert!(told.contains("does not take --maintenance from"), "{told}");
 }
 
 #[tokio::test]

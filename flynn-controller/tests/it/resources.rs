@@ -141,8 +141,9 @@ async fn a_new_password_waits_for_no_deployment_and_no_canary() {
 
     platform.cancel_deployment(&open.id).await.unwrap();
     let mut renewed = release_of(&shop, "sleep");
+    let outdated = next().await;
     rotate().await.unwrap().add_to(&mut renewed.env);
-    let outdated = platform.deploy("shop", &next().await.id).await.unwrap();
+    let outdated = platform.deploy("shop", &outdated.id).await.unwrap();
     assert!(outdated.canary.is_some());
     platform.cancel_deployment(&outdated.id).await.unwrap();
     let renewed = platform.create_release(renewed).await.unwrap();

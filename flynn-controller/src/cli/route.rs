@@ -227,7 +227,6 @@ fn change(route: &mut NewRoute, new: Policy, unset: &Unset) -> Result<()> {
     Ok(())
 }
 
-/// What is set, by the names of the options, and how the certificate stands.
 /// A path has rules of its own. Warns if it lacks a protection of its domain, after `changed` was added or updated.
 async fn warn_of_open_paths(client: &Client, app: &App, changed: &Route) {
     let protections = |rule: &HttpRule| {
@@ -259,6 +258,7 @@ async fn warn_of_open_paths(client: &Client, app: &App, changed: &Route) {
     }
 }
 
+/// What is set, by the names of the options, and how the certificate stands.
 fn rules(route: &Route) -> String {
     fn said(name: &str, value: Option<impl Display>) -> Option<String> {
         value.map(|value| format!("{name} {value}"))

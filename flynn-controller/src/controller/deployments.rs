@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flynn_sched::{ClusterState, GroupId, GroupKind, Phase};
+use flynn_sched::{ClusterState, GroupId, Phase};
 
 use super::leader::Leader;
 use crate::{
@@ -136,11 +136,15 @@ pub(super) fn is_stand_in(
     let Some((app, current)) = app.and_then(|app| Some((app, app.release.as_ref()?))) else {
         return false;
     };
-    let is_single = state
-        .group(group)
-        .is_some_and(|it| it.kind == GroupKind::Service { count: 1 });
-    if is_single && failed.is_some_and(|failed| failed.strategy == "one-down-one-up") {
-        // Its job would share a volume or a lock with the one that comes back.
+    // While many jobs move, their group has a count of one for a while, too.
+    let is_single = |failed: &Deployment| {
+        let mut single = failed.processes.iter().filter(|(_, count)| **count == 1);
+        single.any(|(name, _)| {
+            group_id(&app.id, &failed.new_release, name).is_ok_and(|it| it == *group)
+        })
+    };
+    if state.group(group).is_some_and(|it| it.stops_first) && failed.is_some_and(is_single) {
+        // Its job would share a volume with the one that comes back.
         return false;
     }
     if failed.is_some_and(|failed| failed.new_release == *current) {

@@ -13,7 +13,8 @@ pub(crate) enum DeployStrategy {
     /// As `OneByOne`, so many jobs at a time.
     InBatches(u32),
     /// Type by type and job by job: an old one goes, then a new one comes up. For jobs of which there must not be more
-    /// than the count, such as those that hold a lock.
+    /// than the count, such as those that hold a lock. If the deployment fails, only a single job with a volume ends before the
+    /// old one is back.
     OneDownOneUp,
 }
 

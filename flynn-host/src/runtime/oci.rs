@@ -146,7 +146,7 @@ impl Oci {
             // Its files have the users of images.
             Some(image) => (
                 Some(Image::FIRST_USER),
-                Some(Overlay::of_image(image, spec)?),
+                Some(Overlay::of_image(image, spec, dir)?),
             ),
             None => {
                 let user = give_files(id, spec)?;

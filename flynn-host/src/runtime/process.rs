@@ -314,7 +314,10 @@ impl ContainerRuntime for ProcessRuntime {
                         what: "its image".to_owned(),
                         why: e.to_string(),
                     }),
-                    Err(e) => Err(Error::file("prepare a container in", dir, e)),
+                    // A volume that is in use comes as an error of ours.
+                    Err(e) => Err(e
+                        .downcast()
+                        .unwrap_or_else(|e| Error::file("prepare a container in", dir, e))),
                 },
                 None if spec.makes_containers => Err(Error::Invalid {
                     what: "a job that builds images".to_owned(),
@@ -480,35 +483,33 @@ impl Drop for Created<'_> {
 }
 
 /// Refuses a job whose volume is in use by a job with another uid, which would lose access to its files. Jobs with an image and jobs
-/// without one have different uids, and so have images with different users.
+/// without one have different uids.
 fn check_volumes(spec: &ContainerSpec, dir: &Path) -> Result<()> {
     // Its temporary files lie beside its root, and are its own.
     let is_volume = |mount: &&Mount| mount.source.parent() != spec.root.parent();
-    let volumes: Vec<_> = spec.mounts.iter().filter(is_volume).collect();
-    if volumes.is_empty() || spec.is_trusted {
-        return Ok(());
+    let mut volumes = spec.mounts.iter().filter(is_volume);
+    let is_other = |other: &ContainerSpec| other.image.is_some() != spec.image.is_some();
+    match spec.is_trusted {
+        true => Ok(()),
+        false => volumes.try_for_each(|volume| check_unused(&volume.source, dir, is_other)),
     }
-    // An image's root neither takes a volume from its other users nor loses access to it.
-    let user = |spec: &ContainerSpec| {
-        let name = spec.process.user.as_ref()?.split(':').next()?;
-        (!["0", "root"].contains(&name)).then(|| name.to_owned())
-    };
+}
+
+/// Refuses to give a volume to the job in `dir` while another job that `would_lose` it has it.
+pub(super) fn check_unused(
+    volume: &Path,
+    dir: &Path,
+    would_lose: impl Fn(&ContainerSpec) -> bool,
+) -> Result<()> {
     let all = dir.parent().and_then(|all| fs::read_dir(all).ok());
     for job in all.into_iter().flatten().flatten() {
         let Ok(Some(other)) = protocol::read::<ContainerSpec>(&job.path(), SPEC) else {
             continue;
         };
-        let takes_over = user(spec)
-            .zip(user(&other))
-            .is_some_and(|(new, old)| new != old);
-        let is_same_user =
-            other.is_trusted || other.image.is_some() == spec.image.is_some() && !takes_over;
-        if is_same_user || job.path().join(EXIT).exists() {
-            continue;
-        }
-        let has = |volume: &&&Mount| other.mounts.iter().any(|it| it.source == volume.source);
-        if let Some(volume) = volumes.iter().find(has) {
-            let name = volume.source.file_name().unwrap_or_default();
+        let has_it = other.mounts.iter().any(|it| it.source == volume);
+        let is_running = job.path() != dir && !job.path().join(EXIT).exists();
+        if has_it && is_running && !other.is_trusted && would_lose(&other) {
+            let name = volume.file_name().unwrap_or_default();
             return Err(Error::Volume {
                 volume: name.to_string_lossy().into_owned(),
                 why: format!(

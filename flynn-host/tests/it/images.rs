@@ -249,8 +249,12 @@ async fn a_volume_changes_its_user_only_when_no_job_has_it() {
         let last = cell
             .place(with_volume(once(&other, &["sh", "-c", script])))
             .await;
-        cell.until(&last, "kept from starting", |s| s.error.is_some())
-            .await;
+        cell.until(&last, "kept from starting", |s| {
+            s.error
+                .as_ref()
+                .is_some_and(|it| it.starts_with("its volume data is in use"))
+        })
+        .await;
         cell.stop(&after).await;
         cell.until_logged(&last, "wrote").await;
         cell.end().await;

@@ -247,7 +247,12 @@ impl Pipeline {
             // The release command of `flynn.toml` keeps its limits and variables, too.
             let before = current.and_then(|it| it.processes.get_key_value(ProcessType::RELEASE));
             if let (Some((name, before)), Some(_)) = (before, &settings.release) {
-                release.processes.insert(name.clone(), before.clone());
+                let kept = ProcessType {
+                    cmd: Vec::new(),
+                    entrypoint: Vec::new(),
+                    ..before.clone()
+                };
+                release.processes.insert(name.clone(), kept);
             }
             settings.change(&mut release, is_trusted)?;
             for database in &databases {

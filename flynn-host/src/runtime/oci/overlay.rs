@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use super::{INIT, RESOLV_CONF, View, trusted};
 use crate::{
     image::{trees::trees, unpack::Owner},
-    runtime::{ContainerSpec, Image, Mount},
+    runtime::{ContainerSpec, Image, Mount, process::check_unused},
     tree,
 };
 
@@ -42,8 +42,8 @@ pub(super) struct Overlay {
 }
 
 impl Overlay {
-    /// Unpacks the image unless that was done before, and gives the job its files.
-    pub(super) fn of_image(image: &Image, spec: &ContainerSpec) -> io::Result<Self> {
+    /// Unpacks the image unless that was done before, and gives the job in `dir` its files.
+    pub(super) fn of_image(image: &Image, spec: &ContainerSpec, dir: &Path) -> io::Result<Self> {
         let shared = trees(&image.layers, Owner::Image)?;
         let overlay = Self::new(shared, spec, "image", Image::FIRST_USER, 0o755)?;
         for mount in &spec.mounts {
@@ -56,8 +56,13 @@ impl Overlay {
                 .filter(|uid| (1..Image::USERS).contains(uid));
             // A volume that belongs to users of the image keeps its owners, unless that locks the job out.
             let volume = fs::metadata(&mount.source)?;
-            if !Image::has_user(volume.uid()) || user.is_some() && volume.mode() & 0o777 == 0o700 {
-                tree::give(&mount.source, Image::FIRST_USER + user.unwrap_or(0))?;
+            let (owner, wanted) = (volume.uid(), Image::FIRST_USER + user.unwrap_or(0));
+            let is_locked_out = user.is_some() && owner != wanted && volume.mode() & 0o777 == 0o700;
+            if is_locked_out && Image::has_user(owner) && owner != Image::FIRST_USER {
+                check_unused(&mount.source, dir, |_| true).map_err(io::Error::other)?;
+            }
+            if is_locked_out || !Image::has_user(owner) {
+                tree::give(&mount.source, wanted)?;
             }
             if is_tmp {
                 fs::set_permissions(&mount.source, fs::Permissions::from_mode(0o1777))?;

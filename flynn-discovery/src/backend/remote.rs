@@ -11,7 +11,7 @@ use futures::{
     stream::{self, BoxStream, FuturesUnordered},
 };
 use tokio::{
-    sync::{Semaphore, oneshot, watch},
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch},
     time::Instant,
 };
 
@@ -54,7 +54,7 @@ struct Store {
     client: Client,
     /// From the first server that answered.
     limits: OnceLock<Limits>,
-    /// Commits that are not sent yet. Each of their callers also waits for a permit to send.
+    /// Commits that are not sent yet.
     waiting: Mutex<Vec<Waiting>>,
     /// When a watch last began a probe: one probe serves all watches.
     probed_at: Mutex<Option<Instant>>,
@@ -112,20 +112,22 @@ impl Store {
         Ok(())
     }
 
-    /// Takes the commits for one request, and drops those whose callers have gone.
-    async fn gather(&self) -> Option<Vec<Waiting>> {
-        // The callers that one answer has woken commit again. Without this, the first of them would travel alone.
-        tokio::task::yield_now().await;
-        let mut waiting = self.waiting.lock();
-        waiting.retain(|(_, answer)| !answer.is_closed());
-        let mut bytes = 0;
-        let fitting = waiting.iter().take_while(|(commit, _)| {
-            bytes += weight(commit);
-            bytes <= MAX_BATCH_BYTES
-        });
-        let count = fitting.take(MAX_BATCH_COMMITS).count();
-        let count = count.max(1).min(waiting.len());
-        (count > 0).then(|| waiting.drain(..count).collect())
+    /// Sends commits until none waits.
+    async fn send_all(self: Arc<Self>, permit: OwnedSemaphorePermit) {
+        loop {
+            // The callers that one answer has woken commit again. Without this, the first of them would travel alone.
+            tokio::task::yield_now().await;
+            let batch = {
+                let mut waiting = self.waiting.lock();
+                let batch = take_batch(&mut waiting);
+                if batch.is_empty() {
+                    // Under the lock: the caller of the next commit must find the permit.
+                    return drop(permit);
+                }
+                batch
+            };
+            self.send(batch).await;
+        }
     }
 
     async fn send(&self, batch: Vec<Waiting>) {
@@ -194,6 +196,18 @@ impl Store {
     }
 }
 
+/// Takes the commits for one request, and drops those whose callers have gone.
+fn take_batch(waiting: &mut Vec<Waiting>) -> Vec<Waiting> {
+    waiting.retain(|(_, answer)| !answer.is_closed());
+    let mut bytes = 0;
+    let fitting = waiting.iter().take_while(|(commit, _)| {
+        bytes += weight(commit);
+        bytes <= MAX_BATCH_BYTES
+    });
+    let count = fitting.take(MAX_BATCH_COMMITS).count();
+    waiting.drain(..count.max(1).min(waiting.len())).collect()
+}
+
 #[async_trait]
 impl Backend for RemoteBackend {
     fn name(&self) -> &'static str {
@@ -224,23 +238,13 @@ impl Backend for RemoteBackend {
 
     async fn commit(&self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision> {
         self.store.learn_limits().await?;
-        let (answer, mut answered) = oneshot::channel();
+        let (answer, answered) = oneshot::channel();
         let commit = Commit { compares, ops };
         self.store.waiting.lock().push((commit, answer));
-        tokio::select! {
-            biased;
-            result = &mut answered => return result.unwrap_or_else(|_| Err(unexpected_answer())),
-            permit = Arc::clone(&self.requests).acquire_owned() => {
-                let store = Arc::clone(&self.store);
-                // In a task of its own: this call may be dropped, and the request carries other callers' commits, too.
-                tokio::spawn(async move {
-                    // Until the queue is empty: the first batch may be full before this caller's commit is in it.
-                    while let Some(batch) = store.gather().await {
-                        store.send(batch).await;
-                    }
-                    drop(permit);
-                });
-            }
+        // Without a permit, one of the tasks that hold them sends this commit.
+        if let Ok(permit) = Arc::clone(&self.requests).try_acquire_owned() {
+            // In a task of its own: this call may be dropped, and the request carries other callers' commits, too.
+            tokio::spawn(Arc::clone(&self.store).send_all(permit));
         }
         answered.await.unwrap_or_else(|_| Err(unexpected_answer()))
     }
@@ -512,12 +516,10 @@ mod tests {
             let put = |key| Op::put(Key::parse(key).unwrap(), vec![0; 700 << 10]);
             remote.commit(Vec::new(), ["a", "b", "c"].map(put).into())
         };
-        let all = u32::try_from(MAX_REQUESTS).unwrap();
-        let busy = remote.requests.acquire_many(all).await.unwrap();
+        let all_but_one = u32::try_from(MAX_REQUESTS - 1).unwrap();
+        let _busy = remote.requests.acquire_many(all_but_one).await.unwrap();
         let (mut first, mut second) = (large(), large());
         assert!((&mut first).now_or_never().is_none());
-        assert!((&mut second).now_or_never().is_none());
-        drop(busy);
         assert!((&mut second).now_or_never().is_none());
         drop(first);
         let answer = tokio::time::timeout(2 * REQUEST_TIMEOUT, second).await;

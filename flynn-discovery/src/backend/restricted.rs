@@ -7,14 +7,15 @@ use futures::{StreamExt, stream, stream::BoxStream};
 
 use super::{
     Access, Backend, Claim, Compare, Condition, Entry, Key, Lease, LeaseId, Limits, ListOptions,
-    Op, Page, Prefix, Revision, WatchEvent, claim::Owner,
+    Op, Page, Prefix, Revision, WatchEvent, claim::Owner, list_all,
 };
 use crate::{Error, Identity, Result, http::Policy, registry::to_json};
 
 /// Refuses what the policy does not allow the caller. Nothing of a transaction is carried out if any part is refused.
 ///
 /// A [claim](Policy::claim) that does not hold is a [conflict](Error::Conflict), as if the transaction had a compare on
-/// it. For each lease that it grants, the key `leases/<lease>` names the host until the lease ends.
+/// it. For each lease that it grants, the key `leases/<lease>` names the host until the lease ends. Leases that
+/// [count towards a limit](Policy::max_leases) are also listed under `leases/of/<host>/`.
 #[derive(Debug, Clone)]
 pub struct RestrictedBackend {
     inner: Arc<dyn Backend>,
@@ -31,6 +32,19 @@ impl RestrictedBackend {
             policy,
             caller,
         }
+    }
+
+    /// Revokes all leases of `host` that [count towards its limit](Policy::max_leases).
+    ///
+    /// # Errors
+    ///
+    /// Those of `inner`.
+    pub async fn revoke_leases(inner: &dyn Backend, host: &str) -> Result<()> {
+        let listed = list_all(inner, &leases_of(host)?).await?;
+        for lease in listed.iter().filter_map(|entry| entry.lease) {
+            inner.revoke(lease).await?;
+        }
+        Ok(())
     }
 
     fn check(&self, access: Access, keys: &str) -> Result<()> {
@@ -82,6 +96,10 @@ impl RestrictedBackend {
 
 fn lease_key(lease: LeaseId) -> Key {
     Key::parse(format!("leases/{lease}")).expect("a number is a segment")
+}
+
+fn leases_of(host: &str) -> Result<Prefix> {
+    Prefix::parse(format!("leases/of/{host}/"))
 }
 
 #[async_trait]
@@ -146,14 +164,26 @@ impl Backend for RestrictedBackend {
     }
 
     async fn grant(&self, ttl: Duration) -> Result<Lease> {
-        let lease = self.inner.grant(ttl).await?;
         let host = self.caller.host.clone();
-        let put = Op::Put {
-            key: lease_key(lease.id),
-            value: to_json(&Owner { host }),
+        let mut list = None;
+        // Concurrent grants can pass the limit together, but the HTTP API lets a caller have only a few.
+        if let Some(max) = self.policy.max_leases(&self.caller) {
+            let list = list.insert(leases_of(&host)?);
+            if list_all(&*self.inner, list).await?.len() >= max {
+                return Err(self.denied(format_args!("have more than {max} leases")));
+            }
+        }
+        let lease = self.inner.grant(ttl).await?;
+        let put = |key, value| Op::Put {
+            key,
+            value,
             lease: Some(lease.id),
         };
-        if let Err(error) = self.inner.commit(Vec::new(), vec![put]).await {
+        let mut puts = vec![put(lease_key(lease.id), to_json(&Owner { host }))];
+        if let Some(list) = list {
+            puts.push(put(Key::parse(format!("{list}{}", lease.id))?, "".into()));
+        }
+        if let Err(error) = self.inner.commit(Vec::new(), puts).await {
             // If this fails, the lease expires by itself.
             let _ = self.inner.revoke(lease.id).await;
             return Err(error);
@@ -190,10 +220,7 @@ impl Backend for RestrictedBackend {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        backend::{MemoryBackend, list_all},
-        http::Right,
-    };
+    use crate::{backend::MemoryBackend, http::Right};
 
     #[derive(Debug)]
     struct ReadAllWriteOwn;

@@ -14,19 +14,24 @@
 //! Values are base64. An error's `code` and `detail` tell exactly which [`Error`] it was.
 
 pub(crate) mod errors;
+mod turns;
 pub(crate) mod wire;
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, panic::resume_unwind, sync::Arc, time::Duration};
 
-use ::http::{Method, request::Parts};
+use ::http::{Method, header, request::Parts};
 use axum::{
     extract::{FromRequestParts, Path, Query, Request},
     response::{IntoResponse, Response},
 };
-use futures::{StreamExt, future::join_all};
+use futures::{FutureExt as _, StreamExt, stream};
 use serde::Deserialize;
+use tokio::{sync::OwnedSemaphorePermit, task::JoinError};
 
-use self::wire::{Commit, Grant};
+use self::{
+    turns::Turns,
+    wire::{Commit, Grant},
+};
 use super::{Failure, Json, Right, Routes, read_body, routes::Restriction, stream::ndjson_every};
 use crate::{
     Backend, Error,
@@ -42,11 +47,17 @@ pub const MAX_COMMIT_BYTES: usize = 32 * 1024 * 1024;
 /// The most transactions in one request.
 pub(crate) const MAX_BATCH_COMMITS: usize = 4096;
 
+/// How many of them are carried out at once for a caller with a certificate. All its turns do not fill Raft's queue.
+const COMMITS_OF_A_TURN: usize = 256;
+
 /// The interval of a watch's keep-alive lines. [`RemoteBackend`](crate::backend::RemoteBackend) reconnects when they
 /// stop.
 pub(crate) const WATCH_KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// The store's routes, `/kv/…`, over `backend`. A caller with a key may use the whole store.
+///
+/// A caller with a certificate has at most eight requests that write under way, of [`MAX_COMMIT_BYTES`] together.
+/// Its further ones wait.
 pub fn kv_router(backend: Arc<dyn Backend>) -> Routes {
     let routes = Routes::default()
         .on(Right::Store, Method::GET, "/kv/get", get_entry)
@@ -57,20 +68,60 @@ pub fn kv_router(backend: Arc<dyn Backend>) -> Routes {
         .on(Right::Store, Method::DELETE, "/kv/leases/{id}", revoke)
         .on(Right::Store, Method::GET, "/kv/watch", watch)
         .on(Right::Store, Method::GET, "/kv/limits", limits);
-    routes.map(|router| router.with_state(backend))
+    let turns = Arc::default();
+    routes.map(|router| router.with_state(Shared { backend, turns }))
+}
+
+#[derive(Clone)]
+struct Shared {
+    backend: Arc<dyn Backend>,
+    turns: Arc<Turns>,
+}
+
+/// A request's turn to write. Callers with a key need none.
+struct Turn(Option<OwnedSemaphorePermit>);
+
+impl Turn {
+    /// Runs `write` to its end in this turn. Otherwise a caller that hangs up would get its next turn while the store
+    /// still works for it, or a lease that is not counted.
+    async fn run<T: Send + 'static>(self, write: impl Future<Output = T> + Send + 'static) -> T {
+        let Some(turn) = self.0 else {
+            return write.await;
+        };
+        let written = tokio::spawn(write.inspect(|_| drop(turn))).await;
+        match written.map_err(JoinError::try_into_panic) {
+            Ok(written) => written,
+            Err(Ok(panic)) => resume_unwind(panic),
+            // The runtime is shutting down.
+            Err(Err(_)) => std::future::pending().await,
+        }
+    }
+}
+
+impl FromRequestParts<Shared> for Turn {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, shared: &Shared) -> Result<Self, Infallible> {
+        let Some(Restriction { caller, .. }) = parts.extensions.get() else {
+            return Ok(Self(None));
+        };
+        let bytes = match parts.headers.get(header::CONTENT_LENGTH) {
+            _ if parts.headers.contains_key(header::TRANSFER_ENCODING) => None,
+            Some(length) => length.to_str().ok().and_then(|it| it.parse().ok()),
+            None => Some(0),
+        };
+        Ok(Self(Some(shared.turns.take(caller, bytes).await)))
+    }
 }
 
 /// The store, as far as the caller may use it.
 struct Store(Arc<dyn Backend>);
 
-impl FromRequestParts<Arc<dyn Backend>> for Store {
+impl FromRequestParts<Shared> for Store {
     type Rejection = Infallible;
 
-    async fn from_request_parts(
-        parts: &mut Parts,
-        backend: &Arc<dyn Backend>,
-    ) -> Result<Self, Infallible> {
-        let backend = Arc::clone(backend);
+    async fn from_request_parts(parts: &mut Parts, shared: &Shared) -> Result<Self, Infallible> {
+        let backend = Arc::clone(&shared.backend);
         Ok(Self(match parts.extensions.get::<Restriction>().cloned() {
             Some(Restriction { policy, caller }) => {
                 Arc::new(RestrictedBackend::new(backend, policy, caller))
@@ -108,11 +159,20 @@ async fn list(Store(store): Store, Params(query): Params<ListQuery>) -> Answer<J
     Ok(Json(store.list(&query.prefix, options).await?))
 }
 
-async fn commit(Store(store): Store, request: Request) -> Answer<Response> {
+async fn commit(Store(store): Store, turn: Turn, request: Request) -> Answer<Response> {
     let body = read_body(request.into_body(), MAX_COMMIT_BYTES).await?;
+    let at_once = turn
+        .0
+        .as_ref()
+        .map_or(MAX_BATCH_COMMITS, |_| COMMITS_OF_A_TURN);
+    turn.run(async move { commit_all(&*store, &body, at_once).await })
+        .await
+}
+
+async fn commit_all(store: &dyn Backend, body: &[u8], at_once: usize) -> Answer<Response> {
     let invalid = |e| Failure::validation("", &format!("the transaction is not valid: {e}"));
     if body.trim_ascii_start().starts_with(b"[") {
-        let commits: Vec<Commit> = serde_json::from_slice(&body).map_err(invalid)?;
+        let commits: Vec<Commit> = serde_json::from_slice(body).map_err(invalid)?;
         let count = commits.len();
         if count > MAX_BATCH_COMMITS {
             let why = format!(
@@ -120,10 +180,11 @@ async fn commit(Store(store): Store, request: Request) -> Answer<Response> {
             );
             return Err(Failure::validation("", &why));
         }
-        let commits = commits
-            .into_iter()
-            .map(|Commit { compares, ops }| store.commit(compares, ops));
-        let mut results = join_all(commits).await;
+        let commits = commits.into_iter();
+        let commits: Vec<_> = commits
+            .map(|it| store.commit(it.compares, it.ops))
+            .collect();
+        let mut results: Vec<_> = stream::iter(commits).buffered(at_once).collect().await;
         let is_away = |result: &Result<_, Error>| matches!(result, Err(Error::Unavailable { .. }));
         if results.iter().all(is_away)
             && let Some(Err(error)) = results.pop()
@@ -132,13 +193,14 @@ async fn commit(Store(store): Store, request: Request) -> Answer<Response> {
         }
         return Ok(Json(results).into_response());
     }
-    let Commit { compares, ops } = serde_json::from_slice(&body).map_err(invalid)?;
+    let Commit { compares, ops } = serde_json::from_slice(body).map_err(invalid)?;
     let revision = store.commit(compares, ops).await?;
     Ok(Json(Outcome::Committed(revision)).into_response())
 }
 
-async fn grant(Store(store): Store, Json(grant): Json<Grant>) -> Answer<Json<Outcome>> {
-    let lease = store.grant(Duration::from_millis(grant.ttl_ms)).await?;
+async fn grant(Store(store): Store, turn: Turn, Json(grant): Json<Grant>) -> Answer<Json<Outcome>> {
+    let ttl = Duration::from_millis(grant.ttl_ms);
+    let lease = turn.run(async move { store.grant(ttl).await }).await?;
     Ok(Json(Outcome::Granted(lease)))
 }
 
@@ -146,8 +208,10 @@ async fn keep_alive(Store(store): Store, Path(id): Path<u64>) -> Answer<()> {
     Ok(store.keep_alive(LeaseId(id)).await?)
 }
 
-async fn revoke(Store(store): Store, Path(id): Path<u64>) -> Answer<()> {
-    Ok(store.revoke(LeaseId(id)).await?)
+async fn revoke(Store(store): Store, turn: Turn, Path(id): Path<u64>) -> Answer<()> {
+    Ok(turn
+        .run(async move { store.revoke(LeaseId(id)).await })
+        .await?)
 }
 
 #[derive(Debug, Deserialize)]
@@ -180,5 +244,23 @@ impl<T: serde::de::DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Par
             .await
             .map(|Query(query)| Self(query))
             .map_err(|e| Failure::validation("", &e.body_text()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::{Semaphore, oneshot};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_write_keeps_its_turn_and_ends_although_its_caller_has_gone() {
+        let turns = Arc::new(Semaphore::new(1));
+        let turn = Turn(Arc::clone(&turns).try_acquire_owned().ok());
+        let (answer, write) = oneshot::channel();
+        assert!(turn.run(write).now_or_never().is_none());
+        assert_eq!(turns.available_permits(), 0);
+        answer.send(()).unwrap();
+        drop(turns.acquire().await);
     }
 }

@@ -56,6 +56,11 @@ pub trait Policy: fmt::Debug + Send + Sync + 'static {
     /// Whether the caller may renew and revoke a lease that was granted to the host `lease_of`; `None` if it was not
     /// granted through this API.
     fn may_end(&self, caller: &Identity, lease_of: Option<&str>) -> bool;
+
+    /// How many leases the caller's host may have. By default, any number.
+    fn max_leases(&self, _caller: &Identity) -> Option<usize> {
+        None
+    }
 }
 
 /// The routes of an API, each with its right. [`guarded`](Self::guarded) makes a router that checks them; a plain

@@ -5,10 +5,13 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use axum::{Extension, Router, routing::get};
 use flynn_discovery::{
     Backend, Credentials, Error, Identity,
-    backend::{Access, Claim, Condition, Key, LeaseId, MemoryBackend, Op, RemoteBackend},
+    backend::{
+        Access, Claim, Condition, Key, LeaseId, MemoryBackend, Op, RemoteBackend, RestrictedBackend,
+    },
     credentials::{Authority, Certificate, KeyPair},
     http::{Client, ClientError, Json, Keys, Policy, Right, kv_router, serve_as},
 };
+use futures::FutureExt as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
@@ -204,7 +207,7 @@ fn keys_are_not_printed_and_fit_only_their_own_certificate() {
 }
 
 /// Hosts claim rooms, and put things into their own: `room/1` is whose the `thing/1/…` are. Everybody has all `free/…`. Workers end
-/// only their own leases.
+/// only their own leases, and have twenty at most.
 #[derive(Debug)]
 struct Rooms;
 
@@ -230,6 +233,10 @@ impl Policy for Rooms {
 
     fn may_end(&self, caller: &Identity, lease_of: Option<&str>) -> bool {
         lease_of.map_or(caller.role == Identity::HOST, |host| host == caller.host)
+    }
+
+    fn max_leases(&self, caller: &Identity) -> Option<usize> {
+        (caller.role == Identity::WORKER).then_some(20)
     }
 }
 
@@ -279,6 +286,49 @@ async fn a_lease_is_renewed_and_ended_only_by_the_host_that_was_granted_it() {
     server.keep_alive(lease).await.unwrap();
     server.revoke(lease).await.unwrap();
     assert!(is_lost(store.keep_alive(lease).await));
+}
+
+#[tokio::test]
+async fn a_host_has_only_so_many_leases_and_they_can_be_revoked_together() {
+    let ([one, two, _], store) = rooms().await;
+    let grant = async |host: &RemoteBackend| host.grant(Duration::from_secs(60)).await;
+    let first = grant(&one).await.unwrap().id;
+    for _ in 1..20 {
+        grant(&one).await.unwrap();
+    }
+    let refused = grant(&one).await.unwrap_err().to_string();
+    assert!(
+        refused.ends_with("may not have more than 20 leases"),
+        "{refused}"
+    );
+    let others = grant(&two).await.unwrap().id;
+    one.revoke(first).await.unwrap();
+    let last = grant(&one).await.unwrap().id;
+
+    RestrictedBackend::revoke_leases(&*store, "work1")
+        .await
+        .unwrap();
+    assert!(store.keep_alive(last).await.is_err());
+    store.keep_alive(others).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_caller_that_stops_polling_its_commits_holds_up_no_other() {
+    let ([one, ..], _) = rooms().await;
+    let put = |i| {
+        one.commit(
+            vec![],
+            vec![Op::put(Key::parse(format!("free/{i}")).unwrap(), "")],
+        )
+    };
+    let mut stalled: Vec<_> = (0..20).map(put).collect();
+    for commit in &mut stalled {
+        assert!(commit.now_or_never().is_none());
+    }
+    for i in 20..23 {
+        let done = tokio::time::timeout(Duration::from_secs(10), put(i)).await;
+        done.expect("the commit is sent").unwrap();
+    }
 }
 
 #[tokio::test]

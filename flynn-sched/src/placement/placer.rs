@@ -135,15 +135,15 @@ impl Placer {
         if let Some(why) = board.quota_exceeded(need.spec) {
             return why;
         }
-        let is_down = |host: &HostId| {
-            let host = board.host(host);
-            host.is_none_or(|host| host.lost_since_ms.is_some())
-        };
         for volume in &need.spec.volumes {
             // No other host matters.
-            if let Some(host) = volume.host.as_ref().filter(|host| is_down(host)) {
-                return format!("its volume {} is on {host}, which is down", volume.label());
-            }
+            let Some(id) = &volume.host else { continue };
+            let state = match board.host(id) {
+                Some(host) if host.lost_since_ms.is_none() && host.host.is_draining => "drains",
+                Some(host) if host.lost_since_ms.is_none() => continue,
+                _ => "is down",
+            };
+            return format!("its volume {} is on {id}, which {state}", volume.label());
         }
         let mut counts: BTreeMap<Option<Obstacle>, usize> = BTreeMap::new();
         let mut nearest: Option<(Option<Obstacle>, f64, usize)> = None;

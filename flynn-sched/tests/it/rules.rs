@@ -164,6 +164,12 @@ fn a_job_goes_where_its_volume_is_and_waits_while_that_host_is_down() {
         placer.place(&need, &mut Board::of(&state)),
         Some(host_id("b"))
     );
+    let mut draining = host("b", 100);
+    draining.is_draining = true;
+    assert_eq!(
+        placer.why_not(&need, &Board::of(&cell([host("a", 100), draining]))),
+        "its volume /data is on b, which drains"
+    );
     let state = state.host_lost(&host_id("b"), 2000);
     let mut board = Board::of(&state);
     assert_eq!(placer.place(&need, &mut board), None);

@@ -165,6 +165,12 @@ pub struct ContainerSpec {
     /// The network namespace to join; `None`: the host's.
     #[serde(default)]
     pub network: Option<PathBuf>,
+    /// The address that its host name resolves to; `None`: the loopback's.
+    #[serde(default)]
+    pub addr: Option<IpAddr>,
+    /// The number of the signal that it gets in the place of SIGTERM.
+    #[serde(default)]
+    pub stop_signal: Option<i32>,
     /// The name server of a container with its own file system; `None`: those of the host.
     #[serde(default)]
     pub name_server: Option<IpAddr>,

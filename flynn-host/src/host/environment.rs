@@ -35,6 +35,8 @@ pub(super) fn environment(sources: &Sources<'_>) -> BTreeMap<String, String> {
         env.insert(name.to_owned(), value.to_owned());
     };
     set("LANG", "C.UTF-8");
+    // Next.js listens there, so its images set it to 0.0.0.0.
+    set("HOSTNAME", job.id.as_str());
     match sources.image {
         // Its home is that of its user, which the runtime finds in the image.
         Some(image) => {
@@ -56,7 +58,6 @@ pub(super) fn environment(sources: &Sources<'_>) -> BTreeMap<String, String> {
         set(name, value);
     }
     set("TMPDIR", &sources.tmp.to_string_lossy());
-    set("HOSTNAME", job.id.as_str());
     let addr = sources.endpoint.addr.to_string();
     set("EXTERNAL_IP", &addr);
     set("LISTEN_IP", &addr);
@@ -172,10 +173,12 @@ mod tests {
             env: BTreeMap::from([
                 ("PATH".to_owned(), "/app/bin".to_owned()),
                 ("PORT".to_owned(), "80".to_owned()),
+                ("HOSTNAME".to_owned(), "0.0.0.0".to_owned()),
             ]),
             ..JobSpec::default()
         };
         let env = env_of(spec);
         assert_eq!((&*env["PATH"], &*env["PORT"]), ("/app/bin", "8001"));
+        assert_eq!(env["HOSTNAME"], "0.0.0.0");
     }
 }

@@ -181,12 +181,17 @@ impl Machine {
             },
             root,
             shared,
+            // Another command, such as a worker's, expects SIGTERM.
+            stop_signal: image
+                .as_ref()
+                .and_then(|it| it.stop_signal.filter(|_| job.spec.args.is_empty())),
             image: image.map(|image| image.image),
             mounts,
             is_trusted: job.spec.partition == Partition::System,
             makes_containers: job.spec.makes_containers,
             owner: volume_owner.or(app).cloned(),
             network: endpoint.namespace.clone(),
+            addr: Some(endpoint.addr),
             name_server: endpoint.name_server,
             log: self.logs.target(&job.id).filter(|_| keeps_log),
             ports: endpoint.ports.clone(),

@@ -30,6 +30,9 @@ pub struct JobImage {
     pub dir: Option<String>,
     /// The user: `name` or `uid`, with an optional `:group`.
     pub user: Option<String>,
+    /// The number of the signal that stops its own command, if that is not SIGTERM.
+    #[serde(default)]
+    pub stop_signal: Option<i32>,
 }
 
 impl JobImage {
@@ -61,8 +64,26 @@ impl JobImage {
                 .collect(),
             dir: config.working_dir.filter(|dir| !dir.is_empty()),
             user: config.user.filter(|user| !user.is_empty()),
+            stop_signal: config.stop_signal.as_deref().and_then(stop_signal),
         })
     }
+}
+
+/// The number of a signal that servers stop on, by its name or number.
+fn stop_signal(text: &str) -> Option<i32> {
+    let text = text.to_ascii_uppercase();
+    let known = [
+        ("HUP", 1),
+        ("INT", 2),
+        ("QUIT", 3),
+        ("USR1", 10),
+        ("USR2", 12),
+        ("WINCH", 28),
+    ];
+    let is_meant = |(name, number): &(&str, i32)| {
+        text.trim_start_matches("SIG") == *name || text.parse() == Ok(*number)
+    };
+    known.into_iter().find(is_meant).map(|(_, number)| number)
 }
 
 /// What an image is made of.
@@ -220,6 +241,7 @@ struct RunConfig {
     cmd: Option<Vec<String>>,
     working_dir: Option<String>,
     user: Option<String>,
+    stop_signal: Option<String>,
 }
 
 const MAX_JSON: u64 = 4 << 20;

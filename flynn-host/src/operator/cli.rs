@@ -120,7 +120,7 @@ pub enum Command {
     Remove {
         /// The host's id.
         host: HostId,
-        /// Remove the host although it is alive, because it was compromised.
+        /// Remove the host although it is alive, because it was compromised, or although a database needs it.
         #[arg(long)]
         force: bool,
     },

@@ -21,7 +21,6 @@ use std::{
     fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -33,8 +32,8 @@ use bollard::{
         ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
     },
     query_parameters::{
-        CreateContainerOptionsBuilder, CreateImageOptionsBuilder, KillContainerOptions,
-        ListContainersOptionsBuilder, RemoveContainerOptionsBuilder, StatsOptionsBuilder,
+        CreateContainerOptionsBuilder, CreateImageOptionsBuilder, InspectContainerOptions,
+        KillContainerOptions, ListContainersOptionsBuilder, RemoveContainerOptionsBuilder,
     },
 };
 use bytes::Bytes;
@@ -47,7 +46,7 @@ use super::{
     AttachOptions, Attachment, Container, ContainerRuntime, ContainerSpec, ExitStatus, Process,
     Signal, Started, Usage,
     oci::{self, Bundle, INIT, Stack},
-    process::ProcessRuntime,
+    process::{ProcessRuntime, usage},
 };
 use crate::{Error, Result, attach::Attached};
 
@@ -210,6 +209,7 @@ impl DockerRuntime {
         let quota = limits.cpu_millis.map(oci::cpu_quota_micros).map(number);
         let host = HostConfig {
             network_mode: Some("host".to_owned()),
+            extra_hosts: spec.addr.map(|addr| vec![format!("{id}:{addr}")]),
             readonly_rootfs: Some(true),
             mounts: Some(mounts),
             cap_drop: Some(vec!["ALL".to_owned()]),
@@ -370,30 +370,16 @@ impl ContainerRuntime for DockerRuntime {
 
     async fn usage(&self, id: &JobId) -> Result<Usage> {
         let (engine, name) = (self.engine().await?, self.container(id));
-        let options = StatsOptionsBuilder::new().stream(false).one_shot(true);
-        let stats = match engine.stats(&name, Some(options.build())).next().await {
-            Some(Ok(stats)) => stats,
-            Some(Err(error)) if status(&error) == Some(404) => {
-                return Err(Error::UnknownJob { job: id.clone() });
-            }
-            Some(Err(error)) => return Err(failed(id, "measure the container of", error)),
-            None => return Err(Error::NotRunning { job: id.clone() }),
-        };
-        let processes = stats.pids_stats.and_then(|pids| pids.current);
-        let processes = processes.ok_or_else(|| Error::NotRunning { job: id.clone() })?;
-        let cpu = stats.cpu_stats.and_then(|cpu| cpu.cpu_usage?.total_usage);
-        let memory = stats.memory_stats.unwrap_or_default();
-        // The first name is that of version 1 of cgroups.
-        let cached = memory.stats.and_then(|stats| {
-            let mut names = ["total_inactive_file", "inactive_file"].into_iter();
-            names.find_map(|name| stats.get(name).copied())
-        });
-        Ok(Usage {
-            cpu: Duration::from_nanos(cpu.unwrap_or_default()),
-            memory_bytes: (memory.usage.unwrap_or_default())
-                .saturating_sub(cached.unwrap_or_default()),
-            processes,
-        })
+        // Not the engine's statistics: Debian 12's engine gives them only once a second, which is too slow for callers.
+        let inspected = engine.inspect_container(&name, None::<InspectContainerOptions>);
+        let container = inspected.await.map_err(|error| match status(&error) {
+            Some(404) => Error::UnknownJob { job: id.clone() },
+            _ => failed(id, "measure the container of", error),
+        })?;
+        let usage = container
+            .state
+            .and_then(|state| usage::of_cgroup_of(state.pid?));
+        usage.ok_or_else(|| Error::NotRunning { job: id.clone() })
     }
 
     async fn list(&self) -> Result<Vec<Container>> {

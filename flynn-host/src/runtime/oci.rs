@@ -184,11 +184,10 @@ impl Oci {
             is_client: false,
         };
         let resolvers = resolvers(spec, dir)?;
-        let mut config = self.config(id, &seen, user, &bundle.cgroup, &resolvers);
+        let hosts = resolv_conf::hosts(id, spec, dir)?;
+        let mut config = self.config(id, &seen, user, &bundle.cgroup, [&resolvers, &hosts]);
         match &bundle.overlay {
-            Some(image) if has_image => {
-                image.describe(spec, &self.stack.dir.join("etc/hosts"), &mut config)?;
-            }
+            Some(image) if has_image => image.describe(spec, &mut config)?,
             _ => config["root"]["path"] = json!(root),
         }
         fs::write(dir.join(CONFIG), serde_json::to_vec(&config)?)?;

@@ -17,7 +17,7 @@ mod output;
 mod protocol;
 mod shared_memory;
 pub mod shim;
-mod usage;
+pub(super) mod usage;
 
 use std::{
     collections::BTreeSet,

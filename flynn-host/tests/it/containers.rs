@@ -1,6 +1,6 @@
 //! What a container is, with each program that makes them.
 
-use std::fs;
+use std::{env, fs, process::Command};
 
 use flynn_host::{conformance, runtime::Oci};
 use flynn_sched::{JobSpec, Phase, Resources, spec::RestartPolicy};
@@ -12,13 +12,14 @@ async fn a_job_has_a_user_and_namespaces_of_its_own_and_no_privileges(oci: Oci) 
     let job = cell
         .place(sh(
             "id -u; grep ^Cap /proc/self/status | grep -v 0000000000000000; \
-             echo /proc/[0-9]* | wc -w; echo ready; exec sleep 1000",
+             echo /proc/[0-9]* | wc -w; getent hosts $(hostname); echo ready; exec sleep 1000",
         ))
         .await;
     cell.until_logged(&job, "ready").await;
     let log = cell.log(&job).await;
     assert_eq!(log[0], "1000");
     assert!(log[1].parse::<u32>().unwrap() < 10, "{log:?}");
+    assert!(log[2].ends_with(job.as_str()), "{log:?}");
 
     // What the host sees of it.
     let process = format!("/proc/{}", cell.pid(&job));
@@ -119,6 +120,30 @@ async fn a_job_sees_its_own_cgroup_with_runc_and_crun() {
     for program in ["runc", "crun"] {
         with(program, a_job_sees_its_own_cgroup_and_cannot_change_it).await;
     }
+}
+
+/// Runs other tests of this program where `/run` is mounted as on a stock Debian.
+#[tokio::test]
+async fn containers_start_where_nothing_in_run_may_be_executed() {
+    with("runc", async |_| {
+        let script = r#"mount -t tmpfs -o noexec,nosuid,nodev tmpfs /run && exec "$@""#;
+        let mut tests = Command::new("unshare");
+        tests
+            .args(["--mount", "sh", "-c", script, "sh"])
+            .arg(env::current_exe().unwrap());
+        tests.args([
+            "has_a_user_and_namespaces",
+            "has_the_files_of_its_image",
+            "artifacts_are_unpacked_once",
+        ]);
+        let ran = tests.output().unwrap();
+        assert!(
+            ran.status.success(),
+            "{}",
+            String::from_utf8_lossy(&ran.stdout)
+        );
+    })
+    .await;
 }
 
 macro_rules! with_each_program {

@@ -88,6 +88,17 @@ async fn a_terminal_of_the_docker_engine_passes_on_every_byte() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_container_of_the_docker_engine_resolves_its_own_name() {
+    conformance::run(async { shared_engine() }, |socket| async move {
+        let cell = Cell::start_on(|dir| runtime(dir, &socket)).await;
+        let job = cell.place(sh("getent hosts $(hostname); exec sleep 1000"));
+        cell.until_logged(&job.await, "127.0.").await;
+        cell.end().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_container_of_the_docker_engine_knows_the_users_of_database_servers() {
     conformance::run(async { shared_engine() }, |socket| async move {
         let cell = Cell::start_on(|dir| runtime(dir, &socket)).await;

@@ -48,6 +48,24 @@ async fn a_job_has_the_files_of_its_image_and_changes_only_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_image_logs_to_dev_stderr_and_is_stopped_by_its_own_signal() {
+    conformance::run(runc(), |oci| async {
+        let cell = Cell::start_in(oci).await;
+        let script =
+            "trap 'echo winch; exit' WINCH; test -e /sys/devices/system/cpu/possible && echo ready > /dev/stderr; while :; do sleep 1; done";
+        let config = json!({"StopSignal": "SIGWINCH", "Cmd": ["sh", "-c", script]});
+        let id = cell
+            .place(once(&image(cell.dir.path(), "image", &config), &[]))
+            .await;
+        cell.until_logged(&id, "ready").await;
+        cell.stop(&id).await;
+        cell.until_logged(&id, "winch").await;
+        cell.end().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_that_cannot_be_run_is_told_in_one_sentence() {
     conformance::run(runc(), |oci| async {
         let cell = Cell::start_in(oci).await;

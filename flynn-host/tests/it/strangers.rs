@@ -126,9 +126,10 @@ async fn a_job_gets_at_nothing_that_is_not_its_own(cell: Cell) {
         "cat /etc/hosts",
         "echo > mine",
         "echo > $TMPDIR/mine",
-        "echo > /dev/stdout",
+        "(printf '' > /dev/stdout) >&3",
     ];
-    let may = may.map(|it| format!("({it}) >out 2>&1 || {{ echo {it:?} failed; cat out; }}\n"));
+    let may =
+        may.map(|it| format!("({it}) 3>&1 >out 2>&1 || {{ echo {it:?} failed; cat out; }}\n"));
     let ask = |request: &str| {
         format!(
             "s = socket.create_connection((\"127.0.0.1\", {api_port}))\n\

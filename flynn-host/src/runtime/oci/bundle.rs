@@ -155,6 +155,10 @@ impl Bundle {
         format!("the container runtime {} {how}", self.program.display())
     }
 
+    pub(in crate::runtime) fn is_runsc(&self) -> bool {
+        self.program.ends_with("runsc")
+    }
+
     /// The memory cgroup of the container.
     pub(in crate::runtime) fn memory_cgroup(&self) -> Option<PathBuf> {
         let places = ["/sys/fs/cgroup/memory/flynn", "/sys/fs/cgroup/flynn"];

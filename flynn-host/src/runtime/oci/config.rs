@@ -3,10 +3,16 @@
 use std::{fs::DirEntry, path::Path};
 
 use flynn_sched::JobId;
-use rustix::thread::CapabilitySet;
+use rustix::{
+    fs::{StatVfsMountFlags, statvfs},
+    thread::CapabilitySet,
+};
 use serde_json::{Value, json};
 
-use super::{INIT, Oci, RESOLV_CONF, USER, overlay::users_of_images, own_mounts};
+use super::{
+    INIT, Oci, RESOLV_CONF, USER, overlay::users_of_images, own_mounts, resolv_conf::HOSTS,
+    stack::PROCESSORS,
+};
 use crate::runtime::{ContainerSpec, Process};
 
 impl Oci {
@@ -17,9 +23,18 @@ impl Oci {
         spec: &ContainerSpec,
         user: Option<u32>,
         cgroup: &str,
-        resolvers: &Path,
+        [resolvers, hosts]: [&Path; 2],
     ) -> Value {
-        let bind = |source: &Path, target: &Path, access: &str| json!({"type": "bind", "source": source, "destination": target, "options": ["rbind", access, "nosuid", "nodev"]});
+        // An overlay is mounted only later, over a directory of `/run`.
+        let is_overlay = |source: &Path| source == spec.root && !spec.shared.is_empty();
+        let bind = |source: &Path, target: &Path, access: &str| {
+            let mut options = vec!["rbind", access, "nosuid", "nodev"];
+            // A user namespace may not clear this flag, and Debian's `/run` has it.
+            if !is_overlay(source) && is_noexec(source) {
+                options.push("noexec");
+            }
+            json!({"type": "bind", "source": source, "destination": target, "options": options})
+        };
         let own = |kind: &str, target: &str, options: &[&str]| json!({"type": kind, "source": kind, "destination": target, "options": options});
         let mut mounts = vec![
             own("proc", "/proc", &["nosuid", "noexec", "nodev"]),
@@ -46,6 +61,7 @@ impl Oci {
                 &["nosuid", "noexec", "nodev", "mode=755", "size=64k"],
             ),
             bind(&self.stack.init, Path::new(INIT), "ro"),
+            bind(hosts, Path::new(HOSTS), "ro"),
         ];
         let source = |path| match path == Path::new(RESOLV_CONF) {
             true => resolvers,
@@ -76,6 +92,10 @@ impl Oci {
             namespaces.push("cgroup");
             let options = ["ro", "nosuid", "noexec", "nodev"];
             mounts.push(own("cgroup", "/sys/fs/cgroup", &options));
+        }
+        // `lscpu`, PyTorch and tcmalloc read it.
+        if !self.kind.is_root && Path::new(PROCESSORS).exists() {
+            mounts.push(bind(Path::new(PROCESSORS), Path::new(PROCESSORS), "ro"));
         }
         let mut linux = json!({
             "cgroupsPath": format!("/flynn/{cgroup}"),
@@ -109,7 +129,8 @@ impl Oci {
         json!({
             "ociVersion": "1.0.2",
             "hostname": id,
-            "root": {"readonly": true},
+            // runsc cannot make such a root read-only. Its files are root's, so users' jobs cannot write there anyway.
+            "root": {"readonly": !(self.kind.is_root && is_noexec(&self.stack.dir))},
             "mounts": mounts,
             "process": {
                 "args": args.collect::<Vec<_>>(),
@@ -125,6 +146,10 @@ impl Oci {
             "linux": linux,
         })
     }
+}
+
+fn is_noexec(path: &Path) -> bool {
+    statvfs(path).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::NOEXEC))
 }
 
 pub(in crate::runtime) fn variables(process: &Process) -> Vec<String> {

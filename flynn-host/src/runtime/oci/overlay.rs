@@ -21,7 +21,7 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{INIT, RESOLV_CONF, View, trusted};
+use super::{INIT, RESOLV_CONF, View, resolv_conf::HOSTS, stack::PROCESSORS, trusted};
 use crate::{
     image::{trees::trees, unpack::Owner},
     runtime::{ContainerSpec, Image, Mount, process::check_unused},
@@ -52,7 +52,7 @@ impl Overlay {
             let user = name.map(|name| overlay.user(name)).transpose()?;
             // The image chooses the number, and must not reach the host's users with it.
             let user = user
-                .map(|[uid, _]| uid)
+                .map(|user| user.uid)
                 .filter(|uid| (1..Image::USERS).contains(uid));
             // A volume that belongs to users of the image keeps its owners, unless that locks the job out.
             let volume = fs::metadata(&mount.source)?;
@@ -153,8 +153,8 @@ impl Overlay {
         Ok(shared)
     }
 
-    /// The numbers of a user and its group by the names that the image has for them.
-    fn user(&self, name: &str) -> io::Result<[u32; 2]> {
+    /// The numbers of a user and its groups by the names that the image has for them.
+    fn user(&self, name: &str) -> io::Result<User> {
         match &*self.shared {
             [only] => user(only, name),
             _ => apart(|| {
@@ -165,28 +165,22 @@ impl Overlay {
         }
     }
 
-    /// Changes the OCI `config` of a container from the default stack to this image; `hosts` is mounted as `/etc/hosts`.
-    pub(super) fn describe(
-        &self,
-        spec: &ContainerSpec,
-        hosts: &Path,
-        config: &mut Value,
-    ) -> io::Result<()> {
+    /// Changes the OCI `config` of a container from the default stack to this image.
+    pub(super) fn describe(&self, spec: &ContainerSpec, config: &mut Value) -> io::Result<()> {
         let is_own = |target: &Value| {
             let target = Path::new(target.as_str().unwrap_or_default());
-            let files = [INIT, RESOLV_CONF].map(Path::new);
+            let files = [INIT, HOSTS, PROCESSORS, RESOLV_CONF].map(Path::new);
             files.contains(&target) || spec.mounts.iter().any(|mount| mount.target == target)
         };
         if let Some(mounts) = config["mounts"].as_array_mut() {
             mounts.retain(|mount| mount["type"] != "bind" || is_own(&mount["destination"]));
-            mounts.push(json!({"type": "bind", "source": hosts, "destination": "/etc/hosts", "options": ["rbind", "ro", "nosuid", "nodev"]}));
         }
         config["root"] = json!({"path": self.place, "readonly": false});
         config["linux"]["uidMappings"] = users_of_images();
         config["linux"]["gidMappings"] = users_of_images();
-        let [uid, gid] = self.user(spec.process.user.as_deref().unwrap_or("0"))?;
+        let User { uid, gid, groups } = self.user(spec.process.user.as_deref().unwrap_or("0"))?;
         let process = &mut config["process"];
-        process["user"] = json!({"uid": uid, "gid": gid});
+        process["user"] = json!({"uid": uid, "gid": gid, "additionalGids": groups});
         process["cwd"] = json!(spec.process.dir.as_deref().unwrap_or("/"));
         // Many images begin as root and go on as another user.
         let held = if uid == 0 { trusted() } else { Vec::new() };
@@ -235,8 +229,16 @@ fn open(root: &Path, path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
     Ok(opened?)
 }
 
+/// A user of an image.
+struct User {
+    uid: u32,
+    gid: u32,
+    /// The further groups that name it as a member. As in Docker, `user:group` has none.
+    groups: Vec<u32>,
+}
+
 /// See [`Overlay::user`].
-fn user(image: &Path, text: &str) -> io::Result<[u32; 2]> {
+fn user(image: &Path, text: &str) -> io::Result<User> {
     let (user, group) = match text.split_once(':') {
         Some((user, group)) => (user, Some(group)),
         None => (text, None),
@@ -257,7 +259,8 @@ fn user(image: &Path, text: &str) -> io::Result<[u32; 2]> {
         let found =
             lines.find(|line| line.first() == Some(&wanted) || line.get(2) == Some(&wanted));
         let number = |at: usize| found.as_ref()?.get(at)?.parse().ok();
-        io::Result::Ok((number(2).or_else(|| wanted.parse().ok()), number(3)))
+        let name = found.as_ref().map(|line| line[0].to_owned());
+        io::Result::Ok((number(2).or_else(|| wanted.parse().ok()), number(3), name))
     };
     let unknown = |what: &str, name: &str| {
         io::Error::new(
@@ -265,7 +268,7 @@ fn user(image: &Path, text: &str) -> io::Result<[u32; 2]> {
             format!("it has no {what} {name:?}"),
         )
     };
-    let (uid, own_group) = find("/etc/passwd", user)?;
+    let (uid, own_group, name) = find("/etc/passwd", user)?;
     let uid = uid.ok_or_else(|| unknown("user", user))?;
     let gid = match group {
         Some(group) => find("/etc/group", group)?
@@ -273,7 +276,16 @@ fn user(image: &Path, text: &str) -> io::Result<[u32; 2]> {
             .ok_or_else(|| unknown("group", group))?,
         None => own_group.unwrap_or(0),
     };
-    Ok([uid, gid])
+    let name = name.filter(|_| group.is_none());
+    // `name:password:number:member,member…`
+    let joined = |line: &str| {
+        let mut fields = line.split(':').skip(2);
+        let number = fields.next()?.parse().ok().filter(|it| *it < Image::USERS);
+        let mut members = fields.next()?.split(',');
+        number.filter(|_| members.any(|member| Some(member) == name.as_deref()))
+    };
+    let groups = read("/etc/group")?.lines().filter_map(joined).collect();
+    Ok(User { uid, gid, groups })
 }
 
 const PLACES: &str = "/run/flynn";
@@ -291,11 +303,17 @@ mod tests {
         fs::write(etc.join("users"), "root:x:0:0::/:\nweb:x:101:102::/:\n").unwrap();
         // Absolute, as the job would see it.
         std::os::unix::fs::symlink("/etc/users", etc.join("passwd")).unwrap();
-        fs::write(etc.join("group"), "adm:x:4:\n").unwrap();
-        let user = |text| user(image.path(), text).map_err(|e| e.to_string());
-        assert_eq!(user("web"), Ok([101, 102]));
-        assert_eq!(user("101"), Ok([101, 102]));
-        assert_eq!(user("7:adm"), Ok([7, 4]));
+        fs::write(etc.join("group"), "adm:x:4:\nwww:x:33:other,web\n").unwrap();
+        let numbers = |it: User| [vec![it.uid, it.gid], it.groups].concat();
+        let user = |text| {
+            user(image.path(), text)
+                .map(numbers)
+                .map_err(|e| e.to_string())
+        };
+        assert_eq!(user("web"), Ok(vec![101, 102, 33]));
+        assert_eq!(user("101"), Ok(vec![101, 102, 33]));
+        assert_eq!(user("7:adm"), Ok(vec![7, 4]));
+        assert_eq!(user("web:adm"), Ok(vec![101, 4]));
         assert_eq!(user("web2"), Err("it has no user \"web2\"".to_owned()));
         assert_eq!(user("web:x"), Err("it has no group \"x\"".to_owned()));
     }

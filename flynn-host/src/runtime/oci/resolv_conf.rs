@@ -1,10 +1,13 @@
-//! Which name servers a container asks.
+//! How a container resolves names: its name servers, and its own name.
 
 use std::{
     fs, io,
+    net::Ipv4Addr,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
+
+use flynn_sched::JobId;
 
 use crate::runtime::ContainerSpec;
 
@@ -32,12 +35,23 @@ pub(in crate::runtime) fn resolvers(spec: &ContainerSpec, dir: &Path) -> io::Res
         text.push_str(line);
         text.push('\n');
     }
-    let path = dir.join("resolv.conf");
+    write_for_all(dir.join("resolv.conf"), &text)
+}
+
+/// Writes the file that a container sees as [`HOSTS`]. Java and others look up their own host name, which is the job's id.
+pub(super) fn hosts(id: &JobId, spec: &ContainerSpec, dir: &Path) -> io::Result<PathBuf> {
+    let addr = spec.addr.unwrap_or_else(|| Ipv4Addr::LOCALHOST.into());
+    let text = format!("127.0.0.1 localhost\n::1 localhost\n{addr} {id}\n");
+    write_for_all(dir.join("hosts"), &text)
+}
+
+fn write_for_all(path: PathBuf, text: &str) -> io::Result<PathBuf> {
     fs::write(&path, text)?;
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644))?;
     Ok(path)
 }
 
+pub(super) const HOSTS: &str = "/etc/hosts";
 pub(in crate::runtime) const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The name servers behind systemd's own.
 const BEHIND_SYSTEMD: &str = "/run/systemd/resolve/resolv.conf";

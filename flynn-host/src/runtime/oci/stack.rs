@@ -91,9 +91,16 @@ pub(in crate::runtime) fn make_stack(
     read_only: &[PathBuf],
     places: &[&Path],
 ) -> io::Result<()> {
-    let all = ["/dev", "/etc", "/proc", "/sys/fs/cgroup", "/usr"]
-        .into_iter()
-        .chain(PLACES);
+    let all = [
+        "/dev",
+        "/etc",
+        "/proc",
+        PROCESSORS,
+        "/sys/fs/cgroup",
+        "/usr",
+    ]
+    .into_iter()
+    .chain(PLACES);
     for dir in all.map(Path::new).chain(places.iter().copied()) {
         fs::create_dir_all(stack.join(dir.strip_prefix("/").unwrap_or(dir)))?;
     }
@@ -208,8 +215,11 @@ fn is_shared(path: &Path) -> bool {
     path.exists() && (ETC.contains(&&*name) || name.starts_with("java-"))
 }
 
-const ETC: [&str; 9] = [
+const ETC: [&str; 12] = [
+    "ImageMagick-6",
+    "ImageMagick-7",
     "alternatives",
+    "fonts",
     "ld.so.cache",
     "localtime",
     "maven",
@@ -219,4 +229,5 @@ const ETC: [&str; 9] = [
     "services",
     "ssl",
 ];
+pub(super) const PROCESSORS: &str = "/sys/devices/system/cpu";
 pub(in crate::runtime) const INIT: &str = "/.init";

@@ -224,8 +224,11 @@ impl Shim {
                 let said = (129..=192).contains(&code) && self.bundle.is_some() && is_job;
                 let signal = signal.or_else(|| said.then(|| code - 128));
                 let limit_bytes = self.spec.limits.memory_bytes.unwrap_or_default();
-                let exceeded = (signal == Some(KILL) && limits.ran_out_of_memory())
-                    .then_some(Exceeded::Memory { limit_bytes });
+                // When the kernel kills one of gVisor's processes, the others may crash with any code.
+                let has_crashed = code != 0 && self.bundle.as_ref().is_some_and(Bundle::is_runsc);
+                let exceeded = ((signal == Some(KILL) || has_crashed)
+                    && limits.ran_out_of_memory())
+                .then_some(Exceeded::Memory { limit_bytes });
                 let status = ExitStatus {
                     error: exceeded.as_ref().map(|exceeded| exceeded.to_string()),
                     is_out_of_memory: exceeded.is_some(),

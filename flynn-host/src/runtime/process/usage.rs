@@ -31,6 +31,20 @@ pub(super) fn usage(dir: &Path, all: &Mutex<Processes>) -> io::Result<Option<Usa
     Ok(Some(counted.unwrap_or_else(|| all.lock().below(shim.pid))))
 }
 
+/// What the cgroup of a process uses; `None` if the process is gone.
+#[cfg(feature = "docker")]
+pub(in crate::runtime) fn of_cgroup_of(pid: i64) -> Option<Usage> {
+    let listed = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+    let path = |controller: &str| {
+        listed
+            .lines()
+            .find_map(|line| Some(line.split_once(controller)?.1))
+    };
+    let in_version_1 = path(":memory:").map(|path| format!("/sys/fs/cgroup/memory{path}"));
+    let dir = in_version_1.or_else(|| Some(format!("/sys/fs/cgroup{}", path("0::")?)))?;
+    of_cgroup(Path::new(&dir))
+}
+
 /// `None` where the cgroup does not count processor time as well.
 fn of_cgroup(dir: &Path) -> Option<Usage> {
     let number = |path: PathBuf| fs::read_to_string(path).ok()?.trim().parse().ok();

@@ -19,13 +19,13 @@ use tokio::time::Instant;
 
 use super::{
     HANG_UP, KILL, KILL_PAUSE, MAX_SESSIONS, REQUEST_TIMEOUT, Shim, State, sentence, spawn,
-    streams::{Streams, pipes},
+    streams::Streams,
 };
 use crate::{
     attach::{Channel, Frame},
     clock::wall_ms,
     runtime::{
-        ExitStatus, Limits, Process, Started, TerminalSize,
+        ExitStatus, Limits, Process, Signal, Started, TerminalSize,
         oci::{OTHER_PID, PID},
         process::{
             confine::confine,
@@ -185,7 +185,7 @@ impl Shim {
         }
         let here = Path::new(".");
         let failed = |e: io::Error| sentence(&e, &self.spec.root);
-        let (mut command, terminal) = match &self.bundle {
+        let (mut command, ends) = match &self.bundle {
             Some(bundle) => {
                 bundle.view.look_for(process)?;
                 let size = streams.terminal_size();
@@ -195,32 +195,31 @@ impl Shim {
                 };
                 let mut command = command.map_err(failed)?;
                 limits::apply(&Limits::default(), &[], &mut command);
-                let terminal = streams.prepare_runtime(&mut command);
-                (command, terminal)
+                let ends = streams.prepare_runtime(&mut command);
+                (command, ends)
             }
             None => {
                 let mut command = self.direct(process);
                 limits::apply(&self.spec.limits, cgroups, &mut command);
-                let terminal = streams.prepare(&mut command);
+                let ends = streams.prepare(&mut command);
                 confine(&self.spec, &self.shared, &mut command).map_err(failed)?;
-                (command, terminal)
+                (command, ends)
             }
         };
-        let terminal = terminal.map_err(failed)?;
-        let mut child = command.spawn().map_err(|e| match &self.bundle {
+        let ends = ends.map_err(failed)?;
+        let child = command.spawn().map_err(|e| match &self.bundle {
             Some(bundle) => bundle.failed(&e),
             None => failed(e),
         })?;
-        // A terminal ends when nobody else has it open.
+        // A stream ends when nobody else has it open.
         drop(command);
-        let pipes = pipes(&mut child);
         let mut pid = child.id();
         if let Some(bundle) = &self.bundle {
             let file = if is_first { PID } else { OTHER_PID };
             pid = bundle.process(here, file, child)?;
         }
         let pid = to_pid(pid).ok_or_else(|| "its process id is out of range".to_owned())?;
-        streams.connect(pipes, terminal).map_err(|e| {
+        streams.connect(ends).map_err(|e| {
             send(pid, rustix::process::Signal::KILL);
             failed(e)
         })?;
@@ -253,6 +252,11 @@ impl Shim {
         let mut state = self.state.lock();
         match &*state {
             State::Running { pid, .. } => {
+                let stop = self
+                    .spec
+                    .stop_signal
+                    .filter(|_| signal == Signal::TERM.number());
+                let signal = stop.unwrap_or(signal);
                 let Some(known) = rustix::process::Signal::from_named_raw(signal) else {
                     return Reply::Failed {
                         why: format!("signal {signal} has no name on this system"),

@@ -11,13 +11,14 @@ use std::{
             process::CommandExt,
         },
     },
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     sync::Arc,
 };
 
 use parking_lot::Mutex;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
+    fs::Mode,
     io::ioctl_fionbio,
     net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg},
     pty::{OpenptFlags, grantpt, ioctl_tiocgptpeer, openpt, unlockpt},
@@ -45,10 +46,12 @@ struct Input {
     size: TerminalSize,
 }
 
-/// Our end of a terminal.
-pub(super) enum Terminal {
-    Open(File),
-    /// A container runtime sends it here.
+/// Our ends of a process's streams.
+pub(super) enum Ends {
+    /// Standard input, output and error.
+    Pipes([Option<File>; 3]),
+    Terminal(File),
+    /// A container runtime sends the terminal here.
     Awaited(UnixListener),
 }
 
@@ -68,21 +71,22 @@ impl Streams {
     }
 
     /// Gives a command that is about to start its streams.
-    pub(super) fn prepare(&self, command: &mut Command) -> io::Result<Option<Terminal>> {
+    pub(super) fn prepare(&self, command: &mut Command) -> io::Result<Ends> {
         if self.has_terminal {
-            return self.open_terminal(command).map(Some);
+            return self.open_terminal(command);
         }
-        let stdin = match self.has_stdin {
-            true => Stdio::piped(),
-            false => Stdio::null(),
-        };
-        let command = command.stdin(stdin);
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        Ok(None)
+        let (mut stdin, mut feeding) = (Stdio::null(), None);
+        if self.has_stdin {
+            let (theirs, ours) = pipe()?;
+            (stdin, feeding) = (theirs.into(), Some(ours));
+        }
+        let ((output, stdout), (errors, stderr)) = (pipe()?, pipe()?);
+        command.stdin(stdin).stdout(stdout).stderr(stderr);
+        Ok(Ends::Pipes([feeding, Some(output), Some(errors)]))
     }
 
     /// The same for the command of a container runtime, which makes the terminal itself.
-    pub(super) fn prepare_runtime(&self, command: &mut Command) -> io::Result<Option<Terminal>> {
+    pub(super) fn prepare_runtime(&self, command: &mut Command) -> io::Result<Ends> {
         if !self.has_terminal {
             return self.prepare(command);
         }
@@ -92,10 +96,10 @@ impl Streams {
         listener.set_nonblocking(true)?;
         let command = command.stdin(Stdio::null());
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        Ok(Some(Terminal::Awaited(listener)))
+        Ok(Ends::Awaited(listener))
     }
 
-    fn open_terminal(&self, command: &mut Command) -> io::Result<Terminal> {
+    fn open_terminal(&self, command: &mut Command) -> io::Result<Ends> {
         let (ours, theirs) = open_terminal(self.input.lock().size)?;
         let command = command.stdin(theirs.try_clone()?);
         command.stdout(theirs.try_clone()?).stderr(theirs);
@@ -111,28 +115,21 @@ impl Streams {
         unsafe {
             command.pre_exec(take_terminal);
         }
-        Ok(Terminal::Open(ours.into()))
+        Ok(Ends::Terminal(ours.into()))
     }
 
     /// Reads and writes the streams of a command that has started.
-    pub(super) fn connect(
-        self: &Arc<Self>,
-        pipes: [Option<File>; 3],
-        terminal: Option<Terminal>,
-    ) -> io::Result<()> {
-        let ours = match terminal {
-            None => None,
-            Some(Terminal::Open(ours)) => Some(ours),
-            Some(Terminal::Awaited(listener)) => {
+    pub(super) fn connect(self: &Arc<Self>, ends: Ends) -> io::Result<()> {
+        let both = |ours: File| io::Result::Ok([Some(ours.try_clone()?), Some(ours), None]);
+        let [stdin, stdout, stderr] = match ends {
+            Ends::Pipes(pipes) => pipes,
+            Ends::Terminal(ours) => both(ours)?,
+            Ends::Awaited(listener) => {
                 let ours = receive(&listener)?;
                 // Some container runtimes set the size late, or never.
                 tcsetwinsize(&ours, window(self.input.lock().size))?;
-                Some(ours)
+                both(ours)?
             }
-        };
-        let [stdin, stdout, stderr] = match ours {
-            None => pipes,
-            Some(ours) => [Some(ours.try_clone()?), Some(ours), None],
         };
         if let Some(stdin) = &stdin {
             // See `feed`. Our ends of a terminal share this.
@@ -208,12 +205,11 @@ fn wait_for_room(file: &File, client: &UnixStream) -> io::Result<()> {
     Err(io::ErrorKind::BrokenPipe.into())
 }
 
-/// Our ends of a command's pipes: standard input, output and error.
-pub(super) fn pipes(child: &mut Child) -> [Option<File>; 3] {
-    let stdin = child.stdin.take().map(OwnedFd::from);
-    let stdout = child.stdout.take().map(OwnedFd::from);
-    let stderr = child.stderr.take().map(OwnedFd::from);
-    [stdin, stdout, stderr].map(|end| end.map(File::from))
+/// The reading and the writing end of a pipe. Its mode lets the job open it anew, as nginx opens `/dev/stderr`. Others have no path to it.
+fn pipe() -> io::Result<(File, File)> {
+    let (reader, writer) = io::pipe()?;
+    rustix::fs::fchmod(&reader, Mode::from_raw_mode(0o666))?;
+    Ok((OwnedFd::from(reader).into(), OwnedFd::from(writer).into()))
 }
 
 /// Opens a pseudo-terminal; returns its master and its slave.

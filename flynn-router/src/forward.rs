@@ -23,8 +23,6 @@ pub(crate) struct RequestFacts<'f> {
     pub(crate) port: &'f str,
     /// `http` or `https`.
     pub(crate) scheme: &'f str,
-    /// The client's port and scheme are those that a trusted proxy named.
-    pub(crate) is_proxied: bool,
     pub(crate) request_id: &'f str,
     /// Milliseconds since 1970.
     pub(crate) started_ms: u128,
@@ -87,20 +85,16 @@ pub(crate) fn write_request(
         None if facts.close => line(out, b"Connection", b"close"),
         None => {}
     }
-    let mut append = |name: &str, role: Role, value: &str| {
-        out.extend_from_slice(name.as_bytes());
-        out.extend_from_slice(b": ");
-        let is_said = facts.is_proxied && role != Role::ForwardedFor;
-        for prior in head.fields.with(role).filter(|_| !is_said) {
-            out.extend_from_slice(piece(&prior.value));
-            out.extend_from_slice(b", ");
-        }
-        out.extend_from_slice(value.as_bytes());
-        out.extend_from_slice(b"\r\n");
-    };
-    append("X-Forwarded-For", Role::ForwardedFor, facts.client);
-    append("X-Forwarded-Proto", Role::ForwardedProto, facts.scheme);
-    append("X-Forwarded-Port", Role::ForwardedPort, facts.port);
+    out.extend_from_slice(b"X-Forwarded-For: ");
+    for prior in head.fields.with(Role::ForwardedFor) {
+        out.extend_from_slice(piece(&prior.value));
+        out.extend_from_slice(b", ");
+    }
+    out.extend_from_slice(facts.client.as_bytes());
+    out.extend_from_slice(b"\r\n");
+    // One value each: Django takes a list for HTTP, and Express believes its first value, which the client chose.
+    line(out, b"X-Forwarded-Proto", facts.scheme.as_bytes());
+    line(out, b"X-Forwarded-Port", facts.port.as_bytes());
     // Replace the client's value: frameworks build links from this header.
     if let Some(host) = head.fields.with(Role::Host).next() {
         line(out, b"X-Forwarded-Host", piece(&host.value));

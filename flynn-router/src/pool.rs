@@ -30,8 +30,11 @@ const SHARDS: usize = 4;
 /// The most idle connections of one backend.
 pub(crate) const MAX_IDLE: usize = 256;
 
-/// How long a connection may wait. Shorter than what servers usually grant, so that we are the one to close it.
+/// How long a connection may wait.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
+
+/// How long a connection may have waited for a request that cannot be retried. Gunicorn closes it after 2 s, and Node.js after 5.
+const SAFE_IDLE: Duration = Duration::from_secs(1);
 
 impl Pool {
     /// Takes a connection that seems open. With `may_repeat` the check is cheaper and less certain, because the request can be
@@ -39,7 +42,10 @@ impl Pool {
     pub(crate) fn take(&self, now: Instant, may_repeat: bool) -> Option<TcpStream> {
         self.shards().find_map(|shard| {
             let mut shard = shard.try_lock()?;
-            while let Some(idle) = shard.pop() {
+            let is_safe = |idle: &mut Idle| {
+                may_repeat || now.saturating_duration_since(idle.since) < SAFE_IDLE
+            };
+            while let Some(idle) = shard.pop_if(is_safe) {
                 let is_open = match may_repeat {
                     true => idle.seems_open(),
                     false => idle.is_open(),
@@ -159,6 +165,8 @@ mod tests {
         assert_eq!(again.local_addr().unwrap(), addr);
         assert!(pool.take(now, true).is_none());
         pool.put(again, now);
+        assert!(pool.take(now + SAFE_IDLE, false).is_none());
+        pool.put(pool.take(now + SAFE_IDLE, true).unwrap(), now);
         assert!(pool.take(now + IDLE_TIMEOUT, true).is_none());
     }
 

@@ -4,7 +4,6 @@ const FACTS: RequestFacts<'static> = RequestFacts {
     client: "10.0.0.1",
     port: "80",
     scheme: "http",
-    is_proxied: false,
     request_id: "11111111-2222-4333-8444-555555555555",
     started_ms: 1_700_000_000_123,
     close: false,
@@ -95,7 +94,7 @@ fn a_backend_is_told_path_and_host_as_a_server_is() {
 fn nobody_but_the_router_says_where_a_request_came_from() {
     let out = forwarded(
         "GET / HTTP/1.1\r\nHost: a\r\nForwarded: for=evil\r\nX-Real-IP: evil\r\nX_Forwarded_For: evil\r\n\
-         x-forwarded_proto: evil\r\nTransfer_Encoding: evil\r\nX_Mine: kept\r\n\r\n",
+         x-forwarded_proto: evil\r\nTransfer_Encoding: evil\r\nSCRIPT_NAME: evil\r\nPATH_INFO: evil\r\nX_Mine: kept\r\n\r\n",
     );
     assert!(
         !out.contains("evil") && out.contains("X_Mine: kept\r\n"),
@@ -125,7 +124,7 @@ fn headers_for_this_connection_only_stay_here() {
 }
 
 #[test]
-fn forwarded_headers_are_appended_to_and_the_host_is_not_believed() {
+fn the_clients_address_is_appended_and_its_scheme_and_host_are_not_believed() {
     let head = "GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 1.1.1.1\r\nx-forwarded-for: 2.2.2.2\r\n\
                 X-Forwarded-Proto: https\r\nX-Forwarded-Host: evil\r\nX-Request-Start: 1\r\n\r\n";
     let out = forwarded(head);
@@ -133,7 +132,7 @@ fn forwarded_headers_are_appended_to_and_the_host_is_not_believed() {
         out.contains("X-Forwarded-For: 1.1.1.1, 2.2.2.2, 10.0.0.1\r\n"),
         "{out}"
     );
-    assert!(out.contains("X-Forwarded-Proto: https, http\r\n"), "{out}");
+    assert!(out.contains("X-Forwarded-Proto: http\r\n"), "{out}");
     assert!(
         !out.contains("evil") && out.contains("X-Forwarded-Host: a\r\n"),
         "{out}"

@@ -1,5 +1,6 @@
 //! Translates HTTP/2 messages into HTTP/1 text, and back.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use h2::ext::Protocol;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Uri, header, request, response,
@@ -40,8 +41,9 @@ pub(crate) fn write_request(out: &mut Vec<u8>, head: &request::Parts, has_body: 
     if let Some(protocol) = protocol {
         line(out, b"connection", b"upgrade");
         line(out, b"upgrade", protocol.as_str().as_bytes());
-        // RFC 8441 has no use for it, but a server of HTTP/1.1 asks for one.
-        line(out, b"sec-websocket-key", b"AAAAAAAAAAAAAAAAAAAAAA==");
+        // RFC 8441 has no use for it, but a server of HTTP/1.1 asks for one. Apps tell their clients apart by it.
+        let key = BASE64_STANDARD.encode(rand::random::<[u8; 16]>());
+        line(out, b"sec-websocket-key", key.as_bytes());
     }
     for (name, value) in &head.headers {
         let is_said = *name == header::HOST

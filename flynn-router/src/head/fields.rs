@@ -56,6 +56,9 @@ impl Role {
             7 if is("upgrade") => Self::Upgrade,
             9 if is("forwarded") => Self::HopByHop,
             9 if is("x-real-ip") => Self::HopByHop,
+            // Gunicorn would serve another path than the one that chose the route.
+            9 if is("path-info") => Self::HopByHop,
+            11 if is("script-name") => Self::HopByHop,
             10 if is("connection") => Self::Connection,
             10 if is("keep-alive") => Self::HopByHop,
             11 if is("traceparent") => Self::TraceParent,

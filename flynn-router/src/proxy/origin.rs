@@ -69,15 +69,16 @@ impl Origin {
         }
         let port = said(Role::ForwardedPort).pop();
         let port = port.filter(|port| port.parse::<u16>().is_ok());
+        let (scheme, usual) = match said(Role::ForwardedProto).pop() {
+            Some("https") => ("https", "443"),
+            Some("http") => ("http", "80"),
+            _ => (self.scheme, &*self.port),
+        };
         Self {
             addr,
             client: addr.to_string(),
-            port: port.unwrap_or(&self.port).to_owned(),
-            scheme: match said(Role::ForwardedProto).pop() {
-                Some("https") => "https",
-                Some("http") => "http",
-                _ => self.scheme,
-            },
+            port: port.unwrap_or(usual).to_owned(),
+            scheme,
             is_trusted: true,
         }
     }

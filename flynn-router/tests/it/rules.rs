@@ -392,8 +392,8 @@ async fn a_trusted_proxy_is_believed_and_nobody_else() {
             &["10.0.0.0/8"],
             [
                 "X-Forwarded-For: 203.0.113.1, 198.51.100.7, 127.0.0.2, 127.0.0.1\r\n",
-                "X-Forwarded-Proto: https, http\r\n",
-                "X-Forwarded-Port: 8443, ",
+                "X-Forwarded-Proto: http\r\n",
+                "X-Forwarded-Port: ",
             ],
         ),
     ] {
@@ -411,6 +411,9 @@ async fn a_trusted_proxy_is_believed_and_nobody_else() {
         let is_believed = trusted[0].starts_with("127");
         let other = get(&stage, "X-Forwarded-For: 198.51.100.8\r\n").await;
         assert_eq!(other.status == 200, is_believed);
+        let without_port = "X-Forwarded-For: 198.51.100.9\r\nX-Forwarded-Proto: https\r\n";
+        let seen = get(&stage, without_port).await.text();
+        assert_eq!(seen.contains("X-Forwarded-Port: 443\r\n"), is_believed);
         let same = "X-Forwarded-For: 203.0.113.2, 198.51.100.7\r\n";
         assert_eq!(get(&stage, same).await.status, 429);
     }

@@ -56,7 +56,6 @@ impl Exchange {
             client: &self.peer.client,
             port: &self.origin.port,
             scheme: self.origin.scheme,
-            is_proxied: self.peer.is_trusted,
             request_id: &self.id,
             started_ms: unix_millis(),
             close: target.disable_keep_alives,

@@ -118,6 +118,16 @@ impl Status {
         })
     }
 
+    /// Are both the primary and its sync gone? Only they are sure to have all acknowledged writes.
+    #[must_use]
+    pub fn lacks_latest_data(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| {
+            let has_had_writes = state.generation > 1 || state.is_singleton;
+            let mut complete = [&state.primary].into_iter().chain(&state.sync);
+            has_had_writes && complete.all(|id| self.peer(id).is_none())
+        })
+    }
+
     pub(crate) fn peer(&self, id: &InstanceId) -> Option<&Peer> {
         self.peers.iter().find(|peer| peer.id == *id)
     }

@@ -165,9 +165,9 @@ impl Redis {
         }
         let secret = self.secret.expose();
         let clients = match &*self.clients.borrow() {
-            // `SCRIPT DEBUG` forks the server. Redis 6.2 can allow subcommands, but not forbid them.
+            // RQ's workers need `CLIENT LIST`. `SCRIPT DEBUG` forks the server. Redis 6.2 can allow subcommands, but not forbid them.
             Some(password) => format!(
-                "on {} ~* &* +@all -@admin -migrate -script +script|load +script|exists +script|flush +script|kill",
+                "on {} ~* &* +@all -@admin -migrate +client|list -script +script|load +script|exists +script|flush +script|kill",
                 quoted(&format!(">{}", password.expose()))
             ),
             None => "off".to_owned(),

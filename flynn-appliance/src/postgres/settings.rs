@@ -197,6 +197,8 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("tcp_keepalives_interval", "5"),
     ("tcp_keepalives_count", "3"),
     ("timezone", "UTC"),
+    // As `initdb` sets it. Without it, a search for "dog" does not find "dogs".
+    ("default_text_search_config", "pg_catalog.english"),
 ];
 
 fn names(writes: &Writes) -> String {

@@ -123,6 +123,8 @@ async fn one_server_keeps_users_apart_and_gets_copies() {
     let shop = client(&addr, "shop", "second").await.unwrap();
     let fill = "CREATE TABLE sales (number int); INSERT INTO sales VALUES (7)";
     shop.batch_execute(fill).await.unwrap();
+    let stems = shop.query_one("SELECT to_tsvector('dogs') @@ to_tsquery('dog')", &[]);
+    assert!(stems.await.unwrap().get::<_, bool>(0));
     let extensions = "CREATE EXTENSION pgcrypto; CREATE EXTENSION hstore; CREATE EXTENSION pg_trgm";
     shop.batch_execute(extensions).await.unwrap();
     let hinder = "BEGIN; ALTER ROLE shop PASSWORD 'stolen'";

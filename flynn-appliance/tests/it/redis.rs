@@ -109,6 +109,7 @@ async fn a_client_of_redis_cannot_have_it_connect_elsewhere_or_fork() {
     let server = servers.server(1).await;
     server.lead(&Writes::Alone).await.unwrap();
     assert_eq!(ask(&server, &["set", "a", "b"]), "OK");
+    assert!(ask(&server, &["client", "list"]).contains("addr="));
     let script = ask(&server, &["script", "load", "return 7"]);
     assert_eq!(ask(&server, &["evalsha", &script, "0"]), "7");
     for command in [

@@ -61,7 +61,7 @@ pub use quota::{Refusal, TeamLimits, TeamQuota, TeamUsage};
 pub use release::Release;
 pub(crate) use release::{check_env, check_text};
 pub use resource::{NewResource, Primary, Provider, Resource, Rewind, Rewound, Upgrade, Upgraded};
-pub use route::{NewCertificate, NewRoute, PrivatePem};
+pub use route::{NewCertificate, NewRoute, PrivatePem, open_paths};
 pub use secret::{Reveal, SecretValue};
 pub use time::Time;
 pub use volume::{Volume, check_volume_path};

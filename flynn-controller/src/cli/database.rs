@@ -65,16 +65,23 @@ const REDIS: Kind = Kind {
 const PSQL: &str = "psql \"$@\"";
 const PG_DUMP: &str = "pg_dump --format=custom --no-owner --no-acl";
 /// Leaves out the objects of Heroku's dumps that apps may not create. Only the dump's head, with its list of contents, goes to the disk:
-/// `tee` ends when `pg_restore --list` has read enough.
+/// `tee` ends when `pg_restore --list` has read enough. Heroku has the schema `heroku_ext` on the search path: without it, `citext` minds case.
 const PG_RESTORE: &str = r#"dir=$(mktemp -d) && cd "$dir" && trap 'rm -r "$dir"' EXIT || exit
 tee /dev/fd/3 3>&1 >head 2>/dev/null | pg_restore --list >all || exit
 refused='^[0-9; ]+((COMMENT - )?(EVENT TRIGGER|EXTENSION (- )?pg_stat_statements|SCHEMA (- )?_heroku)|[A-Z ]+ _heroku)( |$)'
 grep -aE "$refused" all | sed 's/^[0-9; ]*/Left out: /' >&2
 grep -avE "$refused" all >wanted
-cat head - | pg_restore --dbname="$PGDATABASE" --use-list=wanted --clean --if-exists --no-owner --no-acl --single-transaction && exit
-echo 'The restore has failed. If a newer table or view depends on a restored one, drop it first with `flynn pg psql`.' >&2
-exit 1"#;
+cat head - | pg_restore --dbname="$PGDATABASE" --use-list=wanted --clean --if-exists --no-owner --no-acl --single-transaction || {
+    echo 'The restore has failed. If a newer table or view depends on a restored one, drop it first with `flynn pg psql`.' >&2
+    exit 1
+}
+grep -aq 'SCHEMA - heroku_ext' all || exit 0
+psql -Xqc "ALTER DATABASE \"$PGDATABASE\" SET search_path = \"\$user\", public, heroku_ext"
+"#;
 const MARIADB: &str = "mariadb --default-character-set=utf8mb4 --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" \"$MYSQL_DATABASE\" \"$@\"";
+/// Takes the owners out of a dump's views, triggers and routines: an app may name only itself.
+const WITHOUT_DEFINERS: &str =
+    r"LC_ALL=C sed -E '\,^(/\*![0-9]+ |CREATE DEFINER=), s/DEFINER=`[^`]*`@`[^`]*`//'";
 const MARIADB_DUMP: &str = "mariadb-dump --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" --single-transaction --routines --triggers \"$MYSQL_DATABASE\"";
 const MONGOSH: &str = "mongosh --nodb --quiet --eval 'void (db = connect(process.env.DATABASE_URL))' \"${@:---shell}\"";
 const MONGODUMP: &str = "mongodump --db=\"$MONGO_DATABASE\"";
@@ -153,7 +160,8 @@ impl Client<'_> {
             MysqlCommand::Restore { at: Some(at), .. } => self.rewind("mysql", &at).await,
             MysqlCommand::Restore { from, .. } => {
                 read_from(from)?;
-                self.run(MARIADB, Vec::new()).await
+                let script = format!("{WITHOUT_DEFINERS} | {MARIADB}");
+                self.run_script("mariadb", &script, Vec::new()).await
             }
         }
     }
@@ -299,4 +307,22 @@ fn read_from(from: DumpFile) -> Result<()> {
         ),
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dump_of_mariadb_loses_its_definers_and_none_of_its_data() {
+        let dump = "/*!50013 DEFINER=`a`@`%` SQL SECURITY DEFINER */\nCREATE DEFINER=`a`@`%` PROCEDURE p()\n('DEFINER=`a`@`%`'),";
+        let script = format!("printf %s \"$0\" | {WITHOUT_DEFINERS}");
+        let ran = std::process::Command::new("sh")
+            .args(["-c", &script, dump])
+            .output();
+        assert_eq!(
+            String::from_utf8(ran.unwrap().stdout).unwrap(),
+            "/*!50013  SQL SECURITY DEFINER */\nCREATE  PROCEDURE p()\n('DEFINER=`a`@`%`'),"
+        );
+    }
 }

@@ -367,6 +367,14 @@ impl Facts<'_> {
             let command = format!("flynn -a {app} volume move {name} {}", volume.path);
             return Problem::new(cause).try_command(command);
         }
+        let drains = |it: &&Volume| why.ends_with(&format!(" {}, which drains", it.host_id));
+        if let Some(Volume { host_id, .. }) = self.volumes.iter().find(drains) {
+            let cause = format!(
+                "{name} can get no new job: {} An admin ends that with:",
+                sentence(why)
+            );
+            return Problem::new(cause).try_command(format!("flynn-host undrain {host_id}"));
+        }
         if let Some(failed) = self.failed {
             let log = format!("flynn -a {app} log -j {}", failed.called());
             return Problem::new(too_few).try_command(log);

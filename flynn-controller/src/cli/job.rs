@@ -25,7 +25,7 @@ use crate::{
         Client,
         attach::{self, FromJob},
     },
-    model::{App, Env, Job, JobState, Limits, NewExec, NewJob, ProcessResources, Release, Time},
+    model::{App, Env, Job, JobState, NewExec, NewJob, Time},
 };
 
 pub(super) async fn list(
@@ -108,14 +108,9 @@ pub(super) fn time_of(text: &str) -> Result<Time> {
 pub(super) async fn run(context: &Context, args: RunArgs) -> Result<ExitCode> {
     let (client, app) = context.on_app().await?;
     let release = release(&client, &app, args.release.as_deref()).await?;
-    let launcher = std::iter::once(NewJob::LAUNCHER.to_owned());
     let job = NewJob {
-        resources: raised_limits(&release),
-        release: release.id,
-        release_env: true,
-        args: launcher.chain(args.command).collect(),
         mounts_from: args.mounts_from.unwrap_or_default(),
-        ..NewJob::default()
+        ..NewJob::of(&release, args.command)
     };
     if args.detached {
         let job = client.run(&app.name, &job).await?;
@@ -123,23 +118,6 @@ pub(super) async fn run(context: &Context, args: RunArgs) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     attached(&client, &app, job).await
-}
-
-/// The limits of memory and disk that `web` has above the defaults. A console or a task loads the same code as `web`.
-fn raised_limits(release: &Release) -> Option<ProcessResources> {
-    let web = &release.processes.get("web")?.resources;
-    let mut default = ProcessResources::default();
-    default.fill_defaults();
-    let raised = |own: Option<Limits>, default: Option<Limits>| {
-        let (request, limit) = (None, own?.limit);
-        (limit > default?.limit).then_some(Limits { request, limit })
-    };
-    let raised = ProcessResources {
-        memory: raised(web.memory, default.memory),
-        temp_disk: raised(web.temp_disk, default.temp_disk),
-        ..ProcessResources::default()
-    };
-    (raised != ProcessResources::default()).then_some(raised)
 }
 
 /// Runs a job that is lent our standard streams, and our terminal if there is one; the exit status is that of the job.
@@ -161,7 +139,7 @@ pub(super) async fn exec(context: &Context, job: &str, args: Vec<String>) -> Res
     let (lines, columns) = terminal.unwrap_or_default();
     let command = NewExec {
         args: match args.is_empty() {
-            true => SHELL.map(str::to_owned).to_vec(),
+            true => NewExec::shell(),
             false => args,
         },
         env: terminal_env(terminal.is_some()),
@@ -253,13 +231,6 @@ async fn keep_open(
         }
     }
 }
-
-/// The best shell that there is.
-const SHELL: [&str; 3] = [
-    "sh",
-    "-c",
-    "if command -v bash >/dev/null; then exec bash; else exec sh; fi",
-];
 
 #[cfg(test)]
 mod tests {

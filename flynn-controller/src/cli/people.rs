@@ -73,7 +73,14 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
             place: named,
             yes,
         } => {
-            let place = place(context, &named).await?;
+            let place = match place(context, &named).await {
+                Ok(place) => place,
+                // It may be deleted: the controller finds it, and asks for the id if several teams had the name.
+                Err(error) => match context.named_app()?.filter(|_| named.team.is_none()) {
+                    Some(app) => Place::app(app),
+                    None => return Err(error),
+                },
+            };
             if client.rights().await?.name == name {
                 let question =
                     format!("You may not be able to undo this. Give up your own role for {place}?");

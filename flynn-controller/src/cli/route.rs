@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Display, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use flynn_discovery::http::ClientError;
-use flynn_router::{BasicAuth, HttpRule, PathPrefix, RouteId, Rule, Split};
+use flynn_router::{BasicAuth, RouteId, Rule, Split};
 use flynn_sched::Bytes;
 use serde::Deserialize as _;
 
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     http::Client,
-    model::{App, NewCertificate, NewRoute, PrivatePem, Route},
+    model::{App, NewCertificate, NewRoute, PrivatePem, Route, open_paths},
     reconcile::{services, web_service},
 };
 
@@ -227,34 +227,10 @@ fn change(route: &mut NewRoute, new: Policy, unset: &Unset) -> Result<()> {
     Ok(())
 }
 
-/// A path has rules of its own. Warns if it lacks a protection of its domain, after `changed` was added or updated.
 async fn warn_of_open_paths(client: &Client, app: &App, changed: &Route) {
-    let protections = |rule: &HttpRule| {
-        [
-            ("--basic-auth", rule.policy.basic_auth.is_some()),
-            ("--maintenance", rule.policy.maintenance.is_some()),
-            ("--redirect-http", rule.redirect_http),
-            ("--hsts", rule.hsts),
-        ]
-    };
     let routes = client.routes(&app.name).await.unwrap_or_default();
-    let all = routes
-        .iter()
-        .filter_map(|route| Some((route, route.rule.as_http()?)));
-    let (domains, paths): (Vec<_>, Vec<_>) = all.partition(|(_, it)| it.path == PathPrefix::root());
-    for (domain, outer) in domains {
-        for (path, inner) in paths.iter().filter(|(_, it)| it.domain == outer.domain) {
-            let both = protections(outer).into_iter().zip(protections(inner));
-            let lacking =
-                both.filter_map(|((option, has), (_, too))| (has && !too).then_some(option));
-            let lacking = lacking.collect::<Vec<_>>().join(", ");
-            if !lacking.is_empty() && [domain.id, path.id].contains(&changed.id) {
-                let (domain, path) = (name_of(domain), name_of(path));
-                note(&format!(
-                    "{path} does not take {lacking} from {domain}: set that with `flynn route update {path}`, if you want it."
-                ));
-            }
-        }
+    for warning in open_paths(&routes, changed) {
+        note(&warning);
     }
 }
 
@@ -378,6 +354,7 @@ fn route_of(add: RouteAdd) -> Result<NewRoute> {
         } => {
             let route = NewRoute {
                 kind: "tls".to_owned(),
+                drain_backends: true,
                 domain,
                 proxy_protocol,
                 ..NewRoute::default()

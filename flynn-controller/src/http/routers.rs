@@ -63,27 +63,48 @@ impl Routers {
         Ok(failing.map(|it| it.id).collect())
     }
 
-    /// Does one of them send requests to this instance, or wait for its answers? One that does not answer soon is left out.
+    /// Does one of them send requests to this instance, or wait for its answers? One that is too slow to say so may.
     ///
     /// # Errors
     ///
     /// When the routers are not known.
     pub async fn use_instance(&self, service: &ServiceName, id: &InstanceId) -> Result<bool> {
         let path = format!("/backends/{service}/{id}/used");
-        let answers = self.ask::<bool>(&path).await?;
-        Ok(answers.contains(&true))
+        // Longer than a connection may take, so that a dead machine does not count as slow.
+        let answers = self.ask_all(&path, 2 * DEADLINE).await?;
+        Ok(answers
+            .iter()
+            .any(|it| matches!(it, Ok(true) | Err(ClientError::Timeout { .. }))))
     }
 
-    async fn ask<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
+    async fn ask_all<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        deadline: Duration,
+    ) -> Result<Vec<Result<T, ClientError>>> {
         let service = ServiceName::parse(Self::SERVICE)?;
         let routers = self.registry.follow(&service).next().await;
         let routers = routers.transpose()?.unwrap_or_default().instances;
-        let answers = join_all(routers.iter().map(|router| self.ask_one(router, path))).await;
-        let answers = answers.into_iter().filter_map(|answer| {
-            answer
-                .inspect_err(|error| tracing::debug!(%error, "a router does not tell what it sees"))
-                .ok()
-        });
+        Ok(join_all(
+            routers
+                .iter()
+                .map(|router| self.ask_one(router, path, deadline)),
+        )
+        .await)
+    }
+
+    async fn ask<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
+        let answers = self
+            .ask_all(path, DEADLINE)
+            .await?
+            .into_iter()
+            .filter_map(|answer| {
+                answer
+                    .inspect_err(
+                        |error| tracing::debug!(%error, "a router does not tell what it sees"),
+                    )
+                    .ok()
+            });
         Ok(answers.collect())
     }
 
@@ -91,12 +112,13 @@ impl Routers {
         &self,
         router: &Instance,
         path: &str,
+        deadline: Duration,
     ) -> Result<T, ClientError> {
         let url = self.credentials.url(&router.addr);
         let client = Client::new(vec![url])?
             .with_credentials(self.credentials.clone(), "router")
             .with_noun("router")
-            .with_timeout(DEADLINE);
+            .with_timeout(deadline);
         client.get(path).await
     }
 }

@@ -6,7 +6,10 @@ use flynn_sched::JobUsage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Env, ProcessResources, Time, empty_is_none, full_args, is_empty, nullable, time};
+use super::{
+    Env, Limits, ProcessResources, Release, Time, empty_is_none, full_args, is_empty, nullable,
+    time,
+};
 
 /// A job as clients see it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -210,11 +213,49 @@ impl NewJob {
     /// The key in [`NewJob::meta`] that says which build a job is. Only the receiver can set it.
     pub const BUILD_META: &str = "flynn-receive.build";
 
+    /// A job that runs `command` as the release's own processes run, with its variables.
+    #[must_use]
+    pub fn of(release: &Release, command: Vec<String>) -> Self {
+        Self {
+            release: release.id.clone(),
+            release_env: true,
+            args: [vec![Self::LAUNCHER.to_owned()], command].concat(),
+            resources: raised_limits(release),
+            ..Self::default()
+        }
+    }
+
     /// The command and its arguments, however the client spelt them: `entrypoint` takes the place of `args`, and `cmd`
     /// comes behind.
     #[must_use]
     pub fn full_args(&self) -> Vec<String> {
         full_args(&self.args, &self.entrypoint, &self.cmd)
+    }
+}
+
+/// The limits of memory and disk that `web` has above the defaults. A console or a task loads the same code as `web`.
+fn raised_limits(release: &Release) -> Option<ProcessResources> {
+    let web = &release.processes.get("web")?.resources;
+    let mut default = ProcessResources::default();
+    default.fill_defaults();
+    let raised = |own: Option<Limits>, default: Option<Limits>| {
+        let (request, limit) = (None, own?.limit);
+        (limit > default?.limit).then_some(Limits { request, limit })
+    };
+    let raised = ProcessResources {
+        memory: raised(web.memory, default.memory),
+        temp_disk: raised(web.temp_disk, default.temp_disk),
+        ..ProcessResources::default()
+    };
+    (raised != ProcessResources::default()).then_some(raised)
+}
+
+impl NewExec {
+    /// The command that starts bash, or else sh.
+    #[must_use]
+    pub fn shell() -> Vec<String> {
+        let best = "if command -v bash >/dev/null; then exec bash; else exec sh; fi";
+        ["sh", "-c", best].map(String::from).into()
     }
 }
 

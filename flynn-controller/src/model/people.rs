@@ -82,7 +82,8 @@ impl Place {
     }
 
     /// Is it the same app, the same team, or the cluster both times?
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    #[must_use]
+    pub fn is(&self, other: &Self) -> bool {
         self.contains(other) && other.contains(self)
     }
 }

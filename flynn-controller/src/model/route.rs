@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, num::NonZeroU64};
 
-use flynn_router::{HttpPolicy, Route};
+use flynn_router::{HttpPolicy, HttpRule, PathPrefix, Route};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -165,4 +165,40 @@ impl NewRoute {
             ..Self::default()
         }
     }
+}
+
+/// Warnings about paths that lack a protection of their domain, after `changed` was added to `routes` or updated.
+///
+/// A path has rules of its own, so that a site with a password can have an open path for health checks or webhooks.
+#[must_use]
+pub fn open_paths(routes: &[Route], changed: &Route) -> Vec<String> {
+    let protections = |rule: &HttpRule| {
+        [
+            ("--basic-auth", rule.policy.basic_auth.is_some()),
+            ("--maintenance", rule.policy.maintenance.is_some()),
+            ("--redirect-http", rule.redirect_http),
+            ("--hsts", rule.hsts),
+        ]
+    };
+    let all = routes
+        .iter()
+        .filter_map(|route| Some((route.id, route.rule.as_http()?)));
+    let (domains, paths): (Vec<_>, Vec<_>) = all.partition(|(_, it)| it.path == PathPrefix::root());
+    let mut warnings = Vec::new();
+    for (outer_id, outer) in domains {
+        for (inner_id, inner) in paths.iter().filter(|(_, it)| it.domain == outer.domain) {
+            let both = protections(outer).into_iter().zip(protections(inner));
+            let lacking =
+                both.filter_map(|((option, has), (_, too))| (has && !too).then_some(option));
+            let lacking = lacking.collect::<Vec<_>>().join(", ");
+            if !lacking.is_empty() && [outer_id, *inner_id].contains(&changed.id) {
+                let (domain, path) = (&outer.domain, inner.path.to_string());
+                let path = format!("{domain}{}", path.trim_end_matches('/'));
+                warnings.push(format!(
+                    "{path} does not take {lacking} from {domain}: set that with `flynn route update {path}`, if you want it."
+                ));
+            }
+        }
+    }
+    warnings
 }

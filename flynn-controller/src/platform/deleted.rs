@@ -221,7 +221,7 @@ impl Platform {
         Ok(all)
     }
 
-    async fn tombstone(&self, role: Role, named: &str) -> Result<Tombstone> {
+    pub(super) async fn tombstone(&self, role: Role, named: &str) -> Result<Tombstone> {
         let is_meant = |Tombstone { app, .. }: &Tombstone| {
             [&*app.id, &app.name, app.first_name()].contains(&named)
         };

@@ -22,13 +22,13 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::Platform;
+use super::{Platform, volumes::host_of};
 use crate::{
     Error, Result,
     job_view::{self, describe},
     model::{
         App, Artifact, HostSummary, Job, JobState, NewExec, NewJob, Place, Release, Role,
-        TeamUsage, Time, new_id,
+        TeamUsage, Time, Volume, new_id,
     },
     reconcile::{
         META_APP, RUN_OWNER, launched, one_off_spec, priority, reserve_little, volumes_of,
@@ -379,11 +379,20 @@ impl Platform {
         }
         if !job.mounts_from.is_empty() {
             let volumes = self.volumes(&app.id).await?;
-            for volume in &volumes {
-                if volume.job_type == job.mounts_from
-                    && volume.decommissioned_at.is_none()
-                    && let Some(why) = &volume.host_error
+            let state = self.cluster.snapshot().await?;
+            let is_used =
+                |it: &&Volume| it.job_type == job.mounts_from && it.decommissioned_at.is_none();
+            for volume in volumes.iter().filter(is_used) {
+                let host = &volume.host_id;
+                if volume.host_error.is_none()
+                    && host_of(&state, host).is_some_and(|it| it.host.is_draining)
                 {
+                    return Err(Error::refused(format!(
+                        "volume {} is on {host}, which drains: an admin ends that with `flynn-host undrain {host}`",
+                        volume.path
+                    )));
+                }
+                if let Some(why) = &volume.host_error {
                     return Err(Error::refused(format!(
                         "volume {} cannot be used ({why}): bring it back, or remove it and add it again to go on without its data",
                         volume.path

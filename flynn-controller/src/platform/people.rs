@@ -212,7 +212,13 @@ impl Platform {
     ///
     /// [`Error::Forbidden`] unless the caller is an admin there.
     pub async fn revoke(&self, account: &str, place: Place) -> Result<()> {
-        let place = self.place_for(Role::Admin, &place).await?;
+        let place = match (self.place_for(Role::Admin, &place).await, &place.app) {
+            // With a role for a deleted app, its holder could restore it.
+            (Err(Error::NotFound { .. }), Some(app)) => {
+                Place::from(&self.tombstone(Role::Admin, app).await?.app)
+            }
+            (found, _) => found?,
+        };
         let change = |record: &mut AccountRecord| {
             let grants = &mut record.account.grants;
             let found = grants.iter().position(|known| known.place.is(&place));

@@ -421,7 +421,7 @@ fn choose_host(state: &ClusterState, group: &Group, wanted: &str, present: &str)
     })
 }
 
-fn host_of<'s>(state: &'s ClusterState, id: &str) -> Option<&'s HostState> {
+pub(super) fn host_of<'s>(state: &'s ClusterState, id: &str) -> Option<&'s HostState> {
     state.host(&HostId::parse(id).ok()?)
 }
 

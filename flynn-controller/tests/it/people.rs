@@ -50,6 +50,22 @@ fn has(text: &str, part: &str) {
 }
 
 #[tokio::test]
+async fn a_role_for_a_deleted_app_is_revoked() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let root = world.user().await;
+    root.says("create shop").await;
+    let eve = User::invited(&root.says("-a shop user invite eve operator").await).await;
+    root.says("-a shop delete -y").await;
+    has(
+        &root.is_told("-a shop user revoke eve").await,
+        "Took the role",
+    );
+    assert!(!eve.is_told("restore shop").await.contains("Restored"));
+    assert!(world.platform.app("shop").await.is_err());
+}
+
+#[tokio::test]
 async fn a_team_of_three_goes_from_invitation_to_audit() {
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();

@@ -404,17 +404,18 @@ async fn a_database_is_talked_to_saved_and_read_back_with_its_own_client() {
 
     // Heroku's dumps have things that only a superuser may create.
     sql(
-        "create extension pg_stat_statements; create schema _heroku; \
+        "create extension pg_stat_statements; create schema _heroku; create schema heroku_ext; \
          create function _heroku.log() returns event_trigger language plpgsql as 'begin end'; \
          create event trigger log_drop on sql_drop execute function _heroku.log()",
     )
     .await;
     user.says("-a shop pg dump -f heroku.dump").await;
-    sql("drop event trigger log_drop; drop extension pg_stat_statements; drop schema _heroku, more cascade; drop table u; \
+    sql("drop event trigger log_drop; drop extension pg_stat_statements; drop schema _heroku, heroku_ext, more cascade; drop table u; \
          create role app; alter database shop owner to app; alter role flynn set role = 'app'")
     .await;
     user.says("-a shop pg restore -f heroku.dump").await;
     assert_eq!(sql("select n from more.t").await, "7\n");
+    assert!(sql("show search_path").await.contains("heroku_ext"));
 
     // A dump that fails leaves no file that looks like one.
     std::fs::write(user.dir.path().join("bad"), "no dump").unwrap();

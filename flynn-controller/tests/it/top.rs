@@ -192,3 +192,14 @@ async fn a_canary_that_fails_requests_is_taken_back() {
     );
     world.until_up(&old, "web", 1).await;
 }
+
+#[tokio::test]
+async fn a_router_that_is_too_slow_to_answer_may_still_use_an_instance() {
+    let world = World::with_hosts(1).await;
+    let mut edge = Edge::of(&world).await;
+    let routers = Routers::new(edge.registry.clone(), Secret::new("of-routers"));
+    let (service, id) = (ServiceName::parse("web").unwrap(), "1".parse().unwrap());
+    let stalls = axum::Router::new().fallback(pending::<()>);
+    edge.serve(Routers::SERVICE, "2", None, stalls).await;
+    assert!(routers.use_instance(&service, &id).await.unwrap());
+}

@@ -47,8 +47,25 @@ pub(crate) fn next_image_release(
     let mut release = next_dockerfile_release(app_id, app_name, current, image, artifact_id);
     if let Some(current) = current.filter(|current| current.meta.contains_key(IMAGE)) {
         release.processes.clone_from(&current.processes);
+        follow_port(&mut release, Some(current), image);
     }
     release
+}
+
+/// Gives `web` the port that the image exposes, unless somebody has chosen another than the image before exposed.
+fn follow_port(release: &mut Release, current: Option<&Release>, image: &Image) {
+    let Some(exposed) = image.port else { return };
+    release.meta.insert(EXPOSED.to_owned(), exposed.to_string());
+    let web = release.processes.get_mut("web");
+    let Some(port) = web.and_then(|web| web.ports.first_mut()) else {
+        return;
+    };
+    let before = current.filter(|current| current.meta.contains_key(IMAGE));
+    if port.port == 0
+        || before.is_none_or(|it| it.meta.get(EXPOSED) == Some(&port.port.to_string()))
+    {
+        port.port = exposed;
+    }
 }
 
 /// The release of the image of a Dockerfile, after `current`. As for a slug, the settings of existing process types are kept, and the
@@ -68,7 +85,6 @@ pub(crate) fn next_dockerfile_release(
         .any(|name| ProcessType::is_scaled(name))
         || image.port.is_some()
         || current.is_some_and(|it| it.served_at.is_some() && it.processes.contains_key("web"));
-    let was_image = current.is_some_and(|current| current.meta.contains_key(IMAGE));
     let lines = image
         .processes
         .iter()
@@ -79,14 +95,10 @@ pub(crate) fn next_dockerfile_release(
         } else {
             in_image(command)
         };
-        let mut process = next_process(app_name, current, name, command, args);
-        if let ("web", Some(port), Some(exposed)) = (name, process.ports.first_mut(), image.port)
-            && (port.port == 0 || !was_image)
-        {
-            port.port = exposed;
-        }
+        let process = next_process(app_name, current, name, command, args);
         release.processes.insert(name.to_owned(), process);
     }
+    follow_port(&mut release, current, image);
     release
 }
 
@@ -127,8 +139,21 @@ pub(crate) fn raise_start_timeouts(release: &mut Release, app: &App) {
 }
 
 /// The arguments that start `command`, a command line of a Procfile, in an image.
+///
+/// A container ends with its shell. So the shell becomes the program, or else waits for it after SIGTERM.
 pub(crate) fn in_image(command: &str) -> Vec<String> {
-    ["/bin/sh", "-c", command].map(str::to_owned).to_vec()
+    let first = command.split_whitespace().next().unwrap_or_default();
+    let builtins = [
+        ".", ":", "echo", "eval", "exec", "exit", "source", "time", "true",
+    ];
+    let needs_shell = command.contains([';', '&', '|', '<', '>', '(', '`', '\n'])
+        || first.contains('=')
+        || builtins.contains(&first);
+    let line = match needs_shell {
+        true => format!("trap 'exit 143' TERM; {command}"),
+        false => format!("exec {command}"),
+    };
+    vec!["/bin/sh".to_owned(), "-c".to_owned(), line]
 }
 
 /// A release of `artifact_id` that keeps the current release's environment and build limits.
@@ -166,6 +191,9 @@ const RESERVED: [&str; 6] = [
 
 /// The key in a release's meta that names its image.
 pub(crate) const IMAGE: &str = "image";
+
+/// The key in a release's meta for the port that its image exposes.
+const EXPOSED: &str = "image.port";
 
 /// The limits of an app's builds. Users set them as those of the process type `slugbuilder`.
 pub(crate) fn build_resources(current: Option<&Release>) -> ProcessResources {
@@ -357,6 +385,21 @@ mod tests {
     }
 
     #[test]
+    fn the_shell_of_an_image_does_not_end_before_its_program() {
+        let run = |line: &str| {
+            let args = in_image(line);
+            let mut shell = std::process::Command::new(&args[0]);
+            shell.args(&args[1..]).output().unwrap()
+        };
+        // The shell is gone, so this process is the parent.
+        let parent = run("sh -c 'echo $PPID'").stdout;
+        assert_eq!(parent, format!("{}\n", std::process::id()).as_bytes());
+        assert_eq!(run("true && sh -c 'kill $PPID'").status.code(), Some(143));
+        assert_eq!(run("A=b printenv A").stdout, b"b\n");
+        assert_eq!(run("exit 3").status.code(), Some(3));
+    }
+
+    #[test]
     fn a_procfile_adds_to_an_image_whose_own_command_serves() {
         let types = |current: Option<&Release>, line: Option<&str>| {
             let line = line.map(|name| (name.to_owned(), "./run".to_owned()));
@@ -405,6 +448,16 @@ mod tests {
         assert!(pushed.processes["web"].args.is_empty());
         let deployed = next_image_release("id", "shop", Some(&first), &image, "c");
         assert_eq!(deployed.processes, first.processes);
+
+        image.port = Some(8080);
+        let port = |current: &Release| {
+            next_image_release("id", "shop", Some(current), &image, "d").processes["web"].ports[0]
+                .port
+        };
+        assert_eq!(port(&pushed), 8080);
+        let mut chosen = pushed;
+        chosen.processes.get_mut("web").unwrap().ports[0].port = 443;
+        assert_eq!(port(&chosen), 443);
     }
 
     #[test]

@@ -116,7 +116,15 @@ fn add_tree<W: Write>(
             .strip_prefix(".flynn/site")
             .ok()
             .filter(|it| it.parent().is_some());
-        if path == Path::new(".git") || ignore.matches(pushed.unwrap_or(&path), kind.is_dir()) {
+        // A line `docs` is about the app's own, and must not break `botocore/docs`.
+        let is_ignored = match INSTALLED
+            .iter()
+            .any(|dir| path.starts_with(dir) && path != Path::new(dir))
+        {
+            true => ignore.names(&path, kind.is_dir()),
+            false => ignore.matches(pushed.unwrap_or(&path), kind.is_dir()),
+        };
+        if path == Path::new(".git") || is_ignored {
             continue;
         }
         let mut header = Header::new_gnu();
@@ -147,6 +155,9 @@ fn add_tree<W: Write>(
     }
     Ok(())
 }
+
+/// Where buildpacks install packages.
+const INSTALLED: [&str; 4] = [".flynn/node", ".venv", "node_modules", "vendor/bundle"];
 
 /// The entries of the directory `dir` below `root`, the first name last.
 fn children(root: &Path, dir: &Path) -> io::Result<Vec<(PathBuf, fs::FileType)>> {

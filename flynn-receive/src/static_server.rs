@@ -32,7 +32,8 @@ use range::{Range, requested_range};
 
 /// Serves the files below one directory.
 ///
-/// A directory is answered with its `index.html`; a name without a file with `404.html` of the root, if there is one.
+/// A directory is answered with its `index.html`, and `/about` with `about.html`. A name without a file gets the root's `404.html`.
+/// A site without that page counts as a single-page app: browsers get its `index.html`.
 /// Names that begin with `.` are not served (but `/.well-known/` is), and links that lead out of the directory neither.
 #[derive(Debug, Clone)]
 pub struct StaticServer {
@@ -60,6 +61,22 @@ impl StaticServer {
     /// The routes, for [`flynn_discovery::http::serve`].
     pub fn router(&self) -> Router {
         Router::new().fallback(answer).with_state(self.clone())
+    }
+
+    async fn find_page(&self, path: &str, asked: &HeaderMap) -> Found {
+        let found = self.find(path).await;
+        if !matches!(found, Found::Nothing) {
+            return found;
+        }
+        if let page @ Found::File(_) = self.find(&format!("{path}.html")).await {
+            return page;
+        }
+        let accept = asked.get(header::ACCEPT).and_then(|it| it.to_str().ok());
+        let is_browser = accept.is_some_and(|it| it.contains("text/html"));
+        match is_browser && matches!(self.find("/404.html").await, Found::Nothing) {
+            true => self.find("/").await,
+            false => Found::Nothing,
+        }
     }
 
     async fn find(&self, path: &str) -> Found {
@@ -104,7 +121,7 @@ async fn answer(State(server): State<StaticServer>, request: Request) -> Respons
         return (StatusCode::METHOD_NOT_ALLOWED, allowed).into_response();
     }
     let path = request.uri().path();
-    let served = match server.find(path).await {
+    let served = match server.find_page(path, request.headers()).await {
         Found::File(file) => send(&file, request.method(), request.headers()).await,
         Found::Directory => {
             let query = request.uri().query().map(|q| format!("?{q}"));

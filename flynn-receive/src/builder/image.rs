@@ -12,6 +12,10 @@ use std::{
 };
 
 use flynn_controller::model::App;
+use rustix::{
+    process::{Resource, getrlimit},
+    system::uname,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -82,13 +86,16 @@ impl ImageBuild<'_> {
         let failed = || Error::storage("prepare to build the image");
         let policy = json!({"default": [{"type": "insecureAcceptAnything"}]}).to_string();
         fs::write(self.scratch.join(POLICY), policy).map_err(failed())?;
-        let wanted = arguments(&text);
-        let given = self.app_env.iter();
-        let given: Vec<_> = given
-            .filter(|(name, _)| wanted.contains(&***name))
-            .collect();
-        let values = given.iter().map(|(_, value)| &***value);
-        let registries = registries(&text, values, &own.addr);
+        let lines = one_line_each(&text);
+        let value = |name: &str| {
+            self.app_env
+                .get(name)
+                .or_else(|| self.env.get(name).filter(|_| name == "SOURCE_VERSION"))
+        };
+        let mut given = arguments(&lines);
+        given.retain(|name| value(name).is_some());
+        let values = given.iter().filter_map(|name| Some(&**value(name)?));
+        let registries = registries(&lines, values, &own.addr);
         fs::write(self.scratch.join(REGISTRIES), registries).map_err(failed())?;
 
         let repository = format!("{}/{}", own.addr, app.name);
@@ -97,7 +104,7 @@ impl ImageBuild<'_> {
             let mut command = Command::new("buildah");
             command
                 .env_clear()
-                // Where `--build-arg` finds them.
+                // Where `--build-arg` and `--secret` find them.
                 .envs(self.app_env)
                 .envs(self.env)
                 .env("CONTAINERS_REGISTRIES_CONF", self.scratch.join(REGISTRIES))
@@ -119,12 +126,42 @@ impl ImageBuild<'_> {
                 )),
             }
         };
-        let file = path.to_string_lossy();
-        let mut args = vec!["--isolation", "chroot", "--layers", "--file", &file];
-        args.extend(["--cache-from", &repository, "--cache-to", &repository]);
-        args.extend(["--tag", &image]);
-        args.extend(given.iter().flat_map(|(name, _)| ["--build-arg", &***name]));
-        args.push(".");
+        let (mut file, ignore_file) = (path.clone(), format!("{}.dockerignore", path.display()));
+        if let Some(text) = without_links(&text) {
+            file = self.scratch.join("Dockerfile");
+            fs::write(&file, text).map_err(failed())?;
+        }
+        let mut args = vec![
+            "--isolation=chroot".to_owned(),
+            "--layers".to_owned(),
+            // The format of OCI has no `SHELL` and no `ONBUILD`.
+            "--format=docker".to_owned(),
+            format!("--file={}", file.display()),
+            format!("--tag={image}"),
+            format!("--cache-to={repository}"),
+            format!(
+                "--add-host={}:127.0.0.1",
+                uname().nodename().to_string_lossy()
+            ),
+        ];
+        if file != *path && self.dir.join(&ignore_file).is_file() {
+            args.push(format!("--ignorefile={ignore_file}"));
+        }
+        // Its default is 1024.
+        let files = getrlimit(Resource::Nofile).maximum;
+        args.extend(files.map(|files| format!("--ulimit=nofile={files}:{files}")));
+        if mounts_source(&lines) {
+            let why = "-----> All steps are run: buildah would not notice a change of what RUN --mount=type=bind reads";
+            self.launcher.console.line(why).await;
+        } else {
+            args.push(format!("--cache-from={repository}"));
+        }
+        args.extend(given.iter().map(|name| format!("--build-arg={name}")));
+        let secrets = secrets(&lines)
+            .into_iter()
+            .filter(|name| self.app_env.contains_key(*name));
+        args.extend(secrets.map(|name| format!("--secret=id={name},env={name}")));
+        let args: Vec<&str> = args.iter().map(String::as_str).chain(["."]).collect();
         buildah("build", &args).await?;
         self.launcher.console.line("-----> Storing the image").await;
         buildah("push", &["--quiet", &image]).await?;
@@ -151,6 +188,53 @@ fn logins(app_env: &BTreeMap<String, String>) -> Result<BTreeMap<String, Value>>
         )
     })?;
     Ok(config.auths)
+}
+
+/// A Dockerfile without comments, and with each instruction on one line.
+fn one_line_each(dockerfile: &str) -> String {
+    let lines = dockerfile.lines().map(str::trim);
+    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+    lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ")
+}
+
+/// A Dockerfile without `--link`, if it has any. Debian 12's `buildah` refuses that option, which only helps BuildKit's cache.
+fn without_links(dockerfile: &str) -> Option<String> {
+    let lines = dockerfile.split_inclusive('\n').map(|line| {
+        match ["COPY", "ADD"]
+            .iter()
+            .any(|it| words_after(it, line).next().is_some())
+        {
+            true => line.replacen(" --link ", " ", 1),
+            false => line.to_owned(),
+        }
+    });
+    Some(lines.collect()).filter(|changed| changed != dockerfile)
+}
+
+/// The options of each `RUN --mount`.
+fn mounts(dockerfile: &str) -> impl Iterator<Item = BTreeMap<&str, &str>> {
+    let flags = words_after("RUN", dockerfile)
+        .flat_map(|words| words.take_while(|it| it.starts_with("--")));
+    let mounts = flags.filter_map(|flag| flag.strip_prefix("--mount="));
+    mounts.map(|mount| {
+        mount
+            .split(',')
+            .filter_map(|it| it.split_once('='))
+            .collect()
+    })
+}
+
+/// Does a step mount files of the repository, or of an earlier stage?
+fn mounts_source(dockerfile: &str) -> bool {
+    mounts(dockerfile).any(|mount| mount.get("type").is_none_or(|kind| *kind == "bind"))
+}
+
+/// The ids of the secrets that steps mount.
+fn secrets(dockerfile: &str) -> BTreeSet<&str> {
+    let secrets = mounts(dockerfile).filter(|mount| mount.get("type") == Some(&"secret"));
+    secrets
+        .filter_map(|mount| mount.get("id").copied())
+        .collect()
 }
 
 /// The names that a Dockerfile takes from outside.
@@ -201,6 +285,18 @@ const REGISTRIES: &str = "registries.conf";
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn instructions_go_on_over_lines() {
+        let text = "ARG A \\\n  # why\n  B\nRUN --mount=type=cache,target=/c \\\n  --mount=type=secret,id=KEY echo --mount=target=/x\n";
+        let lines = one_line_each(text);
+        assert_eq!(arguments(&lines), BTreeSet::from(["A", "B"]));
+        assert_eq!(secrets(&lines), BTreeSet::from(["KEY"]));
+        assert!(!mounts_source(&lines) && mounts_source("RUN --mount=target=/src make"));
+        assert_eq!(without_links(text), None);
+        let linked = without_links("COPY --from=a --link b c\nRUN cp --link b d\n");
+        assert_eq!(linked.unwrap(), "COPY --from=a b c\nRUN cp --link b d\n");
+    }
 
     #[test]
     fn a_dockerfile_says_which_variables_and_registries_it_needs() {

@@ -13,6 +13,11 @@ for profile in .profile.d/*.sh .profile; do
     [ -r "$profile" ] && . "./$profile"
 done
 [ "$#" -ne 1 ] && exec "$@"
+flynn_last=${1##*;} && flynn_last=${flynn_last##*&&}
+case $flynn_last in
+# The shell stays in front of a last command with `|`, `||` or a redirection. It must outlive the program: a container ends with it.
+*[\|\<\>]*) exec "${BASH:-/bin/sh}" -c "trap 'exit 143' TERM; $1" ;;
+esac
 case $1 in
 # A line of several commands needs a shell; of a single one the shell becomes the program, so that signals reach it.
 *[\;\&\|\<\>\(\)\`]* | *'

@@ -1,6 +1,9 @@
 //! The manifests and configurations of images.
 
-use std::{collections::BTreeMap, env::consts::ARCH};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env::consts::ARCH,
+};
 
 use bytes::Bytes;
 use serde::{Deserialize, de::IgnoredAny};
@@ -148,21 +151,38 @@ pub(super) fn check_machine(config: &[u8]) -> Result<()> {
     }
 }
 
-/// The lowest port on which an image with this configuration says that it listens.
+/// The lowest port on which an image with this configuration says that it listens. Its own `EXPOSE` goes before those of its base.
 pub(super) fn port(config: &[u8]) -> Option<u16> {
     #[derive(Deserialize)]
     struct Config {
         config: Process,
+        history: Option<Vec<Step>>,
     }
     #[derive(Deserialize)]
     struct Process {
         #[serde(rename = "ExposedPorts")]
         ports: BTreeMap<String, IgnoredAny>,
     }
-    let Config { config } = serde_json::from_slice(config).ok()?;
+    #[derive(Deserialize)]
+    struct Step {
+        created_by: Option<String>,
+    }
+    let Config { config, history } = serde_json::from_slice(config).ok()?;
     let ports = config.ports.keys();
     let ports = ports.filter_map(|port| port.trim_end_matches("/tcp").parse().ok());
-    ports.min()
+    let steps = history
+        .iter()
+        .flatten()
+        .rev()
+        .filter_map(|step| step.created_by.as_deref());
+    // A base image ends with its command.
+    let own = steps
+        .skip_while(|it| !it.contains("EXPOSE "))
+        .take_while(|it| !it.contains("CMD [") && !it.contains("ENTRYPOINT ["));
+    let own = own.filter_map(|it| Some(it.split_once("EXPOSE ")?.1));
+    let own = own.flat_map(|it| it.split(|c: char| !c.is_ascii_digit()));
+    let own: BTreeSet<u16> = own.filter_map(|number| number.parse().ok()).collect();
+    ports.min_by_key(|port: &u16| (!own.contains(port), *port))
 }
 
 fn parse(digest: &str) -> Result<Digest> {
@@ -255,5 +275,17 @@ mod tests {
         );
         assert_eq!(config(&["8080"]), Some(8080));
         assert_eq!(config(&[]), None);
+        let history = [
+            "EXPOSE 80",
+            "CMD [\"nginx\"]",
+            "EXPOSE map[8080/tcp:{}]",
+            "ENV A=b",
+            "#(nop) EXPOSE 8443",
+            "USER web",
+        ];
+        let history = history.map(|step| json!({ "created_by": step }));
+        let ports = json!({"80/tcp": {}, "8080/tcp": {}, "8443/tcp": {}});
+        let on_nginx = json!({"config": {"ExposedPorts": ports}, "history": history});
+        assert_eq!(port(on_nginx.to_string().as_bytes()), Some(8080));
     }
 }

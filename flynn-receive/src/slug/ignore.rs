@@ -42,9 +42,18 @@ impl Ignore {
     /// Is the file or directory at `path`, from the root, left out?
     #[must_use]
     pub fn matches(&self, path: &Path, is_dir: bool) -> bool {
+        self.matching(path, is_dir).next().is_some()
+    }
+
+    /// As [`matches`](Self::matches), but only by patterns that count from the root.
+    pub(super) fn names(&self, path: &Path, is_dir: bool) -> bool {
+        self.matching(path, is_dir).any(|it| it.is_anchored)
+    }
+
+    fn matching(&self, path: &Path, is_dir: bool) -> impl Iterator<Item = &Pattern> {
         let whole = path.as_os_str().as_encoded_bytes();
         let name = path.file_name().map_or(whole, |n| n.as_encoded_bytes());
-        self.patterns.iter().any(|pattern| {
+        self.patterns.iter().filter(move |pattern| {
             (is_dir || !pattern.only_directories)
                 && glob(
                     &pattern.text,

@@ -505,14 +505,17 @@ async fn what_slugignore_names_is_left_out() {
         .file("docs/manual.txt", "long")
         .file(".git/config", "secret")
         .file("note.tmp", "x")
-        .file(".slugignore", "docs/\n*.tmp\n");
+        .file("node_modules/aws/docs/needed", "x")
+        .file("node_modules/large", "x")
+        .file(".slugignore", "docs/\n*.tmp\n/node_modules/large\n");
     let server = workshop.source.join("server");
     fs::set_permissions(server, fs::Permissions::from_mode(0o755)).unwrap();
     workshop.build().await.unwrap();
     let slug = workshop.unpack();
-    for absent in ["docs", ".git", "note.tmp"] {
+    for absent in ["docs", ".git", "note.tmp", "node_modules/large"] {
         assert!(!slug.path().join(absent).exists(), "{absent}");
     }
+    assert!(slug.path().join("node_modules/aws/docs/needed").exists());
     assert!(slug.path().join("Procfile").exists());
 }
 
@@ -573,6 +576,9 @@ async fn the_runner_becomes_the_program_whatever_the_line_looks_like() {
     assert_eq!(run(&["A='b c' printenv A"]).await.1, "b c");
     assert_eq!(run(&["true && echo two; echo three"]).await.1, "two\nthree");
     assert_eq!(run(&["exec echo x"]).await.1, "x");
+    // The shell gets SIGTERM, and waits for the program's end.
+    let stopped = run(&["sh -c 'kill $PPID; echo cleaned up' 2>&1"]).await;
+    assert_eq!(stopped, (Some(143), "cleaned up".to_owned()));
     assert_eq!(run(&["printenv", "FROM_PROFILE"]).await.1, "yes");
     assert_eq!(run(&["echo", "$HOME"]).await.1, "$HOME");
     assert_eq!(run(&["sh -c 'exit 7'"]).await.0, Some(7));

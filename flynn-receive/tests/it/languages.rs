@@ -33,7 +33,7 @@ const EXAMPLES: [(&str, &str, &str); 7] = [
     (
         "java-web",
         "mvn",
-        "java -XX:MaxRAMPercentage=70 -Dserver.port=$PORT $JAVA_OPTS -jar target/java-web-1.0.jar, the jar that can be run",
+        "java -Dserver.port=$PORT $JAVA_OPTS -jar target/java-web-1.0.jar, the jar that can be run",
     ),
     (
         "static-site",
@@ -146,10 +146,21 @@ async fn answer_of(mut workshop: Workshop, said: &str) -> String {
 async fn yarn_and_pnpm_install_what_their_lock_files_name() {
     for (manager, version) in [("yarn", 1), ("pnpm", 10)] {
         let workshop = Workshop::of_sample("node-web");
+        // What an install script makes must stay.
+        develop(
+            &workshop,
+            "npm pkg set 'scripts.postinstall=touch node_modules/ms/made'",
+        );
         let lock = format!(
             "rm package-lock.json; npx --yes {manager}@{version} install; rm -r node_modules"
         );
         develop(&workshop, &lock);
+        workshop.file(
+            "Procfile",
+            &format!(
+                "web: {manager} --version && cat node_modules/ms/made && exec node server.js\n"
+            ),
+        );
         let answer = answer_of(workshop, &format!("Installing packages with {manager}")).await;
         assert!(answer.contains("Hello from node-web"), "{answer}");
     }
@@ -356,6 +367,104 @@ async fn php_serves_an_index_html_and_takes_no_app_of_another_language() {
         .file("www/index.php", "");
     node.build().await.unwrap();
     assert!(!node.output.contains("PHP"), "{}", node.output);
+}
+
+#[tokio::test]
+async fn php_keeps_sessions_where_a_container_can_write() {
+    if !is_there("php-cgi") {
+        return say_skipped(&["php"]);
+    }
+    let site = Workshop::new();
+    site.file(
+        "index.php",
+        "<?php session_start(); echo 'in [', session_save_path(), ']';",
+    );
+    assert!(answer_of(site, "PHP").await.ends_with("in []"));
+}
+
+#[tokio::test]
+async fn php_serves_the_pages_of_directories_and_knows_its_visitors() {
+    if !is_there("php-cgi") {
+        return say_skipped(&["php"]);
+    }
+    let mut site = Workshop::new();
+    site.file("public/index.php", "framework")
+        .file("public/admin/index.php", "admin")
+        .file(
+            "public/who.php",
+            "<?= $_SERVER['HTTPS'], ' ', $_SERVER['REMOTE_ADDR'];",
+        );
+    let built = site.build().await.unwrap();
+    let slug = site.unpack();
+    let mut web = Process::start(slug.path(), &built.processes["web"], &[]);
+    assert!(web.get("/admin/?a=1").await.ends_with("admin"));
+    assert!(web.get("/admin/users").await.ends_with("framework"));
+    let cookie = "x".repeat(20_000);
+    let routed = format!(
+        "X-Forwarded-For: 6.6.6.6, 192.0.2.1\r\nX-Forwarded-Proto: https\r\nCookie: {cookie}\r\n"
+    );
+    let who = web.get_with("/who.php", &routed).await;
+    assert!(who.ends_with("on 192.0.2.1"), "{who}");
+    web.stop().await;
+}
+
+/// What a command line prints in the app's slug.
+async fn printed(mut workshop: Workshop, line: &str, env: &[(&str, &str)]) -> String {
+    workshop.build().await.unwrap();
+    let slug = workshop.unpack();
+    let mut run = Command::new("sh");
+    run.arg(slug.path().join(".flynn/run"))
+        .arg(line)
+        .envs(env.iter().copied());
+    String::from_utf8(run.output().unwrap().stdout).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_install_script_of_node_has_the_packages_for_development() {
+    let app = Workshop::new();
+    let package = r#"{"devDependencies": {"ms": "2.1.3"}, "scripts": {"start": "true", "prepare": "node -p 'require(\"ms\")(1000)' >made"}}"#;
+    app.file("package.json", package);
+    assert_eq!(printed(app, "cat made; ls node_modules", &[]).await, "1s\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn java_finds_its_database_by_jdbc() {
+    if !is_there("mvn") || !Path::new(MAVEN_PLUGINS).exists() {
+        return say_skipped(&["java"]);
+    }
+    let app = Workshop::of_sample("java-web");
+    let config = format!("--offline\n-Dmaven.repo.local={MAVEN_REPOSITORY}\n");
+    app.file(".mvn/maven.config", &config);
+    let line = "echo $SPRING_DATASOURCE_URL $SPRING_DATASOURCE_USERNAME $JDBC_DATABASE_PASSWORD $JAVA_TOOL_OPTIONS";
+    let said = printed(
+        app,
+        line,
+        &[("DATABASE_URL", "postgres://ann:pw@db:1114/shop")],
+    )
+    .await;
+    assert!(
+        said.starts_with("jdbc:postgresql://db:1114/shop ann pw -XX:MaxRAM"),
+        "{said}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_python_package_that_takes_setuptools_for_granted_gets_it() {
+    let app = Workshop::new();
+    app.file("requirements.txt", "djangorestframework-simplejwt==5.3.0\n")
+        .file("Procfile", "web: true\n");
+    let line = "python3 -W ignore -c 'import rest_framework_simplejwt, os; print(os.environ[\"FORWARDED_ALLOW_IPS\"])'";
+    assert_eq!(printed(app, line, &[]).await, "*\n");
+}
+
+#[tokio::test]
+async fn a_pipfile_is_refused_with_what_to_do() {
+    let mut app = Workshop::new();
+    app.file("Pipfile", "")
+        .file("app.py", "")
+        .file("Procfile", "web: python3 app.py\n");
+    app.refusal().await;
+    assert!(app.output.contains("pipenv requirements"), "{}", app.output);
 }
 
 #[tokio::test]

@@ -103,8 +103,13 @@ impl Process {
 
     /// `GET` of a path; the whole answer.
     pub(crate) async fn get(&mut self, path: &str) -> String {
+        self.get_with(path, "").await
+    }
+
+    pub(crate) async fn get_with(&mut self, path: &str, headers: &str) -> String {
         let mut stream = self.connect().await;
-        let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+        let request =
+            format!("GET {path} HTTP/1.1\r\n{headers}Host: x\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut answer = String::new();
         let read = stream.read_to_string(&mut answer);

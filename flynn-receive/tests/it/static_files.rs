@@ -159,3 +159,21 @@ async fn the_page_for_what_is_missing_is_no_link_to_the_outside() {
     let answer = site.ask("GET /none HTTP/1.1").await;
     assert!(answer.ends_with("Not Found\n"), "{answer}");
 }
+
+#[tokio::test]
+async fn a_browser_gets_a_single_page_app_at_any_of_its_paths() {
+    let files = [
+        ("index.html", "app"),
+        ("about.html", "about"),
+        ("404.html", ""),
+    ];
+    let site = Site::with(&files[..2]).await;
+    let deep = "GET /users/7 HTTP/1.1\r\naccept: text/html,*/*";
+    assert!(site.ask(deep).await.ends_with("app"));
+    assert!(site.ask("GET /about HTTP/1.1").await.ends_with("about"));
+    assert_eq!(
+        site.status("GET /gone.js HTTP/1.1\r\naccept: */*").await,
+        "404"
+    );
+    assert_eq!(Site::with(&files).await.status(deep).await, "404");
+}

@@ -18,8 +18,8 @@ function morph(old, fresh) {
     else old.setAttribute(name, value);
   }
   const follows = old.matches('.console') && old.scrollHeight - old.scrollTop - old.clientHeight < 8;
-  // Each new child takes over the first old one of its kind: of the same tag, id and action.
-  const kind = (node) => [node.nodeName, node.getAttribute?.('id'), node.getAttribute?.('action')].join();
+  // Each new child takes over the first old one of its kind: of the same tag, id and action. An option keeps its value.
+  const kind = (node) => [node.nodeName, node.getAttribute?.('id'), node.getAttribute?.('action'), node.nodeName === 'OPTION' && node.value].join();
   const isShared = (node) => !node.hasAttribute?.('data-own');
   const spare = Map.groupBy([...old.childNodes].filter(isShared), kind);
   const pairs = [...fresh.childNodes].filter(isShared).map((node) => [spare.get(kind(node))?.shift(), node]);
@@ -83,13 +83,16 @@ function ask(question) {
   return new Promise((resolve) => dialog.addEventListener('close', () => resolve(dialog.returnValue === 'yes'), { once: true }));
 }
 
+// A long text tells of a surprise, and stays until the next click.
 let fading;
 function tell(text) {
   const done = document.getElementById('done');
   done.textContent = text;
   done.hidden = false;
   clearTimeout(fading);
-  fading = setTimeout(() => (done.hidden = true), 8000);
+  const hide = () => (done.hidden = true);
+  document.onclick = text.length < 80 ? null : hide;
+  if (text.length < 80) fading = setTimeout(hide, 8000);
 }
 
 function showIn(form, kind, text) {
@@ -124,7 +127,12 @@ document.addEventListener('submit', async (event) => {
   form.querySelector('[data-own]')?.remove();
   form.ariaBusy = 'true';
   try {
-    const answer = await fetch(url, { method: 'POST', body });
+    let answer = await fetch(url, { method: 'POST', body });
+    if (answer.headers.has('flynn-question')) {
+      if (!(await ask(await answer.text()))) return;
+      body.set('sure', 'true');
+      answer = await fetch(url, { method: 'POST', body });
+    }
     if (answer.redirected && url === '/sign-out') signOuts.postMessage('');
     if (answer.redirected) return location.assign(answer.url);
     const text = await answer.text();

@@ -21,7 +21,7 @@ use axum::{
     Router,
     extract::{FromRequest, Request},
     http::StatusCode,
-    response::Html,
+    response::{Html, IntoResponse as _, Response},
     routing::{get, post},
 };
 use flynn_controller::{
@@ -114,6 +114,11 @@ impl<T: DeserializeOwned> FromRequest<Arc<Site>> for Form<T> {
 #[derive(Deserialize)]
 struct Named {
     name: String,
+}
+
+/// Has the page ask a question. After a yes, it sends the form again with `sure=true`.
+fn ask(question: String) -> Response {
+    ([("flynn-question", "1")], question).into_response()
 }
 
 /// A field that was left empty is absent.

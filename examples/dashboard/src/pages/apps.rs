@@ -1,7 +1,10 @@
 //! The first page: all apps, with their state, last deployment and address.
 
 use askama::Template;
-use axum::{extract::Query, response::Redirect};
+use axum::{
+    extract::Query,
+    response::{IntoResponse as _, Redirect, Response},
+};
 use flynn_controller::model::{
     App, DeletedApp, Deployment, ExpandedFormation, Job, Place, Restore, Role,
 };
@@ -128,12 +131,18 @@ pub(super) async fn create(me: Person, Form(new): Form<NewApp>) -> Answer<Redire
     Ok(Redirect::to(&format!("/apps/{}/deploy", app.name)))
 }
 
-pub(super) async fn restore(me: Person, Form(app): Form<Named>) -> Answer<Redirect> {
+pub(super) async fn restore(me: Person, Form(app): Form<Named>) -> Answer<Response> {
     let restored = me
         .client
         .restore_app(&app.name, &Restore::default())
         .await?;
-    Ok(Redirect::to(&format!("/apps/{}", restored.app.name)))
+    let (name, notes) = (restored.app.name, restored.notes.join(" "));
+    Ok(match notes.is_empty() {
+        true => Redirect::to(&format!("/apps/{name}")).into_response(),
+        false => {
+            format!("{name} is restored, but not with all that it had. {notes}").into_response()
+        }
+    })
 }
 
 /// How many apps a page has.

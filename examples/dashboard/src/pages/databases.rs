@@ -64,8 +64,9 @@ async fn described(me: &Person, providers: &[Provider], resources: Vec<Resource>
     let described = stream::iter(resources).map(async |resource| {
         let backup = match me.client.resource(&resource.provider, &resource.id).await {
             Ok(told) if told.backup_at.is_some() => State::new("good", words::ago(&told.backup_at)),
-            Ok(_) => State::new("busy", "none yet"),
-            Err(_) => State::new("idle", "unknown"),
+            // Only a provider that has answered tells about its primary.
+            Ok(told) if told.has_primary.is_some() => State::new("busy", "none yet"),
+            _ => State::new("idle", "unknown"),
         };
         let provider = providers.iter().find(|it| it.id == resource.provider);
         let kind = provider.map(|it| it.name.clone()).unwrap_or_default();
@@ -116,10 +117,11 @@ pub(super) async fn remove(
         deployed
             .await
             .map_err(|problem| problem.after(&format!("{name} stays")))?;
-        client.detach_resource(&it.provider, &it.id, &id).await?;
-        Ok(format!(
-            "{name} is removed. For 7 days `flynn resource restore {name}` brings it back."
-        ))
+        let left = client.detach_resource(&it.provider, &it.id, &id).await?;
+        Ok(match left.kept_until() {
+            Some(_) => format!("{name} is removed. For 7 days `flynn resource restore {name}` brings it back."),
+            None => format!("The app does not use {name} any more; other apps do. Its earlier releases have the password, until `flynn resource rotate {name}` in one of those apps."),
+        })
     })
     .await
 }

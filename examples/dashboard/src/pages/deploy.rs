@@ -1,6 +1,7 @@
 //! An app's repository and its build, the deployment under way, and the releases to go back to.
 
 use askama::Template;
+use axum::response::{IntoResponse as _, Response};
 use flynn_controller::{
     deploy::STRATEGIES,
     http::{Client, EventQuery, Rollback},
@@ -11,7 +12,7 @@ use futures::{join, try_join};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{Form, Named, Page, briefly, page};
+use super::{Form, Page, ask, briefly, page};
 use crate::{
     person::{OnApp, Person},
     problem::{Answer, Problem},
@@ -227,7 +228,14 @@ pub(super) async fn steer(
         .unwrap_or_else(|| format!("The deployment is {status}.")))
 }
 
-pub(super) async fn roll_back(OnApp(me, app): OnApp, Form(to): Form<Named>) -> Answer<String> {
+#[derive(Deserialize)]
+pub(super) struct Back {
+    name: String,
+    #[serde(default)]
+    sure: bool,
+}
+
+pub(super) async fn roll_back(OnApp(me, app): OnApp, Form(to): Form<Back>) -> Answer<Response> {
     let client = &me.client;
     let (current, old, databases) = try_join!(
         client.current_release(&app.id),
@@ -236,8 +244,11 @@ pub(super) async fn roll_back(OnApp(me, app): OnApp, Form(to): Form<Named>) -> A
     )?;
     let rollback = Rollback::new(&app, &current.unwrap_or_default(), &old, &databases);
     let warnings = rollback.warnings().join(" ");
+    if !warnings.is_empty() && !to.sure {
+        return Ok(ask(format!("{warnings} Roll back all the same?")));
+    }
     client.begin_rollback(&app, rollback).await?;
-    Ok(format!("Rolling back to {}. {warnings}", old.name()))
+    Ok(format!("Rolling back to {}.", old.name()).into_response())
 }
 
 #[derive(Deserialize)]

@@ -1,12 +1,13 @@
 //! People, teams and roles.
 
 use askama::Template;
-use flynn_controller::model::{Account, App, Grant, NewAccount, Place, Role, Team};
+use axum::response::{IntoResponse as _, Response};
+use flynn_controller::model::{Account, Grant, NewAccount, Place, Role, Team};
 use flynn_discovery::http::segment;
 use futures::try_join;
 use serde::Deserialize;
 
-use super::{Form, Named, Page, page};
+use super::{Form, Named, Page, ask, page};
 use crate::{
     person::Person,
     problem::{Answer, Problem},
@@ -19,22 +20,9 @@ struct People {
     me: Person,
     accounts: Vec<Account>,
     teams: Vec<Team>,
-    apps: Vec<App>,
     /// Where the person gives and takes roles.
     places: Vec<Place>,
     is_cluster_admin: bool,
-}
-
-impl People {
-    fn may_revoke(&self, place: &Place) -> bool {
-        // A grant for an app does not name the app's team.
-        let app = self
-            .apps
-            .iter()
-            .find(|app| Some(&app.id) == place.app.as_ref());
-        self.me
-            .has(Role::Admin, &app.map_or_else(|| place.clone(), Place::from))
-    }
 }
 
 /// A place as the value of a field.
@@ -68,7 +56,6 @@ pub(super) async fn show(me: Person) -> Page {
         me,
         accounts,
         teams,
-        apps,
         places,
         is_cluster_admin,
     })
@@ -79,6 +66,8 @@ pub(super) struct NewRole {
     name: String,
     role: Role,
     place: String,
+    #[serde(default)]
+    sure: bool,
 }
 
 impl NewRole {
@@ -106,9 +95,17 @@ pub(super) async fn invite(me: Person, Form(new): Form<NewRole>) -> Answer<Strin
     ))
 }
 
-pub(super) async fn grant(me: Person, Form(new): Form<NewRole>) -> Answer<String> {
-    me.client.grant(&new.name, &new.grant()?).await?;
-    Ok(format!("{} is {} there now.", new.name, new.role))
+pub(super) async fn grant(me: Person, Form(new): Form<NewRole>) -> Answer<Response> {
+    let grant = new.grant()?;
+    let is_lowered = |it: &Grant| it.place.is(&grant.place) && it.role > grant.role;
+    if me.rights.name == new.name && me.rights.grants.iter().any(is_lowered) && !new.sure {
+        let role = grant.role;
+        return Ok(ask(format!(
+            "You may not be able to undo this. Lower your own role there to {role}?"
+        )));
+    }
+    me.client.grant(&new.name, &grant).await?;
+    Ok(format!("{} is {} there now.", new.name, new.role).into_response())
 }
 
 pub(super) async fn revoke(me: Person, Form(old): Form<NewRole>) -> Answer<String> {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use askama::Template;
-use flynn_controller::model::{App, NewCertificate, NewRoute, PrivatePem, Route, Time};
+use flynn_controller::model::{App, NewCertificate, NewRoute, PrivatePem, Route, Time, open_paths};
 use flynn_discovery::ServiceName;
-use flynn_router::{Certificate, HttpRule, Split};
+use flynn_router::{Certificate, HttpRule, PathPrefix, Split};
 use serde::Deserialize;
 
 use super::{Form, Named, Page, page};
@@ -87,7 +87,9 @@ pub(super) async fn add(OnApp(me, app): OnApp, Form(new): Form<New>) -> Answer<S
         },
     };
     let route = me.client.create_route(&app.id, &route).await?;
-    Ok(format!("Added {}.", route.rule))
+    let routes = me.client.routes(&app.id).await.unwrap_or_default();
+    let warnings = open_paths(&routes, &route).join(" ");
+    Ok(format!("Added {}. {warnings}", route.rule))
 }
 
 #[derive(Deserialize)]
@@ -138,7 +140,9 @@ pub(super) async fn set_weights(
         let (service, percent) = word.split_once('=')?;
         Some((ServiceName::parse(service).ok()?, percent.parse().ok()?))
     };
-    let shares: Option<BTreeMap<_, u8>> = new.weights.split_whitespace().map(share).collect();
+    // `flynn route` prints them with commas.
+    let weights = new.weights.replace(',', " ");
+    let shares: Option<BTreeMap<_, u8>> = weights.split_whitespace().map(share).collect();
     let shares = shares.ok_or_else(|| Problem::invalid("write each weight as SERVICE=PERCENT"))?;
     let split = (!shares.is_empty()).then(|| Split::try_from(shares));
     let route = me.client.route(&app.id, &new.name).await?;

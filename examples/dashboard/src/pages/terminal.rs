@@ -105,17 +105,11 @@ pub(super) async fn connect(
 }
 
 async fn start(me: &Person, app: &App, which: &Which) -> Answer<Upgraded> {
-    let shell = [
-        "sh",
-        "-c",
-        "if command -v bash >/dev/null; then exec bash; else exec sh; fi",
-    ]
-    .map(String::from);
     let env = Env::from([("TERM", "xterm-256color")]);
     let (lines, columns) = (which.rows, which.columns);
     if !which.job.is_empty() {
         let command = NewExec {
-            args: shell.into(),
+            args: NewExec::shell(),
             env,
             tty: true,
             lines,
@@ -123,19 +117,14 @@ async fn start(me: &Person, app: &App, which: &Which) -> Answer<Upgraded> {
         };
         return Ok(me.client.exec(&app.id, &which.job, &command).await?);
     }
+    let release = me.client.release_of(&app.id, current(app)?).await?;
     let job = NewJob {
-        release: current(app)?.to_owned(),
-        release_env: true,
-        args: [NewJob::LAUNCHER.to_owned()]
-            .into_iter()
-            .chain(shell)
-            .collect(),
         env,
         tty: true,
         lines,
         columns,
         disable_log: true,
-        ..NewJob::default()
+        ..NewJob::of(&release, NewExec::shell())
     };
     Ok(me.client.run_attached(&app.id, &job).await?)
 }

@@ -54,6 +54,10 @@ pub(super) async fn set(OnApp(me, app): OnApp, Form(new): Form<Variable>) -> Ans
         app.id.clone(),
     );
     let is_secret = new.secret.is_some();
+    if is_secret && value.is_empty() {
+        me.client.mark_secret(&id, &name).await?;
+        return Ok(format!("{name} keeps its value, and is secret now."));
+    }
     if is_secret {
         value = me.client.seal(&id, &SecretValue { value }).await?.value;
     }

@@ -4,7 +4,7 @@ const { button } = require('./browser.js');
 
 // Pages that differ only in the job, the host, the user's app or the part of the platform are one kind.
 function kind(url) {
-  const path = url.pathname.replace('shop-next', 'shop').replace(/^\/apps\/(?!shop)[^/]+/, '/apps/PART').replace(/^\/hosts\/.+/, '/hosts/HOST');
+  const path = url.pathname.replace(/shop-\w+/, 'shop').replace(/^\/apps\/(?!shop)[^/]+/, '/apps/PART').replace(/^\/hosts\/.+/, '/hosts/HOST');
   return `${path}?${[...url.searchParams.keys()]}`;
 }
 

@@ -143,6 +143,10 @@ scenario('a secret is in no page until it is revealed', async () => {
   await sees(page.locator('#variable-GREETING'), '<b>hello</b>');
   await page.locator('#set:not([aria-busy])').waitFor();
   await setVariable('STRIPE_KEY', 'sk_hush', { isSecret: true });
+  await sees(page, 'STRIPE_KEY is set.');
+  await page.locator('#set:not([aria-busy])').waitFor();
+  await setVariable('STRIPE_KEY', '', { isSecret: true });
+  await sees(page, 'STRIPE_KEY keeps its value');
   await sees(page.locator('#variable-STRIPE_KEY'), 'secret');
   await page.locator('#set:not([aria-busy])').waitFor();
   await page.reload();
@@ -174,6 +178,8 @@ scenario('a deployment is paused, resumed and cancelled, and a release is rolled
   await button(page, 'Save').click();
   await sees(page, 'The next deployment will use this.');
   await confirm(page, 'Roll back to v2');
+  await sees(page.getByRole('dialog'), 'also changes the variables STRIPE_KEY');
+  await button(page, 'Yes').click();
   await deployment(/v2\s+complete/);
 });
 
@@ -233,6 +239,10 @@ scenario('an invited viewer is offered no change, and is refused one', async () 
   await sees(page.locator('#teams'), 'acme');
   await field(page, 'New person').fill('eve');
   await page.getByLabel('Of').first().selectOption({ label: 'app shop' });
+  // A new app moves the others in the list, and must not change the choice.
+  await page.evaluate(() => fetch('/apps', { method: 'POST', body: 'name=shop-later', redirect: 'manual' }));
+  await page.getByRole('option', { name: 'app shop-later' }).first().waitFor({ state: 'attached' });
+  assert.equal(await page.getByLabel('Of').first().evaluate((it) => it.selectedOptions[0].label), 'app shop');
   await button(page, 'Invite').click();
   const link = (await page.locator('.shown').textContent()).split('\n')[1];
   await eve.goto(link);
@@ -337,6 +347,17 @@ scenario('what was added is removed, and a deleted app is restored', async () =>
   await sees(logs, 'Following.');
   await eve.goto('/');
   await page.goto('/people');
+  await field(page, 'Account').fill('eve');
+  await page.locator('#grant [name=role]').selectOption('admin');
+  await page.locator('#grant [name=place]').selectOption({ label: 'app shop' });
+  await button(page, 'Give role').click();
+  await sees(page, 'admin of app shop');
+  // She is asked before she lowers her own role.
+  await eve.goto('/people');
+  await field(eve, 'Account').fill('eve');
+  await confirm(eve, 'Give role');
+  await sees(eve, 'eve is viewer there now.');
+  await eve.goto('/');
   await confirm(page, 'Revoke viewer of app shop from eve');
   await sees(eve, 'No apps yet.');
   await confirm(page, 'Remove eve');

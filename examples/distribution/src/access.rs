@@ -352,8 +352,15 @@ impl Policy for Roles {
             return Claim::Other;
         }
         let key = op.key();
-        if let Some(NetworkKey::Subnet(addr) | NetworkKey::Job(_, addr)) = NetworkKey::parse(key) {
-            return Claim::Named(NetworkKey::Subnet(first_of_subnet(addr)).key());
+        match NetworkKey::parse(key) {
+            // A host can have 65,536 of these for each app.
+            Some(NetworkKey::Job(..)) if value.is_some_and(|it| !it.is_empty()) => {
+                return Claim::Other;
+            }
+            Some(NetworkKey::Subnet(addr) | NetworkKey::Job(_, addr)) => {
+                return Claim::Named(NetworkKey::Subnet(first_of_subnet(addr)).key());
+            }
+            _ => {}
         }
         let segments: Vec<&str> = key.as_str().split('/').collect();
         if caller.role == Identity::WORKER && matches!(segments[..], ["services", _, "config"]) {
@@ -388,7 +395,14 @@ impl Policy for Roles {
             None => caller.role != Identity::WORKER,
         }
     }
+
+    fn max_leases(&self, caller: &Identity) -> Option<usize> {
+        (caller.role == Identity::WORKER).then_some(MAX_WORKER_LEASES)
+    }
 }
+
+/// A worker needs a lease for each port that a job registers, and a few for itself.
+const MAX_WORKER_LEASES: usize = 4096;
 
 /// The longest record that a host writes: all hosts' are read together.
 const MAX_RECORD_BYTES: usize = 16 * 1024;

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{CommandFactory as _, Parser, Subcommand};
-use flynn_controller::model::Volume;
+use flynn_controller::model::{Time, Volume};
 use flynn_discovery::{
     Identity, Secret, ServiceName,
     backend::StoreUrl,
@@ -30,7 +30,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     backup, blobs, bootstrap,
-    components::scheduler,
+    components::{datastores, scheduler},
     daemon,
     identity::{self, Cell},
     settings::{self, DISCOVERY_PORT, Network, Runtime, Settings, may_command},
@@ -261,6 +261,7 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
             cell,
         } => {
             let id = host.id()?;
+            check_is_own(addr)?;
             let password = store_password_file.map(|path| {
                 let text = std::fs::read_to_string(&path);
                 text.with_context(|| format!("{} cannot be read", path.display()))
@@ -318,6 +319,9 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
             {
                 check_service_name(&with_daemon(data_dir)?, name).await?;
             }
+            if let operator::Command::Drain { host, .. } = &command {
+                warn_of_volumes(&with_daemon(data_dir)?, host).await;
+            }
             let operator = || with_daemon(data_dir);
             return command.run(operator, &mut scheduler::all(), format).await;
         }
@@ -360,11 +364,21 @@ async fn join(
     // Before the token is used.
     settings::ensure_free(data_dir)?;
     let addr = addr.map_or_else(|| own_addr(via), Ok)?;
+    check_is_own(addr)?;
     let joined = identity::ask(via, &id, token, addr, data_dir).await;
     let (certificate, cell, password) = joined.context("this host could not join")?;
     let settings = host.settings(id, addr, cell);
     settings.create(data_dir, &certificate, None, password.as_ref())?;
     say_is_set_up(data_dir, &settings);
+    Ok(())
+}
+
+/// Refuses an address on which the daemon could not listen.
+fn check_is_own(addr: IpAddr) -> Result<()> {
+    ensure!(
+        UdpSocket::bind((addr, 0)).is_ok(),
+        "this machine does not have the address {addr}: name one that `ip address` shows, which in many clouds is only a private one"
+    );
     Ok(())
 }
 
@@ -399,6 +413,9 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
     let is_unknown =
         |error: &flynn_host::Error| matches!(error, flynn_host::Error::NotInCell { .. });
     let is_worker = store.get(&worker_key(&host)).await?.is_some();
+    if !force && !is_worker {
+        check_databases(&operator, &host).await?;
+    }
     let mut was_admitted = false;
     if force {
         ensure!(
@@ -446,12 +463,35 @@ async fn remove(data_dir: &Path, host: HostId, force: bool, format: Format) -> R
         let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
         let volumes = apps.volumes().await;
         let volumes = volumes.context("the host is removed, but its volumes cannot be listed")?;
-        if let Some(warning) = volumes_left(&volumes, &host) {
-            note(&warning);
+        if let Some(left) = volumes_on(&volumes, &host) {
+            note(&format!(
+                "These volumes were on it: {left}. Their apps wait, also for a new host that joins as {host}. \
+                 `flynn -a APP volume move PATH` starts an app with an EMPTY volume: put your last backup aside before that."
+            ));
         }
         return Ok(ExitCode::SUCCESS);
     }
     removed
+}
+
+/// Refuses to remove a server that may have the only copy of a database's latest writes.
+async fn check_databases(operator: &Operator, host: &HostId) -> Result<()> {
+    let state = operator.state().await?;
+    if state.host(host).is_none() {
+        return Ok(());
+    }
+    let gone = state
+        .hosts()
+        .filter(|it| it.host.id == *host || it.lost_since_ms.is_some() && !it.host.is_worker);
+    let gone: Vec<&str> = gone.map(|it| it.host.addr.as_str()).collect();
+    let waiting = datastores::waiting_clusters(&**operator.backend(), &gone).await?;
+    ensure!(
+        waiting.is_empty(),
+        "the latest writes of {} may be only on {host} or on another server that is down, and a removed server cannot come back with its data: \
+         let them run until the databases are copied. If they are gone for good, add --force, make a backup, and restore it into a new cell",
+        waiting.join(", ")
+    );
+    Ok(())
 }
 
 /// Refuses the name of an app's service, also of one without jobs: the app's routes would lead to the operator's jobs.
@@ -470,23 +510,31 @@ async fn check_service_name(operator: &Operator, name: &ServiceName) -> Result<(
     Ok(())
 }
 
-/// Warns of the volumes in use on a removed host.
-fn volumes_left(volumes: &BTreeMap<String, Vec<Volume>>, host: &HostId) -> Option<String> {
+/// Names the volumes that a drain leaves behind, also those that no job uses.
+async fn warn_of_volumes(operator: &Operator, host: &HostId) {
+    let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
+    if let Some(left) = volumes_on(&apps.volumes().await.unwrap_or_default(), host) {
+        note(&format!(
+            "These volumes stay on {host}: {left}. Their apps can start no new jobs while it drains. Before you remove it, copy them or make a backup."
+        ));
+    }
+}
+
+/// The volumes on a host that are in use or can be restored.
+fn volumes_on(volumes: &BTreeMap<String, Vec<Volume>>, host: &HostId) -> Option<String> {
     let mut left = Vec::new();
     for (app, volumes) in volumes {
-        for volume in volumes {
-            if volume.host_id == host.as_str() && volume.decommissioned_at.is_none() {
-                left.push(format!("{} of {app}", volume.path));
+        for volume in volumes.iter().filter(|it| it.host_id == host.as_str()) {
+            match volume.kept_until() {
+                None => left.push(format!("{} of {app}", volume.path)),
+                Some(end) if end > Time::now() => {
+                    left.push(format!("the removed {} of {app}", volume.path));
+                }
+                Some(_) => {}
             }
         }
     }
-    (!left.is_empty()).then(|| {
-        format!(
-            "These volumes were on it: {}. Their apps wait, also for a new host that joins as {host}. \
-             `flynn -a APP volume move PATH` starts an app with an EMPTY volume: put your last backup aside before that.",
-            left.join(", ")
-        )
-    })
+    (!left.is_empty()).then(|| left.join(", "))
 }
 
 /// What to do about the hosts that have or had the store, and cannot be reached.
@@ -594,7 +642,7 @@ mod tests {
     use clap::Parser as _;
     use flynn_controller::model::Time;
 
-    use super::{BTreeMap, Cli, Command, HostId, Network, Volume, volumes_left};
+    use super::{BTreeMap, Cli, Command, HostId, Network, Volume, volumes_on};
 
     #[test]
     fn the_volumes_in_use_on_a_removed_host_are_named() {
@@ -610,10 +658,18 @@ mod tests {
             volume("/elsewhere", "host2", None),
         ];
         let volumes = BTreeMap::from([("shop".to_owned(), of_shop)]);
-        let left = |host: &str| volumes_left(&volumes, &HostId::parse(host).unwrap());
-        let warning = left("host1").unwrap();
-        assert!(warning.contains("on it: /data of shop. "), "{warning}");
+        let left = |host: &str| volumes_on(&volumes, &HostId::parse(host).unwrap());
+        assert_eq!(
+            left("host1").unwrap(),
+            "/data of shop, the removed /removed of shop"
+        );
         assert_eq!(left("host3"), None);
+    }
+
+    #[test]
+    fn an_address_that_the_machine_lacks_is_refused() {
+        super::check_is_own([127, 0, 0, 1].into()).unwrap();
+        super::check_is_own([203, 0, 113, 77].into()).unwrap_err();
     }
 
     #[test]

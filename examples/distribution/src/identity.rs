@@ -24,7 +24,10 @@ use anyhow::{Result, ensure};
 use axum::{Extension, extract::State};
 use flynn_discovery::{
     Backend, Identity, Secret,
-    backend::{Claim, Condition, Entry, Key, Op, Prefix, StoreUrl, list_all, raft::MemberId},
+    backend::{
+        Claim, Condition, Entry, Key, Op, Prefix, RestrictedBackend, StoreUrl, list_all,
+        raft::MemberId,
+    },
     credentials::{Authority, Certificate},
     http::{Failure, Json, RaftInfo, Right, Routes},
 };
@@ -297,6 +300,7 @@ pub(crate) async fn expel(store: &dyn Backend, host: &HostId, is_worker: bool) -
     for ops in ops.chunks(store.limits().ops) {
         store.commit(Vec::new(), ops.to_vec()).await?;
     }
+    RestrictedBackend::revoke_leases(store, host.as_str()).await?;
     Ok(was_admitted)
 }
 

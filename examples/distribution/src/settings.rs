@@ -122,7 +122,7 @@ pub enum Runtime {
     Runc,
     /// They are in containers by crun.
     Crun,
-    /// They are in containers by runsc, which stands between them and the host's kernel.
+    /// They are in containers by runsc, which stands between them and the host's kernel. Jobs that share a volume do not see each other's file locks.
     Runsc,
     /// They are in containers of a Docker Engine on this machine.
     Docker,

@@ -235,6 +235,8 @@ async fn a_worker_gives_addresses_to_its_own_jobs_in_their_own_networks() {
         let claim = roles.claim(&own, &delete(key));
         assert_eq!(claim, Claim::Named(Key::parse(subnet).unwrap()));
     }
+    let filled = Op::put(Key::parse(shop).unwrap(), "ballast");
+    assert_eq!(roles.claim(&own, &filled), Claim::Other);
     assert!(roles.may_touch(&own, Access::Write, subnet));
     roles.know_jobs(AddressRange::DEFAULT);
     for key in [

@@ -59,7 +59,9 @@ fn matches_a_host(state: &ClusterState, group: &Group) -> bool {
 
 /// A job that keeps crashing is up now and then.
 fn is_crashing(status: &JobStatus, now_ms: u64) -> bool {
-    status.restarts > 0 && now_ms.saturating_sub(status.since_ms) < STEADY_MS
+    !status.phase.is_final()
+        && status.restarts > 0
+        && now_ms.saturating_sub(status.since_ms) < STEADY_MS
 }
 
 /// How long a job that was started again must be up before it counts as running.
@@ -107,5 +109,7 @@ mod tests {
         };
         assert!(is_crashing(&status, 100));
         assert!(!is_crashing(&status, STEADY_MS));
+        let phase = Phase::Done;
+        assert!(!is_crashing(&JobStatus { phase, ..status }, 100));
     }
 }

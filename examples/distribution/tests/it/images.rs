@@ -142,6 +142,25 @@ fn a_dockerfile_is_built_and_of_its_steps_only_those_that_changed(cluster: &Clus
     })?;
     ensure!(built()? == first, "the step before was repeated");
 
+    // What Dockerfiles of today use.
+    let modern = r#"ARG BASE
+FROM $BASE
+ARG UNUSED \
+    SOURCE_VERSION
+RUN --mount=type=secret,id=BASE test -s /run/secrets/BASE -a -n "$SOURCE_VERSION" -a $(ulimit -n) -gt 1024 && busybox hostname -i
+SHELL ["/bin/busybox", "env", "MARK=shell", "/bin/sh", "-c"]
+RUN --mount=type=bind,target=/source mkdir /site && echo $MARK $(cat /source/word) > /site/built.txt
+COPY --link index.html /site/
+CMD ["sh", "-c", "exec httpd -f -p $PORT -h /site"]
+"#;
+    for word in ["one", "two"] {
+        cluster.commit(&repository, &[("Dockerfile", modern), ("word", word)])?;
+        cluster.push(&repository)?;
+        eventually("the mounted word", || {
+            says(&built()?, &[&format!("shell {word}")])
+        })?;
+    }
+
     cluster.commit(
         &repository,
         &[("Dockerfile", "FROM scratch\nRUN no-such-program\n")],
@@ -303,7 +322,7 @@ fn layout(dir: &Path, name: &str, layers: Vec<Vec<u8>>, command: &[&str]) -> Res
         .iter()
         .map(|layer| format!("sha256:{}", hex::encode(Sha256::digest(layer))));
     let config = json!({"architecture": "amd64", "os": "linux", "config": {"Cmd": command},
-        "history": layers.iter().map(|_| json!({"created_by": "test"})).collect::<Vec<_>>(),
+        "history": layers.iter().map(|_| json!({"created": "2026-01-01T00:00:00Z", "created_by": "test"})).collect::<Vec<_>>(),
         "rootfs": {"type": "layers", "diff_ids": ids.collect::<Vec<_>>()}});
     let config = keep("config.v1+json", config.to_string().as_bytes())?;
     let layers = layers.iter().map(|layer| keep("layer.v1.tar", layer));

@@ -29,7 +29,7 @@ fn a_package_is_installed_and_its_purge_spares_the_data_of_running_jobs() -> Res
     let package = package.unwrap_or_default().display().to_string();
     says(&package, &[&name])?;
     let needs = run(Command::new("dpkg-deb").args(["--field", &package, "Depends"]))?;
-    says(&needs, &["libc6 (>= ", "runc", "tini"])?;
+    says(&needs, &["libc6 (>= ", "runc", "tini", "wireguard-tools"])?;
 
     // The scripts of the package run outside of the directory, and are told where it is.
     let root = dir.path().join("root");

@@ -116,7 +116,11 @@ impl Cluster {
         let (store, service) = (Arc::clone(store), self.service.clone());
         let chores = tokio::spawn(async move {
             let alone = outlive_removals(&*store, &service, server.id(), status.clone());
-            tokio::join!(alone, server.keep_backups(status));
+            tokio::join!(
+                alone,
+                explain_waits(&service, status.clone()),
+                server.keep_backups(status)
+            );
         });
         let chores = AbortOnDropHandle::new(chores);
         Ok(Running { member, chores })
@@ -156,6 +160,45 @@ async fn outlive_removals(
         }
         sleep(Duration::from_secs(1)).await;
     }
+}
+
+/// Logs why the cluster is down, each time that it loses all members with its latest writes.
+async fn explain_waits(service: &ServiceName, mut status: watch::Receiver<Status>) {
+    let waits = |it: &Status| !it.peers.is_empty() && it.lacks_latest_data();
+    while status.wait_for(waits).await.is_ok() {
+        tracing::error!(
+            %service,
+            "the database waits for a server that is down, because no other is sure to have all writes: start that server, and do not remove it; if it is gone for good, make a backup, and restore it into a new cell"
+        );
+        let _ = status.wait_for(|it| !waits(it)).await;
+    }
+}
+
+/// The clusters that would lack their latest writes without the members at the addresses `gone`.
+pub(crate) async fn waiting_clusters(
+    store: &dyn Backend,
+    gone: &[&str],
+) -> anyhow::Result<Vec<String>> {
+    let is_gone = |addr: &str| {
+        addr.parse()
+            .is_ok_and(|it: SocketAddr| gone.contains(&&*it.ip().to_string()))
+    };
+    let (prefix, mut waiting) = (Prefix::parse("datastores/")?, Vec::new());
+    for entry in list_all(store, &prefix).await? {
+        let service = prefix
+            .strip(&entry.key)
+            .and_then(|key| key.strip_suffix("/state"));
+        if let Some(service) = service.and_then(|it| ServiceName::parse(it).ok())
+            && let mut status = Status::read(store, &service).await?
+            // Otherwise it was stopped.
+            && !status.peers.is_empty()
+        {
+            // Their leases may not have ended yet.
+            status.peers.retain(|peer| !is_gone(&peer.addr));
+            waiting.extend(status.lacks_latest_data().then(|| service.to_string()));
+        }
+    }
+    Ok(waiting)
 }
 
 /// A member, and the task that makes its backups and follows removals of servers.
@@ -275,4 +318,44 @@ pub(super) async fn upgrade(
 /// A final error: the controller does not repeat the request at the provider on another host.
 fn refused(error: impl Into<anyhow::Error>) -> Failure {
     Failure::validation("", &format!("{:#}", error.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use flynn_discovery::backend::{Condition, Key, MemoryBackend};
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_cluster_waits_if_only_copies_are_left_that_may_lack_writes() {
+        let store = MemoryBackend::new();
+        let put = async |key: String, value: serde_json::Value| {
+            let key = Key::parse(format!("datastores/{key}")).unwrap();
+            store
+                .put(&key, value.to_string().into(), Condition::Any)
+                .await
+                .unwrap();
+        };
+        for (service, sync) in [("growing", None), ("replicated", Some("2"))] {
+            put(
+                format!("{service}/state"),
+                json!({ "generation": 2, "primary": "1", "sync": sync }),
+            )
+            .await;
+            for id in ["1", "2", "3"] {
+                let peer =
+                    json!({ "id": id, "addr": format!("10.0.0.{id}:5432"), "is_online": true });
+                put(format!("{service}/peers/{id}"), peer).await;
+            }
+        }
+        let without = async |gone| waiting_clusters(&store, gone).await.unwrap().join(" ");
+        assert_eq!(without(&["10.0.0.2"][..]).await, "");
+        assert_eq!(without(&["10.0.0.1"]).await, "growing");
+        assert_eq!(
+            without(&["10.0.0.1", "10.0.0.2"]).await,
+            "growing replicated"
+        );
+        assert_ne!(without(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]).await, "");
+    }
 }

@@ -1,0 +1,160 @@
+//! Taking a host out of the cell, and the data that stay behind on it.
+
+use std::{collections::BTreeMap, path::Path, process::ExitCode, sync::Arc};
+
+use anyhow::{Context as _, Result, ensure};
+use flynn_controller::model::{Time, Volume};
+use flynn_discovery::cli::output::{Format, note};
+use flynn_host::operator::{Operator, cli as operator};
+use flynn_sched::{HostId, remote::worker_key};
+use tokio::time::sleep;
+
+use super::with_daemon;
+use crate::{blobs, components::datastores, daemon, identity, settings::Settings};
+
+/// Takes a host out of the cell, and has everybody refuse it.
+pub(super) async fn remove(
+    data_dir: &Path,
+    host: HostId,
+    force: bool,
+    format: Format,
+) -> Result<ExitCode> {
+    let operator = with_daemon(data_dir)?;
+    let store = &**operator.backend();
+    let is_unknown =
+        |error: &flynn_host::Error| matches!(error, flynn_host::Error::NotInCell { .. });
+    let is_worker = store.get(&worker_key(&host)).await?.is_some();
+    if !force && !is_worker {
+        check_databases(&operator, &host).await?;
+    }
+    let mut was_admitted = false;
+    if force {
+        ensure!(
+            Settings::load(data_dir)?.id != host,
+            "host {host} is this one, and would lock itself out: give this command on another"
+        );
+        // The others need a majority without it. A worker has no part in that, and may have filled what else would be read here.
+        if !is_worker
+            && let Err(error) = operator.remove_member(&host).await
+            && !is_unknown(&error)
+        {
+            return Err(error.into());
+        }
+        // Before its record is removed: otherwise the host would write it again.
+        was_admitted = identity::expel(store, &host, is_worker).await?;
+        if Settings::load(data_dir)?.store.is_some() {
+            // Its daemon registers again until it notices.
+            sleep(2 * daemon::ADMISSION_CHECK).await;
+        }
+        if is_worker {
+            let deleted = blobs::delete_build_caches(&operator).await;
+            deleted.context("the worker is locked out, but its build caches are not deleted: type this command again")?;
+            note(
+                "The build caches of all apps are deleted. Builds that are under way fail: push again.",
+            );
+        }
+    }
+    let command = operator::Command::Remove {
+        host: host.clone(),
+        force,
+    };
+    let removed = command.run(|| with_daemon(data_dir), &mut [], format).await;
+    let why = removed.as_ref().err().map(|error| error.downcast_ref());
+    // A host that never ran is admitted all the same, and so is one whose removal was interrupted.
+    // Of a worker that was removed before, `--force` has still deleted the build caches.
+    if why.is_none_or(|why| why.is_some_and(is_unknown))
+        && (identity::expel(store, &host, is_worker).await? || was_admitted || (force && is_worker))
+    {
+        if !is_worker && identity::has_one_server(store).await.unwrap_or(false) {
+            note(
+                "One server is left. Its databases take writes without a copy until another server joins. A database stays down if this \
+                 server was neither its primary nor its synchronous copy: then restore a backup.",
+            );
+        }
+        let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
+        let volumes = apps.volumes().await;
+        let volumes = volumes.context("the host is removed, but its volumes cannot be listed")?;
+        if let Some(left) = volumes_on(&volumes, &host) {
+            note(&format!(
+                "These volumes were on it: {left}. Their apps wait, also for a new host that joins as {host}. \
+                 `flynn -a APP volume move PATH` starts an app with an EMPTY volume: put your last backup aside before that."
+            ));
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
+    removed
+}
+
+/// Refuses to remove a server that may have the only copy of a database's latest writes.
+async fn check_databases(operator: &Operator, host: &HostId) -> Result<()> {
+    let state = operator.state().await?;
+    if state.host(host).is_none() {
+        return Ok(());
+    }
+    let gone = state
+        .hosts()
+        .filter(|it| it.host.id == *host || it.lost_since_ms.is_some() && !it.host.is_worker);
+    let gone: Vec<&str> = gone.map(|it| it.host.addr.as_str()).collect();
+    let waiting = datastores::waiting_clusters(&**operator.backend(), &gone).await?;
+    ensure!(
+        waiting.is_empty(),
+        "the latest writes of {} may be only on {host} or on another server that is down, and a removed server cannot come back with its data: \
+         let them run until the databases are copied. If they are gone for good, add --force, make a backup, and restore it into a new cell",
+        waiting.join(", ")
+    );
+    Ok(())
+}
+
+/// Names the volumes that a drain leaves behind, also those that no job uses.
+pub(super) async fn warn_of_volumes(operator: &Operator, host: &HostId) {
+    let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
+    if let Some(left) = volumes_on(&apps.volumes().await.unwrap_or_default(), host) {
+        note(&format!(
+            "These volumes stay on {host}: {left}. Their apps can start no new jobs while it drains. Before you remove it, copy them or make a backup."
+        ));
+    }
+}
+
+/// The volumes on a host that are in use or can be restored.
+fn volumes_on(volumes: &BTreeMap<String, Vec<Volume>>, host: &HostId) -> Option<String> {
+    let mut left = Vec::new();
+    for (app, volumes) in volumes {
+        for volume in volumes.iter().filter(|it| it.host_id == host.as_str()) {
+            match volume.kept_until() {
+                None => left.push(format!("{} of {app}", volume.path)),
+                Some(end) if end > Time::now() => {
+                    left.push(format!("the removed {} of {app}", volume.path));
+                }
+                Some(_) => {}
+            }
+        }
+    }
+    (!left.is_empty()).then(|| left.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_volumes_in_use_on_a_removed_host_are_named() {
+        let volume = |path: &str, host: &str, decommissioned_at: Option<Time>| Volume {
+            path: path.to_owned(),
+            host_id: host.to_owned(),
+            decommissioned_at,
+            ..Volume::default()
+        };
+        let of_shop = vec![
+            volume("/data", "host1", None),
+            volume("/removed", "host1", Some(Time::now())),
+            volume("/elsewhere", "host2", None),
+        ];
+        let volumes = BTreeMap::from([("shop".to_owned(), of_shop)]);
+        let left = |host: &str| volumes_on(&volumes, &HostId::parse(host).unwrap());
+        assert_eq!(
+            left("host1").unwrap(),
+            "/data of shop, the removed /removed of shop"
+        );
+        assert_eq!(left("host3"), None);
+    }
+}

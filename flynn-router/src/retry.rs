@@ -30,8 +30,6 @@ pub(crate) struct History {
     pub(crate) is_idempotent: bool,
     /// All of its body is at hand, to be sent again.
     pub(crate) is_replayable: bool,
-    /// Something was passed on to the client already, such as `103 Early Hints`.
-    pub(crate) was_answered: bool,
     /// Attempts so far.
     pub(crate) attempts: u32,
     /// Attempts in which something was sent.
@@ -51,7 +49,7 @@ pub(crate) const MAX_SPENT: Duration = Duration::from_secs(10);
 
 /// May the request be sent again, to another backend?
 pub(crate) fn may_repeat(failure: Failure, history: &History) -> bool {
-    if history.attempts >= MAX_ATTEMPTS || history.spent >= MAX_SPENT || history.was_answered {
+    if history.attempts >= MAX_ATTEMPTS || history.spent >= MAX_SPENT {
         return false;
     }
     match failure {
@@ -138,7 +136,6 @@ mod tests {
     const GET: History = History {
         is_idempotent: true,
         is_replayable: true,
-        was_answered: false,
         attempts: 1,
         sent: 1,
         spent: Duration::ZERO,
@@ -186,16 +183,9 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_timed_out_or_was_answered_is_not_repeated() {
+    fn a_request_that_timed_out_or_got_a_bad_answer_is_not_repeated() {
         assert!(!may_repeat(Failure::TimedOut, &GET));
         assert!(!may_repeat(Failure::BadResponse, &GET));
-        assert!(!may_repeat(
-            LOST,
-            &History {
-                was_answered: true,
-                ..GET
-            }
-        ));
     }
 
     #[test]

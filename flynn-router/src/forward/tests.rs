@@ -94,7 +94,9 @@ fn a_backend_is_told_path_and_host_as_a_server_is() {
 fn nobody_but_the_router_says_where_a_request_came_from() {
     let out = forwarded(
         "GET / HTTP/1.1\r\nHost: a\r\nForwarded: for=evil\r\nX-Real-IP: evil\r\nX_Forwarded_For: evil\r\n\
-         x-forwarded_proto: evil\r\nTransfer_Encoding: evil\r\nSCRIPT_NAME: evil\r\nPATH_INFO: evil\r\nX_Mine: kept\r\n\r\n",
+         x-forwarded_proto: evil\r\nTransfer_Encoding: evil\r\nSCRIPT_NAME: evil\r\nPATH_INFO: evil\r\n\
+         X.Real.IP: evil\r\nX~Forwarded~For: evil\r\nX-Forwarded-Ssl: evil\r\nX-Forwarded-Scheme: evil\r\n\
+         X-Forwarded-Protocol: evil\r\nX_Mine: kept\r\n\r\n",
     );
     assert!(
         !out.contains("evil") && out.contains("X_Mine: kept\r\n"),

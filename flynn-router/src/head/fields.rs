@@ -44,8 +44,9 @@ pub(crate) enum Role {
 
 impl Role {
     pub(crate) fn of(name: &[u8]) -> Self {
-        // Many backends read `_` as `-`, by the rules of CGI.
-        let is_same = |(a, b): (&u8, &u8)| a.eq_ignore_ascii_case(b) || (*a, *b) == (b'_', b'-');
+        // Many backends read `_` as `-`, by the rules of CGI. PHP and lighttpd do so with other signs, too.
+        let is_sign = |byte: &u8| !byte.is_ascii_alphanumeric();
+        let is_same = |(a, b): (&u8, &u8)| a.eq_ignore_ascii_case(b) || (*b == b'-' && is_sign(a));
         let is = |other: &str| name.iter().zip(other.as_bytes()).all(is_same);
         // By length first: most names are compared with one or two others.
         let role = match name.len() {
@@ -71,11 +72,15 @@ impl Role {
             16 if is("proxy-connection") => Self::HopByHop,
             17 if is("transfer-encoding") => Self::TransferEncoding,
             17 if is("x-forwarded-proto") => Self::ForwardedProto,
+            // Rack and Gunicorn take these for `X-Forwarded-Proto`.
+            15 if is("x-forwarded-ssl") => Self::HopByHop,
+            18 if is("x-forwarded-scheme") => Self::HopByHop,
+            20 if is("x-forwarded-protocol") => Self::HopByHop,
             _ => Self::EndToEnd,
         };
         match role {
             Self::EndToEnd => role,
-            _ if name.contains(&b'_') => Self::HopByHop,
+            _ if name.iter().any(|it| *it != b'-' && is_sign(it)) => Self::HopByHop,
             _ => role,
         }
     }

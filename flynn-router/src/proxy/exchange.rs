@@ -116,7 +116,7 @@ struct Progress {
     has_answer_moved: AtomicBool,
     /// The whole request is sent.
     is_sent: AtomicBool,
-    /// Something of an answer went to the client.
+    /// An answer to the client has begun, so that the router cannot give one of its own. A whole interim response does not count.
     was_answered: AtomicBool,
 }
 
@@ -326,7 +326,6 @@ impl Exchange {
         let mut history = History {
             is_idempotent: request.is_idempotent,
             is_replayable: is_read,
-            was_answered: false,
             attempts: 0,
             sent: 0,
             spent: Duration::ZERO,
@@ -376,7 +375,6 @@ impl Exchange {
             let outcome = self
                 .attempt(client, &mut backend, &endpoint, request, &progress, access)
                 .await;
-            let was_answered = progress.was_answered.load(Ordering::Relaxed);
             match outcome {
                 Outcome::Done {
                     client_stays,
@@ -412,7 +410,6 @@ impl Exchange {
                     }
                     let was_sent = progress.was_sent.load(Ordering::Relaxed);
                     history.sent += u32::from(was_sent);
-                    history.was_answered = was_answered;
                     history.spent = access.started.elapsed();
                     endpoint.distrust_idle();
                     tried.push(Arc::clone(&endpoint), HowTried::Lost);
@@ -427,6 +424,7 @@ impl Exchange {
                     return Next::Abort;
                 }
                 Outcome::Client(fault) => {
+                    let was_answered = progress.was_answered.load(Ordering::Relaxed);
                     return self.client_fault(client, fault, access, was_answered).await;
                 }
             }

@@ -5,7 +5,7 @@ use std::{future::poll_fn, io::Cursor, sync::Arc, task::Poll, time::Duration};
 use futures::FutureExt as _;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    time::Instant,
+    time::{Instant, timeout},
 };
 
 use super::{
@@ -161,24 +161,30 @@ impl Connection {
     /// destroy the answer before the client reads it.
     async fn linger(&mut self) {
         let (stream, down) = (&mut self.stream, &mut self.exchange.down);
+        let (began, proxy) = (Instant::now(), &self.exchange.proxy);
         let drain = async {
             if stream.shutdown().await.is_err() {
                 return;
             }
             loop {
                 down.consume(down.len());
-                if let Ok(0) | Err(_) = down.fill(stream, Buffer::SMALL).await {
+                let read = timeout(LINGER, down.fill(stream, Buffer::SMALL)).await;
+                let delays_stop = proxy.drain.has_begun() && began.elapsed() > LINGER;
+                if delays_stop || !matches!(read, Ok(Ok(1..))) {
                     return;
                 }
             }
         };
         // After the time limit, close anyway.
-        let _ = self.exchange.timer.limit(LINGER, drain).await;
+        let _ = self.exchange.timer.limit(MAX_LINGER, drain).await;
     }
 }
 
 /// How long the router discards a client's bytes after its answer, so that the client can read the answer.
 pub(super) const LINGER: Duration = Duration::from_secs(2);
+
+/// The same for an HTTP/1 client that keeps sending: many read the answer only after their upload.
+const MAX_LINGER: Duration = Duration::from_secs(30);
 
 /// How long a client may take for one more request when the router has begun to stop.
 const LAST_REQUEST: Duration = Duration::from_secs(1);

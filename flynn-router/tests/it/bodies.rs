@@ -359,14 +359,46 @@ async fn a_client_may_wait_for_the_word_to_continue() {
         client
             .send("POST / HTTP/1.1\r\nHost: test\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n")
             .await;
-        let hints = client.response().await;
-        assert_eq!((hints.status, hints.header("link")), (103, Some("</a>")));
+        // No 103: Python's client, for one, would take it for the answer.
         assert_eq!(client.response().await.status, 100);
         client.send("hello").await;
         let response = client.response().await;
         assert_eq!((response.status, response.text().as_str()), (200, "hello"));
     }
     assert_eq!(backend.connections(), 1);
+}
+
+#[tokio::test]
+async fn a_client_that_was_told_to_continue_learns_that_its_body_is_broken() {
+    let backend = Backend::start(|mut conn| async move {
+        conn.head().await;
+        conn.client.send("HTTP/1.1 100 Continue\r\n\r\n").await;
+        conn.client.rest().await;
+    })
+    .await;
+    let stage = Stage::simple(&[backend.addr]).await;
+    let mut client = stage.connect().await;
+    client
+        .send("POST / HTTP/1.1\r\nHost: test\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n")
+        .await;
+    assert_eq!(client.response().await.status, 100);
+    client.send("no chunk\r\n").await;
+    assert_eq!(client.response().await.status, 400);
+}
+
+#[tokio::test]
+async fn a_client_that_reads_only_after_its_slow_upload_gets_the_early_refusal() {
+    let stage = Stage::simple(&[]).await;
+    let mut client = stage.connect().await;
+    client
+        .send("POST / HTTP/1.1\r\nHost: unknown\r\nContent-Length: 30000\r\n\r\n")
+        .await;
+    let mut pace = tokio::time::interval(Duration::from_millis(100));
+    for _ in 0..30 {
+        pace.tick().await;
+        client.send([0; 1000]).await;
+    }
+    assert_eq!(client.response().await.status, 404);
 }
 
 #[tokio::test]

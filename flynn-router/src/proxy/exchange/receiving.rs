@@ -58,12 +58,15 @@ impl Receiving<'_> {
             }
             (count, size) = (count + 1, size + self.response.len);
             let is_wanted = match self.to {
-                ToClient::H1(_) => !self.request.is_http_10,
+                // Many of these clients take any other interim response for the answer, and browsers ignore them in HTTP/1.
+                ToClient::H1(_) => self.response.status == 100 && !self.request.is_http_10,
                 ToClient::H2(_) => count <= MAX_INTERIM && size <= self.proxy.limits.max_head_bytes,
             };
             if is_wanted && self.pass_on_head().await.is_err() {
                 return Outcome::Client(ClientFault::Gone);
             }
+            // The router can still answer by itself after a whole interim response.
+            self.progress.was_answered.store(false, Ordering::Relaxed);
             self.up.consume(self.response.len);
         }
         self.access.status = self.response.status;

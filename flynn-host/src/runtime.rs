@@ -94,6 +94,7 @@ pub trait ContainerRuntime: fmt::Debug + Send + Sync + 'static {
     -> Result<Attached>;
 
     /// Sends a signal. [`Signal::KILL`] reaches every process of the job, other signals its first process group.
+    /// An image's command without a shell gets those alone.
     ///
     /// # Errors
     ///

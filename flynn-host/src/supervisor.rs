@@ -86,6 +86,9 @@ impl Supervisor {
             Event::Healthy(id, run, port) => {
                 self.update(&id, Some(run), now, out, |job, cx| job.healthy(port, cx));
             }
+            Event::NotReady(id, run, port, why) => {
+                self.update(&id, Some(run), now, out, |job, _| job.not_ready(port, why));
+            }
             Event::Unhealthy(id, run, port, why) => {
                 self.update(&id, Some(run), now, out, |job, cx| {
                     job.unhealthy(port, &why, cx);

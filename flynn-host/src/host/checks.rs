@@ -12,7 +12,7 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     sync::mpsc,
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 use crate::{clock::wall_ms, network::Endpoint, supervisor::Event};
@@ -37,16 +37,20 @@ pub(super) async fn check(
                     .with_interval(check.interval)
                     .with_threshold(check.threshold);
                 let age = Duration::from_millis(wall_ms().saturating_sub(started_at_ms));
-                let patience = match check.kind {
-                    CheckKind::Http { .. } => Duration::ZERO,
+                let is_http = matches!(check.kind, CheckKind::Http { .. });
+                let patience = match job.spec.partition {
                     // A database's job listens, and then waits for the end of the job that it replaces.
-                    _ if job.spec.partition == Partition::System => Duration::ZERO,
+                    Partition::System => Duration::ZERO,
                     _ => (check.start_timeout / 2)
                         .min(MAX_SILENCE)
                         .saturating_sub(age),
                 };
+                let (id, events) = (job.id.clone(), events.clone());
                 let watched = async move {
-                    if !patience.is_zero() {
+                    if is_http {
+                        let event = |why| Event::NotReady(id.clone(), run, index, why);
+                        until_passed(&*checker, config.timeout, &events, event).await;
+                    } else if !patience.is_zero() {
                         let _ = timeout(patience, until_accepted(target)).await;
                     }
                     health::watch(checker, config)
@@ -70,6 +74,25 @@ pub(super) async fn check(
         if events.send(event).await.is_err() {
             return;
         }
+    }
+}
+
+/// Waits for the first success of a check, and sends an `event` for each new reason why it fails.
+async fn until_passed(
+    check: &dyn HealthCheck,
+    limit: Duration,
+    events: &mpsc::Sender<Event>,
+    event: impl Fn(String) -> Event,
+) {
+    let mut last = String::new();
+    while let Err(failed) = health::within(limit, check).await {
+        // Without the request, which the job's error names already.
+        let why = failed.why.rsplit(": ").next().unwrap_or_default();
+        if why != last {
+            why.clone_into(&mut last);
+            let _ = events.send(event(last.clone())).await;
+        }
+        sleep(Duration::from_millis(100)).await;
     }
 }
 

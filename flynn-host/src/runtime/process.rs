@@ -543,7 +543,10 @@ fn final_status(dir: &Path) -> io::Result<Option<ExitStatus>> {
         return Ok(Some(status));
     }
     kill_by_force(dir);
-    let status = ExitStatus::lost("was lost: the process that watched over it died");
+    let status = ExitStatus::lost(match shim.is_some_and(|it| it.is_of_earlier_boot()) {
+        true => "was lost: the machine restarted",
+        false => "was lost: the process that watched over it died",
+    });
     protocol::write(dir, EXIT, &status)?;
     Ok(Some(status))
 }

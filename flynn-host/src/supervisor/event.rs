@@ -73,6 +73,8 @@ pub(crate) enum Event {
     Started(JobId, u32, Started),
     /// Preparing, creating or starting did not work.
     Failed(JobId, u32, Failure),
+    /// A check has failed, for this reason, before the port's first success.
+    NotReady(JobId, u32, usize, String),
     Healthy(JobId, u32, usize),
     Unhealthy(JobId, u32, usize, String),
     Exited(JobId, u32, ExitStatus),

@@ -73,6 +73,8 @@ pub(crate) enum Stage {
 pub(crate) struct Running {
     /// Which ports, by their index, have passed their check; those without one are in it from the start.
     healthy: Vec<bool>,
+    /// A port that has not passed its check yet, with the last reason.
+    not_ready: Option<(usize, String)>,
     /// When the start timeouts of its ports began; `None` once it was up, or a timeout has passed.
     starting_since: Option<Duration>,
     /// Was its registration asked for?
@@ -247,6 +249,7 @@ impl JobState {
         let is_healthy = healthy.iter().all(|h| *h);
         self.stage = Stage::Running(Running {
             healthy,
+            not_ready: None,
             starting_since: Some(cx.now.at),
             is_registered: false,
         });
@@ -334,6 +337,13 @@ impl JobState {
         }
     }
 
+    /// Keeps why a port is not ready, for the case that it never will be.
+    pub(crate) fn not_ready(&mut self, port: usize, why: String) {
+        if let Stage::Running(running) = &mut self.stage {
+            running.not_ready = Some((port, why));
+        }
+    }
+
     /// A port has failed its check, often enough to count.
     pub(crate) fn unhealthy(&mut self, port: usize, why: &str, cx: &mut Context<'_>) {
         let kills = self.check(port).is_some_and(|check| check.kill_down);
@@ -385,7 +395,9 @@ impl JobState {
                     }
                     _ => "never opened".to_owned(),
                 };
-                let error = format!("{did} port {number} within {}", seconds(timeout));
+                let last = running.not_ready.as_ref().filter(|(port, _)| *port == late);
+                let last = last.map_or_else(String::new, |(_, why)| format!(" ({why})"));
+                let error = format!("{did} port {number} within {}{last}", seconds(timeout));
                 self.status.is_never_ready = true;
                 self.status.error = Some(error.clone());
                 if kills {

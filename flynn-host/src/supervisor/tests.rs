@@ -252,8 +252,10 @@ fn a_path_that_is_never_answered_well_is_named_too() {
         ..Check::default()
     };
     f.run(0, &job("a", web(Some(check))));
+    let why = "status 301".to_owned();
+    f.at(1_000, Event::NotReady(id("a"), 1, 0, why));
     f.at(30_000, Event::Woken);
-    let error = "never answered GET /ready with status 200 on port 8000 within 30 s";
+    let error = "never answered GET /ready with status 200 on port 8000 within 30 s (status 301)";
     assert_eq!(f.status("a").error.as_deref(), Some(error));
 }
 

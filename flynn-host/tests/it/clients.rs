@@ -37,6 +37,26 @@ async fn a_job_can_be_stopped_however_many_clients_it_has() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_that_leave_their_output_open_are_counted_after_their_end() {
+    let cell = Cell::start().await;
+    let id = cell.place(sh("exec sleep 1000")).await;
+    cell.until_phase(&id, Phase::Up).await;
+    let mut clients = Vec::new();
+    for _ in 0..64 {
+        clients.push(exec(&cell, &id, "sleep 1000 &").await.unwrap());
+    }
+    for mut client in clients {
+        while client.recv().await.unwrap().is_some() {}
+    }
+    eventually("a further command is refused", async || {
+        let refused = exec(&cell, &id, "true").await.err()?.to_string();
+        refused.contains("still have their output").then_some(())
+    })
+    .await;
+    cell.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_that_reads_no_input_is_told_that_its_client_left() {
     let cell = Cell::start().await;
     let id = cell.place(sh("exec sleep 1000")).await;

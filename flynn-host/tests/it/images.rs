@@ -66,6 +66,25 @@ async fn an_image_logs_to_dev_stderr_and_is_stopped_by_its_own_signal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_children_of_an_images_own_command_may_finish_when_it_is_stopped() {
+    conformance::run(runc(), |oci| async {
+        let cell = Cell::start_in(oci).await;
+        let script = "trap 'touch /tmp/stop; wait; exit' TERM; \
+            (echo ready; until test -e /tmp/stop; do sleep 0.1; done; echo finished) & wait";
+        // The script stands for a program with workers. `-u` keeps it from counting as a shell's command line.
+        let config = json!({"Cmd": ["sh", "-u", "-c", script]});
+        let id = cell
+            .place(once(&image(cell.dir.path(), "image", &config), &[]))
+            .await;
+        cell.until_logged(&id, "ready").await;
+        cell.stop(&id).await;
+        cell.until_logged(&id, "finished").await;
+        cell.end().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_that_cannot_be_run_is_told_in_one_sentence() {
     conformance::run(runc(), |oci| async {
         let cell = Cell::start_in(oci).await;

@@ -82,6 +82,13 @@ fn jobs_of_two_apps_are_strangers_until_they_are_linked() {
         let sibling = two.cell.log(&sibling).await;
         assert_eq!(sibling.last().map(String::as_str), Some("in"));
         assert_eq!(one.cell.log(&build).await, ["out"]);
+        // As `systemctl restart nftables` does.
+        run("nft", &["flush", "ruleset"]);
+        eventually("the rules are back", async || {
+            let tables = run("nft", &["list", "tables"]);
+            (tables.matches("flynn_").count() == 2).then_some(())
+        })
+        .await;
         one.end().await;
         two.end().await;
     });

@@ -15,7 +15,7 @@ use flynn_sched::{Namespace, remote::network::NetworkKey};
 use futures::{FutureExt as _, StreamExt as _, stream::BoxStream};
 use tokio::{
     sync::watch,
-    time::{sleep, timeout},
+    time::{MissedTickBehavior, interval, sleep, timeout},
 };
 use tokio_stream::StreamMap;
 
@@ -126,6 +126,8 @@ pub(super) async fn enforce(
         known: BTreeMap::new(),
     };
     let mut applied = String::new();
+    let mut checks = interval(RULES_CHECK);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let plan = plans.borrow_and_update().clone();
         others.follow(&plan);
@@ -161,7 +163,7 @@ pub(super) async fn enforce(
                 }
             }
             // Some programs remove all rules when they start, and a watch may have ended.
-            () = sleep(REWRITE) => applied.clear(),
+            _ = checks.tick() => if !rules::exist(&layout).await { applied.clear() },
         }
     }
 }
@@ -328,8 +330,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(100);
 /// How often the device is looked for: that of `wireguard-go` goes with its process.
 const DEVICE_CHECK: Duration = Duration::from_secs(1);
-/// How often the rules are written though nothing has changed.
-const REWRITE: Duration = Duration::from_secs(30);
+/// How often the rules are looked for.
+const RULES_CHECK: Duration = Duration::from_secs(3);
 
 #[cfg(test)]
 mod tests {

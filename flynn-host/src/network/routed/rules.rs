@@ -207,14 +207,16 @@ pub(super) async fn try_out(name: &str, host: IpAddr) -> Result<()> {
 
 /// Installs a table that refuses all traffic to jobs, unless the host has one from before a restart.
 pub(super) async fn begin(layout: &Layout) -> Result<()> {
-    let table = table(&layout.name);
-    if run("nft", &["list", "table", "inet", &table], "")
-        .await
-        .is_ok()
-    {
+    if exist(layout).await {
         return Ok(());
     }
     apply(&layout.rules(&Access::default())).await
+}
+
+/// Does the kernel have the host's table?
+pub(super) async fn exist(layout: &Layout) -> bool {
+    let list = ["--terse", "list", "table", "inet", &table(&layout.name)];
+    run("nft", &list, "").await.is_ok()
 }
 
 pub(super) async fn apply(rules: &str) -> Result<()> {

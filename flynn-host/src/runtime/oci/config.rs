@@ -70,8 +70,11 @@ impl Oci {
         let read_only = self.stack.read_only.iter();
         mounts.extend(read_only.map(|path| bind(source(path), path, "ro")));
         mounts.extend(own_mounts(spec).map(|mount| bind(&mount.source, &mount.target, "rw")));
-        let args = [INIT, "-g", "--"]
+        // A shell passes no signal on, so its whole group gets them. An image's own program gets them alone, as with Docker.
+        let to_group = (spec.image.is_none() || has_shell(&spec.process.args)).then_some("-g");
+        let args = [Some(INIT), to_group, Some("--")]
             .into_iter()
+            .flatten()
             .map(str::to_owned)
             .chain(spec.process.args.clone());
         let limit = |kind: &str, most: u64| json!({"type": kind, "soft": most, "hard": most});
@@ -146,6 +149,15 @@ impl Oci {
             "linux": linux,
         })
     }
+}
+
+/// Do these arguments have a shell run a command line?
+fn has_shell(args: &[String]) -> bool {
+    args.windows(2).any(|pair| {
+        let program = pair[0].rsplit('/').next().unwrap_or_default();
+        let runs_line = pair[1].starts_with('-') && pair[1].ends_with('c');
+        ["ash", "bash", "dash", "sh"].contains(&program) && runs_line
+    })
 }
 
 fn is_noexec(path: &Path) -> bool {

@@ -134,9 +134,10 @@ impl Overlay {
         enter_own_namespace()?;
         let (own, work) = (File::open(&self.own)?, File::open(&self.work)?);
         let [own, work] = [&own, &work].map(by_descriptor);
-        self.mount_with(&format!("upperdir={own},workdir={work},redirect_dir=on"))
+        self.mount_with(&format!(",upperdir={own},workdir={work},redirect_dir=on"))
     }
 
+    /// Without further `options`, the overlay is read-only. Linux 6.1 refuses `ro` among them.
     fn mount_with(&self, options: &str) -> io::Result<Vec<File>> {
         let mut shared = Vec::new();
         for dir in self.shared.iter().rev() {
@@ -147,7 +148,7 @@ impl Overlay {
             shared.push(file);
         }
         let lower: Vec<_> = shared.iter().map(by_descriptor).collect();
-        let options = format!("lowerdir={},{options}", lower.join(":"));
+        let options = format!("lowerdir={}{options}", lower.join(":"));
         let kind = Some("overlay");
         mount(kind, &self.place, kind, MsFlags::empty(), Some(&*options))?;
         Ok(shared)
@@ -159,7 +160,7 @@ impl Overlay {
             [only] => user(only, name),
             _ => apart(|| {
                 enter_own_namespace()?;
-                let _shared = self.mount_with("ro")?;
+                let _shared = self.mount_with("")?;
                 user(&self.place, name)
             }),
         }
@@ -244,13 +245,13 @@ fn user(image: &Path, text: &str) -> io::Result<User> {
         None => (text, None),
     };
     let read = |file: &str| {
-        let mut text = String::new();
+        let mut bytes = Vec::new();
         let opened = open(image, Path::new(file), OFlags::RDONLY);
         // An image may have no users but root.
         if let Ok(file) = opened {
-            File::from(file).take(MAX_USERS).read_to_string(&mut text)?;
+            File::from(file).take(MAX_USERS).read_to_end(&mut bytes)?;
         }
-        io::Result::Ok(text)
+        io::Result::Ok(String::from_utf8_lossy(&bytes).into_owned())
     };
     // `name:password:number:group of a user…`
     let find = |file: &str, wanted: &str| {
@@ -303,7 +304,7 @@ mod tests {
         fs::write(etc.join("users"), "root:x:0:0::/:\nweb:x:101:102::/:\n").unwrap();
         // Absolute, as the job would see it.
         std::os::unix::fs::symlink("/etc/users", etc.join("passwd")).unwrap();
-        fs::write(etc.join("group"), "adm:x:4:\nwww:x:33:other,web\n").unwrap();
+        fs::write(etc.join("group"), b"adm:x:4:\nwww:x:33:ren\xe9,web\n").unwrap();
         let numbers = |it: User| [vec![it.uid, it.gid], it.groups].concat();
         let user = |text| {
             user(image.path(), text)

@@ -43,14 +43,18 @@ impl Identity {
         Stat::read(self.pid).is_some_and(|stat| {
             stat.start_ticks == self.start_ticks
                 && !matches!(stat.state, b'Z' | b'X')
-                && self.boot == boot_id()
+                && !self.is_of_earlier_boot()
         })
+    }
+
+    pub(super) fn is_of_earlier_boot(&self) -> bool {
+        self.boot != boot_id()
     }
 
     /// The processes of the session that this process led, whether it still lives or not.
     pub(super) fn session_members(&self) -> Vec<u32> {
         let is_another = Stat::read(self.pid).is_some_and(|s| s.start_ticks != self.start_ticks);
-        if is_another || self.boot != boot_id() {
+        if is_another || self.is_of_earlier_boot() {
             // The kernel does not reuse a pid while a session has it, so the old session is gone.
             return Vec::new();
         }

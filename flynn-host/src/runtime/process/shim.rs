@@ -14,7 +14,7 @@ use std::{
     path::{Path, PathBuf},
     process::ExitCode,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicUsize, Ordering},
         mpsc,
     },
@@ -123,6 +123,7 @@ fn supervise(dir: &Path, shared: Vec<PathBuf>) -> Result<(), String> {
         changed: Condvar::new(),
         connections: AtomicUsize::new(0),
         sessions: AtomicUsize::new(0),
+        commands: Mutex::default(),
     });
     let acceptor = Arc::clone(&shim);
     spawn(move || acceptor.accept(&listener)).map_err(failed("start a thread"))?;
@@ -155,6 +156,8 @@ struct Shim {
     connections: AtomicUsize,
     /// Those of them that are attached, or run another command.
     sessions: AtomicUsize,
+    /// The streams of other commands. They take threads as long as any process has them open, also after their client has left.
+    commands: Mutex<Vec<Weak<Streams>>>,
 }
 
 #[derive(Debug)]

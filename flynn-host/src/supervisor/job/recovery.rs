@@ -34,6 +34,7 @@ impl JobState {
             Some(ContainerState::Exited(exit)) if !state.status.phase.is_final() => {
                 state.stage = Stage::Running(Running {
                     healthy: Vec::new(),
+                    not_ready: None,
                     starting_since: None,
                     is_registered: false,
                 });

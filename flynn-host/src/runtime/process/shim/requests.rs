@@ -340,6 +340,12 @@ impl Shim {
         let own = self.spec.process.env.clone();
         process.env = own.into_iter().chain(process.env).collect();
         let streams = Arc::new(Streams::new(&process, Output::open(None, true)?));
+        if !self.admit_command(&streams) {
+            let why = format!(
+                "{MAX_SESSIONS} earlier commands still have their output open; restart the job"
+            );
+            return answer(&connection, &Reply::Failed { why });
+        }
         streams.resize(size.unwrap_or_default());
         let connection = Arc::new(connection);
         let Some((_, queue)) = streams.output.attach(Arc::clone(&connection))? else {
@@ -372,6 +378,15 @@ impl Shim {
             .and_then(|()| self.converse(&streams, connection, reader, &queue, true, &signal));
         signal(HANG_UP);
         conversed
+    }
+
+    /// Counts a command until its `streams` are closed, unless there are too many.
+    fn admit_command(&self, streams: &Arc<Streams>) -> bool {
+        let mut commands = self.commands.lock();
+        commands.retain(|it| it.strong_count() > 0);
+        let has_room = commands.len() < MAX_SESSIONS;
+        commands.extend(has_room.then(|| Arc::downgrade(streams)));
+        has_room
     }
 
     /// Starts a command for `exec`. Its exit status is sent to `ended`.

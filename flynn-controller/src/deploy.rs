@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 pub use self::strategy::STRATEGIES;
 pub(crate) use self::{
     observe::{JobFailure, Observed, observe},
-    strategy::{CANARY, DeployStrategy},
+    strategy::{CANARY, DeployStrategy, ONE_DOWN_ONE_UP},
 };
 use crate::model::{Counts, ProcessType};
 
@@ -255,7 +255,7 @@ impl Rollout {
                         false => "",
                     };
                     let reason = format!(
-                        "`{name}` {cause}. Make it listen on 0.0.0.0, on the port in $PORT.{check} If it needs more time, raise `flynn deployment timeout` and push a new commit. {}",
+                        "`{name}` {cause}. It must listen on 0.0.0.0, on the port in $PORT.{check} If it needs more time, raise `flynn deployment timeout` and push a new commit. {}",
                         plan.outlook()
                     );
                     return Some(Action::fail(reason, name));
@@ -319,6 +319,7 @@ impl Rollout {
         let cause = failure.or(state.blocked.as_deref());
         let cause = cause.unwrap_or(match state.live {
             0 => "no host has taken it",
+            _ if state.has_health_path => "it has not passed its health check",
             _ => "it is still starting",
         });
         let came_up = match state.up {

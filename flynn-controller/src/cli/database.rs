@@ -79,9 +79,13 @@ grep -aq 'SCHEMA - heroku_ext' all || exit 0
 psql -Xqc "ALTER DATABASE \"$PGDATABASE\" SET search_path = \"\$user\", public, heroku_ext"
 "#;
 const MARIADB: &str = "mariadb --default-character-set=utf8mb4 --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" \"$MYSQL_DATABASE\" \"$@\"";
-/// Takes the owners out of a dump's views, triggers and routines: an app may name only itself.
-const WITHOUT_DEFINERS: &str =
-    r"LC_ALL=C sed -E '\,^(/\*![0-9]+ |CREATE DEFINER=), s/DEFINER=`[^`]*`@`[^`]*`//'";
+/// Takes the owners out of a dump's views, triggers and routines: an app may name only itself. Gives the collations of MySQL 8 the
+/// names that they have in MariaDB, except in the lines with data.
+const ADAPT_DUMP: &str = r"LC_ALL=C sed -E '
+\,^(/\*![0-9]+ |CREATE DEFINER=), s/DEFINER=`[^`]*`@`[^`]*`//
+/^(INSERT |REPLACE |\()/ b
+s/utf8mb4_0900_bin/utf8mb4_nopad_bin/g
+s/utf8mb4_0900_(a[is]_c[is])/utf8mb4_uca1400_nopad_\1/g'";
 const MARIADB_DUMP: &str = "mariadb-dump --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" --single-transaction --routines --triggers \"$MYSQL_DATABASE\"";
 const MONGOSH: &str = "mongosh --nodb --quiet --eval 'void (db = connect(process.env.DATABASE_URL))' \"${@:---shell}\"";
 const MONGODUMP: &str = "mongodump --db=\"$MONGO_DATABASE\"";
@@ -160,8 +164,10 @@ impl Client<'_> {
             MysqlCommand::Restore { at: Some(at), .. } => self.rewind("mysql", &at).await,
             MysqlCommand::Restore { from, .. } => {
                 read_from(from)?;
-                let script = format!("{WITHOUT_DEFINERS} | {MARIADB}");
-                self.run_script("mariadb", &script, Vec::new()).await
+                let script = format!("{ADAPT_DUMP} | {MARIADB}");
+                // Otherwise a dump could run commands and read files beside the app's secrets.
+                let args = ["--binary-mode", "--local-infile=0"].map(str::to_owned);
+                self.run_script("mariadb", &script, args.to_vec()).await
             }
         }
     }
@@ -313,15 +319,30 @@ fn read_from(from: DumpFile) -> Result<()> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_dump_of_mariadb_loses_its_definers_and_none_of_its_data() {
-        let dump = "/*!50013 DEFINER=`a`@`%` SQL SECURITY DEFINER */\nCREATE DEFINER=`a`@`%` PROCEDURE p()\n('DEFINER=`a`@`%`'),";
-        let script = format!("printf %s \"$0\" | {WITHOUT_DEFINERS}");
+    fn adapted(dump: &str) -> String {
+        let script = format!("printf %s \"$0\" | {ADAPT_DUMP}");
         let ran = std::process::Command::new("sh")
             .args(["-c", &script, dump])
             .output();
+        String::from_utf8(ran.unwrap().stdout).unwrap()
+    }
+
+    #[test]
+    fn a_dump_of_mysql_8_gets_collations_that_mariadb_knows() {
+        let dump = ") ENGINE=InnoDB COLLATE=utf8mb4_0900_ai_ci;\n  `a` text COLLATE utf8mb4_0900_bin,\n\
+            /*!50003 SET collation_connection  = utf8mb4_0900_as_cs */ ;\nINSERT INTO `t` VALUES ('COLLATE utf8mb4_0900_bin');";
         assert_eq!(
-            String::from_utf8(ran.unwrap().stdout).unwrap(),
+            adapted(dump),
+            ") ENGINE=InnoDB COLLATE=utf8mb4_uca1400_nopad_ai_ci;\n  `a` text COLLATE utf8mb4_nopad_bin,\n\
+            /*!50003 SET collation_connection  = utf8mb4_uca1400_nopad_as_cs */ ;\nINSERT INTO `t` VALUES ('COLLATE utf8mb4_0900_bin');"
+        );
+    }
+
+    #[test]
+    fn a_dump_of_mariadb_loses_its_definers_and_none_of_its_data() {
+        let dump = "/*!50013 DEFINER=`a`@`%` SQL SECURITY DEFINER */\nCREATE DEFINER=`a`@`%` PROCEDURE p()\n('DEFINER=`a`@`%`'),";
+        assert_eq!(
+            adapted(dump),
             "/*!50013  SQL SECURITY DEFINER */\nCREATE  PROCEDURE p()\n('DEFINER=`a`@`%`'),"
         );
     }

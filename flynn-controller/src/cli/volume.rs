@@ -11,6 +11,7 @@ use super::{
     scale::scale,
 };
 use crate::{
+    deploy::{DEFAULT_STRATEGY, ONE_DOWN_ONE_UP},
     http::Client,
     model::{App, Counts, ScaleRequest, Volume},
     reconcile::mounted,
@@ -42,9 +43,10 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
                     .format
                     .print(&volume, |_| "Nothing changes.".to_owned());
             }
+            let replaced = how_replaced(&client.app(&app.id).await?);
             let text = format!(
                 "All jobs of {} run on {} now, where the volume is. They find it at ${}, which in a container is {}.\n\
-                 Other process types do not see it. If it holds more than {} when the disk is almost full, its jobs are stopped.",
+                 Other process types do not see it. If it holds more than {} when the disk is almost full, its jobs are stopped.\n{replaced}",
                 volume.job_type,
                 volume.host_id,
                 mounted(&volume).variable(),
@@ -170,6 +172,21 @@ async fn find(client: &Client, app: &App, named: &VolumeName, is_used: bool) -> 
             whose.unwrap_or_default()
         )
     })
+}
+
+/// Says whether two jobs have a volume at the same time when one replaces the other.
+fn how_replaced(app: &App) -> String {
+    let set = format!("flynn -a {} deployment strategy", app.name);
+    match app.strategy == ONE_DOWN_ONE_UP {
+        true => format!(
+            "The app's strategy is {ONE_DOWN_ONE_UP}: an old job stops before its new one starts, so deployments pause it. \
+             If two jobs may have the volume at once, `{set} {DEFAULT_STRATEGY}` avoids that."
+        ),
+        false => format!(
+            "In a deployment the old and the new job have it at the same time. A database server loses data then: \
+             keep one job, and type `{set} {ONE_DOWN_ONE_UP}`."
+        ),
+    }
 }
 
 async fn list(context: &Context, client: &Client, app: &App) -> Result<()> {

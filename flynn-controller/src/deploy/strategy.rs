@@ -24,7 +24,7 @@ impl DeployStrategy {
         Some(match name {
             "all-at-once" | CANARY => Self::AllAtOnce,
             "one-by-one" => Self::OneByOne,
-            "one-down-one-up" => Self::OneDownOneUp,
+            ONE_DOWN_ONE_UP => Self::OneDownOneUp,
             "in-batches" => Self::InBatches(batch_size.unwrap_or(DEFAULT_BATCH_SIZE)),
             _ => return None,
         })
@@ -45,13 +45,15 @@ impl DeployStrategy {
 pub const STRATEGIES: [&str; 5] = [
     "all-at-once",
     "one-by-one",
-    "one-down-one-up",
+    ONE_DOWN_ONE_UP,
     "in-batches",
     CANARY,
 ];
 
 /// The strategy that [tries a canary](crate::model::Deployment::canary) first, and then goes on as `all-at-once`.
 pub(crate) const CANARY: &str = "canary";
+
+pub(crate) const ONE_DOWN_ONE_UP: &str = "one-down-one-up";
 
 const DEFAULT_BATCH_SIZE: u32 = 3;
 

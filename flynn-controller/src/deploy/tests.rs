@@ -322,7 +322,7 @@ fn a_program_that_never_answers_ends_it_at_once() {
         new,
         ..Observed::default()
     };
-    let reason = "`web` never opened port 4000 within 30 s. Make it listen on 0.0.0.0, on the port in $PORT. If it needs more time, raise `flynn deployment timeout` and push a new commit. \
+    let reason = "`web` never opened port 4000 within 30 s. It must listen on 0.0.0.0, on the port in $PORT. If it needs more time, raise `flynn deployment timeout` and push a new commit. \
                   Nothing of the app is running.";
     assert_eq!(
         rollout.step(first, 30_000, &observed),

@@ -69,7 +69,12 @@ impl Release {
     #[must_use]
     pub fn is_built(&self) -> bool {
         let is_pushed = self.meta.get("git").is_some_and(|it| it == "true");
-        self.meta.contains_key("buildpack") || is_pushed && !self.meta.contains_key("image")
+        self.meta.contains_key("buildpack") || is_pushed && !self.is_image()
+    }
+
+    /// Does it run an image?
+    pub(crate) fn is_image(&self) -> bool {
+        self.meta.contains_key("image")
     }
 
     /// Says that it has no such process type, and which it has.

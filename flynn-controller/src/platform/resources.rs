@@ -510,7 +510,7 @@ impl Platform {
         };
         let none = || Error::Unavailable {
             why: format!(
-                "nothing runs that makes databases of the kind {kind}: install {kind} on all servers; `flynn -a {kind} log` says what is missing"
+                "nothing runs that makes databases of the kind {kind}: `flynn -a {kind} log` says whether it is still starting, or what to install on all servers"
             ),
         };
         let credentials = self.credentials.clone().ok_or_else(none)?;

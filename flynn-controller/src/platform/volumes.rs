@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use super::{PURGE_MARGIN, Platform};
 use crate::{
     Error, Result,
+    deploy::{DEFAULT_STRATEGY, ONE_DOWN_ONE_UP},
     model::{
         App, Formation, Place, Release, Role, Time, Volume, VolumeRequest, check_volume_path,
         new_id,
@@ -57,10 +58,30 @@ impl Platform {
     /// Makes a volume for a process type of an app: [`Volume::job_type`] sees it at [`Volume::path`]. It is on
     /// [`Volume::host_id`], or if that is empty, on the host with the most room. The jobs are replaced by ones that have it. A volume
     /// that the process type has at this path already is given the new size.
+    ///
+    /// If the app is one job of an image, its first volume changes the default strategy to `one-down-one-up`.
     pub async fn add_volume(&self, app: &str, wanted: Volume) -> Result<Volume> {
         let app = self.app_for(Role::Developer, app).await?;
         let (release, formation) = self.current_formation(&app).await?;
-        self.make_volume(&app, &release, &formation, wanted).await
+        let before = self.store.volumes_of(app.first_name()).await?;
+        let volume = self.make_volume(&app, &release, &formation, wanted).await?;
+        // Such an app is often a database, and two containers of PostgreSQL do not notice each other on one directory.
+        let is_first = before.iter().all(|it| it.decommissioned_at.is_some());
+        let is_one_job = formation
+            .processes
+            .values()
+            .copied()
+            .map(u64::from)
+            .sum::<u64>()
+            <= 1;
+        if is_first && is_one_job && release.is_image() && app.strategy == DEFAULT_STRATEGY {
+            let stop_first = |app: &mut App| {
+                ONE_DOWN_ONE_UP.clone_into(&mut app.strategy);
+                Ok(())
+            };
+            self.store.change_app(&app.id, &stop_first).await?;
+        }
+        Ok(volume)
     }
 
     /// Gives an app the volumes that a release names for the process types that are to run by a formation.

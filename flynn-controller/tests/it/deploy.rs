@@ -228,7 +228,7 @@ async fn a_release_that_listens_on_a_wrong_port_is_rolled_back_as_soon_as_that_i
     let events = ended(world.store(), &deployment).await;
     assert_eq!(
         events.last().unwrap().error,
-        "`web` never opened port 8000 within 30 s. Make it listen on 0.0.0.0, on the port in $PORT. If it needs more time, raise `flynn deployment timeout` and push a new commit. The previous release is still running."
+        "`web` never opened port 8000 within 30 s. It must listen on 0.0.0.0, on the port in $PORT. If it needs more time, raise `flynn deployment timeout` and push a new commit. The previous release is still running."
     );
 }
 

@@ -54,6 +54,27 @@ async fn until_on(world: &World, host: &str, paths: &[&str]) {
 }
 
 #[tokio::test]
+async fn the_single_job_of_an_image_with_a_volume_stops_before_the_next_one_starts() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let client = world.client().await;
+    for (name, made_of, count, strategy) in [
+        ("database", "image", 1, "one-down-one-up"),
+        ("shared", "image", 2, "all-at-once"),
+        ("slug", "buildpack", 1, "all-at-once"),
+    ] {
+        let app = client.create_app(&App::named(name)).await.unwrap();
+        let mut release = release_of(&app, "ok");
+        release.meta.insert(made_of.to_owned(), "some".to_owned());
+        let release = client.create_release(&release).await.unwrap();
+        client.set_release(&app.id, &release.id).await.unwrap();
+        client.scale(&scale_to(&release, count)).await.unwrap();
+        client.add_volume(name, &data("/data", "")).await.unwrap();
+        assert_eq!(client.app(name).await.unwrap().strategy, strategy);
+    }
+}
+
+#[tokio::test]
 async fn the_jobs_of_a_type_follow_its_volumes_whatever_their_release() {
     let mut world = World::with_hosts(3).await;
     let _controller = world.controller();

@@ -74,6 +74,8 @@ pub struct Image {
     pub digest: Digest,
     /// The lowest TCP port that it exposes.
     pub port: Option<u16>,
+    /// The paths that it declares by `VOLUME`.
+    pub volumes: Vec<String>,
     /// The commands of its Procfile, by process type.
     pub processes: ProcessTypes,
 }
@@ -244,6 +246,7 @@ pub(crate) async fn image(
         name: name.to_owned(),
         digest,
         port: manifest::port(&config),
+        volumes: manifest::volumes(&config),
         processes: ProcessTypes::new(),
     })
 }

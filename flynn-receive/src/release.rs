@@ -375,6 +375,7 @@ mod tests {
             name: "shop".to_owned(),
             digest: Digest::of(b""),
             port: None,
+            volumes: Vec::new(),
             processes: ProcessTypes::from([("worker".to_owned(), "./work".to_owned())]),
         };
         let release = next_dockerfile_release("id", "shop", Some(&current), &image, "c");
@@ -407,6 +408,7 @@ mod tests {
                 name: "shop".to_owned(),
                 digest: Digest::of(b""),
                 port: None,
+                volumes: Vec::new(),
                 processes: line.into_iter().collect(),
             };
             next_dockerfile_release("id", "shop", current, &image, "a")
@@ -435,6 +437,7 @@ mod tests {
             name: "shop".to_owned(),
             digest: Digest::of(b""),
             port: Some(80),
+            volumes: Vec::new(),
             processes: slug(&types).processes,
         };
         let first = next_dockerfile_release("id", "shop", Some(&of_slug), &image, "b");

@@ -32,7 +32,7 @@ use range::{Range, requested_range};
 
 /// Serves the files below one directory.
 ///
-/// A directory is answered with its `index.html`, and `/about` with `about.html`. A name without a file gets the root's `404.html`.
+/// A directory is answered with its `index.html`, and `/about` leads to `/about.html`. A name without a file gets the root's `404.html`.
 /// A site without that page counts as a single-page app: browsers get its `index.html`.
 /// Names that begin with `.` are not served (but `/.well-known/` is), and links that lead out of the directory neither.
 #[derive(Debug, Clone)]
@@ -68,8 +68,8 @@ impl StaticServer {
         if !matches!(found, Found::Nothing) {
             return found;
         }
-        if let page @ Found::File(_) = self.find(&format!("{path}.html")).await {
-            return page;
+        if let Found::File(_) = self.find(&format!("{path}.html")).await {
+            return Found::Page;
         }
         let accept = asked.get(header::ACCEPT).and_then(|it| it.to_str().ok());
         let is_browser = accept.is_some_and(|it| it.contains("text/html"));
@@ -112,6 +112,8 @@ enum Found {
     File(PathBuf),
     /// A directory asked for without the `/` that its pages' relative links need.
     Directory,
+    /// A page asked for without `.html`. The client must ask again, because a route may have a password for the full name.
+    Page,
     Nothing,
 }
 
@@ -120,16 +122,19 @@ async fn answer(State(server): State<StaticServer>, request: Request) -> Respons
         let allowed = [(header::ALLOW, HeaderValue::from_static("GET, HEAD"))];
         return (StatusCode::METHOD_NOT_ALLOWED, allowed).into_response();
     }
-    let path = request.uri().path();
+    let uri = request.uri();
+    let path = uri.path();
+    let redirect = |status: StatusCode, ending: &str| {
+        let query = uri.query().map(|q| format!("?{q}"));
+        // `//host/` would be read as another host.
+        let path = path.trim_start_matches('/');
+        let to = format!("/{path}{ending}{}", query.unwrap_or_default());
+        (status, [(header::LOCATION, to)]).into_response()
+    };
     let served = match server.find_page(path, request.headers()).await {
         Found::File(file) => send(&file, request.method(), request.headers()).await,
-        Found::Directory => {
-            let query = request.uri().query().map(|q| format!("?{q}"));
-            // `//host/` would be read as another host.
-            let path = path.trim_start_matches('/');
-            let to = format!("/{path}/{}", query.unwrap_or_default());
-            return (StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, to)]).into_response();
-        }
+        Found::Directory => return redirect(StatusCode::MOVED_PERMANENTLY, "/"),
+        Found::Page => return redirect(StatusCode::FOUND, ".html"),
         Found::Nothing => return not_found(&server, request.method()).await,
     };
     match served {

@@ -4,7 +4,7 @@ use std::{collections::HashMap, path::Path, sync::Arc};
 
 use flynn_controller::{
     http::Client,
-    model::{App, Artifact, NewResource, ProcessType, Release, Resource},
+    model::{App, Artifact, NewResource, ProcessType, Release, Resource, SecretValue},
 };
 use flynn_discovery::one_line;
 use tokio::sync::watch;
@@ -197,7 +197,7 @@ impl Pipeline {
                 .await;
         }
         let is_trusted = turn.pusher.may_set_limits;
-        let built = {
+        let mut built = {
             let _slot = self.build_slot(&turn.pusher, console, over).await?;
             // Check the pusher's role again: the wait may have been long, and a build sees the app's variables.
             let what = format!("build {}", commit.unwrap_or("of an upload"));
@@ -220,13 +220,14 @@ impl Pipeline {
         if over.is_cancelled() {
             return Err(Error::Stopped { what: "the push" });
         }
+        self.seal_made_secrets(app, &mut built).await?;
         let artifact = match &built {
             Product::Slug(slug) => {
                 let uri = format!("blob:{}", slug.name()?);
                 Artifact::slug(uri, slug.sha256.to_string(), slug.size)
             }
             Product::Image(image) => {
-                mention_port(image, console).await;
+                self.mention_needs(turn, image, console).await;
                 image.artifact()
             }
         };
@@ -329,7 +330,7 @@ impl Pipeline {
             let name = app.first_name();
             Ok(next_image_release(&app.id, name, current, image, artifact))
         };
-        mention_port(image, console).await;
+        self.mention_needs(turn, image, console).await;
         let (artifact, settings) = (image.artifact(), Settings::default());
         let work = async |console: Console| {
             self.release(turn, &artifact, &next, &settings, &console, over)
@@ -457,19 +458,51 @@ impl Pipeline {
             .await
             .map_err(|e| Error::upstream("the app's release could not be looked up", e))
     }
+
+    /// Says what an image declares and may not get.
+    async fn mention_needs(&self, turn: &Turn, image: &Image, console: &Console) {
+        if let Some(port) = image.port {
+            let line = format!(
+                "       The image exposes port {port}. Only hosts with `--network own` give it that port; on others it must listen on $PORT"
+            );
+            console.line(line).await;
+        }
+        if image.volumes.is_empty() {
+            return;
+        }
+        let Ok(mut kept) = self.controller.volumes(&turn.app.id).await else {
+            return;
+        };
+        kept.retain(|it| it.decommissioned_at.is_none());
+        let is_kept = |path: &str| kept.iter().any(|it| Path::new(path).starts_with(&it.path));
+        for path in image.volumes.iter().filter(|path| !is_kept(path)) {
+            let line = format!(
+                "       What the image writes to its VOLUME {path:?} is lost with each job. `flynn volume add` keeps it from then on"
+            );
+            console.line(line).await;
+        }
+    }
+
+    /// Seals the secrets that a buildpack has made up, such as `SECRET_KEY_BASE`.
+    async fn seal_made_secrets(&self, app: &App, built: &mut Product) -> Result<()> {
+        let Product::Slug(slug) = built else {
+            return Ok(());
+        };
+        let made = slug.config_vars.iter_mut();
+        for (_, value) in made.filter(|(name, _)| name.contains("SECRET") && !app.is_system()) {
+            let clear = SecretValue {
+                value: std::mem::take(value),
+            };
+            let sealed = self.controller.seal(&app.id, &clear).await;
+            let sealed = sealed.map_err(|e| Error::upstream("a secret could not be sealed", e))?;
+            *value = sealed.value;
+        }
+        Ok(())
+    }
 }
 
 /// Makes the release of an artifact, by its id, after an app's current one.
 type Next<'a> = dyn Fn(&App, Option<&Release>, &str) -> Result<Release> + Send + Sync + 'a;
-
-async fn mention_port(image: &Image, console: &Console) {
-    if let Some(port) = image.port {
-        let line = format!(
-            "       The image exposes port {port}. Only hosts with `--network own` give it that port; on others it must listen on $PORT"
-        );
-        console.line(line).await;
-    }
-}
 
 /// The key in a release's meta that names its commit.
 const COMMIT: &str = "git.commit";

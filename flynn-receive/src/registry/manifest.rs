@@ -185,6 +185,21 @@ pub(super) fn port(config: &[u8]) -> Option<u16> {
     ports.min_by_key(|port: &u16| (!own.contains(port), *port))
 }
 
+/// The first paths that an image's configuration declares as volumes.
+pub(super) fn volumes(config: &[u8]) -> Vec<String> {
+    #[derive(Deserialize)]
+    struct Config {
+        config: Process,
+    }
+    #[derive(Deserialize)]
+    struct Process {
+        #[serde(rename = "Volumes")]
+        volumes: BTreeMap<String, IgnoredAny>,
+    }
+    let volumes = serde_json::from_slice(config).map(|it: Config| it.config.volumes);
+    volumes.unwrap_or_default().into_keys().take(8).collect()
+}
+
 fn parse(digest: &str) -> Result<Digest> {
     match digest.strip_prefix(SHA256) {
         Some(digest) => Ok(Digest::parse(digest)?),
@@ -254,6 +269,13 @@ mod tests {
         );
         assert!(check_machine(config.as_bytes()).is_err());
         assert_eq!(port(config.as_bytes()), Some(80));
+    }
+
+    #[test]
+    fn volumes_are_read_if_there_are_any() {
+        let config = br#"{"config": {"Volumes": {"/data": {}}}}"#;
+        assert_eq!(volumes(config), ["/data"]);
+        assert!(volumes(br#"{"config": {"Volumes": null}}"#).is_empty());
     }
 
     #[test]

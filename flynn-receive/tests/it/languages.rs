@@ -110,6 +110,25 @@ async fn a_front_end_is_built_with_the_apps_variables_and_served_as_a_site() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn next_15_keeps_typescript_for_its_settings_and_its_cache_for_the_next_build() {
+    let mut workshop = Workshop::new();
+    let package = r#"{"scripts": {"build": "mkdir -p .next/cache && ls .next/cache && touch .next/cache/compiled", "start": "true"},
+        "dependencies": {"next": "file:next"}, "devDependencies": {"typescript": "file:typescript"}}"#;
+    workshop
+        .file("package.json", package)
+        .file("next.config.ts", "")
+        .file("next/package.json", r#"{"version": "15.5.0"}"#)
+        .file("typescript/package.json", r#"{"version": "5.0.0"}"#);
+    workshop.build().await.unwrap();
+    workshop.build().await.unwrap();
+    let said = &workshop.output;
+    assert!(said.contains("\ncompiled\n"), "{said}");
+    let slug = workshop.unpack();
+    assert!(slug.path().join("node_modules/typescript").exists());
+    assert!(!slug.path().join(".next/cache").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_server_of_a_python_app_is_guessed_from_what_is_installed() {
     let mut workshop = Workshop::new();
     workshop

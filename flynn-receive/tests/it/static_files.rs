@@ -170,7 +170,8 @@ async fn a_browser_gets_a_single_page_app_at_any_of_its_paths() {
     let site = Site::with(&files[..2]).await;
     let deep = "GET /users/7 HTTP/1.1\r\naccept: text/html,*/*";
     assert!(site.ask(deep).await.ends_with("app"));
-    assert!(site.ask("GET /about HTTP/1.1").await.ends_with("about"));
+    let about = site.ask("GET /about?a=1 HTTP/1.1").await;
+    assert!(about.contains("location: /about.html?a=1\r\n"), "{about}");
     assert_eq!(
         site.status("GET /gone.js HTTP/1.1\r\naccept: */*").await,
         "404"

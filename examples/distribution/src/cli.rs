@@ -457,6 +457,21 @@ fn say_is_set_up(data_dir: &Path, settings: &Settings) {
     note(&format!(
         "Host {id} is set up in {dir}; start it with `{start}`."
     ));
+    let kernel = rustix::system::uname();
+    if matches!(settings.network, Network::Host)
+        && !limits_ports(&kernel.release().to_string_lossy())
+    {
+        note(&format!(
+            "Before Linux 6.7, an app can listen on the port of another app's job while that is down. If apps do not trust each other, set `network = \"own\"` in {dir}/host.toml on all hosts first."
+        ));
+    }
+}
+
+/// Can this release of Linux keep a job to its own ports? That takes Landlock's network rules.
+fn limits_ports(release: &str) -> bool {
+    let numbers = release.split(|c: char| !c.is_ascii_digit());
+    let version: Vec<u32> = numbers.take(2).map_while(|it| it.parse().ok()).collect();
+    version >= vec![6, 7]
 }
 
 /// The command that starts a host's daemon: the package has a unit for the usual directory.
@@ -523,6 +538,12 @@ fn operator(data_dir: &Path, settings: &Settings) -> Result<Operator> {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn the_kernel_of_debian_12_does_not_limit_ports() {
+        assert!(!super::limits_ports("6.1.0-50-cloud-amd64"));
+        assert!(super::limits_ports("6.12.38+deb13-amd64"));
+    }
+
     use std::net::TcpListener;
 
     use clap::Parser as _;

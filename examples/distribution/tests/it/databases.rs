@@ -98,7 +98,8 @@ fn django_and_rails_migrate_theirs_and_outlive_a_fail_over(cluster: &Cluster) ->
         cluster.push(&cluster.example(app)?)?;
         before.push(visit(app)?.0);
     }
-    cluster.flynn(&["-a", "rails-web", "env", "get", "SECRET_KEY_BASE"])?;
+    let variables = cluster.flynn(&["-a", "rails-web", "env"])?;
+    says(&variables, &["SECRET_KEY_BASE=(secret)"])?;
     let (_, asset) = visit("rails-web")?;
     let (status, style) = cluster.get("rails-web", &asset)?;
     ensure!(status == 200 && style.contains("sans-serif"), "{asset}");
@@ -126,6 +127,17 @@ fn an_app_gets_a_mariadb_and_a_redis_beside_it(cluster: &Cluster) -> Result<()> 
         cluster.flynn(&console)
     };
     ask(create)?;
+    let of_mysql_8 = "/*!50001 SET collation_connection = utf8mb4_0900_ai_ci */;\n\
+        CREATE TABLE `done` (`what` text) COLLATE=utf8mb4_0900_ai_ci;\n\
+        /*!50001 CREATE */\n/*!50013 DEFINER=`root`@`%` */\n/*!50001 VIEW `all_done` AS select * from `done` */;";
+    let dump = cluster.dir().join("dump.sql");
+    fs::write(&dump, of_mysql_8)?;
+    let dump = dump.to_string_lossy();
+    cluster.flynn(&["-a", "todo", "mysql", "restore", "-f", &dump])?;
+    says(&ask("show tables")?, &["all_done"])?;
+    fs::write(&*dump, "\\! echo a shell\n")?;
+    let hostile = cluster.flynn(&["-a", "todo", "mysql", "restore", "-f", &dump]);
+    ensure!(hostile.is_err(), "{hostile:?}");
     cluster.flynn(&["-a", "todo", "resource", "rotate", "mariadb"])?;
     says(&ask("select what from todo")?, &["buy milk"])?;
 

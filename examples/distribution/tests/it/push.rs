@@ -260,6 +260,7 @@ fn a_deployment_waits_for_the_path_that_a_user_names(cluster: &Cluster) -> Resul
         &String::from_utf8_lossy(&refused.stderr),
         &[
             "`web` never answered GET /ready with status 200 on port",
+            "(status 404 instead of 200)",
             "sends an IP address as Host",
         ],
     )?;

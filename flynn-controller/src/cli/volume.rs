@@ -36,14 +36,14 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             };
             let before = client.volumes(&app.name).await?;
             let volume = client.add_volume(&app.name, &wanted).await?;
+            let replaced = how_replaced(&client.app(&app.id).await?);
             let is_same =
                 |known: &Volume| (&known.id, known.size_bytes) == (&volume.id, volume.size_bytes);
             if before.iter().any(is_same) {
                 return context
                     .format
-                    .print(&volume, |_| "Nothing changes.".to_owned());
+                    .print(&volume, |_| format!("Nothing changes.\n{replaced}"));
             }
-            let replaced = how_replaced(&client.app(&app.id).await?);
             let text = format!(
                 "All jobs of {} run on {} now, where the volume is. They find it at ${}, which in a container is {}.\n\
                  Other process types do not see it. If it holds more than {} when the disk is almost full, its jobs are stopped.\n{replaced}",
@@ -179,7 +179,7 @@ fn how_replaced(app: &App) -> String {
     let set = format!("flynn -a {} deployment strategy", app.name);
     match app.strategy == ONE_DOWN_ONE_UP {
         true => format!(
-            "The app's strategy is {ONE_DOWN_ONE_UP}: an old job stops before its new one starts, so deployments pause it. \
+            "The app's strategy is {ONE_DOWN_ONE_UP}. With one job, the old one stops before the new one starts, so deployments pause the app. \
              If two jobs may have the volume at once, `{set} {DEFAULT_STRATEGY}` avoids that."
         ),
         false => format!(

@@ -71,8 +71,8 @@ async fn the_children_of_an_images_own_command_may_finish_when_it_is_stopped() {
         let cell = Cell::start_in(oci).await;
         let script = "trap 'touch /tmp/stop; wait; exit' TERM; \
             (echo ready; until test -e /tmp/stop; do sleep 0.1; done; echo finished) & wait";
-        // The script stands for a program with workers. `-u` keeps it from counting as a shell's command line.
-        let config = json!({"Cmd": ["sh", "-u", "-c", script]});
+        // The script stands for a program with workers. The `u` keeps it from counting as a shell's command line.
+        let config = json!({"Cmd": ["sh", "-cu", script]});
         let id = cell
             .place(once(&image(cell.dir.path(), "image", &config), &[]))
             .await;

@@ -15,7 +15,7 @@ use flynn_sched::{Namespace, remote::network::NetworkKey};
 use futures::{FutureExt as _, StreamExt as _, stream::BoxStream};
 use tokio::{
     sync::watch,
-    time::{MissedTickBehavior, interval, sleep, timeout},
+    time::{Instant, MissedTickBehavior, interval_at, sleep, timeout},
 };
 use tokio_stream::StreamMap;
 
@@ -126,8 +126,11 @@ pub(super) async fn enforce(
         known: BTreeMap::new(),
     };
     let mut applied = String::new();
-    let mut checks = interval(RULES_CHECK);
-    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let [mut checks, mut rewrites] = [RULES_CHECK, REWRITE].map(|period| {
+        let mut ticks = interval_at(Instant::now() + period, period);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        ticks
+    });
     loop {
         let plan = plans.borrow_and_update().clone();
         others.follow(&plan);
@@ -164,6 +167,8 @@ pub(super) async fn enforce(
             }
             // Some programs remove all rules when they start, and a watch may have ended.
             _ = checks.tick() => if !rules::exist(&layout).await { applied.clear() },
+            // The table may be there, but emptied or from a file.
+            _ = rewrites.tick() => applied.clear(),
         }
     }
 }
@@ -332,6 +337,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 const DEVICE_CHECK: Duration = Duration::from_secs(1);
 /// How often the rules are looked for.
 const RULES_CHECK: Duration = Duration::from_secs(3);
+/// How often the rules are written though nothing has changed.
+const REWRITE: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {

@@ -153,11 +153,10 @@ impl Oci {
 
 /// Do these arguments have a shell run a command line?
 fn has_shell(args: &[String]) -> bool {
-    args.windows(2).any(|pair| {
-        let program = pair[0].rsplit('/').next().unwrap_or_default();
-        let runs_line = pair[1].starts_with('-') && pair[1].ends_with('c');
-        ["ash", "bash", "dash", "sh"].contains(&program) && runs_line
-    })
+    let is_shell =
+        |arg: &str| matches!(arg.rsplit('/').next(), Some("ash" | "bash" | "dash" | "sh"));
+    let mut from_shell = args.iter().skip_while(|arg| !is_shell(arg));
+    from_shell.any(|arg| arg.starts_with('-') && arg.ends_with('c'))
 }
 
 fn is_noexec(path: &Path) -> bool {

@@ -363,7 +363,8 @@ async fn a_volume_is_named_by_its_path_or_with_its_type() {
     assert!(said.contains(size), "{said}");
     for same in ["web /data", "web /data 2G"] {
         let said = user.says(&format!("-a blog volume add {same}")).await;
-        assert_eq!(said, "Nothing changes.\n");
+        let warning = "Nothing changes.\nIn a deployment the old and the new job have it";
+        assert!(said.starts_with(warning), "{said}");
     }
     user.says("-a blog volume remove -y web /data").await;
     user.says("-a blog volume restore web /data").await;

@@ -202,9 +202,18 @@ impl Bare {
         let bundle = dir.join("bare");
         fs::create_dir(&bundle)?;
         job.runtime.create(&job.id, &job.spec).await?;
-        let config = dir.join("run").join(job.id.as_str()).join("config.json");
-        fs::copy(&config, bundle.join("config.json"))?;
-        let config: serde_json::Value = serde_json::from_slice(&fs::read(config)?)?;
+        // The description names files in the job's directory, which goes with the job.
+        let own = dir.join("run").join(job.id.as_str());
+        for file in fs::read_dir(&own)? {
+            let file = file?;
+            if file.file_type()?.is_file() {
+                fs::copy(file.path(), bundle.join(file.file_name()))?;
+            }
+        }
+        let config = fs::read_to_string(own.join("config.json"))?;
+        let config = config.replace(&*own.to_string_lossy(), &bundle.to_string_lossy());
+        fs::write(bundle.join("config.json"), &config)?;
+        let config: serde_json::Value = serde_json::from_str(&config)?;
         let group = config["linux"]["gidMappings"][0]["hostID"].as_u64();
         job.runtime.delete(&job.id).await?;
         Ok(Self {

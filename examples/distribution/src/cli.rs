@@ -538,17 +538,17 @@ fn operator(data_dir: &Path, settings: &Settings) -> Result<Operator> {
 
 #[cfg(test)]
 mod tests {
-    #[test]
-    fn the_kernel_of_debian_12_does_not_limit_ports() {
-        assert!(!super::limits_ports("6.1.0-50-cloud-amd64"));
-        assert!(super::limits_ports("6.12.38+deb13-amd64"));
-    }
-
     use std::net::TcpListener;
 
     use clap::Parser as _;
 
     use super::{Cli, Command, HostId, Network};
+
+    #[test]
+    fn the_kernel_of_debian_12_does_not_limit_ports() {
+        assert!(!super::limits_ports("6.1.0-50-cloud-amd64"));
+        assert!(super::limits_ports("6.12.38+deb13-amd64"));
+    }
 
     #[test]
     fn an_address_that_the_machine_lacks_is_refused() {

@@ -67,14 +67,8 @@ impl Platform {
         let volume = self.make_volume(&app, &release, &formation, wanted).await?;
         // Such an app is often a database, and two containers of PostgreSQL do not notice each other on one directory.
         let is_first = before.iter().all(|it| it.decommissioned_at.is_some());
-        let is_one_job = formation
-            .processes
-            .values()
-            .copied()
-            .map(u64::from)
-            .sum::<u64>()
-            <= 1;
-        if is_first && is_one_job && release.is_image() && app.strategy == DEFAULT_STRATEGY {
+        let jobs: u64 = formation.processes.values().map(|n| u64::from(*n)).sum();
+        if is_first && jobs <= 1 && release.is_image() && app.strategy == DEFAULT_STRATEGY {
             let stop_first = |app: &mut App| {
                 ONE_DOWN_ONE_UP.clone_into(&mut app.strategy);
                 Ok(())

@@ -3,6 +3,9 @@
 //! One directory holds the database and a small file beside it, [`Highwater`]: the number of the last write that was
 //! synced. A database whose write-ahead log was cut or damaged opens without complaint at an earlier state, in which
 //! the member has forgotten votes and acknowledgements; the file gives that away.
+//!
+//! Each function that calls RocksDB is `#[inline]`, so that it is compiled only into the crates that use [`RocksLog`]. Otherwise the
+//! linker puts RocksDB into every program of a build, where its initialisers take 3 ms at each start.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -43,6 +46,7 @@ struct Open {
 
 impl RocksLog {
     /// A store in `dir`, which is made if it does not exist. Nothing is opened yet.
+    #[inline]
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self {
             dir: dir.into(),
@@ -61,6 +65,7 @@ impl RocksLog {
         }
     }
 
+    #[inline]
     fn open_db(&self) -> Result<DB, LogError> {
         let mut options = Options::default();
         options.create_if_missing(true);
@@ -90,6 +95,7 @@ impl RocksLog {
             .map_err(|error| self.failed(error))
     }
 
+    #[inline]
     fn failed(&self, error: rocksdb::Error) -> LogError {
         let place = self.place();
         let text = error.as_ref();
@@ -125,6 +131,7 @@ impl RocksLog {
         }
     }
 
+    #[inline]
     fn read(&self, db: &DB) -> Result<(Recovered, u64), LogError> {
         let failed = |error| self.failed(error);
         let meta = |key: &[u8]| -> Result<Option<Vec<u8>>, LogError> {
@@ -164,6 +171,7 @@ impl RocksLog {
 }
 
 impl LogStore for RocksLog {
+    #[inline]
     fn recover(&mut self) -> Result<Recovered, LogError> {
         self.open = None;
         fs::create_dir_all(&self.dir).map_err(|e| self.io(e))?;
@@ -202,6 +210,7 @@ impl LogStore for RocksLog {
         Ok(recovered)
     }
 
+    #[inline]
     fn write(&mut self, batch: Batch, sync: bool) -> Result<(), LogError> {
         let Some(mut open) = self.open.take() else {
             return Err(LogError::Failed {
@@ -221,6 +230,7 @@ impl LogStore for RocksLog {
 }
 
 impl Open {
+    #[inline]
     fn write(&mut self, batch: Batch, sync: bool) -> Result<(), rocksdb::Error> {
         let db = &self.db;
         let (log, state, meta) = (family(db, LOG), family(db, STATE), family(db, META));
@@ -297,6 +307,7 @@ fn decode_entry(bytes: Bytes) -> Option<LogEntry> {
     })
 }
 
+#[inline]
 fn family<'db>(db: &'db DB, name: &str) -> &'db rocksdb::ColumnFamily {
     db.cf_handle(name)
         .expect("every family is made when the database is opened")

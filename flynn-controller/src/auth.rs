@@ -22,6 +22,8 @@ use crate::{
 pub struct Caller {
     rights: Arc<Rights>,
     proof: Proof,
+    /// The last event when the caller showed a token. Each later one may take a right away.
+    known_since: Option<i64>,
 }
 
 /// How a caller was authenticated.
@@ -61,7 +63,11 @@ impl Caller {
             grants: vec![Grant { role, place }],
             scope: None,
         });
-        Self { rights, proof }
+        Self {
+            rights,
+            proof,
+            known_since: None,
+        }
     }
 
     fn of(account: &Account, scope: Option<Grant>, proof: Proof) -> Self {
@@ -70,12 +76,25 @@ impl Caller {
             grants: account.grants.clone(),
             scope,
         });
-        Self { rights, proof }
+        Self {
+            rights,
+            proof,
+            known_since: None,
+        }
     }
 
     pub(crate) fn with_token(account: &Account, token: &Token) -> Self {
         let proof = Proof::Token(Arc::new(token.clone()));
         Self::of(account, token.scope.clone(), proof)
+    }
+
+    pub(crate) fn since(mut self, event: i64) -> Self {
+        self.known_since = Some(event);
+        self
+    }
+
+    pub(crate) fn known_since(&self) -> Option<i64> {
+        self.known_since
     }
 
     /// The owner of an SSH key. A key without an account is a developer of the cluster.

@@ -196,7 +196,9 @@ impl Platform {
 
     async fn until_rights_change(&self) -> Result<()> {
         let kinds = [EventKind::Access, EventKind::AppMove];
-        let mut changes = self.watch_kinds(&kinds, self.store.last_event().await?);
+        // An app may have moved since the request's rights were checked.
+        let after = self.after_or_now(self.caller.known_since()).await?;
+        let mut changes = self.watch_kinds(&kinds, after);
         let (name, rights) = (self.caller.name(), self.caller.rights());
         let has_kept_rights = async || {
             let record = self.store.account(name).await?;

@@ -66,7 +66,8 @@ impl Platform {
                 tracing::warn!(%error, "the use of a token was not noted");
             }
         }
-        Ok(Some(Caller::with_token(&record.account, token)))
+        let caller = Caller::with_token(&record.account, token);
+        Ok(Some(caller.since(self.store.last_event().await?)))
     }
 
     /// The caller on whose behalf the receiver asks: `key:<id>` is the owner of an SSH key, `webhook:<app's id>` an app's webhook.

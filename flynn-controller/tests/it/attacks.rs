@@ -257,6 +257,17 @@ async fn streams_and_terminals_end_with_the_right_to_them() {
 }
 
 #[tokio::test]
+async fn a_stream_ends_whose_app_left_the_team_while_it_was_opened() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let platform = &scene.world.platform;
+    let caller = platform.caller_with(people.token("developer")).await;
+    let platform = platform.for_caller(caller.unwrap().unwrap());
+    assert_eq!(scene.send(KEY, "PUT /apps/{app}/team/blue").await.0, 200);
+    timeout(DEADLINE, platform.rights_lost()).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_token_ends_at_its_time_with_its_streams() {
     let people = People::new().await;
     let scene = Scene::new(&people).await;

@@ -243,7 +243,9 @@ impl Bare {
         let mut command = Command::new(self.program);
         command.args(["--root", "containers"]);
         if self.program == "runsc" {
-            command.arg("--network=host").gid(self.group);
+            command
+                .args(["--network=host", "--overlay2=none"])
+                .gid(self.group);
         }
         run(command.args(args).current_dir(&self.bundle))
     }

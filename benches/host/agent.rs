@@ -110,13 +110,8 @@ async fn work(dir: &Path, runtime: &str) -> Result<()> {
     Ok(())
 }
 
-/// The processor time of this process without its children, in seconds.
+/// The processor time of this process without its children, in seconds. Threads that have ended count, too.
 fn own_cpu() -> Result<f64> {
-    let schedstat = fs::read_dir("/proc/self/task")?;
-    let mut nanos = 0.0;
-    for thread in schedstat {
-        let text = fs::read_to_string(thread?.path().join("schedstat"))?;
-        nanos += text.split(' ').next().unwrap_or_default().parse::<f64>()?;
-    }
-    Ok(nanos / 1e9)
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    Ok(Duration::try_from(time)?.as_secs_f64())
 }

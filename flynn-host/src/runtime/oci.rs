@@ -252,8 +252,9 @@ const PROGRAMS: [Program; 3] = [
     },
     Program {
         name: "runsc",
-        // Use the network stack of the container's namespace, not gVisor's own.
-        flags: &["--network=host"],
+        // Use the network stack of the container's namespace, not gVisor's own. Later versions put an overlay over the root by
+        // default, which fails where `/run` is `noexec`.
+        flags: &["--network=host", "--overlay2=none"],
         refuses_hybrid: false,
         is_root: true,
     },

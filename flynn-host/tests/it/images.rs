@@ -95,10 +95,7 @@ async fn an_image_that_cannot_be_run_is_told_in_one_sentence() {
         let at = |name: &str| format!("docker-archive:{}", dir.join(name).display());
         let cases = [
             (once(&at("nothing"), &[]), "no such file or directory"),
-            (
-                once(&at("text"), &[]),
-                "loading tar component manifest.json",
-            ),
+            (once(&at("text"), &[]), "loading tar component"),
             (wrong, "and should be sha256:0000"),
             (
                 once(&image(dir, "user", &json!({"User": "ghost"})), &[]),

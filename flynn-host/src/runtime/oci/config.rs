@@ -96,6 +96,11 @@ impl Oci {
             let options = ["ro", "nosuid", "noexec", "nodev"];
             mounts.push(own("cgroup", "/sys/fs/cgroup", &options));
         }
+        // Debian 13's buildah takes a lock there.
+        if spec.makes_containers {
+            let options = ["nosuid", "noexec", "nodev", "mode=755", "size=1m"];
+            mounts.push(own("tmpfs", "/run", &options));
+        }
         // `lscpu`, PyTorch and tcmalloc read it.
         if !self.kind.is_root && Path::new(PROCESSORS).exists() {
             mounts.push(bind(Path::new(PROCESSORS), Path::new(PROCESSORS), "ro"));

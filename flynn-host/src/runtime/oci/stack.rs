@@ -96,6 +96,7 @@ pub(in crate::runtime) fn make_stack(
         "/etc",
         "/proc",
         PROCESSORS,
+        "/run",
         "/sys/fs/cgroup",
         "/usr",
     ]

@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File, OpenOptions},
     io,
-    os::unix::process::CommandExt,
+    os::{fd::IntoRawFd as _, unix::process::CommandExt},
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -15,6 +15,7 @@ use nix::{
 };
 use rustix::{
     fs::{Mode, OFlags},
+    io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd},
     process::{Pid, Resource, Rlimit, Signal, geteuid, getrlimit, kill_process, setrlimit},
 };
 
@@ -176,6 +177,27 @@ pub(super) fn apply(limits: &Limits, cgroups: &[PathBuf], command: &mut Command)
     // SAFETY: `sigaction`, `pthread_sigmask`, `open`, `write` and `setrlimit` are async-signal-safe, and nothing is allocated or locked.
     unsafe {
         command.pre_exec(in_child);
+    }
+}
+
+/// Lets `command` and its children inherit `/dev/null` at a high number, and with it a large table of descriptors. Call it after
+/// [`apply`].
+///
+/// A process with threads waits for an RCU grace period whenever its table grows. The tables of runsc's processes grow three
+/// times, which takes 35 ms.
+pub(super) fn grow_descriptor_table(command: &mut Command) {
+    let in_child = || -> io::Result<()> {
+        let null = rustix::fs::open(c"/dev/null", OFlags::CLOEXEC, Mode::empty())?;
+        let high = fcntl_dupfd_cloexec(null, 500)?;
+        fcntl_setfd(&high, FdFlags::empty())?;
+        let _stays_open = high.into_raw_fd();
+        Ok(())
+    };
+    #[expect(unsafe_code, reason = "only the new process may inherit it")]
+    // SAFETY: `open`, `fcntl` and `close` are async-signal-safe, and nothing is allocated or locked.
+    unsafe {
+        // Ignore a failure: the command then only starts more slowly.
+        command.pre_exec(move || in_child().or(Ok(())));
     }
 }
 

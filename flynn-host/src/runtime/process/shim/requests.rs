@@ -195,6 +195,9 @@ impl Shim {
                 };
                 let mut command = command.map_err(failed)?;
                 limits::apply(&Limits::default(), &[], &mut command);
+                if is_first && bundle.is_runsc() {
+                    limits::grow_descriptor_table(&mut command);
+                }
                 let ends = streams.prepare_runtime(&mut command);
                 (command, ends)
             }

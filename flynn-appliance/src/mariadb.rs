@@ -396,11 +396,17 @@ impl Datastore for Mariadb {
         if running.acknowledges.as_ref() == Some(writes) {
             return Ok(());
         }
-        running.acknowledges = None;
+        let begins_to_lead = running.acknowledges.take().is_none();
         running.refused_at = None;
         running.first_write.shutdown().await;
         if !server.detach().await? {
             return Err(self.is_behind());
+        }
+        // Apps have this right from an earlier version's data, log or dump.
+        if begins_to_lead && routines_make_packages(&server.ask("SELECT VERSION()").await?) {
+            let revoke = "UPDATE mysql.db SET Create_routine_priv = 'N'";
+            server.run_unlogged(revoke).await?;
+            server.run_unlogged("FLUSH PRIVILEGES").await?;
         }
         server.run("SET GLOBAL init_connect=''").await?;
         server.run(LIMIT_PACKETS).await?;
@@ -449,9 +455,10 @@ impl Datastore for Mariadb {
             true => ("sync", self.password_of(&self.id)),
             false => (USER, self.secret.expose().to_owned()),
         };
+        // From version 11.4 on, a copy demands TLS by default, and earlier versions offer none.
         let change = format!(
             "CHANGE MASTER TO master_host={}, master_port={port}, master_user='{user}', master_password={}, \
-             master_use_gtid=slave_pos, master_connect_retry=1, master_heartbeat_period=2",
+             master_ssl=0, master_use_gtid=slave_pos, master_connect_retry=1, master_heartbeat_period=2",
             quoted(host),
             quoted(&password),
         );
@@ -550,6 +557,11 @@ fn is_recent(version: &str) -> bool {
     major(version) >= (Some(10), Some(8))
 }
 
+/// Does the right `CREATE ROUTINE` make packages in this version? A copy would run their functions with all rights.
+fn routines_make_packages(version: &str) -> bool {
+    major(version) >= (Some(11), Some(4))
+}
+
 /// MariaDB's major versions have two numbers.
 fn major(version: &str) -> (Option<u32>, Option<u32>) {
     let mut numbers = version.split('.').map_while(|it| it.parse().ok());
@@ -595,11 +607,13 @@ const FOLLOWER: Duration = Duration::from_millis(500);
 /// Apps may use each SQL mode but `ORACLE` (512). Its packages would give them stored functions, which a copy runs with all rights
 /// when it carries out `CREATE VIEW`. The default mode lacks `NO_ENGINE_SUBSTITUTION`, so that `ENGINE=MyISAM` gives InnoDB.
 ///
-/// Keep-alive probes free the locks of a client whose machine has died.
+/// Keep-alive probes free the locks of a client whose machine has died. The two `loose` settings keep what apps had before version 11.8.
 const DEFAULTS: &str = "\
 maximum-sql-mode=34359737855
 sql-mode=STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_AUTO_CREATE_USER
 character-set-server=utf8mb4
+loose-character-set-collations=utf8mb4=utf8mb4_general_ci
+loose-innodb-snapshot-isolation=OFF
 binlog-expire-logs-seconds=259200
 log-warnings=1
 lock-wait-timeout=600

@@ -44,8 +44,7 @@ impl Databases for MariadbDatabases {
         ] {
             server.run(&statement).await?;
         }
-        // From this version on, that right makes packages, whose functions a copy would run with all rights.
-        if super::major(&server.ask("SELECT VERSION()").await?) >= (Some(11), Some(4)) {
+        if super::routines_make_packages(&server.ask("SELECT VERSION()").await?) {
             let revoke = format!("REVOKE CREATE ROUTINE ON {pattern}.* FROM {user}");
             server.run(&revoke).await?;
         }

@@ -40,7 +40,7 @@ fn version_of(server: &Path) -> Option<u32> {
 pub(super) fn program(version: u32, name: &str) -> Result<PathBuf> {
     let missing = || Error::Missing {
         program: format!("PostgreSQL {version}"),
-        remedy: INSTALL,
+        remedy: "install that major version; if your Debian has another, take it from PostgreSQL's own packages",
     };
     Ok(installed().get(&version).ok_or_else(missing)?.join(name))
 }

@@ -88,6 +88,12 @@ impl Redis {
         let other = &mut self.connect_patiently(addr).await?;
         let keyspace: String = cmd("INFO").arg("keyspace").query_async(own).await?;
         let functions: Vec<u8> = cmd("FUNCTION").arg("DUMP").query_async(own).await?;
+        // It would refuse the format of our keys only after its own were deleted.
+        if version(other).await? < version(own).await? {
+            let why =
+                "it is an older Redis than this host's: install the same version on all hosts";
+            return Err(io::Error::other(why).into());
+        }
         cmd("FLUSHALL").exec_async(other).await?;
         cmd("FUNCTION")
             .arg(("RESTORE", functions, "FLUSH"))
@@ -112,6 +118,14 @@ impl Redis {
         }
         Ok(())
     }
+}
+
+/// A server's major and minor version.
+async fn version(server: &mut MultiplexedConnection) -> RedisResult<Vec<u32>> {
+    let info: String = cmd("INFO").arg("server").query_async(server).await?;
+    let version = fields(&info).remove("redis_version").unwrap_or_default();
+    let numbers = version.split('.').take(2);
+    Ok(numbers.filter_map(|it| it.parse().ok()).collect())
 }
 
 #[async_trait]

@@ -21,9 +21,17 @@ use crate::{
 /// The programs of a version that is newer than Debian's. `make test` installs them where it can.
 fn newer_programs() -> Option<PathBuf> {
     let programs = Some(PathBuf::from("/usr/local/lib/flynn-postgres/bin"));
-    let programs = programs.filter(|dir| dir.join("postgres").exists());
+    // 15.20 and 17.12 give each column an option. Versions that were released before them, such as 18.6, refuse it.
+    let knows_option = "grep -qs pg_attver \"$0/postgres\" || ! grep -qs pg_attver /usr/lib/postgresql/*/bin/postgres";
+    let programs = programs.filter(|dir| {
+        let status = std::process::Command::new("sh")
+            .args(["-c", knows_option])
+            .arg(dir)
+            .status();
+        dir.join("postgres").exists() && status.unwrap().success()
+    });
     if programs.is_none() {
-        let skipped = b"skipped: an upgrade of PostgreSQL, for want of a newer version\n";
+        let skipped = b"skipped: an upgrade of PostgreSQL, for want of a newer major version in its latest release\n";
         std::io::stderr().write_all(skipped).unwrap();
     }
     programs

@@ -63,6 +63,8 @@ const REDIS: Kind = Kind {
 };
 
 const PSQL: &str = "psql \"$@\"";
+/// Prefers the programs of the server's version. Debian picks the newest, and `pg_restore` 17 fails on earlier servers.
+const PG_VERSION: &str = "PATH=/usr/lib/postgresql/$(psql -XAtc \"select current_setting('server_version_num')::int / 10000\" 2>/dev/null)/bin:$PATH";
 const PG_DUMP: &str = "pg_dump --format=custom --no-owner --no-acl";
 /// Leaves out the objects of Heroku's dumps that apps may not create. Only the dump's head, with its list of contents, goes to the disk:
 /// `tee` ends when `pg_restore --list` has read enough. Heroku has the schema `heroku_ext` on the search path: without it, `citext` minds case.
@@ -78,7 +80,8 @@ cat head - | pg_restore --dbname="$PGDATABASE" --use-list=wanted --clean --if-ex
 grep -aq 'SCHEMA - heroku_ext' all || exit 0
 psql -Xqc "ALTER DATABASE \"$PGDATABASE\" SET search_path = \"\$user\", public, heroku_ext"
 "#;
-const MARIADB: &str = "mariadb --default-character-set=utf8mb4 --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" \"$MYSQL_DATABASE\" \"$@\"";
+/// Without the first option, the client of version 11.4 or later warns each time that it cannot verify the server.
+const MARIADB: &str = "mariadb --skip-ssl-verify-server-cert --default-character-set=utf8mb4 --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" \"$MYSQL_DATABASE\" \"$@\"";
 /// Takes the owners out of a dump's views, triggers and routines: an app may name only itself. Gives the collations of MySQL 8 the
 /// names that they have in MariaDB, except in the lines with data.
 const ADAPT_DUMP: &str = r"LC_ALL=C sed -E '
@@ -86,7 +89,7 @@ const ADAPT_DUMP: &str = r"LC_ALL=C sed -E '
 /^(INSERT |REPLACE |\()/ b
 s/utf8mb4_0900_bin/utf8mb4_nopad_bin/g
 s/utf8mb4_0900_(a[is]_c[is])/utf8mb4_uca1400_nopad_\1/g'";
-const MARIADB_DUMP: &str = "mariadb-dump --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" --single-transaction --routines --triggers \"$MYSQL_DATABASE\"";
+const MARIADB_DUMP: &str = "mariadb-dump --skip-ssl-verify-server-cert --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" --single-transaction --routines --triggers \"$MYSQL_DATABASE\"";
 const MONGOSH: &str = "mongosh --nodb --quiet --eval 'void (db = connect(process.env.DATABASE_URL))' \"${@:---shell}\"";
 const MONGODUMP: &str = "mongodump --db=\"$MONGO_DATABASE\"";
 /// The dump may be of a database with another name.
@@ -148,11 +151,15 @@ impl Client<'_> {
                 let args = [style, "-P", "pager=off", "-c", &query];
                 self.run(PSQL, args.map(str::to_owned).to_vec()).await
             }
-            PgCommand::Dump(to) => dump_to(to, self.run(PG_DUMP, Vec::new())).await,
+            PgCommand::Dump(to) => {
+                let script = format!("{PG_VERSION}\nexec {PG_DUMP}");
+                dump_to(to, self.run_script("pg_dump", &script, Vec::new())).await
+            }
             PgCommand::Restore { at: Some(at), .. } => self.rewind("pg", &at).await,
             PgCommand::Restore { from, .. } => {
                 read_from(from)?;
-                self.run_script("pg_restore", PG_RESTORE, Vec::new()).await
+                let script = format!("{PG_VERSION}\n{PG_RESTORE}");
+                self.run_script("pg_restore", &script, Vec::new()).await
             }
         }
     }

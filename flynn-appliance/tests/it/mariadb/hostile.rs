@@ -21,6 +21,9 @@ pub(crate) async fn attack(host: &str, loot: &Path) {
         shop.query_drop(package).await.is_err(),
         "a copy would run its functions"
     );
+    // From version 11.4 on, apps lack this right. Their routines from before then remain.
+    let allow_routines = "GRANT CREATE ROUTINE ON shop.* TO shop";
+    all.query_drop(allow_routines).await.unwrap();
     let steal = format!("SELECT 1 INTO OUTFILE \"{}\"", loot.display());
     let hidden = |end: &str| {
         format!(
@@ -82,6 +85,20 @@ pub(crate) async fn attack(host: &str, loot: &Path) {
     ] {
         shop.query_drop(statement).await.unwrap();
     }
+    let revoke = "/*M!110400 REVOKE CREATE ROUTINE ON shop.* FROM shop */";
+    all.query_drop(revoke).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_app_makes_no_package_with_the_rights_that_an_earlier_version_gave_it() {
+    let pair = Pair::start(83).await;
+    let mut all = log_in(&pair.primary, "flynn", Some(SECRET)).await.unwrap();
+    all.query_drop("GRANT ALL ON shop.* TO shop").await.unwrap();
+    pair.primary.stop(Stop::AtOnce).await.unwrap();
+    pair.sync.lead(&Writes::Alone).await.unwrap();
+    let shop = log_in(&pair.sync, "shop", Some("the password of the shop"));
+    let package = "CREATE PACKAGE shop.p FUNCTION f() RETURNS int; END";
+    assert!(shop.await.unwrap().query_drop(package).await.is_err());
 }
 
 /// The shop's rights, definitions and rows.

@@ -65,7 +65,9 @@ pick() {
     for program; do
         has "$program" || continue
         case $program in *go) ask=version ;; *) ask=--version ;; esac
-        said=$("$program" $ask 2>&1) || { broken="$program does not start: $said"; continue; }
+        # Go 1.21 and later download the version that go.mod names. If that fails, they use their own.
+        said=$("$program" $ask 2>&1) || { export GOTOOLCHAIN=local && said=$("$program" $ask 2>&1); } ||
+            { broken="$program does not start: $said"; continue; }
         version=$(echo "$said" | sed -n 's/^[^0-9]*\([0-9][0-9.]*\).*/\1/p' | head -n 1)
         if [ -z "$range" ] || fits "$version" "$range"; then
             say "Using $language $version"

@@ -476,6 +476,21 @@ async fn a_python_package_that_takes_setuptools_for_granted_gets_it() {
     assert_eq!(printed(app, line, &[]).await, "*\n");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_python_app_does_not_start_with_another_version_than_it_was_built_for() {
+    let mut app = Workshop::new();
+    app.file("requirements.txt", "")
+        .file("Procfile", "web: true\n");
+    app.build().await.unwrap();
+    let slug = app.unpack();
+    // As if an earlier Debian had built it.
+    let script = r"sed -i -E 's/3[.][0-9]+/3.2/g' .profile.d/python.sh; sh .flynn/run true";
+    let mut run = Command::new("sh");
+    let run = run.args(["-c", script]).current_dir(&slug).output();
+    let said = String::from_utf8(run.unwrap().stderr).unwrap();
+    assert!(said.contains("was built for python3.2"), "{said}");
+}
+
 #[tokio::test]
 async fn a_pipfile_is_refused_with_what_to_do() {
     let mut app = Workshop::new();

@@ -2,7 +2,7 @@ require "bundler/setup"
 require "rails"
 require "action_controller/railtie"
 require "active_record/railtie"
-require "sprockets/railtie"
+Bundler.require(:assets)
 
 module RailsWeb
   class Application < Rails::Application

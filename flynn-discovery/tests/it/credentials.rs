@@ -13,7 +13,7 @@ use flynn_discovery::{
 };
 use futures::FutureExt as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 /// Tells callers who they are.
@@ -131,23 +131,23 @@ async fn callers_without_a_certificate_take_only_each_others_places() {
     let stranger = tokio::spawn(async move { client.get::<()>("/wait").await });
     begun.cancelled().await;
 
-    let addr = url.trim_start_matches("https://");
+    let addr = url.trim_start_matches("https://").to_owned();
     let files = getrlimit(Resource::Nofile);
     let all = Rlimit {
         current: files.maximum,
         ..files
     };
     setrlimit(Resource::Nofile, all).unwrap();
-    // On a busy machine the server accepts late, and the first connections time out: keep connecting.
-    let mut silent = std::collections::VecDeque::new();
-    let crowd = async {
-        while !ended.is_cancelled() {
-            silent.push_front(TcpStream::connect(addr).await.unwrap());
-            silent.truncate(4000);
-        }
+    // On a busy machine, the first connections would time out before the last are made. The clock stands while a task blocks.
+    tokio::time::pause();
+    let crowd = move || {
+        let connect = |_| std::net::TcpStream::connect(&addr).unwrap();
+        let silent = (0..8000).take_while(|_| !ended.is_cancelled());
+        (silent.map(connect).collect::<Vec<_>>(), ended)
     };
-    let crowded = tokio::time::timeout(Duration::from_secs(20), crowd).await;
-    crowded.expect("the oldest stranger loses its place");
+    let (_silent, ended) = tokio::task::spawn_blocking(crowd).await.unwrap();
+    tokio::time::resume();
+    assert!(ended.is_cancelled(), "the oldest stranger loses its place");
     let client = Client::new(vec![url]).unwrap();
     let client = client.with_credentials(host, Identity::HOST);
     client.get::<()>("/whoami").await.unwrap();

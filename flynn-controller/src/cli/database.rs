@@ -89,6 +89,14 @@ const ADAPT_DUMP: &str = r"LC_ALL=C sed -E '
 /^(INSERT |REPLACE |\()/ b
 s/utf8mb4_0900_bin/utf8mb4_nopad_bin/g
 s/utf8mb4_0900_(a[is]_c[is])/utf8mb4_uca1400_nopad_\1/g'";
+/// Leaves out a dump's routines if the app may create none, as from MariaDB 11.4 on. The restore would drop the first one, and fail before the views.
+const SKIP_ROUTINES: &str = r"{
+client -Ne 'SHOW GRANTS' </dev/null | grep -q 'ALL PRIVILEGES\|, CREATE ROUTINE' && exec cat
+LC_ALL=C sed -E '
+/^CREATE +(PROCEDURE|FUNCTION) /,/^DELIMITER ;$/ { /^DELIMITER ;$/ !d }
+s,^/\*!50003 DROP (PROCEDURE|FUNCTION) IF EXISTS (.*) \*/;$,Left out: \1 \2. Apps cannot create routines on this MariaDB.,w /dev/stderr
+/^Left out: / d'
+}";
 const MARIADB_DUMP: &str = "mariadb-dump --skip-ssl-verify-server-cert --host=\"$MYSQL_HOST\" --user=\"$MYSQL_USER\" --single-transaction --routines --triggers \"$MYSQL_DATABASE\"";
 const MONGOSH: &str = "mongosh --nodb --quiet --eval 'void (db = connect(process.env.DATABASE_URL))' \"${@:---shell}\"";
 const MONGODUMP: &str = "mongodump --db=\"$MONGO_DATABASE\"";
@@ -171,7 +179,9 @@ impl Client<'_> {
             MysqlCommand::Restore { at: Some(at), .. } => self.rewind("mysql", &at).await,
             MysqlCommand::Restore { from, .. } => {
                 read_from(from)?;
-                let script = format!("{ADAPT_DUMP} | {MARIADB}");
+                let script = format!(
+                    "client() {{ {MARIADB}; }}\n{ADAPT_DUMP} | {SKIP_ROUTINES} | client \"$@\""
+                );
                 // Otherwise a dump could run commands and read files beside the app's secrets.
                 let args = ["--binary-mode", "--local-infile=0"].map(str::to_owned);
                 self.run_script("mariadb", &script, args.to_vec()).await
@@ -332,6 +342,25 @@ mod tests {
             .args(["-c", &script, dump])
             .output();
         String::from_utf8(ran.unwrap().stdout).unwrap()
+    }
+
+    #[test]
+    fn routines_are_left_out_only_if_the_app_may_create_none() {
+        let dump = "/*!50003 DROP PROCEDURE IF EXISTS `p` */;\nDELIMITER ;;\nCREATE  PROCEDURE `p`()\nselect 1 ;;\nDELIMITER ;\nDO 1;\n";
+        for (rights, expected) in [
+            ("ALL PRIVILEGES", dump),
+            (
+                "SELECT, SHOW CREATE ROUTINE",
+                "DELIMITER ;;\nDELIMITER ;\nDO 1;\n",
+            ),
+        ] {
+            let script =
+                format!("client() {{ echo GRANT {rights}; }}; printf %s \"$0\" | {SKIP_ROUTINES}");
+            let mut shell = std::process::Command::new("sh");
+            let ran = shell.args(["-c", &script, dump]).output().unwrap();
+            assert_eq!(String::from_utf8(ran.stdout).unwrap(), expected);
+            assert_eq!(ran.stderr.starts_with(b"Left out"), expected != dump);
+        }
     }
 
     #[test]

@@ -90,9 +90,11 @@ const ADAPT_DUMP: &str = r"LC_ALL=C sed -E '
 s/utf8mb4_0900_bin/utf8mb4_nopad_bin/g
 s/utf8mb4_0900_(a[is]_c[is])/utf8mb4_uca1400_nopad_\1/g'";
 /// Leaves out a dump's routines if the app may create none, as from MariaDB 11.4 on. The restore would drop the first one, and fail before the views.
+/// Only routines as `mariadb-dump` writes them are left out, because the end of others is unknown.
 const SKIP_ROUTINES: &str = r"{
 client -Ne 'SHOW GRANTS' </dev/null | grep -q 'ALL PRIVILEGES\|, CREATE ROUTINE' && exec cat
 LC_ALL=C sed -E '
+/^\/\*!50003 DROP (PROCEDURE|FUNCTION) .*;$/,/^DELIMITER ;$/ !b
 /^CREATE +(PROCEDURE|FUNCTION) /,/^DELIMITER ;$/ { /^DELIMITER ;$/ !d }
 s,^/\*!50003 DROP (PROCEDURE|FUNCTION) IF EXISTS (.*) \*/;$,Left out: \1 \2. Apps cannot create routines on this MariaDB.,w /dev/stderr
 /^Left out: / d'
@@ -347,10 +349,15 @@ mod tests {
     #[test]
     fn routines_are_left_out_only_if_the_app_may_create_none() {
         let dump = "/*!50003 DROP PROCEDURE IF EXISTS `p` */;\nDELIMITER ;;\nCREATE  PROCEDURE `p`()\nselect 1 ;;\nDELIMITER ;\nDO 1;\n";
-        for (rights, expected) in [
-            ("ALL PRIVILEGES", dump),
+        let by_hand = "CREATE PROCEDURE p() SELECT 1;\nDO 1;\n";
+        let from_windows = &*dump.replace('\n', "\r\n");
+        for (rights, dump, expected) in [
+            ("ALL PRIVILEGES", dump, dump),
+            ("SELECT", by_hand, by_hand),
+            ("SELECT", from_windows, from_windows),
             (
                 "SELECT, SHOW CREATE ROUTINE",
+                dump,
                 "DELIMITER ;;\nDELIMITER ;\nDO 1;\n",
             ),
         ] {

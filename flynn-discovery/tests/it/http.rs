@@ -388,6 +388,22 @@ async fn what_was_sent_and_not_answered_is_not_called_refused() {
 }
 
 #[tokio::test]
+async fn a_read_is_sent_again_when_the_only_server_closes_the_connection() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let task = tokio::spawn(async move {
+        for answer in ["", "HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n7"] {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            _ = stream.read(&mut [0; 1024]).await;
+            stream.write_all(answer.as_bytes()).await.unwrap();
+        }
+    });
+    let client = Client::new(vec![url]).unwrap();
+    assert_eq!(within(client.get::<u8>("/")).await.unwrap(), 7);
+    task.await.unwrap();
+}
+
+#[tokio::test]
 async fn an_answer_that_takes_too_long_is_a_timeout() {
     let app = Router::new().fallback(async || std::future::pending::<()>().await);
     let server = TestServer::start(app).await;

@@ -74,7 +74,14 @@ impl Client {
         target: &mut Target,
     ) -> Result<Response<Incoming>, Attempt> {
         for _ in 0..=MAX_REDIRECTS {
-            let response = self.send(method, &url, headers, payload, target).await?;
+            let send = || self.send(method, &url, headers, payload, target);
+            let response = match send().await {
+                // The server may have closed an idle connection just as the request went out.
+                Err(Attempt::Next(ClientError::Lost { .. })) if payload.can_be_sent() => {
+                    send().await?
+                }
+                sent => sent?,
+            };
             let status = response.status();
             if matches!(
                 status,

@@ -312,9 +312,10 @@ impl Operator {
                 "host {host} is alive: drain it with `flynn-host drain {host}` and stop its daemon, or add --force if somebody broke into it"
             ),
         };
-        if known.lost_since_ms.is_some() || known.host.is_draining || is_refused {
+        if known.host.is_draining || is_refused {
             self.until_lost(host).await?;
         } else {
+            // Also if it is lost: a busy host loses its lease for a moment.
             let client = self.host(&state, host)?;
             if let Ok(Ok(_)) = timeout(USAGE_TIMEOUT, client.usage()).await {
                 return Err(alive());
@@ -553,3 +554,40 @@ const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long an operator waits for the store.
 const TIMEOUT: Duration = Duration::from_secs(20);
+
+#[cfg(test)]
+mod tests {
+    use flynn_discovery::{
+        backend::MemoryBackend,
+        http::{Json, Secret, serve},
+    };
+    use flynn_sched::{Host, HostLink as _, Resources};
+    use serde_json::json;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_host_that_lost_its_lease_and_still_answers_is_not_removed() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let daemon = axum::Router::new().fallback(async || Json(json!({})));
+        let daemon = tokio::spawn(serve(listener, daemon, std::future::pending()));
+        let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let operator = Operator {
+            cluster: Arc::new(DiscoveryCluster::new(Arc::clone(&backend))),
+            backend,
+            ..Operator::new(vec![url.clone()], Secret::new("")).unwrap()
+        };
+        let id = HostId::parse("slow").unwrap();
+        let mut host = Host::new(id.clone(), Resources::default());
+        host.api_url = url;
+        let member = operator.cluster.join(host).await.unwrap();
+        member.leave().await.unwrap();
+        operator.until_lost(&id).await.unwrap();
+
+        let refused = operator.remove(&id, false).await.unwrap_err().to_string();
+        assert!(refused.contains("is alive"), "{refused}");
+        daemon.abort();
+    }
+}

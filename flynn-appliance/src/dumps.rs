@@ -75,6 +75,11 @@ pub(crate) trait Dump: Datastore + Sized {
     /// Starts this server, which has no data yet, with the content of a dump. It may leave out a database that is broken.
     async fn load(&self, from: &mut (dyn AsyncRead + Send + Unpin)) -> Result<()>;
 
+    /// Fails if the server at `addr` could not take what this one would [`send`](Self::send).
+    async fn check_receiver(&self, _addr: &str) -> Result<()> {
+        Ok(())
+    }
+
     /// Replaces a database at `addr` by the one that this server has. The call is repeated if it is interrupted.
     async fn send(&self, database: &str, addr: &str) -> Result<()>;
 }

@@ -327,19 +327,47 @@ impl Mariadb {
     async fn choose(&self, server: &mut Connection, sync: Option<&InstanceId>) -> Result<()> {
         // Do not log these statements: logged ones would wait for a sync.
         server.run("SET sql_log_bin=0").await?;
-        server.run("DROP USER IF EXISTS sync").await?;
+        self.insist(server, "DROP USER IF EXISTS sync").await?;
         server.run("KILL HARD CONNECTION USER sync").await?;
-        let left = "SELECT count(*) FROM information_schema.processlist WHERE user = 'sync'";
-        while server.ask(left).await? != "0" {
+        // Later connections cannot log in, but anybody can keep some waiting under this name.
+        let named = "FROM information_schema.processlist WHERE user = 'sync'";
+        let last = format!("SELECT ifnull(max(id), 0) {named}");
+        let last = server.ask(&last).await?;
+        let left = format!("SELECT count(*) {named} AND id <= {last}");
+        while server.ask(&left).await? != "0" {
+            server.run("KILL HARD CONNECTION USER sync").await?;
             sleep(RETRY).await;
         }
         if let Some(sync) = sync {
             let password = hash(&self.password_of(sync));
             let create = format!("CREATE USER sync IDENTIFIED BY PASSWORD '{password}'");
-            server.run(&create).await?;
-            server.run("GRANT REPLICATION SLAVE ON *.* TO sync").await?;
+            self.insist(server, &create).await?;
+            let grant = "GRANT REPLICATION SLAVE ON *.* TO sync";
+            self.insist(server, grant).await?;
         }
         server.run("SET sql_log_bin=1").await
+    }
+
+    /// Runs a statement that all writes wait for. If it waits for a lock too long, the other sessions are ended: the lock's holder
+    /// may itself be waiting for a sync.
+    async fn insist(&self, server: &mut Connection, statement: &str) -> Result<()> {
+        let id = server.id();
+        let end_others = async || {
+            let mut second = Connection::open(&self.addr.to_string(), &self.secret).await?;
+            second.end_sessions_for(id).await
+        };
+        let unblocking = async {
+            loop {
+                sleep(LOCK_WAIT).await;
+                if let Err(error) = end_others().await {
+                    tracing::warn!(%error, "the sessions that hold up all writes were not ended");
+                }
+            }
+        };
+        tokio::select! {
+            ran = server.run(statement) => ran,
+            never = unblocking => never,
+        }
     }
 
     /// Asks a follower for the position that it has received.
@@ -420,7 +448,8 @@ impl Datastore for Mariadb {
                 .await?;
         } else if server.ask("SELECT @@rpl_semi_sync_master_enabled").await? == "0" {
             // Wait for running commits: they may have seen that no acknowledgement is needed.
-            server.run("FLUSH TABLES WITH READ LOCK").await?;
+            self.insist(&mut server, "FLUSH TABLES WITH READ LOCK")
+                .await?;
             server
                 .run("SET GLOBAL rpl_semi_sync_master_enabled=ON")
                 .await?;
@@ -481,11 +510,15 @@ impl Datastore for Mariadb {
         if self.running.lock().await.acknowledges.is_some() {
             self.stop(Stop::AtOnce).await?;
         }
+        // A new primary first applies what it has received. Until then, we may have the only other copy of that.
+        let mut source = Connection::open(&primary.addr, &self.secret).await?;
+        while source.following().await?.is_some() {
+            sleep(RETRY).await;
+        }
         if self.has_data() && !self.unfinished().exists() && !anew {
             let mut running = self.running.lock().await;
             let mut own = self.server(&mut running).await?;
-            let mut primary = Connection::open(&primary.addr, &self.secret).await?;
-            let history = primary.ask("SELECT @@gtid_binlog_state").await?;
+            let history = source.ask("SELECT @@gtid_binlog_state").await?;
             let own_last = own.ask(POSITION).await?;
             if is_in(&own_last, &history) && own.detach().await? {
                 let begin = format!("SET GLOBAL gtid_slave_pos={}", quoted(&own_last));
@@ -599,6 +632,8 @@ const LIMIT_PACKETS: &str = "SET GLOBAL max_allowed_packet=67108864";
 const POSITION: &str = "SELECT @@gtid_current_pos";
 /// How often old logs are deleted.
 const PURGE: Duration = Duration::from_secs(10);
+/// How long sessions may keep a primary from changing its sync.
+const LOCK_WAIT: Duration = Duration::from_secs(3);
 /// How long a copy may take to say what it has received.
 const FOLLOWER: Duration = Duration::from_millis(500);
 

@@ -18,7 +18,7 @@ use serde::Serialize;
 use tokio::{
     sync::{oneshot, watch},
     task::{JoinHandle, JoinSet},
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 pub use self::{
@@ -116,6 +116,23 @@ impl Status {
             Some(sync) => self.peer(sync).is_none(),
             None => !state.is_singleton,
         })
+    }
+
+    /// How many copies are up and follow. Without a sync there is none: a sync is named when it has caught up.
+    #[must_use]
+    pub fn copies(&self) -> usize {
+        let is_fit = |id: &&InstanceId| {
+            self.peer(id)
+                .is_some_and(|it| it.is_online && !it.is_stalled)
+        };
+        let state = self
+            .state
+            .iter()
+            .filter(|it| it.sync.iter().any(|id| is_fit(&id)));
+        state
+            .flat_map(|it| it.chain().skip(1))
+            .filter(is_fit)
+            .count()
     }
 
     /// Are both the primary and its sync gone? Only they are sure to have all acknowledged writes.
@@ -445,6 +462,10 @@ impl Worker {
         self.has_failed = false;
         let is_same = self.local.role.as_ref() == Some(&role);
         let failing_since = self.local.detached_since.filter(|_| is_same);
+        // A start, a promotion and a copy take as long as the data need. A change of the sync does not.
+        let changes_sync =
+            matches!(role, Role::Lead(_)) && matches!(self.local.link, Some(Link::Leads { .. }));
+        let deadline = Instant::now() + SYNC_CHANGE;
         self.local.forget();
         // Set the role first, so that `is_still_due` decides as if the server had it.
         self.local.role = Some(role.clone());
@@ -503,6 +524,7 @@ impl Worker {
                     }
                 },
                 event = next(events) => self.view.apply(event?),
+                () = sleep_until(deadline), if changes_sync => return Err(self.failed("change its sync")),
             }
             if !self.is_still_due(&role) {
                 self.local.forget();
@@ -633,6 +655,8 @@ const UNSETTLED: Duration = Duration::from_millis(50);
 const ANSWER: Duration = Duration::from_secs(2);
 /// How long a primary may give no answer before it is stopped.
 const SILENCE: Duration = Duration::from_secs(3);
+/// How long a primary may take to change its sync before it is started anew, which frees all locks and connections.
+const SYNC_CHANGE: Duration = Duration::from_secs(60);
 
 /// Changes of the cluster's keys in the store.
 type Events = BoxStream<'static, flynn_discovery::Result<WatchEvent>>;

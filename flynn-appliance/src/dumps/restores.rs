@@ -191,8 +191,11 @@ async fn run(
     let work = async {
         let _running = running;
         let spare = Spare::load(server, archive, &base).await?;
-        is_changed = true;
-        let sent = spare.server.send(&record.database, primary).await;
+        let mut sent = spare.server.check_receiver(primary).await;
+        if sent.is_ok() {
+            is_changed = true;
+            sent = spare.server.send(&record.database, primary).await;
+        }
         Ok((sent, spare))
     };
     // A write is never dropped half-way: it could bring the record back after its deletion.

@@ -153,6 +153,31 @@ impl Connection {
         &self.addr
     }
 
+    /// The number of its session.
+    pub(super) fn id(&self) -> u32 {
+        self.client.id()
+    }
+
+    /// If the session `waiting` waits for a lock, ends all that could hold it. Their clients get an error, never an acknowledgement.
+    pub(super) async fn end_sessions_for(&mut self, waiting: u32) -> Result<()> {
+        let others = format!(
+            "SELECT id FROM information_schema.processlist \
+             WHERE id NOT IN ({waiting}, CONNECTION_ID()) AND user <> 'system user' \
+             AND command NOT IN ('Binlog Dump', 'Connect', 'Daemon') AND NOT (user = '{USER}' AND command = 'Sleep') \
+             AND EXISTS (SELECT 1 FROM information_schema.processlist WHERE id = {waiting} AND state LIKE 'Waiting for%')"
+        );
+        let others = self.list(&others).await?;
+        if !others.is_empty() {
+            let count = others.len();
+            tracing::warn!(count, "ending all sessions: a lock holds up all writes");
+        }
+        for id in others {
+            // It may have ended by itself.
+            let _ = self.run(&format!("KILL HARD CONNECTION {id}")).await;
+        }
+        Ok(())
+    }
+
     /// Runs statements, and fails with the first one that fails.
     pub(super) async fn run(
         &mut self,

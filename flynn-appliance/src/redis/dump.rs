@@ -88,12 +88,6 @@ impl Redis {
         let other = &mut self.connect_patiently(addr).await?;
         let keyspace: String = cmd("INFO").arg("keyspace").query_async(own).await?;
         let functions: Vec<u8> = cmd("FUNCTION").arg("DUMP").query_async(own).await?;
-        // It would refuse the format of our keys only after its own were deleted.
-        if version(other).await? < version(own).await? {
-            let why =
-                "it is an older Redis than this host's: install the same version on all hosts";
-            return Err(io::Error::other(why).into());
-        }
         cmd("FLUSHALL").exec_async(other).await?;
         cmd("FUNCTION")
             .arg(("RESTORE", functions, "FLUSH"))
@@ -195,6 +189,21 @@ impl Dump for Redis {
         // Answered when all is loaded.
         let _: u64 = self.ask(&mut running, &cmd("DBSIZE")).await?;
         self.require(&mut running, 0).await
+    }
+
+    /// An older server would refuse the format of our keys only after its own were deleted.
+    async fn check_receiver(&self, addr: &str) -> Result<()> {
+        let checked = async {
+            let own = &mut self.connect_patiently(&self.addr.to_string()).await?;
+            let other = &mut self.connect_patiently(addr).await?;
+            if version(other).await? < version(own).await? {
+                let why =
+                    "it is an older Redis than this host's: install the same version on all hosts";
+                return Err(io::Error::other(why).into());
+            }
+            RedisResult::Ok(())
+        };
+        checked.await.map_err(|error| failed(addr, error))
     }
 
     async fn send(&self, _database: &str, addr: &str) -> Result<()> {

@@ -2,15 +2,16 @@
 
 pub(crate) mod hostile;
 
-use std::{fs, path::Path, time::Duration};
+use std::{collections::VecDeque, fs, path::Path, time::Duration};
 
 use flynn_appliance::{
     Datastore, Link, Mariadb, Stop,
     cluster::{Peer, Writes},
 };
-use flynn_discovery::http::Secret;
+use flynn_discovery::{InstanceId, http::Secret};
 use mysql_async::{Conn, OptsBuilder, prelude::Queryable as _};
 use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     time::{sleep, timeout},
 };
@@ -140,6 +141,86 @@ async fn mariadb_answers_its_member_while_strangers_hold_all_connections() {
     assert!(log_in(&server, "flynn", Some(SECRET)).await.is_err());
     let link = timeout(Duration::from_secs(20), server.link()).await;
     link.expect("it answers").unwrap();
+}
+
+/// Waits until a session on the server has a state like this.
+async fn until_session(server: &Mariadb, state: &str) {
+    let query = format!("SELECT 1 FROM information_schema.processlist WHERE state LIKE '{state}'");
+    until(state, || async {
+        let mut all = log_in(server, "flynn", Some(SECRET)).await.unwrap();
+        all.query_first::<u8, _>(&query).await.unwrap().is_some()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_app_and_no_stranger_keeps_mariadb_from_choosing_a_sync() {
+    let dir = directory();
+    let primary = server(dir.path(), 72, 1);
+    let lead = async |writes| {
+        let led = timeout(DEADLINE, primary.lead(&writes)).await;
+        led.expect("it is not held up").unwrap();
+    };
+    let password = "the password of the shop";
+    let shop = async || log_in(&primary, "shop", Some(password)).await.unwrap();
+    primary.create().await.unwrap();
+    lead(Writes::Alone).await;
+    Kind::Mariadb.create(&address(&primary)).await.unwrap();
+
+    let mut locking = shop().await;
+    let lock = "LOCK TABLES shop.sales WRITE";
+    locking.query_drop(lock).await.unwrap();
+    lead(Writes::Refused).await;
+
+    // It holds the grant tables while it waits for a sync.
+    let mut writing = shop().await;
+    let (written, ()) = tokio::join!(
+        writing.query_drop(format!("SET PASSWORD = PASSWORD('{password}')")),
+        async {
+            until_session(&primary, "%semi-sync ACK%").await;
+            lead(Writes::With(InstanceId::parse("sync").unwrap())).await;
+        }
+    );
+    assert!(written.is_err(), "no sync has acknowledged it");
+
+    // Each claims to be the sync, asks for another way to log in, and then says nothing.
+    let flags = 0x0008_8201_u32.to_le_bytes();
+    let claim = [&flags[..], &[0; 28], b"sync\0\0other\0"].concat();
+    let packet = [&[u8::try_from(claim.len()).unwrap(), 0, 0, 1], &claim[..]].concat();
+    let strangers = async {
+        let mut open = VecDeque::new();
+        loop {
+            let mut stranger = TcpStream::connect(primary.addr()).await.unwrap();
+            _ = stranger.read(&mut [0; 256]).await;
+            _ = stranger.write_all(&packet).await;
+            _ = stranger.read(&mut [0; 256]).await;
+            open.push_front(stranger);
+            open.truncate(50);
+        }
+    };
+    tokio::select! {
+        () = lead(Writes::Refused) => {}
+        () = strangers => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_primary_of_mariadb_keeps_its_data_until_its_successor_has_applied_them() {
+    let pair = Pair::start(73).await;
+    let mut busy = log_in(&pair.sync, "flynn", Some(SECRET)).await.unwrap();
+    busy.query_drop("STOP SLAVE SQL_THREAD").await.unwrap();
+    let mut shop = Kind::Mariadb.connect(&address(&pair.primary)).await;
+    shop.as_mut().unwrap().write(1).await.unwrap();
+    pair.primary.stop(Stop::AtOnce).await.unwrap();
+    let mark = pair.dir.path().join("1/data/mark");
+    fs::write(&mark, "").unwrap();
+
+    let successor = peer(&pair.sync);
+    let early = timeout(Duration::from_secs(5), pair.primary.copy(&successor, false)).await;
+    assert!(early.is_err(), "it does not wait");
+    busy.query_drop("START SLAVE SQL_THREAD").await.unwrap();
+    pair.sync.lead(&Writes::Alone).await.unwrap();
+    assert!(mark.exists(), "its data were deleted");
 }
 
 /// The member gives up following when the primary dies: it is to lead instead.

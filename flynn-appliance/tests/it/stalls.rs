@@ -69,6 +69,18 @@ async fn a_sync_keeps_its_place_while_its_primary_recovers() {
     assert_eq!(second.status().borrow().state, state);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_primary_that_hangs_when_it_chooses_a_sync_is_started_anew() {
+    let (store, primary) = (Store::new(), Server::new(1, None));
+    let first = start(&store, settings().singleton(), &primary);
+    reaches(&first, "its role", leads_alone).await;
+    primary.hangs.store(true, SeqCst);
+    let _second = start(&store, settings(), &Server::new(2, Some(primary)));
+    sleep(Duration::from_secs(90)).await;
+    let state = first.status().borrow().state.clone();
+    assert!(state.unwrap().sync.is_some());
+}
+
 /// A primary, its sync and a third member, with their servers.
 async fn three(store: &Arc<Store>) -> Vec<(Member, Arc<Server>)> {
     let primary = Server::new(1, None);
@@ -86,6 +98,17 @@ async fn three(store: &Arc<Store>) -> Vec<(Member, Arc<Server>)> {
         all.push((member, server));
     }
     all
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_count_while_they_follow() {
+    let store = Store::new();
+    let all = three(&store).await;
+    reaches(&all[0].0, "two copies", |it| it.copies() == 2).await;
+    all[2].1.is_stalled.store(true, SeqCst);
+    reaches(&all[0].0, "one copy", |it| it.copies() == 1).await;
+    all[1].1.is_stalled.store(true, SeqCst);
+    reaches(&all[0].0, "no copy", |it| it.copies() == 0).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -176,6 +199,8 @@ struct Server {
     stop_s: AtomicU64,
     stops: AtomicU32,
     is_stalled: AtomicBool,
+    /// Does it hang when it is to lead, until it is stopped?
+    hangs: AtomicBool,
 }
 
 impl Server {
@@ -189,6 +214,7 @@ impl Server {
             stop_s: AtomicU64::new(0),
             stops: AtomicU32::new(0),
             is_stalled: AtomicBool::new(false),
+            hangs: AtomicBool::new(false),
         })
     }
 }
@@ -211,6 +237,9 @@ impl Datastore for Server {
         Ok(())
     }
     async fn lead(&self, _: &Writes) -> flynn_appliance::Result<()> {
+        if self.hangs.load(SeqCst) {
+            pending::<()>().await;
+        }
         if self.up_since.borrow().is_none() {
             sleep(Duration::from_secs(self.recovery_s.load(SeqCst))).await;
             self.up_since.send_replace(Some(Instant::now()));
@@ -241,6 +270,7 @@ impl Datastore for Server {
     }
     async fn stop(&self, _: Stop) -> flynn_appliance::Result<()> {
         self.stops.fetch_add(1, SeqCst);
+        self.hangs.store(false, SeqCst);
         self.up_since.send_replace(None);
         sleep(Duration::from_secs(self.stop_s.load(SeqCst))).await;
         Ok(())

@@ -388,7 +388,7 @@ fn hosts() -> Prefix {
     Prefix::parse(HOSTS).expect("it is a prefix")
 }
 
-const HOSTS: &str = "identity/hosts/";
+pub(crate) const HOSTS: &str = "identity/hosts/";
 const TOKENS: &str = "identity/tokens/";
 
 fn host_key(host: &HostId) -> Key {

@@ -16,6 +16,8 @@ use super::{
 use crate::{
     http::{Client, EventQuery},
     model::{App, AppDeletion, AppDeletionEvent, AppUpdate, EventKind, Release, Resource},
+    platform::app_of,
+    reconcile::web_service,
 };
 
 pub(super) async fn create(
@@ -200,6 +202,7 @@ pub(super) async fn rename(context: &Context, name: String) -> Result<()> {
 pub(super) async fn delete(context: &Context, yes: bool, remote: &str) -> Result<()> {
     let (client, app) = context.on_app().await?;
     let name = &app.name;
+    warn_of_splits(&client, &app).await?;
     confirm(&format!("Delete {name} with its routes and releases?"), yes)?;
     let deletion = delete_and_wait(context, &client, &app, remote).await?;
     context.format.print(&deletion, |deletion| {
@@ -213,6 +216,24 @@ pub(super) async fn delete(context: &Context, yes: bool, remote: &str) -> Result
         }
         text
     })
+}
+
+/// Names the routes of other apps that share their requests with this one.
+pub(super) async fn warn_of_splits(client: &Client, app: &App) -> Result<()> {
+    let service = web_service(app);
+    for route in client.all_routes().await? {
+        if let Rule::Http(rule) = &route.rule
+            && let Some(split) = &rule.policy.split
+            && split.iter().any(|(it, _)| it.as_str() == service)
+            && app_of(&route) != app.id
+        {
+            note(&format!(
+                "{} gets a share of the requests of {}. That route's own service will get them, also after `flynn restore`.",
+                app.name, rule.domain
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Deletes an app, and the git remote of this name if it leads to the app.

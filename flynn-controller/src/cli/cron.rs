@@ -63,6 +63,10 @@ pub(super) async fn run(context: &Context, command: Option<CronCommand>) -> Resu
                 cron.name,
                 next(&cron)
             ));
+            let volumes = client.volumes(&app.name).await.unwrap_or_default();
+            if volumes.iter().any(|it| it.decommissioned_at.is_none()) {
+                note("Its runs do not see the app's volumes.");
+            }
             Ok(())
         }
         CronCommand::Remove { name } => {

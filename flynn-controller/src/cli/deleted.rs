@@ -51,8 +51,9 @@ pub(super) async fn purge(context: &Context, yes: bool, remote: &str) -> Result<
         "several apps are called {name}: name one by its id with -a: {}",
         ids.join(", ")
     );
-    if living.is_some() {
+    if let Some(app) = &living {
         context.on_app_as(Role::Admin).await?;
+        app::warn_of_splits(&client, app).await?;
     }
     let which = if living.is_some() {
         "the app"

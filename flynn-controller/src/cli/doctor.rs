@@ -18,7 +18,7 @@ use super::{
     config::Cluster,
     context::{Context, git, git_remotes, http},
     explain::{
-        Facts, deployment_problem, in_maintenance, jobs_of, missing_primaries, old_passwords,
+        Facts, database_problems, deployment_problem, in_maintenance, jobs_of, old_passwords,
     },
     output::{ago, indented},
     problem::{Problem, texts},
@@ -85,7 +85,7 @@ impl Findings {
         }
         self.look_at_jobs(&client, &apps).await?;
         self.problems
-            .extend(missing_primaries(&client, &apps).await?);
+            .extend(database_problems(&client, &apps).await?);
         self.look_at_deployments_and_crons(&client, &apps).await?;
         self.look_at_routes(&client, &apps, cluster).await?;
         if git(&["rev-parse", "--git-dir"]).is_some() {

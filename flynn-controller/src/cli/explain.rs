@@ -66,7 +66,7 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
     let databases = client.resources(&app.name).await?;
     let outdated = old_passwords(&app, &release, &databases);
     explained.problems.extend(outdated);
-    let unserved = missing_primaries(&client, std::slice::from_ref(&app)).await?;
+    let unserved = database_problems(&client, std::slice::from_ref(&app)).await?;
     explained.problems.extend(unserved);
     let routes = client.routes(&app.name).await?;
     let closed = routes
@@ -263,8 +263,8 @@ pub(super) fn old_passwords(app: &App, release: &Release, databases: &[Resource]
     databases.iter().filter(is_outdated).map(problem).collect()
 }
 
-/// One problem for each kind of database that lacks a primary, of the databases that these apps use or serve.
-pub(super) async fn missing_primaries(client: &Client, apps: &[App]) -> Result<Vec<Problem>> {
+/// Which of the databases that these apps use or serve lack a primary or a copy, by kind.
+pub(super) async fn database_problems(client: &Client, apps: &[App]) -> Result<Vec<Problem>> {
     let databases = client.all_resources().await?;
     let mut problems = Vec::new();
     for provider in client.providers().await? {
@@ -275,15 +275,27 @@ pub(super) async fn missing_primaries(client: &Client, apps: &[App]) -> Result<V
             .filter(|it| it.provider == provider.id && it.removed_at.is_none())
             .filter(|it| is_server || apps.iter().any(|app| it.is_of(&app.id)))
             .map(|it| client.resource(&it.provider, &it.id));
-        let told = join_all(asked).await.into_iter().flatten();
-        let lacking = told.filter(|it| it.has_primary == Some(false));
-        let names: Vec<String> = lacking.map(|it| it.name).collect();
-        if !names.is_empty() {
-            let cause = format!(
-                "No primary takes the writes of {}. An admin sees why with:",
-                names.join(", ")
-            );
-            problems.push(Problem::new(cause).try_command(format!("flynn -a {kind} log")));
+        let (mut down, mut uncopied) = (Vec::new(), Vec::new());
+        for told in join_all(asked).await.into_iter().flatten() {
+            match (told.has_primary, told.has_copies) {
+                (Some(false), _) => down.push(told.name),
+                (_, Some(false)) => uncopied.push(told.name),
+                _ => {}
+            }
+        }
+        let mut add = |cause: String| {
+            let problem = Problem::new(format!("{cause} An admin sees why with:"));
+            problems.push(problem.try_command(format!("flynn -a {kind} log")));
+        };
+        if !down.is_empty() {
+            let names = down.join(", ");
+            add(format!("No primary takes the writes of {names}."));
+        }
+        if !uncopied.is_empty() {
+            let names = uncopied.join(", ");
+            add(format!(
+                "A copy of {names} is missing or still being made: restart no other server yet."
+            ));
         }
     }
     Ok(problems)

@@ -165,6 +165,10 @@ impl Leader {
     }
 
     async fn commit(&self, changes: Vec<Change>) -> Result<()> {
+        if !changes.is_empty() {
+            // After a freeze, another controller leads, and these changes would undo its work.
+            self.work.platform.store().renew(&self.claim).await?;
+        }
         for batch in changes.chunks(500) {
             match self.commit_together(batch).await {
                 Err(error) if !error.is_transient() => {}

@@ -65,6 +65,9 @@ pub struct Resource {
     /// Is one of its servers the primary, and takes writes? Only in answers about one resource, and only if its provider says.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub has_primary: Option<bool>,
+    /// Has it all the copies that it should have? Only in answers about one resource, and only if its provider says.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub has_copies: Option<bool>,
 }
 
 impl Resource {

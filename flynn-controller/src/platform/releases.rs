@@ -1,12 +1,15 @@
 //! Releases, and the checks that a new one must pass.
 
+use std::collections::BTreeSet;
+
 use flynn_sched::JobSpec;
 
 use super::{Platform, apps::check_service};
 use crate::{
     Error, Result,
-    model::{App, Env, Release, Role, Time, check_id, new_id},
+    model::{App, Env, Release, Resource, Role, Time, check_id, new_id},
     reconcile::{process_spec, services},
+    secret,
 };
 
 /// How large a process type may be with its variables, as the cell stores it. The cell's store takes 1 MiB.
@@ -114,15 +117,40 @@ impl Platform {
         found.ok_or_else(|| Error::missing(format_args!("release {release}")))
     }
 
-    /// The release that the body of a request names. A missing one makes the request invalid, and is no 404.
+    /// The release that a request wants to make the current one. A missing one makes the request invalid, and is no 404.
     pub(super) async fn chosen_release(&self, app: &App, release: &str) -> Result<Release> {
-        match self.release_of(&app.id, release).await {
+        let release = match self.release_of(&app.id, release).await {
             Err(Error::NotFound { what }) => Err(Error::refused(format!(
                 "{what} does not exist in app {}",
                 app.name
             ))),
             other => other,
+        }?;
+        self.check_databases(app, &release).await?;
+        Ok(release)
+    }
+
+    /// Refuses a release that leads back to a database which the app has left to others: they could delete it.
+    async fn check_databases(&self, app: &App, release: &Release) -> Result<()> {
+        let mut owners = secret_owners(release);
+        owners.remove(&*app.id);
+        if owners.is_empty() {
+            return Ok(());
         }
+        let current = self.current_release(&app.id).await?.unwrap_or_default();
+        let owners = &owners - &secret_owners(&current);
+        let is_left = |it: &Resource| owners.contains(&*it.id) && !it.apps.contains(&app.id);
+        let Some(left) = self.store.resources().await?.into_iter().find(is_left) else {
+            return Ok(());
+        };
+        let verb = match left.removed_at {
+            Some(_) => "restore",
+            None => "attach",
+        };
+        let (release, app, database) = (release.name(), &app.name, &left.name);
+        Err(Error::refused(format!(
+            "release {release} uses {database}, which {app} no longer has: first type `flynn -a {app} resource {verb} {database}`"
+        )))
     }
 
     /// Makes a release the current one of its app, without starting or stopping anything.
@@ -147,6 +175,12 @@ impl Platform {
         let Release { app_id, id, .. } = &release;
         self.store.delete_release(app_id, id).await
     }
+}
+
+/// The apps and databases whose secrets are among a release's variables.
+fn secret_owners(release: &Release) -> BTreeSet<&str> {
+    let values = release.envs().flat_map(|env| env.values());
+    values.filter_map(|value| secret::owner(value)).collect()
 }
 
 /// Refuses a release that would run another program as a part of the platform, whose jobs hold its keys. Its variables and limits may

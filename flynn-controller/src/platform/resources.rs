@@ -99,6 +99,7 @@ impl Platform {
         let status = status.unwrap_or_default();
         resource.backup_at = status.backup_at;
         resource.has_primary = status.has_primary;
+        resource.has_copies = status.has_copies;
         Ok(resource)
     }
 

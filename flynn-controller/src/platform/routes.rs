@@ -451,7 +451,11 @@ impl Platform {
                 rule.policy.split = Split::try_from(kept).ok();
             }
             let condition = Condition::Version(stored.version);
-            self.store.routes().put(route, condition).await?;
+            let put = self.store.put_route(app_of(&route), &route, condition);
+            // Without an event then: the route's app may be in deletion, too.
+            if put.await.is_err() {
+                self.store.routes().put(route, condition).await?;
+            }
         }
         Ok(())
     }

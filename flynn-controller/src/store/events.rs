@@ -80,7 +80,8 @@ impl Store {
         Ok(last.map_or(0, |last| last.value))
     }
 
-    /// Follows the events, in order and without gaps: those after `after`, or from now on.
+    /// Follows the events, in order and without gaps: those after `after`, or from now on. Only the newest [`MAX_EVENTS`] are
+    /// kept, so a stream that begins earlier lacks the older ones.
     ///
     /// [`Error::Lagged`] ends the stream of a reader that does not keep up.
     pub fn watch_events(&self, after: Option<i64>) -> BoxStream<'static, Result<Event>> {

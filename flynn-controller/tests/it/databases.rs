@@ -39,6 +39,7 @@ pub(crate) struct Databases {
     pub(crate) ignores_keys: AtomicBool,
     pub(crate) has_old_backups: AtomicBool,
     pub(crate) lacks_primary: AtomicBool,
+    pub(crate) lacks_copy: AtomicBool,
 }
 
 impl Databases {
@@ -104,7 +105,11 @@ async fn status(
     let is_old = all.has_old_backups.load(Ordering::SeqCst);
     let at_ms = Time::now().as_millis() - if is_old { 49 } else { 2 } * HOUR_MS;
     let has_primary = !all.lacks_primary.load(Ordering::SeqCst);
-    Json(json!({"backup_at": Time::from_millis(at_ms), "has_primary": has_primary}))
+    Json(json!({
+        "backup_at": Time::from_millis(at_ms),
+        "has_primary": has_primary,
+        "has_copies": !all.lacks_copy.load(Ordering::SeqCst),
+    }))
 }
 
 async fn delete(State(all): State<Arc<Databases>>, Query(which): Query<DatabaseId>) {

@@ -10,7 +10,7 @@ use flynn_controller::{
     http::{Client, EventQuery, Secret},
     model::{App, NewDeployment, NewJob, ProcessType, new_id},
 };
-use flynn_discovery::backend::MemoryBackend;
+use flynn_discovery::backend::{Key, MemoryBackend};
 use flynn_sched::{Cluster as _, DiscoveryCluster, GroupKind};
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::{
@@ -128,6 +128,22 @@ async fn a_controller_outlives_an_outage_of_its_store() {
         "the outage was noticed"
     );
     controller.stop().await;
+}
+
+#[tokio::test]
+async fn a_controller_that_has_lost_the_lead_without_knowing_changes_no_group() {
+    let world = World::with_hosts(1).await;
+    let controller = Controller::new(world.platform.clone());
+    let _controller = controller.with_claim_ttl(Duration::from_secs(3)).start();
+    let blog = world.blog(1).await;
+    let key = Key::parse("controller/claims/leader").unwrap();
+    let claim = async || world.backend.get(&key).await.unwrap();
+    let lost = claim().await.unwrap().lease.unwrap();
+    world.backend.revoke(lost).await.unwrap();
+
+    world.platform.scale(scale_to(&blog, 2)).await.unwrap();
+    world.until_up(&blog, "web", 2).await;
+    assert!(claim().await.is_some(), "it has not taken the lead again");
 }
 
 #[tokio::test]

@@ -101,7 +101,7 @@ async fn a_rollback_to_a_removed_database_says_how_to_get_that_back() {
 }
 
 #[tokio::test]
-async fn a_rollback_to_a_database_that_is_shared_no_more_warns() {
+async fn a_rollback_to_a_database_that_is_shared_no_more_waits_until_that_is_attached() {
     let databases = Arc::new(Databases::default());
     *databases.env.lock() = [("DATABASE_URL", "postgres://:password@databases")].into();
     let mut world = world_with(&databases).await;
@@ -110,7 +110,11 @@ async fn a_rollback_to_a_database_that_is_shared_no_more_warns() {
     user.says("-a blog resource attach shop-postgres").await;
     user.says("-a shop resource remove postgres").await;
     let told = user.is_told("-a shop release rollback v1 -y").await;
-    assert!(told.contains("resource attach shop-postgres"), "{told}");
+    let remedy = "-a shop resource attach shop-postgres";
+    assert!(told.contains(remedy), "{told}");
+    assert_eq!(user.says("-a shop env").await, "");
+    user.says(remedy).await;
+    user.says("-a shop release rollback v1 -y").await;
 }
 
 #[tokio::test]
@@ -253,6 +257,20 @@ async fn a_database_without_a_primary_is_found_and_explained() {
             let is_told = said.contains("    $ flynn -a postgres log");
             assert_eq!(is_told, lacks_primary && is_affected, "{command}: {said}");
         }
+    }
+}
+
+#[tokio::test]
+async fn the_doctor_names_a_database_that_lacks_a_copy() {
+    let databases = Arc::new(Databases::default());
+    let mut world = world_with(&databases).await;
+    let user = world.user().await;
+    user.says("-a shop resource add postgres").await;
+    for lacks_copy in [false, true] {
+        databases.lacks_copy.store(lacks_copy, Ordering::SeqCst);
+        let said = String::from_utf8(user.flynn("doctor").await.stdout).unwrap();
+        let is_told = said.contains("A copy of shop-postgres is missing");
+        assert_eq!(is_told, lacks_copy, "{said}");
     }
 }
 

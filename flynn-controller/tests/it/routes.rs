@@ -18,7 +18,7 @@ use flynn_router::{
 use crate::{
     api::code,
     rights::person,
-    world::{DEADLINE, KEY, World, release_of, scale_to},
+    world::{KEY, World, event_where, release_of, scale_to},
 };
 
 #[tokio::test]
@@ -505,16 +505,17 @@ async fn requests_are_shared_with_services_of_apps_only() {
     let route = client.create_route("shop", &new).await.unwrap();
     assert_eq!(NewRoute::of(&route).policy, new.policy);
     // Whoever calls an app `next` later gets nothing of it.
-    platform.delete_app("next").await.unwrap();
-    let deadline = tokio::time::Instant::now() + DEADLINE;
-    loop {
-        let route = platform.route("shop", &route.id).await.unwrap();
-        if NewRoute::of(&route).policy == HttpPolicy::default() {
-            break;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{route:?}");
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    let mut events = world.store().watch_events(Some(0));
+    let told = world.user().await.is_told("-a next delete -y").await;
+    assert!(told.contains("requests of www.example.org"), "{told}");
+    for _ in ["made", "changed"] {
+        event_where(&mut events, "the route is written", |event| {
+            event.kind == EventKind::Route && event.data["domain"] == "www.example.org"
+        })
+        .await;
     }
+    let route = platform.route("shop", &route.id).await.unwrap();
+    assert_eq!(NewRoute::of(&route).policy, HttpPolicy::default());
 }
 
 #[tokio::test]

@@ -37,6 +37,20 @@ fn data(path: &str, host: &str) -> Volume {
     }
 }
 
+#[tokio::test]
+async fn whoever_adds_a_cron_learns_that_it_sees_no_volume() {
+    let mut world = World::with_hosts(1).await;
+    world.blog(0).await;
+    let user = world.user().await;
+    let is_warned = async |name: &str| {
+        let add = format!("-a blog cron add @daily {name}");
+        user.is_told(&add).await.contains("volumes")
+    };
+    assert!(!is_warned("report").await);
+    user.says("-a blog volume add web /data").await;
+    assert!(is_warned("backup").await);
+}
+
 /// Waits until both jobs are up on the host, with volumes at these paths and no others.
 async fn until_on(world: &World, host: &str, paths: &[&str]) {
     world

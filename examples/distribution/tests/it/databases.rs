@@ -235,6 +235,14 @@ fn they_take_writes_when_the_second_of_two_servers_is_removed() -> Result<()> {
     };
     until(&cluster, "a copy", |state| state.sync.is_some())?;
 
+    let has_copies = |cluster: &Cluster| {
+        let doctor = cluster.flynn_output(&["-a", "todo", "doctor"])?;
+        let said = String::from_utf8(doctor.stdout)?;
+        ensure!(!said.contains("todo-redis"), "{said}");
+        Ok(())
+    };
+    eventually("the doctor to see the copy", || has_copies(&cluster))?;
+
     cluster.runtime.block_on(cluster.bed.cut_power(&[1]))?;
     let removed = cluster.flynn_host(0, &["remove", "host2"]).output()?;
     let said = String::from_utf8(checked(removed, "remove")?.stderr)?;
@@ -243,5 +251,6 @@ fn they_take_writes_when_the_second_of_two_servers_is_removed() -> Result<()> {
     eventually("Redis to take writes", || {
         let set = ["-a", "todo", "redis", "cli", "set", "milk", "bought"];
         says(&cluster.flynn(&set)?, &["OK"])
-    })
+    })?;
+    eventually("the doctor to miss no copy", || has_copies(&cluster))
 }

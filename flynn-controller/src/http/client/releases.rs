@@ -134,21 +134,10 @@ impl Rollback {
             }
         }
         for database in others {
-            let Some(url) = database.url_variable(&release.env) else {
-                continue;
-            };
-            let (had_it, is_its) = (
-                database.apps.contains(&app.id),
-                secret::owner(&release.env[url]) == Some(&database.id),
-            );
-            let (app, database) = (&app.name, &database.name);
-            if had_it {
+            if database.apps.contains(&app.id) && database.url_variable(&release.env).is_some() {
+                let (app, database) = (&app.name, &database.name);
                 warnings.push(format!(
                     "Release {name} uses the removed database {database}: afterwards, type `flynn -a {app} resource restore {database}`."
-                ));
-            } else if is_its {
-                warnings.push(format!(
-                    "Release {name} uses {database}, which {app} no longer has, and which may be deleted: afterwards, type `flynn -a {app} resource attach {database}`."
                 ));
             }
         }

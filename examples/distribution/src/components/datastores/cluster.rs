@@ -223,9 +223,15 @@ pub(super) async fn status(
     let verified = cluster.archive.verified_at(&name).await;
     let backup_at = verified.map_err(refused)?.map(Time::from_millis);
     let has_primary = Some(has_primary(&provider.store, &cluster.service).await?);
+    let status = Status::read(&*provider.store, &cluster.service).await;
+    let servers = identity::count_servers(&*provider.store, identity::HOSTS).await;
+    // With a third member, one can go while the other two take writes.
+    let wanted = servers.map_err(refused)?.min(3);
+    let has_copies = Some(1 + status.map_err(refused)?.copies() >= wanted);
     Ok(Json(DatabaseStatus {
         backup_at,
         has_primary,
+        has_copies,
     }))
 }
 

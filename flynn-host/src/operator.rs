@@ -307,17 +307,22 @@ impl Operator {
     pub async fn remove(&self, host: &HostId, is_refused: bool) -> Result<()> {
         let state = self.state().await?;
         let known = find_host(&state, host)?;
+        let remedy = match known.lost_since_ms {
+            Some(_) => "stop its daemon".to_owned(),
+            None => format!("drain it with `flynn-host drain {host}` and stop its daemon"),
+        };
         let alive = || Error::Ended {
             why: format!(
-                "host {host} is alive: drain it with `flynn-host drain {host}` and stop its daemon, or add --force if somebody broke into it"
+                "host {host} is alive: {remedy}, or add --force if somebody broke into it"
             ),
         };
         if known.host.is_draining || is_refused {
             self.until_lost(host).await?;
         } else {
             // Also if it is lost: a busy host loses its lease for a moment.
-            let client = self.host(&state, host)?;
-            if let Ok(Ok(_)) = timeout(USAGE_TIMEOUT, client.usage()).await {
+            if let Ok(client) = self.host(&state, host)
+                && let Ok(Ok(_)) = timeout(USAGE_TIMEOUT, client.usage()).await
+            {
                 return Err(alive());
             }
             // A dead host still has its lease for some seconds, also after each start of the store.

@@ -90,7 +90,7 @@ fn hosts_choose_voters_by_themselves_and_a_dead_one_is_removed() -> Result<()> {
     })?;
     refused(
         &cluster.flynn_host(seen_by, &["remove", &id]).output()?,
-        &["is alive", "flynn-host drain"],
+        &["is alive", "stop its daemon"],
     )?;
     // Its daemon goes on, as that of somebody who broke in would.
     let removed = cluster

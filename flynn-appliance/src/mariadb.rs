@@ -51,6 +51,8 @@ struct Running {
     server: Option<Server>,
     /// Has the server applied its relay log from before its start? Until then, it can neither lead nor follow.
     is_ready: bool,
+    /// Can writes be waiting for a sync? Also while `acknowledges` is being changed.
+    has_led: bool,
     /// How the server acknowledges writes, if it is a primary.
     acknowledges: Option<Writes>,
     /// While writes are refused: no acknowledged write is after this position.
@@ -436,6 +438,7 @@ impl Datastore for Mariadb {
             server.run_unlogged(revoke).await?;
             server.run_unlogged("FLUSH PRIVILEGES").await?;
         }
+        running.has_led = true;
         server.run("SET GLOBAL init_connect=''").await?;
         server.run(LIMIT_PACKETS).await?;
         match writes {
@@ -507,7 +510,7 @@ impl Datastore for Mariadb {
     }
 
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
-        if self.running.lock().await.acknowledges.is_some() {
+        if self.running.lock().await.has_led {
             self.stop(Stop::AtOnce).await?;
         }
         // A new primary first applies what it has received. Until then, we may have the only other copy of that.
@@ -566,10 +569,7 @@ impl Datastore for Mariadb {
         let mut running = self.running.lock().await;
         if let Some(server) = running.server.take() {
             // On a clean shutdown, a primary would report unacknowledged writes as committed.
-            let stop = match running.acknowledges {
-                Some(_) => Stop::AtOnce,
-                None => stop,
-            };
+            let stop = if running.has_led { Stop::AtOnce } else { stop };
             server.stop(stop, Signal::TERM).await;
         }
         *running = Running::default();

@@ -118,7 +118,7 @@ impl Status {
         })
     }
 
-    /// How many copies are up and follow. Without a sync there is none: a sync is named when it has caught up.
+    /// How many copies have joined and are up; none without a sync. A copy that was away may still lag.
     #[must_use]
     pub fn copies(&self) -> usize {
         let is_fit = |id: &&InstanceId| {
@@ -194,6 +194,7 @@ impl Member {
             leader: None,
             is_online: false,
             may_lead: false,
+            has_led: false,
             has_failed: false,
             awaited: None,
             handed_over: None,
@@ -239,6 +240,8 @@ struct Worker {
     is_online: bool,
     /// Was the server made the primary, and not stopped since?
     may_lead: bool,
+    /// Has it also become the primary, and was not stopped since?
+    has_led: bool,
     /// Did the server fail to take its role?
     has_failed: bool,
     /// The generation in which this member lost its lease, and until when its primary may return.
@@ -350,6 +353,7 @@ impl Worker {
             tracing::warn!(error = %one_line(&error), "the server was not stopped");
         }
         self.may_lead = false;
+        self.has_led = false;
         self.is_online = false;
         self.registration = None;
     }
@@ -463,13 +467,15 @@ impl Worker {
         let is_same = self.local.role.as_ref() == Some(&role);
         let failing_since = self.local.detached_since.filter(|_| is_same);
         // A start, a promotion and a copy take as long as the data need. A change of the sync does not.
-        let changes_sync =
-            matches!(role, Role::Lead(_)) && matches!(self.local.link, Some(Link::Leads { .. }));
+        let changes_sync = self.has_led && matches!(role, Role::Lead(_));
         let deadline = Instant::now() + SYNC_CHANGE;
         self.local.forget();
         // Set the role first, so that `is_still_due` decides as if the server had it.
         self.local.role = Some(role.clone());
         self.may_lead |= matches!(role, Role::Lead(_));
+        if self.is_joining() {
+            self.registration = None;
+        }
         let datastore = Arc::clone(&self.datastore);
         let peers = self.view.peers.clone();
         let is_new = self
@@ -510,6 +516,7 @@ impl Worker {
                 done = &mut work => match done {
                     Ok(()) => {
                         self.may_lead = matches!(role, Role::Lead(_));
+                        self.has_led = self.may_lead;
                         return Ok(());
                     }
                     Err(error) if self.may_lead => return Err(error),
@@ -524,7 +531,11 @@ impl Worker {
                     }
                 },
                 event = next(events) => self.view.apply(event?),
-                () = sleep_until(deadline), if changes_sync => return Err(self.failed("change its sync")),
+                () = sleep_until(deadline), if changes_sync => return Err(Error::Server {
+                    addr: self.datastore.addr().to_string(),
+                    operation: "change its sync",
+                    source: format!("it took more than {SYNC_CHANGE:?}").into(),
+                }),
             }
             if !self.is_still_due(&role) {
                 self.local.forget();
@@ -588,7 +599,7 @@ impl Worker {
             self.backend.commit(vec![is_ours], vec![put]).await?;
         }
         let (service, id) = (&self.settings.service, &self.local.id);
-        if self.is_online && self.registration.is_none() {
+        if self.is_online && self.registration.is_none() && !self.is_joining() {
             let addr = self.datastore.addr().to_string();
             let instance = Instance::new(id.as_str(), addr, self.datastore.protocol())?;
             let options = RegisterOptions::default().with_ttl(self.settings.lease);
@@ -603,6 +614,12 @@ impl Worker {
             self.registry.set_leader(service, id).await?;
         }
         Ok(())
+    }
+
+    /// A joining server may have no data, so it is not registered. A former primary would even be the service's leader, until its
+    /// successor takes writes.
+    fn is_joining(&self) -> bool {
+        matches!(self.local.role, Some(Role::Join { .. }))
     }
 
     /// This member's record for the store.

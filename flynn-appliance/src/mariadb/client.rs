@@ -162,7 +162,7 @@ impl Connection {
     pub(super) async fn end_sessions_for(&mut self, waiting: u32) -> Result<()> {
         let others = format!(
             "SELECT id FROM information_schema.processlist \
-             WHERE id NOT IN ({waiting}, CONNECTION_ID()) AND user <> 'system user' \
+             WHERE id NOT IN ({waiting}, CONNECTION_ID()) AND user NOT IN ('system user', '{READER}') \
              AND command NOT IN ('Binlog Dump', 'Connect', 'Daemon') AND NOT (user = '{USER}' AND command = 'Sleep') \
              AND EXISTS (SELECT 1 FROM information_schema.processlist WHERE id = {waiting} AND state LIKE 'Waiting for%')"
         );

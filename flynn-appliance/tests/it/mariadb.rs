@@ -205,6 +205,29 @@ async fn no_app_and_no_stranger_keeps_mariadb_from_choosing_a_sync() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_primary_of_mariadb_that_is_stopped_while_it_changes_its_sync_acknowledges_nothing() {
+    let dir = directory();
+    let primary = server(dir.path(), 74, 1);
+    primary.create().await.unwrap();
+    primary.lead(&Writes::Alone).await.unwrap();
+    Kind::Mariadb.create(&address(&primary)).await.unwrap();
+    primary.lead(&Writes::Refused).await.unwrap();
+    let shop = log_in(&primary, "shop", Some("the password of the shop"));
+    let mut shop = shop.await.unwrap();
+    let stop = async {
+        until_session(&primary, "%semi-sync ACK%").await;
+        let writes = Writes::With(InstanceId::parse("sync").unwrap());
+        tokio::select! {
+            _ = primary.lead(&writes) => {}
+            () = until_session(&primary, "%table level lock") => {}
+        }
+        primary.stop(Stop::Cleanly).await.unwrap();
+    };
+    let (written, ()) = tokio::join!(shop.query_drop("SET PASSWORD = PASSWORD('new')"), stop);
+    assert!(written.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_former_primary_of_mariadb_keeps_its_data_until_its_successor_has_applied_them() {
     let pair = Pair::start(73).await;
     let mut busy = log_in(&pair.sync, "flynn", Some(SECRET)).await.unwrap();

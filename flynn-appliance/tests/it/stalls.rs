@@ -101,7 +101,7 @@ async fn three(store: &Arc<Store>) -> Vec<(Member, Arc<Server>)> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn copies_count_while_they_follow() {
+async fn stalled_copies_do_not_count() {
     let store = Store::new();
     let all = three(&store).await;
     reaches(&all[0].0, "two copies", |it| it.copies() == 2).await;
@@ -109,6 +109,20 @@ async fn copies_count_while_they_follow() {
     reaches(&all[0].0, "one copy", |it| it.copies() == 1).await;
     all[1].1.is_stalled.store(true, SeqCst);
     reaches(&all[0].0, "no copy", |it| it.copies() == 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_are_not_sent_to_a_former_primary_that_cannot_join() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    let (first, primary) = all.remove(0);
+    first.shutdown().await;
+    let has_taken_over = |status: &Status| matches!(status.role, Some(Role::Lead(_)));
+    reaches(&all[0].0, "the lead", has_taken_over).await;
+    let _first = start(&store, settings(), &primary);
+    sleep(Duration::from_secs(5)).await;
+    let leader = Registry::new(store).leader(&service()).await.unwrap();
+    assert_ne!(leader.map(|it| it.id), Some(primary.id.clone()));
 }
 
 #[tokio::test(start_paused = true)]

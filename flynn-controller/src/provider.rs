@@ -79,7 +79,7 @@ pub struct DatabaseStatus {
     pub backup_at: Option<Time>,
     /// Is one of its servers the primary, and takes writes? `None` if the provider does not know.
     pub has_primary: Option<bool>,
-    /// Has it all the copies that it should have, so that a server may be restarted? `None` if the provider does not know.
+    /// Has it all the copies that it should have? `None` if the provider does not know.
     pub has_copies: Option<bool>,
 }
 

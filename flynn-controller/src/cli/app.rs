@@ -228,7 +228,7 @@ pub(super) async fn warn_of_splits(client: &Client, app: &App) -> Result<()> {
             && app_of(&route) != app.id
         {
             note(&format!(
-                "{} gets a share of the requests of {}. That route's own service will get them, also after `flynn restore`.",
+                "{} gets a share of the requests of {}. That share goes back to the route's own service; `flynn restore` does not undo this.",
                 app.name, rule.domain
             ));
         }

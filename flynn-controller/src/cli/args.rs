@@ -405,7 +405,7 @@ pub(crate) enum CronCommand {
     /// Show the commands, when they run next, and how the last run went.
     #[command(alias = "ls")]
     List,
-    /// Run a command again and again: `flynn cron add '0 3 * * *' ./backup`.
+    /// Run a command again and again: `flynn cron add '0 3 * * *' ./report`.
     ///
     /// Each run is a one-off job of the current release, without the app's volumes. To replace a cron, give its name with --name.
     Add {
@@ -667,7 +667,7 @@ mod tests {
             "flynn run -d -- sh -c true",
             "flynn run ls -la",
             "flynn autoscale web --min 2 --max 10 --cpu 60%",
-            "flynn cron add --zone Europe/Zurich @daily ./backup --all",
+            "flynn cron add --zone Europe/Zurich @daily ./report --all",
             "flynn exec web.1",
             "flynn exec web.1 -- ps -ef",
             "flynn route add http -s x-web --sticky example.com/path",

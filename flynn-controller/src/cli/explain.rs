@@ -294,7 +294,7 @@ pub(super) async fn database_problems(client: &Client, apps: &[App]) -> Result<V
         if !uncopied.is_empty() {
             let names = uncopied.join(", ");
             add(format!(
-                "A copy of {names} is missing or still being made: restart no other server yet."
+                "A copy of {names} is missing or still being made, so the restart of a server can stop the writes."
             ));
         }
     }

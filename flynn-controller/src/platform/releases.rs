@@ -147,9 +147,10 @@ impl Platform {
             Some(_) => "restore",
             None => "attach",
         };
-        let (release, app, database) = (release.name(), &app.name, &left.name);
+        let (app, database) = (&app.name, &left.name);
         Err(Error::refused(format!(
-            "release {release} uses {database}, which {app} no longer has: first type `flynn -a {app} resource {verb} {database}`"
+            "the release uses {database}, which {app} no longer has: have that database's operator type \
+             `flynn -a {app} resource {verb} {database}`, then roll back with the release's name"
         )))
     }
 

@@ -452,7 +452,7 @@ impl Platform {
             }
             let condition = Condition::Version(stored.version);
             let put = self.store.put_route(app_of(&route), &route, condition);
-            // Without an event then: the route's app may be in deletion, too.
+            // The route's app may be in deletion, too: then write without an event.
             if put.await.is_err() {
                 self.store.routes().put(route, condition).await?;
             }

@@ -101,7 +101,7 @@ async fn a_rollback_to_a_removed_database_says_how_to_get_that_back() {
 }
 
 #[tokio::test]
-async fn a_rollback_to_a_database_that_is_shared_no_more_waits_until_that_is_attached() {
+async fn a_rollback_to_a_database_that_is_shared_no_more_leaves_that_out() {
     let databases = Arc::new(Databases::default());
     *databases.env.lock() = [("DATABASE_URL", "postgres://:password@databases")].into();
     let mut world = world_with(&databases).await;
@@ -109,7 +109,10 @@ async fn a_rollback_to_a_database_that_is_shared_no_more_waits_until_that_is_att
     user.says("-a shop resource add postgres").await;
     user.says("-a blog resource attach shop-postgres").await;
     user.says("-a shop resource remove postgres").await;
+    let refused = world.platform.deploy("shop", "v1").await.unwrap_err();
+    assert!(refused.to_string().contains("no longer has"), "{refused}");
     let told = user.is_told("-a shop release rollback v1 -y").await;
+    assert!(!told.contains("operator"), "{told}");
     let remedy = "-a shop resource attach shop-postgres";
     assert!(told.contains(remedy), "{told}");
     assert_eq!(user.says("-a shop env").await, "");

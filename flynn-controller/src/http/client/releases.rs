@@ -6,7 +6,7 @@ use flynn_discovery::http::ClientError;
 
 use super::{Answer, Client};
 use crate::{
-    model::{App, Deployment, NewDeployment, ProcessType, Release, Resource},
+    model::{App, Deployment, Env, NewDeployment, ProcessType, Release, Resource},
     secret,
 };
 
@@ -106,6 +106,25 @@ impl Rollback {
             warnings.push(format!(
                 "A database's password has changed since {name}: a copy with the new one is deployed."
             ));
+        }
+        for database in others.iter().filter(|it| !it.apps.contains(&app.id)) {
+            let is_in = |env: &Env| {
+                env.values()
+                    .any(|it| secret::owner(it) == Some(&database.id))
+            };
+            if is_in(&release.env) && !is_in(&current.env) {
+                let own: Vec<Resource> = databases.iter().copied().cloned().collect();
+                database.take_from(&mut release.env, &own);
+                release
+                    .env
+                    .retain(|_, it| secret::owner(it) != Some(&database.id));
+                release.id.clear();
+                let (app, database) = (&app.name, &database.name);
+                warnings.push(format!(
+                    "Release {name} uses {database}, which {app} no longer has: a copy without its variables is deployed. \
+                     If it needs that database, type `flynn -a {app} resource attach {database}` first, then `flynn -a {app} release rollback {name}`."
+                ));
+            }
         }
         let names = release.env.keys().chain(current.env.keys());
         let changed = names.filter(|it| release.env.get(*it) != current.env.get(*it));

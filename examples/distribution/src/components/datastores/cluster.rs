@@ -222,24 +222,22 @@ pub(super) async fn status(
     let cluster = provider.cluster(&name)?;
     let verified = cluster.archive.verified_at(&name).await;
     let backup_at = verified.map_err(refused)?.map(Time::from_millis);
-    let has_primary = Some(has_primary(&provider.store, &cluster.service).await?);
-    let status = Status::read(&*provider.store, &cluster.service).await;
+    let (has_primary, copies) = health(&provider.store, &cluster.service).await?;
     let servers = identity::count_servers(&*provider.store, identity::HOSTS).await;
     // With a third member, one can go while the other two take writes.
     let wanted = servers.map_err(refused)?.min(3);
-    let has_copies = Some(1 + status.map_err(refused)?.copies() >= wanted);
     Ok(Json(DatabaseStatus {
         backup_at,
-        has_primary,
-        has_copies,
+        has_primary: Some(has_primary),
+        has_copies: Some(1 + copies >= wanted),
     }))
 }
 
-/// Has the cluster a primary that takes writes?
-async fn has_primary(store: &Arc<dyn Backend>, service: &ServiceName) -> Result<bool, Failure> {
+/// Whether the cluster has a primary that takes writes, and how many copies.
+async fn health(store: &Arc<dyn Backend>, service: &ServiceName) -> Result<(bool, usize), Failure> {
     let leader = Registry::new(Arc::clone(store)).leader(service).await?;
     let status = Status::read(&**store, service).await.map_err(refused)?;
-    Ok(leader.is_some() && !status.lacks_sync())
+    Ok((leader.is_some() && !status.lacks_sync(), status.copies()))
 }
 
 /// The members of each cluster of this kind, and whether it has a primary.
@@ -256,7 +254,7 @@ pub(super) async fn metrics(State(provider): State<Provider>) -> Result<Metrics,
     }
     let mut metrics = Metrics::default();
     for (service, count) in members {
-        let has_primary = has_primary(&provider.store, &service).await?;
+        let (has_primary, _) = health(&provider.store, &service).await?;
         let labels = [("cluster", service.as_str())];
         let family = metrics.gauge("flynn_database_members", "Live members of a cluster.");
         family.add(&labels, count);

@@ -473,7 +473,7 @@ impl Worker {
         // Set the role first, so that `is_still_due` decides as if the server had it.
         self.local.role = Some(role.clone());
         self.may_lead |= matches!(role, Role::Lead(_));
-        if self.is_joining() {
+        if !self.is_primary() {
             self.registration = None;
         }
         let datastore = Arc::clone(&self.datastore);
@@ -583,7 +583,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Updates this member's record, registers its server, and makes a primary the leader of the service.
+    /// Updates this member's record, and registers a primary as the leader of the service.
     async fn announce(&mut self) -> Result<(), StoreError> {
         let record = self.record();
         let changing = |it: &Peer| (it.is_online, it.is_full, it.is_stalled, it.newer_version);
@@ -599,7 +599,7 @@ impl Worker {
             self.backend.commit(vec![is_ours], vec![put]).await?;
         }
         let (service, id) = (&self.settings.service, &self.local.id);
-        if self.is_online && self.registration.is_none() && !self.is_joining() {
+        if self.is_online && self.registration.is_none() && self.is_primary() {
             let addr = self.datastore.addr().to_string();
             let instance = Instance::new(id.as_str(), addr, self.datastore.protocol())?;
             let options = RegisterOptions::default().with_ttl(self.settings.lease);
@@ -616,10 +616,10 @@ impl Worker {
         Ok(())
     }
 
-    /// A joining server may have no data, so it is not registered. A former primary would even be the service's leader, until its
-    /// successor takes writes.
-    fn is_joining(&self) -> bool {
-        matches!(self.local.role, Some(Role::Join { .. }))
+    /// Only a primary is registered. The service names a former one as its leader until its successor takes writes, and it may
+    /// have deleted its data by then.
+    fn is_primary(&self) -> bool {
+        matches!(self.local.role, Some(Role::Lead(_)))
     }
 
     /// This member's record for the store.

@@ -260,6 +260,24 @@ impl Redis {
         Ok(fields(&info))
     }
 
+    /// Restarts a copy that could not load its upstream's data, such as those of a newer Redis. It has deleted its keys from
+    /// memory and stopped its log, which still has them. As a primary, it would overwrite that log.
+    async fn reload_if_emptied(&self, running: &mut Running) -> Result<()> {
+        let mut info = self.info(running).await?;
+        while number(&info, "loading") == 1 {
+            sleep(RETRY).await;
+            info = self.info(running).await?;
+        }
+        if number(&info, "aof_enabled") == 0
+            && let Some(server) = running.server.take()
+        {
+            tracing::warn!("restarting Redis, which is empty after a failed transfer");
+            server.stop(Stop::AtOnce, Signal::TERM).await;
+            self.start(running)?;
+        }
+        Ok(())
+    }
+
     /// Lets the server take writes only while it has this many copies.
     async fn require(&self, running: &mut Running, copies: u32) -> Result<()> {
         let mut require = cmd("CONFIG");
@@ -300,6 +318,7 @@ impl Datastore for Redis {
         remove(&self.unfinished())?;
         let mut running = self.running.lock().await;
         self.start(&mut running)?;
+        self.reload_if_emptied(&mut running).await?;
         running.refused_at = None;
         running.expected = None;
         // With a sync, `link` decides.
@@ -359,6 +378,9 @@ impl Datastore for Redis {
         let info = self.info(running).await?;
         let is = |name: &str, value: &str| info.get(name).is_some_and(|it| it == value);
         if is("role", "slave") {
+            // Its clients have the address of a former primary, and would otherwise never look for the present one.
+            let disconnect = cmd("CLIENT").arg(&["KILL", "USER", "default"]).to_owned();
+            let _: () = self.ask(running, &disconnect).await?;
             let is_attached = is("master_link_status", "up");
             running.is_saved |= is_attached
                 && is("aof_rewrite_in_progress", "0")
@@ -486,7 +508,7 @@ repl-timeout 10
 sanitize-dump-payload clients
 repl-diskless-load disabled
 repl-diskless-sync no
-replica-serve-stale-data yes
+replica-serve-stale-data no
 replica-read-only yes";
 
 #[cfg(test)]

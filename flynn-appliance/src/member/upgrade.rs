@@ -143,6 +143,7 @@ impl Worker {
         tracing::info!(version, "upgrading, as requested");
         // Copies keep their places while they know that the primary's server is away.
         (self.is_online, self.registration) = (false, None);
+        self.has_led = false;
         self.local.forget();
         self.announce().await?;
         let known = self.view.failover.map(|(_, request)| request);

@@ -124,13 +124,15 @@ impl Checker {
         };
         let there = timeout(Duration::from_secs(60), read).await;
         let there = there.expect("the primary can be read");
-        // When each primary acknowledged its last write.
+        // When each primary acknowledged its last write. After a pause, the same host may be a new primary.
         let mut end = acknowledged[acknowledged.len() - 1];
+        let mut next = end.at;
         let mut lost = Vec::new();
         for write in acknowledged.iter().rev() {
-            if write.host != end.host {
+            if write.host != end.host || write.at + Duration::from_secs(1) < next {
                 end = *write;
             }
+            next = write.at;
             if !there.contains(&write.number) && write.at + self.kind.may_lose() <= end.at {
                 lost.push(write);
             }

@@ -13,7 +13,11 @@ use flynn_appliance::{
 use flynn_discovery::{InstanceId, ServiceName, backend::MemoryBackend, http::Secret};
 use flynn_host::blob::FsBlobStore;
 use jiff::Timestamp;
-use tokio::time::{sleep, timeout};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    time::{sleep, timeout},
+};
 
 use crate::{
     hosts::SECRET,
@@ -101,6 +105,56 @@ async fn redis_takes_writes_only_while_its_sync_has_what_was_written() {
         ask(&primary, &["set", "a", "b"]) == "OK"
     })
     .await;
+}
+
+/// A sync that has the key `a`, and whose primary is stopped.
+async fn orphan(servers: &Servers) -> (Redis, Redis) {
+    let (primary, sync) = (servers.server(1).await, servers.server(2).await);
+    primary.lead(&Writes::Alone).await.unwrap();
+    assert_eq!(ask(&primary, &["set", "a", "b"]), "OK");
+    sync.follow(&peer(&primary), true).await.unwrap();
+    until("the copy is attached", &sync, |link| {
+        link == Link::Follows { is_attached: true }
+    })
+    .await;
+    primary.stop(Stop::AtOnce).await.unwrap();
+    (primary, sync)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sync_of_redis_that_cannot_read_a_newer_primary_leads_with_what_it_had() {
+    let servers = Servers::new(85);
+    let (primary, sync) = orphan(&servers).await;
+    let newer = TcpListener::bind(primary.addr()).await.unwrap();
+    let mut copy = newer.accept().await.unwrap().0;
+    // The answers to PING, AUTH, three REPLCONF and PSYNC.
+    let history = "0".repeat(40);
+    let answers = format!(
+        "+PONG\r\n{}+FULLRESYNC {history} 0\r\n",
+        "+OK\r\n".repeat(4)
+    );
+    copy.write_all(answers.as_bytes()).await.unwrap();
+    copy.write_all(b"$9\r\nREDIS0099").await.unwrap();
+    // It hangs up when it has deleted its keys and failed to load ours.
+    _ = copy.read_to_end(&mut Vec::new()).await;
+    drop(newer);
+
+    let as_copy = ask(&sync, &["get", "a"]);
+    sync.lead(&Writes::Alone).await.unwrap();
+    assert_eq!(ask(&sync, &["get", "a"]), "b");
+    assert!(as_copy.contains("MASTERDOWN"), "{as_copy}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_redis_disconnects_its_clients() {
+    let servers = Servers::new(84);
+    let (_, sync) = orphan(&servers).await;
+    let mut client = TcpStream::connect(sync.addr()).await.unwrap();
+    client.write_all(b"AUTH client\r\n").await.unwrap();
+    client.read_exact(&mut [0; 5]).await.unwrap();
+    sync.link().await.unwrap();
+    let closed = timeout(Duration::from_secs(20), client.read(&mut [0])).await;
+    assert_eq!(closed.unwrap().unwrap(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

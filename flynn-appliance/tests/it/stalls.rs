@@ -120,9 +120,15 @@ async fn clients_are_not_sent_to_a_former_primary_that_cannot_join() {
     let has_taken_over = |status: &Status| matches!(status.role, Some(Role::Lead(_)));
     reaches(&all[0].0, "the lead", has_taken_over).await;
     let _first = start(&store, settings(), &primary);
-    sleep(Duration::from_secs(5)).await;
-    let leader = Registry::new(store).leader(&service()).await.unwrap();
-    assert_ne!(leader.map(|it| it.id), Some(primary.id.clone()));
+    let registry = Registry::new(store);
+    for role in ["joining", "waiting"] {
+        sleep(Duration::from_secs(5)).await;
+        let leader = registry.leader(&service()).await.unwrap();
+        assert_ne!(leader.map(|it| it.id), Some(primary.id.clone()), "{role}");
+        while let Some((member, _)) = all.pop() {
+            member.shutdown().await;
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -118,11 +118,17 @@ impl Rollback {
                 release
                     .env
                     .retain(|_, it| secret::owner(it) != Some(&database.id));
+                for own in own
+                    .iter()
+                    .filter(|it| it.url_variable(&current.env).is_some())
+                {
+                    own.add_to(&mut release.env);
+                }
                 release.id.clear();
                 let (app, database) = (&app.name, &database.name);
                 warnings.push(format!(
-                    "Release {name} uses {database}, which {app} no longer has: a copy without its variables is deployed. \
-                     If it needs that database, type `flynn -a {app} resource attach {database}` first, then `flynn -a {app} release rollback {name}`."
+                    "Release {name} uses {database}, which {app} no longer has: a copy with the present databases is deployed instead. \
+                     If it needs {database}, type `flynn -a {app} resource attach {database}` first, then `flynn -a {app} release rollback {name}`."
                 ));
             }
         }

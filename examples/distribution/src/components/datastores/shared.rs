@@ -73,7 +73,8 @@ const MONGODB: Access = Access {
         [
             (
                 "DATABASE_URL",
-                format!("mongodb://{name}:{password}@{host}:{port}/{name}"),
+                // Without the set's name, Java's driver stays with a server that is no longer the primary.
+                format!("mongodb://{name}:{password}@{host}:{port}/{name}?replicaSet=flynn"),
             ),
             ("FLYNN_MONGO", "mongodb".to_owned()),
             ("MONGO_DATABASE", name.to_owned()),

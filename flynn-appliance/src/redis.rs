@@ -327,7 +327,8 @@ impl Datastore for Redis {
         let lead = cmd("REPLICAOF").arg("NO").arg("ONE").to_owned();
         let _: () = self.ask(&mut running, &lead).await?;
         let info = self.info(&mut running).await?;
-        let position = number(&info, "master_repl_offset");
+        // After a start it is 0, like that of a copy that has loaded nothing yet. The `WAIT` in `link` raises it.
+        let position = number(&info, "master_repl_offset").max(1);
         match writes {
             Writes::Refused => running.refused_at = Some(position),
             Writes::With(sync) => {
@@ -355,8 +356,10 @@ impl Datastore for Redis {
     }
 
     /// Redis itself discards the writes that its upstream lacks.
-    async fn copy(&self, _primary: &Peer, anew: bool) -> Result<()> {
+    async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
         if anew {
+            // Only a server that has loaded its data and does not wait for an upstream answers this.
+            let _: u64 = self.ask_at(&primary.addr, &cmd("DBSIZE")).await?;
             self.stop(Stop::AtOnce).await?;
             remove(&self.data())?;
         }

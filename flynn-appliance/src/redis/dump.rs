@@ -37,7 +37,7 @@ impl Redis {
         self.connect(addr, &config).await
     }
 
-    async fn ask_at<T: FromRedisValue>(&self, addr: &str, command: &Cmd) -> Result<T> {
+    pub(super) async fn ask_at<T: FromRedisValue>(&self, addr: &str, command: &Cmd) -> Result<T> {
         let asked = async {
             command
                 .query_async(&mut self.connect_patiently(addr).await?)

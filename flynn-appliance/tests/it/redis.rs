@@ -146,6 +146,38 @@ async fn a_sync_of_redis_that_cannot_read_a_newer_primary_leads_with_what_it_had
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn redis_deletes_no_data_while_its_primary_is_away() {
+    let servers = Servers::new(82);
+    let (primary, sync) = orphan(&servers).await;
+    sync.copy(&peer(&primary), true).await.unwrap_err();
+    sync.lead(&Writes::Alone).await.unwrap();
+    assert_eq!(ask(&sync, &["get", "a"]), "b");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_is_still_loading_has_not_caught_up_with_a_restarted_redis() {
+    let servers = Servers::new(81);
+    let (primary, _) = orphan(&servers).await;
+    primary.lead(&Writes::Refused).await.unwrap();
+    let slow = servers.server(3).await;
+    let slow = slow.with_setting("key-load-delay", "60000000");
+    slow.follow(&peer(&primary), false).await.unwrap();
+    until("the copy has got the data", &primary, |link| {
+        let Link::Leads {
+            position,
+            followers,
+        } = link
+        else {
+            unreachable!()
+        };
+        let received = followers.get(slow.id());
+        assert!(received < Some(&position), "{received:?}");
+        received.is_some()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_redis_disconnects_its_clients() {
     let servers = Servers::new(84);
     let (_, sync) = orphan(&servers).await;
@@ -228,10 +260,10 @@ async fn a_member_that_has_copied_nothing_begins_with_the_backup() {
     assert_eq!(ask(&founder, &["set", "kept", "yes"]), "OK");
     let primary = founder.addr().to_string();
     founder.back_up_now(&primary).await.unwrap();
-    founder.stop(Stop::AtOnce).await.unwrap();
 
     let joiner = servers.server(2).await.with_archive(archive);
     joiner.copy(&peer(&founder), true).await.unwrap();
+    founder.stop(Stop::AtOnce).await.unwrap();
     joiner.follow(&peer(&founder), false).await.unwrap();
     joiner.create().await.unwrap();
     joiner.lead(&Writes::Alone).await.unwrap();

@@ -138,6 +138,10 @@ impl Resource {
                 // The controller replaces a sealed password inside of a value, when it creates the release.
                 let is_visible = value == old || !(is_sealed(new) || is_sealed(value));
                 if is_its || (old.len() >= UNIQUE_LENGTH && is_visible) {
+                    // The new URL may have a query, where the user had added the first one.
+                    if new.contains('?') && !old.contains('?') {
+                        *value = value.replace(&format!("{old}?"), &format!("{new}&"));
+                    }
                     *value = value.replace(old, new);
                 }
             }
@@ -266,4 +270,22 @@ pub struct Upgrade {
 pub struct Upgraded {
     /// The major version that runs now.
     pub version: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_that_a_user_has_added_to_a_url_joins_that_of_the_new_url() {
+        let url = |url| Env::from([("DATABASE_URL", url)]);
+        let database = Resource {
+            env: url("mongodb://:new@host/db?replicaSet=flynn"),
+            former_envs: vec![url("mongodb://:old@host/db")],
+            ..Resource::default()
+        };
+        let mut env = url("mongodb://:old@host/db?w=1");
+        database.update_password(&mut env);
+        assert_eq!(env, url("mongodb://:new@host/db?replicaSet=flynn&w=1"));
+    }
 }

@@ -138,9 +138,15 @@ impl Resource {
                 // The controller replaces a sealed password inside of a value, when it creates the release.
                 let is_visible = value == old || !(is_sealed(new) || is_sealed(value));
                 if is_its || (old.len() >= UNIQUE_LENGTH && is_visible) {
-                    // The new URL may have a query, where the user had added the first one.
-                    if new.contains('?') && !old.contains('?') {
-                        *value = value.replace(&format!("{old}?"), &format!("{new}&"));
+                    // A query that only the new URL has is joined with the one that a user has added.
+                    if let Some((url, query)) = new.split_once('?')
+                        && !old.contains('?')
+                    {
+                        let joined = match value.contains(query) {
+                            true => format!("{url}?"),
+                            false => format!("{new}&"),
+                        };
+                        *value = value.replace(&format!("{old}?"), &joined);
                     }
                     *value = value.replace(old, new);
                 }
@@ -278,14 +284,16 @@ mod tests {
 
     #[test]
     fn a_query_that_a_user_has_added_to_a_url_joins_that_of_the_new_url() {
-        let url = |url| Env::from([("DATABASE_URL", url)]);
+        let url = |url: &str| Env::from([("DATABASE_URL", url)]);
         let database = Resource {
             env: url("mongodb://:new@host/db?replicaSet=flynn"),
             former_envs: vec![url("mongodb://:old@host/db")],
             ..Resource::default()
         };
-        let mut env = url("mongodb://:old@host/db?w=1");
-        database.update_password(&mut env);
-        assert_eq!(env, url("mongodb://:new@host/db?replicaSet=flynn&w=1"));
+        for query in ["w=1", "replicaSet=flynn&w=1"] {
+            let mut env = url(&format!("mongodb://:old@host/db?{query}"));
+            database.update_password(&mut env);
+            assert_eq!(env, url("mongodb://:new@host/db?replicaSet=flynn&w=1"));
+        }
     }
 }

@@ -116,7 +116,10 @@ async fn a_rollback_to_a_database_that_is_shared_no_more_leaves_that_out() {
     let remedy = "-a shop resource attach shop-postgres";
     assert!(told.contains(remedy), "{told}");
     assert_eq!(user.says("-a shop env").await, "");
-    user.says("-a shop resource add postgres --name own").await;
+    for name in ["own", "second"] {
+        user.says(&format!("-a shop resource add postgres --name {name}"))
+            .await;
+    }
     let own = user.says("-a shop env").await;
     user.says("-a shop release rollback v1 -y").await;
     assert_eq!(user.says("-a shop env").await, own);

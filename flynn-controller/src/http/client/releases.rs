@@ -118,11 +118,11 @@ impl Rollback {
                 release
                     .env
                     .retain(|_, it| secret::owner(it) != Some(&database.id));
-                for own in own
-                    .iter()
-                    .filter(|it| it.url_variable(&current.env).is_some())
-                {
-                    own.add_to(&mut release.env);
+                for (name, value) in current.env.iter() {
+                    let is_own = own.iter().any(|it| it.env.values().any(|it| it == value));
+                    if is_own && !release.env.contains_key(name) {
+                        release.env.insert(name.clone(), value.clone());
+                    }
                 }
                 release.id.clear();
                 let (app, database) = (&app.name, &database.name);

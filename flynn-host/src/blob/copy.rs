@@ -18,8 +18,9 @@ pub async fn copy_newer(from: &dyn BlobStore, to: &dyn BlobStore) -> Result<usiz
     let known = &versions(to).await?;
     let mut newer = list_all(from, with_deleted()).await?;
     newer.retain(|blob| known.get(&blob.name).is_none_or(|it| *it < blob.version));
-    // Tags first: the garbage collection deletes an image whose tag it does not see. The other blobs keep their order.
-    newer.sort_by_key(|blob| !blob.name.as_str().starts_with("tags/"));
+    // Tags first: the garbage collection deletes an image whose tag it does not see. Then tombstones, which take no time: a
+    // deleted blob may ask for work that is done. The other blobs keep their order.
+    newer.sort_by_key(|blob| (!blob.name.as_str().starts_with("tags/"), !blob.deleted));
     let mut copies = futures::stream::iter(newer)
         .map(|blob| catch_up(from, to, blob))
         .buffer_unordered(CONCURRENCY);

@@ -18,7 +18,8 @@ use flynn_discovery::{
 use flynn_host::{
     blob::{
         BlobName, BlobServer, BlobStore, Bucket, CapabilityKey, DeleteOptions, Digest, Error,
-        FsBlobStore, Grant, HttpBlobStore, PutOptions, Result, S3BlobStore, body_of, copy_newer,
+        FsBlobStore, Grant, HttpBlobStore, PutOptions, Result, S3BlobStore, Version, body_of,
+        copy_newer,
     },
     conformance::Skip,
 };
@@ -468,14 +469,17 @@ async fn a_full_copy_learns_of_deletions_behind_blobs_that_it_has_no_room_for() 
     copy.head(&old).await.unwrap_err();
 }
 
-/// The garbage collection deletes an image whose tag it does not see.
 #[tokio::test]
-async fn tags_are_copied_before_images() {
+async fn tags_and_tombstones_are_copied_before_images() {
     let ((from, _from), (to, _to)) = (disk().await, disk().await);
     for number in 0..8 {
         put(&from, &format!("images/{number}"), "layer").await;
     }
     put(&from, "tags/app/v1", "digest").await;
+    put(&to, "restores/shop", "to do").await;
+    let done = to.head(&name("restores/shop")).await.unwrap();
+    let later = DeleteOptions::default().with_version(Version(done.version.0 + 1));
+    from.delete(&done.name, later).await.unwrap();
     let hold_images = async |request: axum::extract::Request, next: axum::middleware::Next| {
         if request.uri().path().starts_with("/images/") {
             std::future::pending::<()>().await;
@@ -490,7 +494,8 @@ async fn tags_are_copied_before_images() {
     let slow = HttpBlobStore::new(vec![url]).unwrap();
     let slow = slow.with_credentials(Secret::new("s3cret"), Identity::HOST);
     tokio::spawn(async move { copy_newer(&from, &slow).await });
-    crate::fixture::eventually("the tag is there", async || {
+    crate::fixture::eventually("the tag and the tombstone are there", async || {
+        to.head(&done.name).await.err()?;
         to.head(&name("tags/app/v1")).await.ok()
     })
     .await;

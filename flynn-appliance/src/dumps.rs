@@ -181,10 +181,11 @@ async fn back_up_regularly(server: &impl Dump, archive: &Archive, primary: &str)
 
 /// Makes a backup once an hour, when there is a new database, and soon after one was left out. Then deletes old ones.
 async fn back_up_if_due(server: &impl Dump, archive: &Archive, primary: &str) -> Result<()> {
-    if let Some(newest) = archive.newest().await?
+    let newest = archive.newest().await?;
+    if let Some(newest) = &newest
         && now_ms() < newest.at_ms + HOUR_MS
     {
-        let mut trial = archive.trial_of(&newest).await?;
+        let mut trial = archive.trial_of(newest).await?;
         if now_ms() < newest.at_ms + LEFT_OUT_MS {
             trial.databases.append(&mut trial.left_out);
         }
@@ -198,8 +199,13 @@ async fn back_up_if_due(server: &impl Dump, archive: &Archive, primary: &str) ->
     for good in kept(&all, now_ms) {
         needed.extend(archive.blobs_of(good).await?);
     }
-    // Recent blobs may belong to a backup that is under way.
-    let is_old = |written_ms| written_ms + RECENT_MS < now_ms;
+    // Recent blobs may belong to a backup that is under way. A host that is new or was away may still be fetching the backups
+    // of the others, and learns last which are good.
+    let age_ms = match newest.is_some_and(|it| now_ms < it.at_ms + RECENT_MS) {
+        true => RECENT_MS,
+        false => 2 * KEPT_MS,
+    };
+    let is_old = |written_ms| written_ms + age_ms < now_ms;
     archive
         .delete("", |blob| {
             is_old(blob.version.0) && !needed.contains(&blob.name)

@@ -382,6 +382,7 @@ impl Datastore for Redis {
         let is = |name: &str, value: &str| info.get(name).is_some_and(|it| it == value);
         if is("role", "slave") {
             // Its clients have the address of a former primary, and would otherwise never look for the present one.
+            // This also hits a copy that is just logging in, which tries again.
             let disconnect = cmd("CLIENT").arg(&["KILL", "USER", "default"]).to_owned();
             let _: () = self.ask(running, &disconnect).await?;
             let is_attached = is("master_link_status", "up");

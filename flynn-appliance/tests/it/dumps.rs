@@ -10,7 +10,7 @@ use flynn_appliance::{
     Settings,
 };
 use flynn_discovery::{ServiceName, backend::MemoryBackend, http::Secret};
-use flynn_host::blob::{BlobName, BlobStore as _, FsBlobStore, PutOptions, body_of};
+use flynn_host::blob::{BlobName, BlobStore as _, FsBlobStore, PutOptions, Version, body_of};
 use jiff::Timestamp;
 use mysql_async::prelude::Queryable as _;
 use tokio::time::{sleep, timeout};
@@ -71,6 +71,31 @@ async fn until<F: Future<Output = bool>>(what: &str, is_so: impl Fn() -> F + Syn
 async fn numbers(kind: Kind, host: &str) -> Vec<u64> {
     let all = kind.connect(host).await.unwrap().numbers().await.unwrap();
     all.into_iter().filter(|number| *number > 0).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_knows_no_recent_backup_deletes_only_expired_dumps() {
+    let dir = directory();
+    let blobs = Arc::new(FsBlobStore::open(dir.path().join("blobs")).await.unwrap());
+    let service = ServiceName::parse("db").unwrap();
+    let archive = Archive::new(Arc::clone(&blobs) as _, &service, Secret::new(SECRET));
+    let host = address(118, 1).ip().to_string();
+    let (member, server) = start(Kind::Redis, dir.path().join("1"), &host, &archive).await;
+    // A new server has fetched them, and not yet the blobs that say that they are good.
+    let fetched = async |number: u8, days: u64| {
+        let name = BlobName::parse(format!("{}db/bases/0/{number}/0", Archive::DIR)).unwrap();
+        let now_ms = u64::try_from(Timestamp::now().as_millisecond()).unwrap();
+        let mut old = PutOptions::new();
+        old.version = Some(Version(now_ms - days * 86_400_000));
+        blobs.put(&name, body_of("dump"), old).await.unwrap();
+        name
+    };
+    let (expired, dump) = (fetched(1, 30).await, fetched(2, 1).await);
+    tokio::select! {
+        () = server.keep_backups(member.status()) => panic!("the member has ended"),
+        () = until("the oldest is deleted", async || blobs.head(&expired).await.is_err()) => {}
+    }
+    blobs.head(&dump).await.unwrap();
 }
 
 async fn dumps_come_back(kind: Kind) {

@@ -147,8 +147,10 @@ async fn mariadb_answers_its_member_while_strangers_hold_all_connections() {
 async fn until_session(server: &Mariadb, state: &str) {
     let query = format!("SELECT 1 FROM information_schema.processlist WHERE state LIKE '{state}'");
     until(state, || async {
-        let mut all = log_in(server, "flynn", Some(SECRET)).await.unwrap();
-        all.query_first::<u8, _>(&query).await.unwrap().is_some()
+        let Ok(mut all) = log_in(server, "flynn", Some(SECRET)).await else {
+            return false;
+        };
+        matches!(all.query_first::<u8, _>(&query).await, Ok(Some(_)))
     })
     .await;
 }

@@ -126,7 +126,7 @@ async fn a_sync_of_redis_that_cannot_read_a_newer_primary_leads_with_what_it_had
     let servers = Servers::new(85);
     let (primary, sync) = orphan(&servers).await;
     let newer = TcpListener::bind(primary.addr()).await.unwrap();
-    let mut copy = newer.accept().await.unwrap().0;
+    let mut copy = timeout(DEADLINE, newer.accept()).await.unwrap().unwrap().0;
     // The answers to PING, AUTH, three REPLCONF and PSYNC.
     let history = "0".repeat(40);
     let answers = format!(
@@ -136,7 +136,7 @@ async fn a_sync_of_redis_that_cannot_read_a_newer_primary_leads_with_what_it_had
     copy.write_all(answers.as_bytes()).await.unwrap();
     copy.write_all(b"$9\r\nREDIS0099").await.unwrap();
     // It hangs up when it has deleted its keys and failed to load ours.
-    _ = copy.read_to_end(&mut Vec::new()).await;
+    _ = timeout(DEADLINE, copy.read_to_end(&mut Vec::new())).await;
     drop(newer);
 
     let as_copy = ask(&sync, &["get", "a"]);

@@ -238,7 +238,7 @@ fn they_take_writes_when_the_second_of_two_servers_is_removed() -> Result<()> {
     let has_copies = |cluster: &Cluster| {
         let doctor = cluster.flynn_output(&["-a", "todo", "doctor"])?;
         let said = String::from_utf8(doctor.stdout)?;
-        ensure!(!said.contains("todo-redis"), "{said}");
+        ensure!(!said.is_empty() && !said.contains("todo-redis"), "{said}");
         Ok(())
     };
     eventually("the doctor to see the copy", || has_copies(&cluster))?;

@@ -344,5 +344,7 @@ const PART: u64 = 16 << 20;
 pub(crate) const MARGIN_MS: u64 = 3600 * 1000;
 /// Seven days.
 pub(crate) const KEPT_MS: u64 = 7 * 24 * 3600 * 1000;
+/// How long a blob is kept that belongs to no known backup. A new host may still be fetching the blob that names its backup.
+pub(crate) const STRAY_MS: u64 = 2 * KEPT_MS;
 /// How much of a full copy waits in a pipe.
 pub(crate) const BLOCK: usize = 256 << 10;

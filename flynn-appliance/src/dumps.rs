@@ -26,7 +26,7 @@ use tokio::{
 
 use crate::{
     Archive, Backups, Datastore, Error, Restored, Result, Status, Stop,
-    archive::{BLOCK, Base, Good, KEPT_MS, Trial},
+    archive::{BLOCK, Base, Good, KEPT_MS, STRAY_MS, Trial},
     backups::{no_archive, primary_of_last},
     server::{check_room, clear, file, remove, spare_addr},
 };
@@ -181,11 +181,10 @@ async fn back_up_regularly(server: &impl Dump, archive: &Archive, primary: &str)
 
 /// Makes a backup once an hour, when there is a new database, and soon after one was left out. Then deletes old ones.
 async fn back_up_if_due(server: &impl Dump, archive: &Archive, primary: &str) -> Result<()> {
-    let newest = archive.newest().await?;
-    if let Some(newest) = &newest
+    if let Some(newest) = archive.newest().await?
         && now_ms() < newest.at_ms + HOUR_MS
     {
-        let mut trial = archive.trial_of(newest).await?;
+        let mut trial = archive.trial_of(&newest).await?;
         if now_ms() < newest.at_ms + LEFT_OUT_MS {
             trial.databases.append(&mut trial.left_out);
         }
@@ -196,19 +195,18 @@ async fn back_up_if_due(server: &impl Dump, archive: &Archive, primary: &str) ->
     let now_ms = back_up(server, archive, primary).await?.at_ms;
     let all = archive.good().await?;
     let mut needed = BTreeSet::from_iter(archive.newest_blobs().await?);
-    for good in kept(&all, now_ms) {
-        needed.extend(archive.blobs_of(good).await?);
+    let (kept, mut expired) = (kept(&all, now_ms), BTreeSet::new());
+    for good in &all {
+        let blobs = archive.blobs_of(good).await?;
+        match kept.contains(&good) {
+            true => needed.extend(blobs),
+            false => expired.extend(blobs),
+        }
     }
-    // Recent blobs may belong to a backup that is under way. A host that is new or was away may still be fetching the backups
-    // of the others, and learns last which are good.
-    let age_ms = match newest.is_some_and(|it| now_ms < it.at_ms + RECENT_MS) {
-        true => RECENT_MS,
-        false => 2 * KEPT_MS,
-    };
-    let is_old = |written_ms| written_ms + age_ms < now_ms;
     archive
         .delete("", |blob| {
-            is_old(blob.version.0) && !needed.contains(&blob.name)
+            let is_stray = blob.version.0 + STRAY_MS < now_ms;
+            (is_stray || expired.contains(&blob.name)) && !needed.contains(&blob.name)
         })
         .await
 }

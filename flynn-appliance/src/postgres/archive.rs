@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use super::client::Connection;
 use crate::{
     Archive, Error, Result,
-    archive::{Good, KEPT_MS, MARGIN_MS},
+    archive::{Good, KEPT_MS, MARGIN_MS, STRAY_MS},
 };
 
 /// A time by the clock of the primary.
@@ -137,12 +137,18 @@ fn are_consecutive<'n>(names: impl Iterator<Item = &'n str>) -> bool {
     last.is_some_and(|(last, first)| last - first + 1 == found.len() as u64)
 }
 
-/// The time from which all blobs are needed: the start of the newest base that is older than [`KEPT_MS`], or else of the oldest
-/// base.
+/// The time from which all blobs are needed: the start of the newest base that is older than [`KEPT_MS`]. Without one, blobs
+/// before the oldest base are kept for [`STRAY_MS`].
 fn needed_since(good: &[Good], now_ms: u64) -> Option<u64> {
-    let is_old = |good: &&Good| good.at_ms + KEPT_MS <= now_ms;
-    let first = good.iter().rfind(is_old).or_else(|| good.first());
-    first.map(|good| good.base.begun_ms)
+    match good.iter().rfind(|good| good.at_ms + KEPT_MS <= now_ms) {
+        Some(old) => Some(old.base.begun_ms),
+        None => Some(
+            good.first()?
+                .base
+                .begun_ms
+                .min(now_ms.saturating_sub(STRAY_MS)),
+        ),
+    }
 }
 
 const CLUSTER: &str = "SELECT system_identifier FROM pg_control_system()";
@@ -184,7 +190,8 @@ mod tests {
         assert_eq!(needed_since(&all, 9 * day), Some(2 * day - 1));
         assert_eq!(needed_since(&all, 9 * day + 1), Some(2 * day - 1));
         assert_eq!(needed_since(&all, 100 * day), Some(9 * day - 1));
-        assert_eq!(needed_since(&all[..3], 4 * day), Some(day - 1));
+        // A new host that knows only its own backup.
+        assert_eq!(needed_since(&[good(20 * day)], 20 * day), Some(6 * day));
         assert_eq!(Good::parse(&all[0].to_string()).as_ref(), Some(&all[0]));
     }
 }

@@ -74,7 +74,7 @@ async fn numbers(kind: Kind, host: &str) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_knows_no_recent_backup_deletes_only_expired_dumps() {
+async fn a_dump_of_no_known_backup_is_kept_for_two_weeks() {
     let dir = directory();
     let blobs = Arc::new(FsBlobStore::open(dir.path().join("blobs")).await.unwrap());
     let service = ServiceName::parse("db").unwrap();
@@ -91,11 +91,25 @@ async fn a_server_that_knows_no_recent_backup_deletes_only_expired_dumps() {
         name
     };
     let (expired, dump) = (fetched(1, 30).await, fetched(2, 1).await);
+    // Only the first has expired: the second is the last one before the week that can be restored.
+    let now_ms = Timestamp::now().as_millisecond();
+    let good = |hours: i64| {
+        let at_ms = now_ms - hours * 3_600_000;
+        BlobName::parse(format!("{}db/good/{at_ms:014}/1/{at_ms}", Archive::DIR)).unwrap()
+    };
+    for hours in [300, 250, 2] {
+        blobs
+            .put(&good(hours), body_of(""), PutOptions::new())
+            .await
+            .unwrap();
+    }
     tokio::select! {
         () = server.keep_backups(member.status()) => panic!("the member has ended"),
         () = until("the oldest is deleted", async || blobs.head(&expired).await.is_err()) => {}
     }
     blobs.head(&dump).await.unwrap();
+    blobs.head(&good(300)).await.unwrap_err();
+    blobs.head(&good(250)).await.unwrap();
 }
 
 async fn dumps_come_back(kind: Kind) {

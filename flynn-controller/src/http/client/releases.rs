@@ -112,14 +112,17 @@ impl Rollback {
                 env.values()
                     .any(|it| secret::owner(it) == Some(&database.id))
             };
-            if is_in(&release.env) && !is_in(&current.env) {
+            // A viewer is not shown its variables: then the controller refuses the release.
+            if !database.env.is_empty() && is_in(&release.env) && !is_in(&current.env) {
                 let own: Vec<Resource> = databases.iter().copied().cloned().collect();
                 database.take_from(&mut release.env, &own);
                 release
                     .env
                     .retain(|_, it| secret::owner(it) != Some(&database.id));
                 for (name, value) in current.env.iter() {
-                    let is_own = own.iter().any(|it| it.env.values().any(|it| it == value));
+                    let mut variables = own.iter().flat_map(|it| it.env.iter());
+                    let is_own =
+                        variables.any(|own| own.1 == value && name.ends_with(own.0.as_str()));
                     if is_own && !release.env.contains_key(name) {
                         release.env.insert(name.clone(), value.clone());
                     }
@@ -199,7 +202,8 @@ impl Rollback {
 fn way_back_to(database: &Resource, app: &str, left: &Release, now: &Release) -> Option<String> {
     let mut attached = now.env.clone();
     database.add_to(&mut attached);
-    if attached == now.env {
+    let url = database.url_variable(&now.env);
+    if attached == now.env || (url.is_some() && url == database.url_variable(&left.env)) {
         return None;
     }
     // An earlier database may have the names that this one had.

@@ -105,6 +105,12 @@ impl Archive {
         Ok(self.good().await?.pop())
     }
 
+    /// The newest backup that is not dated after `now_ms`, as those are that were made while a clock was ahead.
+    pub(crate) async fn newest_until(&self, now_ms: u64) -> Result<Option<Good>> {
+        let mut all = self.good().await?.into_iter();
+        Ok(all.rfind(|good| good.at_ms <= now_ms + MARGIN_MS))
+    }
+
     pub(crate) async fn add_good(&self, good: &Good, trial: &Trial) -> Result<()> {
         let trial = serde_json::to_vec(trial).expect("names are always JSON");
         self.put(&good.to_string(), trial).await

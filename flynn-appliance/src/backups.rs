@@ -1,5 +1,7 @@
 //! Backups, as all kinds of databases offer them.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use flynn_discovery::InstanceId;
 use flynn_host::blob::BlobName;
@@ -47,6 +49,13 @@ pub(crate) fn primary_of_last(status: &Status, own: &InstanceId) -> Option<Strin
     (state.takes_writes() && last.is_online && last.id == *own).then(|| primary.addr.clone())
 }
 
+/// The pause after an attempt at a backup that `took` so long. Backups get a small part of the time, and a new database soon has one.
+pub(crate) fn pause_after(took: Duration) -> Duration {
+    (took * 5).max(BETWEEN_LOOKS)
+}
+
 pub(crate) fn no_archive() -> Error {
     Error::backup("the cluster keeps no backups")
 }
+
+pub(crate) const BETWEEN_LOOKS: Duration = Duration::from_secs(20);

@@ -27,7 +27,7 @@ use tokio::{
 use crate::{
     Archive, Backups, Datastore, Error, Restored, Result, Status, Stop,
     archive::{BLOCK, Base, Good, KEPT_MS, STRAY_MS, Trial},
-    backups::{no_archive, primary_of_last},
+    backups::{BETWEEN_LOOKS, no_archive, pause_after, primary_of_last},
     server::{check_room, clear, file, remove, spare_addr},
 };
 
@@ -174,19 +174,27 @@ async fn back_up_regularly(server: &impl Dump, archive: &Archive, primary: &str)
         if let Err(error) = back_up_if_due(server, archive, primary).await {
             tracing::warn!(primary, error = %one_line(&error), "the backup failed; trying again later");
         }
-        // Pause longer after a slow backup, so that backups take only a small part of the time.
-        pause = (begun.elapsed() * 5).clamp(BETWEEN_LOOKS, Duration::from_millis(HOUR_MS));
+        pause = pause_after(begun.elapsed()).min(Duration::from_millis(HOUR_MS));
     }
 }
 
 /// Makes a backup once an hour, when there is a new database, and soon after one was left out. Then deletes old ones.
 async fn back_up_if_due(server: &impl Dump, archive: &Archive, primary: &str) -> Result<()> {
-    if let Some(newest) = archive.newest().await?
+    if let Some(newest) = archive.newest_until(now_ms()).await?
         && now_ms() < newest.at_ms + HOUR_MS
     {
         let mut trial = archive.trial_of(&newest).await?;
-        if now_ms() < newest.at_ms + LEFT_OUT_MS {
-            trial.databases.append(&mut trial.left_out);
+        // The first failure may have met a migration. Wait only after the second.
+        if now_ms() < newest.at_ms + LEFT_OUT_MS
+            && !trial.left_out.is_empty()
+            && let Some(before) = archive
+                .good()
+                .await?
+                .iter()
+                .rfind(|it| it.at_ms < newest.at_ms)
+        {
+            let twice = &trial.left_out & &archive.trial_of(before).await?.left_out;
+            trial.databases.extend(twice);
         }
         if server.databases(primary).await?.is_subset(&trial.databases) {
             return Ok(());
@@ -345,12 +353,11 @@ fn text(good: &Good) -> String {
 const HOUR_MS: u64 = 3600 * 1000;
 /// Every backup is kept at least this long.
 const RECENT_MS: u64 = 6 * HOUR_MS;
-/// How long a dump and its trial may take together; less than [`RECENT_MS`].
+/// How long a dump and its trial may take together.
 const DEADLINE: Duration = Duration::from_secs(4 * 3600);
-/// A database that was left out is tried again after so long.
+/// A database that was left out twice in a row is tried again after so long.
 const LEFT_OUT_MS: u64 = HOUR_MS / 6;
 const FIRST_LOOK: Duration = Duration::from_secs(3);
-const BETWEEN_LOOKS: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use flynn_discovery::one_line;
-use flynn_host::blob::Version;
+use flynn_host::blob::{MEMORY_OF_DELETED, Version};
 use serde::{Deserialize, Serialize};
 use sha1::{Digest as _, Sha1};
 use tokio::{
@@ -12,8 +12,12 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Dump, Spare, back_up, in_time, parse, text};
-use crate::{Archive, Error, Restored, Result, archive::Good, server::check_room};
+use super::{Dump, Spare, back_up, in_time, now_ms, parse, text};
+use crate::{
+    Archive, Error, Restored, Result,
+    archive::{Good, MARGIN_MS},
+    server::check_room,
+};
 
 /// A restore that has not ended. The program that runs it rewrites the record every [`HEARTBEAT`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,7 +60,8 @@ pub(super) async fn restore_at(
     })?;
     check_room(server.dir(), server.bytes(primary).await.unwrap_or(0))?;
     let name = name_of(database);
-    let interrupted = match version(archive, &name).await? {
+    let seen = version(archive, &name).await?.filter(|it| !is_stale(*it));
+    let interrupted = match seen {
         None => None,
         Some(seen) if is_abandoned(archive, &name, seen).await? => read(archive, &name).await?,
         Some(_) => {
@@ -89,6 +94,15 @@ pub(super) async fn restore_at(
 pub(super) async fn finish(server: &impl Dump, archive: &Archive, primary: &str) -> Result<()> {
     for name in names(archive).await? {
         match version(archive, &name).await? {
+            Some(seen) if is_stale(seen) => {
+                let database = read(archive, &name).await?.map(|record| record.database);
+                tracing::error!(
+                    database,
+                    "a restore that was interrupted a week ago is not repeated: if the database is incomplete, restore it again"
+                );
+                archive.delete(&name, |it| it.version == seen).await?;
+                continue;
+            }
             Some(seen) if is_abandoned(archive, &name, seen).await? => {}
             _ => continue,
         }
@@ -232,6 +246,11 @@ async fn run(
         tracing::warn!(primary, error = %one_line(&error), "the backup after a restore failed");
     }
     Ok(())
+}
+
+/// May the tombstone of such a record have expired? A returning server can then bring back the record of a finished restore.
+fn is_stale(version: Version) -> bool {
+    Duration::from_millis((now_ms() + MARGIN_MS).saturating_sub(version.0)) > MEMORY_OF_DELETED
 }
 
 /// Is the record still at the version `seen` after [`SILENCE`]? Then its program has died.

@@ -46,7 +46,9 @@ impl Archive {
     /// The newest good backup, unless it is from before an upgrade of `server`: then it lacks all later writes.
     pub(super) async fn newest_of(&self, server: &Connection) -> Result<Option<Good>> {
         let cluster = server.ask(CLUSTER).await?;
-        Ok(self.newest().await?.filter(|it| it.base.cluster == cluster))
+        let now = moment(server, "clock_timestamp()").await?;
+        let newest = self.newest_until(now.ms).await?;
+        Ok(newest.filter(|it| it.base.cluster == cluster))
     }
 
     /// Writes a row named `id`, and deletes it. Returns the time at which it was there, and the file of the log that

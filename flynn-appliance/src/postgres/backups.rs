@@ -22,7 +22,7 @@ use super::{
 use crate::{
     Backups, Datastore as _, Error, Restored, Result, Status, Stop,
     archive::{Archive, BLOCK, Base, Good, Trial},
-    backups::{no_archive, primary_of_last},
+    backups::{no_archive, pause_after, primary_of_last},
     server::{check_room, clear, file},
 };
 
@@ -106,20 +106,22 @@ impl Postgres {
 
     async fn make_backups(&self, archive: &Archive, status: &watch::Receiver<Status>) {
         loop {
-            let mut pause = LOOK;
-            let turn = primary_of_last(&status.borrow(), &self.id);
-            if let Some(primary) = turn {
-                let begun = Instant::now();
-                let done = self.back_up_if_due(archive, &primary).await;
-                // Pause longer after a slow backup, so that backups take only a small part of the time.
-                pause = BETWEEN_LOOKS.max(begun.elapsed() * 20);
-                if let Err(error) = &done {
-                    tracing::warn!(error = %one_line(error), "the backup failed; trying again later");
-                }
+            let turn = || primary_of_last(&status.borrow(), &self.id);
+            let Some(primary) = turn() else {
+                sleep(LOOK).await;
+                continue;
+            };
+            let begun = Instant::now();
+            if let Err(error) = self.back_up_if_due(archive, &primary).await {
+                tracing::warn!(error = %one_line(&error), "the backup failed; trying again later");
             }
-            // An upgrade ends the pause.
-            let (until, version) = (Instant::now() + pause, self.version());
-            while Instant::now() < until && self.version() == version {
+            let until = Instant::now() + pause_after(begun.elapsed());
+            // An upgrade ends the pause. So does another primary: the death of the last one may have failed the backup.
+            let version = self.version();
+            while Instant::now() < until
+                && self.version() == version
+                && turn().is_none_or(|it| it == primary)
+            {
                 sleep(LOOK).await;
             }
         }
@@ -130,7 +132,7 @@ impl Postgres {
         let server = Connection::open(primary, &self.settings.secret, "postgres").await?;
         let now = moment(&server, "clock_timestamp()").await?;
         let failed = self.settings.dir.join(FAILED);
-        let mut newest = archive.newest().await?;
+        let mut newest = archive.newest_until(now.ms).await?;
         if let Some(good) = &newest {
             if good.base.begun_ms + DAY_MS <= now.ms
                 || good.base.cluster != self.cluster()?
@@ -281,5 +283,4 @@ const HEAD_START: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(250);
 /// How long the store may take for a file of the log.
 const UPLOAD: Duration = Duration::from_secs(60);
-const BETWEEN_LOOKS: Duration = Duration::from_secs(20);
 const DAY_MS: u64 = 24 * 3600 * 1000;

@@ -10,7 +10,9 @@ use flynn_appliance::{
     Settings,
 };
 use flynn_discovery::{ServiceName, backend::MemoryBackend, http::Secret};
-use flynn_host::blob::{BlobName, BlobStore as _, FsBlobStore, PutOptions, Version, body_of};
+use flynn_host::blob::{
+    BlobName, BlobStore as _, FsBlobStore, ListOptions, PutOptions, Version, body_of,
+};
 use jiff::Timestamp;
 use mysql_async::prelude::Queryable as _;
 use tokio::time::{sleep, timeout};
@@ -110,6 +112,84 @@ async fn a_dump_of_no_known_backup_is_kept_for_two_weeks() {
     blobs.head(&dump).await.unwrap();
     blobs.head(&good(300)).await.unwrap_err();
     blobs.head(&good(250)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dump_by_a_clock_that_was_ahead_does_not_stop_the_next_ones() {
+    let dir = directory();
+    let blobs = Arc::new(FsBlobStore::open(dir.path().join("blobs")).await.unwrap());
+    let service = ServiceName::parse("db").unwrap();
+    let archive = Archive::new(Arc::clone(&blobs) as _, &service, Secret::new(SECRET));
+    let host = address(116, 1).ip().to_string();
+    let (member, server) = start(Kind::Redis, dir.path().join("1"), &host, &archive).await;
+    let good = format!("{}db/good/", Archive::DIR);
+    let at_ms = Timestamp::now().as_millisecond() + 30 * 86_400_000;
+    let ahead = BlobName::parse(format!("{good}{at_ms:014}/1/{at_ms}")).unwrap();
+    let put = blobs.put(&ahead, body_of(""), PutOptions::new());
+    put.await.unwrap();
+    let backups = async || blobs.list(ListOptions::prefix(&*good)).await.unwrap().blobs;
+    tokio::select! {
+        () = server.keep_backups(member.status()) => panic!("the member has ended"),
+        () = until("another backup", async || backups().await.len() == 2) => {}
+    }
+    member.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_record_of_a_restore_that_a_server_brings_back_after_a_week_restores_nothing() {
+    let dir = directory();
+    let blobs = Arc::new(FsBlobStore::open(dir.path().join("blobs")).await.unwrap());
+    let service = ServiceName::parse("db").unwrap();
+    let archive = Archive::new(Arc::clone(&blobs) as _, &service, Secret::new(SECRET));
+    let host = address(117, 1).ip().to_string();
+    let (member, server) = start(Kind::Redis, dir.path().join("1"), &host, &archive).await;
+    let primary = server.addr().to_string();
+    let write = async |number| {
+        let mut client = Kind::Redis.connect(&host).await.unwrap();
+        client.write(number).await.unwrap();
+    };
+    write(7).await;
+    server.back_up_now(&primary).await.unwrap();
+    let records = async || {
+        let options = ListOptions::prefix(format!("{}db/restores/", Archive::DIR));
+        blobs.list(options).await.unwrap().blobs
+    };
+    let now = Timestamp::now().to_string();
+    // What the server had when it died.
+    let copied = async {
+        loop {
+            if let Some(record) = records().await.pop() {
+                let content = blobs.get(&record.name).await.unwrap().bytes(9999).await;
+                return (record, content.unwrap());
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let mut restoring = server.restore_at(&primary, "shop", &now);
+    let (record, content) = tokio::select! {
+        biased;
+        copied = copied => copied,
+        ended = &mut restoring => panic!("{ended:?}"),
+    };
+    restoring.await.unwrap();
+    write(8).await;
+
+    // The tombstone has expired.
+    let file = record.name.as_str().replace('/', "%");
+    std::fs::remove_file(dir.path().join("blobs/blobs").join(file)).unwrap();
+    let mut old = PutOptions::new();
+    old.version = Some(Version(record.version.0 - 7 * 86_400_000));
+    blobs
+        .put(&record.name, body_of(content), old)
+        .await
+        .unwrap();
+    assert_eq!(records().await.len(), 1);
+    tokio::select! {
+        () = server.keep_backups(member.status()) => panic!("the member has ended"),
+        () = until("the record is gone", async || records().await.is_empty()) => {}
+    }
+    assert_eq!(numbers(Kind::Redis, &host).await, [7, 8]);
+    member.shutdown().await;
 }
 
 async fn dumps_come_back(kind: Kind) {

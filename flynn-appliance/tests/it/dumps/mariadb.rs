@@ -140,3 +140,31 @@ async fn a_database_with_a_locked_table_is_left_out_and_comes_back_from_an_earli
     }
     member.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_that_was_left_out_once_is_tried_again_at_the_next_look() {
+    let (dir, host) = (directory(), address(115, 1).ip().to_string());
+    let archive = archive(&dir).await;
+    let (member, server) = start(Kind::Mariadb, dir.path().join("1"), &host, &archive).await;
+    let primary = server.addr().to_string();
+    let wiki = Database {
+        name: "wiki".to_owned(),
+        user: "wiki".to_owned(),
+        password: Secret::new("wiki"),
+    };
+    let databases = MariadbDatabases::new(Secret::new(SECRET));
+    databases.create(&primary, &wiki).await.unwrap();
+    let shop = log_in_at(&host, "shop", Some("the password of the shop"));
+    let mut shop = shop.await.unwrap();
+    shop.query_drop("LOCK TABLES shop.sales WRITE")
+        .await
+        .unwrap();
+    server.back_up_now(&primary).await.unwrap_err();
+    assert!(archive.verified_at("wiki").await.unwrap().is_some());
+    shop.query_drop("UNLOCK TABLES").await.unwrap();
+    tokio::select! {
+        () = server.keep_backups(member.status()) => panic!("the member has ended"),
+        () = until("a backup", async || archive.verified_at("shop").await.unwrap().is_some()) => {}
+    }
+    member.shutdown().await;
+}

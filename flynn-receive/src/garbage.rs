@@ -82,11 +82,10 @@ pub async fn collect(
     let mut needed = BTreeSet::new();
     let mut images = BTreeSet::new();
     for app in &apps {
-        let releases = controller.releases(&app.id).await.map_err(failed)?;
+        // Formations first, so that the release of each is listed.
         let formations = controller.formations(&app.id).await.map_err(failed)?;
-        if let Some(current) = &app.release
-            && !releases.iter().any(|release| release.id == *current)
-        {
+        let releases = controller.releases(&app.id).await.map_err(failed)?;
+        if !in_use(app, &formations).all(|id| releases.iter().any(|it| it.id == *id)) {
             warn!(app = app.name, "{LOST}");
             is_use_known = false;
             continue;
@@ -218,9 +217,14 @@ fn surplus<'r>(
 
 /// Is this the app's current release, or one with jobs?
 fn is_running(app: &App, release: &Release, formations: &[Formation]) -> bool {
-    let has_jobs =
-        |it: &Formation| it.release == release.id && it.processes.values().any(|n| *n > 0);
-    app.release.as_ref() == Some(&release.id) || formations.iter().any(has_jobs)
+    in_use(app, formations).any(|id| *id == release.id)
+}
+
+/// The ids of the current release and of those with jobs.
+fn in_use<'a>(app: &'a App, formations: &'a [Formation]) -> impl Iterator<Item = &'a String> {
+    let has_jobs = |it: &&Formation| it.processes.values().any(|n| *n > 0);
+    let with_jobs = formations.iter().filter(has_jobs).map(|it| &it.release);
+    app.release.iter().chain(with_jobs)
 }
 
 /// Did a receiver make this release? Other releases are never collected.

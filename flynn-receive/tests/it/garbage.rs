@@ -105,11 +105,13 @@ async fn old_releases_go_with_their_slugs_and_what_is_needed_stays() {
 async fn a_lost_record_keeps_only_what_it_may_name() {
     let app = |current: &str| json!({"id": "a", "name": "shop", "release": current});
     let slugs = ["slugs/unknown", "slugs/unlisted", "slugs/used"];
-    for (app, expected) in [
-        (app("whole"), &slugs[1..]),
-        (app("damaged"), &slugs[..]),
-        (app("lost"), &slugs[..]),
+    for (app, with_jobs, expected) in [
+        (app("whole"), "whole", &slugs[1..]),
+        (app("damaged"), "whole", &slugs[..]),
+        (app("lost"), "whole", &slugs[..]),
+        (app("whole"), "lost", &slugs[..]),
     ] {
+        let formations = json!([{"app": "a", "release": with_jobs, "processes": {"web": 1}}]);
         let releases = json!([
             {"id": "whole", "artifacts": ["used"]},
             {"id": "damaged", "artifacts": ["lost"]},
@@ -128,6 +130,7 @@ async fn a_lost_record_keeps_only_what_it_may_name() {
         let routes = Router::new()
             .route("/apps", answer(json!([app])))
             .route("/apps/a/releases", answer(releases))
+            .route("/apps/a/formations", answer(formations))
             .route("/apps/damaged", damaged)
             .route("/apps/purged", purged)
             .route("/artifacts", answer(artifacts))

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, checked, eventually, pushed, says},
+    fixture::{Cluster, after_a_pause, checked, eventually, pushed, says},
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
@@ -25,7 +25,7 @@ fn an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies(
     cluster: &Cluster,
 ) -> Result<()> {
     pushed(cluster, "todo")?;
-    let added = cluster.flynn(&["-a", "todo", "resource", "add", "postgres"])?;
+    let added = cluster.add_database("todo", "postgres")?;
     says(&added, &["todo finds todo-postgres at $DATABASE_URL now."])?;
     let ask = |query: &str| {
         let psql = ["-a", "todo", "pg", "psql", "--", "-A", "-t", "-c", query];
@@ -45,18 +45,26 @@ fn an_app_gets_one_in_one_command_and_keeps_it_when_the_primary_dies(
     };
     let job = jobs.find(is_there).and_then(|job| job["id"].as_str());
     let job = job.with_context(|| format!("{} has no server", host.id))?;
+    let started = || ask("select pg_postmaster_start_time()");
+    let killed = started()?;
     cluster.flynn(&["-a", "postgres", "kill", job])?;
     eventually("the database to answer again", || {
+        ensure!(started()? != killed, "the old server answers");
         let found = ask("select what from todo")?;
         ensure!(found.trim() == "buy milk", "{found}");
         Ok(())
     })?;
 
-    eventually("a backup that was restored", || {
+    after_a_pause("a backup that was restored", || {
         says(
             &cluster.flynn(&["-a", "todo", "resource"])?,
             &["todo-postgres", " ago"],
         )
+    })
+    .with_context(|| {
+        cluster
+            .flynn(&["-a", "postgres", "log"])
+            .unwrap_or_default()
     })?;
     let before = ask("select clock_timestamp()")?;
     ask("drop table todo")?;
@@ -119,7 +127,7 @@ fn django_and_rails_migrate_theirs_and_outlive_a_fail_over(cluster: &Cluster) ->
 
 fn an_app_gets_a_mariadb_and_a_redis_beside_it(cluster: &Cluster) -> Result<()> {
     pushed(cluster, "todo")?;
-    let added = cluster.flynn(&["-a", "todo", "resource", "add", "mariadb"])?;
+    let added = cluster.add_database("todo", "mariadb")?;
     says(&added, &["todo finds todo-mariadb at $"])?;
     let create = "create table todo (what text); insert into todo values ('buy milk')";
     let ask = |query: &str| {
@@ -141,7 +149,7 @@ fn an_app_gets_a_mariadb_and_a_redis_beside_it(cluster: &Cluster) -> Result<()> 
     cluster.flynn(&["-a", "todo", "resource", "rotate", "mariadb"])?;
     says(&ask("select what from todo")?, &["buy milk"])?;
 
-    let added = cluster.flynn(&["-a", "todo", "resource", "add", "redis"])?;
+    let added = cluster.add_database("todo", "redis")?;
     says(&added, &["todo finds todo-redis at $REDIS_URL now."])?;
     let redis = |args: &[&str]| {
         let cli = ["-a", "todo", "redis", "cli", "--"];
@@ -152,7 +160,7 @@ fn an_app_gets_a_mariadb_and_a_redis_beside_it(cluster: &Cluster) -> Result<()> 
     // An app must not get at what the servers agree on, nor at their files.
     says(&redis(&["config", "get", "dir"])?, &["NOPERM"])?;
 
-    eventually("backups that were restored", || {
+    after_a_pause("backups that were restored", || {
         let all = cluster.flynn_json(&["-a", "todo", "resource"])?;
         let mut all = all.as_array().into_iter().flatten();
         ensure!(all.all(|it| it["backup_at"].is_string()), "one has none");
@@ -180,7 +188,7 @@ fn an_app_gets_a_mongodb_where_the_operator_has_named_one(cluster: &Cluster) -> 
     let on_notes = |args: &[&str]| cluster.flynn(&[&["-a", "notes"], args].concat());
     let named = format!("MONGOD={}", mongod.display());
     cluster.flynn(&["-a", "mongodb", "env", "set", &named])?;
-    let added = eventually("a database", || on_notes(&["resource", "add", "mongodb"]))?;
+    let added = cluster.add_database("notes", "mongodb")?;
     says(&added, &["notes finds notes-mongodb at $DATABASE_URL now."])?;
 
     // The app finds the primary by its URL alone. The input is `{"what": "buy milk"}` in BSON.
@@ -196,7 +204,7 @@ fn an_app_gets_a_mongodb_where_the_operator_has_named_one(cluster: &Cluster) -> 
         on_notes(&["mongodb", "dump", "-f", &path])?;
         Ok(String::from_utf8_lossy(&fs::read(&file)?).into_owned())
     };
-    eventually("a backup that was restored", || {
+    after_a_pause("a backup that was restored", || {
         says(&on_notes(&["resource"])?, &["notes-mongodb", " ago"])
     })?;
     let before = Time::now().to_string();
@@ -220,7 +228,7 @@ fn an_app_gets_a_mongodb_where_the_operator_has_named_one(cluster: &Cluster) -> 
 fn they_take_writes_when_the_second_of_two_servers_is_removed() -> Result<()> {
     let mut cluster = Cluster::boot(2)?;
     pushed(&cluster, "todo")?;
-    cluster.flynn(&["-a", "todo", "resource", "add", "redis"])?;
+    cluster.add_database("todo", "redis")?;
     let (store, prefix) = (cluster.store()?, Prefix::parse("datastores/")?);
     let until = |cluster: &Cluster, what: &str, holds: fn(&State) -> bool| {
         eventually(what, || {

@@ -388,6 +388,11 @@ impl Cluster {
         Ok((status, String::from_utf8_lossy(&body).into_owned()))
     }
 
+    /// Gives an app a database. On a busy machine, the first servers of a kind may take longer than one request waits.
+    pub(crate) fn add_database(&self, app: &str, kind: &str) -> Result<String> {
+        eventually(kind, || self.flynn(&["-a", app, "resource", "add", kind]))
+    }
+
     /// The log of a host's daemon.
     pub(crate) fn daemon_log(&self, host: usize) -> String {
         fs::read_to_string(self.bed.hosts()[host].log_path()).unwrap_or_default()
@@ -409,13 +414,22 @@ impl Drop for Cluster {
 }
 
 /// Probes again and again until it succeeds. Most probes start a program, so the pauses grow: the cluster needs the cores.
-pub(crate) fn eventually<T>(what: &str, mut probe: impl FnMut() -> Result<T>) -> Result<T> {
+pub(crate) fn eventually<T>(what: &str, probe: impl FnMut() -> Result<T>) -> Result<T> {
+    within(PATIENCE, what, probe)
+}
+
+/// As [`eventually`], for work after which the platform pauses for a multiple of the time that it took: backups, and scans of disks.
+pub(crate) fn after_a_pause<T>(what: &str, probe: impl FnMut() -> Result<T>) -> Result<T> {
+    within(5 * PATIENCE, what, probe)
+}
+
+fn within<T>(limit: Duration, what: &str, mut probe: impl FnMut() -> Result<T>) -> Result<T> {
     let began = Instant::now();
     loop {
         match probe() {
             Ok(value) => return Ok(value),
-            Err(error) if began.elapsed() >= PATIENCE => {
-                return Err(error.context(format!("waited {PATIENCE:?} for {what}")));
+            Err(error) if began.elapsed() >= limit => {
+                return Err(error.context(format!("waited {limit:?} for {what}")));
             }
             Err(_) => sleep((began.elapsed() / 20).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)),
         }

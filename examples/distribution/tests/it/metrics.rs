@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, checked, eventually, pushed, says},
+    fixture::{Cluster, after_a_pause, checked, eventually, pushed, says},
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
@@ -29,7 +29,7 @@ fn prometheus_finds_every_component_and_the_platform_keeps_and_pushes_them(
     cluster: &Cluster,
 ) -> Result<()> {
     pushed(cluster, "measured")?;
-    cluster.flynn(&["-a", "measured", "resource", "add", "postgres"])?;
+    cluster.add_database("measured", "postgres")?;
     let dir = tempfile::tempdir()?;
     let prometheus = Prometheus::start(cluster, dir.path())?;
     pushes_reach_a_receiver_and_no_port_of_a_host(cluster)?;
@@ -50,30 +50,36 @@ fn prometheus_finds_every_component_and_the_platform_keeps_and_pushes_them(
         "flynn_receive_builds_total",
         "flynn_scheduler_placements_total",
     ] {
-        eventually(query, || {
+        after_a_pause(query, || {
             cluster.get("measured", "/")?;
             let found = prometheus.ask("query", &format!("query={query}"))?;
             ensure!(found["result"][0].is_object(), "{found}");
             Ok(())
         })?;
     }
-    let targets = prometheus.ask("targets", "state=active")?;
-    for target in targets["activeTargets"].as_array().context("no targets")? {
-        let url = target["scrapeUrl"].as_str().context("no URL")?;
-        let lint = r#"set -o pipefail; curl -fsS --noproxy '' -x "$0" -u ":$(cat flynn.key)" "$1" | promtool check metrics"#;
-        let mut bash = Command::new("bash");
-        bash.args(["-c", lint, &cluster.bed.router_addrs()[0], url]);
-        checked(bash.current_dir(&dir).output()?, url)?;
-    }
+    eventually("all targets to pass the linter", || {
+        let targets = prometheus.ask("targets", "state=active")?;
+        for target in targets["activeTargets"].as_array().context("no targets")? {
+            let url = target["scrapeUrl"].as_str().context("no URL")?;
+            let lint = r#"set -o pipefail; curl -fsS --noproxy '' -x "$0" -u ":$(cat flynn.key)" "$1" | promtool check metrics"#;
+            let mut bash = Command::new("bash");
+            bash.args(["-c", lint, &cluster.bed.router_addrs()[0], url]);
+            checked(bash.current_dir(&dir).output()?, url)?;
+        }
+        Ok(())
+    })?;
 
     eventually("the app's history", || {
         cluster.get("measured", "/")?;
         let shown = cluster.flynn(&["-a", "measured", "metrics", "web"])?;
         says(&shown, &["requests/s", "p99", "web cpu", "web memory", "█"])
     })?;
-    let host = cluster.flynn(&["metrics", "--host", "host1", "--since", "7d"])?;
-    says(&host, &["jobs", "cpu", "memory", "disk"])?;
-    says(&cluster.flynn(&["-a", "measured", "top"])?, &["█"])?;
+    // These commands leave out servers that answer late.
+    eventually("the history of a host, and in `top`", || {
+        let host = cluster.flynn(&["metrics", "--host", "host1", "--since", "7d"])?;
+        says(&host, &["jobs", "cpu", "memory", "disk"])?;
+        says(&cluster.flynn(&["-a", "measured", "top"])?, &["█"])
+    })?;
     cluster.flynn(&["-a", "measured", "delete", "-y"]).map(drop)
 }
 
@@ -96,13 +102,16 @@ fn pushes_reach_a_receiver_and_no_port_of_a_host(cluster: &Cluster) -> Result<()
     let _serving = AbortOnDropHandle::new(cluster.runtime.spawn(serving));
     otlp(&[&url, "-H", "Api-Key: s3cret"])?;
     eventually("the push to arrive", || says(&otlp(&[])?, &[" ok"]))?;
-    otlp(&["--off"])?;
     let mut all = String::new();
-    for (headers, body) in received.try_iter() {
-        ensure!(headers["api-key"] == "s3cret");
-        all += &String::from_utf8_lossy(&body);
-    }
-    says(&all, &["flynn_job_memory_bytes", "flynn_app_jobs_up"])
+    // A push lacks the components that answered late.
+    after_a_pause("a push with hosts and the controller", || {
+        for (headers, body) in received.try_iter() {
+            assert_eq!(headers["api-key"], "s3cret");
+            all += &String::from_utf8_lossy(&body);
+        }
+        says(&all, &["flynn_job_memory_bytes", "flynn_app_jobs_up"])
+    })?;
+    otlp(&["--off"]).map(drop)
 }
 
 /// A Prometheus with the configuration and the rules that `flynn metrics` prints.

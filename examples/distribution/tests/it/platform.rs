@@ -109,21 +109,28 @@ fn a_new_release_of_the_router_takes_over_without_a_gap(cluster: &Cluster) -> Re
         let option = format!("--redirect-http={whether}");
         cluster.flynn(&["-a", "runner", "route", "update", &domain, &option])
     };
-    let status = |scheme: &str| -> Result<String> {
+    let status = |router: &str, scheme: &str| -> Result<String> {
         let mut curl = Command::new("curl");
         curl.args(["-s", "-o", "/dev/null", "-w", "%{http_code}"]);
         curl.args(["-H", &format!("Host: {domain}")]);
         curl.args(["-H", &format!("X-Forwarded-Proto: {scheme}")]);
-        curl.arg(format!("http://{}/", cluster.bed.router_addrs()[0]));
+        curl.arg(format!("http://{router}/"));
         Ok(String::from_utf8(curl.output()?.stdout)?)
     };
+    let routers = cluster.bed.router_addrs();
     redirect("yes")?;
     let answers = eventually("clients of HTTP to be sent to HTTPS", || {
-        let answers = [status("http")?, status("https")?];
+        let answers = [status(&routers[0], "http")?, status(&routers[0], "https")?];
         ensure!(answers == ["308", "200"], "{answers:?}");
         Ok(())
     });
     redirect("no")?;
+    // For the next scenario.
+    for router in &routers {
+        eventually("HTTP to be served again", || {
+            says(&status(router, "http")?, &["200"])
+        })?;
+    }
     answers
 }
 

@@ -246,6 +246,7 @@ async fn write<W: Write + Send>(
     }
     let blobs = blobs::of_cell(operator).await?;
     let deployed = deployed_blobs(&store);
+    let current = current_blobs(&store, &apps, &releases);
     let blobs::Names {
         listed: mut names,
         damaged,
@@ -265,6 +266,10 @@ async fn write<W: Write + Send>(
             if deployed.contains(name) {
                 summary.count(name);
             }
+        } else if let Some(app) = current.get(name) {
+            let lacks =
+                format!("it lacks {name}, the current release of {app}: deploy that app again");
+            summary.problems.push(lacks);
         } else if deployed.contains(name) {
             note(&format!(
                 "The backup lacks {name}, the slug or image of a release."
@@ -466,13 +471,37 @@ fn deployed_blobs(store: &Store) -> BTreeSet<BlobName> {
     let releases: Vec<Release> = values(store, RELEASES);
     let needed = releases.iter().flat_map(|release| &release.artifacts);
     let needed: BTreeSet<&String> = needed.collect();
-    let name_of = |artifact: &Artifact| match artifact.image_digest() {
-        Some(digest) => BlobName::parse(format!("{IMAGE_PARTS}{digest}")).ok(),
-        None => BlobName::parse(artifact.uri.strip_prefix("blob:")?).ok(),
-    };
     let artifacts: Vec<Artifact> = values(store, ARTIFACTS);
     let artifacts = artifacts.iter().filter(|it| needed.contains(&it.id));
-    artifacts.filter_map(name_of).collect()
+    artifacts.filter_map(blob_of).collect()
+}
+
+/// The slugs and images of current releases, each with the name of its app.
+fn current_blobs<'a>(
+    store: &Store,
+    apps: &'a [App],
+    releases: &[Release],
+) -> BTreeMap<BlobName, &'a str> {
+    let artifacts: Vec<Artifact> = values(store, ARTIFACTS);
+    let mut blobs = BTreeMap::new();
+    for app in apps {
+        let current = releases
+            .iter()
+            .find(|it| app.release.as_ref() == Some(&it.id));
+        let is_used =
+            |it: &&Artifact| current.is_some_and(|release| release.artifacts.contains(&it.id));
+        for name in artifacts.iter().filter(is_used).filter_map(blob_of) {
+            blobs.insert(name, &*app.name);
+        }
+    }
+    blobs
+}
+
+fn blob_of(artifact: &Artifact) -> Option<BlobName> {
+    match artifact.image_digest() {
+        Some(digest) => BlobName::parse(format!("{IMAGE_PARTS}{digest}")).ok(),
+        None => BlobName::parse(artifact.uri.strip_prefix("blob:")?).ok(),
+    }
 }
 
 fn is_left_out(name: &BlobName) -> bool {

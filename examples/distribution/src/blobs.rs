@@ -1,6 +1,6 @@
 //! Where the cell's blobs are: on the disks of its servers, or in a bucket of S3 if an operator says so.
 
-use std::{collections::BTreeSet, env, sync::Arc};
+use std::{collections::BTreeSet, env, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use flynn_discovery::{
@@ -11,12 +11,13 @@ use flynn_discovery::{
 use flynn_host::{
     blob::{
         self, BlobName, BlobStore, Bucket, CapabilityKey, DeleteOptions, Digest, FsBlobStore,
-        HttpBlobStore, ListOptions, Peers as _, PutOptions, RegistryPeers, S3BlobStore, Servers,
-        body_of, copy_newer,
+        HttpBlobStore, ListOptions, Peer, Peers as _, PutOptions, RegistryPeers, S3BlobStore,
+        Servers, body_of, copy_newer,
     },
     operator::Operator,
 };
 use flynn_receive::garbage::is_build_cache;
+use tokio::time::sleep;
 
 use crate::{components::job_env::JobEnv, settings::HOST_PORT};
 
@@ -129,6 +130,36 @@ pub(crate) async fn of_cell(operator: &Operator) -> Result<HttpBlobStore> {
     anyhow::bail!("no server serves blobs: `flynn-host list` says which hosts are up")
 }
 
+/// The servers that are up, each with its own copies of blobs.
+async fn replicas(operator: &Operator) -> Result<Vec<Peer>> {
+    let registry = Registry::new(Arc::clone(operator.backend()));
+    let servers = RegistryPeers::new(registry, Servers::Hosts, "", operator.credentials().clone());
+    Ok(servers.peers().await?)
+}
+
+/// Gives each server that is up the blobs of the others now. An upload waits only for a majority.
+pub(crate) async fn copy_to_all(operator: &Operator) -> Result<()> {
+    let copy = async || {
+        let servers = replicas(operator).await?;
+        for to in &servers {
+            for from in servers.iter().filter(|it| it.id != to.id) {
+                let copied = copy_newer(&*from.store, &*to.store).await;
+                let (from, to) = (&from.id, &to.id);
+                copied.with_context(|| format!("blobs cannot be copied from {from} to {to}, so mend or stop the server that fails"))?;
+            }
+        }
+        Ok(())
+    };
+    let mut failures = 0;
+    loop {
+        match copy().await {
+            Err(_) if failures < RETRIES => failures += 1,
+            copied => return copied,
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
 /// The names of the cell's blobs.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
@@ -142,10 +173,7 @@ impl Names {
     pub(crate) async fn of_cell(operator: &Operator) -> Result<Self> {
         let mut names = Self::default();
         names.add(&of_cell(operator).await?).await?;
-        let registry = Registry::new(Arc::clone(operator.backend()));
-        let servers =
-            RegistryPeers::new(registry, Servers::Hosts, "", operator.credentials().clone());
-        for server in servers.peers().await? {
+        for server in replicas(operator).await? {
             let _ = names.add(&*server.store).await;
         }
         Ok(names)
@@ -182,6 +210,8 @@ pub(crate) async fn delete_build_caches(operator: &Operator) -> Result<()> {
     Ok(())
 }
 
+/// How often a copy to all servers is repeated, a second apart: for longer than a dead server stays registered.
+const RETRIES: u32 = 15;
 /// The blob that says which cell a bucket belongs to.
 pub(crate) const MARK: &str = "cell";
 

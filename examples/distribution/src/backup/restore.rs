@@ -452,7 +452,8 @@ async fn restore_contents(
         }
     }
     summary.bytes = total.load(Ordering::Relaxed);
-    Ok(())
+    // A database whose server did not see the backups would begin empty.
+    blobs::copy_to_all(operator).await
 }
 
 /// Gives an image to every host: nobody knows where its jobs will run.

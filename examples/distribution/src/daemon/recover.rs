@@ -61,7 +61,7 @@ pub fn recover(data_dir: &Path, is_agreed: bool) -> Result<()> {
         survivor.last_index()
     ));
     note(&format!(
-        "Hosts {} had votes, too. Start this host first. The others then set their old data aside and join.",
+        "Hosts {} had votes, too. Start this host first. The others then set their copy of the store aside and join.",
         others.join(", ")
     ));
     if !is_agreed {

@@ -25,6 +25,7 @@ pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
     Beside: a_restore_does_not_wait_for_what_was_down_at_the_backup,
     Beside: a_volume_that_cannot_be_read_or_written_stops_no_backup_and_no_restore,
     Beside: a_damaged_blob_does_not_stop_a_backup,
+    Beside: a_restore_starts_no_app_before_each_server_has_the_blobs,
     Beside: a_missing_volume_is_reported_and_begins_empty_only_on_request,
 };
 
@@ -62,8 +63,15 @@ fn an_incomplete_backup_replaces_no_file() -> Result<()> {
 
 fn a_damaged_blob_does_not_stop_a_backup() -> Result<()> {
     let cluster = Cluster::boot(1)?;
-    put_on_host(&cluster, "/blobs/slugs/rotten", "content")?;
     let data_dir = &cluster.bed.hosts()[0].data_dir;
+    pushed(&cluster, "diary")?;
+    for entry in fs::read_dir(data_dir.join("blobs/blobs"))? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with("slugs%") {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    put_on_host(&cluster, "/blobs/slugs/rotten", "content")?;
     let blob = data_dir.join("blobs/blobs/slugs%rotten");
     let mut bytes = fs::read(&blob)?;
     *bytes.last_mut().unwrap() ^= 1;
@@ -72,9 +80,35 @@ fn a_damaged_blob_does_not_stop_a_backup() -> Result<()> {
     fs::write(data_dir.join("blobs/blobs/images%short"), "")?;
     refused(
         &back_up(&cluster, "partial")?,
-        &["was written", "slugs/rotten", "images/short"],
+        &[
+            "was written",
+            "slugs/rotten",
+            "images/short",
+            "the current release of diary",
+        ],
     )?;
     ensure!(cluster.dir().join("partial").exists(), "there is no file");
+    Ok(())
+}
+
+fn a_restore_starts_no_app_before_each_server_has_the_blobs() -> Result<()> {
+    let mut old = Cluster::boot(1)?;
+    put_on_host(&old, "/blobs/slugs/one", "content")?;
+    checked(back_up(&old, "backup")?, "backup")?;
+    old.stop()?;
+
+    let new = Cluster::hosts(3)?;
+    let last = &new.bed.hosts()[2];
+    let blob = last.data_dir.join("blobs/blobs/slugs%one");
+    fs::create_dir_all(blob.join("in the way"))?;
+    let mut restore = new.flynn_host(0, &["restore", "backup", "-n", "3"]);
+    restore.args(["--passphrase-file", "passphrase"]);
+    restore.current_dir(old.dir());
+    let why = ["only the platform's own apps run", &last.addr.to_string()];
+    refused(&restore.output()?, &why)?;
+    fs::remove_dir_all(&blob)?;
+    checked(restore.output()?, "restore")?;
+    ensure!(blob.is_file(), "the last server lacks the blob");
     Ok(())
 }
 
@@ -218,7 +252,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
         "cd $FLYNN_VOLUME_DATA && echo dear diary > page && head -c 1000000 /dev/zero > large";
     on_diary(&["run", "--mounts-from", "web", "sh", "-c", write])?;
 
-    on_diary(&["resource", "add", "postgres"])?;
+    old.add_database("diary", "postgres")?;
     let ask = |cluster: &Cluster, query: &str| {
         cluster.flynn(&["-a", "diary", "pg", "psql", "--", "-Atc", query])
     };
@@ -230,7 +264,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
         .map(drop)
     })?;
 
-    on_diary(&["resource", "add", "redis"])?;
+    old.add_database("diary", "redis")?;
     on_diary(&["resource", "rotate", "redis"])?;
     eventually("Redis to take writes", || {
         says(

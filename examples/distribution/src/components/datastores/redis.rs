@@ -1,8 +1,9 @@
 //! Redis: each app has servers of its own, since a server keeps apps apart only by the names of their keys.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     fs,
+    marker::PhantomData,
     net::{IpAddr, SocketAddr},
     os::unix::fs::PermissionsExt as _,
     path::PathBuf,
@@ -20,7 +21,7 @@ use flynn_discovery::{
 };
 use flynn_host::blob::BlobStore;
 use futures::{StreamExt as _, future::join_all};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -35,6 +36,7 @@ pub(super) fn redis(place: Place<'_>) -> Result<Started> {
     let databases = Clusters::new(&place.job.backend, place.secret.clone(), restores);
     let servers = Servers {
         wanted: databases.wanted.clone(),
+        removed: databases.removed.clone(),
         blobs: place.blobs,
         registry: place.job.registry.clone(),
         addr: place.job.addr,
@@ -50,14 +52,19 @@ pub(super) fn redis(place: Place<'_>) -> Result<Started> {
     Ok((Arc::new(databases), Box::pin(servers.run(place.stopping))))
 }
 
-/// The port of each database that is wanted: one value in the store, so that no two get the same.
+/// A JSON value in the store.
 #[derive(Debug, Clone)]
-struct Wanted {
+struct Stored<T> {
     store: Arc<dyn Backend>,
     key: Key,
+    value: PhantomData<T>,
 }
 
+/// The port of each database that is wanted: one value in the store, so that no two get the same.
 type Ports = BTreeMap<String, Entry>;
+
+/// The names of the last [`MAX_REMOVED`] databases that were removed, the oldest first.
+type Removed = VecDeque<String>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
@@ -66,36 +73,41 @@ struct Entry {
     rotations: u32,
 }
 
-impl Wanted {
-    async fn read(&self) -> Result<(Ports, Condition), Error> {
+impl<T: Default + Clone + PartialEq + Serialize + DeserializeOwned + Send + Sync> Stored<T> {
+    fn new(store: &Arc<dyn Backend>, key: &str) -> Self {
+        Self {
+            store: Arc::clone(store),
+            key: Key::parse(key).expect("it is a key"),
+            value: PhantomData,
+        }
+    }
+
+    async fn read(&self) -> Result<(T, Condition), Error> {
         Ok(match self.store.get(&self.key).await? {
             Some(entry) => {
-                let ports = serde_json::from_slice(&entry.value);
+                let value = serde_json::from_slice(&entry.value);
                 let unreadable = |error| Error::Protocol {
                     why: format!("{}: {error}", self.key),
                 };
                 (
-                    ports.map_err(unreadable)?,
+                    value.map_err(unreadable)?,
                     Condition::Version(entry.version),
                 )
             }
-            None => (Ports::new(), Condition::Absent),
+            None => (T::default(), Condition::Absent),
         })
     }
 
     /// Applies `change` and stores the result, if it differs. After a conflict, `change` is called again.
-    async fn change<T>(
-        &self,
-        change: impl Fn(&mut Ports) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+    async fn change<R>(&self, change: impl Fn(&mut T) -> Result<R, Failure>) -> Result<R, Failure> {
         loop {
             let (before, condition) = self.read().await?;
-            let mut ports = before.clone();
-            let result = change(&mut ports)?;
-            if ports == before {
+            let mut value = before.clone();
+            let result = change(&mut value)?;
+            if value == before {
                 return Ok(result);
             }
-            let value = serde_json::to_vec(&ports).expect("plain data is always JSON");
+            let value = serde_json::to_vec(&value).expect("plain data is always JSON");
             match self.store.put(&self.key, value.into(), condition).await {
                 Ok(_) => return Ok(result),
                 Err(Error::Conflict { .. }) => {}
@@ -107,7 +119,8 @@ impl Wanted {
 
 #[derive(Debug)]
 pub(super) struct Clusters {
-    wanted: Wanted,
+    wanted: Stored<Ports>,
+    removed: Stored<Removed>,
     registry: Registry,
     secret: Secret,
     /// Where the spare servers of restores run.
@@ -117,10 +130,8 @@ pub(super) struct Clusters {
 impl Clusters {
     pub(super) fn new(store: &Arc<dyn Backend>, secret: Secret, restores: PathBuf) -> Self {
         Self {
-            wanted: Wanted {
-                store: Arc::clone(store),
-                key: Key::parse(WANTED).expect("it is a key"),
-            },
+            wanted: Stored::new(store, WANTED),
+            removed: Stored::new(store, REMOVED),
             registry: Registry::new(Arc::clone(store)),
             secret,
             restores,
@@ -185,6 +196,13 @@ impl Databases for Clusters {
     }
 
     async fn remove(&self, name: &str) -> Result<(), Failure> {
+        let record = |removed: &mut Removed| {
+            removed.retain(|it| it != name);
+            removed.push_back(name.to_owned());
+            removed.drain(..removed.len().saturating_sub(MAX_REMOVED));
+            Ok(())
+        };
+        self.removed.change(record).await?;
         let remove = |ports: &mut Ports| {
             ports.remove(name);
             Ok(())
@@ -195,7 +213,8 @@ impl Databases for Clusters {
 
 /// The servers on this host: one of each database that is wanted.
 struct Servers {
-    wanted: Wanted,
+    wanted: Stored<Ports>,
+    removed: Stored<Removed>,
     registry: Registry,
     blobs: Arc<dyn BlobStore>,
     addr: IpAddr,
@@ -240,20 +259,32 @@ impl Servers {
         join_all(self.running.into_values().map(|it| it.member.shutdown())).await;
     }
 
-    /// Starts servers of databases that are wanted, and deletes what there is of others: also of those that were removed while this
-    /// host was away.
+    /// Starts servers of databases that are wanted, and deletes those that were removed, also while this host was away.
     async fn update(&mut self) -> Result<()> {
-        let (wanted, condition) = self.wanted.read().await?;
-        // The key stays after the last database is removed. Without it, the store may have lost its data: delete nothing.
-        if condition == Condition::Absent {
-            return Ok(());
-        }
-        // One database's failure must not stop the others.
-        let mut outcome = Ok(());
+        // Read `wanted` first: `remove` writes `removed` first.
+        let (wanted, _) = self.wanted.read().await?;
+        // One failure must not stop the other databases.
+        let (removed, mut outcome) = match self.removed.read().await {
+            Ok((removed, _)) => (removed, Ok(())),
+            Err(error) => (Removed::new(), Err(error.into())),
+        };
         for entry in fs::read_dir(&self.dir)? {
-            let name = entry?.file_name().to_string_lossy().into_owned();
-            if !wanted.contains_key(&name) {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if wanted.contains_key(&name) {
+                continue;
+            }
+            // Stop the server: a new database may be given the same port.
+            if let Some(running) = self.running.remove(&name) {
+                running.member.shutdown().await;
+            }
+            if removed.contains(&name) {
                 outcome = outcome.and(self.delete(&name).await);
+            } else {
+                tracing::warn!(
+                    dir = %entry.path().display(),
+                    "the store has no record of this Redis or of its removal, so its files stay: take what you need, and delete them"
+                );
             }
         }
         for (name, entry) in wanted {
@@ -293,11 +324,8 @@ impl Servers {
         Ok(())
     }
 
-    async fn delete(&mut self, name: &str) -> Result<()> {
+    async fn delete(&self, name: &str) -> Result<()> {
         tracing::info!(name, "deleting a database that was removed");
-        if let Some(running) = self.running.remove(name) {
-            running.member.shutdown().await;
-        }
         // Each host clears the shared state, so nothing is left after the last one.
         let Cluster {
             service, archive, ..
@@ -321,6 +349,9 @@ pub(super) fn service(name: &str) -> Result<ServiceName, Error> {
 const ANSWER: Duration = Duration::from_secs(5);
 const WANTED_IN: &str = "datastores/redis/";
 const WANTED: &str = "datastores/redis/ports";
+const REMOVED: &str = "datastores/redis/removed";
+/// A host that misses more removals keeps the files of the earlier ones.
+const MAX_REMOVED: usize = 1000;
 /// Each database has a port of its own, the same on all hosts. Jobs of all hosts may reach them.
 const FIRST_PORT: u16 = 1120;
 const LAST_PORT: u16 = 1999;
@@ -356,13 +387,6 @@ mod tests {
             Self { store, blobs, dir }
         }
 
-        fn wanted(&self) -> Wanted {
-            Wanted {
-                store: Arc::clone(&self.store),
-                key: Key::parse(WANTED).unwrap(),
-            }
-        }
-
         fn dir(&self, host: u8) -> PathBuf {
             self.dir.path().join(host.to_string())
         }
@@ -371,7 +395,8 @@ mod tests {
             fs::create_dir_all(self.dir(host)).unwrap();
             let process = u8::try_from(std::process::id() % 200).unwrap() + 20;
             Servers {
-                wanted: self.wanted(),
+                wanted: Stored::new(&self.store, WANTED),
+                removed: Stored::new(&self.store, REMOVED),
                 registry: Registry::new(Arc::clone(&self.store)),
                 blobs: Arc::clone(&self.blobs),
                 addr: [127, process, 1, host].into(),
@@ -408,10 +433,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_emptied_store_deletes_no_redis() {
+    async fn a_store_that_has_lost_writes_deletes_no_redis() {
         let world = World::new().await;
         fs::create_dir_all(world.dir(1).join("dbone")).unwrap();
-        world.servers(1).update().await.unwrap();
+        let mut servers = world.servers(1);
+        servers.update().await.unwrap();
+        // It is as it was before this database was made.
+        let key = Key::parse(WANTED).unwrap();
+        let put = world.store.put(&key, "{}".into(), Condition::Any);
+        put.await.unwrap();
+        servers.update().await.unwrap();
         assert!(!is_empty(&world.dir(1)));
     }
 
@@ -474,6 +505,6 @@ mod tests {
         }
         let left = list_all(&*world.store, &Prefix::root()).await.unwrap();
         let left: Vec<_> = left.iter().map(|entry| entry.key.as_str()).collect();
-        assert_eq!(left, [WANTED]);
+        assert_eq!(left, [WANTED, REMOVED]);
     }
 }

@@ -209,6 +209,7 @@ impl Client<'_> {
         let in_utc = || at.parse::<DateTime>().ok().map(|it| format!("{it}Z"));
         let at = Time::parse(at).or_else(|| Time::parse(&in_utc()?));
         let at = at.context("--at takes a time such as '2026-12-24 10:00'")?;
+        self.context.on_app_as(Role::Operator).await?;
         let (_, app, resource) = self.resource().await?;
         let (client, to) = (resource::patient_client(self.context)?, Rewind { at });
         let rewound = client.rewind_resource(&resource.provider, &resource.id, &to);

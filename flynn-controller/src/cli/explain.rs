@@ -275,11 +275,13 @@ pub(super) async fn database_problems(client: &Client, apps: &[App]) -> Result<V
             .filter(|it| it.provider == provider.id && it.removed_at.is_none())
             .filter(|it| is_server || apps.iter().any(|app| it.is_of(&app.id)))
             .map(|it| client.resource(&it.provider, &it.id));
-        let (mut down, mut uncopied) = (Vec::new(), Vec::new());
+        let (mut down, mut uncopied, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
         for told in join_all(asked).await.into_iter().flatten() {
             match (told.has_primary, told.has_copies) {
                 (Some(false), _) => down.push(told.name),
                 (_, Some(false)) => uncopied.push(told.name),
+                // The platform's own servers always tell a status. Other providers need not.
+                (None, _) if is_server => unknown.push(told.name),
                 _ => {}
             }
         }
@@ -296,6 +298,10 @@ pub(super) async fn database_problems(client: &Client, apps: &[App]) -> Result<V
             add(format!(
                 "A copy of {names} is missing or still being made, so the restart of a server can stop the writes."
             ));
+        }
+        if !unknown.is_empty() {
+            let names = unknown.join(", ");
+            add(format!("The status of {names} is unknown."));
         }
     }
     Ok(problems)

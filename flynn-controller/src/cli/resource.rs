@@ -23,7 +23,9 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
     let role = match command {
         ResourceCommand::List => return list(context).await,
         ResourceCommand::Remove { purge: true, .. } => Role::Admin,
-        ResourceCommand::Remove { .. } => Role::Operator,
+        ResourceCommand::Remove { .. }
+        | ResourceCommand::Rotate { .. }
+        | ResourceCommand::Failover { .. } => Role::Operator,
         _ => Role::Developer,
     };
     let (client, app) = context.on_app_as(role).await?;
@@ -222,7 +224,7 @@ async fn remove(
     .await
     .with_context(|| {
         format!(
-            "{} stays, because {} was not deployed without it (first deploy code that needs no database; to begin anew, drop its tables instead)",
+            "{} stays, because {} was not deployed without it (if the app does not start like that, first deploy code that needs no database)",
             resource.name, app.name
         )
     })?;

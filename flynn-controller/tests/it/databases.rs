@@ -40,6 +40,7 @@ pub(crate) struct Databases {
     pub(crate) has_old_backups: AtomicBool,
     pub(crate) lacks_primary: AtomicBool,
     pub(crate) lacks_copy: AtomicBool,
+    pub(crate) tells_no_status: AtomicBool,
 }
 
 impl Databases {
@@ -102,6 +103,9 @@ async fn status(
     Path(_): Path<String>,
     Query(_): Query<DatabaseId>,
 ) -> Json<Value> {
+    if all.tells_no_status.load(Ordering::SeqCst) {
+        return Json(json!("no status"));
+    }
     let is_old = all.has_old_backups.load(Ordering::SeqCst);
     let at_ms = Time::now().as_millis() - if is_old { 49 } else { 2 } * HOUR_MS;
     let has_primary = !all.lacks_primary.load(Ordering::SeqCst);

@@ -285,6 +285,26 @@ async fn the_doctor_names_a_database_that_lacks_a_copy() {
 }
 
 #[tokio::test]
+async fn the_doctor_names_a_database_of_whose_servers_it_learns_nothing() {
+    let databases = Arc::new(Databases::default());
+    let mut world = world_with(&databases).await;
+    let user = world.user().await;
+    user.says("-a shop resource add postgres").await;
+    databases.tells_no_status.store(true, Ordering::SeqCst);
+    let is_told = async || {
+        let said = String::from_utf8(user.flynn("doctor").await.stdout).unwrap();
+        said.contains("shop-postgres")
+    };
+    assert!(!is_told().await, "other providers need not tell a status");
+    let servers = App {
+        meta: [(App::SYSTEM.to_owned(), "true".to_owned())].into(),
+        ..App::named("postgres")
+    };
+    world.platform.create_app(servers).await.unwrap();
+    assert!(is_told().await);
+}
+
+#[tokio::test]
 async fn whoever_asks_again_gets_the_database_that_was_begun() {
     let databases = Arc::new(Databases::default());
     let mut world = world_with(&databases).await;

@@ -2,10 +2,11 @@
 //!
 //! | below `databases/<service>/` | what |
 //! |---|---|
-//! | `bases/<cluster>/<ms>/<part>` | a full copy, begun at that time, in parts: a `tar.gz` of PostgreSQL's files, or a dump with gzip |
-//! | `log/<cluster>/<file>` | PostgreSQL's log of writes, as the servers finish its files, with gzip |
-//! | `good/<ms>/<cluster>/<ms>` | what was found in a copy that was restored on trial as of the first time |
+//! | `bases/<series>/<ms>/<part>` | a full copy, begun at that time, in parts: a `tar.gz` of PostgreSQL's files, or a dump with gzip |
+//! | `log/<series>/<file>` | PostgreSQL's log of writes, as the servers finish its files, with gzip |
+//! | `good/<ms>/<series>/<ms>` | what was found in a copy that was restored on trial as of the first time |
 //! | `restores/<hash of the database>` | a restore from a dump that has not ended |
+//! | `undo/<hash of the database>` | the last restore, and the time that undoes it |
 //!
 //! Each blob is encrypted with AES-256-GCM and a key that is made of the cluster's secret. A nonce of 12 bytes is at
 //! its end.
@@ -20,7 +21,9 @@ use flynn_discovery::{ServiceName, http::Secret};
 use flynn_host::blob::{
     self, BlobInfo, BlobName, BlobStore, DeleteOptions, ListOptions, PutOptions, body_of,
 };
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use sha1::{Digest as _, Sha1};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::{Error, Result};
@@ -46,8 +49,8 @@ pub(crate) struct Good {
 /// A full copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Base {
-    /// PostgreSQL's system identifier, which all copies of a server share. Dumps have `dump` here.
-    pub(crate) cluster: String,
+    /// PostgreSQL's system identifier, which all copies of a server share, and the time of the last [fork](Archive::fork). Dumps have `dump` here.
+    pub(crate) series: String,
     /// When it was begun.
     pub(crate) begun_ms: u64,
 }
@@ -77,6 +80,47 @@ impl Archive {
             key: Arc::new(key_of(&secret)),
             secret,
         }
+    }
+
+    /// Tells all clusters with backups in `blobs` that they may go on from older data, as after the recovery of a store that lagged.
+    ///
+    /// PostgreSQL then begins a new series of backups. In the old one, a restore would follow the writes that were given up.
+    ///
+    /// # Errors
+    ///
+    /// When the store does not answer.
+    pub async fn fork(blobs: &dyn BlobStore) -> Result<()> {
+        let name = BlobName::parse(format!("{FORKS}{:014}", now_ms()))?;
+        blobs.put(&name, body_of(""), PutOptions::new()).await?;
+        Ok(())
+    }
+
+    /// The end of the present [`Base::series`]: `-` and the time of the last fork, or nothing. A later one sorts after an earlier one.
+    pub(crate) async fn last_fork(&self) -> Result<String> {
+        let forks = blob::list_all(&*self.blobs, ListOptions::prefix(FORKS)).await?;
+        let last = forks
+            .last()
+            .and_then(|it| it.name.as_str().strip_prefix(FORKS));
+        Ok(last.map(|time| format!("-{time}")).unwrap_or_default())
+    }
+
+    /// The time that undoes the restore of `database` to `to`. That is `undo`, unless the same restore ran within [`REPEAT_MS`]:
+    /// a user who got no answer repeats the command, and needs the time from before the first one.
+    pub(crate) async fn first_undo(&self, database: &str, to: &str, undo: &str) -> Result<String> {
+        let name = format!("undo/{}", hash(database));
+        let noted = match self.get(&name).await {
+            Err(Error::Blobs(blob::Error::NotFound { .. }) | Error::Backup { .. }) => None,
+            noted => serde_json::from_slice::<(String, String, u64)>(&noted?).ok(),
+        };
+        if let Some((noted_to, first, at_ms)) = noted
+            && noted_to == to
+            && now_ms().abs_diff(at_ms) < REPEAT_MS
+        {
+            return Ok(first);
+        }
+        let noted = serde_json::to_vec(&(to, undo, now_ms())).expect("plain data is always JSON");
+        self.put(&name, noted).await?;
+        Ok(undo.to_owned())
     }
 
     /// The time of the newest verified backup, in milliseconds since 1970, if that backup has this database.
@@ -188,8 +232,11 @@ impl Archive {
         let parts = self.list(&good.base.to_string()).await?;
         let mut names: Vec<_> = parts.into_iter().map(|blob| blob.name).collect();
         names.push(self.name(&good.to_string())?);
-        let Base { cluster, begun_ms } = &good.base;
-        let log = self.list(&format!("log/{cluster}/")).await?.into_iter();
+        let Base { series, begun_ms } = &good.base;
+        if let Some((_, fork)) = series.split_once('-') {
+            names.push(BlobName::parse(format!("{FORKS}{fork}"))?);
+        }
+        let log = self.list(&format!("log/{series}/")).await?.into_iter();
         let log = log.filter(|blob| blob.version.0 + MARGIN_MS >= *begun_ms);
         names.extend(log.map(|blob| blob.name));
         Ok(names)
@@ -318,7 +365,7 @@ impl Good {
         Some(Self {
             at_ms: parts.next()?.parse().ok()?,
             base: Base {
-                cluster: parts.next()?.to_owned(),
+                series: parts.next()?.to_owned(),
                 begun_ms: parts.next()?.parse().ok()?,
             },
         })
@@ -327,15 +374,24 @@ impl Good {
 
 impl fmt::Display for Good {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Base { cluster, begun_ms } = &self.base;
-        write!(f, "good/{:014}/{cluster}/{begun_ms}", self.at_ms)
+        let Base { series, begun_ms } = &self.base;
+        write!(f, "good/{:014}/{series}/{begun_ms}", self.at_ms)
     }
 }
 
 impl fmt::Display for Base {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "bases/{}/{}/", self.cluster, self.begun_ms)
+        write!(f, "bases/{}/{}/", self.series, self.begun_ms)
     }
+}
+
+/// Stands for a database in the name of a blob.
+pub(crate) fn hash(database: &str) -> String {
+    format!("{:x}", Sha1::digest(database))
+}
+
+pub(crate) fn now_ms() -> u64 {
+    Timestamp::now().as_millisecond().unsigned_abs()
 }
 
 fn key_of(secret: &Secret) -> RandomizedNonceKey {
@@ -344,6 +400,10 @@ fn key_of(secret: &Secret) -> RandomizedNonceKey {
     RandomizedNonceKey::new(&AES_256_GCM, key.as_ref()).expect("it has 32 bytes")
 }
 
+/// Has an empty blob for each [fork](Archive::fork), named after its time.
+const FORKS: &str = "databases/_forks/";
+/// For so long, the same restore counts as a repeat.
+const REPEAT_MS: u64 = 15 * 60 * 1000;
 /// The size of one part of a base, which is held in memory.
 const PART: u64 = 16 << 20;
 /// The most that the clocks of hosts may differ.

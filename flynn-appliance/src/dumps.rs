@@ -26,7 +26,7 @@ use tokio::{
 
 use crate::{
     Archive, Backups, Datastore, Error, Restored, Result, Status, Stop,
-    archive::{BLOCK, Base, Good, KEPT_MS, STRAY_MS, Trial},
+    archive::{BLOCK, Base, Good, KEPT_MS, STRAY_MS, Trial, now_ms},
     backups::{BETWEEN_LOOKS, no_archive, pause_after, primary_of_last},
     server::{check_room, clear, file, remove, spare_addr},
 };
@@ -235,7 +235,7 @@ fn kept(all: &[Good], now_ms: u64) -> Vec<&Good> {
 /// Stores a dump of the primary. It counts if a spare server that loads it has the mark that was written just before.
 async fn back_up(server: &impl Dump, archive: &Archive, primary: &str) -> Result<Good> {
     let base = Base {
-        cluster: "dump".to_owned(),
+        series: "dump".to_owned(),
         begun_ms: now_ms(),
     };
     let tried = async {
@@ -328,10 +328,6 @@ impl<D: Dump> Spare<D> {
 async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let late = |_| Error::backup(format!("it took longer than {DEADLINE:?}"));
     timeout(DEADLINE, work).await.map_err(late)?
-}
-
-fn now_ms() -> u64 {
-    Timestamp::now().as_millisecond().unsigned_abs()
 }
 
 /// Reads a time, which is in UTC if it names no offset.

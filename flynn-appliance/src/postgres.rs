@@ -30,7 +30,7 @@ use tokio::{
 use self::{client::Connection, settings::Settings};
 pub use self::{client::PostgresDatabases, settings::Tls};
 use crate::{
-    Archive, Datastore, Link, Position, Result, Stop,
+    Archive, Datastore, Error, Link, Position, Result, Stop,
     cluster::{Peer, Writes},
     datastore::identity,
     server::{RETRY, Runner, Server, clear, file, is_full, remove, runs},
@@ -462,6 +462,14 @@ impl Datastore for Postgres {
     }
 
     async fn follow(&self, upstream: &Peer, _is_sync: bool) -> Result<()> {
+        // The store may have gone back to before this server was promoted. The server would start as a second primary.
+        if !self.is_standby() {
+            return Err(Error::Server {
+                addr: self.settings.addr.to_string(),
+                operation: "follow",
+                source: "its data are not those of a copy, so it must join anew".into(),
+            });
+        }
         let mut running = self.running.lock().await;
         let running = &mut *running;
         running.acknowledges = None;

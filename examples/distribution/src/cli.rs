@@ -326,7 +326,7 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
             let operator = || with_daemon(data_dir);
             return command.run(operator, &mut scheduler::all(), format).await;
         }
-        Command::Recover { yes } => daemon::recover(data_dir, yes)?,
+        Command::Recover { yes } => daemon::recover(data_dir, yes).await?,
         Command::Daemon => {}
     }
     Ok(ExitCode::SUCCESS)

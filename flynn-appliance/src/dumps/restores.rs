@@ -6,16 +6,15 @@ use std::{collections::BTreeSet, time::Duration};
 use flynn_discovery::one_line;
 use flynn_host::blob::{MEMORY_OF_DELETED, Version};
 use serde::{Deserialize, Serialize};
-use sha1::{Digest as _, Sha1};
 use tokio::{
     sync::oneshot,
     time::{sleep, timeout},
 };
 
-use super::{Dump, Spare, back_up, in_time, now_ms, parse, text};
+use super::{Dump, Spare, back_up, in_time, parse, text};
 use crate::{
     Archive, Error, Restored, Result,
-    archive::{Good, MARGIN_MS},
+    archive::{Good, MARGIN_MS, hash, now_ms},
     server::check_room,
 };
 
@@ -82,10 +81,10 @@ pub(super) async fn restore_at(
         undo,
         attempts,
     };
-    run(server, archive, primary, &mut record).await?;
+    let undo = run(server, archive, primary, &mut record).await?;
     Ok(Restored {
         to: text(good),
-        undo: record.undo.time,
+        undo,
         no_undo: record.undo.why_earlier,
     })
 }
@@ -126,7 +125,7 @@ pub(super) async fn finish(server: &impl Dump, archive: &Archive, primary: &str)
         }
         tracing::warn!(database, undo, "finishing a restore that was interrupted");
         match run(server, archive, primary, &mut record).await {
-            Ok(()) => tracing::info!(database, "the restore is finished"),
+            Ok(_) => tracing::info!(database, "the restore is finished"),
             Err(error) => tracing::warn!(database, error = %one_line(&error), "the restore failed"),
         }
     }
@@ -189,23 +188,29 @@ async fn save(
     }
 }
 
+/// Returns the time that undoes the restore.
 async fn run(
     server: &impl Dump,
     archive: &Archive,
     primary: &str,
     record: &mut Record,
-) -> Result<()> {
+) -> Result<String> {
     let unknown = || Error::backup(format!("{} is no backup", record.from));
     let base = Good::parse(&record.from).ok_or_else(unknown)?.base;
     let mut is_changed = record.attempts > 0;
     record.attempts += 1;
     let record = &*record;
     write(archive, record).await?;
+    let mut undo = record.undo.time.clone();
     let (running, mut ended) = oneshot::channel::<()>();
     let work = async {
         let _running = running;
         let spare = Spare::load(server, archive, &base).await?;
         let mut sent = spare.server.check_receiver(primary).await;
+        if sent.is_ok() && record.undo.why_earlier.is_none() {
+            let first = archive.first_undo(&record.database, &record.from, &record.undo.time);
+            sent = first.await.map(|first| undo = first);
+        }
         if sent.is_ok() {
             is_changed = true;
             sent = spare.server.send(&record.database, primary).await;
@@ -235,9 +240,8 @@ async fn run(
     }
     match sent {
         Err(error) if is_changed => Err(Error::backup(format!(
-            "the database is restored only in part ({}): a member tries again, or restore to {} to undo it",
-            one_line(&error),
-            record.undo.time
+            "the database is restored only in part ({}): a member tries again, or restore to {undo} to undo it",
+            one_line(&error)
         ))),
         sent => sent.and(deleted),
     }?;
@@ -245,7 +249,7 @@ async fn run(
     if let Err(error) = back_up(server, archive, primary).await {
         tracing::warn!(primary, error = %one_line(&error), "the backup after a restore failed");
     }
-    Ok(())
+    Ok(undo)
 }
 
 /// May the tombstone of such a record have expired? A returning server can then bring back the record of a finished restore.
@@ -290,7 +294,7 @@ async fn write(archive: &Archive, record: &Record) -> Result<()> {
 }
 
 fn name_of(database: &str) -> String {
-    format!("{DIR}{:x}", Sha1::digest(database))
+    format!("{DIR}{}", hash(database))
 }
 
 const DIR: &str = "restores/";

@@ -43,34 +43,44 @@ impl Archive {
         self.blobs_of(&good).await
     }
 
-    /// The newest good backup, unless it is from before an upgrade of `server`: then it lacks all later writes.
+    /// The newest good backup, unless it is from before an upgrade of `server` or a fork: then it lacks all later writes.
     pub(super) async fn newest_of(&self, server: &Connection) -> Result<Option<Good>> {
-        let cluster = server.ask(CLUSTER).await?;
+        let series = self.series_of(server).await?;
         let now = moment(server, "clock_timestamp()").await?;
         let newest = self.newest_until(now.ms).await?;
-        Ok(newest.filter(|it| it.base.cluster == cluster))
+        Ok(newest.filter(|it| it.base.series == series))
+    }
+
+    /// The [`Base::series`](crate::archive::Base::series) of the backups that are made of `server` now.
+    async fn series_of(&self, server: &Connection) -> Result<String> {
+        Ok(server.ask(SYSTEM).await? + &*self.last_fork().await?)
     }
 
     /// Writes a row named `id`, and deletes it. Returns the time at which it was there, and the file of the log that
     /// has it, when that file is stored.
     pub(super) async fn mark(&self, primary: &str, id: &str) -> Result<(Moment, String)> {
         let server = Connection::open(primary, &self.secret, "postgres").await?;
-        server
-            .run(&format!("CREATE TABLE IF NOT EXISTS {TRIALS} (id text)"))
-            .await?;
-        server
-            .run(&format!("INSERT INTO {TRIALS} VALUES ('{id}')"))
-            .await?;
-        let moment = moment(&server, "clock_timestamp()").await?;
-        server
-            .run(&format!("DELETE FROM {TRIALS} WHERE id = '{id}'"))
-            .await?;
-        let cluster = server.ask(CLUSTER).await?;
+        let written = async {
+            server
+                .run(&format!("CREATE TABLE IF NOT EXISTS {TRIALS} (id text)"))
+                .await?;
+            server
+                .run(&format!("INSERT INTO {TRIALS} VALUES ('{id}')"))
+                .await?;
+            let moment = moment(&server, "clock_timestamp()").await?;
+            server
+                .run(&format!("DELETE FROM {TRIALS} WHERE id = '{id}'"))
+                .await?;
+            Ok::<_, Error>(moment)
+        };
+        let waits = |_| Error::backup(format!("the primary took no write within {PATIENCE:?}"));
+        let moment = timeout(PATIENCE, written).await.map_err(waits)??;
+        let series = self.series_of(&server).await?;
         let file = server
             .ask("SELECT pg_walfile_name(pg_switch_wal())")
             .await?;
         let stored = async {
-            while !self.has(&format!("log/{cluster}/{file}")).await? {
+            while !self.has(&format!("log/{series}/{file}")).await? {
                 sleep(RETRY).await;
             }
             Ok((moment, file))
@@ -86,7 +96,7 @@ impl Archive {
     /// Does the archive have every file of the log since the trial of `good`? Servers give files up when the store is
     /// away for long.
     pub(super) async fn is_whole_since(&self, good: &Good) -> Result<bool> {
-        let dir = format!("log/{}/", good.base.cluster);
+        let dir = format!("log/{}/", good.base.series);
         let first = self.trial_of(good).await?.log;
         let after = self.name(&format!("{dir}{first}"))?;
         let later = self.list_after(&dir, Some(after)).await?;
@@ -153,7 +163,7 @@ fn needed_since(good: &[Good], now_ms: u64) -> Option<u64> {
     }
 }
 
-const CLUSTER: &str = "SELECT system_identifier FROM pg_control_system()";
+const SYSTEM: &str = "SELECT system_identifier FROM pg_control_system()";
 /// The table whose rows are looked for.
 pub(super) const TRIALS: &str = "backup_trials";
 const RETRY: Duration = Duration::from_millis(200);
@@ -182,7 +192,7 @@ mod tests {
         let good = |at_ms| Good {
             at_ms,
             base: Base {
-                cluster: "1".to_owned(),
+                series: "1".to_owned(),
                 begun_ms: at_ms - 1,
             },
         };

@@ -82,24 +82,36 @@ impl Postgres {
             );
             return Ok(());
         }
-        for name in names {
-            let path = spool.join(&name);
-            let written = path
-                .metadata()
-                .and_then(|it| it.modified())
-                .map_err(failed)?;
-            if !is_primary && written.elapsed().unwrap_or_default() < HEAD_START {
-                continue;
-            }
-            let stored = format!("log/{}/{name}", self.cluster()?);
-            if !archive.has(&stored).await? {
-                let content = tokio::fs::read(&path).await.map_err(failed)?;
-                let put = timeout(UPLOAD, archive.put(&stored, content)).await;
-                put.map_err(|_| {
-                    Error::backup(format!("{stored} was not stored within {UPLOAD:?}"))
-                })??;
+        let is_due = |name: &String| {
+            let written = spool.join(name).metadata().and_then(|it| it.modified());
+            is_primary || !written.is_ok_and(|it| it.elapsed().unwrap_or_default() < HEAD_START)
+        };
+        if !names.iter().any(is_due) {
+            return Ok(());
+        }
+        let known = self.settings.dir.join(FORK);
+        let own = fs::read_to_string(&known).unwrap_or_default();
+        let (system, last) = (self.system()?, archive.last_fork().await?);
+        let is_forked = last > own;
+        // What waited during a fork belongs to the old series: a copy's files may hold writes that were given up. The new series
+        // goes on from the primary's.
+        let forks = [Some(&own), (is_forked && is_primary).then_some(&last)];
+        for name in names.iter().filter(|name| is_forked || is_due(name)) {
+            let path = spool.join(name);
+            for fork in forks.iter().flatten() {
+                let stored = format!("log/{system}{fork}/{name}");
+                if !archive.has(&stored).await? {
+                    let content = tokio::fs::read(&path).await.map_err(failed)?;
+                    let put = timeout(UPLOAD, archive.put(&stored, content)).await;
+                    put.map_err(|_| {
+                        Error::backup(format!("{stored} was not stored within {UPLOAD:?}"))
+                    })??;
+                }
             }
             remove(&path)?;
+        }
+        if is_forked {
+            self.runner.write(&known, &last)?;
         }
         Ok(())
     }
@@ -131,11 +143,12 @@ impl Postgres {
     async fn back_up_if_due(&self, archive: &Archive, primary: &str) -> Result<()> {
         let server = Connection::open(primary, &self.settings.secret, "postgres").await?;
         let now = moment(&server, "clock_timestamp()").await?;
+        let series = self.system()? + &*archive.last_fork().await?;
         let failed = self.settings.dir.join(FAILED);
         let mut newest = archive.newest_until(now.ms).await?;
         if let Some(good) = &newest {
             if good.base.begun_ms + DAY_MS <= now.ms
-                || good.base.cluster != self.cluster()?
+                || good.base.series != series
                 || failed.exists()
                 || !archive.is_whole_since(good).await?
             {
@@ -157,9 +170,8 @@ impl Postgres {
         let (base, made) = match newest {
             Some(newest) => (newest.base, Ok(())),
             None => {
-                let cluster = self.cluster()?;
                 let begun_ms = now.ms;
-                let base = Base { cluster, begun_ms };
+                let base = Base { series, begun_ms };
                 let made = self.make_base(archive, &base).await;
                 (base, made)
             }
@@ -231,7 +243,7 @@ impl Postgres {
     }
 
     /// The system identifier of our data, which is the first thing in this file in all versions.
-    fn cluster(&self) -> Result<String> {
+    fn system(&self) -> Result<String> {
         let path = self.data().join("global/pg_control");
         let control = fs::read(&path).map_err(|source| file(&path, source))?;
         let id = control.first_chunk().copied().unwrap_or_default();
@@ -273,6 +285,8 @@ impl Backups for Postgres {
 
 /// Where a backup is restored on trial.
 const TRIAL: &str = "trial";
+/// This file names the last fork of the archive that this server has followed.
+const FORK: &str = "fork";
 /// This file exists from a failed trial until one succeeds.
 const FAILED: &str = "failed";
 

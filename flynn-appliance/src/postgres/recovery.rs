@@ -86,7 +86,10 @@ impl Postgres {
         server.drop_copies(database).await?;
         let replaced = async {
             self.fill(&server, primary, dump, database, &owner).await?;
-            swap(&server, database).await
+            let last = swap(&server, database).await?;
+            // The database is replaced, so this must not fail.
+            let first = archive.first_undo(database, &time.text, &last).await;
+            Ok::<_, Error>(first.unwrap_or(last))
         };
         let undo = replaced.await;
         // The outcome matters more. The next restore or the removal of the database tries again.
@@ -224,7 +227,7 @@ impl Postgres {
             };
             tokio::select! {
                 biased;
-                Err(error) = log.serve(archive, &base.cluster) => Err(error),
+                Err(error) = log.serve(archive, &base.series) => Err(error),
                 ready = ready => ready,
             }
         };
@@ -307,12 +310,12 @@ impl<'s> Log<'s> {
     }
 
     /// Ends only by an error: a file that is there and cannot be read must not be taken for the end of the log.
-    async fn serve(mut self, archive: &Archive, cluster: &str) -> Result<Infallible> {
+    async fn serve(mut self, archive: &Archive, series: &str) -> Result<Infallible> {
         let path = self.server.settings.dir.join("log");
         let failed = |source| file(&path, source);
         loop {
             let name = self.asked.next_line().await.map_err(failed)?;
-            let name = format!("log/{cluster}/{}", name.unwrap_or_default());
+            let name = format!("log/{series}/{}", name.unwrap_or_default());
             let has = archive.has(&name).await?;
             if has {
                 let content = archive.get(&name).await?;

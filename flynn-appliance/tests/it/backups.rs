@@ -172,7 +172,13 @@ async fn any_second_comes_back_also_after_a_take_over_and_on_other_hosts() {
         .undo;
     let shop = client(&addr, "shop", "x").await.unwrap();
     assert_eq!(sales(&shop).await, [1]);
-    server.restore_at(&addr, "shop", &undo).await.unwrap();
+    // The answer was lost.
+    let repeated = server.restore_at(&addr, "shop", &before).await.unwrap();
+    assert_eq!(repeated.undo, undo);
+    server
+        .restore_at(&addr, "shop", &repeated.undo)
+        .await
+        .unwrap();
     let mut shop = client(&addr, "shop", "x").await.unwrap();
     assert_eq!(sales(&shop).await, [1, 2, 3]);
     let too_early = server.restore_at(&addr, "shop", "2020-01-01").await;
@@ -336,6 +342,46 @@ async fn a_log_that_lacks_a_file_is_not_backed_up_as_whole() {
     let error = refused.unwrap_err().to_string();
     assert!(error.contains("lacks a part"), "{error}");
     kept.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_fork_a_restore_does_not_follow_the_writes_that_were_given_up() {
+    let world = World::new(7, |disk| Arc::new(disk)).await;
+    // Starts a server as a new cluster, which backs up what it has after the statements.
+    let run = async |number, statements: &str| {
+        let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let kept = world.start(&backend, number, true);
+        let addr = primary(&backend, &world.service).await;
+        create(&addr, "shop").await;
+        let shop = client(&addr, "shop", "x").await.unwrap();
+        shop.batch_execute(statements).await.unwrap();
+        kept.server.back_up_now(&addr).await.unwrap();
+        let found = sales(&shop).await;
+        kept.shutdown().await;
+        found
+    };
+    run(1, "CREATE TABLE sales AS SELECT 1 AS number").await;
+    assert_eq!(run(2, "INSERT INTO sales VALUES (2)").await, [1, 2]);
+    Archive::fork(&*world.blobs).await.unwrap();
+    // A server returns with a file of that history which it has not stored yet.
+    let unstored = world.dir.path().join("2/spool/000000020000000000000077");
+    std::fs::write(&unstored, "").unwrap();
+    let file = std::fs::File::open(&unstored).unwrap();
+    file.set_modified(std::time::UNIX_EPOCH).unwrap();
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let returned = world.start(&backend, 2, false);
+    let stored = async {
+        while unstored.exists() {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(DEADLINE, stored).await.unwrap();
+    returned.shutdown().await;
+
+    assert_eq!(run(1, "INSERT INTO sales VALUES (3)").await, [1, 3]);
+    assert_eq!(run(3, "").await, [1, 3]);
+    let needed = world.archive.newest_blobs().await.unwrap();
+    assert!(needed.iter().any(|it| it.as_str().contains("/_forks/")));
 }
 
 /// A disk that loses the end of each copy of the files.

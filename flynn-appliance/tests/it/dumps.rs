@@ -235,6 +235,9 @@ async fn dumps_come_back(kind: Kind) {
 
     // These steps are the same for all kinds, and Redis starts sooner.
     if let Client::Redis(client) = &mut client {
+        // The answer was lost.
+        let repeated = server.restore_at(&primary, "shop", &before).await;
+        assert_eq!(repeated.unwrap(), restored);
         redis::cmd("CONFIG")
             .arg(("SET", "maxmemory", 100_000_000))
             .exec_async(client)

@@ -14,7 +14,11 @@ use flynn_appliance::{
     Status, Stop, Tls,
     cluster::{Peer, Role, Writes},
 };
-use flynn_discovery::{Backend, Registry, ServiceName, backend::MemoryBackend, http::Secret};
+use flynn_discovery::{
+    Backend, Registry, ServiceName,
+    backend::{Condition, Key, MemoryBackend},
+    http::Secret,
+};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tempfile::TempDir;
@@ -395,6 +399,49 @@ async fn a_primary_gives_up_a_sync_that_has_stopped_reading() {
     let refused = timeout(DEADLINE / 2, primary.lead(&Writes::Refused)).await;
     kill_process(receiver, Signal::CONT).unwrap();
     refused.expect("the primary does not wait for it").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_primary_that_an_old_state_calls_the_sync_becomes_a_copy() {
+    let dir = directory();
+    let [old, new] = [1, 2].map(|number| {
+        let dir = dir.path().join(number.to_string());
+        Arc::new(Postgres::new(dir, address(61, number), Secret::new(SECRET)).unwrap())
+    });
+    old.create().await.unwrap();
+    old.lead(&Writes::Alone).await.unwrap();
+    create_shop(&peer(&old).addr).await;
+    new.copy(&peer(&old), true).await.unwrap();
+    old.stop(Stop::AtOnce).await.unwrap();
+    new.lead(&Writes::Alone).await.unwrap();
+    new.stop(Stop::AtOnce).await.unwrap();
+
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let state = json!({"generation": 2, "primary": old.id(), "sync": new.id()});
+    let key = Key::parse("datastores/db/state").unwrap();
+    let put = backend.put(&key, state.to_string().into(), Condition::Any);
+    put.await.unwrap();
+    let settings = Settings::new(ServiceName::parse("db").unwrap()).with_lease(DEADLINE);
+    let start = |server: &Arc<Postgres>| {
+        Member::start(
+            Arc::clone(&backend),
+            settings.clone(),
+            Arc::clone(server) as _,
+        )
+        .unwrap()
+    };
+    let first = start(&old);
+    reaches(&first, "the primary", |it| it.primary().is_some()).await;
+    let second = start(&new);
+    reaches(&first, "a sync that has joined anew", |status| {
+        let state = status.state.as_ref();
+        state.is_some_and(|it| it.generation > 2 && it.sync.is_some())
+    })
+    .await;
+    let shop = connect(&old).await;
+    let written = timeout(DEADLINE, shop.batch_execute("CREATE TABLE later ()"));
+    written.await.unwrap().unwrap();
+    tokio::join!(first.shutdown(), second.shutdown());
 }
 
 /// Against a server that is not promoted yet, `pg_rewind` sees one history and changes nothing.

@@ -6,11 +6,13 @@ use std::{
     path::Path,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use flynn_appliance::Archive;
 use flynn_discovery::{
     backend::raft::{RocksLog, Survivor},
     cli::output::note,
 };
+use flynn_host::blob::FsBlobStore;
 
 use crate::settings::{self, DISCOVERY_PORT, RAFT_PORT, Settings};
 
@@ -19,7 +21,7 @@ use crate::settings::{self, DISCOVERY_PORT, RAFT_PORT, Settings};
 /// # Errors
 ///
 /// When the daemon runs, this host has no member of the store, or the answer is no.
-pub fn recover(data_dir: &Path, is_agreed: bool) -> Result<()> {
+pub async fn recover(data_dir: &Path, is_agreed: bool) -> Result<()> {
     let settings = Settings::load(data_dir)?;
     let lock = File::open(settings::settings_path(data_dir))?;
     ensure!(
@@ -71,6 +73,9 @@ pub fn recover(data_dir: &Path, is_agreed: bool) -> Result<()> {
         stdin().read_line(&mut answer)?;
         ensure!(answer.trim() == "yes", "nothing was changed");
     }
+    let blobs = FsBlobStore::open(data_dir.join("blobs")).await?;
+    let forked = Archive::fork(&blobs).await;
+    forked.context("nothing was changed: make room on this disk, and repeat the command")?;
     survivor.found_anew()?;
     only_voter()?;
     note("This host is the cell's only voter now. Start its daemon; others join it.");

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::{
     Scenario,
-    fixture::{Cluster, PATIENCE, checked, eventually, refused, says},
+    fixture::{Cluster, PATIENCE, checked, curl, eventually, refused, says},
 };
 
 pub(crate) const SCENARIOS: &[Scenario] = scenarios! {
@@ -133,6 +133,11 @@ fn one_survivor_makes_a_new_cell_and_an_emptied_founder_makes_none() -> Result<(
     )?;
     cluster.bed.start_host(2)?;
     wait_for(&cluster, 2, 1, 1)?;
+    let forks = "/blobs/?dir=databases/_forks/";
+    eventually("PostgreSQL to be told", || {
+        let listed = curl(&cluster.bed.hosts()[2], forks).output()?.stdout;
+        says(&String::from_utf8(listed)?, &["databases/_forks/0"])
+    })?;
     // They have their old data, and a majority of the old cell.
     for host in 0..2 {
         cluster.bed.start_host(host)?;

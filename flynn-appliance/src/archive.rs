@@ -6,10 +6,10 @@
 //! | `log/<series>/<file>` | PostgreSQL's log of writes, as the servers finish its files, with gzip |
 //! | `good/<ms>/<series>/<ms>` | what was found in a copy that was restored on trial as of the first time |
 //! | `restores/<hash of the database>` | a restore from a dump that has not ended |
-//! | `undo/<hash of the database>` | the last restore, and the time that undoes it |
+//! | `undo/<hash of the database>` | the time that undoes a recent restore |
 //!
 //! Each blob is encrypted with AES-256-GCM and a key that is made of the cluster's secret. A nonce of 12 bytes is at
-//! its end.
+//! its end. Beside the directories of services, `databases/_forks/` has an empty blob for each [fork](Archive::fork).
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
@@ -82,9 +82,9 @@ impl Archive {
         }
     }
 
-    /// Tells all clusters with backups in `blobs` that they may go on from older data, as after the recovery of a store that lagged.
+    /// Has every PostgreSQL with backups in `blobs` begin a new series of backups.
     ///
-    /// PostgreSQL then begins a new series of backups. In the old one, a restore would follow the writes that were given up.
+    /// Call it when servers may go on from older data, as after the recovery of a store that lagged. In the old series, a restore would follow the writes that were given up.
     ///
     /// # Errors
     ///
@@ -104,9 +104,15 @@ impl Archive {
         Ok(last.map(|time| format!("-{time}")).unwrap_or_default())
     }
 
-    /// The time that undoes the restore of `database` to `to`. That is `undo`, unless the same restore ran within [`REPEAT_MS`]:
+    /// The time that undoes the restore of `database` to `to`. That is `undo`, unless the same restore ran within [`REPEAT_MS`] before `begun_ms`:
     /// a user who got no answer repeats the command, and needs the time from before the first one.
-    pub(crate) async fn first_undo(&self, database: &str, to: &str, undo: &str) -> Result<String> {
+    pub(crate) async fn first_undo(
+        &self,
+        database: &str,
+        to: &str,
+        undo: &str,
+        begun_ms: u64,
+    ) -> Result<String> {
         let name = format!("undo/{}", hash(database));
         let noted = match self.get(&name).await {
             Err(Error::Blobs(blob::Error::NotFound { .. }) | Error::Backup { .. }) => None,
@@ -114,7 +120,7 @@ impl Archive {
         };
         if let Some((noted_to, first, at_ms)) = noted
             && noted_to == to
-            && now_ms().abs_diff(at_ms) < REPEAT_MS
+            && begun_ms.abs_diff(at_ms) < REPEAT_MS
         {
             return Ok(first);
         }

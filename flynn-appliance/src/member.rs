@@ -302,6 +302,7 @@ impl Worker {
                     tracing::warn!(
                         "the lease was lost: stopping, because another one may take over"
                     );
+                    self.publish_status();
                     self.stop(Stop::AtOnce).await;
                 }
                 Some(ended) => {

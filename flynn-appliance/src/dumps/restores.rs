@@ -44,6 +44,7 @@ pub(super) async fn restore_at(
     database: &str,
     time: &str,
 ) -> Result<Restored> {
+    let begun_ms = now_ms();
     let (time_ms, all) = (parse(time)?, archive.good().await?);
     let earlier = &all[..all.partition_point(|good| good.at_ms <= time_ms)];
     let good = archive.last_with(earlier, database).await?;
@@ -81,7 +82,7 @@ pub(super) async fn restore_at(
         undo,
         attempts,
     };
-    let undo = run(server, archive, primary, &mut record).await?;
+    let undo = run(server, archive, primary, &mut record, begun_ms).await?;
     Ok(Restored {
         to: text(good),
         undo,
@@ -124,7 +125,7 @@ pub(super) async fn finish(server: &impl Dump, archive: &Archive, primary: &str)
             continue;
         }
         tracing::warn!(database, undo, "finishing a restore that was interrupted");
-        match run(server, archive, primary, &mut record).await {
+        match run(server, archive, primary, &mut record, now_ms()).await {
             Ok(_) => tracing::info!(database, "the restore is finished"),
             Err(error) => tracing::warn!(database, error = %one_line(&error), "the restore failed"),
         }
@@ -194,6 +195,7 @@ async fn run(
     archive: &Archive,
     primary: &str,
     record: &mut Record,
+    begun_ms: u64,
 ) -> Result<String> {
     let unknown = || Error::backup(format!("{} is no backup", record.from));
     let base = Good::parse(&record.from).ok_or_else(unknown)?.base;
@@ -208,7 +210,8 @@ async fn run(
         let spare = Spare::load(server, archive, &base).await?;
         let mut sent = spare.server.check_receiver(primary).await;
         if sent.is_ok() && record.undo.why_earlier.is_none() {
-            let first = archive.first_undo(&record.database, &record.from, &record.undo.time);
+            let first =
+                archive.first_undo(&record.database, &record.from, &record.undo.time, begun_ms);
             sent = first.await.map(|first| undo = first);
         }
         if sent.is_ok() {

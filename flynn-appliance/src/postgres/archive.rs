@@ -60,12 +60,15 @@ impl Archive {
     /// has it, when that file is stored.
     pub(super) async fn mark(&self, primary: &str, id: &str) -> Result<(Moment, String)> {
         let server = Connection::open(primary, &self.secret, "postgres").await?;
+        let pid = server.ask("SELECT pg_backend_pid()").await?;
         let written = async {
             server
                 .run(&format!("CREATE TABLE IF NOT EXISTS {TRIALS} (id text)"))
                 .await?;
             server
-                .run(&format!("INSERT INTO {TRIALS} VALUES ('{id}')"))
+                .run(&format!(
+                    "DELETE FROM {TRIALS} WHERE id = '{id}'; INSERT INTO {TRIALS} VALUES ('{id}')"
+                ))
                 .await?;
             let moment = moment(&server, "clock_timestamp()").await?;
             server
@@ -73,8 +76,17 @@ impl Archive {
                 .await?;
             Ok::<_, Error>(moment)
         };
-        let waits = |_| Error::backup(format!("the primary took no write within {PATIENCE:?}"));
-        let moment = timeout(PATIENCE, written).await.map_err(waits)??;
+        let Ok(moment) = timeout(PATIENCE, written).await else {
+            // A commit that waits for the sync outlives its client.
+            let other = Connection::open(primary, &self.secret, "postgres").await?;
+            other
+                .run(&format!("SELECT pg_terminate_backend({pid})"))
+                .await?;
+            return Err(Error::backup(format!(
+                "the primary took no write within {PATIENCE:?}"
+            )));
+        };
+        let moment = moment?;
         let series = self.series_of(&server).await?;
         let file = server
             .ask("SELECT pg_walfile_name(pg_switch_wal())")

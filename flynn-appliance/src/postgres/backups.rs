@@ -23,6 +23,7 @@ use crate::{
     Backups, Datastore as _, Error, Restored, Result, Status, Stop,
     archive::{Archive, BLOCK, Base, Good, Trial},
     backups::{no_archive, pause_after, primary_of_last},
+    cluster::Role,
     server::{check_room, clear, file},
 };
 
@@ -40,11 +41,7 @@ impl Postgres {
     async fn store_log(&self, archive: &Archive, status: &watch::Receiver<Status>) {
         let mut is_failing = false;
         loop {
-            let is_primary = status
-                .borrow()
-                .state
-                .as_ref()
-                .is_some_and(|it| it.primary == self.id);
+            let is_primary = matches!(status.borrow().role, Some(Role::Lead(_)));
             let stored = self.store_finished(archive, is_primary).await;
             match &stored {
                 Err(error) if !is_failing => {
@@ -93,8 +90,8 @@ impl Postgres {
         let own = fs::read_to_string(&known).unwrap_or_default();
         let (system, last) = (self.system()?, archive.last_fork().await?);
         let is_forked = last > own;
-        // What waited during a fork belongs to the old series: a copy's files may hold writes that were given up. The new series
-        // goes on from the primary's.
+        // The first files after a fork go to the old series: those of a copy may hold writes that were given up. Those of the
+        // primary begin the new series, too.
         let forks = [Some(&own), (is_forked && is_primary).then_some(&last)];
         for name in names.iter().filter(|name| is_forked || is_due(name)) {
             let path = spool.join(name);

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     Datastore as _, Error, Restored, Result, Stop,
-    archive::{Archive, BLOCK, Base, Good},
+    archive::{Archive, BLOCK, Base, Good, now_ms},
     backups::no_archive,
     cluster::Writes,
     server::{clear, file},
@@ -40,6 +40,7 @@ impl Postgres {
                 why: "the name is too long for a restore, which needs one of at most 61 bytes",
             });
         }
+        let begun_ms = now_ms();
         let busy = || Error::backup("another restore of this database has not ended: wait for it");
         // Before connecting: many requests that wait for the lock below would take all of the primary's connections.
         let _claim = self.claim(database).await.ok_or_else(busy)?;
@@ -88,8 +89,13 @@ impl Postgres {
             self.fill(&server, primary, dump, database, &owner).await?;
             let last = swap(&server, database).await?;
             // The database is replaced, so this must not fail.
-            let first = archive.first_undo(database, &time.text, &last).await;
-            Ok::<_, Error>(first.unwrap_or(last))
+            let first = archive
+                .first_undo(database, &time.text, &last, begun_ms)
+                .await;
+            Ok::<_, Error>(first.unwrap_or_else(|error| {
+                tracing::warn!(database, %error, "the time that undoes a restore was not recorded");
+                last
+            }))
         };
         let undo = replaced.await;
         // The outcome matters more. The next restore or the removal of the database tries again.

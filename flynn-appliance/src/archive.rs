@@ -113,8 +113,7 @@ impl Archive {
         undo: &str,
         begun_ms: u64,
     ) -> Result<String> {
-        let name = format!("undo/{}", hash(database));
-        let noted = match self.get(&name).await {
+        let noted = match self.get(&undo_name(database)).await {
             Err(Error::Blobs(blob::Error::NotFound { .. }) | Error::Backup { .. }) => None,
             noted => serde_json::from_slice::<(String, String, u64)>(&noted?).ok(),
         };
@@ -124,9 +123,14 @@ impl Archive {
         {
             return Ok(first);
         }
-        let noted = serde_json::to_vec(&(to, undo, now_ms())).expect("plain data is always JSON");
-        self.put(&name, noted).await?;
+        self.note_undo(database, to, undo).await?;
         Ok(undo.to_owned())
+    }
+
+    /// Has [`first_undo`](Self::first_undo) answer `undo` for the next [`REPEAT_MS`].
+    pub(crate) async fn note_undo(&self, database: &str, to: &str, undo: &str) -> Result<()> {
+        let noted = serde_json::to_vec(&(to, undo, now_ms())).expect("plain data is always JSON");
+        self.put(&undo_name(database), noted).await
     }
 
     /// The time of the newest verified backup, in milliseconds since 1970, if that backup has this database.
@@ -420,3 +424,7 @@ pub(crate) const KEPT_MS: u64 = 7 * 24 * 3600 * 1000;
 pub(crate) const STRAY_MS: u64 = 2 * KEPT_MS;
 /// How much of a full copy waits in a pipe.
 pub(crate) const BLOCK: usize = 256 << 10;
+
+fn undo_name(database: &str) -> String {
+    format!("undo/{}", hash(database))
+}

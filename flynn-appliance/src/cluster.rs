@@ -73,6 +73,8 @@ pub struct Local {
     pub link: Option<Link>,
     /// Since when its server follows without being attached.
     pub detached_since: Option<Instant>,
+    /// Have the crashes of its server gone on for too long, without it being attached in between?
+    pub keeps_crashing: bool,
 }
 
 impl Local {
@@ -85,12 +87,13 @@ impl Local {
             role: None,
             link: None,
             detached_since: None,
+            keeps_crashing: false,
         }
     }
 
     /// Forgets the server's role and link, before the server gets another role.
     pub fn forget(&mut self) {
-        *self = Self::new(self.id.clone(), self.is_singleton);
+        (self.role, self.link, self.detached_since) = (None, None, None);
     }
 }
 
@@ -202,10 +205,9 @@ pub fn next(
     let Some(upstream) = upstream.map(|id| (*id).clone()) else {
         return Step::Be(Role::Wait);
     };
-    let is_stuck = peers[&upstream].is_online
-        && local
-            .detached_since
-            .is_some_and(|since| now.saturating_duration_since(since) >= MAX_DETACHED);
+    let is_detached = (local.detached_since)
+        .is_some_and(|since| now.saturating_duration_since(since) >= MAX_DETACHED);
+    let is_stuck = peers[&upstream].is_online && (is_detached || local.keeps_crashing);
     if place.is_some() {
         let is_sync = state.sync.as_ref() == Some(me);
         let follow = Role::Follow { upstream, is_sync };

@@ -28,7 +28,7 @@ pub use self::{
 use self::{presence::Presence, view::View};
 use crate::{
     Datastore, Error, Link, Result, Stop,
-    cluster::{self, Local, Peer, Role, State, Step, Writes},
+    cluster::{self, Local, MAX_DETACHED, Peer, Role, State, Step, Writes},
 };
 
 /// The settings of a member.
@@ -196,6 +196,8 @@ impl Member {
             may_lead: false,
             has_led: false,
             has_failed: false,
+            first_crash: None,
+            crash_patience: MAX_DETACHED,
             awaited: None,
             handed_over: None,
             upgraded: None,
@@ -244,6 +246,10 @@ struct Worker {
     has_led: bool,
     /// Did the server fail to take its role?
     has_failed: bool,
+    /// When the server, as a copy, first crashed since it was last attached.
+    first_crash: Option<Instant>,
+    /// How long crashes must go on before the data are fetched anew. It doubles each time that new data do not help.
+    crash_patience: Duration,
     /// The generation in which this member lost its lease, and until when its primary may return.
     awaited: Option<(u64, Instant)>,
     /// The last request for a fail-over that we have followed.
@@ -309,6 +315,7 @@ impl Worker {
                     if let Err(error) = ended {
                         tracing::warn!(error = %one_line(&error), "the server is started anew");
                     }
+                    self.publish_status();
                     self.stop(Stop::AtOnce).await;
                     presence.end().await;
                     // If there is a sync, it takes over now.
@@ -364,6 +371,7 @@ impl Worker {
         let mut events = self.backend.watch(&self.view.prefix);
         let mut leaders = self.registry.watch(&self.settings.service);
         let mut unanswered_since = None;
+        let mut is_silent_copy = false;
         self.view.apply(next(&mut events).await?);
         loop {
             if let Some(stop) = self.hand_over() {
@@ -382,6 +390,10 @@ impl Worker {
             self.publish_status();
             match step {
                 Step::Be(role) if self.has_failed || self.local.role.as_ref() != Some(&role) => {
+                    // Stop a silent server first, or the join would wait for it for ever.
+                    if std::mem::take(&mut is_silent_copy) && matches!(role, Role::Join { .. }) {
+                        self.stop(Stop::AtOnce).await;
+                    }
                     self.assume(role, &mut events).await?;
                     continue;
                 }
@@ -405,24 +417,32 @@ impl Worker {
                     _ => {}
                 },
                 () = sleep(self.pause()) => {}
-                () = self.datastore.ended(), if has_server => return Err(self.failed("keep running")),
+                () = self.datastore.ended(), if has_server => {
+                    self.count_crash();
+                    return Err(self.failed("keep running"));
+                }
             }
             if !has_server {
                 continue;
             }
             match timeout(ANSWER, self.datastore.link()).await {
                 Ok(Ok(link)) => {
-                    unanswered_since = None;
+                    (unanswered_since, is_silent_copy) = (None, false);
                     self.is_online = true;
                     let is_detached =
                         matches!(link, Link::Follows { is_attached: false } | Link::Stalled);
                     let since = self.local.detached_since.unwrap_or_else(|| now.into_std());
                     self.local.detached_since = is_detached.then_some(since);
+                    if !is_detached {
+                        self.forget_crashes();
+                        self.crash_patience = MAX_DETACHED;
+                    }
                     self.local.link = Some(link);
                 }
                 // A starting copy may be silent for long. A copy that has answered before counts as detached when it falls silent.
                 _ if !self.may_lead => {
                     if self.local.link.is_some() {
+                        is_silent_copy = true;
                         self.local
                             .detached_since
                             .get_or_insert_with(|| now.into_std());
@@ -436,6 +456,26 @@ impl Worker {
                 }
             }
         }
+    }
+
+    /// Counts a crash of a copy, unless new data could not help: its upstream is down, or its disk is full.
+    fn count_crash(&mut self) {
+        let has_upstream = match &self.local.role {
+            Some(Role::Follow { upstream, .. } | Role::Join { upstream, .. }) => {
+                self.view.peers.get(upstream).is_some_and(|it| it.is_online)
+            }
+            _ => false,
+        };
+        if !has_upstream || self.datastore.is_full() {
+            return self.forget_crashes();
+        }
+        let first = self.first_crash.get_or_insert_with(Instant::now);
+        self.local.keeps_crashing = first.elapsed() >= self.crash_patience;
+    }
+
+    fn forget_crashes(&mut self) {
+        self.first_crash = None;
+        self.local.keeps_crashing = false;
     }
 
     /// How to stop, if we are the primary and the sync should take over now.
@@ -471,6 +511,12 @@ impl Worker {
         let changes_sync = self.has_led && matches!(role, Role::Lead(_));
         let deadline = Instant::now() + SYNC_CHANGE;
         self.local.forget();
+        if matches!(role, Role::Join { failures: 1.., .. }) {
+            if self.local.keeps_crashing {
+                self.crash_patience = MAX_CRASH_PATIENCE.min(self.crash_patience * 2);
+            }
+            self.forget_crashes();
+        }
         // Set the role first, so that `is_still_due` decides as if the server had it.
         self.local.role = Some(role.clone());
         self.may_lead |= matches!(role, Role::Lead(_));
@@ -675,6 +721,8 @@ const ANSWER: Duration = Duration::from_secs(2);
 const SILENCE: Duration = Duration::from_secs(3);
 /// How long a primary may take to change its sync before it is started anew, which frees all locks and connections.
 const SYNC_CHANGE: Duration = Duration::from_secs(60);
+/// Each new copy loads the primary, and cures no wrong setting.
+const MAX_CRASH_PATIENCE: Duration = Duration::from_secs(3600);
 
 /// Changes of the cluster's keys in the store.
 type Events = BoxStream<'static, flynn_discovery::Result<WatchEvent>>;

@@ -305,6 +305,9 @@ impl Datastore for Mongodb {
     /// MongoDB rolls back what the primary lacks, or copies all into an empty directory.
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
         if anew || !self.has_data() {
+            // Unless the primary answers, our data may be the only ones left.
+            let mut source = Connection::new(&primary.addr, &self.secret);
+            source.run("admin", doc! { "ping": 1 }).await?;
             self.begin_empty().await?;
         }
         let mut running = self.running.lock().await;

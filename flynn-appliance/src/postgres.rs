@@ -16,6 +16,7 @@ use std::{
     path::{Path, PathBuf},
     process::Stdio,
     sync::Arc,
+    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -23,8 +24,9 @@ use flynn_discovery::{InstanceId, http::Secret};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::{AsyncRead, AsyncWrite, copy},
+    net::TcpStream,
     sync::Mutex,
-    time::sleep,
+    time::{Instant, sleep},
 };
 
 use self::{client::Connection, settings::Settings};
@@ -65,6 +67,40 @@ struct Running {
     refused_at: Option<Position>,
     /// The id of the WAL receiver that was streaming at the last poll.
     receiver: String,
+    /// While a copy lets nobody in: the last segment of the log that it has reached, and when.
+    replayed: Option<(u64, Instant)>,
+}
+
+impl Running {
+    /// Does a copy that lets nobody in wait for log that its upstream cannot give? Then, for [`STANDSTILL`], it has neither streamed
+    /// nor reached a further segment. Only the titles of its processes tell.
+    fn stands_still(&mut self) -> bool {
+        let Some(server) = self.server.as_ref().filter(|_| self.connection.is_none()) else {
+            return false;
+        };
+        let children = server.children();
+        let reached = children.iter().find_map(|(_, title)| {
+            let (_, activity) = title.split_once(" startup ")?;
+            let file = activity.split([' ', '\0']).find(|word| word.len() == 24)?;
+            // The first eight digits are the timeline.
+            u64::from_str_radix(file.get(8..)?, 16).ok()
+        });
+        let Some(reached) = reached else {
+            return false;
+        };
+        let receiver = children
+            .into_iter()
+            .find(|(_, title)| title.contains("walreceiver streaming"));
+        let receiver = receiver.map(|(pid, _)| pid).unwrap_or_default();
+        let streams = !receiver.is_empty() && receiver == self.receiver;
+        self.receiver = receiver;
+        self.replayed
+            .take_if(|(last, _)| streams || *last < reached);
+        let (_, since) = self
+            .replayed
+            .get_or_insert_with(|| (reached, Instant::now()));
+        since.elapsed() >= STANDSTILL
+    }
 }
 
 impl Postgres {
@@ -168,15 +204,21 @@ impl Postgres {
     /// Writes the configuration, and has a server that runs read it.
     async fn configure(
         &self,
-        running: &mut Running,
+        running: &Running,
         upstream: Option<&Peer>,
         writes: &Writes,
     ) -> Result<()> {
         self.settings
             .write(&self.runner, &self.id, upstream, writes)?;
-        if runs(running.server.as_ref()) {
-            let connection = self.connect(running).await?;
-            connection.run("SELECT pg_reload_conf()").await?;
+        if let Some(server) = &running.server {
+            // Reload by signal: a copy that is not consistent refuses logins. Wait until it listens: an earlier signal would kill it.
+            while running.connection.is_none()
+                && !server.has_ended()
+                && TcpStream::connect(self.settings.addr).await.is_err()
+            {
+                sleep(RETRY).await;
+            }
+            server.signal(Signal::HUP);
         }
         Ok(())
     }
@@ -190,6 +232,7 @@ impl Postgres {
         {
             running.connection = None;
             running.connection = Some(self.new_connection(running).await?);
+            running.replayed = None;
         }
         Ok(running.connection.as_mut().expect("it was just made"))
     }
@@ -473,6 +516,7 @@ impl Datastore for Postgres {
         let mut running = self.running.lock().await;
         let running = &mut *running;
         running.acknowledges = None;
+        running.replayed = None;
         self.configure(running, Some(upstream), &Writes::Refused)
             .await?;
         self.start(running)
@@ -504,6 +548,12 @@ impl Datastore for Postgres {
     async fn link(&self) -> Result<Link> {
         let mut running = self.running.lock().await;
         let running = &mut *running;
+        if running.stands_still()
+            && let Some(server) = &running.server
+        {
+            tracing::warn!("ending the copy: it lacks log that it needs to become consistent");
+            server.stop(Stop::AtOnce, Signal::INT).await;
+        }
         let refused_at = running.refused_at;
         let connection = self.connect(running).await?;
         if connection.ask(IS_COPY).await? == "t" {
@@ -614,6 +664,8 @@ async fn end_blockers(server: &Connection) -> Result<()> {
     Ok(())
 }
 
+/// How long a copy that is not consistent yet may take for one segment of the log.
+const STANDSTILL: Duration = Duration::from_secs(30);
 /// The file that makes a server a copy.
 const STANDBY: &str = "standby.signal";
 /// The WAL senders. The views `pg_stat_replication` and `pg_stat_activity` would wait for locks on shared catalogs.

@@ -249,7 +249,25 @@ impl Server {
         }
     }
 
-    fn signal(&self, signal: Signal) {
+    /// The ids and command lines of its children; none if the kernel does not list them.
+    pub(crate) fn children(&self) -> Vec<(String, String)> {
+        let Some(pid) = *self.process.lock() else {
+            return Vec::new();
+        };
+        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"));
+        let children = children.unwrap_or_default();
+        children
+            .split_whitespace()
+            .filter_map(|child| {
+                Some((
+                    child.to_owned(),
+                    fs::read_to_string(format!("/proc/{child}/cmdline")).ok()?,
+                ))
+            })
+            .collect()
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) {
         let process = self.process.lock();
         if let Some(pid) = *process {
             let _ = kill_process(pid, signal);

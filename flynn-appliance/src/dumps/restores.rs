@@ -238,6 +238,12 @@ async fn run(
         true => archive.delete(&name_of(&record.database), |_| true).await,
         false => Ok(()),
     };
+    // The time for a repeat counts from the end of the restore, which may have taken hours.
+    if sent.is_ok() && record.undo.why_earlier.is_none() {
+        let _ = archive
+            .note_undo(&record.database, &record.from, &undo)
+            .await;
+    }
     if let Some(spare) = spare {
         spare.remove().await?;
     }

@@ -78,10 +78,13 @@ impl Archive {
         };
         let Ok(moment) = timeout(PATIENCE, written).await else {
             // A commit that waits for the sync outlives its client.
-            let other = Connection::open(primary, &self.secret, "postgres").await?;
-            other
-                .run(&format!("SELECT pg_terminate_backend({pid})"))
-                .await?;
+            let ended = async {
+                let other = Connection::open(primary, &self.secret, "postgres").await?;
+                other
+                    .run(&format!("SELECT pg_terminate_backend({pid})"))
+                    .await
+            };
+            let _ = timeout(PATIENCE, ended).await;
             return Err(Error::backup(format!(
                 "the primary took no write within {PATIENCE:?}"
             )));

@@ -223,7 +223,7 @@ impl Postgres {
         let log = Log::open(&past)?;
         let recovered = async {
             let mut running = past.running.lock().await;
-            past.configure(&mut running, None, &Writes::Alone).await?;
+            past.configure(&running, None, &Writes::Alone).await?;
             past.start(&mut running)?;
             let ready = async {
                 while past.connect(&mut running).await?.ask(IS_COPY).await? == "t" {

@@ -65,7 +65,7 @@ impl Postgres {
                 spare.settings.set(name, value);
             }
             let mut running = spare.running.lock().await;
-            spare.configure(&mut running, None, &Writes::Alone).await?;
+            spare.configure(&running, None, &Writes::Alone).await?;
             spare.start(&mut running)?;
             spare.new_connection(&running).await?;
         }

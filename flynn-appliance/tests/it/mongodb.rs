@@ -7,6 +7,7 @@ use flynn_appliance::{
     Database, Databases as _, Datastore as _, Mongodb, MongodbDatabases, cluster::Writes,
 };
 use flynn_discovery::{InstanceId, http::Secret};
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -117,6 +118,21 @@ async fn mongodb_acknowledges_nothing_without_its_sync() {
         // The write waits until the server steps down.
         assert!(refusal(&mut shop, "shop", insert()).await.is_some());
     }
+}
+
+/// They may be the only ones left.
+#[tokio::test(flavor = "multi_thread")]
+async fn mongodb_keeps_its_data_while_the_primary_to_copy_from_does_not_answer() {
+    if !is_installed() {
+        return;
+    }
+    let dir = directory();
+    let (server, _, addr) = start(dir.path(), 113).await;
+    let gone = json!({"id": "gone", "addr": address(113, 2), "is_online": true});
+    let gone = serde_json::from_value(gone).unwrap();
+    let copied = timeout(DEADLINE, server.copy(&gone, true)).await;
+    assert!(!matches!(copied, Ok(Ok(()))));
+    Wire::open(&addr, "shop", "shop", "first").await.unwrap();
 }
 
 #[test]

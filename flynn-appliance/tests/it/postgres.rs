@@ -369,6 +369,87 @@ async fn a_copy_whose_upstream_lacks_the_log_that_it_needs_is_copied_anew() {
     first.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_whose_server_crashes_at_each_start_is_copied_anew() {
+    let dir = directory();
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let settings = Settings::new(ServiceName::parse("db").unwrap()).with_lease(DEADLINE);
+    let start = |number: u8, settings: Settings| {
+        let dir = dir.path().join(number.to_string());
+        let server = Postgres::new(dir, address(62, number), Secret::new(SECRET)).unwrap();
+        Member::start(Arc::clone(&backend), settings, Arc::new(server)).unwrap()
+    };
+    let first = start(1, settings.clone().singleton());
+    primary(&backend, &ServiceName::parse("db").unwrap()).await;
+    let copy = start(2, settings.clone());
+    reaches(&first, "a copy", |it| it.copies() == 1).await;
+    copy.shutdown().await;
+    reaches(&first, "no copy", Status::lacks_sync).await;
+
+    fs::write(dir.path().join("2/data/global/pg_control"), "damaged").unwrap();
+    let copy = start(2, settings);
+    reaches(&first, "a new copy", |it| it.copies() == 1).await;
+    tokio::join!(first.shutdown(), copy.shutdown());
+}
+
+/// A copy that lacks log for a consistent state, and follows a server that is gone. It lets nobody in.
+async fn inconsistent(dir: &Path, test: u8, primary: &Postgres) -> Postgres {
+    let copy = Postgres::new(dir.join("2"), address(test, 2), Secret::new(SECRET)).unwrap();
+    copy.copy(&peer(primary), true).await.unwrap();
+    for file in fs::read_dir(dir.join("2/data/pg_wal")).unwrap().flatten() {
+        if file.file_name().len() == 24 {
+            fs::remove_file(file.path()).unwrap();
+        }
+    }
+    let mut gone = peer(primary);
+    gone.addr = address(test, 3).to_string();
+    copy.follow(&gone, false).await.unwrap();
+    copy
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_is_not_consistent_yet_changes_its_upstream() {
+    let dir = directory();
+    let primary = alone(dir.path(), 63).await;
+    let copy = inconsistent(dir.path(), 63, &primary).await;
+    let early = timeout(Duration::from_secs(1), copy.link()).await;
+    assert!(early.is_err(), "{early:?}");
+    let follows = async {
+        copy.follow(&peer(&primary), false).await.unwrap();
+        copy.link().await.unwrap()
+    };
+    timeout(DEADLINE, follows).await.expect("it gets the log");
+}
+
+/// Its member then starts it again, and in the end copies all data anew.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_never_becomes_consistent_ends() {
+    let dir = directory();
+    let primary = alone(dir.path(), 64).await;
+    let copy = inconsistent(dir.path(), 64, &primary).await;
+    let polls = async { while timeout(Duration::from_secs(1), copy.link()).await.is_err() {} };
+    timeout(DEADLINE, polls).await.expect("it gives up");
+    timeout(DEADLINE, copy.ended()).await.expect("it has ended");
+}
+
+/// It lets nobody in while the primary has a transaction with more than 64 subtransactions.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_streams_and_lets_nobody_in_does_not_end() {
+    let dir = directory();
+    let primary = alone(dir.path(), 65).await;
+    let shop = connect(&primary).await;
+    let writes = "SAVEPOINT it; INSERT INTO it DEFAULT VALUES;".repeat(70);
+    let open = format!("BEGIN; CREATE TABLE it (); {writes}");
+    shop.batch_execute(&open).await.unwrap();
+    let copy = Postgres::new(dir.path().join("2"), address(65, 2), Secret::new(SECRET)).unwrap();
+    copy.copy(&peer(&primary), true).await.unwrap();
+    copy.follow(&peer(&primary), false).await.unwrap();
+    for _ in 0..34 {
+        let link = timeout(Duration::from_secs(1), copy.link()).await;
+        assert!(link.is_err(), "{link:?}");
+    }
+}
+
 /// The WAL sender then waits for room in its socket, also to say that it ends.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_primary_gives_up_a_sync_that_has_stopped_reading() {

@@ -190,6 +190,69 @@ async fn a_sync_that_loses_its_lease_again_and_again_still_replaces_a_dead_prima
     assert_eq!(state.unwrap().primary, server.id);
 }
 
+/// As when the server before it still holds the port.
+#[tokio::test(start_paused = true)]
+async fn a_copy_is_copied_anew_only_when_its_crashes_go_on() {
+    let store = Store::new();
+    let all = three(&store).await;
+    let (primary, copy) = (&all[0].0, &all[2].1);
+    for _ in 0..3 {
+        copy.crashes.store(true, SeqCst);
+        sleep(MAX_DETACHED / 2).await;
+        copy.crashes.store(false, SeqCst);
+        sleep(MAX_DETACHED).await;
+    }
+    assert_eq!(copy.new_copies.load(SeqCst), 0);
+
+    copy.crashes.store(true, SeqCst);
+    sleep(MAX_DETACHED * 3).await;
+    assert_eq!(copy.new_copies.load(SeqCst), 1);
+    assert!(
+        primary
+            .status()
+            .borrow()
+            .state
+            .as_ref()
+            .unwrap()
+            .sync
+            .is_some()
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_data_that_cure_no_crash_are_fetched_less_and_less_often() {
+    let store = Store::new();
+    let all = three(&store).await;
+    let copy = &all[2].1;
+    copy.is_incurable.store(true, SeqCst);
+    copy.crashes.store(true, SeqCst);
+    sleep(Duration::from_secs(600)).await;
+    let copies = copy.new_copies.load(SeqCst);
+    assert!((2..=6).contains(&copies), "{copies} in ten minutes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_crashes_on_a_full_disk_keeps_its_data() {
+    let store = Store::new();
+    let all = three(&store).await;
+    let copy = &all[2].1;
+    copy.is_full.store(true, SeqCst);
+    copy.crashes.store(true, SeqCst);
+    sleep(MAX_DETACHED * 3).await;
+    assert_eq!(copy.new_copies.load(SeqCst), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_whose_server_hangs_is_started_anew() {
+    let store = Store::new();
+    let all = three(&store).await;
+    let (primary, copy) = (&all[0].0, &all[2].1);
+    copy.hangs.store(true, SeqCst);
+    sleep(MAX_DETACHED * 3).await;
+    assert_eq!(copy.stops.load(SeqCst), 1);
+    assert_eq!(primary.status().borrow().copies(), 2);
+}
+
 fn service() -> ServiceName {
     ServiceName::parse("db").unwrap()
 }
@@ -219,8 +282,14 @@ struct Server {
     stop_s: AtomicU64,
     stops: AtomicU32,
     is_stalled: AtomicBool,
-    /// Does it hang when it is to lead, until it is stopped?
+    /// Does it hang until it is stopped? A primary does when it is to lead, a copy when it is asked for its link.
     hangs: AtomicBool,
+    /// Does it end after each start, until it is copied anew?
+    crashes: AtomicBool,
+    /// Does it also crash with new data?
+    is_incurable: AtomicBool,
+    new_copies: AtomicU32,
+    is_full: AtomicBool,
 }
 
 impl Server {
@@ -235,6 +304,10 @@ impl Server {
             stops: AtomicU32::new(0),
             is_stalled: AtomicBool::new(false),
             hangs: AtomicBool::new(false),
+            crashes: AtomicBool::new(false),
+            is_incurable: AtomicBool::new(false),
+            new_copies: AtomicU32::new(0),
+            is_full: AtomicBool::new(false),
         })
     }
 }
@@ -253,6 +326,9 @@ impl Datastore for Server {
     fn has_data(&self) -> bool {
         false
     }
+    fn is_full(&self) -> bool {
+        self.is_full.load(SeqCst)
+    }
     async fn create(&self) -> flynn_appliance::Result<()> {
         Ok(())
     }
@@ -269,10 +345,18 @@ impl Datastore for Server {
     async fn follow(&self, _: &Peer, _: bool) -> flynn_appliance::Result<()> {
         Ok(())
     }
-    async fn copy(&self, _: &Peer, _: bool) -> flynn_appliance::Result<()> {
+    async fn copy(&self, _: &Peer, anew: bool) -> flynn_appliance::Result<()> {
+        if anew {
+            self.new_copies.fetch_add(1, SeqCst);
+            self.crashes
+                .fetch_and(self.is_incurable.load(SeqCst), SeqCst);
+        }
         Ok(())
     }
     async fn link(&self) -> flynn_appliance::Result<Link> {
+        if self.crashes.load(SeqCst) || self.upstream.is_some() && self.hangs.load(SeqCst) {
+            pending::<()>().await;
+        }
         Ok(match &self.upstream {
             None => Link::Leads {
                 position: 0,
@@ -286,7 +370,9 @@ impl Datastore for Server {
         })
     }
     async fn ended(&self) {
-        pending::<()>().await;
+        if !self.crashes.load(SeqCst) {
+            pending::<()>().await;
+        }
     }
     async fn stop(&self, _: Stop) -> flynn_appliance::Result<()> {
         self.stops.fetch_add(1, SeqCst);

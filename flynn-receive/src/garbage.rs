@@ -42,8 +42,8 @@ pub async fn run(controller: &Client, blobs: &dyn BlobStore, shutdown: impl Futu
 /// may be about to use it. Returns how many blobs were deleted, without the apps' links to them.
 ///
 /// An app keeps its current release, the one that served before it, those with jobs, and of the others the newest:
-/// [`App::MAX_OLD_RELEASES`] says how many. A deleted app keeps all its files until it is purged, and an app whose record
-/// is damaged keeps the slugs and images of its releases.
+/// [`App::MAX_OLD_RELEASES`] says how many. A deleted app keeps all its files until it is purged, and so does an app whose
+/// record is damaged.
 ///
 /// While an app runs a release whose record or artifact is lost, any slug or image may be in use. Then only old releases, caches and
 /// tags are deleted, and the log names the app.
@@ -113,27 +113,31 @@ pub async fn collect(
         }
     }
     artifacts.extend(restorable.iter().flat_map(|it| it.artifacts.clone()));
-    let mut app_ids = BTreeSet::new();
-    for app in apps.iter().chain(restorable.iter().map(|it| &it.app)) {
-        app_ids.insert(app.id.as_str());
-        needed.insert(cache::name_of(&app.id)?.to_string());
+    let listed = apps.iter().chain(restorable.iter().map(|it| &it.app));
+    let app_ids: BTreeSet<&str> = listed.map(|app| app.id.as_str()).collect();
+    let known = controller.artifacts().await.map_err(failed)?.into_iter();
+    let known: BTreeMap<String, Artifact> = known.map(|it| (it.id.clone(), it)).collect();
+    // The lists leave out an app whose record is damaged, although its jobs run.
+    let tags = old
+        .iter()
+        .filter_map(|it| it.name.as_str().strip_prefix(TAGS));
+    let tagged = tags.filter_map(|tag| tag.split('/').nth(1));
+    let owners: BTreeSet<&str> = known.values().map(|it| &*it.app).chain(tagged).collect();
+    let mut unlisted = BTreeSet::new();
+    for &id in owners.difference(&app_ids).filter(|id| !id.is_empty()) {
+        let found = controller.app(id).await;
+        if !found.is_err_and(|error| error.is_not_found()) {
+            unlisted.insert(id);
+        }
+    }
+    for app in app_ids.union(&unlisted) {
+        needed.insert(cache::name_of(app)?.to_string());
         for (tag, image) in registry::tags(blobs, app).await? {
             if registry::is_step(&tag) && is_stale(&tag) {
                 continue;
             }
             needed.insert(tag.to_string());
             images.insert(image);
-        }
-    }
-    let known = controller.artifacts().await.map_err(failed)?.into_iter();
-    let known: BTreeMap<String, Artifact> = known.map(|it| (it.id.clone(), it)).collect();
-    // The lists leave out an app whose record is damaged, although its jobs run.
-    let owners: BTreeSet<&str> = known.values().map(|it| it.app.as_str()).collect();
-    let mut unlisted = BTreeSet::new();
-    for &id in owners.difference(&app_ids).filter(|id| !id.is_empty()) {
-        let found = controller.app(id).await;
-        if !found.is_err_and(|error| error.is_not_found()) {
-            unlisted.insert(id);
         }
     }
     let of_unlisted = known.values().filter(|it| unlisted.contains(&*it.app));
@@ -157,7 +161,7 @@ pub async fn collect(
         return Ok(0);
     }
     let mut deleted = 0;
-    for blob in old {
+    for blob in &old {
         let name = blob.name.as_str();
         let (kind, rest) = name.split_once('/').unwrap_or_default();
         let is_needed = match kind {

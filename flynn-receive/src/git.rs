@@ -108,7 +108,8 @@ impl Repositories {
         Ok(this)
     }
 
-    /// The repository of an app, made if it is absent.
+    /// The repository of an app, made anew if it is absent or damaged: it only saves clients from sending everything again. No push
+    /// may be under way.
     pub(crate) async fn of_app(&self, app_id: &str) -> Result<Repository> {
         let is_name = !app_id.is_empty()
             && app_id
@@ -120,8 +121,12 @@ impl Repositories {
                 "it cannot be a directory's name",
             ));
         }
-        let repository = self.at(&self.git_dir.join(APPS).join(app_id))?;
-        if !repository.path.join("HEAD").is_file() {
+        let path = self.git_dir.join(APPS).join(app_id);
+        let mut repository = self.at(&path)?;
+        if !repository.is_sound().await {
+            // If something stays, git says what is wrong with it.
+            let _ = tokio::fs::remove_dir_all(&path).await;
+            repository = self.at(&path)?;
             let mut init = repository.git(["init", "--quiet", "--bare", "--initial-branch=main"]);
             init.arg(self.template());
             output(init).await?;
@@ -368,6 +373,15 @@ impl Repository {
             }
         }
         Ok(())
+    }
+
+    /// Can git read all refs, and has no killed git left a lock?
+    async fn is_sound(&self) -> bool {
+        let has_lock = |dir| file_names(&self.path.join(dir)).any(|name| name.ends_with(".lock"));
+        let refs = self.git(["rev-list", "--no-walk", "--all"]);
+        self.path.join("HEAD").is_file()
+            && !["", "refs/heads", "refs/pushed"].into_iter().any(has_lock)
+            && output(refs).await.is_ok()
     }
 
     /// Removes what killed pushes have received. No push may be under way.

@@ -30,4 +30,5 @@ pub use flynn_host::blob;
 pub use git::MAX_PUSH_BYTES;
 use process::ProcessGroup;
 pub use receiver::{DEFAULT_PATH, Receiver, ReceiverBuilder, TURN_TIMEOUT};
+pub use registry::parts_of;
 pub use static_server::StaticServer;

@@ -273,14 +273,14 @@ async fn read(blobs: &dyn BlobStore, digest: Digest) -> Result<Manifest> {
     Manifest::parse(blob.bytes(MAX_BYTES).await?)
 }
 
-/// The tags of an app, and the images that they name.
+/// The tags of the app with this id, and the images that they name.
 ///
 /// # Errors
 ///
 /// When the store fails.
-pub(crate) async fn tags(blobs: &dyn BlobStore, app: &App) -> Result<Vec<(BlobName, Digest)>> {
+pub(crate) async fn tags(blobs: &dyn BlobStore, app: &str) -> Result<Vec<(BlobName, Digest)>> {
     let mut tags = Vec::new();
-    let of_app = ListOptions::prefix(format!("{TAGS}/{}/", app.id));
+    let of_app = ListOptions::prefix(format!("{TAGS}/{app}/"));
     for BlobInfo { name, .. } in blob::list_all(blobs, of_app).await? {
         let text = blobs.get(&name).await?.bytes(64).await?;
         match Digest::parse(&String::from_utf8_lossy(&text)) {
@@ -298,12 +298,12 @@ pub(crate) fn is_step(tag: &BlobName) -> bool {
     tag.is_some_and(|tag| Digest::parse(tag).is_ok())
 }
 
-/// The blobs that these images are made of.
+/// The blobs that these images are made of: manifests, configurations and layers. Only manifests are read.
 ///
 /// # Errors
 ///
 /// When the store fails.
-pub(crate) async fn parts_of(
+pub async fn parts_of(
     blobs: &dyn BlobStore,
     images: impl IntoIterator<Item = Digest>,
 ) -> Result<BTreeSet<Digest>> {

@@ -277,7 +277,7 @@ async fn untag(
     Path((app, reference)): Path<(String, String)>,
 ) -> Result<StatusCode, Refusal> {
     let app = registry.app(&app).await?;
-    let all = tags(&*registry.blobs, &app).await?;
+    let all = tags(&*registry.blobs, &app.id).await?;
     let named: Vec<_> = if let Some(digest) = reference.strip_prefix(SHA256) {
         let digest = Digest::parse(digest)?;
         all.into_iter().filter(|(_, of)| *of == digest).collect()
@@ -299,7 +299,7 @@ async fn list_tags(
     Path(name): Path<String>,
 ) -> Result<Response, Refusal> {
     let app = registry.app(&name).await?;
-    let tags = tags(&*registry.blobs, &app).await?;
+    let tags = tags(&*registry.blobs, &app.id).await?;
     let tags = tags
         .iter()
         .filter(|(tag, _)| !is_step(tag))

@@ -155,6 +155,47 @@ async fn a_lost_record_keeps_only_what_it_may_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_app_whose_record_is_damaged_keeps_its_tags_and_their_images() {
+    let fail = |status: StatusCode, code: &'static str| {
+        get(move || ready(Failure::new(status, code, "no such app can be read")))
+    };
+    let routes = Router::new()
+        .route(
+            "/apps/damaged",
+            fail(StatusCode::INTERNAL_SERVER_ERROR, "unknown_error"),
+        )
+        .route(
+            "/apps/purged",
+            fail(StatusCode::NOT_FOUND, "object_not_found"),
+        )
+        .fallback(|| ready(Json(json!([]))));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(serve(listener, routes, pending()));
+    let controller = Client::new(vec![url], Secret::new("key")).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let blobs = FsBlobStore::open(dir.path().join("blobs")).await.unwrap();
+    let names = |app: &str| {
+        [
+            format!("images/{}", Digest::of(app.as_bytes())),
+            format!("tags/{app}/v1"),
+        ]
+    };
+    for app in ["damaged", "purged"] {
+        for name in names(app) {
+            let name = BlobName::parse(name).unwrap();
+            let image = body_of(Digest::of(app.as_bytes()).to_string());
+            blobs.put(&name, image, PutOptions::new()).await.unwrap();
+        }
+    }
+
+    collect(&controller, &blobs, Duration::ZERO).await.unwrap();
+    let left = blobs.list(ListOptions::default()).await.unwrap().blobs;
+    let left: Vec<_> = left.iter().map(|blob| blob.name.as_str()).collect();
+    assert_eq!(left, names("damaged"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_keeps_its_layers_when_another_names_its_manifest_as_a_layer() {
     let town = Town::new().await;
     let put = async |name: String, text: String| {

@@ -393,6 +393,23 @@ async fn repositories_that_were_copied_without_their_owners_take_pushes() {
     tiny.push_with(&[("version", "2")]).await.ok();
 }
 
+/// As after a kill of git, or a power cut.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_repository_takes_pushes() {
+    let tiny = Tiny::live().await;
+    for damage in [
+        "touch refs/heads/main.lock",
+        ": > refs/heads/main",
+        ": > HEAD",
+    ] {
+        let mut shell = tokio::process::Command::new("sh");
+        shell.args(["-c", &format!("cd apps/* && {damage}")]);
+        shell.current_dir(tiny.town.dir.path().join("receiver/git"));
+        assert!(shell.status().await.unwrap().success());
+        tiny.push_with(&[("damage", damage)]).await.ok();
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shallow_clone_can_be_pushed() {
     let tiny = Tiny::new().await;

@@ -199,7 +199,8 @@ impl ArtifactStore {
             let why = format!("it has {size} bytes where {expected} were announced");
             return Err(failed(artifact, why, true));
         }
-        // Cached files are never verified again, so sync before the rename.
+        // Only `flush` reports an error of the last write. Cached files are never verified again, so sync before the rename.
+        file.flush().await.map_err(disk)?;
         file.sync_all().await.map_err(disk)?;
         Ok(hex::encode(hash.finalize()))
     }

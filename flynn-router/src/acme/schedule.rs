@@ -84,6 +84,8 @@ pub(super) enum Fault {
 impl Record {
     /// The wait after all challenge types were refused once. Let's Encrypt blocks a name after five failures in an hour.
     const FIRST_WAIT: Duration = Duration::from_secs(30 * 60);
+    /// The longest wait after a certificate was obtained. No other wait is longer.
+    const MAX_WAIT: SignedDuration = SignedDuration::from_hours(48);
 
     /// The next step. `validity` belongs to the certificate that was obtained, if the route still has it.
     pub(super) fn next(&self, now: Timestamp, validity: Option<(Timestamp, Timestamp)>) -> Step {
@@ -117,7 +119,9 @@ impl Record {
             changed_at > Some(at)
                 && (self.failures <= FIRST_REFUSALS || at + Self::FIRST_WAIT <= now)
         });
-        let has_waited = is_changed || self.retry_at.is_none_or(|at| at <= now);
+        // A time too far ahead was written by a wrong clock.
+        let is_over = |at: Timestamp| at <= now || at.duration_since(now) > Self::MAX_WAIT * 2;
+        let has_waited = is_changed || self.retry_at.is_none_or(is_over);
         match target {
             DnsTarget::Here => has_waited || self.led_elsewhere,
             DnsTarget::Elsewhere(_) => has_waited,
@@ -139,7 +143,7 @@ impl Record {
     pub(super) fn obtained(now: Timestamp, id: String, life: SignedDuration) -> Self {
         Self {
             certificate: Some(id),
-            retry_at: now.checked_add(life / 50).ok(),
+            retry_at: now.checked_add((life / 50).min(Self::MAX_WAIT)).ok(),
             ..Self::default()
         }
     }
@@ -269,6 +273,17 @@ mod tests {
         // Authorities that are well known give five for one name in a week.
         assert!(!record.may_ask(at(24 * HOUR), &DnsTarget::Here, None));
         assert!(record.may_ask(at(60 * 24 * HOUR), &DnsTarget::Here, None));
+    }
+
+    #[test]
+    fn a_clock_that_was_a_year_ahead_holds_up_no_renewal() {
+        let mut record = Record::default();
+        record.failed(at(365 * 24 * HOUR), Fault::Unreachable, &DnsTarget::Here, 2);
+        assert!(record.may_ask(at(0), &DnsTarget::Here, None));
+        // The wait after a long-lived certificate is not taken for such a clock's.
+        let life = SignedDuration::from_hours(3650 * 24);
+        let record = Record::obtained(at(0), "x".to_owned(), life);
+        assert!(!record.may_ask(at(0), &DnsTarget::Here, None));
     }
 
     #[test]

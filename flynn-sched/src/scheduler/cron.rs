@@ -25,8 +25,9 @@ pub use timetable::Timetable;
 /// snapshot. One all-or-nothing transaction writes the run, notes in the cron group's
 /// [status](crate::GroupStatus::decided_ms) up to when its runs are decided, and writes the cron group again. That changes
 /// the group's version, and each transaction expects the version of its snapshot: the store refuses all but the first. A
-/// clock that is set back repeats no run. One that is set forward makes runs late, and [`Missed`](crate::group::Missed)
-/// says what becomes of them. The runs of a group count from when a scheduler first saw it.
+/// clock that is set back repeats no run; if the step is larger than a day, the group's status says so. One that is set
+/// forward makes runs late, and [`Missed`](crate::group::Missed) says what becomes of them. The runs of a group count from when
+/// a scheduler first saw it.
 ///
 /// How the hours that clocks skip or repeat are understood is said at [`Timetable`].
 #[derive(Debug, Default)]
@@ -118,7 +119,11 @@ fn schedule(
         return decided(proposal, group, Vec::new(), status);
     };
     let Some(decision) = decide(cron, &timetable, decided_ms, now_ms, active) else {
-        let status = status_at(decided_ms, known.last_run_ms);
+        let mut status = status_at(decided_ms, known.last_run_ms);
+        // Only a person knows which clock is right. Counting from ours could repeat runs.
+        if decided_ms.saturating_sub(now_ms) > DAY_MS {
+            status.blocked = Some(WRONG_CLOCK.to_owned());
+        }
         let next_ms = status.next_run_ms.filter(|next| *next > now_ms);
         next_ms
             .into_iter()
@@ -148,6 +153,9 @@ fn schedule(
     }
     decided(proposal, group, changes, status_at(due_ms, Some(due_ms)));
 }
+
+const DAY_MS: u64 = 24 * 3_600_000;
+const WRONG_CLOCK: &str = "a wrong clock has put the next run too far ahead: correct the servers' clocks, then remove the cron and add it again";
 
 /// Commits the decision as a whole. Writing the cron group again changes its version, so that a scheduler with an older
 /// snapshot cannot decide on the same run.

@@ -301,6 +301,30 @@ async fn overdue_runs_with_a_large_description_are_all_started() {
     assert_eq!(runs.count(), 6);
 }
 
+#[tokio::test]
+async fn the_status_names_a_clock_that_was_a_year_ahead() {
+    let cell = DiscoveryCluster::new(Arc::new(MemoryBackend::new()));
+    let put = Transaction::default().put_group(cron("*/10 * * * *", |_| {}));
+    let mut state = cell.commit(put).await.unwrap().state;
+    for time in [
+        "2027-11-20T12:02:00Z",
+        "2026-11-20T12:02:00Z",
+        "2026-11-20T12:10:00Z",
+    ] {
+        let clock = Arc::new(ManualClock::at(ms(time)));
+        let driver = Driver::new(
+            Arc::new(cell.clone()),
+            clock,
+            Arc::new(TokioTimer),
+            SeededIds::new(1),
+        );
+        let mut driver = driver.with_scheduler(CronScheduler::new());
+        state = driver.round(state).await.unwrap().state;
+    }
+    assert_eq!(status(&state).last_run_ms, None);
+    assert!(status(&state).blocked.unwrap().contains("a wrong clock"));
+}
+
 /// What is started in half an hour when each run takes fifteen minutes, and how many run at the end.
 fn with_long_runs(overlap: Overlap, missed: Missed) -> (Vec<String>, usize) {
     let cell = a_cell();

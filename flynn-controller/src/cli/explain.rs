@@ -281,7 +281,7 @@ pub(super) async fn database_problems(client: &Client, apps: &[App]) -> Result<V
                 (Some(false), _) => down.push(told.name),
                 (_, Some(false)) => uncopied.push(told.name),
                 // The platform's own servers always tell a status. Other providers need not.
-                (None, _) if is_server => unknown.push(told.name),
+                (None, _) if provider.url.starts_with("discovery://") => unknown.push(told.name),
                 _ => {}
             }
         }

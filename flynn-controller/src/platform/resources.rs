@@ -36,8 +36,9 @@ impl Platform {
     pub async fn providers(&self) -> Result<Vec<Provider>> {
         let mut all = self.store.providers().await?;
         if !self.has(Role::Admin, &Place::CLUSTER) {
-            // It may hold a password.
-            all.iter_mut().for_each(|provider| provider.url.clear());
+            // Their URLs may hold passwords.
+            let others = all.iter_mut().filter(|it| builtin_kind(&it.url).is_none());
+            others.for_each(|provider| provider.url.clear());
         }
         Ok(all)
     }

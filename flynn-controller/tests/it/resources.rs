@@ -288,20 +288,35 @@ async fn the_doctor_names_a_database_that_lacks_a_copy() {
 async fn the_doctor_names_a_database_of_whose_servers_it_learns_nothing() {
     let databases = Arc::new(Databases::default());
     let mut world = world_with(&databases).await;
+    world.platform = world.platform.clone().with_credentials(Secret::new("key"));
     let user = world.user().await;
     user.says("-a shop resource add postgres").await;
     databases.tells_no_status.store(true, Ordering::SeqCst);
-    let is_told = async || {
-        let said = String::from_utf8(user.flynn("doctor").await.stdout).unwrap();
-        said.contains("shop-postgres")
+    let registry = Registry::new(Arc::clone(&world.backend));
+    let url = databases.serve().await;
+    let instance = Instance::new("1", url.trim_start_matches("http://"), "http").unwrap();
+    let service = ServiceName::parse(format!("{SERVICE}-postgres")).unwrap();
+    let registered = registry.register(&service, instance, RegisterOptions::default());
+    let _registered = registered.await.unwrap();
+    let own = Provider {
+        name: "own".to_owned(),
+        ..postgres(&format!("discovery://{SERVICE}"))
     };
-    assert!(!is_told().await, "other providers need not tell a status");
-    let servers = App {
-        meta: [(App::SYSTEM.to_owned(), "true".to_owned())].into(),
-        ..App::named("postgres")
-    };
-    world.platform.create_app(servers).await.unwrap();
-    assert!(is_told().await);
+    world.platform.add_provider(own).await.unwrap();
+    let added = world.platform.add_resource("own", for_app("blog")).await;
+    added.unwrap();
+    for (command, names_blog) in [
+        ("doctor", true),
+        ("-a blog doctor", true),
+        ("-a shop doctor", false),
+    ] {
+        let said = String::from_utf8(user.flynn(command).await.stdout).unwrap();
+        assert_eq!(said.contains("status of blog-own"), names_blog, "{said}");
+        assert!(
+            !said.contains("shop-postgres"),
+            "other providers need not tell a status"
+        );
+    }
 }
 
 #[tokio::test]

@@ -246,7 +246,18 @@ async fn write<W: Write + Send>(
     }
     let blobs = blobs::of_cell(operator).await?;
     let deployed = deployed_blobs(&store);
-    let current = current_blobs(&store, &apps, &releases);
+    let mut current = current_blobs(&store, &apps, &releases);
+    for (name, app) in current.clone() {
+        let image = name.as_str().strip_prefix(IMAGE_PARTS);
+        let image = image.and_then(|digest| blob::Digest::parse(digest).ok());
+        match flynn_receive::parts_of(&blobs, image).await {
+            Ok(parts) => current.extend(parts.iter().filter_map(|it| Some((part(it)?, app)))),
+            Err(why) => summary.problems.push(format!(
+                "it may lack layers of the current release of {app} ({:#})",
+                anyhow::Error::new(why)
+            )),
+        }
+    }
     let blobs::Names {
         listed: mut names,
         damaged,
@@ -259,7 +270,7 @@ async fn write<W: Write + Send>(
         }
     }
     names.retain(|name| !is_left_out(name));
-    names.extend(deployed.iter().cloned());
+    names.extend(deployed.iter().chain(current.keys()).cloned());
     // Backwards: after the tag `v1`, a tag `v1.000001` would be read as its second part.
     for name in names.iter().rev() {
         if add_blob(&mut file, &blobs, name, &mut summary.problems).await? {
@@ -267,8 +278,9 @@ async fn write<W: Write + Send>(
                 summary.count(name);
             }
         } else if let Some(app) = current.get(name) {
-            let lacks =
-                format!("it lacks {name}, the current release of {app}: deploy that app again");
+            let lacks = format!(
+                "it lacks {name}, needed by the current release of {app}: deploy that app again"
+            );
             summary.problems.push(lacks);
         } else if deployed.contains(name) {
             note(&format!(
@@ -499,9 +511,14 @@ fn current_blobs<'a>(
 
 fn blob_of(artifact: &Artifact) -> Option<BlobName> {
     match artifact.image_digest() {
-        Some(digest) => BlobName::parse(format!("{IMAGE_PARTS}{digest}")).ok(),
+        Some(digest) => part(digest),
         None => BlobName::parse(artifact.uri.strip_prefix("blob:")?).ok(),
     }
+}
+
+/// The blob of an image's manifest, configuration or layer.
+fn part(digest: impl fmt::Display) -> Option<BlobName> {
+    BlobName::parse(format!("{IMAGE_PARTS}{digest}")).ok()
 }
 
 fn is_left_out(name: &BlobName) -> bool {

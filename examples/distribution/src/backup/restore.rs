@@ -348,7 +348,7 @@ async fn all_run(
     for group in down.iter().filter_map(|id| state.group(id)) {
         let name = running::name(group);
         note(&format!(
-            "{name} was down at the backup, so this command does not wait for its jobs."
+            "{name} was down at the backup or had just restarted, so this command does not wait for its jobs."
         ));
     }
     loop {

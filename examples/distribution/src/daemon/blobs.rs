@@ -139,6 +139,13 @@ impl Peers for Blobs {
             store: Arc::clone(&served.store),
         });
         let mut all: Vec<Peer> = own.into_iter().collect();
+        // Workers read through the replicated store first: only that path repairs a damaged copy.
+        if all.is_empty()
+            && let Ok(Some(store)) = self.hosts.store().await
+        {
+            let (id, store) = (String::new(), Arc::new(store));
+            all.push(Peer { id, store });
+        }
         // What is here needs no discovery.
         for others in [&self.hosts, &self.receivers] {
             all.extend(others.peers().await.unwrap_or_default());

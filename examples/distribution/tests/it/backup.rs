@@ -65,9 +65,12 @@ fn a_damaged_blob_does_not_stop_a_backup() -> Result<()> {
     let cluster = Cluster::boot(1)?;
     let data_dir = &cluster.bed.hosts()[0].data_dir;
     pushed(&cluster, "diary")?;
+    deploy_pictured(&cluster)?;
     for entry in fs::read_dir(data_dir.join("blobs/blobs"))? {
         let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with("slugs%") {
+        let is_kind = |kind| entry.file_name().to_string_lossy().starts_with(kind);
+        let is_layer = is_kind("images%") && entry.metadata()?.len() > 100_000;
+        if is_kind("slugs%") || is_layer {
             fs::remove_file(entry.path())?;
         }
     }
@@ -85,6 +88,7 @@ fn a_damaged_blob_does_not_stop_a_backup() -> Result<()> {
             "slugs/rotten",
             "images/short",
             "the current release of diary",
+            "the current release of pictured",
         ],
     )?;
     ensure!(cluster.dir().join("partial").exists(), "there is no file");
@@ -273,13 +277,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
         )
     })?;
 
-    // An app that runs an image of the platform's registry.
-    old.flynn(&["create", "pictured", "-y"])?;
-    let tagged = format!("images.{}:8080/pictured:one", old.bed.domain());
-    let in_registry = format!("docker://{tagged}");
-    let layout = images::image(old.dir(), "one")?;
-    images::skopeo(&old, old.dir(), &layout, &in_registry)?;
-    old.flynn(&["-a", "pictured", "deploy", "image", &tagged])?;
+    deploy_pictured(&old)?;
 
     // A service without an app, in an image whose source is gone later.
     let image = old.dir().join("image");
@@ -363,6 +361,7 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
         ensure!(jobs[0]["state"] == "up", "{name}: {jobs}");
     }
     says(&new.flynn(&["apps"])?, &["diary", "pictured"])?;
+    let in_registry = format!("docker://images.{}:8080/pictured:one", new.bed.domain());
     let pulled = format!("dir:{}", new.dir().join("pulled").display());
     eventually("the registry to have the tag", || {
         images::skopeo(&new, new.dir(), &in_registry, &pulled)
@@ -414,3 +413,18 @@ echo '[{"Config":"config.json","RepoTags":null,"Layers":["layer.tar"]}]' > manif
 tar -cf "$0" manifest.json config.json layer.tar
 rm -r "$PWD"
 "#;
+
+/// Makes the app `pictured`, which runs an image of the platform's registry.
+fn deploy_pictured(cluster: &Cluster) -> Result<()> {
+    cluster.flynn(&["create", "pictured", "-y"])?;
+    let tagged = format!("images.{}:8080/pictured:one", cluster.bed.domain());
+    let layout = images::image(cluster.dir(), "one")?;
+    images::skopeo(
+        cluster,
+        cluster.dir(),
+        &layout,
+        &format!("docker://{tagged}"),
+    )?;
+    cluster.flynn(&["-a", "pictured", "deploy", "image", &tagged])?;
+    Ok(())
+}

@@ -1,6 +1,10 @@
 //! Workers: hosts that only run apps.
 
-use std::{path::PathBuf, process::Output};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Output,
+};
 
 use anyhow::{Context as _, Result, ensure};
 use flynn_controller::cli::{client, config::Config};
@@ -45,6 +49,8 @@ fn a_worker_runs_apps_and_learns_nothing_but_what_they_need() -> Result<()> {
         ensure!(rsyslog.lines().iter().any(|line| line.host == WORKER));
         Ok(())
     })?;
+
+    starts_beside_a_damaged_slug(&cluster, &data_dir)?;
 
     // Three hosts would have three voters, and the platform on each, if this one were no worker.
     let jobs = cluster.host_json(0, &["ps", "--all"])?;
@@ -131,6 +137,25 @@ fn move_to_worker(cluster: &Cluster, app: &str) -> Result<()> {
         client.put_formation(&formation).await?;
         Ok(())
     })
+}
+
+/// The server that the worker asks first has a damaged copy.
+fn starts_beside_a_damaged_slug(cluster: &Cluster, worker_dir: &Path) -> Result<()> {
+    for entry in fs::read_dir(cluster.bed.hosts()[0].data_dir.join("blobs/blobs"))? {
+        let path = entry?.path();
+        if path.to_string_lossy().contains("/slugs%") {
+            let mut bytes = fs::read(&path)?;
+            *bytes.last_mut().context("it has a header")? ^= 1;
+            fs::write(&path, bytes)?;
+        }
+    }
+    for entry in fs::read_dir(worker_dir.join("images"))? {
+        let path = entry?.path();
+        if path.is_file() {
+            fs::remove_file(path)?;
+        }
+    }
+    cluster.flynn(&["-a", "hello", "restart"]).map(drop)
 }
 
 fn reads_only_its_own(cluster: &Cluster, store: &RemoteBackend) -> Result<()> {

@@ -391,7 +391,8 @@ impl Worker {
             match step {
                 Step::Be(role) if self.has_failed || self.local.role.as_ref() != Some(&role) => {
                     // Stop a silent server first, or the join would wait for it for ever.
-                    if std::mem::take(&mut is_silent_copy) && matches!(role, Role::Join { .. }) {
+                    if is_silent_copy && matches!(role, Role::Join { .. }) {
+                        is_silent_copy = false;
                         self.stop(Stop::AtOnce).await;
                     }
                     self.assume(role, &mut events).await?;
@@ -419,7 +420,7 @@ impl Worker {
                 () = sleep(self.pause()) => {}
                 () = self.datastore.ended(), if has_server => {
                     self.count_crash();
-                    return Err(self.failed("keep running"));
+                    return Err(self.failed("keep running", "it has ended by itself"));
                 }
             }
             if !has_server {
@@ -441,7 +442,9 @@ impl Worker {
                 }
                 // A starting copy may be silent for long. A copy that has answered before counts as detached when it falls silent.
                 _ if !self.may_lead => {
-                    if self.local.link.is_some() {
+                    // A new upstream clears the link, but only a join starts the server anew.
+                    let follows = matches!(self.local.role, Some(Role::Follow { .. }));
+                    if self.local.link.is_some() || self.is_online && follows {
                         is_silent_copy = true;
                         self.local
                             .detached_since
@@ -451,7 +454,7 @@ impl Worker {
                 _ => {
                     let since = *unanswered_since.get_or_insert(now);
                     if since.elapsed() >= SILENCE {
-                        return Err(self.failed("answer"));
+                        return Err(self.failed("answer", "it hangs, or is overloaded"));
                     }
                 }
             }
@@ -702,11 +705,11 @@ impl Worker {
             .send_replace(Status::of(&self.view, self.local.role.clone()));
     }
 
-    fn failed(&self, operation: &'static str) -> Error {
+    fn failed(&self, operation: &'static str, why: &str) -> Error {
         Error::Server {
             addr: self.datastore.addr().to_string(),
             operation,
-            source: "it was not told to stop".into(),
+            source: why.into(),
         }
     }
 }

@@ -244,6 +244,11 @@ impl Server {
         }
         self.signal(self.at_once);
         if timeout(CLEAN_STOP, self.ended()).await.is_err() {
+            // Children that hang would keep its shared memory, and no new server could start.
+            let children = self.children().into_iter();
+            for child in children.filter_map(|(id, _)| Pid::from_raw(id.parse().ok()?)) {
+                let _ = kill_process(child, Signal::KILL);
+            }
             self.signal(Signal::KILL);
             self.ended().await;
         }
@@ -361,6 +366,24 @@ pub(crate) fn file(path: &Path, source: io::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Those of PostgreSQL would keep its shared memory, and no new server could start.
+    #[tokio::test(start_paused = true)]
+    async fn a_server_that_must_be_killed_leaves_no_children() {
+        let args = ["-c", "sleep 60 & wait"].map(str::to_owned);
+        let ignored = ("KILL", Signal::CONT);
+        let server = Server::start(&Runner { user: None }, Path::new("sh"), args, ignored).unwrap();
+        while server.children().is_empty() {
+            thread::sleep(RETRY);
+        }
+        let child = format!("/proc/{}/cmdline", server.children()[0].0);
+        server.stop(Stop::AtOnce, Signal::TERM).await;
+        let has_ended = |_| {
+            thread::sleep(RETRY);
+            fs::read(&child).unwrap_or_default().is_empty()
+        };
+        assert!((0..200).any(has_ended));
+    }
 
     /// A program may write a backup there. The test runs itself again, to see both streams.
     #[tokio::test]

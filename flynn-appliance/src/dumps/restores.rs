@@ -239,7 +239,7 @@ async fn run(
         false => Ok(()),
     };
     // The time for a repeat counts from the end of the restore, which may have taken hours.
-    if sent.is_ok() && record.undo.why_earlier.is_none() {
+    if sent.is_ok() && record.undo.why_earlier.is_none() && undo == record.undo.time {
         let _ = archive
             .note_undo(&record.database, &record.from, &undo)
             .await;

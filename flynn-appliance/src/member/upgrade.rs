@@ -169,7 +169,8 @@ impl Worker {
         let state = self.view.state.as_ref();
         let state = state.filter(|state| state.primary == self.local.id);
         let alone = state.map(crate::cluster::State::without_copies);
-        let alone = alone.ok_or_else(|| self.failed("stay the primary"))?;
+        let alone =
+            alone.ok_or_else(|| self.failed("stay the primary", "the cluster has changed"))?;
         let compares = vec![self.view.is_current(), self.view.is_alive(&self.local.id)];
         let put = Op::put(self.view.state_key.clone(), to_json(&alone));
         // After an error the member starts anew, with the old data.

@@ -253,6 +253,17 @@ async fn a_copy_whose_server_hangs_is_started_anew() {
     assert_eq!(primary.status().borrow().copies(), 2);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_copy_whose_server_hangs_is_started_anew_also_after_a_change_of_its_upstream() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    all[2].1.hangs.store(true, SeqCst);
+    sleep(MAX_DETACHED / 2).await;
+    all.remove(1).0.shutdown().await;
+    sleep(MAX_DETACHED * 3).await;
+    assert_eq!(all[1].1.stops.load(SeqCst), 1);
+}
+
 fn service() -> ServiceName {
     ServiceName::parse("db").unwrap()
 }

@@ -211,6 +211,18 @@ impl Platform {
                 "provider {} does not offer `{operation}`",
                 provider.name
             )),
+            // Not transient: clients would send the request again by themselves.
+            ClientError::Lost { .. } | ClientError::Timeout { .. } => Error::Conflict {
+                why: format!(
+                    "provider {} gave no answer, so the operation on {} may have happened, or may still be under way: {}",
+                    provider.name,
+                    resource.name,
+                    match operation {
+                        "rewind" => "repeat the command until it succeeds, because the data may be incomplete",
+                        _ => "look at the database before you repeat the command",
+                    }
+                ),
+            },
             error => provider_error(provider, error),
         })
     }

@@ -53,6 +53,7 @@ impl Databases {
             .route("/{kind}/rotate", post(rotate))
             // One kind has all that a provider may offer.
             .route("/whole/rewind", says(json!({"at": now, "undo": now})))
+            .route("/dying/rewind", post(|| async { broken_answer() }))
             .route("/whole/failover", says(json!({"addr": "a:1"})))
             .route("/whole/upgrade", says(json!({"version": "2"})))
             .with_state(Arc::clone(self));
@@ -81,8 +82,7 @@ async fn make(State(all): State<Arc<Databases>>, Json(new): Json<NewDatabase>) -
         id
     };
     if all.loses_next_answer.swap(false, Ordering::SeqCst) {
-        let broken = Err::<Vec<u8>, _>(io::Error::other("it dies"));
-        return Body::from_stream(stream::iter([Ok(b"{".to_vec()), broken])).into_response();
+        return broken_answer();
     }
     let mut env = all.env.lock().clone();
     if env.is_empty() {
@@ -137,4 +137,10 @@ pub(crate) fn for_app(app: &str) -> NewResource {
         apps: vec![app.to_owned()],
         ..NewResource::default()
     }
+}
+
+/// The answer of a provider that dies.
+fn broken_answer() -> Response {
+    let broken = Err::<Vec<u8>, _>(io::Error::other("it dies"));
+    Body::from_stream(stream::iter([Ok(b"{".to_vec()), broken])).into_response()
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering};
 use flynn_controller::{
     Error,
     http::Secret,
-    model::{App, EventQuery, Provider, Time},
+    model::{App, EventQuery, Provider, Rewind, Time},
     provider::SERVICE,
 };
 use flynn_discovery::{Instance, RegisterOptions, Registry, ServiceName};
@@ -229,6 +229,31 @@ async fn a_new_password_reaches_all_apps_their_own_variables_and_earlier_release
     assert!(
         told.contains("postgres does not offer `failover`"),
         "{told}"
+    );
+}
+
+/// Clients repeat a request after a transient error. The answer to that would hide that the first one may have changed the data.
+#[tokio::test]
+async fn a_restore_whose_provider_dies_is_not_repeated_and_its_outcome_is_called_unknown() {
+    let databases = Arc::new(Databases::default());
+    let world = world_with(&databases).await;
+    let provider = Provider {
+        name: "dying".to_owned(),
+        url: format!("{}/dying", databases.serve().await),
+        ..Provider::default()
+    };
+    let platform = &world.platform;
+    platform.add_provider(provider).await.unwrap();
+    let added = platform.add_resource("dying", for_app("shop")).await;
+    let (id, to) = (added.unwrap().id, Rewind { at: Time::now() });
+    let error = platform
+        .rewind_resource("dying", &id, to)
+        .await
+        .unwrap_err();
+    assert!(!error.is_transient(), "{error}");
+    assert!(
+        error.to_string().contains("may still be under way"),
+        "{error}"
     );
 }
 

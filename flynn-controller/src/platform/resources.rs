@@ -211,8 +211,8 @@ impl Platform {
                 "provider {} does not offer `{operation}`",
                 provider.name
             )),
-            // Not transient: clients would send the request again by themselves.
-            ClientError::Lost { .. } | ClientError::Timeout { .. } => Error::Conflict {
+            // Not transient: clients would send the request again by themselves. Only a rotation is safe to repeat.
+            ClientError::Lost { .. } | ClientError::Timeout { .. } if operation != "rotate" => Error::Conflict {
                 why: format!(
                     "provider {} gave no answer, so the operation on {} may have happened, or may still be under way: {}",
                     provider.name,

@@ -103,6 +103,8 @@ impl Local {
 pub enum Role {
     /// Change nothing: there is no member to follow.
     Wait,
+    /// Run without an upstream: the primary is gone, and the sync must know that its server works before it takes over.
+    StandBy,
     /// Be the primary.
     Lead(Writes),
     /// Replicate from another member.
@@ -185,17 +187,17 @@ pub fn next(
         };
     }
     if state.sync.as_ref() == Some(me) && !is_alive(&state.primary) {
-        // A stalled sync could never lead, and the primary could not return after it. Keep the role: a new one forgets the link.
-        if let (Some(role), Some(Link::Stalled)) = (&local.role, &local.link) {
-            return Step::Be(role.clone());
-        }
-        // Alone, the sync could acknowledge no write. So it waits: the primary may come back.
-        return match peers.keys().any(|peer| peer != me) {
-            true => Step::TakeOver {
+        // The primary could not return after a sync that fails to lead.
+        return match (&local.role, &local.link) {
+            // Keep the role: a new one forgets the link.
+            (Some(role), Some(Link::Stalled)) => Step::Be(role.clone()),
+            // Alone, the sync could acknowledge no write. So it waits: the primary may come back.
+            _ if peers.keys().all(|peer| peer == me) => Step::Be(Role::Wait),
+            (_, None) => Step::Be(Role::StandBy),
+            (_, Some(_)) => Step::TakeOver {
                 state: state.led_by(me, is_alive),
                 from: state.primary.clone(),
             },
-            false => Step::Be(Role::Wait),
         };
     }
     let chain: Vec<&InstanceId> = state.chain().collect();

@@ -48,6 +48,9 @@ pub trait Datastore: fmt::Debug + Send + Sync + 'static {
     /// `is_sync` says whether this copy's confirmations let the primary acknowledge writes.
     async fn follow(&self, upstream: &Peer, is_sync: bool) -> Result<()>;
 
+    /// Runs the server as a copy without an upstream, with the data that are there. Fails if it could not lead with them.
+    async fn stand_by(&self) -> Result<()>;
+
     /// Prepares the data for following `primary`: writes that the primary lacks are discarded. It may stop the server. With `anew`,
     /// none of the present data is reused.
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()>;

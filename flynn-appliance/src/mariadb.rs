@@ -8,6 +8,7 @@ mod client;
 mod dump;
 mod export;
 mod import;
+mod purge;
 mod relay;
 
 use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
@@ -165,15 +166,7 @@ impl Mariadb {
             ..Running::default()
         };
         let (addr, secret) = (self.addr.to_string(), self.secret.clone());
-        running.purging.spawn(async move {
-            loop {
-                sleep(PURGE).await;
-                let purged = async { Connection::open(&addr, &secret).await?.purge().await };
-                if let Err(error) = purged.await {
-                    tracing::debug!(%error, "old logs were not deleted");
-                }
-            }
-        });
+        running.purging.spawn(purge::run(addr, secret, self.data()));
         Ok(())
     }
 
@@ -509,6 +502,14 @@ impl Datastore for Mariadb {
         Ok(())
     }
 
+    async fn stand_by(&self) -> Result<()> {
+        let mut server = self.server(&mut *self.running.lock().await).await?;
+        match server.detach().await? {
+            true => Ok(()),
+            false => Err(self.is_behind()),
+        }
+    }
+
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
         if self.running.lock().await.has_led {
             self.stop(Stop::AtOnce).await?;
@@ -630,8 +631,6 @@ EXECUTE IMMEDIATE IFNULL(@drop, 'DO 0');";
 /// A primary allows smaller packets than a server that loads a dump, where values can be twice as long.
 const LIMIT_PACKETS: &str = "SET GLOBAL max_allowed_packet=67108864";
 const POSITION: &str = "SELECT @@gtid_current_pos";
-/// How often old logs are deleted.
-const PURGE: Duration = Duration::from_secs(10);
 /// How long sessions may keep a primary from changing its sync.
 const LOCK_WAIT: Duration = Duration::from_secs(3);
 /// How long a copy may take to say what it has received.

@@ -1,5 +1,6 @@
 //! A member of a replicated database: the task that runs beside one server, and carries out the decisions of [`cluster`].
 
+mod crashes;
 mod failover;
 mod presence;
 mod upgrade;
@@ -21,14 +22,14 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
+use self::{crashes::Crashes, presence::Presence, view::View};
 pub use self::{
     failover::{fail_over, go_on_alone},
     upgrade::upgrade,
 };
-use self::{presence::Presence, view::View};
 use crate::{
     Datastore, Error, Link, Result, Stop,
-    cluster::{self, Local, MAX_DETACHED, Peer, Role, State, Step, Writes},
+    cluster::{self, Local, Peer, Role, State, Step, Writes},
 };
 
 /// The settings of a member.
@@ -196,8 +197,7 @@ impl Member {
             may_lead: false,
             has_led: false,
             has_failed: false,
-            first_crash: None,
-            crash_patience: MAX_DETACHED,
+            crashes: Crashes::default(),
             awaited: None,
             handed_over: None,
             upgraded: None,
@@ -246,10 +246,7 @@ struct Worker {
     has_led: bool,
     /// Did the server fail to take its role?
     has_failed: bool,
-    /// When the server, as a copy, first crashed since it was last attached.
-    first_crash: Option<Instant>,
-    /// How long crashes must go on before the data are fetched anew. It doubles each time that new data do not help.
-    crash_patience: Duration,
+    crashes: Crashes,
     /// The generation in which this member lost its lease, and until when its primary may return.
     awaited: Option<(u64, Instant)>,
     /// The last request for a fail-over that we have followed.
@@ -408,6 +405,7 @@ impl Worker {
             }
             let has_server =
                 !self.has_failed && !matches!(self.local.role, None | Some(Role::Wait));
+            let waits_online = self.is_online && self.local.role == Some(Role::Wait);
             tokio::select! {
                 event = next(&mut events) => self.view.apply(event?),
                 event = leaders.next() => match event {
@@ -418,7 +416,7 @@ impl Worker {
                     _ => {}
                 },
                 () = sleep(self.pause()) => {}
-                () = self.datastore.ended(), if has_server => {
+                () = self.datastore.ended(), if has_server || waits_online => {
                     self.count_crash();
                     return Err(self.failed("keep running", "it has ended by itself"));
                 }
@@ -435,8 +433,7 @@ impl Worker {
                     let since = self.local.detached_since.unwrap_or_else(|| now.into_std());
                     self.local.detached_since = is_detached.then_some(since);
                     if !is_detached {
-                        self.forget_crashes();
-                        self.crash_patience = MAX_DETACHED;
+                        self.crashes = Crashes::default();
                     }
                     self.local.link = Some(link);
                 }
@@ -469,16 +466,10 @@ impl Worker {
             }
             _ => false,
         };
-        if !has_upstream || self.datastore.is_full() {
-            return self.forget_crashes();
+        match has_upstream && !self.datastore.is_full() {
+            true => self.crashes.count(Instant::now()),
+            false => self.crashes.forget(),
         }
-        let first = self.first_crash.get_or_insert_with(Instant::now);
-        self.local.keeps_crashing = first.elapsed() >= self.crash_patience;
-    }
-
-    fn forget_crashes(&mut self) {
-        self.first_crash = None;
-        self.local.keeps_crashing = false;
     }
 
     /// How to stop, if we are the primary and the sync should take over now.
@@ -499,7 +490,8 @@ impl Worker {
         Some(Stop::Cleanly)
     }
 
-    fn next_step(&self) -> Step {
+    fn next_step(&mut self) -> Step {
+        self.local.keeps_crashing = self.crashes.go_on();
         let now = Instant::now().into_std();
         cluster::next(self.view.state.as_ref(), &self.view.peers, &self.local, now)
     }
@@ -510,15 +502,16 @@ impl Worker {
         self.has_failed = false;
         let is_same = self.local.role.as_ref() == Some(&role);
         let failing_since = self.local.detached_since.filter(|_| is_same);
-        // A start, a promotion and a copy take as long as the data need. A change of the sync does not.
-        let changes_sync = self.has_led && matches!(role, Role::Lead(_));
-        let deadline = Instant::now() + SYNC_CHANGE;
+        // A start, a promotion and a copy take as long as the data need. A change of the sync or the upstream does not.
+        let change = match role {
+            Role::Lead(_) if self.has_led => Some("change its sync"),
+            Role::Follow { .. } if self.is_online => Some("change its upstream"),
+            _ => None,
+        };
+        let deadline = Instant::now() + CHANGE;
         self.local.forget();
         if matches!(role, Role::Join { failures: 1.., .. }) {
-            if self.local.keeps_crashing {
-                self.crash_patience = MAX_CRASH_PATIENCE.min(self.crash_patience * 2);
-            }
-            self.forget_crashes();
+            self.crashes.note_new_data();
         }
         // Set the role first, so that `is_still_due` decides as if the server had it.
         self.local.role = Some(role.clone());
@@ -536,6 +529,7 @@ impl Worker {
         let work = async {
             match &role {
                 Role::Wait => Ok(()),
+                Role::StandBy => datastore.stand_by().await,
                 Role::Lead(writes) => {
                     if is_new {
                         datastore.create().await?;
@@ -581,11 +575,10 @@ impl Worker {
                     }
                 },
                 event = next(events) => self.view.apply(event?),
-                () = sleep_until(deadline), if changes_sync => return Err(Error::Server {
-                    addr: self.datastore.addr().to_string(),
-                    operation: "change its sync",
-                    source: format!("it took more than {SYNC_CHANGE:?}").into(),
-                }),
+                () = sleep_until(deadline), if change.is_some() => {
+                    let why = format!("it took more than {CHANGE:?}");
+                    return Err(self.failed(change.unwrap_or_default(), &why));
+                }
             }
             if !self.is_still_due(&role) {
                 self.local.forget();
@@ -595,7 +588,7 @@ impl Worker {
     }
 
     /// A join goes on when another member has joined meanwhile: beginning anew would copy all data again.
-    fn is_still_due(&self, role: &Role) -> bool {
+    fn is_still_due(&mut self, role: &Role) -> bool {
         match (role, self.next_step()) {
             (
                 Role::Join {
@@ -722,10 +715,8 @@ const UNSETTLED: Duration = Duration::from_millis(50);
 const ANSWER: Duration = Duration::from_secs(2);
 /// How long a primary may give no answer before it is stopped.
 const SILENCE: Duration = Duration::from_secs(3);
-/// How long a primary may take to change its sync before it is started anew, which frees all locks and connections.
-const SYNC_CHANGE: Duration = Duration::from_secs(60);
-/// Each new copy loads the primary, and cures no wrong setting.
-const MAX_CRASH_PATIENCE: Duration = Duration::from_secs(3600);
+/// How long a server may take to change its sync or its upstream before it is started anew, which frees all locks and connections.
+const CHANGE: Duration = Duration::from_secs(60);
 
 /// Changes of the cluster's keys in the store.
 type Events = BoxStream<'static, flynn_discovery::Result<WatchEvent>>;

@@ -302,6 +302,10 @@ impl Datastore for Mongodb {
         self.start_copy(&mut running, upstream).await.map(drop)
     }
 
+    async fn stand_by(&self) -> Result<()> {
+        self.server(&mut *self.running.lock().await).await.map(drop)
+    }
+
     /// MongoDB rolls back what the primary lacks, or copies all into an empty directory.
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
         if anew || !self.has_data() {

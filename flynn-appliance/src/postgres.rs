@@ -522,6 +522,14 @@ impl Datastore for Postgres {
         self.start(running)
     }
 
+    async fn stand_by(&self) -> Result<()> {
+        let mut running = self.running.lock().await;
+        let running = &mut *running;
+        self.configure(running, None, &Writes::Refused).await?;
+        self.start(running)?;
+        self.connect(running).await.map(drop)
+    }
+
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
         clear(&self.settings.dir.join(upgrade::UPGRADE)).await?;
         let server = Connection::open(&primary.addr, &self.settings.secret, "postgres").await?;

@@ -355,6 +355,12 @@ impl Datastore for Redis {
         Ok(())
     }
 
+    async fn stand_by(&self) -> Result<()> {
+        let mut running = self.running.lock().await;
+        self.start(&mut running)?;
+        self.reload_if_emptied(&mut running).await
+    }
+
     /// Redis itself discards the writes that its upstream lacks.
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
         if anew {

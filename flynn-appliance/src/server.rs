@@ -329,13 +329,18 @@ pub(crate) async fn clear(dir: &Path) -> Result<()> {
 
 /// Has the disk of `dir` less room than one file of PostgreSQL's log takes?
 pub(crate) fn is_full(dir: &Path) -> bool {
-    statvfs(dir).is_ok_and(|disk| disk.f_bavail * disk.f_frsize < 16 << 20)
+    free_bytes(dir).is_ok_and(|free| free < 16 << 20)
+}
+
+/// The room that is left on the disk of `dir`.
+pub(crate) fn free_bytes(dir: &Path) -> Result<u64> {
+    let disk = statvfs(dir).map_err(|source| file(dir, source.into()))?;
+    Ok(disk.f_bavail * disk.f_frsize)
 }
 
 /// Checks that the disk of `dir` has room for a spare server with so many bytes of data.
 pub(crate) fn check_room(dir: &Path, bytes: u64) -> Result<()> {
-    let disk = statvfs(dir).map_err(|source| file(dir, source.into()))?;
-    if disk.f_bavail * disk.f_frsize / 2 < bytes {
+    if free_bytes(dir)? / 2 < bytes {
         return Err(Error::backup(format!(
             "restoring needs free disk of twice the databases' {bytes} bytes in {}",
             dir.display()

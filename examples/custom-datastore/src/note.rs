@@ -95,6 +95,11 @@ impl Datastore for Note {
         self.switch(Mode::Follows(upstream.addr.clone())).await
     }
 
+    /// The note was read when it was opened, so nothing is left that could fail.
+    async fn stand_by(&self) -> Result<()> {
+        self.switch(Mode::Stopped).await
+    }
+
     /// Forgets everything: the first pull brings the whole note.
     async fn copy(&self, _primary: &Peer, _anew: bool) -> Result<()> {
         self.switch(Mode::Stopped).await?;

@@ -294,20 +294,6 @@ impl Connection {
         }
         Ok(true)
     }
-
-    /// Deletes the oldest logs, except those that a copy is reading. A copy that needs a deleted log is copied anew.
-    pub(super) async fn purge(&mut self) -> Result<()> {
-        let logs = self.rows("SHOW BINARY LOGS").await?;
-        let size = |log: &Row| field(log, "File_size").parse().unwrap_or(0);
-        let sizes: Vec<u64> = logs.iter().map(size).collect();
-        match logs.get(oldest_kept(&sizes)) {
-            Some(log) => {
-                let name = quoted(&field(log, "Log_name"));
-                self.run(&format!("PURGE BINARY LOGS TO {name}")).await
-            }
-            None => Ok(()),
-        }
-    }
 }
 
 fn refused(addr: &str, error: mysql_async::Error) -> Error {
@@ -326,17 +312,6 @@ pub(super) fn is_discarded(error: &Error) -> bool {
     };
     let cause = source.downcast_ref::<mysql_async::Error>();
     matches!(cause, Some(mysql_async::Error::Server(it)) if it.code == TABLESPACE_DISCARDED)
-}
-
-/// The index of the oldest log to keep, given the sizes of all. The last log is in use.
-fn oldest_kept(sizes: &[u64]) -> usize {
-    let mut kept = 0;
-    let is_kept = |size: &&u64| {
-        kept += **size;
-        kept <= MAX_LOGS
-    };
-    let count = sizes.iter().rev().take_while(is_kept).count();
-    sizes.len() - count.max(1).min(sizes.len())
 }
 
 fn field(row: &Row, name: &str) -> String {
@@ -383,21 +358,4 @@ pub(super) const USER: &str = "flynn";
 pub(super) const READER: &str = "flynn.reader";
 /// The limit for each user, which leaves connections for the others.
 const MAX_CONNECTIONS: u32 = 30;
-/// How many bytes of logs are kept for copies that were away.
-const MAX_LOGS: u64 = 1 << 30;
 const CONNECT: Duration = Duration::from_secs(3);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn logs_are_kept_up_to_a_size_and_the_last_one_in_any_case() {
-        let half = MAX_LOGS / 2;
-        assert_eq!(oldest_kept(&[half, half, half]), 1);
-        assert_eq!(oldest_kept(&[half, half, 1]), 1);
-        assert_eq!(oldest_kept(&[1, 1]), 0);
-        assert_eq!(oldest_kept(&[1, MAX_LOGS + 1]), 1);
-        assert_eq!(oldest_kept(&[]), 0);
-    }
-}

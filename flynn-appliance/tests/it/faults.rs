@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flynn_appliance::{Status, cluster::Peer};
+use flynn_appliance::Status;
 use mysql_async::{Conn, OptsBuilder, prelude::Queryable as _};
 use tokio::time::Instant;
 
@@ -177,13 +177,8 @@ async fn the_data_of_a_sync_are_broken(kind: Kind) {
     let hosts = Hosts::start(kind, false);
     let checker = Checker::start(&hosts).await;
     let status = hosts.wait_for("three members", is_whole).await;
-    let sync = status.state.unwrap().sync;
-    let address = |peer: &Peer| peer.addr.split_once(':').unwrap().0.to_owned();
-    let address = { status.peers.iter() }
-        .find(|peer| Some(&peer.id) == sync.as_ref())
-        .map(address);
-    let broken = (0..3).find(|i| Some(hosts.address(*i)) == address);
-    hosts.break_data(broken.unwrap());
+    let sync = status.state.as_ref().unwrap().sync.clone();
+    hosts.break_data(primary_and_sync(&hosts, &status)[1]);
     hosts
         .wait_for("another sync", |status| {
             is_whole(status) && status.state.as_ref().unwrap().sync != sync
@@ -193,6 +188,67 @@ async fn the_data_of_a_sync_are_broken(kind: Kind) {
     checker.check(1).await;
 }
 
+/// The hosts of the primary and of its sync.
+fn primary_and_sync(hosts: &Hosts, status: &Status) -> [usize; 2] {
+    let state = status.state.as_ref().unwrap();
+    [&state.primary, state.sync.as_ref().unwrap()].map(|id| {
+        let peer = status.peers.iter().find(|peer| peer.id == *id);
+        let (address, _) = peer.unwrap().addr.split_once(':').unwrap();
+        (0..3).find(|i| hosts.address(*i) == address).unwrap()
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_sync_takes_over_only_if_its_server_starts() {
+    the_sync_returns_before_the_primary(Kind::Postgres).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_sync_of_mariadb_takes_over_only_if_its_server_starts() {
+    the_sync_returns_before_the_primary(Kind::Mariadb).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_sync_of_redis_takes_over_only_if_its_server_starts() {
+    the_sync_returns_before_the_primary(Kind::Redis).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_sync_of_mongodb_takes_over_only_if_its_server_starts() {
+    if mongodb::is_installed() {
+        the_sync_returns_before_the_primary(Kind::Mongodb).await;
+    }
+}
+
+async fn the_sync_returns_before_the_primary(kind: Kind) {
+    let mut hosts = Hosts::start(kind, false);
+    let checker = Checker::start(&hosts).await;
+    for is_broken in [false, true] {
+        let status = hosts.wait_for("three members", is_whole).await;
+        let [primary, sync] = primary_and_sync(&hosts, &status);
+        checker.acknowledges("a write", |it| it == primary).await;
+        hosts.freeze(primary, true);
+        if is_broken {
+            hosts.break_data(sync);
+        }
+        hosts.kill(sync);
+        hosts.kill(primary);
+        hosts.wait_for("one member", |it| it.peers.len() == 1).await;
+        hosts.run(sync, &[]);
+        if is_broken {
+            hosts.wait_for("the sync", |it| it.peers.len() == 2).await;
+            // Time for a take-over, which must not happen.
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            hosts.run(primary, &[]);
+            checker.acknowledges("its return", |it| it == primary).await;
+        } else {
+            checker.acknowledges("the sync", |it| it == sync).await;
+            hosts.run(primary, &[]);
+        }
+        checker.check(1).await;
+    }
+}
+
 /// MariaDB drops what a copy has received and not carried out, when the copy begins to follow again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sync_of_mariadb_that_crashes_still_has_what_it_had_only_received() {
@@ -200,12 +256,9 @@ async fn a_sync_of_mariadb_that_crashes_still_has_what_it_had_only_received() {
     let checker = Checker::start(&hosts).await;
     let status = hosts.wait_for("three members", is_whole).await;
     checker.acknowledges("the primary", |_| true).await;
-    let (primary, _) = checker.last().unwrap();
-    let sync = status.state.unwrap().sync.unwrap();
-    let sync = status.peers.iter().find(|peer| peer.id == sync).unwrap();
-    let (address, _) = sync.addr.split_once(':').unwrap();
+    let [primary, sync] = primary_and_sync(&hosts, &status);
     let options = OptsBuilder::default()
-        .ip_or_hostname(address)
+        .ip_or_hostname(hosts.address(sync))
         .user(Some("flynn"))
         .pass(Some(SECRET))
         .prefer_socket(false);
@@ -232,10 +285,8 @@ async fn a_sync_whose_server_hangs_gives_up_its_place() {
     let checker = Checker::start(&hosts).await;
     let status = hosts.wait_for("three members", is_whole).await;
     checker.acknowledges("the primary", |_| true).await;
-    let sync = status.state.unwrap().sync;
-    let peer = status.peers.iter().find(|it| Some(&it.id) == sync.as_ref());
-    let is_sync = |i: &usize| peer.unwrap().addr.starts_with(&hosts.address(*i));
-    hosts.freeze_server((0..3).find(is_sync).unwrap());
+    let sync = status.state.as_ref().unwrap().sync.clone();
+    hosts.freeze_server(primary_and_sync(&hosts, &status)[1]);
     let has_another = |status: &Status| {
         let now = &status.state.as_ref().unwrap().sync;
         now.is_some() && *now != sync

@@ -67,6 +67,7 @@ enum Server {
     /// With the length of its log when it began to refuse writes.
     Leads(Writes, usize),
     Follows(usize),
+    StandsBy,
 }
 
 impl World {
@@ -169,7 +170,7 @@ impl World {
     fn ask(&mut self, i: usize) {
         let link = match &self.members[i].server {
             Server::Stopped => return,
-            Server::Follows(_) => Link::Follows {
+            Server::Follows(_) | Server::StandsBy => Link::Follows {
                 is_attached: self.upstream(i).is_some(),
             },
             Server::Leads(_, refused_at) => {
@@ -240,6 +241,7 @@ impl World {
         self.members[i].local.forget();
         match &role {
             Role::Wait => {}
+            Role::StandBy => self.members[i].server = Server::StandsBy,
             Role::Lead(writes) => {
                 if !matches!(self.members[i].server, Server::Leads(..)) {
                     // A promotion begins a history of its own.
@@ -396,6 +398,9 @@ fn a_stalled_sync_waits_for_its_primary_and_then_gives_up_its_place() {
     local.role = Some(follow.clone());
     let mut others = world.peers.clone();
     others.remove(&id(0));
+    let step = next(Some(&state), &others, &local, world.now);
+    assert_eq!(step, Step::Be(Role::StandBy), "its server has not answered");
+    local.link = Some(Link::Follows { is_attached: false });
     let step = next(Some(&state), &others, &local, world.now);
     assert!(matches!(step, Step::TakeOver { .. }), "{step:?}");
 

@@ -264,6 +264,30 @@ async fn a_copy_whose_server_hangs_is_started_anew_also_after_a_change_of_its_up
     assert_eq!(all[1].1.stops.load(SeqCst), 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_hangs_while_it_changes_its_upstream_is_started_anew() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    all[2].1.hangs_in_follow.store(true, SeqCst);
+    all.remove(1).0.shutdown().await;
+    sleep(Duration::from_secs(90)).await;
+    assert_eq!(all[1].1.stops.load(SeqCst), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_ends_while_its_member_waits_counts_as_down() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    let (sync, server) = all.remove(1);
+    while let Some((member, _)) = all.pop() {
+        member.shutdown().await;
+    }
+    reaches(&sync, "its role", |it| it.role == Some(Role::Wait)).await;
+    server.crashes.store(true, SeqCst);
+    let is_down = |it: &Status| it.peers.iter().any(|peer| !peer.is_online);
+    reaches(&sync, "the end of its server", is_down).await;
+}
+
 fn service() -> ServiceName {
     ServiceName::parse("db").unwrap()
 }
@@ -295,6 +319,8 @@ struct Server {
     is_stalled: AtomicBool,
     /// Does it hang until it is stopped? A primary does when it is to lead, a copy when it is asked for its link.
     hangs: AtomicBool,
+    /// Does it hang until it is stopped, when it is to follow?
+    hangs_in_follow: AtomicBool,
     /// Does it end after each start, until it is copied anew?
     crashes: AtomicBool,
     /// Does it also crash with new data?
@@ -315,6 +341,7 @@ impl Server {
             stops: AtomicU32::new(0),
             is_stalled: AtomicBool::new(false),
             hangs: AtomicBool::new(false),
+            hangs_in_follow: AtomicBool::new(false),
             crashes: AtomicBool::new(false),
             is_incurable: AtomicBool::new(false),
             new_copies: AtomicU32::new(0),
@@ -354,6 +381,12 @@ impl Datastore for Server {
         Ok(())
     }
     async fn follow(&self, _: &Peer, _: bool) -> flynn_appliance::Result<()> {
+        if self.hangs_in_follow.load(SeqCst) {
+            pending::<()>().await;
+        }
+        Ok(())
+    }
+    async fn stand_by(&self) -> flynn_appliance::Result<()> {
         Ok(())
     }
     async fn copy(&self, _: &Peer, anew: bool) -> flynn_appliance::Result<()> {
@@ -388,6 +421,7 @@ impl Datastore for Server {
     async fn stop(&self, _: Stop) -> flynn_appliance::Result<()> {
         self.stops.fetch_add(1, SeqCst);
         self.hangs.store(false, SeqCst);
+        self.hangs_in_follow.store(false, SeqCst);
         self.up_since.send_replace(None);
         sleep(Duration::from_secs(self.stop_s.load(SeqCst))).await;
         Ok(())

@@ -503,11 +503,13 @@ impl Datastore for Mariadb {
     }
 
     async fn stand_by(&self) -> Result<()> {
-        let mut server = self.server(&mut *self.running.lock().await).await?;
-        match server.detach().await? {
-            true => Ok(()),
-            false => Err(self.is_behind()),
+        let mut running = self.running.lock().await;
+        if self.server(&mut running).await?.detach().await? {
+            return Ok(());
         }
+        // The error may pass: the next call applies the relay log again.
+        running.is_ready = false;
+        Err(self.is_behind())
     }
 
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {

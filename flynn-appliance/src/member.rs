@@ -29,7 +29,7 @@ pub use self::{
 };
 use crate::{
     Datastore, Error, Link, Result, Stop,
-    cluster::{self, Local, Peer, Role, State, Step, Writes},
+    cluster::{self, Local, MAX_DETACHED, Peer, Role, State, Step, Writes},
 };
 
 /// The settings of a member.
@@ -392,13 +392,19 @@ impl Worker {
                         is_silent_copy = false;
                         self.stop(Stop::AtOnce).await;
                     }
+                    if matches!(role, Role::Follow { .. } | Role::StandBy) {
+                        self.check_answer().await?;
+                    }
                     self.assume(role, &mut events).await?;
                     continue;
                 }
                 Step::Be(_) => {}
                 Step::TakeOver { .. } if self.awaits_primary() => {}
                 Step::Change(state) => self.change(state, None).await?,
-                Step::TakeOver { state, from } => self.change(state, Some(&from)).await?,
+                Step::TakeOver { state, from } => {
+                    self.check_answer().await?;
+                    self.change(state, Some(&from)).await?;
+                }
             }
             if let Err(error) = self.announce().await {
                 tracing::info!(%error, "the store was not told of the server");
@@ -458,6 +464,14 @@ impl Worker {
         }
     }
 
+    /// Fails if a server that has answered before hangs. Its next role would wait for it without limit.
+    async fn check_answer(&self) -> Result<()> {
+        match self.is_online && timeout(MAX_DETACHED, self.datastore.link()).await.is_err() {
+            true => Err(self.failed("answer", "it hangs, or is overloaded")),
+            false => Ok(()),
+        }
+    }
+
     /// Counts a crash of a copy, unless new data could not help: its upstream is down, or its disk is full.
     fn count_crash(&mut self) {
         let has_upstream = match &self.local.role {
@@ -502,13 +516,9 @@ impl Worker {
         self.has_failed = false;
         let is_same = self.local.role.as_ref() == Some(&role);
         let failing_since = self.local.detached_since.filter(|_| is_same);
-        // A start, a promotion and a copy take as long as the data need. A change of the sync or the upstream does not.
-        let change = match role {
-            Role::Lead(_) if self.has_led => Some("change its sync"),
-            Role::Follow { .. } if self.is_online => Some("change its upstream"),
-            _ => None,
-        };
-        let deadline = Instant::now() + CHANGE;
+        // A start, a promotion and a copy take as long as the data need. A change of the sync does not.
+        let changes_sync = self.has_led && matches!(role, Role::Lead(_));
+        let deadline = Instant::now() + SYNC_CHANGE;
         self.local.forget();
         if matches!(role, Role::Join { failures: 1.., .. }) {
             self.crashes.note_new_data();
@@ -561,10 +571,17 @@ impl Worker {
                     Ok(()) => {
                         self.may_lead = matches!(role, Role::Lead(_));
                         self.has_led = self.may_lead;
+                        if role == Role::StandBy {
+                            self.local.link = Some(Link::Follows { is_attached: false });
+                            self.is_online = true;
+                        }
                         return Ok(());
                     }
                     Err(error) if self.may_lead => return Err(error),
                     Err(error) => {
+                        if role == Role::StandBy && !is_same {
+                            tracing::error!("the sync cannot take over, because its server does not start: start the primary's host");
+                        }
                         tracing::info!(error = %one_line(&error), "trying again");
                         // Count as detached: after a while, the member gives up its place or its data.
                         let now = Instant::now().into_std();
@@ -575,9 +592,9 @@ impl Worker {
                     }
                 },
                 event = next(events) => self.view.apply(event?),
-                () = sleep_until(deadline), if change.is_some() => {
-                    let why = format!("it took more than {CHANGE:?}");
-                    return Err(self.failed(change.unwrap_or_default(), &why));
+                () = sleep_until(deadline), if changes_sync => {
+                    let why = format!("it took more than {SYNC_CHANGE:?}");
+                    return Err(self.failed("change its sync", &why));
                 }
             }
             if !self.is_still_due(&role) {
@@ -602,6 +619,10 @@ impl Worker {
                     ..
                 }),
             ) => *primary == due && self.view.peers.contains_key(upstream),
+            // A primary that keeps crashing would interrupt it each time that it registers.
+            (Role::StandBy, Step::Be(Role::Follow { upstream, .. })) => {
+                !self.view.peers[&upstream].is_online
+            }
             (role, due) => due == Step::Be(role.clone()),
         }
     }
@@ -715,8 +736,8 @@ const UNSETTLED: Duration = Duration::from_millis(50);
 const ANSWER: Duration = Duration::from_secs(2);
 /// How long a primary may give no answer before it is stopped.
 const SILENCE: Duration = Duration::from_secs(3);
-/// How long a server may take to change its sync or its upstream before it is started anew, which frees all locks and connections.
-const CHANGE: Duration = Duration::from_secs(60);
+/// How long a primary may take to change its sync before it is started anew, which frees all locks and connections.
+const SYNC_CHANGE: Duration = Duration::from_secs(60);
 
 /// Changes of the cluster's keys in the store.
 type Events = BoxStream<'static, flynn_discovery::Result<WatchEvent>>;

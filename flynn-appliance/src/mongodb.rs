@@ -303,7 +303,10 @@ impl Datastore for Mongodb {
     }
 
     async fn stand_by(&self) -> Result<()> {
-        self.server(&mut *self.running.lock().await).await.map(drop)
+        let mut running = self.running.lock().await;
+        let running = self.server(&mut running).await?;
+        // An empty server is in no replica set.
+        ReplicaSet::read(&mut running.connection).await.map(drop)
     }
 
     /// MongoDB rolls back what the primary lacks, or copies all into an empty directory.

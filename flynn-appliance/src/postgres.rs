@@ -206,7 +206,7 @@ impl Postgres {
         &self,
         running: &Running,
         upstream: Option<&Peer>,
-        writes: &Writes,
+        writes: Option<&Writes>,
     ) -> Result<()> {
         self.settings
             .write(&self.runner, &self.id, upstream, writes)?;
@@ -488,7 +488,7 @@ impl Datastore for Postgres {
             if *writes != Writes::Refused {
                 running.acknowledged.push(writes.clone());
             }
-            self.configure(running, None, writes).await?;
+            self.configure(running, None, Some(writes)).await?;
             self.start(running)?;
             if self.connect(running).await?.ask(IS_COPY).await? == "t" {
                 let promote = "SELECT pg_promote(true, 3600)";
@@ -517,15 +517,14 @@ impl Datastore for Postgres {
         let running = &mut *running;
         running.acknowledges = None;
         running.replayed = None;
-        self.configure(running, Some(upstream), &Writes::Refused)
-            .await?;
+        self.configure(running, Some(upstream), None).await?;
         self.start(running)
     }
 
     async fn stand_by(&self) -> Result<()> {
         let mut running = self.running.lock().await;
         let running = &mut *running;
-        self.configure(running, None, &Writes::Refused).await?;
+        self.configure(running, None, None).await?;
         self.start(running)?;
         self.connect(running).await.map(drop)
     }

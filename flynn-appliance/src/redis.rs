@@ -263,17 +263,20 @@ impl Redis {
     /// Restarts a copy that could not load its upstream's data, such as those of a newer Redis. It has deleted its keys from
     /// memory and stopped its log, which still has them. As a primary, it would overwrite that log.
     async fn reload_if_emptied(&self, running: &mut Running) -> Result<()> {
-        let mut info = self.info(running).await?;
-        while number(&info, "loading") == 1 {
+        let loaded = async |running: &mut Running| loop {
+            let info = self.info(running).await?;
+            if number(&info, "loading") == 0 {
+                return Ok::<_, Error>(info);
+            }
             sleep(RETRY).await;
-            info = self.info(running).await?;
-        }
-        if number(&info, "aof_enabled") == 0
+        };
+        if number(&loaded(running).await?, "aof_enabled") == 0
             && let Some(server) = running.server.take()
         {
             tracing::warn!("restarting Redis, which is empty after a failed transfer");
             server.stop(Stop::AtOnce, Signal::TERM).await;
             self.start(running)?;
+            loaded(running).await?;
         }
         Ok(())
     }

@@ -49,8 +49,9 @@ fn database_bytes(data: &Path) -> u64 {
 
 /// The index of the oldest log to keep, given the sizes of all, of the databases, and of the free disk. The last log is in use.
 fn oldest_kept(sizes: &[u64], databases: u64, free: u64) -> usize {
-    let room = free + sizes.iter().sum::<u64>();
-    let limit = databases.min(room / 4).max(MIN_LIMIT);
+    // The trial of a backup needs free disk of twice the databases' size.
+    let spare = (free + sizes.iter().sum::<u64>()).saturating_sub(2 * databases);
+    let limit = databases.min(spare / 4).max(MIN_LIMIT);
     let mut kept = 0;
     let is_kept = |size: &&u64| {
         kept += **size;
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn large_databases_keep_as_much_log_in_a_quarter_of_the_room_that_they_leave() {
+    fn large_databases_keep_as_much_log_if_that_leaves_room_for_backups() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("shop")).unwrap();
         for name in ["binlog.000001", "shop/sales.ibd", "shop/people.ibd"] {
@@ -94,6 +95,6 @@ mod tests {
         }
         let databases = database_bytes(dir.path());
         let kept = |free| 8 - oldest_kept(&[GIB; 8], databases, free);
-        assert_eq!([kept(100 * GIB), kept(4 * GIB), kept(0)], [6, 3, 2]);
+        assert_eq!([kept(100 * GIB), kept(16 * GIB), kept(0)], [6, 3, 1]);
     }
 }

@@ -223,7 +223,7 @@ impl Postgres {
         let log = Log::open(&past)?;
         let recovered = async {
             let mut running = past.running.lock().await;
-            past.configure(&running, None, &Writes::Alone).await?;
+            past.configure(&running, None, Some(&Writes::Alone)).await?;
             past.start(&mut running)?;
             let ready = async {
                 while past.connect(&mut running).await?.ask(IS_COPY).await? == "t" {
@@ -231,11 +231,18 @@ impl Postgres {
                 }
                 Ok::<(), Error>(())
             };
-            tokio::select! {
+            let ready = tokio::select! {
                 biased;
-                Err(error) = log.serve(archive, &base.series) => Err(error),
+                Err(error) = log.serve(archive, &base.series) => return Err(error),
                 ready = ready => ready,
-            }
+            };
+            // The server's reason is only in its log.
+            ready.map_err(|error| match until {
+                Some(until) => Error::backup(format!(
+                    "the recovery to {until} has failed, most likely because the stored log ends before that time: choose an earlier one, or one after the newest backup. The servers' log has the cause"
+                )),
+                None => error,
+            })
         };
         let recovered = recovered.await;
         if recovered.is_err() {

@@ -101,20 +101,23 @@ impl Settings {
         }
     }
 
-    /// Writes the server's configuration.
+    /// Writes the server's configuration. A copy has no `writes`.
     pub(super) fn write(
         &self,
         runner: &Runner,
         id: &InstanceId,
         upstream: Option<&Peer>,
-        writes: &Writes,
+        writes: Option<&Writes>,
     ) -> Result<()> {
         let mut settings = self.others.clone();
         let mut set = |name: &str, value: String| settings.insert(name.to_owned(), value);
         set("listen_addresses", self.addr.ip().to_string());
         set("port", self.addr.port().to_string());
         set("unix_socket_directories", String::new());
-        set("synchronous_standby_names", names(writes));
+        set(
+            "synchronous_standby_names",
+            names(writes.unwrap_or(&Writes::Refused)),
+        );
         // `pg_rewind` needs this.
         set("wal_log_hints", "on".to_owned());
         for (name, value) in FIXED {
@@ -153,7 +156,7 @@ impl Settings {
             let _ = writeln!(config, "{name} = {}", quoted(value));
         }
         runner.write(&self.dir.join(CONFIG), &config)?;
-        let is_private = self.has_private_copies && upstream.is_some();
+        let is_private = self.has_private_copies && writes.is_none();
         let users = if is_private { USER } else { &self.users };
         let rules = format!(
             "host all {users} all scram-sha-256\nhost replication {USER} all scram-sha-256\n"

@@ -65,7 +65,9 @@ impl Postgres {
                 spare.settings.set(name, value);
             }
             let mut running = spare.running.lock().await;
-            spare.configure(&running, None, &Writes::Alone).await?;
+            spare
+                .configure(&running, None, Some(&Writes::Alone))
+                .await?;
             spare.start(&mut running)?;
             spare.new_connection(&running).await?;
         }
@@ -203,7 +205,7 @@ impl Postgres {
         self.settings.users = format!("{USER},{loader}");
         // Not `configure`: its connection would stay, and prevent the drop of the database `postgres`.
         self.settings
-            .write(&self.runner, &self.id, None, &Writes::Alone)?;
+            .write(&self.runner, &self.id, None, Some(&Writes::Alone))?;
         server.run("SELECT pg_reload_conf()").await?;
         let to = self.conninfo(database);
         let as_owner = self

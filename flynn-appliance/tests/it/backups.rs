@@ -347,6 +347,7 @@ async fn a_log_that_lacks_a_file_is_not_backed_up_as_whole() {
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_fork_a_restore_does_not_follow_the_writes_that_were_given_up() {
     let world = World::new(7, |disk| Arc::new(disk)).await;
+    let gap = std::sync::OnceLock::<String>::new();
     // Starts a server as a new cluster, which backs up what it has after the statements.
     let run = async |number, statements: &str| {
         let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
@@ -357,7 +358,17 @@ async fn after_a_fork_a_restore_does_not_follow_the_writes_that_were_given_up() 
         shop.batch_execute(statements).await.unwrap();
         kept.server.back_up_now(&addr).await.unwrap();
         let found = sales(&shop).await;
+        let end = now(&shop).await;
+        // The log of the first series has ended by then.
+        if let Some(gap) = gap.get().filter(|_| number == 3) {
+            let failed = kept.server.restore_at(&addr, "shop", gap).await;
+            let why = failed.unwrap_err().to_string();
+            assert!(why.contains("the stored log ends before"), "{why}");
+        }
         kept.shutdown().await;
+        if number == 2 {
+            gap.set(end).unwrap();
+        }
         found
     };
     run(1, "CREATE TABLE sales AS SELECT 1 AS number").await;

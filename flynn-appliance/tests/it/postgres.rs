@@ -647,6 +647,10 @@ async fn a_private_copy_lets_apps_in_only_when_it_leads() {
     assert_eq!(error.code(), Some(&refused), "{error:?}");
 
     first.stop(Stop::AtOnce).await.unwrap();
+    copy.stop(Stop::AtOnce).await.unwrap();
+    copy.stand_by().await.unwrap();
+    let error = client(&addr, "shop", "x").await.unwrap_err();
+    assert_eq!(error.code(), Some(&refused), "{error:?}");
     copy.lead(&Writes::Alone).await.unwrap();
     client(&addr, "shop", "x").await.unwrap();
     copy.stop(Stop::AtOnce).await.unwrap();

@@ -269,9 +269,56 @@ async fn a_copy_that_hangs_while_it_changes_its_upstream_is_started_anew() {
     let store = Store::new();
     let mut all = three(&store).await;
     all[2].1.hangs_in_follow.store(true, SeqCst);
+    all[2].1.hangs.store(true, SeqCst);
     all.remove(1).0.shutdown().await;
-    sleep(Duration::from_secs(90)).await;
+    sleep(MAX_DETACHED * 3).await;
     assert_eq!(all[1].1.stops.load(SeqCst), 1);
+}
+
+/// MariaDB first applies all that it has received.
+#[tokio::test(start_paused = true)]
+async fn a_copy_that_answers_may_take_any_time_to_change_its_upstream() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    all[2].1.hangs_in_follow.store(true, SeqCst);
+    all.remove(1).0.shutdown().await;
+    sleep(Duration::from_secs(600)).await;
+    assert_eq!(all[1].1.stops.load(SeqCst), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sync_whose_server_hangs_takes_over_only_after_its_restart() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    all[1].1.hangs.store(true, SeqCst);
+    sleep(MAX_DETACHED / 2).await;
+    all.remove(0).0.shutdown().await;
+    let (sync, server) = &all[0];
+    let leads = || sync.status().borrow().state.as_ref().unwrap().primary == server.id;
+    sleep(MAX_DETACHED / 2).await;
+    assert!(!leads());
+    sleep(MAX_DETACHED).await;
+    assert!(leads() && server.stops.load(SeqCst) == 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sync_that_starts_slowly_replaces_a_primary_that_keeps_crashing() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    let ((first, primary), (second, server)) = (all.remove(0), all.remove(0));
+    second.shutdown().await;
+    first.shutdown().await;
+    server.recovery_s.store(5, SeqCst);
+    let sync = start(&store, settings(), &server);
+    primary.recovery_s.store(60, SeqCst);
+    for _ in 0..10 {
+        sleep(Duration::from_millis(500)).await;
+        let first = start(&store, settings(), &primary);
+        sleep(Duration::from_secs(1)).await;
+        first.shutdown().await;
+    }
+    let state = sync.status().borrow().state.clone();
+    assert_eq!(state.unwrap().primary, server.id);
 }
 
 #[tokio::test(start_paused = true)]
@@ -387,6 +434,7 @@ impl Datastore for Server {
         Ok(())
     }
     async fn stand_by(&self) -> flynn_appliance::Result<()> {
+        sleep(Duration::from_secs(self.recovery_s.load(SeqCst))).await;
         Ok(())
     }
     async fn copy(&self, _: &Peer, anew: bool) -> flynn_appliance::Result<()> {

@@ -121,24 +121,13 @@ async fn a_lost_record_keeps_only_what_it_may_name() {
             {"id": "x", "app": "damaged", "uri": "blob:slugs/unlisted"},
             {"id": "y", "app": "purged", "uri": "blob:slugs/unknown"},
         ]);
-        let fail = |status: StatusCode, code: &'static str| {
-            get(move || ready(Failure::new(status, code, "no such app can be read")))
-        };
-        let damaged = fail(StatusCode::INTERNAL_SERVER_ERROR, "unknown_error");
-        let purged = fail(StatusCode::NOT_FOUND, "object_not_found");
         let answer = |value: Value| get(move || ready(Json(value.clone())));
         let routes = Router::new()
             .route("/apps", answer(json!([app])))
             .route("/apps/a/releases", answer(releases))
             .route("/apps/a/formations", answer(formations))
-            .route("/apps/damaged", damaged)
-            .route("/apps/purged", purged)
-            .route("/artifacts", answer(artifacts))
-            .fallback(|| ready(Json(json!([]))));
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        tokio::spawn(serve(listener, routes, pending()));
-        let controller = Client::new(vec![url], Secret::new("key")).unwrap();
+            .route("/artifacts", answer(artifacts));
+        let controller = with_unreadable_apps(routes).await;
         let dir = tempfile::tempdir().unwrap();
         let blobs = FsBlobStore::open(dir.path().join("blobs")).await.unwrap();
         for name in slugs.into_iter().chain(["caches/of-no-app"]) {
@@ -156,23 +145,7 @@ async fn a_lost_record_keeps_only_what_it_may_name() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_app_whose_record_is_damaged_keeps_its_tags_and_their_images() {
-    let fail = |status: StatusCode, code: &'static str| {
-        get(move || ready(Failure::new(status, code, "no such app can be read")))
-    };
-    let routes = Router::new()
-        .route(
-            "/apps/damaged",
-            fail(StatusCode::INTERNAL_SERVER_ERROR, "unknown_error"),
-        )
-        .route(
-            "/apps/purged",
-            fail(StatusCode::NOT_FOUND, "object_not_found"),
-        )
-        .fallback(|| ready(Json(json!([]))));
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    tokio::spawn(serve(listener, routes, pending()));
-    let controller = Client::new(vec![url], Secret::new("key")).unwrap();
+    let controller = with_unreadable_apps(Router::new()).await;
     let dir = tempfile::tempdir().unwrap();
     let blobs = FsBlobStore::open(dir.path().join("blobs")).await.unwrap();
     let names = |app: &str| {
@@ -224,4 +197,25 @@ async fn an_image_keeps_its_layers_when_another_names_its_manifest_as_a_layer() 
     let deleted = collect(&town.client, &*town.blobs, Duration::ZERO).await;
     assert_eq!(deleted.unwrap(), 0);
     town.blobs.head(&layer).await.unwrap();
+}
+
+/// A controller with these routes, the apps `damaged` and `purged`, and otherwise empty lists.
+async fn with_unreadable_apps(routes: Router) -> Client {
+    let fail = |status: StatusCode, code: &'static str| {
+        get(move || ready(Failure::new(status, code, "no such app can be read")))
+    };
+    let routes = routes
+        .route(
+            "/apps/damaged",
+            fail(StatusCode::INTERNAL_SERVER_ERROR, "unknown_error"),
+        )
+        .route(
+            "/apps/purged",
+            fail(StatusCode::NOT_FOUND, "object_not_found"),
+        )
+        .fallback(|| ready(Json(json!([]))));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(serve(listener, routes, pending()));
+    Client::new(vec![url], Secret::new("key")).unwrap()
 }

@@ -169,7 +169,7 @@ const ALIASES: [(&str, &str); 29] = [
 ];
 
 /// Commands of other platforms, and ours for the same purpose, which want other arguments.
-const SIMILAR: [(&str, &str); 14] = [
+const SIMILAR: [(&str, &str); 16] = [
     ("addons:create", "resource add postgres"),
     ("certs", "route update DOMAIN --auto-tls"),
     ("enter", "exec web.1"),
@@ -177,6 +177,8 @@ const SIMILAR: [(&str, &str); 14] = [
     ("members", "user"),
     ("machine", "ps"),
     ("maintenance", "route update DOMAIN --maintenance"),
+    ("maintenance:off", "route update DOMAIN --no-maintenance"),
+    ("maintenance:on", "route update DOMAIN --maintenance"),
     ("postgres", "resource add postgres"),
     ("secrets", "env"),
     ("ssh", "exec web.1"),

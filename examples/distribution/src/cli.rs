@@ -393,7 +393,7 @@ async fn list(data_dir: &Path, format: Format) -> Result<ExitCode> {
         let is_ours = settings.store.is_none() && !is_refusal(&error);
         let silent = is_ours.then(|| silent(&settings.voters)).flatten();
         return Err(match silent {
-            Some(silent) => anyhow::anyhow!("{error:#}. {silent}"),
+            Some(silent) => anyhow::anyhow!("{error:#}\n{silent}"),
             None => error,
         });
     }

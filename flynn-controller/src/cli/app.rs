@@ -244,10 +244,11 @@ pub(super) async fn delete_and_wait(
     remote: &str,
 ) -> Result<AppDeletion> {
     let deletion = deleted(client, app).await?;
-    let ours = context.cluster()?.git_remote(&app.name);
+    let cluster = context.cluster()?;
+    let ours = [&*app.name, app.first_name()].map(|name| cluster.git_remote(name));
     if git_remotes()
         .iter()
-        .any(|(known, url)| known == remote && *url == ours)
+        .any(|(known, url)| known == remote && ours.contains(url))
     {
         let _ = git(&["remote", "remove", remote]);
     }

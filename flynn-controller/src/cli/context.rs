@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     http::Client,
-    model::{App, Release, Role},
+    model::{App, Place, Release, Role},
 };
 
 /// What a command works on.
@@ -118,11 +118,13 @@ impl Context {
     /// The same, for a command that would mislead, or stop halfway, without this role.
     pub(super) async fn on_app_as(&self, role: Role) -> Result<(Client, App)> {
         let (client, app) = self.on_app().await?;
-        ensure!(
-            client.role(&app.id).await? >= role,
-            "this needs the role {role} for app {}: an admin gives it with `flynn user grant`",
-            app.name
-        );
+        if client.role(&app.id).await? < role {
+            let rights = client.rights().await?;
+            bail!(match app.is_system() {
+                true => rights.lacks(Role::Admin, &Place::CLUSTER),
+                false => rights.lacks(role, &Place::from(&app)),
+            });
+        }
         Ok((client, app))
     }
 

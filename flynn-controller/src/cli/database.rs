@@ -16,9 +16,10 @@ use super::{
     args::database::{
         DatabaseCommand, DumpFile, MongodbCommand, MysqlCommand, PgCommand, RedisCommand, Which,
     },
-    context::Context,
+    context::{Context, release},
+    explain::unused_database,
     job::attached,
-    output::Format,
+    output::{Format, note},
     resource,
 };
 use crate::{
@@ -74,7 +75,7 @@ refused='^[0-9; ]+((COMMENT - )?(EVENT TRIGGER|EXTENSION (- )?pg_stat_statements
 grep -aE "$refused" all | sed 's/^[0-9; ]*/Left out: /' >&2
 grep -avE "$refused" all >wanted
 cat head - | pg_restore --dbname="$PGDATABASE" --use-list=wanted --clean --if-exists --no-owner --no-acl --single-transaction || {
-    echo 'The restore has failed. If a newer table or view depends on a restored one, drop it first with `flynn pg psql`.' >&2
+    echo 'The restore has failed, and has changed nothing. If the error above names a table or view that depends on a restored one, drop that first with `flynn pg psql`.' >&2
     exit 1
 }
 grep -aq 'SCHEMA - heroku_ext' all || exit 0
@@ -256,6 +257,12 @@ impl Client<'_> {
                 )
             }
         };
+        if app.release.is_some() {
+            let release = release(&client, &app, None).await?;
+            if let Some(unused) = unused_database(&app, &release, &resource) {
+                note(&unused);
+            }
+        }
         Ok((client, app, resource))
     }
 

@@ -18,7 +18,7 @@ use super::{
     config::Cluster,
     context::{Context, git, git_remotes, http},
     explain::{
-        Facts, database_problems, deployment_problem, in_maintenance, jobs_of, old_passwords,
+        Facts, database_problems, deployment_problem, in_maintenance, jobs_of, outdated_variables,
     },
     output::{ago, indented},
     problem::{Problem, texts},
@@ -152,7 +152,7 @@ impl Findings {
             let Some((release, counts)) = formation else {
                 continue;
             };
-            self.add(&app.name, old_passwords(app, release, &databases));
+            self.add(&app.name, outdated_variables(app, release, &databases));
             for (name, wanted) in counts {
                 let Some(process) = release.processes.get(name) else {
                     continue;
@@ -172,6 +172,7 @@ impl Findings {
                     volumes: &volumes,
                     failed: None,
                     output: Vec::new(),
+                    next_look: "flynn-host ps",
                 };
                 self.add(&app.name, facts.problems());
             }
@@ -353,7 +354,13 @@ async fn diagnose(cluster: &Cluster, error: &ClientError) -> Problem {
             Problem::new(cause).try_command(format!("{add} --addresses SERVER:{port}"))
         }
         ClientError::Refused { endpoint, why, .. } => {
-            let cause = format!("Nothing answers at {endpoint}: {why}. {look}");
+            let moved = match cluster.addresses.is_empty() {
+                true => "",
+                false => {
+                    " If those servers were replaced, name the present ones as Addresses in ~/.flynnrc."
+                }
+            };
+            let cause = format!("Nothing answers at {endpoint}: {why}.{moved} {look}");
             Problem::new(cause).try_command("systemctl status flynn-host")
         }
         ClientError::Denied { .. } => {

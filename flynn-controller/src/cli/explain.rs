@@ -63,9 +63,16 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
     if let Some(name) = process_type {
         process_of(&mut release, name)?;
     }
-    let databases = client.resources(&app.name).await?;
-    let outdated = old_passwords(&app, &release, &databases);
+    let databases = client.all_resources().await?;
+    let outdated = outdated_variables(&app, &release, &databases);
     explained.problems.extend(outdated);
+    // A database is attached before its release is deployed, and removed after that.
+    if open.is_none() && !is_paused {
+        let unused = databases
+            .iter()
+            .filter_map(|it| unused_database(&app, &release, it));
+        explained.problems.extend(unused.map(Problem::new));
+    }
     let unserved = database_problems(&client, std::slice::from_ref(&app)).await?;
     explained.problems.extend(unserved);
     let routes = client.routes(&app.name).await?;
@@ -108,6 +115,7 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
                 job.release == id && job.process_type == *name && job.state == JobState::Failed
             }),
             output: Vec::new(),
+            next_look: "flynn doctor",
         };
         if let Some(job) = facts.that_are(JobState::Crashed).first() {
             facts.output = last_lines(&client, &app, job).await;
@@ -246,21 +254,49 @@ pub(super) fn deployment_problem(
     }
 }
 
-/// A problem for each database of the app whose former password the release still has, as after an interrupted rotation.
-pub(super) fn old_passwords(app: &App, release: &Release, databases: &[Resource]) -> Vec<Problem> {
-    let is_outdated = |database: &&Resource| {
-        let mut env = release.env.clone();
-        database.update_password(&mut env);
-        database.is_of(&app.id) && env != release.env
+/// A problem for each database of the app that the release uses although it is removed, or with a former password.
+pub(super) fn outdated_variables(
+    app: &App,
+    release: &Release,
+    databases: &[Resource],
+) -> Vec<Problem> {
+    let problem = |database: &Resource| {
+        let (version, name) = (release.name(), &database.name);
+        let mut renewed = release.env.clone();
+        database.update_password(&mut renewed);
+        let (cause, verb) = match database.removed_at {
+            Some(_) if database.is_used_by(release) => (
+                format!("{version} uses the removed database {name}. This brings it back:"),
+                "restore",
+            ),
+            // As after an interrupted rotation.
+            None if renewed != release.env => (
+                format!(
+                    "{version} has a former password of {name}, which no longer works. This deploys the new one:"
+                ),
+                "attach",
+            ),
+            _ => return None,
+        };
+        let command = format!("flynn -a {} resource {verb} {name}", app.name);
+        Some(Problem::new(cause).try_command(command))
     };
-    let problem = |Resource { name, .. }: &Resource| {
-        let cause = format!(
-            "{} has a former password of {name}, which no longer works. This deploys the new one:",
-            release.name()
-        );
-        Problem::new(cause).try_command(format!("flynn -a {} resource attach {name}", app.name))
-    };
-    databases.iter().filter(is_outdated).map(problem).collect()
+    let own = databases.iter().filter(|it| it.apps.contains(&app.id));
+    own.filter_map(problem).collect()
+}
+
+/// Says that no variable of the release leads to a database of the app, as after a rollback; `None` if one does.
+pub(super) fn unused_database(app: &App, release: &Release, database: &Resource) -> Option<String> {
+    // A viewer is shown no variables, except those of a database that another app shares. Other providers may give no URL.
+    let is_known = (!release.env.is_empty() || database.apps.len() == 1)
+        && database.url_variable(&database.env).is_some();
+    (is_known && database.is_of(&app.id) && !database.is_used_by(release)).then(|| {
+        let (app, database, version) = (&app.name, &database.name, release.name());
+        format!(
+            "{app} does not use its database {database}: no variable of {version} leads there. If it is to, type \
+             `flynn -a {app} resource attach {database}`; with --replace, it takes the place of the one that {app} uses now."
+        )
+    })
 }
 
 /// Which of the databases that these apps use or serve lack a primary or a copy, by kind.
@@ -341,6 +377,8 @@ pub(super) struct Facts<'f> {
     pub(super) failed: Option<&'f Job>,
     /// What a crashed job wrote last.
     pub(super) output: Vec<String>,
+    /// The command that looks further if nothing explains missing jobs.
+    pub(super) next_look: &'static str,
 }
 
 impl Facts<'_> {
@@ -364,7 +402,7 @@ impl Facts<'_> {
                 self.name,
                 self.jobs.len()
             );
-            problems.push(Problem::new(cause).try_command("flynn doctor"));
+            problems.push(Problem::new(cause).try_command(self.next_look));
         }
         problems
     }
@@ -493,6 +531,7 @@ mod tests {
             volumes: &[],
             failed: None,
             output: Vec::new(),
+            next_look: "flynn doctor",
         };
         assert_eq!(facts.problems().len(), 1);
     }
@@ -521,6 +560,7 @@ mod tests {
             volumes: &[volume],
             failed: None,
             output: Vec::new(),
+            next_look: "flynn doctor",
         };
         let said = facts.problems().remove(0).cause;
         assert!(said.contains("web.1 is stopping"), "{said}");

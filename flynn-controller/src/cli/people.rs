@@ -1,6 +1,7 @@
 //! user and team.
 
 use anyhow::{Result, bail};
+use flynn_discovery::http::ClientError;
 
 use super::{
     args::people::{GrantArgs, PeopleCommand, PlaceArgs, RoleArg, TeamCommand, UserCommand},
@@ -36,7 +37,15 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
             name: args.name,
             is_service,
         };
-        anyhow::Ok(client.create_account(&new).await?)
+        match client.create_account(&new).await {
+            Err(ClientError::Status { code, message, .. }) if code == "object_exists" => {
+                let name = new.name;
+                bail!(
+                    "{message}: choose another name. Only if it is the same person: `flynn user grant` gives a role, and `flynn user reset {name}` replaces a lost invitation"
+                )
+            }
+            created => anyhow::Ok(created?),
+        }
     };
     match command.unwrap_or(UserCommand::List) {
         UserCommand::List => {
@@ -73,11 +82,11 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
             place: named,
             yes,
         } => {
-            let place = match place(context, &named).await {
-                Ok(place) => place,
+            let (place, unknown_app) = match place(context, &named).await {
+                Ok(place) => (place, None),
                 // It may be deleted: the controller finds it, and asks for the id if several teams had the name.
                 Err(error) => match context.named_app()?.filter(|_| named.team.is_none()) {
-                    Some(app) => Place::app(app),
+                    Some(app) => (Place::app(app), Some(error)),
                     None => return Err(error),
                 },
             };
@@ -87,6 +96,11 @@ async fn user(context: &Context, command: Option<UserCommand>) -> Result<()> {
                 confirm(&question, yes)?;
             }
             let revoked = client.revoke(&name, &place).await;
+            if let Some(error) = unknown_app
+                && revoked.as_ref().is_err_and(ClientError::is_not_found)
+            {
+                bail!("{error:#} (if it was deleted, {name} has no role for it)");
+            }
             about(&format!("a role of {name} for {place}"), USERS, revoked)?;
             note(&format!("Took the role of {name} for {place} away."));
         }

@@ -329,11 +329,11 @@ operations! {
     POST "/logout" logout();
     /// The accounts that have a role where the caller has one, newest first.
     GET "/accounts" accounts() -> Vec<Account>;
-    /// Makes an account with its first role. The answer has a person's invitation.
+    /// Makes an account with its first role. The answer has a person's invitation, for which the caller needs a login or an API key.
     POST "/accounts" create_account() {NewAccount} -> Issued;
     /// Removes an account; its tokens, SSH keys, streams and terminals end at once.
     DELETE "/accounts/{account}" delete_account(account);
-    /// Invites a person anew; their password, tokens and SSH keys end.
+    /// Invites a person anew; their password, tokens and SSH keys end. It needs a login or an API key.
     POST "/accounts/{account}/reset" reset_account(account) -> Issued;
     /// Gives an account a role, in the place of the one that it has there.
     POST "/accounts/{account}/grant" grant(account) {Grant};
@@ -341,7 +341,7 @@ operations! {
     POST "/accounts/{account}/revoke" revoke(account) {Place};
     /// The tokens of an account, newest first.
     GET "/accounts/{account}/tokens" tokens(account) -> Vec<Token>;
-    /// Makes a token of the caller's own account, or of a service account.
+    /// Makes a token of the caller's own account, or of a service account. It needs a login or an API key.
     POST "/accounts/{account}/tokens" create_token(account) {Token} -> Issued;
     /// Ends a token.
     DELETE "/accounts/{account}/tokens/{token}" delete_token(account, token);

@@ -147,6 +147,20 @@ impl Rights {
         }
     }
 
+    /// Says that a role is missing, and what to do about it.
+    pub(crate) fn lacks(&self, role: Role, place: &Place) -> String {
+        let mut granted = self.grants.iter();
+        match granted.any(|it| it.place.contains(place) && it.role >= role) {
+            true => {
+                format!("this token's scope lacks the role {role} for {place}: use another token")
+            }
+            false => format!(
+                "{} lacks the role {role} for {place}: an admin gives it with `flynn user grant`",
+                self.name
+            ),
+        }
+    }
+
     /// The role for an app. The platform's own apps hold the cluster's keys, so only admins do more than view them.
     #[must_use]
     pub fn role_for(&self, app: &App) -> Option<Role> {

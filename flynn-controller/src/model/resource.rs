@@ -3,8 +3,11 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Env, Time, Volume, empty_is_none, is_empty, nullable, time};
-use crate::{provider::Config, secret::is_sealed};
+use super::{Env, Release, Time, Volume, empty_is_none, is_empty, nullable, time};
+use crate::{
+    provider::Config,
+    secret::{is_sealed, owner},
+};
 
 /// Who makes databases of one kind.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -111,6 +114,21 @@ impl Resource {
         let mut urls = env.iter().filter(|(name, _)| name.ends_with("_URL"));
         urls.find(|(_, value)| is_own(*value))
             .map(|(name, _)| &**name)
+    }
+
+    /// Does a variable of the release have its URL or its password, present or former?
+    pub(crate) fn is_used_by(&self, release: &Release) -> bool {
+        let is_unique = |name: &str| {
+            ["_URL", "PASSWORD", "_PWD"]
+                .iter()
+                .any(|it| name.ends_with(it))
+        };
+        let own = [&self.env].into_iter().chain(&self.former_envs);
+        let own = own.flat_map(|it| it.iter()).filter(|it| is_unique(it.0));
+        let own: Vec<&String> = own.map(|(_, value)| value).collect();
+        release.envs().flat_map(|it| it.values()).any(|value| {
+            owner(value) == Some(&self.id) || own.iter().any(|own| value.contains(*own))
+        })
     }
 
     /// Takes its variables out of an app's, where they are unchanged and none of the app's `others` has the same.

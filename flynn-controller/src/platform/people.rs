@@ -5,7 +5,7 @@ use crate::{
     Error, Result,
     auth::Caller,
     model::{Account, App, Grant, Issued, NewAccount, Place, Role, Team, Time, check_name},
-    store::AccountRecord,
+    store::{AccountRecord, TokenRecord},
 };
 
 /// How many roles an account may have.
@@ -101,6 +101,7 @@ impl Platform {
         let (issued, invitation) = match new.is_service {
             true => (Issued::default(), None),
             false => {
+                self.require_login("an invitation")?;
                 let (issued, record) = invitation(&new.name, &maker);
                 (issued, Some(record))
             }
@@ -129,15 +130,22 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::Forbidden`] unless the caller is an admin of the cluster.
+    /// [`Error::Forbidden`] unless the caller is an admin of the cluster, or made an invitation that was not accepted yet.
     pub async fn reset_account(&self, name: &str) -> Result<Issued> {
-        if self.administered(name).await?.account.is_service {
+        self.require_login("an invitation")?;
+        let own = self.own_invitation(name).await?;
+        if own.is_none() && self.administered(name).await?.account.is_service {
             return Err(Error::refused(format!(
                 "{name} is a service account and has no password: replace its tokens with `flynn token --for {name}`"
             )));
         }
         let (issued, invitation) = invitation(name, &self.maker());
         let reset = |record: &mut AccountRecord| {
+            if own.is_some() && record.invitation != own {
+                return Err(Error::refused(format!(
+                    "the invitation of {name} was accepted or replaced meanwhile"
+                )));
+            }
             record.account.is_invited = true;
             record.password = None;
             record.tokens.clear();
@@ -151,6 +159,21 @@ impl Platform {
             }
         }
         Ok(issued)
+    }
+
+    /// An account's open invitation, if the caller made it and is an admin wherever the account has a role.
+    async fn own_invitation(&self, name: &str) -> Result<Option<TokenRecord>> {
+        let known = self.store.account(name).await?.unwrap_or_default();
+        let account = self.account_with_current_places(known.account).await?;
+        let is_own = |it: &Grant| self.has(Role::Admin, &it.place);
+        let is_admin = !account.grants.is_empty() && account.grants.iter().all(is_own);
+        let is_maker = |it: &TokenRecord| self.caller.account() == Some(&it.token.created_by);
+        let Some(invitation) = known.invitation.filter(|it| is_admin && is_maker(it)) else {
+            return Ok(None);
+        };
+        // The caller may only have the name of a maker who was removed.
+        let maker = self.rights_of_maker(&invitation.token).await?;
+        Ok(maker.filter(|it| !it.grants.is_empty()).map(|_| invitation))
     }
 
     /// Removes an account. Its tokens, SSH keys, open streams and terminals end at once.

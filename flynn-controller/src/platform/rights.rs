@@ -52,20 +52,7 @@ impl Platform {
     }
 
     fn lacks(&self, role: Role, place: &Place) -> Error {
-        let rights = self.caller.rights();
-        let account = Rights {
-            scope: None,
-            ..rights.clone()
-        };
-        let why = match &rights.scope {
-            Some(_) if account.role_in(place) >= Some(role) => {
-                format!("this token's scope lacks the role {role} for {place}: use another token")
-            }
-            _ => format!(
-                "{} lacks the role {role} for {place}: an admin gives it with `flynn user grant`",
-                rights.name
-            ),
-        };
+        let why = self.caller.rights().lacks(role, place);
         Error::Forbidden { why }
     }
 

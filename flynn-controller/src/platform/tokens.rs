@@ -222,10 +222,10 @@ impl Platform {
 
     /// Makes a token of the caller's own account, or of a service account. Of `wanted`, name, scope and expiry count.
     pub async fn create_token(&self, account: &str, wanted: Token) -> Result<Issued> {
+        self.require_login("another token")?;
         let known = self.own_or_administered(account).await?.account;
-        // A service account that made its own tokens could outlive their expiry, and an admin could pass for a person.
-        let is_own = self.caller.token().is_some_and(|(own, _)| own == account);
-        if known.is_service == is_own || is_own && self.caller.account().is_none() {
+        // An admin could pass for a person.
+        if !known.is_service && self.caller.account() != Some(account) {
             return Err(Error::Forbidden {
                 why: "tokens are made by their person after `flynn login`, and for a service account by its admins"
                     .to_owned(),
@@ -265,6 +265,16 @@ impl Platform {
         };
         self.store.change_account(account, &change).await?;
         Ok(issued)
+    }
+
+    /// Lets only a login or an API key make a credential: a token would escape its expiry by it.
+    pub(super) fn require_login(&self, credential: &str) -> Result<()> {
+        match self.caller.token().is_some() && self.caller.account().is_none() {
+            true => Err(Error::Forbidden {
+                why: format!("{credential} would outlive this token: log in with `flynn login`"),
+            }),
+            false => Ok(()),
+        }
     }
 
     /// Ends a token of an account at once.

@@ -302,6 +302,20 @@ async fn what_is_not_there_is_named_with_the_next_step() {
 }
 
 #[tokio::test]
+async fn the_git_remote_of_a_renamed_app_is_removed_with_it() {
+    let mut world = World::with_hosts(0).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    let git = async |command| user.command("git").arg(command).output().await.unwrap();
+    git("init").await;
+    user.says("create blog").await;
+    user.says("-a blog rename diary").await;
+    assert_eq!(git("remote").await.stdout, b"flynn\n");
+    user.says("-a diary delete -y").await;
+    assert_eq!(git("remote").await.stdout, b"");
+}
+
+#[tokio::test]
 async fn a_git_remote_that_leads_to_the_app_is_replaced_without_asking() {
     let mut world = World::with_hosts(0).await;
     let user = world.user().await;
@@ -415,6 +429,14 @@ async fn commands_of_other_platforms_do_what_their_users_expect() {
     user.says("-a blog rollback --yes v1").await;
     assert_eq!(user.says("-a blog config:get COLOUR").await, "red\n");
     assert!(user.says("-a blog releases").await.starts_with("RELEASE"));
+    for (command, tip) in [
+        ("maintenance:on", "--maintenance"),
+        ("maintenance:off", "--no-maintenance"),
+        ("run -e A=1 printenv A", "flynn run env NAME=VALUE"),
+    ] {
+        let told = user.is_told(&format!("-a blog {command}")).await;
+        assert!(told.contains(tip), "{told}");
+    }
 }
 
 #[tokio::test]

@@ -92,10 +92,17 @@ async fn make(State(all): State<Arc<Databases>>, Json(new): Json<NewDatabase>) -
     Json(Database { id, env }).into_response()
 }
 
-async fn rotate(Query(which): Query<DatabaseId>, Json(rotation): Json<Rotation>) -> Json<Database> {
+async fn rotate(
+    State(all): State<Arc<Databases>>,
+    Query(which): Query<DatabaseId>,
+    Json(rotation): Json<Rotation>,
+) -> Response {
+    if all.loses_next_answer.swap(false, Ordering::SeqCst) {
+        return broken_answer();
+    }
     let url = format!("postgres://:password-{}@databases", rotation.number);
     let env = [("DATABASE_URL", &*url)].into();
-    Json(Database { id: which.id, env })
+    Json(Database { id: which.id, env }).into_response()
 }
 
 async fn status(

@@ -66,6 +66,70 @@ async fn a_role_for_a_deleted_app_is_revoked() {
 }
 
 #[tokio::test]
+async fn a_role_is_not_called_missing_when_the_name_of_its_app_is_wrong() {
+    let mut world = World::with_hosts(1).await;
+    let root = world.user().await;
+    root.says("create shop").await;
+    root.says("-a shop user invite eve operator").await;
+    let told = root.is_told("-a shopp user revoke eve").await;
+    has(&told, "app shopp does not exist; did you mean shop?");
+}
+
+#[tokio::test]
+async fn a_token_makes_no_token_and_no_invitation_that_would_outlive_it() {
+    let mut world = World::with_hosts(1).await;
+    let root = world.user().await;
+    root.says("create shop").await;
+    root.says("user add-service build admin --everywhere").await;
+    let ann = User::invited(&root.says("user invite ann admin --everywhere").await).await;
+    let of_ann = ann.says("token create script --expires 1h").await;
+    let of_build = ann.says("token create --for build ci --expires 1h").await;
+    let weak = ann.says("token create reader --role viewer").await;
+    ann.says("logout").await;
+    let told = async |token: &str, args: &str| {
+        let mut command = ann.command(FLYNN);
+        let output = command.env("FLYNN_TOKEN", token).args(args.split(' '));
+        String::from_utf8(output.output().await.unwrap().stderr).unwrap()
+    };
+    for token in [&of_ann, &of_build] {
+        for args in [
+            "token create more",
+            "token create --for build forever --expires never",
+            "user invite mallory admin --everywhere",
+            "user reset ann",
+        ] {
+            has(&told(token, args).await, "would outlive this token");
+        }
+    }
+    has(
+        &told(&weak, "-a shop env").await,
+        "this token's scope lacks",
+    );
+}
+
+#[tokio::test]
+async fn an_admin_of_a_team_replaces_only_an_invitation_of_their_own() {
+    let mut world = World::with_hosts(1).await;
+    let root = world.user().await;
+    root.says("team create acme").await;
+    let ann = User::invited(&root.says("user invite ann admin --team acme").await).await;
+    let invite = "user invite cara developer --team acme";
+    ann.says(invite).await;
+    has(&ann.is_told(invite).await, "`flynn user reset cara`");
+    User::invited(&ann.says("user reset cara").await).await;
+    let refusal = "lacks the role admin for the cluster";
+    has(&ann.is_told("user reset cara").await, refusal);
+    root.says("user reset cara").await;
+    has(&ann.is_told("user reset cara").await, refusal);
+
+    let bob = User::invited(&root.says("user invite bob admin --everywhere").await).await;
+    bob.says("user reset cara").await;
+    root.says("user remove bob -y").await;
+    let namesake = User::invited(&ann.says("user invite bob admin --team acme").await).await;
+    has(&namesake.is_told("user reset cara").await, refusal);
+}
+
+#[tokio::test]
 async fn a_team_of_three_goes_from_invitation_to_audit() {
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();

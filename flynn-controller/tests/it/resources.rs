@@ -8,7 +8,7 @@ use flynn_controller::{
     model::{App, EventQuery, Provider, Rewind, Time},
     provider::SERVICE,
 };
-use flynn_discovery::{Instance, RegisterOptions, Registry, ServiceName};
+use flynn_discovery::{Instance, RegisterOptions, Registration, Registry, ServiceName};
 
 use crate::{
     cli::{FLYNN, User},
@@ -31,6 +31,16 @@ async fn world_with(databases: &Arc<Databases>) -> World {
     let provider = postgres(&databases.serve().await);
     world.platform.add_provider(provider).await.unwrap();
     world
+}
+
+/// Serves `databases` as the cell's own provider.
+async fn register(world: &World, databases: &Arc<Databases>) -> Registration {
+    let registry = Registry::new(Arc::clone(&world.backend));
+    let url = databases.serve().await;
+    let instance = Instance::new("1", url.trim_start_matches("http://"), "http").unwrap();
+    let service = ServiceName::parse(format!("{SERVICE}-postgres")).unwrap();
+    let registered = registry.register(&service, instance, RegisterOptions::default());
+    registered.await.unwrap()
 }
 
 #[tokio::test]
@@ -98,6 +108,30 @@ async fn a_rollback_to_a_removed_database_says_how_to_get_that_back() {
     assert!(told.contains(restore), "{told}");
     user.says(restore).await;
     assert!(!user.says("resource").await.contains("removed"));
+}
+
+#[tokio::test]
+async fn a_release_that_leads_to_another_database_than_the_app_s_is_named() {
+    for removal in ["remove postgres", "remove postgres --purge -y"] {
+        let mut world = world_with(&Arc::default()).await;
+        let _controller = world.controller();
+        let user = world.user().await;
+        user.says("-a shop resource add postgres").await;
+        user.says(&format!("-a shop resource {removal}")).await;
+        user.says("-a blog resource add postgres").await;
+        user.says("-a shop resource add postgres --name new").await;
+        let (unused, removed) = ("does not use its database new", "uses the removed");
+        assert!(!user.says("-a shop explain").await.contains(unused));
+        user.says("-a shop release rollback v1 -y").await;
+        let said = user.says("-a shop explain").await;
+        assert!(said.contains(unused), "{said}");
+        assert_eq!(said.contains(removed), removal == "remove postgres");
+        let told = user.is_told("-a shop pg restore --at 2020-01-01").await;
+        assert!(told.contains(unused), "{told}");
+        user.says("-a shop resource attach new --replace").await;
+        let said = user.says("-a shop explain").await;
+        assert!(!said.contains(unused) && !said.contains(removed), "{said}");
+    }
 }
 
 #[tokio::test]
@@ -255,6 +289,9 @@ async fn a_restore_whose_provider_dies_is_not_repeated_and_its_outcome_is_called
         error.to_string().contains("may still be under way"),
         "{error}"
     );
+    databases.loses_next_answer.store(true, Ordering::SeqCst);
+    let error = platform.rotate_resource("dying", &id).await.unwrap_err();
+    assert!(error.is_transient(), "a rotation is safe to repeat");
 }
 
 #[tokio::test]
@@ -317,12 +354,7 @@ async fn the_doctor_names_a_database_of_whose_servers_it_learns_nothing() {
     let user = world.user().await;
     user.says("-a shop resource add postgres").await;
     databases.tells_no_status.store(true, Ordering::SeqCst);
-    let registry = Registry::new(Arc::clone(&world.backend));
-    let url = databases.serve().await;
-    let instance = Instance::new("1", url.trim_start_matches("http://"), "http").unwrap();
-    let service = ServiceName::parse(format!("{SERVICE}-postgres")).unwrap();
-    let registered = registry.register(&service, instance, RegisterOptions::default());
-    let _registered = registered.await.unwrap();
+    let _registered = register(&world, &databases).await;
     let own = Provider {
         name: "own".to_owned(),
         ..postgres(&format!("discovery://{SERVICE}"))
@@ -438,12 +470,7 @@ async fn the_cell_s_own_provider_is_found_through_discovery() {
     let none = none.unwrap_err().to_string();
     assert!(none.contains("nothing runs that makes databases"), "{none}");
 
-    let registry = Registry::new(Arc::clone(&world.backend));
-    let url = databases.serve().await;
-    let instance = Instance::new("1", url.trim_start_matches("http://"), "http").unwrap();
-    let service = ServiceName::parse(format!("{SERVICE}-postgres")).unwrap();
-    let registered = registry.register(&service, instance, RegisterOptions::default());
-    let _registered = registered.await.unwrap();
+    let _registered = register(&world, &databases).await;
     let made = platform.add_resource("own", for_app("shop")).await;
     assert_eq!(made.unwrap().name, "shop-own");
 }

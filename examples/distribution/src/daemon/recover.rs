@@ -63,7 +63,7 @@ pub async fn recover(data_dir: &Path, is_agreed: bool) -> Result<()> {
         survivor.last_index()
     ));
     note(&format!(
-        "Hosts {} had votes, too. Start this host first. The others then set their copy of the store aside and join.",
+        "Hosts {} had votes, too. Start this host first. If one of them returns, it sets its copy of the store aside and joins.",
         others.join(", ")
     ));
     if !is_agreed {
@@ -78,6 +78,8 @@ pub async fn recover(data_dir: &Path, is_agreed: bool) -> Result<()> {
     forked.context("nothing was changed: make room on this disk, and repeat the command")?;
     survivor.found_anew()?;
     only_voter()?;
-    note("This host is the cell's only voter now. Start its daemon; others join it.");
+    note(
+        "This host is the cell's only voter now. Start its daemon, and take each lost server out with `flynn-host remove`.",
+    );
     Ok(())
 }

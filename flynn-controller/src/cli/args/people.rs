@@ -79,7 +79,7 @@ pub(crate) enum UserCommand {
         #[arg(short, long)]
         yes: bool,
     },
-    /// Invite a person anew who has lost the password; their tokens and SSH keys end.
+    /// Invite a person anew who has lost the password or the invitation; their tokens and SSH keys end.
     Reset {
         /// The account.
         name: String,

@@ -383,6 +383,9 @@ impl Worker {
                 self.local.detached_since = None;
             }
             let now = Instant::now();
+            if matches!(self.next_step(), Step::TakeOver { .. }) && !self.awaits_primary() {
+                self.check_answer().await?;
+            }
             let step = self.next_step();
             self.publish_status();
             match step {
@@ -401,10 +404,7 @@ impl Worker {
                 Step::Be(_) => {}
                 Step::TakeOver { .. } if self.awaits_primary() => {}
                 Step::Change(state) => self.change(state, None).await?,
-                Step::TakeOver { state, from } => {
-                    self.check_answer().await?;
-                    self.change(state, Some(&from)).await?;
-                }
+                Step::TakeOver { state, from } => self.change(state, Some(&from)).await?,
             }
             if let Err(error) = self.announce().await {
                 tracing::info!(%error, "the store was not told of the server");
@@ -464,12 +464,14 @@ impl Worker {
         }
     }
 
-    /// Fails if a server that has answered before hangs. Its next role would wait for it without limit.
-    async fn check_answer(&self) -> Result<()> {
-        match self.is_online && timeout(MAX_DETACHED, self.datastore.link()).await.is_err() {
-            true => Err(self.failed("answer", "it hangs, or is overloaded")),
-            false => Ok(()),
+    /// Asks a server that has answered before for its link. Fails if it hangs: its next role would wait for it without limit.
+    async fn check_answer(&mut self) -> Result<()> {
+        if self.is_online {
+            let link = timeout(MAX_DETACHED, self.datastore.link()).await;
+            let link = link.map_err(|_| self.failed("answer", "it hangs, or is overloaded"))?;
+            self.local.link = link.ok();
         }
+        Ok(())
     }
 
     /// Counts a crash of a copy, unless new data could not help: its upstream is down, or its disk is full.
@@ -578,9 +580,11 @@ impl Worker {
                         return Ok(());
                     }
                     Err(error) if self.may_lead => return Err(error),
+                    // Stop the server, so that the others do not count on it.
+                    Err(error) if role == Role::StandBy && self.is_online => return Err(error),
                     Err(error) => {
                         if role == Role::StandBy && !is_same {
-                            tracing::error!("the sync cannot take over, because its server does not start: start the primary's host");
+                            tracing::error!("the sync cannot take over until its server starts: if that goes on, start the primary's host");
                         }
                         tracing::info!(error = %one_line(&error), "trying again");
                         // Count as detached: after a while, the member gives up its place or its data.

@@ -305,8 +305,13 @@ impl Datastore for Mongodb {
     async fn stand_by(&self) -> Result<()> {
         let mut running = self.running.lock().await;
         let running = self.server(&mut running).await?;
-        // An empty server is in no replica set.
-        ReplicaSet::read(&mut running.connection).await.map(drop)
+        // An empty server has no configuration, and fails.
+        let configuration = doc! { "replSetGetConfig": 1 };
+        running
+            .connection
+            .run("admin", configuration)
+            .await
+            .map(drop)
     }
 
     /// MongoDB rolls back what the primary lacks, or copies all into an empty directory.

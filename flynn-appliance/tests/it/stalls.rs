@@ -302,6 +302,18 @@ async fn a_sync_whose_server_hangs_takes_over_only_after_its_restart() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_sync_that_has_stalled_since_its_last_answer_does_not_take_over() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    let (first, primary) = all.remove(0);
+    all[0].1.is_stalled.store(true, SeqCst);
+    first.shutdown().await;
+    sleep(MAX_DETACHED).await;
+    let state = all[0].0.status().borrow().state.clone();
+    assert_eq!(state.unwrap().primary, primary.id);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_sync_that_starts_slowly_replaces_a_primary_that_keeps_crashing() {
     let store = Store::new();
     let mut all = three(&store).await;

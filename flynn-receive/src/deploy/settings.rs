@@ -277,7 +277,7 @@ impl Settings {
             return Ok(());
         }
         let known = controller.routes(&app.id).await.map_err(failed("route"))?;
-        for name in &self.route {
+        let add = async |name: &String| {
             let (domain, path) = name.split_once('/').unwrap_or((name, ""));
             let new = NewRoute {
                 path: format!("/{path}"),
@@ -293,7 +293,7 @@ impl Settings {
                         && path.trim_matches('/') == new.path.trim_matches('/')
                 });
             if is_there {
-                continue;
+                return Ok(());
             }
             if let Some(closed) = known.iter().find(|route| is_closed(route)) {
                 return Err(Error::refused(format!(
@@ -318,8 +318,16 @@ impl Settings {
             console
                 .line(format!("=====> {name} leads to the app"))
                 .await;
+            Ok(())
+        };
+        // A path needs the route of its domain. A refused route does not keep the others from being added.
+        let mut names = Vec::from_iter(&self.route);
+        names.sort_by_key(|name| name.trim_end_matches('/').contains('/'));
+        let mut added = Ok(());
+        for name in names {
+            added = added.and(add(name).await);
         }
-        Ok(())
+        added
     }
 
     async fn put_crons(&self, controller: &Client, app: &App, console: &Console) -> Result<()> {

@@ -204,7 +204,7 @@ pub(super) async fn called(
         return (StatusCode::OK, format!("only {branch} is deployed\n"));
     }
     let answer = format!(
-        "{branch} is deployed now; `flynn -a {} webhook` shows how it goes\n",
+        "{branch} is being deployed; `flynn -a {} webhook` shows how it goes\n",
         app.name
     );
     if let Err(error) = begin(&api, app, None) {

@@ -119,6 +119,15 @@ async fn what_flynn_toml_says_is_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn routes_are_added_in_any_order_and_beside_one_that_is_refused() {
+    let tiny = Tiny::new().await;
+    let settings = "route = ['a.test/shop', '*.b.test', 'a.test']";
+    let said = tiny.push_with(&[("flynn.toml", settings)]).await;
+    said.ok().shows("a.test/shop leads to the app");
+    said.ok().shows("route *.b.test of its flynn.toml");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_route_that_is_there_is_known_in_any_spelling() {
     let tiny = Tiny::new().await;
     let route = flynn_controller::model::NewRoute::http("www.example.test", "tiny-web");

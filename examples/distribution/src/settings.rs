@@ -204,8 +204,11 @@ impl Settings {
             (STORE_PASSWORD, store_password.cloned()),
         ];
         for (name, secret) in secrets {
-            if let Some(secret) = secret {
-                replace(data_dir, name, secret.expose().as_bytes(), 0o600)?;
+            match secret {
+                Some(secret) => replace(data_dir, name, secret.expose().as_bytes(), 0o600)?,
+                // Left by an earlier `init`, for another cell.
+                None if data_dir.join(name).exists() => remove(data_dir, name)?,
+                None => {}
             }
         }
         if !self.voters.is_empty() {
@@ -516,6 +519,20 @@ mod tests {
         for secret in [CERTIFICATE, AUTHORITY, STORE_PASSWORD] {
             let mode = fs::metadata(data.join(secret)).unwrap().permissions();
             assert_eq!(mode.mode() & 0o777, 0o600);
+        }
+    }
+
+    #[test]
+    fn a_host_that_joins_keeps_no_secret_of_a_cell_that_it_began_by_mistake() {
+        let (dir, settings) = (tempfile::tempdir().unwrap(), Settings::of_test());
+        let (own, password) = (Authority::generate(), Secret::new("pa55"));
+        let created = settings.create(dir.path(), &certificate(&own), Some(&own), Some(&password));
+        created.unwrap();
+        fs::remove_file(dir.path().join(SETTINGS)).unwrap();
+        let joined = certificate(&Authority::generate());
+        settings.create(dir.path(), &joined, None, None).unwrap();
+        for name in [AUTHORITY, OPERATOR, STORE_PASSWORD] {
+            assert!(!dir.path().join(name).exists(), "{name}");
         }
     }
 

@@ -57,7 +57,7 @@ pub(super) async fn run(context: &Context, args: AutoscaleArgs) -> Result<()> {
     let Autoscale { min, max, cpu, .. } =
         client.put_autoscale(&app.name, &process, &policy).await?;
     note(&format!(
-        "{process} has {min} to {max} jobs, as many as it takes for each to use {cpu} % of its processor limit. Jobs are added within seconds, and stopped after {cooldown} seconds with less load."
+        "{process} has {min} to {max} jobs, as many as it takes for each to use {cpu} % of its processor limit. Jobs are added within seconds, and stopped after {cooldown} seconds with less load. A type that is scaled to 0 stays so."
     ));
     Ok(())
 }

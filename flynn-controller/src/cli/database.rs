@@ -3,7 +3,10 @@
 use std::{
     fs::{self, File},
     io::{self, IsTerminal as _},
-    os::unix::fs::OpenOptionsExt as _,
+    os::{
+        fd::AsFd as _,
+        unix::fs::{FileExt as _, OpenOptionsExt as _},
+    },
     path::PathBuf,
     process::ExitCode,
 };
@@ -182,12 +185,24 @@ impl Client<'_> {
             MysqlCommand::Restore { at: Some(at), .. } => self.rewind("mysql", &at).await,
             MysqlCommand::Restore { from, .. } => {
                 read_from(from)?;
+                let input = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+                ensure!(
+                    !is_cut_off(&input),
+                    "the dump is cut off (it lacks its last line, `-- Dump completed`), so nothing was changed: \
+                     make it again. To restore it all the same, pipe it in with `cat`"
+                );
                 let script = format!(
                     "client() {{ {MARIADB}; }}\n{ADAPT_DUMP} | {SKIP_ROUTINES} | client \"$@\""
                 );
                 // Otherwise a dump could run commands and read files beside the app's secrets.
                 let args = ["--binary-mode", "--local-infile=0"].map(str::to_owned);
-                self.run_script("mariadb", &script, args.to_vec()).await
+                let status = self.run_script("mariadb", &script, args.to_vec()).await?;
+                if status != ExitCode::SUCCESS {
+                    note(
+                        "The restore has stopped, and the database may be incomplete: repeat it, or bring a backup with `flynn mysql restore --at TIME`.",
+                    );
+                }
+                Ok(status)
             }
         }
     }
@@ -324,6 +339,19 @@ async fn dump_to(to: DumpFile, dump: impl Future<Output = Result<ExitCode>>) -> 
         fs::remove_file(&part)?;
     }
     ended
+}
+
+/// Does a file begin as the dumps of MariaDB and MySQL do, and not end so? A pipe cannot be checked.
+fn is_cut_off(dump: &File) -> bool {
+    const PART: usize = 4096;
+    let has = |offset, line: &str| {
+        let mut part = [0; PART];
+        let length = dump.read_at(&mut part, offset).unwrap_or(0);
+        String::from_utf8_lossy(&part[..length]).contains(line)
+    };
+    let length = dump.metadata().map_or(0, |it| it.len());
+    (has(0, "-- MariaDB dump ") || has(0, "-- MySQL dump "))
+        && !has(length.saturating_sub(PART as u64), "-- Dump completed")
 }
 
 /// Lets the job read a file as its standard input.

@@ -93,7 +93,7 @@ pub(super) async fn webhook(context: &Context, command: Option<WebhookCommand>) 
             let () = receiver.post(&format!("{path}/deploy"), &json!({})).await?;
             let name = &app.name;
             note(&format!(
-                "The branch is deployed now; `flynn -a {name} webhook` shows how it goes."
+                "The branch is being deployed; `flynn -a {name} webhook` shows how it goes."
             ));
             return Ok(());
         }

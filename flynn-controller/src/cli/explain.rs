@@ -93,6 +93,10 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
         explained.problems.extend(failed.map(Problem::from));
     }
     let volumes = client.volumes(&app.name).await?;
+    let unseen = volumes
+        .iter()
+        .filter_map(|it| unseen_volume(&app, &release, it));
+    explained.problems.extend(unseen);
     let types = release.processes.iter().filter(|(name, _)| {
         process_type.map_or_else(|| ProcessType::is_scaled(name), |wanted| *name == wanted)
     });
@@ -131,7 +135,8 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
         let is_asked_for = process_type.is_some() || counts.values().all(|count| *count == 0);
         if facts.wanted == 0 && is_asked_for && !is_paused {
             let cause = format!("{name} is scaled to 0, so none of its jobs is to run.");
-            let scale = format!("flynn -a {} scale {name}=1", app.name);
+            let least = app.autoscale.get(name).map_or(1, |it| it.min.max(1));
+            let scale = format!("flynn -a {} scale {name}={least}", app.name);
             explained
                 .problems
                 .push(Problem::new(cause).try_command(scale));
@@ -296,6 +301,19 @@ pub(super) fn unused_database(app: &App, release: &Release, database: &Resource)
             "{app} does not use its database {database}: no variable of {version} leads there. If it is to, type \
              `flynn -a {app} resource attach {database}`; with --replace, it takes the place of the one that {app} uses now."
         )
+    })
+}
+
+/// Names a volume whose process type the release lacks, as after that was renamed.
+fn unseen_volume(app: &App, release: &Release, volume: &Volume) -> Option<Problem> {
+    let (path, name) = (&volume.path, &volume.job_type);
+    (volume.decommissioned_at.is_none() && !release.processes.contains_key(name)).then(|| {
+        let cause = format!(
+            "No job sees the volume {path} of {name}, because {} has no such process type. Deploy one of that name, or remove the volume:",
+            release.name()
+        );
+        let remove = format!("flynn -a {} volume remove {name} {path}", app.name);
+        Problem::new(cause).try_command(remove)
     })
 }
 

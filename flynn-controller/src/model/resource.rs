@@ -117,7 +117,8 @@ impl Resource {
     }
 
     /// Does a variable of the release have its URL or its password, present or former?
-    pub(crate) fn is_used_by(&self, release: &Release) -> bool {
+    #[must_use]
+    pub fn is_used_by(&self, release: &Release) -> bool {
         let is_unique = |name: &str| {
             ["_URL", "PASSWORD", "_PWD"]
                 .iter()

@@ -130,6 +130,13 @@ impl Platform {
         let (provider, resource) = self
             .resource_for(Role::Operator, provider, resource)
             .await?;
+        // The servers' clocks may differ a little.
+        if to.at > Time::now().after(Duration::from_secs(60)) {
+            return Err(Error::refused(format!(
+                "{} is in the future: name an earlier time, in UTC",
+                to.at
+            )));
+        }
         self.ask_provider(&provider, &resource, "rewind", &to, LONG_DEADLINE)
             .await
     }

@@ -228,3 +228,25 @@ async fn jobs_of_another_release_are_named_with_the_command_that_stops_them() {
     let said = user.says("-a blog explain").await;
     assert!(said.ends_with("blog is as wanted.\n"), "{said}");
 }
+
+#[tokio::test]
+async fn a_volume_without_its_process_type_and_the_least_count_of_jobs_are_named() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    let mut release = world.blog(0).await;
+    user.says("-a blog autoscale web --min 2 --max 3").await;
+    let said = user.says("-a blog explain").await;
+    assert!(said.contains("$ flynn -a blog scale web=2"), "{said}");
+
+    user.says("-a blog volume add web /data").await;
+    assert!(!user.says("-a blog explain").await.contains("/data"));
+    let web = release.processes.remove("web").unwrap();
+    release.processes.insert("store".to_owned(), web);
+    release.id.clear();
+    let renamed = world.platform.create_release(release).await.unwrap();
+    let set = world.platform.set_release("blog", &renamed.id).await;
+    set.unwrap();
+    let said = user.says("-a blog explain").await;
+    assert!(said.contains("No job sees the volume /data"), "{said}");
+}

@@ -135,6 +135,28 @@ async fn a_release_that_leads_to_another_database_than_the_app_s_is_named() {
 }
 
 #[tokio::test]
+async fn no_database_is_restored_from_a_cut_dump_or_to_the_future() {
+    let databases = Arc::new(Databases::default());
+    *databases.env.lock() = [("MYSQL_HOST", "databases")].into();
+    let mut world = world_with(&databases).await;
+    let user = world.user().await;
+    user.says("-a shop resource add postgres").await;
+    let begun = "/*M!999999\\- enable the sandbox mode */\n-- MariaDB dump 10.19\nDROP TABLE t;\n";
+    let whole = format!(
+        "{begun}{}-- Dump completed on 2026-12-24\n",
+        "DO 1;\n".repeat(9999)
+    );
+    for (dump, is_cut) in [(begun, true), (&whole, false), ("DROP TABLE t;", false)] {
+        std::fs::write(user.dir.path().join("dump.sql"), dump).unwrap();
+        // No such database: the file is checked first.
+        let told = user.is_told("-a blog mysql restore -f dump.sql").await;
+        assert_eq!(told.contains("is cut off"), is_cut, "{told}");
+    }
+    let told = user.is_told("-a shop mysql restore --at 2999-01-01").await;
+    assert!(told.contains("is in the future"), "{told}");
+}
+
+#[tokio::test]
 async fn a_rollback_to_a_database_that_is_shared_no_more_leaves_that_out() {
     let databases = Arc::new(Databases::default());
     *databases.env.lock() = [("DATABASE_URL", "postgres://:password@databases")].into();

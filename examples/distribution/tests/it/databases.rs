@@ -145,7 +145,7 @@ fn an_app_gets_a_mariadb_and_a_redis_beside_it(cluster: &Cluster) -> Result<()> 
     says(&ask("show tables")?, &["all_done"])?;
     fs::write(&*dump, "\\! echo a shell\n")?;
     let hostile = cluster.flynn(&["-a", "todo", "mysql", "restore", "-f", &dump]);
-    ensure!(hostile.is_err(), "{hostile:?}");
+    says(&format!("{hostile:?}"), &["Err(", "may be incomplete"])?;
     cluster.flynn(&["-a", "todo", "resource", "rotate", "mariadb"])?;
     says(&ask("select what from todo")?, &["buy milk"])?;
 

@@ -108,6 +108,7 @@ macro_rules! runtime_conformance {
             without_input_a_job_reads_an_end,
             a_terminal_has_the_clients_size_and_passes_on_ctrl_c,
             who_leaves_a_terminal_hangs_up,
+            input_that_is_cut_off_does_not_look_complete,
             another_command_has_what_the_job_has_and_no_more,
             another_command_ends_with_its_client_and_with_the_job,
             jobs_outlive_the_daemon_with_their_output_and_status,

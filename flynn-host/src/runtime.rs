@@ -202,7 +202,7 @@ pub struct Process {
     pub args: Vec<String>,
     /// The whole environment; nothing is inherited.
     pub env: BTreeMap<String, String>,
-    /// Keep its standard input open for attached clients; otherwise it is empty.
+    /// Keep its standard input open for attached clients; otherwise it is empty. If a client leaves in the middle of its input, it is sent SIGHUP.
     pub has_stdin: bool,
     /// Give it a terminal as its standard streams. A client that feeds it and leaves hangs up: it is sent SIGHUP.
     #[serde(default)]

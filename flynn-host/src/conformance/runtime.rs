@@ -471,6 +471,22 @@ pub async fn who_leaves_a_terminal_hangs_up(f: RuntimeFixture) {
     f.clear().await;
 }
 
+/// A client that leaves in the middle of its input hangs up, so that no database's client runs half a statement.
+pub async fn input_that_is_cut_off_does_not_look_complete(f: RuntimeFixture) {
+    let mut spec = f.spec("trap 'exit 7' HUP; exec 3<&0; (read -r _; echo ready; cat) <&3 & wait");
+    spec.process.has_stdin = true;
+    f.create(&spec).await;
+    let options = AttachOptions::default().with_stdin(true);
+    let mut attached = f.runtime.attach(&id(), options).await.unwrap().streams;
+    f.runtime.start(&id()).await.unwrap();
+    let half = Frame::Data(Channel::Stdin, "BEGIN;\nDELETE FROM sales".into());
+    attached.send(half).await.unwrap();
+    read_until(&mut attached, "ready").await;
+    drop(attached);
+    assert_eq!(f.exit().await.code, 7);
+    f.clear().await;
+}
+
 /// Another command in a container has what the job has, and no more: files, variables, user, rights, limits, processes, network. Its streams
 /// and its status are its own.
 pub async fn another_command_has_what_the_job_has_and_no_more(f: RuntimeFixture) {

@@ -438,9 +438,15 @@ impl Shim {
             move || queue.write_to(&connection)
         })
         .inspect_err(|_| queue.leave())?;
-        let _ = self.read_frames(reader, streams, stdin, signal);
+        let mut is_mid_input = false;
+        let _ = self.read_frames(reader, streams, stdin, signal, &mut is_mid_input);
         // The end of input is a frame, so a closed connection means that the client has left.
         queue.leave();
+        if is_mid_input && !streams.has_terminal {
+            // At the end of its input, the client of a database would run the half statement that it has.
+            signal(HANG_UP);
+            thread::sleep(HANG_UP_GRACE);
+        }
         if stdin {
             self.wait_for_start();
             streams.end_input();
@@ -449,13 +455,14 @@ impl Shim {
         Ok(())
     }
 
-    /// Carries out what an attached client says, until it hangs up.
+    /// Carries out what an attached client says, until it hangs up. Sets `is_mid_input` while input has begun and not ended.
     fn read_frames(
         &self,
         mut reader: BufReader<UnixStream>,
         streams: &Streams,
         stdin: bool,
         signal: &dyn Fn(i32),
+        is_mid_input: &mut bool,
     ) -> io::Result<()> {
         let mut buffer = BytesMut::new();
         let mut chunk = [0; 8 * 1024];
@@ -464,6 +471,7 @@ impl Shim {
                 match frame {
                     Frame::Data(Channel::Stdin, bytes) if stdin => {
                         self.wait_for_start();
+                        *is_mid_input = !bytes.is_empty();
                         streams.feed(&bytes, reader.get_ref())?;
                     }
                     Frame::Signal(number) => signal(i32::try_from(number).unwrap_or(0)),
@@ -536,3 +544,6 @@ fn has_hung_up(mut connection: &UnixStream) -> io::Result<bool> {
     connection.set_nonblocking(false)?;
     Ok(matches!(read, Ok(0)))
 }
+
+/// How long a process has to end by SIGHUP, before its input ends.
+const HANG_UP_GRACE: Duration = Duration::from_secs(1);

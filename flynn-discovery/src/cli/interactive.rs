@@ -3,14 +3,16 @@
 use std::{
     io::{self, IsTerminal, Write},
     process::ExitCode,
+    time::Duration,
 };
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, bail};
 use bytes::{Bytes, BytesMut};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::{
     io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, Stdin},
     signal::unix::{Signal, SignalKind, signal},
+    time::sleep,
 };
 
 /// Rows and columns of the user's terminal; `None` if standard input or output is something else, such as a pipe.
@@ -28,7 +30,7 @@ pub fn terminal_size() -> Option<(u16, u16)> {
 ///
 /// # Errors
 ///
-/// The error of `output`; or this command got a signal to end while the terminal was in raw mode.
+/// The error of `output`, or of reading the input; or this command got a signal to end while the terminal was in raw mode.
 pub async fn lend<E>(
     output: impl Future<Output = Result<ExitCode>>,
     send: impl AsyncFnMut(Input) -> Result<(), E>,
@@ -41,7 +43,7 @@ pub async fn lend<E>(
 ///
 /// # Errors
 ///
-/// The error of `output`.
+/// The error of `output`, or of reading the input.
 pub async fn lend_streams<E>(
     output: impl Future<Output = Result<ExitCode>>,
     send: impl AsyncFnMut(Input) -> Result<(), E>,
@@ -55,8 +57,8 @@ async fn converse<E>(
     mut send: impl AsyncFnMut(Input) -> Result<(), E>,
 ) -> Result<ExitCode> {
     let input = async {
-        while let Some(input) = user.next().await {
-            if send(input).await.is_err() {
+        loop {
+            if send(user.next().await?).await.is_err() {
                 // The output says why.
                 std::future::pending::<()>().await;
             }
@@ -64,7 +66,7 @@ async fn converse<E>(
     };
     let ended = tokio::select! {
         ended = output => ended,
-        () = input => Err(anyhow!("stopped by a signal; the remote program was told to end, too")),
+        failed = input => failed,
     };
     if ended.is_err() {
         user.clear_up();
@@ -140,29 +142,37 @@ impl User {
         Ok(user)
     }
 
-    /// The next input. `None`: this command got a signal to end, and must restore the terminal.
-    async fn next(&mut self) -> Option<Input> {
+    /// The next input. After an error, this command must restore the terminal and end.
+    async fn next(&mut self) -> Result<Input> {
+        const STOPPED: &str = "stopped by a signal; the remote program was told to end, too";
         let signal = loop {
             if std::mem::take(&mut self.is_resized)
                 && let Some((rows, columns)) = terminal_size()
             {
-                return Some(Input::Resize(rows, columns));
+                return Ok(Input::Resize(rows, columns));
             }
             self.buffer.reserve(MAX_INPUT);
             tokio::select! {
-                read = self.stdin.read_buf(&mut self.buffer), if self.is_open => {
-                    // A read error ends the input.
-                    self.is_open = read.is_ok_and(|length| length > 0);
-                    return Some(Input::Data(self.buffer.split().freeze()));
-                }
+                read = self.stdin.read_buf(&mut self.buffer), if self.is_open => match read {
+                    // Another program has made the shared file non-blocking.
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(RETRY).await,
+                    // Half a file must not look complete. An error of a terminal ends its input.
+                    Err(error) if !io::stdin().is_terminal() => bail!("cannot read the input: {error}"),
+                    read => {
+                        self.is_open = read.is_ok_and(|length| length > 0);
+                        return Ok(Input::Data(self.buffer.split().freeze()));
+                    }
+                },
                 _ = self.resized.recv() => self.is_resized = self.before.is_some(),
                 _ = self.interrupt.recv() => break SignalKind::interrupt(),
                 _ = self.terminate.recv() => break SignalKind::terminate(),
-                () = received(&mut self.hang_up) => return None,
+                () = received(&mut self.hang_up) => bail!(STOPPED),
             }
         };
-        let number = signal.as_raw_value().unsigned_abs();
-        self.before.is_none().then_some(Input::Signal(number))
+        match self.before {
+            None => Ok(Input::Signal(signal.as_raw_value().unsigned_abs())),
+            Some(_) => bail!(STOPPED),
+        }
     }
 
     /// Resets the terminal after a program that ended abruptly: leaves the alternate screen, shows the cursor, turns
@@ -191,5 +201,6 @@ async fn received(signal: &mut Option<Signal>) {
 }
 
 const MAX_INPUT: usize = 16 * 1024;
+const RETRY: Duration = Duration::from_millis(20);
 /// Escape sequences of xterm and compatible terminals.
 const CLEAR_UP: &[u8] = b"\x1b[?47l\x1b[?25h\x1b[?1000;1002;1003;1006;2004l\x1b[0m\r\n\x1b[J";

@@ -143,14 +143,19 @@ fn coloured(colour: &str, text: &str) -> String {
     }
 }
 
-/// One line on standard output. A reader that has gone away ends the program quietly, as it does for other tools.
+/// One line on standard output. A reader that has gone away ends the program quietly, as it does for other tools. Any other error,
+/// such as a full disk, ends it with status 1.
 pub fn line(text: &str) {
     use std::io::Write as _;
     let mut out = stdout().lock();
     let text = text_for(&out, text);
-    if writeln!(out, "{text}").is_err() {
-        #[expect(clippy::exit, reason = "nobody reads our output any more")]
-        std::process::exit(0);
+    if let Err(error) = writeln!(out, "{text}") {
+        let is_lost = error.kind() != std::io::ErrorKind::BrokenPipe;
+        if is_lost {
+            let _ = writeln!(std::io::stderr(), "cannot write the output: {error}");
+        }
+        #[expect(clippy::exit, reason = "nobody gets our output any more")]
+        std::process::exit(i32::from(is_lost));
     }
 }
 

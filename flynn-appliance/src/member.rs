@@ -469,7 +469,11 @@ impl Worker {
         if self.is_online {
             let link = timeout(MAX_DETACHED, self.datastore.link()).await;
             let link = link.map_err(|_| self.failed("answer", "it hangs, or is overloaded"))?;
-            self.local.link = link.ok();
+            self.local.link = match link {
+                // It has stood by already, so only a restart is left.
+                Err(error) if self.local.role == Some(Role::StandBy) => return Err(error),
+                link => link.ok(),
+            };
         }
         Ok(())
     }

@@ -323,11 +323,20 @@ impl Settings {
         // A path needs the route of its domain. A refused route does not keep the others from being added.
         let mut names = Vec::from_iter(&self.route);
         names.sort_by_key(|name| name.trim_end_matches('/').contains('/'));
-        let mut added = Ok(());
+        let mut refused = Vec::new();
         for name in names {
-            added = added.and(add(name).await);
+            refused.extend(add(name).await.err());
+            if refused.len() == MAX_REFUSED_ROUTES {
+                break;
+            }
         }
-        added
+        let last = refused.pop();
+        for error in refused {
+            console
+                .line(format!(" !     {}", flynn_discovery::one_line(&error)))
+                .await;
+        }
+        last.map_or(Ok(()), Err)
     }
 
     async fn put_crons(&self, controller: &Client, app: &App, console: &Console) -> Result<()> {
@@ -507,6 +516,9 @@ const DATABASES: [&str; 11] = [
     "resource",
     "resources",
 ];
+
+/// Each attempt lists all routes of the cluster.
+const MAX_REFUSED_ROUTES: usize = 10;
 
 #[cfg(test)]
 mod tests {

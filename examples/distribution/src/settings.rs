@@ -169,7 +169,7 @@ impl Settings {
         };
         let mut settings = parse().with_context(|| {
             format!(
-                "{} is not a valid settings file; write it anew with `flynn-host init`",
+                "{} is not a valid settings file; correct it",
                 path.display()
             )
         })?;
@@ -286,6 +286,11 @@ pub(crate) fn ensure_free(data_dir: &Path) -> Result<()> {
     ensure!(
         !has_running_jobs(data_dir),
         "jobs of an earlier host in {} still run, and its router would go on taking requests: reboot, then type this again",
+        data_dir.display()
+    );
+    ensure!(
+        !data_dir.join("store").exists(),
+        "{} has the store of an earlier host: put its {SETTINGS} back; or save its volumes, and remove the directory to start afresh",
         data_dir.display()
     );
     Ok(())
@@ -534,6 +539,10 @@ mod tests {
         for name in [AUTHORITY, OPERATOR, STORE_PASSWORD] {
             assert!(!dir.path().join(name).exists(), "{name}");
         }
+        fs::remove_file(dir.path().join(SETTINGS)).unwrap();
+        fs::create_dir(dir.path().join("store")).unwrap();
+        let why = ensure_free(dir.path()).unwrap_err().to_string();
+        assert!(why.contains("the store of an earlier host"), "{why}");
     }
 
     #[test]

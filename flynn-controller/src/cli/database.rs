@@ -331,8 +331,13 @@ async fn dump_to(to: DumpFile, dump: impl Future<Output = Result<ExitCode>>) -> 
         .mode(0o600)
         .open(&part);
     let opened = opened.with_context(|| format!("cannot write {}", part.display()))?;
-    dup2_stdout(opened)?;
-    let ended = dump.await;
+    dup2_stdout(&opened)?;
+    // Before it replaces an earlier dump.
+    let ended = dump.await.and_then(|status| {
+        let synced = opened.sync_all();
+        synced.with_context(|| format!("cannot write {}", part.display()))?;
+        Ok(status)
+    });
     if matches!(&ended, Ok(status) if *status == ExitCode::SUCCESS) {
         fs::rename(&part, &file)?;
     } else {
@@ -341,7 +346,7 @@ async fn dump_to(to: DumpFile, dump: impl Future<Output = Result<ExitCode>>) -> 
     ended
 }
 
-/// Does a file begin as the dumps of MariaDB and MySQL do, and not end so? A pipe cannot be checked.
+/// Is a file empty, or does it begin as the dumps of MariaDB and MySQL do, and not end so? A pipe cannot be checked.
 fn is_cut_off(dump: &File) -> bool {
     const PART: usize = 4096;
     let has = |offset, line: &str| {
@@ -349,9 +354,12 @@ fn is_cut_off(dump: &File) -> bool {
         let length = dump.read_at(&mut part, offset).unwrap_or(0);
         String::from_utf8_lossy(&part[..length]).contains(line)
     };
-    let length = dump.metadata().map_or(0, |it| it.len());
-    (has(0, "-- MariaDB dump ") || has(0, "-- MySQL dump "))
-        && !has(length.saturating_sub(PART as u64), "-- Dump completed")
+    let file = dump.metadata().ok().filter(fs::Metadata::is_file);
+    file.is_some_and(|file| {
+        let is_dump = has(0, "-- MariaDB dump ") || has(0, "-- MySQL dump ");
+        let end = file.len().saturating_sub(PART as u64);
+        file.len() == 0 || is_dump && !has(end, "-- Dump completed")
+    })
 }
 
 /// Lets the job read a file as its standard input.

@@ -96,7 +96,9 @@ pub(super) async fn run(context: &Context, process_type: Option<&str>) -> Result
     let unseen = volumes
         .iter()
         .filter_map(|it| unseen_volume(&app, &release, it));
-    explained.problems.extend(unseen);
+    if open.is_none() && !is_paused {
+        explained.problems.extend(unseen);
+    }
     let types = release.processes.iter().filter(|(name, _)| {
         process_type.map_or_else(|| ProcessType::is_scaled(name), |wanted| *name == wanted)
     });

@@ -57,7 +57,7 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
         }
         VolumeCommand::Move { volume, host, yes } => {
             let before = find(&client, &app, &volume, true).await?;
-            let path = volume.path;
+            let (id, path) = (exact_name(&volume, &before), volume.path);
             confirm(
                 &format!(
                     "On another host, {path} begins empty, or as it was there last. What it holds now stays where it is. Move it?"
@@ -65,7 +65,7 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
                 yes,
             )?;
             let host = host.unwrap_or_default();
-            let volume = client.move_volume(&app.name, &path, &host).await?;
+            let volume = client.move_volume(&app.name, &id, &host).await?;
             let text = format!(
                 "All jobs of {} run on {} now. What {path} held {}.",
                 volume.job_type,
@@ -80,9 +80,9 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             yes,
         } => return purge(context, &client, &app, &volume, yes).await,
         VolumeCommand::Remove { volume, .. } => {
-            find(&client, &app, &volume, true).await?;
-            let path = volume.path;
-            let volume = client.remove_volume(&app.name, &path).await?;
+            let found = find(&client, &app, &volume, true).await?;
+            let (id, path) = (exact_name(&volume, &found), volume.path);
+            let volume = client.remove_volume(&app.name, &id).await?;
             let text = format!(
                 "Removed {path}. Until {} `flynn -a {} volume restore {path}` brings it back; then what it holds is deleted.",
                 day(volume.kept_until()),
@@ -100,6 +100,14 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
     };
     replace_jobs(context, &client, &app, &volume).await?;
     context.format.print(&volume, |_| text)
+}
+
+/// What to call a volume in use in a request. Without a type it is the path, which the controller refuses if several have it.
+fn exact_name(named: &VolumeName, found: &Volume) -> String {
+    match named.process_type {
+        Some(_) => found.id.clone(),
+        None => named.path.clone(),
+    }
 }
 
 /// What became of the content of a volume that was moved, by its state before.

@@ -302,6 +302,17 @@ async fn what_is_not_there_is_named_with_the_next_step() {
 }
 
 #[tokio::test]
+async fn a_command_fails_if_its_output_cannot_be_written() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    user.says("create blog").await;
+    let full = std::fs::File::options().write(true).open("/dev/full");
+    let mut apps = user.command(FLYNN);
+    let status = apps.arg("apps").stdout(full.unwrap()).status().await;
+    assert_eq!(status.unwrap().code(), Some(1));
+}
+
+#[tokio::test]
 async fn the_git_remote_of_a_renamed_app_is_removed_with_it() {
     let mut world = World::with_hosts(0).await;
     let _controller = world.controller();

@@ -146,7 +146,12 @@ async fn no_database_is_restored_from_a_cut_dump_or_to_the_future() {
         "{begun}{}-- Dump completed on 2026-12-24\n",
         "DO 1;\n".repeat(9999)
     );
-    for (dump, is_cut) in [(begun, true), (&whole, false), ("DROP TABLE t;", false)] {
+    for (dump, is_cut) in [
+        (begun, true),
+        ("", true),
+        (&whole, false),
+        ("DROP TABLE t;", false),
+    ] {
         std::fs::write(user.dir.path().join("dump.sql"), dump).unwrap();
         // No such database: the file is checked first.
         let told = user.is_told("-a blog mysql restore -f dump.sql").await;
@@ -527,6 +532,10 @@ async fn a_database_is_talked_to_saved_and_read_back_with_its_own_client() {
         String::from_utf8(output.stdout).unwrap()
     };
     sql("create schema more; create table more.t as select 7 as n; create table u (n int)").await;
+    let unreadable = std::fs::File::open(user.dir.path()).unwrap();
+    let mut psql = user.command(FLYNN);
+    let failed = psql.args(["-a", "shop", "pg", "psql"]).stdin(unreadable);
+    assert_eq!(failed.status().await.unwrap().code(), Some(1));
     user.says("-a shop pg dump -f shop.dump").await;
     sql("drop table more.t; insert into u values (1)").await;
     user.says("-a shop pg restore -f shop.dump").await;

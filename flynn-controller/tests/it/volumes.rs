@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use flynn_controller::{
     http::Client,
-    model::{App, EventKind, Job, Release, Restore, Time, Volume, VolumeRequest},
+    model::{App, EventKind, Job, ProcessType, Release, Restore, Time, Volume, VolumeRequest},
     platform::MAX_VOLUMES,
 };
 use flynn_sched::{Cluster as _, JobId};
@@ -49,6 +49,35 @@ async fn whoever_adds_a_cron_learns_that_it_sees_no_volume() {
     assert!(!is_warned("report").await);
     user.says("-a blog volume add web /data").await;
     assert!(is_warned("backup").await);
+}
+
+#[tokio::test]
+async fn of_two_volumes_with_one_path_the_one_of_the_named_type_is_removed() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let mut release = world.blog(0).await;
+    let web = release.processes["web"].clone();
+    release.processes.insert(
+        "store".to_owned(),
+        ProcessType {
+            ports: Vec::new(),
+            ..web
+        },
+    );
+    release.id.clear();
+    let release = world.platform.create_release(release).await.unwrap();
+    world
+        .platform
+        .set_release("blog", &release.id)
+        .await
+        .unwrap();
+    let user = world.user().await;
+    for command in ["add web /data", "add store /data", "remove web /data"] {
+        user.says(&format!("-a blog volume {command}")).await;
+    }
+    let volumes = world.platform.volumes("blog").await.unwrap();
+    let mut used = volumes.iter().filter(|it| it.decommissioned_at.is_none());
+    assert_eq!(used.next().unwrap().job_type, "store");
 }
 
 /// Waits until both jobs are up on the host, with volumes at these paths and no others.

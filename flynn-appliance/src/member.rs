@@ -642,6 +642,13 @@ impl Worker {
             key: self.view.peer_key(gone),
             condition: Condition::Absent,
         }));
+        // A sync must not give up its place by an old view: nobody else could replace a primary that has gone since.
+        if let Some(before) = &self.view.state
+            && before.sync.as_ref() == Some(&self.local.id)
+            && state.primary == before.primary
+        {
+            compares.push(self.view.is_alive(&before.primary));
+        }
         let put = Op::put(self.view.state_key.clone(), to_json(&state));
         match self.backend.commit(compares, vec![put]).await {
             Ok(version) => {

@@ -297,8 +297,10 @@ async fn a_sync_whose_server_hangs_takes_over_only_after_its_restart() {
     let leads = || sync.status().borrow().state.as_ref().unwrap().primary == server.id;
     sleep(MAX_DETACHED / 2).await;
     assert!(!leads());
-    sleep(MAX_DETACHED).await;
-    assert!(leads() && server.stops.load(SeqCst) == 1);
+    // Each event of the primary's end is followed by a poll that times out.
+    sleep(MAX_DETACHED * 3).await;
+    assert!(leads());
+    assert_eq!(server.stops.load(SeqCst), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -102,7 +102,7 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
     context.format.print(&volume, |_| text)
 }
 
-/// What to call a volume in use in a request. Without a type it is the path, which the controller refuses if several have it.
+/// The name of a volume for a request: its id if a type was given. Otherwise its path, which the controller refuses if several have it.
 fn exact_name(named: &VolumeName, found: &Volume) -> String {
     match named.process_type {
         Some(_) => found.id.clone(),

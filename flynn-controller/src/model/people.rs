@@ -147,7 +147,7 @@ impl Rights {
         }
     }
 
-    /// Says that a role is missing, and what to do about it.
+    /// Names a missing role, and the remedy.
     pub(crate) fn lacks(&self, role: Role, place: &Place) -> String {
         let mut granted = self.grants.iter();
         match granted.any(|it| it.place.contains(place) && it.role >= role) {

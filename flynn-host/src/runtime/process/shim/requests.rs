@@ -455,7 +455,7 @@ impl Shim {
         Ok(())
     }
 
-    /// Carries out what an attached client says, until it hangs up. Sets `is_mid_input` while input has begun and not ended.
+    /// Carries out the frames of an attached client, until it hangs up. Sets `is_mid_input` while input has begun and not ended.
     fn read_frames(
         &self,
         mut reader: BufReader<UnixStream>,

@@ -12,7 +12,7 @@ use futures::{
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch},
-    time::Instant,
+    time::{Instant, timeout},
 };
 
 use super::{
@@ -52,6 +52,8 @@ pub struct RemoteBackend {
 #[derive(Debug)]
 struct Store {
     client: Client,
+    /// Bounds the reads that are under way.
+    reads: Semaphore,
     /// From the first server that answered.
     limits: OnceLock<Limits>,
     /// Commits that are not sent yet.
@@ -82,6 +84,7 @@ impl RemoteBackend {
         Ok(Self {
             store: Arc::new(Store {
                 client,
+                reads: Semaphore::new(MAX_READS),
                 limits: OnceLock::new(),
                 waiting: Mutex::default(),
                 probed_at: Mutex::default(),
@@ -150,6 +153,12 @@ impl Store {
     }
 
     async fn read<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T> {
+        let Ok(_turn) = timeout(REQUEST_TIMEOUT, self.reads.acquire()).await else {
+            return Err(Error::Unavailable {
+                backend: NAME,
+                why: format!("a read has waited {REQUEST_TIMEOUT:?} for earlier ones"),
+            });
+        };
         self.client.get(path).await.map_err(read_error)
     }
 
@@ -481,6 +490,9 @@ const NAME: &str = "remote";
 const MAX_REQUESTS: usize = 4;
 const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
+/// How many reads are under way at once. Each takes a connection, and a server that has too many from us refuses our renewals, too.
+const MAX_READS: usize = 128;
+
 /// How long a server may take to answer. Longer than Raft's request timeout, so that its more precise error arrives.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -522,7 +534,7 @@ mod tests {
         assert!((&mut first).now_or_never().is_none());
         assert!((&mut second).now_or_never().is_none());
         drop(first);
-        let answer = tokio::time::timeout(2 * REQUEST_TIMEOUT, second).await;
+        let answer = timeout(2 * REQUEST_TIMEOUT, second).await;
         answer.expect("the second commit is sent").unwrap();
     }
 }

@@ -414,3 +414,26 @@ async fn a_request_with_too_many_commits_is_refused_whole() {
     assert!(error.contains("5000 transactions"), "{error}");
     server.stop().await;
 }
+
+/// Each read takes a connection. Too many would leave none for the renewal of a lease.
+#[tokio::test]
+async fn many_reads_are_not_all_sent_at_once() {
+    let (open, (counted, mut counts)) = (Arc::new(()), tokio::sync::mpsc::unbounded_channel());
+    let requests = Arc::downgrade(&open);
+    let slow = move || async move {
+        let request = requests.upgrade().unwrap();
+        counted.send(Arc::strong_count(&request) - 1).unwrap();
+        // Longer than a client waits before it connects again to a listener whose queue was full.
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        "null"
+    };
+    let server = TestServer::start(Router::new().fallback(slow)).await;
+    let remote = RemoteBackend::new(vec![server.url()], None).unwrap();
+    let key = key("a");
+
+    let read = join_all((0..200).map(|_| remote.get(&key))).await;
+
+    assert!(read.iter().all(Result::is_ok), "{read:?}");
+    let most = std::iter::from_fn(|| counts.try_recv().ok()).max();
+    assert!(most <= Some(128), "{most:?}");
+}

@@ -122,6 +122,21 @@ async fn a_job_sees_its_own_cgroup_with_runc_and_crun() {
     }
 }
 
+/// The kernel has about 3000 for all containers. runsc has a kernel for each.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_cannot_take_all_terminals_of_its_host() {
+    let case = async |oci| {
+        let cell = Cell::start_in(oci).await;
+        let script = "bash -c 'n=0; while [ $n -lt 200 ] && exec {fd}<>/dev/ptmx; do n=$((n+1)); done; echo got $n.'";
+        let job = cell.place(sh(script)).await;
+        assert_eq!(cell.until_logged(&job, "got").await, "got 64.");
+        cell.end().await;
+    };
+    for program in ["runc", "crun"] {
+        with(program, case).await;
+    }
+}
+
 /// Runs other tests of this program where `/run` is mounted as on a stock Debian.
 #[tokio::test]
 async fn containers_start_where_nothing_in_run_may_be_executed() {

@@ -10,13 +10,14 @@ use std::{
 use async_trait::async_trait;
 use flynn_discovery::http::Secret;
 use flynn_host::{
+    attach::{Channel, Frame},
     conformance::{self, Skip},
     http::Client,
     image::{ArtifactReader, ArtifactSource, ArtifactStore},
-    runtime::{Oci, Process},
+    runtime::{AttachOptions, ContainerRuntime as _, ContainerSpec, Oci, Process},
 };
 use flynn_sched::{
-    JobSpec, JobStatus, Phase,
+    JobId, JobSpec, JobStatus, Phase,
     spec::{Artifact, RestartPolicy},
 };
 use futures::StreamExt as _;
@@ -24,10 +25,10 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, duplex},
     net::TcpListener,
     sync::mpsc,
-    time::timeout,
+    time::{sleep, timeout},
 };
 
-use crate::fixture::{Cell, eventually, left_in, sh};
+use crate::fixture::{Cell, eventually, left_in, runtime, sh};
 
 /// A container runtime that can be told to hang.
 struct Hanging {
@@ -195,4 +196,70 @@ async fn a_client_gives_up_on_a_host_that_freezes_within_a_volume() {
     let error = ended.expect("the client gives up").unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
     assert!(archive.next().await.is_none());
+}
+
+#[tokio::test]
+async fn a_slow_client_gets_all_output_of_a_job_that_was_deleted_long_before() {
+    let dir = tempfile::tempdir().unwrap();
+    let (runtime, id) = (runtime(dir.path()), JobId::parse("dump").unwrap());
+    let spec = ContainerSpec {
+        process: Process {
+            args: ["/bin/head", "-c3000000", "/dev/zero"]
+                .map(String::from)
+                .into(),
+            ..Process::default()
+        },
+        root: dir.path().to_owned(),
+        waits_for_readers: true,
+        ..ContainerSpec::default()
+    };
+    runtime.create(&id, &spec).await.unwrap();
+    let attachment = runtime.attach(&id, AttachOptions::default()).await;
+    let mut attached = attachment.unwrap().streams;
+    runtime.start(&id).await.unwrap();
+    runtime.wait(&id).await.unwrap();
+    runtime.delete(&id).await.unwrap();
+
+    // Longer than a shim waits for other connections.
+    sleep(Duration::from_secs(7)).await;
+
+    let mut count = 0;
+    let last = loop {
+        match attached.recv().await.unwrap() {
+            Some(Frame::Data(Channel::Stdout, bytes)) => count += bytes.len(),
+            Some(Frame::Data(..)) => {}
+            other => break other,
+        }
+    };
+    assert_eq!((count, last), (3_000_000, Some(Frame::Exit(0))));
+}
+
+#[tokio::test]
+async fn a_shim_ends_with_a_job_that_left_its_terminal_full_of_input() {
+    let dir = tempfile::tempdir().unwrap();
+    let (runtime, id) = (runtime(dir.path()), JobId::parse("console").unwrap());
+    let script = "stty raw -echo; echo $PPID; sleep 1";
+    let spec = ContainerSpec {
+        process: Process {
+            args: ["/bin/sh", "-c", script].map(String::from).into(),
+            has_terminal: true,
+            ..Process::default()
+        },
+        root: dir.path().to_owned(),
+        ..ContainerSpec::default()
+    };
+    runtime.create(&id, &spec).await.unwrap();
+    let options = AttachOptions::default().with_stdin(true);
+    let mut attached = runtime.attach(&id, options).await.unwrap().streams;
+    runtime.start(&id).await.unwrap();
+    let Some(Frame::Data(_, pid)) = attached.recv().await.unwrap() else {
+        panic!("the job wrote nothing");
+    };
+    let program = format!("/proc/{}/exe", String::from_utf8_lossy(&pid).trim());
+
+    let pasted = Frame::Data(Channel::Stdin, vec![b'x'; 100_000].into());
+    attached.send(pasted).await.unwrap();
+
+    let has_ended = async || fs::read_link(&program).err();
+    eventually("the shim has ended", has_ended).await;
 }

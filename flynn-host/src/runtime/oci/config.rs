@@ -48,6 +48,8 @@ impl Oci {
                     "newinstance",
                     "ptmxmode=0666",
                     "mode=0620",
+                    // All containers share the kernel's 3072 terminals.
+                    "max=64",
                 ],
             ),
             own(

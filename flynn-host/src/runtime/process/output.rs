@@ -117,19 +117,11 @@ impl Output {
         // Sent outside the lock, so that a slow reader blocks only this stream.
         let frame = Frame::Data(channel, Bytes::copy_from_slice(bytes));
         for reader in readers {
-            if !self.send(&reader, &frame) {
+            if !reader.queue.push(&frame, self.waits_for_readers) {
+                let _ = reader.stream.shutdown(Shutdown::Both);
                 self.inner.lock().readers.retain(|r| r.id != reader.id);
             }
         }
-    }
-
-    /// Returns whether the reader is still there.
-    fn send(&self, reader: &Reader, frame: &Frame) -> bool {
-        let is_there = reader.queue.push(frame, self.waits_for_readers);
-        if !is_there {
-            let _ = reader.stream.shutdown(Shutdown::Both);
-        }
-        is_there
     }
 
     /// Adds a reader, and returns the end of the log and the reader's queue: all output is in exactly one of the two. A job without a
@@ -158,8 +150,7 @@ impl Output {
             }
         }
         if let Some(code) = inner.exit {
-            queue.push(&Frame::Exit(code), false);
-            queue.close();
+            queue.close([Frame::Exit(code)]);
         } else {
             let id = inner.next_reader;
             inner.next_reader += 1;
@@ -172,19 +163,15 @@ impl Output {
         Ok(Some((log_end, queue)))
     }
 
-    /// Waits until both streams have ended. The wait is bounded, because a process that outlives the job may keep them open.
+    /// Waits until both streams of a command that has ended are read, however slow the clients are. The wait is bounded, because a
+    /// child of the command may keep the streams open.
     pub(super) fn wait_until_read(&self) {
-        for _ in 0..READERS_ROUNDS {
-            let mut inner = self.inner.lock();
-            let waited =
-                self.ended
-                    .wait_while_for(&mut inner, |i| i.open_streams > 0, PIPES_TIMEOUT);
-            let is_slow = |reader: &Reader| !reader.queue.state.lock().bytes.is_empty();
-            let is_read_slowly = self.waits_for_readers && inner.readers.iter().any(is_slow);
-            if !(waited.timed_out() && is_read_slowly) {
-                return;
-            }
+        let mut inner = self.inner.lock();
+        for reader in &inner.readers {
+            reader.queue.make_room_for_the_rest();
         }
+        self.ended
+            .wait_while_for(&mut inner, |i| i.open_streams > 0, PIPES_TIMEOUT);
     }
 
     /// Sends the exit status to all readers, and closes their queues.
@@ -196,11 +183,10 @@ impl Output {
             std::mem::take(&mut inner.readers)
         };
         for reader in readers {
-            if let Some(why) = &status.error {
-                self.send(&reader, &Frame::Error(why.clone()));
-            }
-            self.send(&reader, &Frame::Exit(code));
-            reader.queue.close();
+            let error = status.error.clone().map(Frame::Error);
+            reader
+                .queue
+                .close(error.into_iter().chain([Frame::Exit(code)]));
         }
     }
 }
@@ -240,6 +226,8 @@ pub(super) struct Queue {
 #[derive(Debug, Default)]
 struct Queued {
     bytes: BytesMut,
+    /// Room beyond [`QUEUE_BYTES`].
+    extra: usize,
     /// Nothing more will come.
     is_closed: bool,
     /// Nobody reads any more.
@@ -247,14 +235,19 @@ struct Queued {
 }
 
 impl Queue {
-    /// Adds a frame; waits for room if `waits`. Returns whether it was added.
+    /// Adds a frame; waits for room if `waits`. Returns false if the reader has gone or is too slow.
     fn push(&self, frame: &Frame, waits: bool) -> bool {
+        let is_full = |q: &Queued| q.bytes.len() >= QUEUE_BYTES + q.extra;
         let mut state = self.state.lock();
         if waits {
-            let is_full = |q: &mut Queued| q.bytes.len() >= QUEUE_BYTES && !q.is_gone;
-            self.changed.wait_while(&mut state, is_full);
+            self.changed
+                .wait_while(&mut state, |q| is_full(q) && !q.is_closed);
         }
-        if state.is_gone || state.bytes.len() >= QUEUE_BYTES {
+        if state.is_closed {
+            // The output of a process that has outlived the command.
+            return !state.is_gone;
+        }
+        if is_full(&state) {
             return false;
         }
         frame.encode(&mut state.bytes);
@@ -262,8 +255,19 @@ impl Queue {
         true
     }
 
-    fn close(&self) {
-        self.state.lock().is_closed = true;
+    /// Makes room for what a process that has ended left in its pipes.
+    fn make_room_for_the_rest(&self) {
+        self.state.lock().extra = PIPES_BYTES;
+        self.changed.notify_all();
+    }
+
+    /// Adds the last frames, however full the queue is.
+    fn close(&self, last: impl IntoIterator<Item = Frame>) {
+        let mut state = self.state.lock();
+        for frame in last {
+            frame.encode(&mut state.bytes);
+        }
+        state.is_closed = true;
         self.changed.notify_all();
     }
 
@@ -308,5 +312,45 @@ const QUEUE_BYTES: usize = 4 << 20;
 /// How long streams may stay open after the last process of the job has gone.
 const PIPES_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many times [`PIPES_TIMEOUT`] a slow reader gets for the job's last output: one minute in all.
-const READERS_ROUNDS: usize = 30;
+/// Room for the content of both pipes. A process can enlarge each to 1 MiB.
+const PIPES_BYTES: usize = 4 << 20;
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn a_reader_that_stalls_gets_the_last_output_before_the_status() {
+        let output = Output::open(None, true).unwrap();
+        let (stream, _other_end) = UnixStream::pair().unwrap();
+        let (_, queue) = output.attach(Arc::new(stream)).unwrap().unwrap();
+        for _ in 0..QUEUE_BYTES / CHUNK {
+            output.deliver(Channel::Stdout, &[0; CHUNK]);
+        }
+        let (pipe, mut job) = io::pipe().unwrap();
+        job.write_all(&[0; 3 * CHUNK]).unwrap();
+        drop(job);
+        output.expect_stream();
+
+        thread::scope(|scope| {
+            scope.spawn(|| output.pump(Channel::Stdout, pipe));
+            output.wait_until_read();
+            output.finish(&ExitStatus::now(0, None));
+        });
+
+        let mut received = queue.take().unwrap();
+        let mut count = 0;
+        let last = loop {
+            match Frame::decode(&mut received).unwrap() {
+                Some(Frame::Data(_, bytes)) => count += bytes.len(),
+                other => break other,
+            }
+        };
+        assert_eq!(
+            (count, last),
+            (QUEUE_BYTES + 3 * CHUNK, Some(Frame::Exit(0)))
+        );
+    }
+}

@@ -29,6 +29,7 @@ use rustix::{
     process::{Pid, WaitOptions, WaitStatus, wait, waitpid},
     thread::{LinkNameSpaceType, move_into_link_name_space},
 };
+use tokio::time::Instant;
 
 use self::streams::Streams;
 #[cfg(feature = "docker")]
@@ -85,7 +86,7 @@ fn supervise(dir: &Path, shared: Vec<PathBuf>) -> Result<(), String> {
     let here = Path::new(".");
     let bundle = Bundle::read(here).map_err(failed("read the container's description"))?;
     let mounted = bundle.as_ref().map(Bundle::mount).transpose();
-    let _mounted = mounted.map_err(failed("mount the job's image"))?;
+    let mounted = mounted.map_err(failed("mount the job's image"))?;
     let spec: ContainerSpec = read(here, SPEC)
         .and_then(|spec| spec.ok_or_else(|| io::ErrorKind::NotFound.into()))
         .map_err(failed("read the job's spec"))?;
@@ -132,6 +133,8 @@ fn supervise(dir: &Path, shared: Vec<PathBuf>) -> Result<(), String> {
 
     let status = shim.watch(&signals);
     shim.settle(status);
+    // Its locks would keep the image from being removed.
+    drop(mounted);
     shim.hang_up();
     Ok(())
 }
@@ -316,13 +319,16 @@ impl Shim {
         self.streams.output.finish(status);
     }
 
-    /// Lets answers that are under way arrive.
+    /// Lets answers that are under way arrive, and slow clients read the rest of the output.
     fn hang_up(&self) {
-        for _ in 0..HANG_UP_ROUNDS {
-            if self.connections.load(Ordering::Acquire) == 0 {
-                return;
+        let began = Instant::now();
+        for (open, most) in [
+            (&self.connections, ANSWERS_TIMEOUT),
+            (&self.sessions, OUTPUT_TIMEOUT),
+        ] {
+            while open.load(Ordering::Acquire) > 0 && began.elapsed() < most {
+                thread::sleep(Duration::from_millis(20));
             }
-            thread::sleep(Duration::from_millis(20));
         }
     }
 }
@@ -362,5 +368,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Together ten seconds: a process that survives SIGKILL for longer is stuck in the kernel.
 const KILL_ROUNDS: usize = 5000;
 const KILL_PAUSE: Duration = Duration::from_millis(2);
-/// Together five seconds.
-const HANG_UP_ROUNDS: usize = 250;
+const ANSWERS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Enough for a client that reads 20 KB/s. A slower one gets an error instead of the exit status.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(600);

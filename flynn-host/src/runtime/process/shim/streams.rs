@@ -167,7 +167,8 @@ impl Streams {
         while !bytes.is_empty() {
             match (&*file).write(bytes) {
                 Ok(count) => bytes = &bytes[count..],
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => wait_for_room(&file, client)?,
+                Err(e)
+                    if e.kind() == io::ErrorKind::WouldBlock && wait_for_room(&file, client)? => {}
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) => {
                     self.end_input();
@@ -191,16 +192,21 @@ impl Streams {
     }
 }
 
-/// Waits until a process has read some of its input; not for long once the client has left.
-fn wait_for_room(file: &File, client: &UnixStream) -> io::Result<()> {
+/// Waits until a process has read some of its input; not for long once the client has left. Returns false if nobody is left
+/// to read it.
+fn wait_for_room(file: &File, client: &UnixStream) -> io::Result<bool> {
     let mut room = [
         PollFd::new(file, PollFlags::OUT),
         PollFd::new(client, PollFlags::RDHUP),
     ];
     poll(&mut room, None)?;
+    // Writes to a terminal that no process has open any more do not fail. They find no room, for ever.
+    if room[0].revents().contains(PollFlags::HUP) {
+        return Ok(false);
+    }
     let has_room = !room[0].revents().is_empty();
     if has_room || poll(&mut room[..1], Some(&READ_TIMEOUT))? > 0 {
-        return Ok(());
+        return Ok(true);
     }
     Err(io::ErrorKind::BrokenPipe.into())
 }

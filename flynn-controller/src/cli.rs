@@ -77,12 +77,10 @@ fn with_login_hint(error: anyhow::Error) -> anyhow::Error {
 /// Reads the command line, also where it names a command as another platform does.
 fn parse(mut args: Vec<OsString>) -> Cli {
     let mut error = match Cli::command().try_get_matches_from(&args) {
-        Ok(matches) => match misplaced_app(&args, &matches) {
+        Ok(matches) => match misplaced_option(&args, &matches) {
             None => return Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()),
-            Some(app) => {
-                let why = format!(
-                    "-a {app} would be an argument of the command that you run: type `flynn -a {app} …`, or put `--` before that command\n"
-                );
+            Some(why) => {
+                let why = format!("{why}, or put `--` before that command\n");
                 clap::Error::raw(ErrorKind::ArgumentConflict, why)
             }
         },
@@ -108,18 +106,33 @@ fn parse(mut args: Vec<OsString>) -> Cli {
     error.exit()
 }
 
-/// The app that is named only after a command to run, as on Heroku.
-fn misplaced_app<'a>(typed: &[OsString], mut matches: &'a ArgMatches) -> Option<&'a str> {
+/// Describes an option of ours that was typed after a command to run, and so would be an argument of that command.
+fn misplaced_option(typed: &[OsString], mut matches: &ArgMatches) -> Option<String> {
+    let is_cron = matches.subcommand_name() == Some("cron");
     while let Some((_, subcommand)) = matches.subcommand() {
         matches = subcommand;
     }
     let passed_on = |id| matches.try_get_many::<String>(id).ok()?;
     let args = passed_on("command").or_else(|| passed_on("args"))?;
     let args: Vec<&str> = args.map(String::as_str).collect();
-    let is_named = matches.value_source("app") == Some(ValueSource::CommandLine);
-    if is_named || typed.iter().nth_back(args.len())? == "--" {
+    if typed.iter().nth_back(args.len())? == "--" {
         return None;
     }
+    let is_typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+    let consequence = "would be an argument of the command that you run";
+    if let Some(app) = misplaced_app(&args).filter(|_| !is_typed("app")) {
+        return Some(format!("-a {app} {consequence}: type `flynn -a {app} …`"));
+    }
+    let names = args.iter().filter(|_| is_cron);
+    let mut names = names.filter_map(|arg| arg.strip_prefix("--")?.split('=').next());
+    let name = names.find(|name| ["name", "zone", "overlap"].contains(name) && !is_typed(name))?;
+    Some(format!(
+        "`--{name}` {consequence}: type it before the schedule"
+    ))
+}
+
+/// The app that the arguments of a command name, as Heroku's command line has it.
+fn misplaced_app<'a>(args: &[&'a str]) -> Option<&'a str> {
     // `--app` counts only at the end: Flask and Celery begin with it.
     let long = match args[..] {
         [.., "--app", app] => Some(app),

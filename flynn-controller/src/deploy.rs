@@ -26,7 +26,7 @@ pub(crate) use self::{
     observe::{JobFailure, Observed, observe},
     strategy::{CANARY, DeployStrategy, ONE_DOWN_ONE_UP},
 };
-use crate::model::{Counts, ProcessType};
+use crate::model::{Counts, Deployment, ProcessType};
 
 /// The strategy of an app that does not name one.
 pub(crate) const DEFAULT_STRATEGY: &str = "all-at-once";
@@ -58,6 +58,9 @@ pub struct Rollout {
     pub crashes: BTreeMap<String, u32>,
     /// Was a job of the old release up since the deployment began?
     pub has_old_served: bool,
+    /// If true, the deployment is cancelled as soon as its release command is not running.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_abandoned: bool,
 }
 
 /// What a step waits for before the next one is taken.
@@ -148,7 +151,11 @@ impl Rollout {
         if let Some(failure) = self.count_crashes(plan, observed) {
             return failure;
         }
-        if !self.is_reached(plan, observed) {
+        let is_reached = self.is_reached(plan, observed);
+        if self.is_abandoned && (is_reached || !observed.is_command_running) {
+            return Action::fail(Deployment::CANCELLED.to_owned(), ProcessType::RELEASE);
+        }
+        if !is_reached {
             let timeout = match self.wait {
                 Wait::Trial => plan.trial.unwrap_or_default(),
                 _ => plan.timeout,

@@ -109,7 +109,7 @@ impl Deployer {
     /// # Errors
     ///
     /// [`Error::Refused`] when the release does not come up; the previous one still runs. [`Error::Stopped`] when the pusher
-    /// leaves; the deployment is cancelled.
+    /// leaves; the deployment is cancelled once its release command has ended.
     pub(crate) async fn deploy(
         &self,
         app: &App,
@@ -159,6 +159,9 @@ impl Deployer {
             ..NewDeployment::of(&release.id).based_on(current.map(|current| &*current.id))
         };
         let output = self.output(app, release).await;
+        if over.is_cancelled() {
+            return Err(Error::Stopped { what: "the push" });
+        }
         let begun = self.controller.create_deployment(&app.id, &new);
         let deployment = match begun.await {
             Ok(deployment) => deployment,
@@ -187,7 +190,7 @@ impl Deployer {
         tokio::select! {
             ended = self.follow(&deployment, output, console) => ended?,
             () = over.cancelled() => {
-                if let Err(error) = self.controller.cancel_deployment(&deployment.id).await {
+                if let Err(error) = self.controller.abandon_or_cancel(&deployment.id).await {
                     warn!(app = app.name, %error, "the deployment of a push that ended could not be cancelled");
                 }
                 return Err(Error::Stopped { what: "the deployment" });
@@ -333,7 +336,9 @@ impl Deployer {
             ..LogQuery::default()
         };
         let log = self.controller.log(&deployment.app, &query).await.ok()?;
-        let log = timeout(LOG_TIMEOUT, log.try_collect());
+        // A notice about missing lines has no job.
+        let own = log.try_filter(|line| std::future::ready(!line.job_id.is_empty()));
+        let log = timeout(LOG_TIMEOUT, own.try_collect());
         log.await.ok()?.ok()
     }
 }

@@ -125,7 +125,7 @@ pub(super) async fn deploy_changed(
     Ok((release, deployment.is_some()))
 }
 
-/// Waits for the end of a deployment; Ctrl-C cancels it.
+/// Waits for the end of a deployment; Ctrl-C cancels it, but lets its release command end.
 pub(super) async fn follow(client: &Client, deployment: &Deployment) -> Result<()> {
     if deployment.finished_at.is_some() {
         return Ok(());
@@ -153,7 +153,11 @@ pub(super) async fn follow(client: &Client, deployment: &Deployment) -> Result<(
         ended = ended => ended,
         interrupted = tokio::signal::ctrl_c() => {
             interrupted?;
-            let ended = client.cancel_deployment(&deployment.id).await?;
+            let ended = client.abandon_or_cancel(&deployment.id).await?;
+            ensure!(
+                ended.status.is_final(),
+                "The deployment is being cancelled. If its release command has begun, that runs to its end first; `flynn deployment cancel` stops it now."
+            );
             ensure!(ended.status == DeploymentStatus::Complete, outcome(&ended));
             note(&outcome(&ended));
             Ok(())

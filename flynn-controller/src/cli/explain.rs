@@ -252,7 +252,7 @@ pub(super) fn deployment_problem(
             let why = failure(deployment)?;
             let (when, why) = (ago(deployment.finished_at), sentence(why));
             let mut cause = format!("The deployment of {new} failed {when}: {why}");
-            if !why.ends_with(&present) {
+            if !why.contains(&present) {
                 cause = format!("{cause} {present}");
             }
             Some(Problem::new(cause).try_command(format!("flynn -a {name} log")))
@@ -381,7 +381,8 @@ async fn last_lines(client: &Client, app: &App, job: &Job) -> Vec<String> {
     };
     let lines: Result<Vec<_>, _> = lines.try_collect().await;
     let lines = lines.unwrap_or_default().into_iter();
-    lines.map(|line| line.msg).collect()
+    let own = lines.filter(|line| !line.job_id.is_empty());
+    own.map(|line| line.msg).collect()
 }
 
 /// What is known of a process type.

@@ -51,7 +51,10 @@ pub(super) async fn run(context: &Context, args: LogArgs) -> Result<()> {
             Ok(Some(entry)) => {
                 let bookmark = shown.entry(entry.job_id.clone()).or_default();
                 if bookmark.advance(entry.timestamp) {
-                    first = first.or(entry.timestamp);
+                    // The time of a notice says nothing about the lines that were read.
+                    if !entry.job_id.is_empty() {
+                        first = first.or(entry.timestamp);
+                    }
                     print(context.format, &args, entry)?;
                 }
             }

@@ -56,8 +56,8 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             (volume, text)
         }
         VolumeCommand::Move { volume, host, yes } => {
-            let before = find(&client, &app, &volume, true).await?;
-            let (id, path) = (exact_name(&volume, &before), volume.path);
+            let (before, id) = find(&client, &app, &volume, true).await?;
+            let path = volume.path;
             confirm(
                 &format!(
                     "On another host, {path} begins empty, or as it was there last. What it holds now stays where it is. Move it?"
@@ -80,8 +80,8 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             yes,
         } => return purge(context, &client, &app, &volume, yes).await,
         VolumeCommand::Remove { volume, .. } => {
-            let found = find(&client, &app, &volume, true).await?;
-            let (id, path) = (exact_name(&volume, &found), volume.path);
+            let (_, id) = find(&client, &app, &volume, true).await?;
+            let path = volume.path;
             let volume = client.remove_volume(&app.name, &id).await?;
             let text = format!(
                 "Removed {path}. Until {} `flynn -a {} volume restore {path}` brings it back; then what it holds is deleted.",
@@ -91,23 +91,15 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             (volume, text)
         }
         VolumeCommand::Restore(volume) => {
-            find(&client, &app, &volume, false).await?;
+            let (_, id) = find(&client, &app, &volume, false).await?;
             let path = volume.path;
-            let volume = client.restore_volume(&app.name, &path).await?;
+            let volume = client.restore_volume(&app.name, &id).await?;
             let text = format!("Restored {path} on {}.", volume.host_id);
             (volume, text)
         }
     };
     replace_jobs(context, &client, &app, &volume).await?;
     context.format.print(&volume, |_| text)
-}
-
-/// The name of a volume for a request: its id if a type was given. Otherwise its path, which the controller refuses if several have it.
-fn exact_name(named: &VolumeName, found: &Volume) -> String {
-    match named.process_type {
-        Some(_) => found.id.clone(),
-        None => named.path.clone(),
-    }
 }
 
 /// What became of the content of a volume that was moved, by its state before.
@@ -126,12 +118,9 @@ async fn purge(
     named: &VolumeName,
     yes: bool,
 ) -> Result<()> {
-    let is_used = client
-        .volumes(&app.id)
-        .await?
-        .iter()
-        .any(|it| it.is_called(&named.path) && it.decommissioned_at.is_none());
-    find(client, app, named, is_used).await?;
+    let volumes = client.volumes(&app.id).await?;
+    let is_used = volumes.iter().any(|it| is_named(it, named, true));
+    let (_, mut id) = find(client, app, named, is_used).await?;
     let (path, which) = (
         &named.path,
         if is_used {
@@ -147,9 +136,8 @@ async fn purge(
         ),
         yes,
     )?;
-    let mut id = path.clone();
     if is_used {
-        let removed = client.remove_volume(&app.id, path).await?;
+        let removed = client.remove_volume(&app.id, &id).await?;
         replace_jobs(context, client, app, &removed).await?;
         id = removed.id;
     }
@@ -157,17 +145,29 @@ async fn purge(
     context.format.print(path, |path| format!("Purged {path}."))
 }
 
-/// The volume of the app that is named: one that is in use, or else one that was removed.
-async fn find(client: &Client, app: &App, named: &VolumeName, is_used: bool) -> Result<Volume> {
+fn is_named(volume: &Volume, named: &VolumeName, is_used: bool) -> bool {
+    let process_type = named.process_type.as_ref();
+    volume.is_called(&named.path)
+        && volume.decommissioned_at.is_none() == is_used
+        && process_type.is_none_or(|name| *name == volume.job_type)
+}
+
+/// The named volume among those in use, or among the removed ones, and its name for a request. That is its id. If several volumes
+/// fit, it is their path, which the controller refuses with a list of their ids.
+async fn find(
+    client: &Client,
+    app: &App,
+    named: &VolumeName,
+    is_used: bool,
+) -> Result<(Volume, String)> {
     let VolumeName { process_type, path } = named;
-    let known = client.volumes(&app.name).await?;
-    let found = known.into_iter().find(|volume| {
-        volume.is_called(path)
-            && volume.decommissioned_at.is_none() == is_used
-            && process_type
-                .as_ref()
-                .is_none_or(|name| *name == volume.job_type)
-    });
+    let mut fitting = client.volumes(&app.name).await?;
+    fitting.retain(|it| is_named(it, named, is_used));
+    let name = match &fitting[..] {
+        [only] => only.id.clone(),
+        _ => path.clone(),
+    };
+    let found = fitting.pop().map(|volume| (volume, name));
     let kind = if is_used {
         "volume"
     } else {

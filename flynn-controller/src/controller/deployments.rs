@@ -23,7 +23,7 @@ impl Leader {
         for stored in catalog.open_deployments() {
             let id = &stored.deployment.id;
             // Prefer our copy: the catalog lags for a moment after each step, and lacks the crashes counted since. The catalog's
-            // copy is newer only after a pause or a resume.
+            // copy is newer only after a client has paused, resumed or abandoned the deployment.
             let ours = rollouts.remove(id);
             let ours = ours.filter(|ours| ours.rollout.steps >= stored.rollout.steps);
             let record = ours.unwrap_or_else(|| (**stored).clone());
@@ -83,6 +83,9 @@ impl Leader {
         let mut observed = observe(state, old.map(|old| &**old), new, &owner, now_ms);
         let command = group_id(&new.app_id, &owner, ProcessType::RELEASE)?;
         observed.command = state.group_status(&command).cloned().unwrap_or_default();
+        observed.is_command_running = state
+            .jobs_of(&command)
+            .any(|job| !job.status.phase.is_final());
         let last = record.rollout.clone();
         let action = record.rollout.step(plan, now_ms, &observed);
         let mut events = reached(deployment, &last);

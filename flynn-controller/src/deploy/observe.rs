@@ -29,6 +29,8 @@ pub(crate) struct Observed {
     pub new: BTreeMap<String, TypeState>,
     /// What the cell says of the release command.
     pub command: Arc<GroupStatus>,
+    /// A host has a job of the release command that has not ended.
+    pub is_command_running: bool,
     /// When the next running job will have settled, in milliseconds since the Unix epoch.
     pub settles_at_ms: Option<u64>,
 }

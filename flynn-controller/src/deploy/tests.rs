@@ -362,6 +362,27 @@ fn no_job_moves_before_the_release_command_has_ended_well() {
 }
 
 #[test]
+fn an_abandoned_deployment_is_cancelled_after_its_release_command_and_moves_no_job() {
+    let goal = counts(&[("web", 1)]);
+    let mut rollout = Rollout {
+        wait: Wait::Command,
+        is_abandoned: true,
+        ..begun(&goal)
+    };
+    let plan = plan(AllAtOnce, &goal);
+    let running = Observed {
+        is_command_running: true,
+        ..commanded(0, 0)
+    };
+    assert_eq!(rollout.step(plan, 7, &running), Action::WakeAt(120_007));
+    let cancelled = Action::fail("It was cancelled.".to_owned(), "release");
+    assert_eq!(rollout.step(plan, 10, &commanded(1, 0)), cancelled);
+    let not_begun = commanded(0, 0);
+    assert_eq!(rollout.step(plan, 10, &not_begun), cancelled);
+    assert!(rollout.new.is_empty());
+}
+
+#[test]
 fn a_release_command_that_fails_or_takes_too_long_ends_it() {
     let goal = counts(&[("web", 1)]);
     let begun = Rollout {

@@ -261,6 +261,8 @@ operations! {
     GET "/deployments/{deployment}" deployment(deployment) -> Deployment;
     /// Ends a deployment that is under way; the old release stays. One that is over stays as it is.
     DELETE "/deployments/{deployment}" cancel_deployment(deployment) -> Deployment;
+    /// Cancels a deployment, but lets its release command end first.
+    PUT "/deployments/{deployment}/abandon" abandon_deployment(deployment) -> Deployment;
     /// Lets a deployment stay as it is, however long: both releases serve.
     PUT "/deployments/{deployment}/pause" pause_deployment(deployment) -> Deployment;
     /// Lets a paused deployment go on.

@@ -301,7 +301,7 @@ pub struct LogLine {
     /// The job's process type; empty for a one-off job.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub process_type: String,
-    /// `app`, `router` for a router's line about a request to the app, or `flynn` when a followed log is interrupted.
+    /// `app`, `router` for a router's line about a request to the app, or `flynn` for a notice that lines are missing.
     #[serde(deserialize_with = "nullable")]
     pub source: String,
     /// `stdout`, `stderr`, or `init` for what the host says.

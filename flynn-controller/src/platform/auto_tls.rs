@@ -20,7 +20,7 @@ impl Platform {
         }
         let Some(address) = &self.auto_tls else {
             return Err(Error::refused(
-                "Certificate invalid: this platform obtains none yet: its operator types `flynn -a controller env set ACME_CONTACT=you@example.com`",
+                "this platform obtains no certificates yet: its operator types `flynn -a controller env set ACME_CONTACT=you@example.com`",
             ));
         };
         if rule.path != PathPrefix::root() {

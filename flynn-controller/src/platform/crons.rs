@@ -51,15 +51,20 @@ impl Platform {
             ..new
         };
         check_text("args", &new.args)?;
-        let Some(command) = new.args.first() else {
+        if new.args.is_empty() {
             return Err(Error::invalid("args", "must name a command to run"));
-        };
+        }
         if new.name.is_empty() {
-            let command = match &new.args[..] {
-                [shell, option, line] if shell == "sh" && option == "-c" => line,
-                _ => command,
+            let words: Vec<&str> = match &new.args[..] {
+                [shell, option, line] if shell == "sh" && option == "-c" => {
+                    line.split_whitespace().collect()
+                }
+                [line] => line.split_whitespace().collect(),
+                args => args.iter().map(String::as_str).collect(),
             };
-            let command = command.split_whitespace().next().unwrap_or_default();
+            // Variables may come before the program.
+            let command = words.into_iter().find(|word| !word.contains('='));
+            let command = command.unwrap_or("cron");
             let file = command.rsplit('/').next().unwrap_or(command);
             let name = file.split('.').next().unwrap_or(file).to_lowercase();
             // The same command replaces its cron. Another command of the same program gets a numbered name.

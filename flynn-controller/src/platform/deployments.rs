@@ -85,6 +85,16 @@ impl Platform {
             .await
     }
 
+    /// Cancels a deployment, but lets its release command end first. A migration that is stopped halfway can leave a database that
+    /// fits neither release.
+    pub async fn abandon_deployment(&self, id: &str) -> Result<Deployment> {
+        self.deployment_for(Role::Developer, id).await?;
+        match self.store.abandon_deployment(id).await? {
+            Some(waiting) => Ok(waiting),
+            None => self.cancel_deployment(id).await,
+        }
+    }
+
     /// Lets a deployment stay as it is until it is [resumed](Self::resume_deployment) or cancelled, however long that takes.
     pub async fn pause_deployment(&self, id: &str) -> Result<Deployment> {
         self.deployment_for(Role::Developer, id).await?;

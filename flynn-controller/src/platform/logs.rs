@@ -11,7 +11,7 @@ use flynn_sched::{
 };
 use futures::{
     FutureExt as _, StreamExt as _, TryStreamExt as _,
-    future::{BoxFuture, join_all},
+    future::join_all,
     stream::{self, BoxStream, SelectAll},
 };
 use tokio::time::{Instant, sleep, timeout};
@@ -20,7 +20,7 @@ use super::{Platform, jobs::jobs_of, parent_ref};
 use crate::{
     Error, Result,
     job_view::describe,
-    model::{App, Job, LogLine, Place, Role, Time},
+    model::{App, Job, JobState, LogLine, Place, Role, Time},
     streams::{Bookmark, JobStreams, LogOptions, LogQuery, LogSearch, OutputLine},
 };
 
@@ -83,31 +83,40 @@ impl Platform {
             return Err(Error::missing(format_args!("job {job}")));
         }
         jobs.truncate(MAX_JOBS);
-        let mut reads: Vec<BoxFuture<'static, Vec<LogLine>>> = Vec::new();
+        let mut reads = Vec::new();
+        // The hosts whose lines are missing.
+        let mut silent = BTreeSet::new();
         for job in &jobs {
-            if let Some(host) = host_of(&state, job) {
-                let (streams, mut past) = (Arc::clone(&streams), options(&query, &app.id, job));
-                if query.follow {
-                    // The bookmark must know all lines that come again, also those that are not shown.
-                    past.lines = past.lines.map(|lines| lines.max(CATCH_UP_LINES));
-                }
-                // A frozen host keeps the connection open.
-                let lost = until_lost(Arc::clone(&self.cluster), host.id.clone());
-                let lines = read(streams, host, job.clone(), past);
-                let lines = async move {
-                    tokio::select! {
-                        lines = lines => lines,
-                        () = lost => Vec::new(),
-                    }
-                };
-                reads.push(lines.boxed());
+            let Some(host) = host_of(&state, job) else {
+                let is_known =
+                    HostId::parse(&*job.host_id).is_ok_and(|id| state.host(&id).is_some());
+                silent.extend(is_known.then(|| job.host_id.clone()));
+                continue;
+            };
+            let (streams, mut past) = (Arc::clone(&streams), options(&query, &app.id, job));
+            if query.follow {
+                // The bookmark must know all lines that come again, also those that are not shown.
+                past.lines = past.lines.map(|lines| lines.max(CATCH_UP_LINES));
             }
+            // A frozen host keeps the connection open.
+            let lost = until_lost(Arc::clone(&self.cluster), host.id.clone());
+            let (id, is_up) = (job.host_id.clone(), job.state == JobState::Up);
+            let lines = read(streams, host, job.clone(), past);
+            let lines = async move {
+                tokio::select! {
+                    // A host knows no log of a job that has not started, or has ended long ago.
+                    (lines, is_whole) = lines => (lines, (is_up && !is_whole).then_some(id)),
+                    () = lost => (Vec::new(), Some(id)),
+                }
+            };
+            reads.push(lines.boxed());
         }
         let mut reads = stream::iter(reads).buffer_unordered(16);
         let mut shown: BTreeMap<String, Bookmark> = BTreeMap::new();
         let mut lines: Vec<LogLine> = Vec::new();
         // Cut after each job: the lines of all jobs together can exceed the controller's memory.
-        while let Some(read) = reads.next().await {
+        while let Some((read, silent_host)) = reads.next().await {
+            silent.extend(silent_host);
             for line in &read {
                 let bookmark = shown.entry(line.job_id.clone()).or_default();
                 bookmark.advance(line.timestamp);
@@ -117,6 +126,13 @@ impl Platform {
             if let Some(most) = query.lines {
                 lines.drain(..lines.len().saturating_sub(most));
             }
+        }
+        // With `-n 0`, nothing of the past is missing.
+        if query.lines != Some(0) {
+            lines.extend(silent.into_iter().map(|host| {
+                let why = format!("the log is incomplete: host {host} did not send its lines");
+                notice(host, why)
+            }));
         }
         let past = stream::iter(lines.into_iter().map(Ok));
         if !query.follow {
@@ -177,7 +193,7 @@ impl Platform {
                 Some(read(Arc::clone(streams), host, job, options.clone()))
             });
         let read = timeout(LAST_LINES_DEADLINE, join_all(reads)).await;
-        let logs = read.unwrap_or_default().into_iter();
+        let logs = read.unwrap_or_default().into_iter().map(|(lines, _)| lines);
         let newest = logs.max_by_key(|lines| lines.last().map(|line| line.timestamp));
         let mut room = LAST_LINES_BYTES;
         let mut last: Vec<String> = Vec::new();
@@ -321,7 +337,8 @@ impl FollowedJob {
                     (self.is_interrupted, self.lines) = (true, stream::empty().boxed());
                     let state = self.cluster.snapshot().await.ok();
                     if state.is_none_or(|state| may_write(&state, &self.job)) {
-                        return Some(interruption(&self.job, &error));
+                        let why = format!("the log is interrupted: {error}");
+                        return Some(notice(self.job.name.clone(), why));
                     }
                 }
                 Some(Ok(_)) => {}
@@ -348,11 +365,11 @@ impl FollowedJob {
     }
 }
 
-/// The line that tells why the output of a job stops. It has no job's id, because no job wrote it.
-fn interruption(job: &Job, error: &Error) -> LogLine {
+/// The line that tells why output of a job or host is missing. It has no job's id, because no job wrote it.
+fn notice(job_name: String, msg: String) -> LogLine {
     LogLine {
-        job_name: job.name.clone(),
-        msg: format!("the log is interrupted: {error}"),
+        job_name,
+        msg,
         source: "flynn".to_owned(),
         stream: "init".to_owned(),
         timestamp: Some(Time::now()),
@@ -360,16 +377,16 @@ fn interruption(job: &Job, error: &Error) -> LogLine {
     }
 }
 
-/// The lines of one job. A host that is gone takes its lines with it: the others are shown without.
+/// The lines of one job, and whether its host sent all of them.
 async fn read(
     streams: Arc<dyn JobStreams>,
     host: Arc<Host>,
     job: Job,
     options: LogOptions,
-) -> Vec<LogLine> {
-    let lines = open(&*streams, &host, job, &options).await;
-    let lines = lines.filter_map(|line| std::future::ready(line.ok()));
-    lines.collect().await
+) -> (Vec<LogLine>, bool) {
+    let lines: Vec<_> = open(&*streams, &host, job, &options).await.collect().await;
+    let is_whole = lines.iter().all(Result::is_ok);
+    (lines.into_iter().flatten().collect(), is_whole)
 }
 
 /// Resolves when a host is lost.

@@ -37,6 +37,16 @@ const USE_NOTED_EVERY: Duration = Duration::from_secs(60);
 static HASHING: Semaphore = Semaphore::const_new(1);
 static WAITING: Semaphore = Semaphore::const_new(64);
 
+/// What the limits on failed logins depend on.
+pub(crate) struct LoginFacts {
+    /// The account has a login that was made from the client's address.
+    pub(crate) is_known: bool,
+    /// The client shows the account's invitation.
+    pub(crate) is_invitation: bool,
+    /// The hash of the account's password.
+    pub(crate) hash: Option<String>,
+}
+
 impl Platform {
     /// The account whose token has this secret; `None` if there is no such token, or it has ended.
     pub async fn caller_with(&self, secret: &str) -> Result<Option<Caller>> {
@@ -90,15 +100,19 @@ impl Platform {
         Ok(record.map(|record| Caller::with_ssh_key(&key, Some(&record.account))))
     }
 
-    /// Whether the account has a login that was made from this address, and the hash of its password.
+    /// Looks up what the limits on failed logins depend on.
     pub(crate) async fn before_login(
         &self,
-        account: &str,
+        login: &Login,
         from: Option<IpAddr>,
-    ) -> Result<(bool, Option<String>)> {
-        let record = self.store.account(account).await?.unwrap_or_default();
-        let is_known = from.is_some() && record.tokens.iter().any(|it| it.from == from);
-        Ok((is_known, record.password))
+    ) -> Result<LoginFacts> {
+        let record = self.store.account(&login.name).await?.unwrap_or_default();
+        let is_shown = |it| matches_secret(it, &login.password, Time::now());
+        Ok(LoginFacts {
+            is_known: from.is_some() && record.tokens.iter().any(|it| it.from == from),
+            is_invitation: record.invitation.as_ref().is_some_and(is_shown),
+            hash: record.password,
+        })
     }
 
     /// Gives a person a token for their password or their invitation, and notes the client's address with it. It asks nothing of

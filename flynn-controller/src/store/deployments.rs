@@ -290,6 +290,30 @@ let present = old.as_ref().map(|old| old.value.clone());
         .await
     }
 
+    /// Marks a deployment to be cancelled after its release command. Returns `None` if it does not wait for that command.
+    pub(crate) async fn abandon_deployment(&self, id: &str) -> Result<Option<Deployment>> {
+        self.change(id, || async {
+            let stored = self.known_deployment(id).await?;
+            let (mut record, mut txn) = (stored.value.clone(), Txn::default());
+            let status = record.deployment.status;
+            if status.is_final() || record.rollout.wait != Wait::Command {
+                return Ok((txn, None));
+            }
+            if status == DeploymentStatus::Paused {
+                record.deployment.status = DeploymentStatus::Running;
+                txn.status_changed(&record.deployment);
+            }
+            record.rollout.is_abandoned = true;
+            if record != stored.value {
+                // This invalidates a step that the leader decided before it knew of the change. The command's timeout begins anew.
+                record.rollout.steps += 1;
+                txn.unchanged(&stored).put(stored.key.clone(), &record);
+            }
+            Ok((txn, Some(record.deployment)))
+        })
+        .await
+    }
+
     /// Fails a deployment, with the cause and the last lines of the job to blame. The old release gets its formation back, and the
     /// new one loses its own. A deployment that is over stays as it is. Cancelling needs no claim.
     ///

@@ -402,6 +402,12 @@ async fn strangers_do_not_lock_a_person_out_at_the_address_of_an_earlier_login()
     }
     let elsewhere = at(2).login(&login(PASSWORD)).await.unwrap_err();
     assert!(elsewhere.to_string().contains("15 minutes"), "{elsewhere}");
+    let as_if_invited = Login {
+        new_password: Some(PASSWORD.to_owned()),
+        ..login("flynn_guess")
+    };
+    let refused = at(2).login(&as_if_invited).await.unwrap_err();
+    assert!(refused.to_string().contains("15 minutes"), "{refused}");
     at(1).login(&login(PASSWORD)).await.unwrap();
 }
 

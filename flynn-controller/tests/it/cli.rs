@@ -397,6 +397,33 @@ async fn a_volume_is_named_by_its_path_or_with_its_type() {
 }
 
 #[tokio::test]
+async fn the_type_says_which_of_two_volumes_with_one_path_is_restored_or_purged() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    let mut release = world.blog(0).await;
+    let web = release.processes["web"].clone();
+    release.processes.insert("worker".to_owned(), web);
+    release.id.clear();
+    let release = world.platform.create_release(release).await.unwrap();
+    let made_current = world.platform.set_release("blog", &release.id).await;
+    made_current.unwrap();
+    for command in [
+        "add web /data",
+        "add worker /data",
+        "remove web /data",
+        "remove worker /data",
+        "restore web /data",
+        "remove worker /data --purge -y",
+    ] {
+        user.says(&format!("-a blog volume {command}")).await;
+    }
+    let volumes = world.platform.volumes("blog").await.unwrap();
+    let used = volumes.iter().filter(|it| it.decommissioned_at.is_none());
+    assert_eq!(Vec::from_iter(used.map(|it| &it.job_type)), ["web"]);
+}
+
+#[tokio::test]
 async fn a_command_that_ended_with_its_job_says_so() {
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();

@@ -83,6 +83,23 @@ async fn a_command_runs_by_a_timetable_until_it_is_removed() {
 }
 
 #[tokio::test]
+async fn a_cron_is_named_after_its_program_and_its_options_come_before_its_command() {
+    let mut world = World::with_hosts(1).await;
+    let user = world.user().await;
+    world.blog(0).await;
+    user.says("-a blog cron add @daily PATH=/bin ./report.sh")
+        .await;
+    let crons = world.platform.crons("blog").await.unwrap();
+    assert_eq!(crons[0].name, "report");
+
+    let late = "-a blog cron add @daily ./mail --zone Europe/Berlin";
+    let told = user.is_told(late).await;
+    assert!(told.contains("`--zone` would be an argument"), "{told}");
+    user.says("-a blog cron add @daily -- ./dns --zone example.com")
+        .await;
+}
+
+#[tokio::test]
 async fn the_count_of_a_process_type_follows_its_load() {
     let mut world = World::with_hosts(1).await;
     // Each job that has written something uses a quarter of a processor.

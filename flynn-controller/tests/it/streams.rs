@@ -404,7 +404,7 @@ async fn the_connection_to_a_job_ends_when_its_host_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_log_does_not_wait_for_a_host_that_is_lost_meanwhile() {
+async fn a_log_names_a_host_that_is_lost_and_does_not_wait_for_it() {
     let world = World::with_hosts(0).await;
     let link = DiscoveryCluster::new(Arc::clone(&world.backend));
     let host = a_host(&HostId::parse("frozen").unwrap());
@@ -421,9 +421,19 @@ async fn a_log_does_not_wait_for_a_host_that_is_lost_meanwhile() {
     platform.run("blog", &job).await.unwrap();
 
     host.abort();
-    let log = platform.log("blog", LogQuery::default());
-    let log = tokio::time::timeout(Duration::from_secs(15), log).await;
-    assert_eq!(log.expect("the log ends").unwrap().count().await, 0);
+    for when in ["while the log is read", "before"] {
+        let log = platform.log("blog", LogQuery::default());
+        let log = tokio::time::timeout(Duration::from_secs(15), log).await;
+        let lines = log
+            .expect("the log ends")
+            .unwrap()
+            .map(|it| it.unwrap().msg);
+        assert_eq!(
+            lines.collect::<Vec<_>>().await,
+            ["the log is incomplete: host frozen did not send its lines"],
+            "the host was lost {when}"
+        );
+    }
 }
 
 #[tokio::test]

@@ -242,6 +242,27 @@ async fn a_client_that_goes_away_cancels_its_deployment() {
     tiny.answers("version 1 setting None").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_goes_away_does_not_cut_its_release_command_short() {
+    let tiny = Tiny::live().await;
+    let migrated = tiny.town.dir.path().join("migrated");
+    let procfile = format!(
+        "web: ./server\nrelease: echo begun; sleep 3; touch {}\n",
+        migrated.display()
+    );
+    tiny.commit(&[("Procfile", &procfile)]).await;
+    let mut push = Pushing::start(&tiny.checkout, "tiny");
+    push.shows("| begun").await;
+    push.stop().await;
+    eventually("the deployment is over", async || {
+        let deployments = tiny.town.client.deployments("tiny").await.unwrap();
+        deployments[0].error.as_deref() == Some("It was cancelled.")
+    })
+    .await;
+    assert!(migrated.exists());
+    tiny.answers("version 1 setting None").await;
+}
+
 /// As after a power cut, when the next controller takes it up only once the claim of the dead one has run out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_waits_for_a_deployment_that_is_under_way_and_goes_on() {

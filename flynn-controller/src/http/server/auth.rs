@@ -25,7 +25,8 @@ use crate::{
     Result,
     auth::Caller,
     http::{DASHBOARD_HEADER, PUSHER_HEADER, Secret},
-    model::Login,
+    model::{Login, Place, Rights},
+    platform::LoginFacts,
 };
 
 /// How many changes an account may ask one controller for in a day. More would soon push all else out of the audit log.
@@ -36,6 +37,10 @@ pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How many requests and streams an account may have open at one controller. A router has only 1024 connections to it.
 const MAX_OPEN: usize = 256;
+/// The same for all accounts of a team together, because its admin can make more accounts.
+const MAX_OPEN_OF_TEAM: usize = 384;
+/// The same for all accounts without a role together, because an admin can take the roles of those accounts away.
+const MAX_OPEN_WITHOUT_ROLE: usize = 32;
 
 /// How many logins may fail in [`FAILURES_COUNT_FOR`]: for one name from one address, and ten times as many for either alone.
 const MAX_FAILURES: u32 = 10;
@@ -63,12 +68,11 @@ pub(super) async fn authenticate(
         Ok(caller) => caller,
         Err(refusal) => return refusal,
     };
-    let open = caller.token().map(|_| server.open.add(caller.name()));
-    if matches!(open, Some(None)) {
-        let name = caller.name();
-        let why = format!("{name} has {MAX_OPEN} requests open: end some, such as `flynn log -f`");
-        return too_many(why).into_response();
-    }
+    let open = caller.token().map(|_| server.open.add(caller.rights()));
+    let open = match open.transpose() {
+        Ok(open) => open,
+        Err(why) => return too_many(why).into_response(),
+    };
     let is_change = !request.method().is_safe();
     if is_change && !caller.has_api_key() {
         request = match count_change(&server, caller.name(), request).await {
@@ -88,6 +92,7 @@ pub(super) async fn authenticate(
         platform = platform.audited(&action, caller.credential(), from);
     }
     request.extensions_mut().insert(For(platform.clone()));
+    request.extensions_mut().insert(open.clone());
     let response = next.run(request).await;
     let status = response.status();
     let is_refused = status == StatusCode::FORBIDDEN
@@ -148,8 +153,12 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
     };
     let (name, client) = (login.name.clone(), from.first().copied());
     // The addresses of the name's earlier logins share a count of their own, which strangers cannot use up.
-    let (is_known, hash) = match server.platform.before_login(&name, client).await {
-        Ok(found) => found,
+    let LoginFacts {
+        is_known,
+        is_invitation,
+        hash,
+    } = match server.platform.before_login(&login, client).await {
+        Ok(facts) => facts,
         Err(error) => return error.into_response(),
     };
     let of_name = Attempts::ForName {
@@ -165,7 +174,7 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
         (of_name, 10 * MAX_FAILURES),
     ];
     // An invitation cannot be guessed, and must work for an account that strangers have locked out by failed logins.
-    if login.password.starts_with("flynn_") && login.new_password.is_some() {
+    if is_invitation {
         limits.truncate(1);
     }
     // Counted before the password is tried, or many at once would all get through.
@@ -278,32 +287,100 @@ impl Throttle {
     }
 }
 
-/// Counts the open requests of each account: each holds a clone of the account's `Arc`.
+/// Counts the open requests of accounts and teams: each request holds a clone of its account's `Arc`, and of its team's.
 #[derive(Debug, Default)]
-pub(super) struct OpenRequests(Mutex<HashMap<String, Arc<()>>>);
+pub(super) struct OpenRequests(Mutex<HashMap<Asker, Arc<()>>>);
+
+/// Counts a request until its last clone is dropped.
+#[derive(Debug, Clone)]
+pub(super) struct OpenRequest {
+    _counts: [Arc<()>; 2],
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum Asker {
+    Account(String),
+    /// The apps without a team count as one more team.
+    Team(Option<String>),
+    WithoutRole,
+}
 
 impl OpenRequests {
-    /// Counts one more until the result is dropped; `None` if the account has [`MAX_OPEN`] already.
-    fn add(&self, name: &str) -> Option<Arc<()>> {
-        let mut accounts = self.0.lock();
-        accounts.retain(|_, open| Arc::strong_count(open) > 1);
-        let open: &Arc<()> = accounts.entry(name.to_owned()).or_default();
-        (Arc::strong_count(open) <= MAX_OPEN).then(|| Arc::clone(open))
+    /// Counts one more request. Says why not, if the account or its team has too many.
+    fn add(&self, rights: &Rights) -> Result<OpenRequest, String> {
+        let mut counts = self.0.lock();
+        counts.retain(|_, open| Arc::strong_count(open) > 1);
+        let mut count = |asker| Arc::clone(counts.entry(asker).or_default());
+        let (name, grants) = (&rights.name, &rights.grants);
+        let own = count(Asker::Account(name.clone()));
+        // An account counts for its team with the fewest requests. Otherwise an admin could lock it out by giving it a role.
+        let teams = grants.iter().map(|it| Asker::Team(it.place.team.clone()));
+        let (team, most) = match teams.map(&mut count).min_by_key(Arc::strong_count) {
+            _ if grants.iter().any(|it| it.place.is(&Place::CLUSTER)) => (Arc::default(), MAX_OPEN),
+            Some(team) => (team, MAX_OPEN_OF_TEAM),
+            None => (count(Asker::WithoutRole), MAX_OPEN_WITHOUT_ROLE),
+        };
+        // The map has one clone, and this request another.
+        let is_full = |open, most| Arc::strong_count(open) > most + 1;
+        let remedy = "requests open: end some, such as `flynn log -f`";
+        if is_full(&own, MAX_OPEN) {
+            return Err(format!("{name} has {MAX_OPEN} {remedy}"));
+        }
+        if is_full(&team, most) {
+            return Err(format!(
+                "{name} and others of the same team have {most} {remedy}"
+            ));
+        }
+        Ok(OpenRequest {
+            _counts: [own, team],
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::{Grant, Role};
+
+    /// An account with a role in each of these teams; "" is the cluster.
+    fn account(name: &str, teams: &[&str]) -> Rights {
+        let grant = |team: &&str| Grant {
+            role: Role::Viewer,
+            place: Place {
+                team: (!team.is_empty()).then(|| (*team).to_owned()),
+                ..Place::CLUSTER
+            },
+        };
+        Rights {
+            name: name.to_owned(),
+            grants: teams.iter().map(grant).collect(),
+            scope: None,
+        }
+    }
 
     #[test]
     fn the_open_requests_of_one_account_are_bounded() {
-        let open = OpenRequests::default();
-        let mut held: Vec<_> = std::iter::from_fn(|| open.add("eve")).collect();
+        let (open, eve) = (OpenRequests::default(), account("eve", &["red"]));
+        let mut held: Vec<_> = std::iter::from_fn(|| open.add(&eve).ok()).collect();
         assert_eq!(held.len(), MAX_OPEN);
-        assert!(open.add("bob").is_some());
+        assert!(open.add(&account("bob", &["red"])).is_ok());
         held.pop();
-        assert!(open.add("eve").is_some());
+        assert!(open.add(&eve).is_ok());
+    }
+
+    #[test]
+    fn the_accounts_of_one_team_lock_no_others_out() {
+        let (open, mut held) = (OpenRequests::default(), Vec::new());
+        for teams in [&["red"][..], &[]] {
+            for number in 0..5 {
+                let eve = account(&format!("eve{}{number}", teams.len()), teams);
+                held.extend(std::iter::from_fn(|| open.add(&eve).ok()));
+            }
+        }
+        assert_eq!(held.len(), MAX_OPEN_OF_TEAM + MAX_OPEN_WITHOUT_ROLE);
+        for teams in [&["blue"][..], &["red", "blue"], &[""]] {
+            assert!(open.add(&account("bob", teams)).is_ok(), "{teams:?}");
+        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::io::{AsyncWriteExt as _, copy, split};
 
-use super::{For, Object, Server};
+use super::{For, Object, Server, auth::OpenRequest};
 use crate::{
     Platform, Result,
     http::ATTACH_PROTOCOL,
@@ -71,10 +71,16 @@ struct Attach<T> {
     wanted: T,
     client: PendingUpgrade,
     response: Response,
+    /// Counts the connection among the caller's open requests.
+    open: Option<OpenRequest>,
 }
 
 impl<T: DeserializeOwned> Attach<T> {
-    async fn read(request: Request) -> Result<Self, Failure> {
+    async fn read(mut request: Request) -> Result<Self, Failure> {
+        let open = request
+            .extensions_mut()
+            .remove::<Option<OpenRequest>>()
+            .flatten();
         let (response, body, client) = accept_upgrade(request, ATTACH_PROTOCOL)?;
         let body = read_body(body, MAX_JSON_BYTES).await?;
         let wanted = serde_json::from_slice(&body).map_err(|error| {
@@ -84,6 +90,7 @@ impl<T: DeserializeOwned> Attach<T> {
             wanted,
             client,
             response,
+            open,
         })
     }
 
@@ -104,6 +111,7 @@ impl<T: DeserializeOwned> Attach<T> {
                         () = join(self.client, attached) => {}
                         () = platform.rights_lost() => {}
                     }
+                    drop(self.open);
                 });
                 self.response
             }

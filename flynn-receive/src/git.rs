@@ -108,7 +108,7 @@ impl Repositories {
         Ok(this)
     }
 
-    /// The repository of an app, made anew if it is absent or damaged: it only saves clients from sending everything again. No push
+    /// The repository of an app, made anew if it is absent, damaged or shallow: it only saves clients from sending everything again. No push
     /// may be under way.
     pub(crate) async fn of_app(&self, app_id: &str) -> Result<Repository> {
         let is_name = !app_id.is_empty()
@@ -375,11 +375,13 @@ impl Repository {
         Ok(())
     }
 
-    /// Can git read all refs, and has no killed git left a lock?
+    /// Can git read all refs, has no killed git left a lock, and is the history whole? A client does not send the ancestors of the
+    /// commits that we offer, and a push from a shallow clone has not brought them.
     async fn is_sound(&self) -> bool {
         let has_lock = |dir| file_names(&self.path.join(dir)).any(|name| name.ends_with(".lock"));
         let refs = self.git(["rev-list", "--no-walk", "--all"]);
         self.path.join("HEAD").is_file()
+            && !self.path.join("shallow").exists()
             && !["", "refs/heads", "refs/pushed"].into_iter().any(has_lock)
             && output(refs).await.is_ok()
     }

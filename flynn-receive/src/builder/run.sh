@@ -12,7 +12,10 @@ for profile in .profile.d/*.sh .profile; do
     # shellcheck disable=SC1090
     [ -r "$profile" ] && . "./$profile"
 done
-[ "$#" -ne 1 ] && exec "$@"
+if [ "$#" -ne 1 ]; then
+    case ${1-} in *=*) exec env "$@" ;; esac
+    exec "$@"
+fi
 flynn_last=${1##*;} && flynn_last=${flynn_last##*&&}
 case $flynn_last in
 # The shell stays in front of a last command with `|`, `||` or a redirection. It must outlive the program: a container ends with it.

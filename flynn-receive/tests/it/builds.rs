@@ -574,6 +574,7 @@ async fn the_runner_becomes_the_program_whatever_the_line_looks_like() {
         format!("yes {home}")
     );
     assert_eq!(run(&["A='b c' printenv A"]).await.1, "b c");
+    assert_eq!(run(&["A=b c", "printenv", "A"]).await.1, "b c");
     assert_eq!(run(&["true && echo two; echo three"]).await.1, "two\nthree");
     assert_eq!(run(&["exec echo x"]).await.1, "x");
     // The shell gets SIGTERM, and waits for the program's end.

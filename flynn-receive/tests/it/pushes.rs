@@ -411,7 +411,7 @@ async fn a_damaged_repository_takes_pushes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shallow_clone_can_be_pushed() {
+async fn a_shallow_clone_can_be_pushed_and_then_a_commit_that_it_lacked() {
     let tiny = Tiny::new().await;
     tiny.commit(&[("version", "2")]).await;
     let shallow = tiny.town.empty_checkout().await;
@@ -422,6 +422,11 @@ async fn a_shallow_clone_can_be_pushed() {
     shallow.git_ok(&checkout).await;
     let said = shallow.push("tiny").await;
     said.ok().shows("Application deployed");
+
+    let url = tiny.checkout.url("tiny");
+    let older = ["push", "-f", &url, "HEAD~1:refs/heads/main"];
+    tiny.checkout.git_ok(&older).await;
+    tiny.answers("version 1 setting None").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,7 +8,7 @@ use futures::{
 };
 use tokio::{
     sync::{oneshot, watch},
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout_at},
 };
 
 use crate::{
@@ -161,8 +161,9 @@ async fn keep(
     mut released: oneshot::Receiver<oneshot::Sender<Result<()>>>,
 ) {
     loop {
+        let due = confirmed + ttl / 3;
         let renewal = async {
-            sleep(ttl / 3).await;
+            sleep_until(due).await;
             loop {
                 let asked_at = Instant::now();
                 match backend.keep_alive(id).await {

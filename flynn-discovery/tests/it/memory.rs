@@ -130,6 +130,16 @@ async fn a_holder_gives_its_lock_up_before_another_can_have_it() {
     assert!(held < ttl + ttl / 2, "the key was gone before: {held:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_lock_is_kept_while_each_renewal_takes_less_than_half_of_its_time() {
+    let ttl = Duration::from_secs(10);
+    let store = Arc::new(Breakable::with(Fault::None));
+    let backend: Arc<dyn Backend> = Arc::<Breakable>::clone(&store);
+    let lock = Lock::acquire(backend, "door", ttl).await.unwrap();
+    *store.fault.lock().unwrap() = Fault::Slow(Duration::from_secs(4));
+    assert!(tokio::time::timeout(10 * ttl, lock.lost()).await.is_err());
+}
+
 /// Its clients outlive a served store that is restarted.
 #[tokio::test]
 async fn a_new_store_knows_no_lease_version_or_revision_of_an_earlier_one() {

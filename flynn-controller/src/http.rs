@@ -4,6 +4,7 @@ mod api;
 pub mod attach;
 mod client;
 mod follow;
+mod open_requests;
 mod openapi;
 mod query;
 mod routers;
@@ -12,6 +13,7 @@ mod server;
 pub use crate::{model::EventQuery, streams::LogQuery};
 pub use client::{Client, Rollback};
 pub use flynn_discovery::http::{ClientError, Secret, Upgraded};
+pub use open_requests::{OpenRequest, OpenRequests};
 pub use routers::Routers;
 pub use server::Server;
 

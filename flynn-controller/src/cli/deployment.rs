@@ -184,7 +184,8 @@ fn outcome(ended: &Deployment) -> String {
             "The deployment goes on.".to_owned()
         }
         (_, Some(_)) if why == Deployment::CANCELLED => {
-            "Deployment cancelled. The previous release is still running.".to_owned()
+            "Deployment cancelled. The previous release stays. Its stopped jobs start again."
+                .to_owned()
         }
         (_, None) if why == Deployment::CANCELLED => {
             "Deployment cancelled. Nothing of the app is running.".to_owned()
@@ -213,7 +214,7 @@ mod tests {
         );
         assert_eq!(
             ended(DeploymentStatus::Failed, Some(Deployment::CANCELLED)),
-            "Deployment cancelled. The previous release is still running."
+            "Deployment cancelled. The previous release stays. Its stopped jobs start again."
         );
         assert_eq!(
             ended(DeploymentStatus::Failed, Some("`web` crashed.")),

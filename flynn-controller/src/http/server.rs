@@ -50,8 +50,7 @@ pub struct Server {
     changes: Arc<auth::Throttle>,
     /// How many logins have failed.
     failures: Arc<auth::Throttle>,
-    /// How many requests each account has open.
-    open: Arc<auth::OpenRequests>,
+    open: Arc<super::OpenRequests>,
     slow_logins: SlowBodies,
     /// The secret that only the dashboard has.
     dashboard: Option<super::Secret>,

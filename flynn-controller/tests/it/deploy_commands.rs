@@ -193,7 +193,7 @@ async fn users_pause_resume_and_interrupt_deployments() {
     timeout(DEADLINE, command.wait()).await.unwrap().unwrap();
     let mut told = String::new();
     lines.get_mut().read_to_string(&mut told).await.unwrap();
-    assert!(told.contains("Deployment cancelled. The previous release is still running."));
+    assert!(told.contains("Deployment cancelled. The previous release stays."));
     let deployments = platform.deployments("blog").await.unwrap();
     assert_eq!(deployments[0].error.as_deref(), Some(Deployment::CANCELLED));
 

@@ -1,10 +1,8 @@
 //! Who sends a request: tokens and keys, logins, the audit log's part of a request, and streams that end with the caller's rights.
 
 use std::{
-    collections::HashMap,
     hash::{BuildHasher as _, Hash, RandomState},
     net::{IpAddr, SocketAddr},
-    sync::Arc,
     time::Duration,
 };
 
@@ -24,8 +22,8 @@ use super::{For, Object, Server};
 use crate::{
     Result,
     auth::Caller,
-    http::{DASHBOARD_HEADER, PUSHER_HEADER, Secret},
-    model::{Login, Place, Rights},
+    http::{DASHBOARD_HEADER, PUSHER_HEADER, Secret, open_requests::too_many},
+    model::Login,
     platform::LoginFacts,
 };
 
@@ -34,13 +32,6 @@ const MAX_CHANGES: u32 = 10_000;
 /// A request counts as one more change for so many bytes. Otherwise one account could write 10 GiB a day into the store.
 const BYTES_OF_A_CHANGE: usize = 4 << 10;
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// How many requests and streams an account may have open at one controller. A router has only 1024 connections to it.
-const MAX_OPEN: usize = 256;
-/// The same for all accounts of a team together, because its admin can make more accounts.
-const MAX_OPEN_OF_TEAM: usize = 384;
-/// The same for all accounts without a role together, because an admin can take the roles of those accounts away.
-const MAX_OPEN_WITHOUT_ROLE: usize = 32;
 
 /// How many logins may fail in [`FAILURES_COUNT_FOR`]: for one name from one address, and ten times as many for either alone.
 const MAX_FAILURES: u32 = 10;
@@ -59,7 +50,9 @@ pub(super) async fn authenticate(
     if matches!(path, "/ping" | "/openapi.json" | "/ca-cert" | "/login") {
         return next.run(request).await;
     }
-    let identify = async |headers: &HeaderMap| match caller(&server, headers).await {
+    let from = addresses(&request, server.dashboard.as_ref());
+    let client = from.first().copied();
+    let identify = async |headers: &HeaderMap| match caller(&server, headers, client).await {
         Ok(Some(caller)) => Ok(caller),
         Ok(None) => Err(StatusCode::UNAUTHORIZED.into_response()),
         Err(error) => Err(error.into_response()),
@@ -71,7 +64,7 @@ pub(super) async fn authenticate(
     let open = caller.token().map(|_| server.open.add(caller.rights()));
     let open = match open.transpose() {
         Ok(open) => open,
-        Err(why) => return too_many(why).into_response(),
+        Err(failure) => return failure.into_response(),
     };
     let is_change = !request.method().is_safe();
     if is_change && !caller.has_api_key() {
@@ -88,7 +81,6 @@ pub(super) async fn authenticate(
     let mut platform = server.platform.for_caller(caller.clone());
     if is_change {
         let action = format!("{} {}", request.method(), request.uri().path());
-        let from = addresses(&request, server.dashboard.as_ref());
         platform = platform.audited(&action, caller.credential(), from);
     }
     request.extensions_mut().insert(For(platform.clone()));
@@ -127,13 +119,24 @@ async fn count_change(server: &Server, name: &str, request: Request) -> Result<R
     Ok(Request::from_parts(head, body.into()))
 }
 
-async fn caller(server: &Server, headers: &HeaderMap) -> Result<Option<Caller>> {
+async fn caller(
+    server: &Server,
+    headers: &HeaderMap,
+    client: Option<IpAddr>,
+) -> Result<Option<Caller>> {
     let Some(key) = presented_key(headers) else {
         return Ok(None);
     };
     let caller = match server.authenticator.caller(key.expose()).await? {
         Some(holder) => Some(holder),
-        None => server.platform.caller_with(key.expose()).await?,
+        None => {
+            let Some(_counted) = server.open.add_unknown(client) else {
+                let why =
+                    "too many tokens from your address are being checked: try again".to_owned();
+                return Err(crate::Error::Unavailable { why });
+            };
+            server.platform.caller_with(key.expose()).await?
+        }
     };
     match (caller, headers.get(PUSHER_HEADER).map(|it| it.to_str())) {
         (caller, None) => Ok(caller),
@@ -219,10 +222,6 @@ enum Attempts<'a> {
     },
 }
 
-fn too_many(why: String) -> Failure {
-    Failure::new(StatusCode::TOO_MANY_REQUESTS, "ratelimited", why)
-}
-
 /// The client's address as the router tells it, then the address that the connection has. Clients write the earlier entries.
 ///
 /// Only the dashboard is believed about one more entry, or a stranger's wrong passwords would lock everybody out of it.
@@ -287,101 +286,9 @@ impl Throttle {
     }
 }
 
-/// Counts the open requests of accounts and teams: each request holds a clone of its account's `Arc`, and of its team's.
-#[derive(Debug, Default)]
-pub(super) struct OpenRequests(Mutex<HashMap<Asker, Arc<()>>>);
-
-/// Counts a request until its last clone is dropped.
-#[derive(Debug, Clone)]
-pub(super) struct OpenRequest {
-    _counts: [Arc<()>; 2],
-}
-
-#[derive(Debug, PartialEq, Eq, Hash)]
-enum Asker {
-    Account(String),
-    /// The apps without a team count as one more team.
-    Team(Option<String>),
-    WithoutRole,
-}
-
-impl OpenRequests {
-    /// Counts one more request. Says why not, if the account or its team has too many.
-    fn add(&self, rights: &Rights) -> Result<OpenRequest, String> {
-        let mut counts = self.0.lock();
-        counts.retain(|_, open| Arc::strong_count(open) > 1);
-        let mut count = |asker| Arc::clone(counts.entry(asker).or_default());
-        let (name, grants) = (&rights.name, &rights.grants);
-        let own = count(Asker::Account(name.clone()));
-        // An account counts for its team with the fewest requests. Otherwise an admin could lock it out by giving it a role.
-        let teams = grants.iter().map(|it| Asker::Team(it.place.team.clone()));
-        let (team, most) = match teams.map(&mut count).min_by_key(Arc::strong_count) {
-            _ if grants.iter().any(|it| it.place.is(&Place::CLUSTER)) => (Arc::default(), MAX_OPEN),
-            Some(team) => (team, MAX_OPEN_OF_TEAM),
-            None => (count(Asker::WithoutRole), MAX_OPEN_WITHOUT_ROLE),
-        };
-        // The map has one clone, and this request another.
-        let is_full = |open, most| Arc::strong_count(open) > most + 1;
-        let remedy = "requests open: end some, such as `flynn log -f`";
-        if is_full(&own, MAX_OPEN) {
-            return Err(format!("{name} has {MAX_OPEN} {remedy}"));
-        }
-        if is_full(&team, most) {
-            return Err(format!(
-                "{name} and others of the same team have {most} {remedy}"
-            ));
-        }
-        Ok(OpenRequest {
-            _counts: [own, team],
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Grant, Role};
-
-    /// An account with a role in each of these teams; "" is the cluster.
-    fn account(name: &str, teams: &[&str]) -> Rights {
-        let grant = |team: &&str| Grant {
-            role: Role::Viewer,
-            place: Place {
-                team: (!team.is_empty()).then(|| (*team).to_owned()),
-                ..Place::CLUSTER
-            },
-        };
-        Rights {
-            name: name.to_owned(),
-            grants: teams.iter().map(grant).collect(),
-            scope: None,
-        }
-    }
-
-    #[test]
-    fn the_open_requests_of_one_account_are_bounded() {
-        let (open, eve) = (OpenRequests::default(), account("eve", &["red"]));
-        let mut held: Vec<_> = std::iter::from_fn(|| open.add(&eve).ok()).collect();
-        assert_eq!(held.len(), MAX_OPEN);
-        assert!(open.add(&account("bob", &["red"])).is_ok());
-        held.pop();
-        assert!(open.add(&eve).is_ok());
-    }
-
-    #[test]
-    fn the_accounts_of_one_team_lock_no_others_out() {
-        let (open, mut held) = (OpenRequests::default(), Vec::new());
-        for teams in [&["red"][..], &[]] {
-            for number in 0..5 {
-                let eve = account(&format!("eve{}{number}", teams.len()), teams);
-                held.extend(std::iter::from_fn(|| open.add(&eve).ok()));
-            }
-        }
-        assert_eq!(held.len(), MAX_OPEN_OF_TEAM + MAX_OPEN_WITHOUT_ROLE);
-        for teams in [&["blue"][..], &["red", "blue"], &[""]] {
-            assert!(open.add(&account("bob", teams)).is_ok(), "{teams:?}");
-        }
-    }
 
     #[test]
     fn only_the_dashboard_names_its_client() {

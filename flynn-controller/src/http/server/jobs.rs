@@ -12,10 +12,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::io::{AsyncWriteExt as _, copy, split};
 
-use super::{For, Object, Server, auth::OpenRequest};
+use super::{For, Object, Server};
 use crate::{
     Platform, Result,
-    http::ATTACH_PROTOCOL,
+    http::{ATTACH_PROTOCOL, OpenRequest},
     model::{Job, NewExec, NewJob},
     streams::ByteStream,
 };

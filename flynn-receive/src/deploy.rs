@@ -109,7 +109,7 @@ impl Deployer {
     /// # Errors
     ///
     /// [`Error::Refused`] when the release does not come up; the previous one still runs. [`Error::Stopped`] when the pusher
-    /// leaves; the deployment is cancelled once its release command has ended.
+    /// leaves before the deployment is complete. It is cancelled once its release command has ended.
     pub(crate) async fn deploy(
         &self,
         app: &App,
@@ -189,12 +189,16 @@ impl Deployer {
         }
         tokio::select! {
             ended = self.follow(&deployment, output, console) => ended?,
-            () = over.cancelled() => {
-                if let Err(error) = self.controller.abandon_or_cancel(&deployment.id).await {
-                    warn!(app = app.name, %error, "the deployment of a push that ended could not be cancelled");
+            () = over.cancelled() => match self.controller.abandon_or_cancel(&deployment.id).await {
+                // Too late. The live release must still get the routes and crons of its flynn.toml.
+                Ok(ended) if ended.status == DeploymentStatus::Complete => {}
+                ended => {
+                    if let Err(error) = ended {
+                        warn!(app = app.name, %error, "the deployment of a push that ended could not be cancelled");
+                    }
+                    return Err(Error::Stopped { what: "the deployment" });
                 }
-                return Err(Error::Stopped { what: "the deployment" });
-            }
+            },
         }
         if let Some(first) = first {
             console

@@ -6,20 +6,22 @@ mod git;
 mod upload;
 pub(crate) mod webhook;
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use axum::{
     Router,
+    body::Body,
     extract::{Request, State},
     middleware::{self, Next},
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use flynn_controller::http::Client;
+use flynn_controller::http::{Client, OpenRequests};
 use flynn_discovery::http::{Client as Http, Failure, SlowBodies, presented_key};
 use http::{HeaderValue, StatusCode, header};
+use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{push::Pushes, pusher::Pusher, registry::Registry};
@@ -68,18 +70,33 @@ pub(crate) fn router(api: Arc<Api>, controller: Http) -> Router {
 /// Requires a token or key of the controller, as the password of any user. Handlers find the [`Pusher`] and its rights in an
 /// [`Extension`](axum::Extension).
 pub(crate) fn guarded(routes: Router, controller: Http) -> Router {
-    routes.layer(middleware::from_fn_with_state(controller, authenticate))
+    let guard = Arc::new(Guard {
+        controller,
+        lookups: Semaphore::new(MAX_LOOKUPS),
+        open: OpenRequests::default(),
+    });
+    routes.layer(middleware::from_fn_with_state(guard, authenticate))
+}
+
+/// The state of [`authenticate`].
+struct Guard {
+    controller: Http,
+    lookups: Semaphore,
+    open: OpenRequests,
 }
 
 async fn authenticate(
-    State(controller): State<Http>,
+    State(guard): State<Arc<Guard>>,
     mut request: Request,
     next: Next,
 ) -> Response {
     let Some(key) = presented_key(request.headers()) else {
         return unauthorized();
     };
-    let controller = Client::over(controller.with_key(key));
+    let controller = Client::over(guard.controller.clone().with_key(key));
+    let Ok(lookup) = timeout(LOOKUP_WAIT, guard.lookups.acquire()).await else {
+        return Failure::unavailable("too many keys are being checked: try again").into_response();
+    };
     let rights = match controller.rights().await {
         Ok(rights) => rights,
         Err(error) if error.status() == Some(StatusCode::UNAUTHORIZED) => return unauthorized(),
@@ -88,6 +105,11 @@ async fn authenticate(
             return Failure::unavailable(why).into_response();
         }
     };
+    drop(lookup);
+    let open = match guard.open.add(&rights) {
+        Ok(open) => open,
+        Err(failure) => return failure.into_response(),
+    };
     let pusher = Pusher {
         name: rights.name.clone(),
         controller,
@@ -95,7 +117,13 @@ async fn authenticate(
     };
     request.extensions_mut().insert(rights);
     request.extensions_mut().insert(pusher);
-    next.run(request).await
+    // The request counts until its answer is sent. `map_err` keeps the length of the body; a stream would lose it.
+    let counted = move |error| {
+        let _ = &open;
+        error
+    };
+    let response = next.run(request).await;
+    response.map(|body| Body::new(body.map_err(counted)))
 }
 
 /// Git and image clients show a key only when they are asked for one in this way.
@@ -104,3 +132,8 @@ pub(crate) fn unauthorized() -> Response {
     let challenge = [(header::WWW_AUTHENTICATE, challenge)];
     (StatusCode::UNAUTHORIZED, challenge).into_response()
 }
+
+/// How many keys are checked at once. The controller takes 128 from our address, and the pushes under way need some of those.
+const MAX_LOOKUPS: usize = 32;
+/// How long a request waits for its turn to be checked.
+const LOOKUP_WAIT: Duration = Duration::from_secs(5);

@@ -33,9 +33,43 @@ pub(crate) struct Pipeline {
     controller: Client,
     runner: Arc<dyn BuildRunner>,
     deployer: Deployer,
-    /// The ids of the apps for which a [`Turn`] is held, with the names of their pushers.
-    under_way: Arc<watch::Sender<HashMap<String, String>>>,
+    under_way: Arc<watch::Sender<UnderWay>>,
     slots: Slots,
+}
+
+/// Who holds the [`Turn`] of each app, by the app's id.
+type UnderWay = HashMap<String, Holder>;
+
+#[derive(Debug)]
+enum Holder {
+    /// A person, who pushes to an app of this team.
+    Client {
+        name: String,
+        team: Option<String>,
+    },
+    Webhook,
+}
+
+/// Refuses a pusher or a team with too many pushes under way. Each stalled push keeps an SSH session or a thread.
+fn check_share(under_way: &UnderWay, pusher: &str, app: &App) -> Result<()> {
+    const MOST_OF_PUSHER: usize = 32;
+    const MOST_OF_TEAM: usize = 128;
+    let (mut of_pusher, mut of_team) = (0, 0);
+    for holder in under_way.values() {
+        if let Holder::Client { name, team } = holder {
+            of_pusher += usize::from(name == pusher);
+            of_team += usize::from(*team == app.team);
+        }
+    }
+    let who = match &app.team {
+        _ if of_pusher >= MOST_OF_PUSHER => format!("{pusher} has {of_pusher}"),
+        _ if of_team < MOST_OF_TEAM => return Ok(()),
+        Some(team) => format!("team {team} has {of_team}"),
+        None => format!("the apps without a team have {of_team}"),
+    };
+    Err(Error::refused(format!(
+        "{who} pushes under way: wait for one to end and push again"
+    )))
 }
 
 /// The exclusive right to deploy an app through this receiver.
@@ -43,12 +77,12 @@ pub(crate) struct Pipeline {
 pub(crate) struct Turn {
     pub(crate) app: App,
     pub(crate) pusher: Pusher,
-    under_way: Arc<watch::Sender<HashMap<String, String>>>,
+    under_way: Arc<watch::Sender<UnderWay>>,
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let free = |apps: &mut HashMap<String, String>| apps.remove(&self.app.id).is_some();
+        let free = |apps: &mut UnderWay| apps.remove(&self.app.id).is_some();
         self.under_way.send_if_modified(free);
     }
 }
@@ -70,19 +104,14 @@ impl Pipeline {
     ///
     /// [`Error::Refused`] with a sentence for the pusher.
     pub(crate) async fn turn(&self, name: &str, pusher: &Pusher) -> Result<Turn> {
-        /// A developer can create any number of apps, and a stalled push keeps an SSH session or a thread.
-        const MOST: usize = 32;
         pusher.check_role(name).await?;
         let app = self.app(name).await?;
-        let is_own = |holder: &&String| **holder == pusher.name;
-        let held = self.under_way.borrow().values().filter(is_own).count();
-        if held >= MOST {
-            return Err(Error::refused(format!(
-                "{} has {MOST} pushes under way: wait for one to end and push again",
-                pusher.name
-            )));
-        }
-        self.take_turn(&app, pusher).ok_or_else(|| {
+        check_share(&self.under_way.borrow(), &pusher.name, &app)?;
+        let holder = Holder::Client {
+            name: pusher.name.clone(),
+            team: app.team.clone(),
+        };
+        self.take_turn(&app, pusher, holder).ok_or_else(|| {
             Error::refused(format!(
                 "another push to {} is under way: wait for it to end and push again",
                 app.name
@@ -90,11 +119,11 @@ impl Pipeline {
         })
     }
 
-    fn take_turn(&self, app: &App, pusher: &Pusher) -> Option<Turn> {
-        let take = |apps: &mut HashMap<String, String>| {
+    fn take_turn(&self, app: &App, pusher: &Pusher, holder: Holder) -> Option<Turn> {
+        let take = |apps: &mut UnderWay| {
             let is_free = !apps.contains_key(&app.id);
             if is_free {
-                apps.insert(app.id.clone(), pusher.name.clone());
+                apps.insert(app.id.clone(), holder);
             }
             is_free
         };
@@ -105,11 +134,11 @@ impl Pipeline {
         })
     }
 
-    /// Waits for the app's turn.
+    /// Waits for the app's turn, for a webhook's build.
     pub(crate) async fn next_turn(&self, app: &App, pusher: &Pusher) -> Turn {
         let mut under_way = self.under_way.subscribe();
         loop {
-            if let Some(turn) = self.take_turn(app, pusher) {
+            if let Some(turn) = self.take_turn(app, pusher, Holder::Webhook) {
                 return turn;
             }
             let _ = under_way.wait_for(|apps| !apps.contains_key(&app.id)).await;
@@ -154,8 +183,8 @@ impl Pipeline {
     ///
     /// # Errors
     ///
-    /// [`Error::Refused`] with a sentence for the pusher; [`Error::Stopped`] when `over` is cancelled. The previous release still
-    /// runs.
+    /// [`Error::Refused`] with a sentence for the pusher; [`Error::Stopped`] when `over` is cancelled before the deployment is
+    /// complete. The previous release still runs.
     pub(crate) async fn deploy(
         &self,
         turn: &Turn,
@@ -512,3 +541,23 @@ const DOCKERFILE: &str = "Dockerfile";
 
 /// How often a release is made anew because another deployment began first.
 const MAX_OVERTAKEN: u32 = 5;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_accounts_of_one_team_leave_pushes_to_other_teams() {
+        let of = |team: &str| App {
+            team: Some(team.to_owned()),
+            ..App::named("shop")
+        };
+        let push = |n| {
+            let (name, team) = (format!("eve{n}"), of("red").team);
+            (format!("app{n}"), Holder::Client { name, team })
+        };
+        let under_way: UnderWay = (0..128).map(push).collect();
+        assert!(check_share(&under_way, "bob", &of("red")).is_err());
+        assert!(check_share(&under_way, "bob", &of("blue")).is_ok());
+    }
+}

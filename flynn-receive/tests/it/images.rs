@@ -371,3 +371,36 @@ async fn a_build_reads_only_the_layers_of_its_app() {
     build.get(&layer).await.unwrap();
     build.renew(&link, None).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_uploads_of_one_account_cannot_take_all_connections() {
+    use rustix::process::{Resource, getrlimit, setrlimit};
+    use tokio::{io::AsyncWriteExt as _, net::TcpStream};
+
+    // Each upload takes three descriptors of this process.
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files).unwrap();
+    let registry = Registry::new().await;
+    let begun = registry.ask(Method::POST, "/v2/tiny/blobs/uploads/", "");
+    let begun = begun.await.unwrap();
+    let upload = begun.headers()[header::LOCATION].to_str().unwrap();
+    let head = format!(
+        "PATCH {upload} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {ALICE}\r\nContent-Length: 9\r\n\r\n"
+    );
+    let is_refused = async || {
+        let answer = registry.ask(Method::GET, "/v2/", "").await;
+        answer.is_err_and(|error| error.to_string().contains("256 requests open"))
+    };
+
+    let mut stalled = Vec::new();
+    while !is_refused().await {
+        assert!(stalled.len() < 400, "no request was refused");
+        let mut stream = TcpStream::connect(registry.receiver.http).await.unwrap();
+        stream.write_all(head.as_bytes()).await.unwrap();
+        stalled.push(stream);
+    }
+
+    drop(stalled);
+    crate::town::eventually("requests are taken again", async || !is_refused().await).await;
+}

@@ -57,7 +57,7 @@ pub use self::{
     tokens::{INVITATION_LASTS, LOGIN_LASTS},
     volumes::MAX_VOLUMES,
 };
-pub(crate) use self::{jobs::jobs_of, logs::request_marker, tokens::LoginFacts};
+pub(crate) use self::{jobs::jobs_of, logs::request_marker};
 use crate::{
     Error, Result,
     auth::Caller,

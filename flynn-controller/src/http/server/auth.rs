@@ -24,7 +24,6 @@ use crate::{
     auth::Caller,
     http::{DASHBOARD_HEADER, PUSHER_HEADER, Secret, open_requests::too_many},
     model::Login,
-    platform::LoginFacts,
 };
 
 /// How many changes an account may ask one controller for in a day. More would soon push all else out of the audit log.
@@ -156,28 +155,24 @@ pub(in crate::http) async fn login(State(server): State<Server>, request: Reques
     };
     let (name, client) = (login.name.clone(), from.first().copied());
     // The addresses of the name's earlier logins share a count of their own, which strangers cannot use up.
-    let LoginFacts {
-        is_known,
-        is_invitation,
-        hash,
-    } = match server.platform.before_login(&login, client).await {
+    let facts = match server.platform.before_login(&login, client).await {
         Ok(facts) => facts,
         Err(error) => return error.into_response(),
     };
     let of_name = Attempts::ForName {
         name: &name,
-        is_known,
+        is_known: facts.is_known,
     };
     let mut limits = vec![
         (Attempts::FromAddress(client), 10 * MAX_FAILURES),
         (
-            Attempts::ForNameAt(&name, client, hash.as_deref()),
+            Attempts::ForNameAt(&name, client, facts.hash.as_deref()),
             MAX_FAILURES,
         ),
         (of_name, 10 * MAX_FAILURES),
     ];
     // An invitation cannot be guessed, and must work for an account that strangers have locked out by failed logins.
-    if is_invitation {
+    if facts.is_invitation {
         limits.truncate(1);
     }
     // Counted before the password is tried, or many at once would all get through.

@@ -15,6 +15,7 @@ mod prefixed;
 pub mod raft;
 #[cfg(feature = "http")]
 mod remote;
+mod renewal;
 #[cfg(feature = "http")]
 mod restricted;
 #[cfg(any(feature = "etcd", feature = "zookeeper"))]

@@ -70,6 +70,8 @@ pub struct Sockets {
 
 /// Listens on this address, for UDP and TCP.
 ///
+/// On a machine with several addresses, name one. From `0.0.0.0` an answer may leave with another address than the client asked.
+///
 /// # Errors
 ///
 /// When the port is taken, or below 1024 and we may not have it.

@@ -8,7 +8,7 @@ use futures::{
 };
 use tokio::{
     sync::{oneshot, watch},
-    time::{Instant, sleep, sleep_until, timeout_at},
+    time::Instant,
 };
 
 use crate::{
@@ -151,45 +151,23 @@ impl fmt::Debug for Lock {
     }
 }
 
-/// Renews the lease until the lock is released or may be lost. It may be lost one `ttl` after the last confirmed
-/// renewal was requested.
+/// Renews the lease until the lock is released or may be lost.
 async fn keep(
     backend: Arc<dyn Backend>,
-    Lease { id, ttl }: Lease,
-    mut confirmed: Instant,
+    lease: Lease,
+    confirmed: Instant,
     lost: watch::Sender<bool>,
-    mut released: oneshot::Receiver<oneshot::Sender<Result<()>>>,
+    released: oneshot::Receiver<oneshot::Sender<Result<()>>>,
 ) {
-    loop {
-        let due = confirmed + ttl / 3;
-        let renewal = async {
-            sleep_until(due).await;
-            loop {
-                let asked_at = Instant::now();
-                match backend.keep_alive(id).await {
-                    Ok(()) => return Some(asked_at),
-                    Err(Error::LeaseLost { .. }) => return None,
-                    Err(error) => {
-                        tracing::debug!(%error, "a lock could not be renewed, trying again");
-                    }
-                }
-                sleep(ttl / 10).await;
-            }
-        };
-        let renewal = pin!(timeout_at(confirmed + ttl, renewal));
-        match select(&mut released, renewal).await {
-            Either::Left((answer, _)) => {
-                let revoked = backend.revoke(id).await;
-                if let Ok(answer) = answer {
-                    let _ = answer.send(revoked);
-                }
-                return;
-            }
-            Either::Right((Ok(Some(asked_at)), _)) => confirmed = asked_at,
-            Either::Right(_) => {
-                lost.send_replace(true);
-                return;
-            }
+    let answer = match select(released, pin!(lease.keep(&*backend, confirmed))).await {
+        Either::Left((answer, _)) => answer,
+        Either::Right(_) => {
+            lost.send_replace(true);
+            return;
         }
+    };
+    let revoked = backend.revoke(lease.id).await;
+    if let Ok(answer) = answer {
+        let _ = answer.send(revoked);
     }
 }

@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
     future::Future,
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -225,32 +226,40 @@ impl Keeper {
     async fn run(mut self, mut orders: mpsc::Receiver<Order>) {
         let mut backoff = Backoff::new(FIRST_RETRY.min(self.ttl / 6), self.ttl / 3);
         let mut renewal = Instant::now() + self.renewal_interval();
+        let mut has_renewed = false;
         loop {
             let order = match self.is_replaced() {
                 true => Some(orders.recv().await),
-                // Orders that keep coming do not hold it up.
-                false if renewal <= Instant::now() => None,
+                // Orders that keep coming and slow renewals take turns.
+                false if renewal <= Instant::now() && !has_renewed => None,
                 false => timeout_at(renewal, orders.recv()).await.ok(),
             };
+            has_renewed = order.is_none();
             let Some(order) = order else {
-                let wait = match self.renew().await {
+                let asked_at = Instant::now();
+                renewal = match self.renew().await {
                     Ok(()) => {
                         backoff.reset();
                         self.check_owner().await;
-                        self.renewal_interval()
+                        asked_at + self.renewal_interval()
                     }
                     Err(error) => {
                         tracing::warn!(key = %self.key, %error, "the registration could not be renewed, trying again");
                         self.tell(RegistrationStatus::Unconfirmed);
-                        backoff.next().unwrap_or(self.ttl)
+                        Instant::now() + backoff.next().unwrap_or(self.ttl)
                     }
                 };
-                renewal = Instant::now() + wait;
                 continue;
             };
             match order {
                 Some(Order::Update { attributes, answer }) => {
-                    let _ = answer.send(self.update(attributes).await);
+                    let (backend, id, ttl) = (Arc::clone(&self.backend), self.lease, self.ttl);
+                    let update = self.update(attributes);
+                    let _ = answer.send(
+                        Lease { id, ttl }
+                            .keep_during(&*backend, renewal, update)
+                            .await,
+                    );
                 }
                 Some(Order::Deregister { answer }) => {
                     let revoked = self.revoke().await;
@@ -279,10 +288,7 @@ impl Keeper {
     /// Renews the lease, or takes a new one and registers the instance with it. Each step that succeeded is kept, so
     /// that an unanswered one is never mistaken for somebody else's.
     async fn renew(&mut self) -> Result<()> {
-        let renewed = self
-            .in_time("keep_alive", self.backend.keep_alive(self.lease))
-            .await;
-        match renewed {
+        match self.keep_alive().await {
             Err(Error::LeaseLost { lease }) => {
                 tracing::warn!(key = %self.key, %lease, "the lease was lost, registering anew");
                 self.tell(RegistrationStatus::Unconfirmed);
@@ -323,6 +329,16 @@ impl Keeper {
         }
         self.tell(RegistrationStatus::Registered);
         Ok(())
+    }
+
+    /// Renews the lease. A renewal that hangs shows in the status after three fifths of the time to live.
+    async fn keep_alive(&self) -> Result<()> {
+        let mut renewal = pin!(self.in_time("keep_alive", self.backend.keep_alive(self.lease)));
+        if let Ok(renewed) = timeout(self.ttl * 3 / 5, &mut renewal).await {
+            return renewed;
+        }
+        self.tell(RegistrationStatus::Unconfirmed);
+        renewal.await
     }
 
     /// Reads the entry once per time to live: the lease lives on when the entry is deleted or taken.

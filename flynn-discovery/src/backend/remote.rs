@@ -281,11 +281,13 @@ impl Backend for RemoteBackend {
             tokio::time::sleep(NEXT_RENEWAL).await;
             let asked = client.others().zip(0..).map(|(other, turn)| async move {
                 tokio::time::sleep(NEXT_RENEWAL * turn).await;
-                other.post(path, &()).await.map_err(read_error)
+                (other.post(path, &()).await.map_err(read_error), other)
             });
             let mut answers: FuturesUnordered<_> = asked.collect();
-            while let Some(answer) = answers.next().await {
+            while let Some((answer, other)) = answers.next().await {
                 if matches!(answer, Ok(()) | Err(Error::LeaseLost { .. })) {
+                    // Callers that give up before a request fails would never leave the silent server.
+                    client.prefer(&other);
                     return answer;
                 }
             }

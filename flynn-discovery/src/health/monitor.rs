@@ -12,6 +12,8 @@ pub struct MonitorConfig {
     pub threshold: u32,
     /// How long one check may take.
     pub timeout: Duration,
+    /// The instance is known to be up, so failures count from the first check on.
+    pub is_up: bool,
 }
 
 impl Default for MonitorConfig {
@@ -20,6 +22,7 @@ impl Default for MonitorConfig {
             interval: Duration::from_secs(2),
             threshold: 2,
             timeout: Duration::from_secs(2),
+            is_up: false,
         }
     }
 }
@@ -70,8 +73,11 @@ pub(super) struct Monitor {
 impl Monitor {
     pub(super) fn new(config: MonitorConfig) -> Self {
         Self {
+            health: match config.is_up {
+                true => Health::Up,
+                false => Health::Starting,
+            },
             config,
-            health: Health::Starting,
             contrary: 0,
         }
     }

@@ -285,6 +285,13 @@ impl Client {
         })
     }
 
+    /// Begins from now on with the endpoint that worked last for one of its [`others`](Self::others).
+    pub(crate) fn prefer(&self, other: &Self) {
+        if let Some((index, _)) = other.endpoints.in_turn().next() {
+            self.endpoints.worked(index);
+        }
+    }
+
     /// The endpoint that answers a `GET` without an error.
     pub(crate) async fn who_answers(&self, path: &str) -> Result<String, ClientError> {
         let (headers, payload) = (HeaderMap::new(), Payload::Whole(Bytes::new()));

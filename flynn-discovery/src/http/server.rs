@@ -37,7 +37,7 @@ use crate::{Credentials, Identity, credentials::Stream, handshakes::Handshakes, 
 /// Serves `app` over HTTP/1.1 with keep-alive and upgrades until `shutdown`.
 ///
 /// At shutdown no connection is accepted any more, event streams end, and requests in progress may go on for ten
-/// seconds. One address other than the loopback has a quarter of all connections at most: more are closed at once.
+/// seconds. One address other than the server's own or the loopback has a quarter of all connections at most: more are closed at once.
 /// Each request is one log line, debug level for what succeeds; its id is the caller's `X-Request-ID` or a new
 /// one, and is in the answer. A handler that panics is a 500. The caller's address is in the request's extensions as
 /// [`ConnectInfo`].
@@ -90,7 +90,8 @@ pub async fn serve_as(
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                 Ok((stream, remote)) => {
-                    let Some(share) = take_share(&mut shares, remote.ip()) else {
+                    let own = stream.local_addr().ok().map(|own| own.ip());
+                    let Some(share) = take_share(&mut shares, remote.ip(), own) else {
                         continue;
                     };
                     let connection = Connection {
@@ -138,9 +139,10 @@ const MAX_CONNECTIONS: usize = 4096;
 const MAX_STRANGERS: usize = MAX_CONNECTIONS / 2;
 
 /// Counts one more connection of an address; `None` if it has too many.
-fn take_share(shares: &mut Shares, address: IpAddr) -> Option<Arc<()>> {
-    // All local programs share these addresses and may choose any of them, so a limit would isolate nobody.
-    if address.to_canonical().is_loopback() {
+fn take_share(shares: &mut Shares, address: IpAddr, own: Option<IpAddr>) -> Option<Arc<()>> {
+    // All local programs share these addresses and may choose any of them, so a limit would isolate nobody. It would only let a
+    // busy router lock out the health check of its host.
+    if address.to_canonical().is_loopback() || Some(address) == own {
         return Some(Arc::default());
     }
     let share = shares.take(address)?;
@@ -309,3 +311,23 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// Longer ids are replaced: they end up in every log line.
 const MAX_ID_LEN: usize = 128;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_connections_of_other_machines_are_limited() {
+        let (own, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let taken = |address| {
+            let mut shares = Shares::of(MAX_CONNECTIONS);
+            let held =
+                (0..MAX_CONNECTIONS).map_while(|_| take_share(&mut shares, address, Some(own)));
+            Vec::from_iter(held).len()
+        };
+        assert_eq!(
+            [own, other].map(taken),
+            [MAX_CONNECTIONS, MAX_CONNECTIONS / 4]
+        );
+    }
+}

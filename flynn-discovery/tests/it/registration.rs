@@ -245,3 +245,23 @@ async fn an_instance_whose_entry_is_deleted_comes_back() {
     assert_eq!(fixture.instance().await.unwrap().addr, "h:1");
     assert_eq!(registration.status(), RegistrationStatus::Registered);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_update_does_not_cost_the_lease() {
+    let fixture = Fixture::new();
+    let registration = fixture.register("h:1").await;
+    sleep(TTL / 7).await;
+    fixture.fault(Fault::Slow(TTL * 19 / 20));
+    let attributes = BTreeMap::from([("color".to_owned(), "red".to_owned())]);
+    registration.update(attributes).await.unwrap();
+    assert!(fixture.instance().await.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_renewal_that_hangs_shows_in_the_status_before_the_instance_is_gone() {
+    let fixture = Fixture::new();
+    let registration = fixture.register("h:1").await;
+    fixture.fault(Fault::Hangs);
+    until(&registration, RegistrationStatus::Unconfirmed).await;
+    assert!(fixture.instance().await.is_some());
+}

@@ -183,6 +183,10 @@ async fn a_lease_is_renewed_in_time_while_the_first_server_is_silent() {
     // A request to the silent server fails only after 15 s.
     let renew = || tokio::time::timeout(Duration::from_secs(10), remote.keep_alive(lease));
     renew().await.unwrap().unwrap();
+    // Other requests go to the server that has answered.
+    let key = key("a");
+    let read = tokio::time::timeout(Duration::from_secs(10), remote.get(&key));
+    read.await.unwrap().unwrap();
     store.revoke(lease).await.unwrap();
     assert!(matches!(renew().await, Ok(Err(Error::LeaseLost { .. }))));
 }

@@ -6,7 +6,9 @@ use flynn_discovery::{
     Error,
     backend::{
         Backend, Prefix, Revision, WatchEvent,
-        raft::{ChannelNetwork, MemberRole, MemoryLog, Peer, RaftBackend, RaftConfig, RaftRole},
+        raft::{
+            ChannelNetwork, Member, MemberRole, MemoryLog, Peer, RaftBackend, RaftConfig, RaftRole,
+        },
     },
 };
 use futures::StreamExt;
@@ -37,9 +39,7 @@ async fn a_new_member_gets_a_snapshot_then_a_vote_and_the_cluster_can_lose_a_fou
     within("the promotion", asked.promote(peer.id))
         .await
         .unwrap();
-    let role = |members: &[flynn_discovery::backend::raft::Member]| {
-        members.iter().find(|m| m.id == peer.id).map(|m| m.role)
-    };
+    let role = |members: &[Member]| members.iter().find(|m| m.id == peer.id).map(|m| m.role);
     assert_eq!(role(&asked.status().members), Some(MemberRole::Voter));
 
     // Also when it is the leader that goes.
@@ -178,6 +178,30 @@ async fn a_member_can_move_between_two_runs() {
     }
     cluster.kill_all().await;
     cluster.start_all().await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_moves_to_the_address_of_a_silent_one_does_not_replace_it() {
+    let mut cluster = Cluster::start(3).await;
+    let (moved, silent) = (cluster.voters[0].id, cluster.voters[1].id);
+    cluster.kill(0).await;
+    cluster.kill(1).await;
+    cluster.voters[0].addr = cluster.voters[1].addr.clone();
+    cluster.voters[1].addr = cluster.new_addr().await;
+    let mut status = cluster.member(2).watch_status();
+    for (i, id) in [(0, moved), (1, silent)] {
+        cluster.start_member(i).await;
+        within("a write", async {
+            while put(cluster.member(i), i).await.is_err() {}
+        })
+        .await;
+        let addr = &cluster.voters[i].addr;
+        let has_moved = |it: &Member| it.id == id && it.addr == *addr;
+        let is_known = status.wait_for(|s| s.members.iter().any(has_moved));
+        let members = within("its address", is_known).await.unwrap().members.len();
+        assert_eq!(members, 3);
+    }
     cluster.shutdown().await;
 }
 

@@ -179,7 +179,9 @@ impl Core {
                     ));
                 }
                 let is_there = |(_, addr): &(&MemberId, &String)| **addr == peer.addr;
-                if let Some((before, _)) = membership.addrs.iter().find(is_there) {
+                // A new member at a known address replaces one that lost its store. One that moves there tells nothing of the other.
+                let before = membership.addrs.iter().find(is_there);
+                if let Some((before, _)) = before.filter(|_| !membership.contains(peer.id)) {
                     if self.is_there(*before, self.settings.election_ticks as u64) {
                         return Verdict::Later;
                     }

@@ -346,7 +346,11 @@ async fn commit(
         }
         Err(error) if matches!(error, Error::Store { .. }) => return Err(error),
         Err(error) => {
-            tracing::debug!(scheduler, %error, "the transaction was refused");
+            if error.is_transient() {
+                tracing::debug!(scheduler, %error, "the transaction was refused");
+            } else {
+                tracing::warn!(scheduler, %error, "the transaction was refused");
+            }
             (cluster.snapshot().await?, error.is_transient())
         }
     };

@@ -148,34 +148,27 @@ impl Keeper {
             let order = tokio::select! {
                 order = orders.recv() => order,
                 () = tokio::time::sleep_until(next_renewal) => {
-                    let renewed = tokio::time::timeout(self.ttl, self.renew()).await;
-                    next_renewal = after(match renewed {
-                        Ok(Ok(true)) => self.ttl / 3,
+                    let due = after(self.ttl / 3);
+                    next_renewal = match tokio::time::timeout(self.ttl, self.renew()).await {
+                        Ok(Ok(true)) => due,
                         Ok(Ok(false)) => break,
                         Ok(Err(error)) => {
                             tracing::warn!(host = %self.host.id, %error, source = error.source_text(), "cannot renew the host's lease, trying again");
-                            self.ttl / 10
+                            after(self.ttl / 10)
                         }
-                        Err(_) => self.ttl / 10,
-                    });
+                        Err(_) => after(self.ttl / 10),
+                    };
                     continue;
                 }
             };
             match order {
                 Some(Order::Update(host, answer)) => {
                     // The write may wait for a silent server for longer than the lease lasts.
-                    let (backend, lease, ttl) = (Arc::clone(&self.backend), self.lease, self.ttl);
-                    let mut update = std::pin::pin!(self.update(*host));
-                    let updated = loop {
-                        let renewal = async {
-                            tokio::time::sleep_until(next_renewal).await;
-                            backend.keep_alive(lease).await
-                        };
-                        tokio::select! {
-                            updated = &mut update => break updated,
-                            _ = renewal => next_renewal = after(ttl / 3),
-                        }
-                    };
+                    let (backend, id, ttl) = (Arc::clone(&self.backend), self.lease, self.ttl);
+                    let update = self.update(*host);
+                    let updated = Lease { id, ttl }
+                        .keep_during(&*backend, next_renewal, update)
+                        .await;
                     // The asker may have gone.
                     let _ = answer.send(updated);
                 }
@@ -206,7 +199,7 @@ impl Keeper {
         // This read may go to a silent server. It must not make the next renewal late.
         let owner = tokio::select! {
             owner = self.owner() => owner?,
-            () = tokio::time::sleep(self.ttl / 3), if self.is_written => return Ok(true),
+            () = tokio::time::sleep(self.ttl / 4), if self.is_written => return Ok(true),
         };
         let condition = match owner {
             Owner::Another { .. } => return Ok(false),

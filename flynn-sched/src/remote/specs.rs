@@ -93,7 +93,11 @@ pub(super) struct StoredJob {
     pub(super) spec: SpecHash,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_stopping: bool,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "crate::spec::known::one",
+        skip_serializing_if = "Option::is_none"
+    )]
     evicted: Option<Eviction>,
     #[serde(default)]
     placed_at_ms: u64,

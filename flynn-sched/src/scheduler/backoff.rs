@@ -51,6 +51,11 @@ pub(super) fn ended_ms(job: &Job, now_ms: u64) -> u64 {
     times.filter(|ms| *ms <= now_ms).max().unwrap_or(0)
 }
 
+/// Was the job placed within the time for which failures are remembered?
+pub(super) fn is_young(job: &Job, now_ms: u64) -> bool {
+    now_ms.saturating_sub(job.placed_at_ms) < millis(WINDOW)
+}
+
 /// How it ended, in a few words.
 pub(super) fn how_it_ended(job: &Job) -> String {
     match (&job.status.error, job.status.exit_status) {

@@ -58,7 +58,11 @@ impl Scheduler for CronScheduler {
             GroupKind::Cron(_) => Some(group.id.clone()),
             _ => runs::timetable_of(&group.id),
         });
-        let ids: BTreeSet<GroupId> = groups.chain(proposal.gone()).collect();
+        let mut ids: BTreeSet<GroupId> = groups.collect();
+        for gone in proposal.gone() {
+            ids.extend(runs::timetable_of(&gone));
+            ids.insert(gone);
+        }
         for id in ids {
             let runs = runs::of(cell, &id);
             match cell.group(&id).map(|group| (group, &group.kind)) {
@@ -112,10 +116,17 @@ fn schedule(
         last_run_ms,
         ..GroupStatus::default()
     };
-    // Runs that fell due while the group was suspended are skipped: it had no next run then.
-    let Some(decided_ms) = known.decided_ms.filter(|_| known.next_run_ms.is_some()) else {
-        // First sight of this group: start counting now. The version guard lets one scheduler win.
-        let status = status_at(now_ms, known.last_run_ms);
+    let is_counted = |decided_ms: &u64| {
+        known.next_run_ms.is_some() && known.next_run_ms == timetable.next_after(*decided_ms)
+    };
+    let Some(decided_ms) = known.decided_ms.filter(is_counted) else {
+        // The group is new, was suspended, or has another timetable. Start counting now, or before a run that is overdue.
+        // The version guard lets one scheduler win.
+        let before_next = known
+            .next_run_ms
+            .map_or(now_ms, |next| next.saturating_sub(1));
+        let from_ms = before_next.min(now_ms).max(known.decided_ms.unwrap_or(0));
+        let status = status_at(from_ms, known.last_run_ms);
         return decided(proposal, group, Vec::new(), status);
     };
     let Some(decision) = decide(cron, &timetable, decided_ms, now_ms, active) else {

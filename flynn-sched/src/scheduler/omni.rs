@@ -163,7 +163,12 @@ impl<'s> Spot<'s> {
             Roster::by_host(&roster.leaving),
         );
         let spot = |host: &'s HostState| {
-            let found = obstacle(host, need);
+            // So looks a host whose record cannot be read. Its real tags may match.
+            let is_unread = host.host.unhealthy.is_some() && host.host.tags.is_empty();
+            let found = match obstacle(host, need) {
+                Some(Obstacle::Constraint) if is_unread => Some(Obstacle::Unhealthy),
+                found => found,
+            };
             let is_for_good = per_host == 0 || found.is_some_and(Obstacle::is_for_good);
             Self {
                 host,

@@ -8,7 +8,7 @@ use crate::{
     clock::millis,
     scheduler::{
         Proposal, ServiceScheduler,
-        backoff::{Held, how_it_ended},
+        backoff::{Held, how_it_ended, is_young},
         preemption::{Scope, make_room},
         roster::{Roster, by_expendability, must_leave},
     },
@@ -36,10 +36,14 @@ pub(super) fn schedule(
     stop_surplus(cell, proposal, &roster, count);
     let kept = release_leaving(cell, proposal, &roster, count);
     roster.clear_lost(cell, count == 0, proposal);
-    roster.trim(ServiceScheduler::HISTORY, proposal);
+    // Each failure holds back one job, so a large service that keeps failing needs a longer history.
+    let now_ms = proposal.now_ms();
+    let failing = roster.failures(group).filter(|job| is_young(job, now_ms));
+    let more = failing.count().min(count.saturating_sub(1));
+    roster.trim(ServiceScheduler::HISTORY + more, proposal);
 
     let missing = count.saturating_sub(roster.staying.len() + roster.giving_way);
-    let held = Held::by(roster.failures(group), proposal.now_ms());
+    let held = Held::by(roster.failures(group), now_ms);
     let wanted = missing.saturating_sub(held.count);
     let mut blocked = (held.count > 0 && missing > 0).then(|| describe(&held, &roster, group));
     if let Some(until) = held.until_ms.filter(|_| missing > 0) {

@@ -37,7 +37,8 @@ impl ServiceScheduler {
     pub const SETTLE: Duration = Duration::from_secs(5);
     /// How long the jobs of a lost host are kept for its return, and the host itself after that.
     pub const FORGET_AFTER: Duration = Duration::from_secs(600);
-    /// How many ended jobs of each group are kept, for people and for the backoff.
+    /// How many ended jobs of each group are kept, for people and for the backoff. A service whose new jobs fail keeps up to one more
+    /// for each of its jobs.
     pub const HISTORY: usize = 8;
     /// Hosts that are lost within this time count as lost together. If they are more than half of the hosts, and at least
     /// two, nothing is done until they return or [`SUSPENSION_GRACE`](Self::SUSPENSION_GRACE) has passed.

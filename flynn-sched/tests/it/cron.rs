@@ -270,6 +270,48 @@ fn missed_runs_are_skipped_run_once_or_all_made_up_for_as_the_group_says() {
     assert_eq!(after_an_outage(late), ["2310"], "late, but in time");
 }
 
+#[test]
+fn a_new_timetable_has_missed_nothing() {
+    let cell = a_cell();
+    let make_up = |cron: &mut Cron| cron.missed = Missed::RunAll { limit: 100 };
+    cell.put_group(cron("@yearly", make_up));
+    run(&cell, 5 * HOUR);
+    cell.put_group(cron("@hourly", make_up));
+    run(&cell, HOUR);
+    assert_eq!(runs(&cell).len(), 1, "{:?}", runs(&cell));
+}
+
+#[tokio::test]
+async fn a_run_that_waits_for_another_begins_when_that_is_removed() {
+    let cell = DiscoveryCluster::new(Arc::new(MemoryBackend::new()));
+    let clock = Arc::new(ManualClock::at(ms("2026-11-20T12:02:00Z")));
+    let mut driver = Driver::new(
+        Arc::new(cell.clone()),
+        Arc::<ManualClock>::clone(&clock),
+        Arc::new(TokioTimer),
+        SeededIds::new(1),
+    )
+    .with_scheduler(CronScheduler::new());
+    let mut settle = async |change: Transaction| {
+        let mut state = cell.commit(change).await.unwrap().state;
+        for _ in 0..5 {
+            state = driver.round(state).await.unwrap().state;
+        }
+        let runs = state.groups().filter(|it| it.owner == "cron-scheduler");
+        runs.map(|run| run.id.to_string()).collect::<Vec<_>>()
+    };
+    let in_order = cron("*/10 * * * *", |cron| {
+        cron.missed = Missed::RunAll { limit: 100 };
+        cron.overlap = Overlap::Forbid;
+    });
+    settle(Transaction::default().put_group(in_order)).await;
+    clock.advance(HOUR);
+    let first = "c.20261120T121000Z";
+    assert_eq!(settle(Transaction::default()).await, [first]);
+    let removal = Transaction::default().remove_group(group_id(first));
+    assert_eq!(settle(removal).await, ["c.20261120T122000Z"]);
+}
+
 /// Together they are larger than what a store takes in one commit.
 #[tokio::test]
 async fn overdue_runs_with_a_large_description_are_all_started() {

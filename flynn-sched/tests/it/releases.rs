@@ -78,6 +78,11 @@ async fn nothing_ends_because_a_later_release_says_more_of_it() {
         ("cell/groups/web", "/spec/gpu_share", json!(3)),
         (&format!("cell/specs/{SPEC}"), "/gpu_share", json!(3)),
         (&format!("cell/jobs/host1/{JOB}"), "/mood", json!("good")),
+        (
+            &format!("cell/jobs/host1/{JOB}"),
+            "/evicted",
+            json!({"type": "tidal"}),
+        ),
         (&format!("cell/status/host1/{JOB}"), "/mood", json!("good")),
     ] {
         let mut cell = before();

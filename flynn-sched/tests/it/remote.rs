@@ -36,9 +36,19 @@ use crate::fixture::{group, group_id, host, host_id, job, job_id, memory, phase,
 struct CutOff {
     backend: Arc<dyn Backend>,
     is_cut: AtomicBool,
+    /// Reads of one key get no answer.
+    is_silent: AtomicBool,
 }
 
 impl CutOff {
+    fn over(backend: Arc<dyn Backend>) -> Arc<Self> {
+        Arc::new(Self {
+            backend,
+            is_cut: AtomicBool::new(false),
+            is_silent: AtomicBool::new(false),
+        })
+    }
+
     fn check(&self) -> flynn_discovery::Result<()> {
         if self.is_cut.load(Ordering::SeqCst) {
             return Err(flynn_discovery::Error::Unavailable {
@@ -62,6 +72,9 @@ impl Backend for CutOff {
 
     async fn get(&self, key: &Key) -> flynn_discovery::Result<Option<Entry>> {
         self.check()?;
+        if self.is_silent.load(Ordering::SeqCst) {
+            return std::future::pending().await;
+        }
         self.backend.get(key).await
     }
 
@@ -105,12 +118,28 @@ impl Backend for CutOff {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_host_whose_reads_hang_outlasts_a_short_outage() {
+    let ttl = DiscoveryCluster::LEASE_TTL;
+    for tenths in 0..10 {
+        let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let cut_off = CutOff::over(Arc::clone(&backend));
+        let link = DiscoveryCluster::new(Arc::clone(&cut_off) as Arc<dyn Backend>);
+        let _member = link.join(host("a", 100)).await.unwrap();
+        cut_off.is_silent.store(true, Ordering::SeqCst);
+        tokio::time::sleep(ttl + ttl * tenths / 10).await;
+        cut_off.is_cut.store(true, Ordering::SeqCst);
+        tokio::time::sleep(ttl / 2).await;
+        cut_off.is_cut.store(false, Ordering::SeqCst);
+        tokio::time::sleep(ttl).await;
+        let entry = backend.get(&Key::parse("cell/hosts/a").unwrap()).await;
+        assert!(entry.unwrap().is_some(), "cut off at {tenths} tenths");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_host_that_was_cut_off_is_lost_and_joins_again_by_itself() {
     let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-    let cut_off = Arc::new(CutOff {
-        backend: Arc::clone(&backend),
-        is_cut: AtomicBool::new(false),
-    });
+    let cut_off = CutOff::over(Arc::clone(&backend));
     let clock = Arc::new(ManualClock::at(5000));
     let observer = DiscoveryCluster::new(backend).with_clock(Arc::clone(&clock) as Arc<dyn Clock>);
     let link = DiscoveryCluster::new(Arc::clone(&cut_off) as Arc<dyn Backend>);
@@ -433,10 +462,7 @@ async fn a_large_transaction_is_split_and_still_applied_whole() {
 
 #[tokio::test]
 async fn more_unneeded_descriptions_than_one_commit_takes_are_still_swept() {
-    let backend = Arc::new(CutOff {
-        backend: Arc::new(MemoryBackend::new()),
-        is_cut: AtomicBool::new(false),
-    });
+    let backend = CutOff::over(Arc::new(MemoryBackend::new()));
     let left = serde_json::to_vec(&flynn_sched::JobSpec::default()).unwrap();
     for number in 0..Limits::LEAST.ops {
         let key = Key::parse(format!("cell/specs/{number:032x}")).unwrap();
@@ -463,10 +489,7 @@ async fn more_unneeded_descriptions_than_one_commit_takes_are_still_swept() {
 
 #[tokio::test]
 async fn a_transaction_is_split_by_the_bytes_that_the_store_takes() {
-    let cell = DiscoveryCluster::new(Arc::new(CutOff {
-        backend: Arc::new(MemoryBackend::new()),
-        is_cut: AtomicBool::new(false),
-    }));
+    let cell = DiscoveryCluster::new(CutOff::over(Arc::new(MemoryBackend::new())));
     let transaction = (0..10).fold(Transaction::default(), |transaction, n| {
         let mut large = group(&format!("g{n}"), GroupKind::Service { count: 1 }, 1);
         Arc::make_mut(&mut large.spec).args = vec!["x".repeat(95 << 10)];

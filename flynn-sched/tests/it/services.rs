@@ -323,6 +323,16 @@ fn jobs_that_fail_are_replaced_with_growing_delays() {
 }
 
 #[test]
+fn the_delays_also_grow_for_more_jobs_than_the_history_keeps() {
+    let cell = cell(1, &["a", "b"]);
+    cell.put_group(service("g", 20));
+    cell.behave(group_id("g"), Behaviour::Fails(SECOND));
+    run(&cell, 5 * MINUTE);
+    let started = cell.counters().started;
+    assert!(started <= 140, "{started} were started");
+}
+
+#[test]
 fn one_failing_job_does_not_hold_back_the_others() {
     let cell = cell(1, &["a", "b"]);
     cell.put_group(service("g", 1));
@@ -481,6 +491,15 @@ fn an_omni_group_has_a_job_on_each_matching_host_and_on_new_ones() {
     cell.join(tagged("c")).unwrap();
     run(&cell, SECOND);
     assert_eq!(up(&cell.state()), spread([("a", 2), ("c", 2)]));
+    // A host whose record cannot be read has no tags.
+    let unreadable = Host {
+        unhealthy: Some("this release cannot read its record".to_owned()),
+        ..host("c", 1000)
+    };
+    cell.join(unreadable).unwrap();
+    run(&cell, 5 * SECOND);
+    assert_eq!(cell.counters().stopped, 0);
+    cell.join(tagged("c")).unwrap();
     omni.kind = GroupKind::Omni { per_host: 1 };
     cell.put_group(omni);
     cell.join(Host {

@@ -24,6 +24,11 @@ use super::{
 };
 use crate::{Certificate, Domain, PrivateKey, RouteId, tls::provider};
 
+/// An authority takes ten seconds or more to give up on a port that a firewall closes, and only then tells why.
+const POLLS: RetryPolicy = RetryPolicy::new()
+    .backoff(1.3)
+    .timeout(Duration::from_secs(120));
+
 /// A published challenge response. It is removed when the attempt ends.
 #[derive(Debug)]
 pub(super) enum Proof {
@@ -58,7 +63,7 @@ impl Worker<'_> {
         if order.state().status == OrderStatus::Ready {
             order.finalize_csr(&request(wanted.domain, &key)?).await?;
         }
-        let chain = order.poll_certificate(&RetryPolicy::new()).await?;
+        let chain = order.poll_certificate(&POLLS).await?;
         let certificate = Certificate::new(&chain, key)?;
         let validity = certificate.validity();
         let (begin, end) = validity.ok_or(AcmeError::Str("a certificate with an end"))?;
@@ -155,7 +160,7 @@ impl Worker<'_> {
                 challenge.set_ready().await?;
             }
         }
-        match order.poll_ready(&RetryPolicy::new()).await {
+        match order.poll_ready(&POLLS).await {
             Ok(OrderStatus::Ready) => Ok(()),
             Ok(_) | Err(AcmeError::Api(_)) => Err(refusal(order).await),
             Err(error) => Err(error.into()),

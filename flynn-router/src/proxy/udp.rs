@@ -10,7 +10,9 @@ use std::{
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use rustix::io::Errno;
 use tokio::{
+    io::Interest,
     net::UdpSocket,
     sync::mpsc,
     task::JoinSet,
@@ -107,7 +109,10 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, target: Arc<ArcSwap<RawTarget>>, so
                     if let Err(error) = carry(&socket, client, &endpoint, datagrams, &answers).await {
                         let (id, addr) = (endpoint.id(), endpoint.addr());
                         tracing::debug!(%id, %addr, %error, "a backend takes no datagrams");
-                        endpoint.refused(Instant::now());
+                        // A datagram that is too large says nothing of the backend.
+                        if error.raw_os_error() != Some(Errno::MSGSIZE.raw_os_error()) {
+                            endpoint.refused(Instant::now());
+                        }
                     }
                     drop(permit);
                     client_key
@@ -181,7 +186,12 @@ async fn carry(
 /// Receives a datagram that comes from `port`. All sessions share `buffer`, so a waiting session holds none.
 async fn receive(socket: &UdpSocket, port: u16, buffer: &Mutex<Vec<u8>>) -> io::Result<Vec<u8>> {
     loop {
-        socket.readable().await?;
+        // "Port unreachable" does not make a socket readable.
+        let ready = socket.ready(Interest::READABLE | Interest::ERROR).await?;
+        if ready.is_error() {
+            let error = socket.take_error()?;
+            return Err(error.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into()));
+        }
         let mut buffer = buffer.lock();
         match socket.try_recv_from(&mut buffer) {
             Ok((n, from)) if from.port() == port => return Ok(buffer[..n].to_vec()),

@@ -58,7 +58,7 @@ impl Upstream {
             let opening = http2::Backend::open(http2_pool, may_reuse, connect);
             // The backend may accept the connection and never complete the handshake.
             let opened = timeout(proxy.limits.connect_timeout * 2, opening).await;
-            return opened?.map(|backend| (Self::H2(backend), may_reuse));
+            return opened?.map(|(backend, is_pooled)| (Self::H2(backend), is_pooled));
         }
         let take = || endpoint.pool().take(now, may_repeat);
         let idle = may_reuse.then(take).flatten();

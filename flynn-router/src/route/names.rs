@@ -191,16 +191,6 @@ impl PathPrefix {
     pub fn as_str(&self) -> &str {
         &self.0
     }
-
-    /// Is `path` this path or below it, by whole segments?
-    #[must_use]
-    pub fn contains(&self, path: &str) -> bool {
-        let bare = &self.0[..self.0.len() - 1];
-        match path.strip_prefix(bare) {
-            Some(rest) => rest.is_empty() || rest.starts_with('/'),
-            None => false,
-        }
-    }
 }
 
 /// A text with `/` escaped, so that it can be one segment of a key.

@@ -109,7 +109,7 @@ fn model(routes: &[(Domain, PathPrefix)], host: &str, path: &str) -> Option<usiz
         .enumerate()
         .filter_map(|(i, (domain, prefix))| {
             let rank = host_rank(domain)?;
-            let in_path = prefix.contains(&path) || prefix.as_str() == "/";
+            let in_path = format!("{path}/").starts_with(prefix.as_str());
             in_path.then_some((rank, prefix.as_str().len(), i))
         });
     fits.max().map(|(.., i)| i)

@@ -23,7 +23,7 @@ use crate::{
     curl,
     pebble::{Options, Pebble},
     stage::{Scene, Stage, http},
-    until,
+    until, within,
 };
 
 /// A router that serves HTTPS at `https`, and what obtains its certificates.
@@ -169,6 +169,21 @@ async fn a_name_whose_http_nobody_reaches_proves_itself_by_tls() {
             .tls_problem,
         None
     );
+}
+
+/// As when a firewall drops the packets: the authority takes a while to give up.
+#[tokio::test]
+async fn a_slow_refusal_leads_to_the_proof_by_tls_too() {
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = silent.local_addr().unwrap().port();
+    let edge = Edge::start(vec![auto("a.test")], |options| {
+        (options.ports.0, options.rejected_percent) = (port, 0);
+    })
+    .await;
+    let asked = within("the authority", silent.accept()).await.unwrap();
+    sleep(Duration::from_secs(9)).await;
+    drop((asked, silent));
+    edge.certificate("a.test").await;
 }
 
 #[tokio::test]

@@ -24,7 +24,7 @@ use crate::{
     http2::{Client, read},
     http2_rules::{DATA, END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, SETTINGS, frame},
     stage::{Scene, Stage, http},
-    within,
+    until, within,
 };
 
 /// Sends back what it gets, and the number of its connections. After a request for `/last` it lets no more come on that connection.
@@ -224,6 +224,50 @@ async fn a_request_that_the_backend_did_not_process_is_sent_again_whatever_its_m
     let mut client = stage.connect().await;
     assert_eq!(client.request("POST", "/refused").await.status, 200);
     assert_eq!(stage.monitor.stats().retries, 1);
+}
+
+#[tokio::test]
+async fn a_backend_that_loses_every_call_is_ejected() {
+    let (sound, listener) = (Echo::start().await, TcpListener::bind("127.0.0.1:0").await);
+    let listener = listener.unwrap();
+    let scene = Scene::new().route(http("test", "www")).await;
+    let scene = scene.instance_of("h2c", "www", sound.addr).await;
+    let scene = scene.instance_of("h2c", "www", listener.local_addr().unwrap());
+    let stage = scene.await.start().await;
+    let mut losing = JoinSet::new();
+    losing.spawn(async move {
+        loop {
+            drop(raw_backend(&listener).await);
+        }
+    });
+    until("the ejection", async || {
+        stage.connect().await.request("POST", "/").await;
+        let backends = stage.monitor.backends();
+        backends.iter().any(|it| it.is_failing).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_call_whose_backend_does_not_read_harms_no_other_call() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stage = stage_of(listener.local_addr().unwrap()).await;
+    let mut client = Client::connect(stage.addr).await;
+    let call = Request::post("http://test/").body(()).unwrap();
+    let sender = client.ready().await.unwrap();
+    let (_answer, mut messages) = sender.send_request(call, false).unwrap();
+    let _backend = raw_backend(&listener).await;
+    // More than the backend's window, and then small messages.
+    messages.send_data(vec![0; 100_000].into(), false).unwrap();
+    for _ in 0..20 {
+        for _ in 0..250 {
+            messages.send_data(vec![0; 20].into(), false).unwrap();
+        }
+        let other = Request::get("http://nobody/").body(()).unwrap();
+        let sender = client.ready().await.unwrap();
+        let (answer, _) = sender.send_request(other, true).unwrap();
+        assert_eq!(read(answer).await.unwrap().0.status(), 404);
+    }
 }
 
 /// gRPC reads the status from a head only if that head ends the stream.

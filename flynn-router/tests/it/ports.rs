@@ -93,6 +93,32 @@ async fn datagrams_of_a_client_go_to_one_backend_until_that_is_gone() {
     assert!(stage.monitor.stats().connections >= 20);
 }
 
+/// Clients of DNS send one datagram from each port.
+#[tokio::test]
+async fn a_backend_that_refuses_single_datagrams_is_ejected() {
+    let ((sound, _server), port) = (udp_echo("a:").await, unused_addr().port());
+    let scene = Scene::new()
+        .route(Route::udp(port, service("dns")).unwrap())
+        .await;
+    let scene = scene.instance_of("udp", "dns", sound).await;
+    let scene = scene.instance_of("udp", "dns", unused_addr()).await;
+    let stage = scene
+        .start_with(|builder| builder.with_tcp_routes(IP, |_| true))
+        .await;
+    // They stay, so that no port is used twice.
+    let mut clients = Vec::new();
+    until("the ejection", async || {
+        if clients.len() < 200 {
+            let client = UdpSocket::bind((IP, 0)).await.unwrap();
+            client.send_to(b"x", (IP, port)).await.unwrap();
+            clients.push(client);
+        }
+        let backends = stage.monitor.backends();
+        backends.iter().find_map(|it| it.ejected_until)
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn a_client_that_never_pauses_leaves_a_backend_that_has_left_the_service() {
     let ((a, _a_server), (b, _b_server)) = (udp_echo("a:").await, udp_echo("b:").await);

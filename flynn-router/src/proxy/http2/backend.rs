@@ -146,13 +146,15 @@ impl Awaited {
 }
 
 impl Backend {
-    /// Takes a pooled connection if `may_reuse` allows it, or else makes one with `connect`.
+    /// Takes a pooled connection if `may_reuse` allows it, or else makes one with `connect`. Also returns whether it is a pooled one.
     pub(crate) async fn open(
         http2_pool: &Http2Pool,
         may_reuse: bool,
         connect: impl Future<Output = io::Result<TcpStream>>,
-    ) -> io::Result<Self> {
-        let connection = match may_reuse.then(|| http2_pool.find()).flatten() {
+    ) -> io::Result<(Self, bool)> {
+        let pooled = may_reuse.then(|| http2_pool.find()).flatten();
+        let is_pooled = pooled.is_some();
+        let connection = match pooled {
             Some(connection) => connection,
             None => {
                 let connection = Arc::new(Connection::over(connect.await?).await?);
@@ -160,11 +162,12 @@ impl Backend {
                 connection
             }
         };
-        Ok(Self {
+        let backend = Self {
             connection,
             request: OnceLock::new(),
             answer: Mutex::new(Answer::None),
-        })
+        };
+        Ok((backend, is_pooled))
     }
 
     /// Sends the request whose HTTP/1 head is in `text`. With `as_a_whole`, the complete body follows in `text` and is sent too.

@@ -95,6 +95,11 @@ pub(crate) struct FromClient<'c> {
 }
 
 impl FromClient<'_> {
+    /// See [`Incoming::read_ahead`].
+    pub(crate) fn read_ahead(&mut self, context: &mut Context<'_>) {
+        self.body.read_ahead(context);
+    }
+
     /// Waits until the client resets the stream, or its connection ends.
     pub(crate) async fn gone(&self) {
         poll_fn(|context| self.answer.poll_gone(context)).await;

@@ -443,13 +443,18 @@ pub async fn body_of_file(path: &std::path::Path) -> Result<BlobStream> {
     let file = tokio::fs::File::open(path)
         .await
         .map_err(Error::storage(operation.clone()))?;
-    Ok(chunks(file, operation))
+    Ok(chunks(file, move |error| {
+        Error::storage(operation.as_str())(error)
+    }))
 }
 
-/// The rest of a file. Errors name the `operation`.
-fn chunks(file: tokio::fs::File, operation: String) -> BlobStream {
+/// The rest of a file.
+fn chunks(
+    file: tokio::fs::File,
+    failed: impl Fn(std::io::Error) -> Error + Send + 'static,
+) -> BlobStream {
     tokio_util::io::ReaderStream::with_capacity(file, CHUNK)
-        .map(move |chunk| chunk.map_err(|e| Error::storage(operation.as_str())(e)))
+        .map(move |chunk| chunk.map_err(&failed))
         .boxed()
 }
 

@@ -43,7 +43,7 @@ pub(super) async fn versions(store: &dyn BlobStore) -> Result<BTreeMap<BlobName,
     Ok(blobs.map(|blob| (blob.name, blob.version)).collect())
 }
 
-/// All pages of a list.
+/// All pages of a list. A damaged blob is in it if the store finds a sound copy: what it names must not pass for garbage.
 ///
 /// # Errors
 ///
@@ -54,7 +54,13 @@ pub async fn list_all(store: &dyn BlobStore, mut options: ListOptions) -> Result
         let page = store.list(options.clone()).await?;
         options.after = page.blobs.last().map(|blob| blob.name.clone());
         blobs.extend(page.blobs);
+        for name in page.damaged {
+            blobs.extend(store.head(&name).await.ok());
+        }
         if !page.more {
+            blobs.sort_by(|a, b| a.name.cmp(&b.name));
+            // The next page may name a damaged blob again.
+            blobs.dedup_by(|a, b| a.name == b.name);
             return Ok(blobs);
         }
     }

@@ -165,7 +165,7 @@ impl FsBlobStore {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 return Err(corrupt("its header is cut short"));
             }
-            Err(error) => return Err(failed()(error)),
+            Err(error) => return Err(unreadable(name, &error)),
         }
         let info = parse_header(name, &header).ok_or_else(|| corrupt("its header is not one"))?;
         let len = file.metadata().await.map_err(failed())?.len();
@@ -221,6 +221,8 @@ impl FsBlobStore {
     }
 
     async fn stage(&self) -> Result<Staged> {
+        // After a crash the store is opened too soon to know what is left over.
+        remove_leftovers(&self.inner.incoming).await?;
         let path = self
             .inner
             .incoming
@@ -315,7 +317,8 @@ impl BlobStore for FsBlobStore {
         if info.deleted {
             return Err(Error::NotFound { name: name.clone() });
         }
-        let body = chunks(file, format!("read blob {name}"));
+        let name = name.clone();
+        let body = chunks(file, move |error| unreadable(&name, &error));
         Ok(Blob::checked(info, body))
     }
 
@@ -401,6 +404,14 @@ impl Drop for TempPath {
     fn drop(&mut self) {
         // After the rename there is nothing to remove.
         let _ = std::fs::remove_file(&self.0);
+    }
+}
+
+/// A file that was opened and cannot be read, as with a bad sector. A sound copy may replace it.
+fn unreadable(name: &BlobName, error: &io::Error) -> Error {
+    Error::Corrupt {
+        name: name.clone(),
+        why: format!("the disk cannot read it ({error})"),
     }
 }
 

@@ -214,7 +214,9 @@ impl BlobStore for S3BlobStore {
             Err(present) => return Ok(present),
         };
         let mut content = staged.content().await?;
-        let mut object = BufWriter::new(Arc::clone(&self.bucket), path_of(&info));
+        // The client counts the time in which it sends a part as silence. So few and small parts are under way.
+        let object = BufWriter::with_capacity(Arc::clone(&self.bucket), path_of(&info), PART_BYTES);
+        let mut object = object.with_max_concurrency(2);
         if let Err(error) = tokio::io::copy(&mut content, &mut object).await {
             let _ = object.abort().await;
             return Err(unavailable(name, &error));
@@ -347,6 +349,8 @@ fn unavailable(what: impl fmt::Display, error: &dyn std::error::Error) -> Error 
     }
 }
 
+/// The smallest part of an upload that S3 takes.
+const PART_BYTES: usize = 5 << 20;
 /// How long the server may say nothing.
 const SILENCE: Duration = Duration::from_secs(60);
 

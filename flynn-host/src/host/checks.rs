@@ -17,12 +17,12 @@ use tokio::{
 
 use crate::{clock::wall_ms, network::Endpoint, supervisor::Event};
 
-/// Tells the supervisor each change in the health of a job's ports, for ever.
+/// Tells the supervisor each change in the health of a job's ports, for ever. Without `started_at_ms`, the job is up already.
 pub(super) async fn check(
     job: Arc<Job>,
     endpoint: Endpoint,
     run: u32,
-    started_at_ms: u64,
+    started_at_ms: Option<u64>,
     events: mpsc::Sender<Event>,
 ) {
     let mut changes = SelectAll::new();
@@ -33,10 +33,12 @@ pub(super) async fn check(
         let target = SocketAddr::new(endpoint.addr, *number);
         match checker(check, target.to_string()) {
             Ok(checker) => {
-                let config = MonitorConfig::default()
+                let mut config = MonitorConfig::default()
                     .with_interval(check.interval)
                     .with_threshold(check.threshold);
-                let age = Duration::from_millis(wall_ms().saturating_sub(started_at_ms));
+                config.is_up = started_at_ms.is_none();
+                let age = started_at_ms.map_or(u64::MAX, |at| wall_ms().saturating_sub(at));
+                let age = Duration::from_millis(age);
                 let is_http = matches!(check.kind, CheckKind::Http { .. });
                 let patience = match job.spec.partition {
                     // A database's job listens, and then waits for the end of the job that it replaces.
@@ -47,9 +49,13 @@ pub(super) async fn check(
                 };
                 let (id, events) = (job.id.clone(), events.clone());
                 let watched = async move {
-                    if is_http {
-                        let event = |why| Event::NotReady(id.clone(), run, index, why);
-                        until_passed(&*checker, config.timeout, &events, event).await;
+                    let event = |why| Event::NotReady(id.clone(), run, index, why);
+                    let probe = Arc::clone(&checker);
+                    let passed = until_passed(&*probe, config.timeout, &events, event);
+                    if config.is_up {
+                        let _ = timeout(ADOPTION_GRACE, passed).await;
+                    } else if is_http {
+                        passed.await;
                     } else if !patience.is_zero() {
                         let _ = timeout(patience, until_accepted(target)).await;
                     }
@@ -107,6 +113,9 @@ async fn until_accepted(addr: SocketAddr) -> std::io::Result<usize> {
     stream.shutdown().await?;
     stream.read(&mut [0]).await
 }
+
+/// How long failures of an adopted job do not count. It may need to reconnect: the daemon is its name server.
+const ADOPTION_GRACE: Duration = Duration::from_secs(10);
 
 /// This long after its start, a job whose port is open is healthy, even if it has neither greeted nor closed a connection.
 const MAX_SILENCE: Duration = Duration::from_secs(20);

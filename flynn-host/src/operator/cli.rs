@@ -524,7 +524,22 @@ fn warnings(state: &ClusterState, host: &HostId, outcome: &Outcome) -> Vec<Strin
             _ => format!("Warning: {group} keeps {jobs} on this host: no other can take over."),
         })
     });
-    groups.collect()
+    groups.chain(last_server(state, host)).collect()
+}
+
+/// Warns if another server drains already, and at most one would go on: a database needs two to take writes.
+fn last_server(state: &ClusterState, host: &HostId) -> Option<String> {
+    let others = || {
+        state
+            .hosts()
+            .filter(|it| it.id() != host && !it.host.is_worker)
+    };
+    let drained = others().find(|it| it.host.is_draining)?.id();
+    (others().filter(|it| it.is_schedulable()).count() < 2).then(|| {
+        format!(
+            "Warning: {drained} is drained too. Databases may take no writes until you type `flynn-host undrain {drained}`."
+        )
+    })
 }
 
 fn sentence(left: &[Left]) -> String {
@@ -599,5 +614,20 @@ mod tests {
                 "Warning: shop.web keeps 1 job on this host, where its volume /data is, and is down while the host is. `flynn -a shop volume move /data` starts it elsewhere, without what the volume holds.",
             ]
         );
+    }
+
+    #[test]
+    fn a_second_drain_warns_only_if_it_leaves_one_server() {
+        let id = |number: usize| HostId::parse(format!("host{number}")).unwrap();
+        for (count, drained, warns) in [(3, 0, false), (3, 1, true), (4, 1, false)] {
+            let mut state = ClusterState::default();
+            for number in 0..count {
+                let mut host = Host::new(id(number), Resources::default());
+                host.is_draining = (1..=drained).contains(&number);
+                state = state.host_joined(host, 1).unwrap();
+            }
+            let warning = last_server(&state, &id(0));
+            assert_eq!(warning.is_some(), warns, "{count} hosts: {warning:?}");
+        }
     }
 }

@@ -135,8 +135,8 @@ pub(crate) enum Command {
     /// Send [`Event::Exited`] when the container ends.
     Watch(JobId, u32),
     /// Run the job's health checks, and send an event for each change. The last field is when the run started, in milliseconds since the
-    /// Unix epoch.
-    Check(Arc<Job>, Endpoint, u32, u64),
+    /// Unix epoch, or `None` for a job that is up already.
+    Check(Arc<Job>, Endpoint, u32, Option<u64>),
     StopChecks(JobId, u32),
     /// Put its ports into discovery.
     Register(Arc<Job>, Endpoint),

@@ -233,13 +233,13 @@ impl JobState {
         if self.stage != Stage::Starting {
             return;
         }
-        self.enter_running(started, cx);
+        self.enter_running(started, false, cx);
         if self.is_stopping {
             self.stop(cx);
         }
     }
 
-    fn enter_running(&mut self, started: Started, cx: &mut Context<'_>) {
+    fn enter_running(&mut self, started: Started, is_up: bool, cx: &mut Context<'_>) {
         self.status.started_at_ms = Some(started.at_ms);
         let spec = &self.job.spec;
         let healthy: Vec<bool> = (0..spec.ports.len())
@@ -258,8 +258,9 @@ impl JobState {
             self.up(cx);
         } else if let Some(endpoint) = self.endpoint() {
             let job = Arc::clone(&self.job);
+            let starting = (!is_up).then_some(started.at_ms);
             cx.commands
-                .push(Command::Check(job, endpoint, self.run, started.at_ms));
+                .push(Command::Check(job, endpoint, self.run, starting));
         }
     }
 

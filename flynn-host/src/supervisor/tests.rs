@@ -183,7 +183,7 @@ fn a_job_with_a_check_is_up_and_registered_only_once_that_passes() {
         actions(commands),
         [
             Command::Watch(id("a"), 1),
-            Command::Check(Arc::clone(&job), endpoint(1), 1, started(0).at_ms),
+            Command::Check(Arc::clone(&job), endpoint(1), 1, Some(started(0).at_ms)),
         ]
     );
     assert_eq!(f.status("a").phase, Phase::Starting);

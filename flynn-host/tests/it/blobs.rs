@@ -159,6 +159,19 @@ async fn damaged_blobs_of_a_server_keep_no_other_from_being_copied() {
 }
 
 #[tokio::test]
+async fn a_blob_that_the_disk_cannot_read_keeps_no_other_from_being_copied() {
+    let (from, dir) = disk().await;
+    put(&from, "sound", "whole").await;
+    // It can be opened and not read, as a file with a bad sector.
+    fs::create_dir(dir.path().join("blobs/bad")).unwrap();
+    let error = from.head(&name("bad")).await.unwrap_err();
+    assert!(matches!(error, Error::Corrupt { .. }), "{error}");
+    let (to, _dir) = disk().await;
+    let _ = copy_newer(&from, &to).await;
+    assert_eq!(read(&to, "sound").await.unwrap(), "whole");
+}
+
+#[tokio::test]
 async fn a_blob_cut_short_is_known_at_once() {
     let (store, dir) = disk().await;
     put(&store, "a", vec![1; 1000]).await;
@@ -193,6 +206,12 @@ async fn what_a_crash_left_half_written_is_cleared_away_after_a_day() {
     assert!(!old.exists());
     // Another process may be writing it.
     assert!(new.exists());
+    // The daemon may run for months.
+    let file = OpenOptions::new().write(true).open(&new).unwrap();
+    file.set_modified(now - Duration::from_secs(48 * 3600))
+        .unwrap();
+    put(&store, "slugs/b.tgz", "whole").await;
+    assert!(!new.exists());
     assert_eq!(read(&store, "slugs/a.tgz").await.unwrap(), "whole");
 }
 

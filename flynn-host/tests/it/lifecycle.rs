@@ -232,6 +232,20 @@ async fn a_job_that_stops_answering_is_started_again_on_the_same_port() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_stops_answering_while_the_daemon_is_away_is_started_again() {
+    let mut cell = Cell::start().await;
+    let id = cell.place(web(Some(quick_check()))).await;
+    cell.until_phase(&id, Phase::Up).await;
+    let host = cell.host.take().unwrap();
+    host.shutdown(Shutdown::LeaveJobs).await;
+    nix::sys::signal::kill(cell.pid(&id), nix::sys::signal::SIGSTOP).unwrap();
+    cell.start_host(|builder| builder).await;
+    cell.until(&id, "up again", |s| s.restarts == 1 && s.phase == Phase::Up)
+        .await;
+    cell.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_is_given_its_grace() {
     let cell = Cell::start().await;
     let script =

@@ -7,13 +7,21 @@ use std::{
     os::fd::AsFd as _,
     path::{Path, PathBuf},
     process::Command,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
+    time::Duration,
 };
 
+use async_trait::async_trait;
 use flynn_discovery::{
-    Backend, ServiceName, StaticSource,
-    backend::{Condition, MemoryBackend, Op},
+    Backend, Error as StoreError, ServiceName, StaticSource,
+    backend::{
+        Compare, Condition, Entry, Key, Lease, LeaseId, Limits, ListOptions, MemoryBackend, Op,
+        Page, Prefix, Revision, WatchEvent, list_all,
+    },
     dns,
 };
 use flynn_host::{
@@ -27,7 +35,7 @@ use flynn_sched::{
     remote::network::NetworkKey,
     spec::{Partition, Port},
 };
-use futures::FutureExt as _;
+use futures::{FutureExt as _, StreamExt as _, stream::BoxStream};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::fixture::{self, Cell, eventually, sh};
@@ -86,7 +94,7 @@ fn jobs_of_two_apps_are_strangers_until_they_are_linked() {
         run("nft", &["flush", "ruleset"]);
         eventually("the rules are back", async || {
             let tables = run("nft", &["list", "tables"]);
-            (tables.matches("flynn_").count() == 2).then_some(())
+            (tables.matches("flynn_").count() == 4).then_some(())
         })
         .await;
         one.end().await;
@@ -285,6 +293,120 @@ fn a_daemon_that_was_killed_finds_addresses_again_and_removes_what_is_left() {
         host.cell.until_logged(&other, "in").await;
         host.end().await;
     });
+}
+
+#[test]
+fn jobs_keep_their_network_when_the_daemon_restarts_with_a_poor_store() {
+    on_a_machine(async |oci, _| {
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let mut one = Machine::start(&oci, &store, "one").await;
+        let two = Machine::start(&oci, &store, "two").await;
+        let job = one.cell.place(of("shop", server(80))).await;
+        let addr = one.address(&job).await;
+        let sibling = two.cell.place(of("shop", visitor(addr))).await;
+        two.cell.until_logged(&sibling, "in").await;
+        let subnets = async || {
+            let entries = list_all(&*store, &NetworkKey::subnets()).await.unwrap();
+            entries.into_iter().map(|it| it.key).collect::<Vec<_>>()
+        };
+        let before = (subnets().await, two.cell.log(&sibling).await);
+
+        drop(one.cell.host.take());
+        one.restart(&oci, &Poor::over(&store)).await;
+        // A new job starts only under the new daemon's rules.
+        let other = one.cell.place(of("shop", visitor(addr))).await;
+        one.cell.until_logged(&other, "in").await;
+        let last = two.cell.place(of("shop", visitor(addr))).await;
+        two.cell.until_logged(&last, "in").await;
+        assert_eq!((subnets().await, two.cell.log(&sibling).await), before);
+        one.end().await;
+        two.end().await;
+    });
+}
+
+#[test]
+fn the_connections_of_a_job_still_count_when_the_rules_have_changed() {
+    on_a_machine(async |oci, _| {
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let host = Machine::start(&oci, &store, "one").await;
+        let job = host.cell.place(of("shop", server(80))).await;
+        let addr = host.address(&job).await;
+        eventually("the job listens", async || TcpStream::connect(addr).ok()).await;
+        let hold = format!(
+            "exec python3 -uc 'import socket, time; held = socket.create_connection((\"{}\", 80)); print(\"in\"); time.sleep(1000)'",
+            addr.ip()
+        );
+        let holder = host.cell.place(of("shop", sh(&hold))).await;
+        host.cell.until_logged(&holder, "in").await;
+        let other = host.cell.place(of("blog", server(80))).await;
+        host.address(&other).await;
+        let holder = host.cell.until_phase(&holder, Phase::Up).await;
+        let rules = run("nft", &["list", "ruleset"]);
+        let counted = format!("{} ct count", holder.addr.unwrap());
+        assert!(rules.contains(&counted), "{rules}");
+        host.end().await;
+    });
+}
+
+/// A store that loses the answer to the first commit, and whose watches of the app `shop` begin late.
+#[derive(Debug)]
+struct Poor {
+    inner: Arc<dyn Backend>,
+    has_lost: AtomicBool,
+}
+
+impl Poor {
+    fn over(inner: &Arc<dyn Backend>) -> Arc<dyn Backend> {
+        Arc::new(Self {
+            inner: Arc::clone(inner),
+            has_lost: AtomicBool::new(false),
+        })
+    }
+}
+
+#[async_trait]
+impl Backend for Poor {
+    fn name(&self) -> &'static str {
+        "poor"
+    }
+    fn limits(&self) -> Limits {
+        self.inner.limits()
+    }
+    async fn get(&self, key: &Key) -> Result<Option<Entry>, StoreError> {
+        self.inner.get(key).await
+    }
+    async fn list(&self, prefix: &Prefix, options: ListOptions) -> Result<Page, StoreError> {
+        self.inner.list(prefix, options).await
+    }
+    async fn commit(&self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision, StoreError> {
+        let committed = self.inner.commit(compares, ops).await;
+        match self.has_lost.swap(true, Ordering::SeqCst) {
+            true => committed,
+            false => Err(StoreError::Unknown {
+                operation: "commit",
+                after: Duration::ZERO,
+            }),
+        }
+    }
+    async fn grant(&self, ttl: Duration) -> Result<Lease, StoreError> {
+        self.inner.grant(ttl).await
+    }
+    async fn keep_alive(&self, lease: LeaseId) -> Result<(), StoreError> {
+        self.inner.keep_alive(lease).await
+    }
+    async fn revoke(&self, lease: LeaseId) -> Result<(), StoreError> {
+        self.inner.revoke(lease).await
+    }
+    fn watch_pages(
+        &self,
+        prefix: &Prefix,
+        after: Option<Revision>,
+    ) -> BoxStream<'static, Result<WatchEvent, StoreError>> {
+        let is_late = *prefix == NetworkKey::namespace(&Namespace::parse("shop").unwrap());
+        let events = self.inner.watch_pages(prefix, after);
+        let late = tokio::time::sleep(Duration::from_secs(is_late.into()));
+        late.map(|()| events).flatten_stream().boxed()
+    }
 }
 
 /// A host whose jobs have addresses of their own.

@@ -115,16 +115,17 @@ pub(super) async fn enforce(
     mut plans: watch::Receiver<Plan>,
     admitted: watch::Sender<Admitted>,
 ) {
-    // The rules from before a restart stay until all jobs from then, and the servers, are known.
+    // The rules from before a restart stay until all jobs from then, the servers, and the jobs of other hosts are known.
     let is_known = |plan: &Plan| plan.is_settled && plan.servers.is_some();
-    if plans.wait_for(is_known).await.is_err() {
+    let Ok(plan) = plans.wait_for(is_known).await.map(|plan| plan.clone()) else {
         return;
-    }
+    };
     let mut others = Others {
         backend,
         watches: StreamMap::new(),
         known: BTreeMap::new(),
     };
+    others.catch_up(&plan).await;
     let mut applied = String::new();
     let [mut checks, mut rewrites] = [RULES_CHECK, REWRITE].map(|period| {
         let mut ticks = interval_at(Instant::now() + period, period);
@@ -275,6 +276,17 @@ impl Others {
                 let watch = self.backend.watch(&NetworkKey::namespace(&namespace));
                 self.watches.insert(namespace, watch);
             }
+        }
+    }
+
+    /// Waits for the first answer about each namespace that concerns this host.
+    async fn catch_up(&mut self, plan: &Plan) {
+        self.follow(plan);
+        while self.watches.keys().any(|of| !self.known.contains_key(of))
+            && let Some((namespace, event)) = self.watches.next().await
+        {
+            self.note(namespace, event);
+            self.follow(plan);
         }
     }
 

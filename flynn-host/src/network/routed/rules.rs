@@ -1,4 +1,4 @@
-//! The nftables rules: one table per host, replaced as a whole on every change.
+//! The nftables rules: one table per host, replaced as a whole on every change, and one that counts connections.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,7 +52,7 @@ impl Layout {
         range::host(self.subnet, 1)
     }
 
-    /// The whole table.
+    /// Both tables.
     pub(super) fn rules(&self, access: &Access) -> String {
         let Access {
             ports,
@@ -116,11 +116,9 @@ impl Layout {
         let _ = write!(
             text,
             "    {REFUSE}\n  }}\n\
-             \x20 set connections {{ type ipv4_addr; flags dynamic; }}\n\
-             \x20 chain count {{\n    type filter hook prerouting priority mangle; policy accept;\n\
+             \x20 chain strangers {{\n    type filter hook prerouting priority mangle; policy accept;\n\
              \x20   iifname != {{ \"fly*\", \"lo\" }} ip saddr {range} drop\n\
-             \x20   iifname != {{ \"fly*\", \"lo\" }} ip daddr {range} drop\n\
-             \x20   iifname {ours} ct state new add @connections {{ ip saddr ct count over {CONNECTIONS} }} drop\n  }}\n\
+             \x20   iifname != {{ \"fly*\", \"lo\" }} ip daddr {range} drop\n  }}\n\
              \x20 chain forward {{\n    type filter hook forward priority filter; policy accept;\n\
              \x20   iifname {ours} meta nfproto ipv6 drop\n\
              \x20   iifname {ours} ip daddr {METADATA} {REFUSE}\n\
@@ -159,8 +157,18 @@ impl Layout {
                  \x20   iifname {ours} fib daddr type local meta l4proto {{ tcp, udp }} th dport {{ {ports} }} dnat ip to {host}\n  }}"
             );
         }
-        text.push_str("}\n");
-        text
+        text + "}\n" + &self.counting(&ours)
+    }
+
+    /// The table that bounds the connections of each job. A change of the rules keeps it, because its set has the counts.
+    fn counting(&self, devices: &str) -> String {
+        let table = counting_table(&self.name);
+        format!(
+            "table inet {table} {{\n  set connections {{ type ipv4_addr; flags dynamic; }}\n\
+             \x20 chain count {{ type filter hook prerouting priority mangle; policy accept; }}\n}}\n\
+             flush chain inet {table} count\n\
+             add rule inet {table} count iifname {devices} ct state new add @connections {{ ip saddr ct count over {CONNECTIONS} }} drop\n"
+        )
     }
 }
 
@@ -224,15 +232,16 @@ pub(super) async fn apply(rules: &str) -> Result<()> {
 }
 
 pub(super) async fn remove(name: &str) -> Result<()> {
-    let table = table(name);
-    apply(&format!(
-        "table inet {table} {{}}\ndelete table inet {table}\n"
-    ))
-    .await
+    let removal = |table| format!("table inet {table} {{}}\ndelete table inet {table}\n");
+    apply(&[table(name), counting_table(name)].map(removal).concat()).await
 }
 
 fn table(name: &str) -> String {
     format!("flynn_{name}")
+}
+
+fn counting_table(name: &str) -> String {
+    format!("flynn_{name}_count")
 }
 
 fn list<T: ToString>(items: &BTreeSet<T>) -> String {

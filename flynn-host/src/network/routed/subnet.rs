@@ -19,6 +19,8 @@ pub(super) struct Subnet {
     pub(super) range: AddressRange,
     pub(super) first: Ipv4Addr,
     lease: LeaseId,
+    /// The store has confirmed the record under `lease`.
+    is_written: bool,
     holder: Holder,
 }
 
@@ -87,6 +89,7 @@ impl Subnet {
             range,
             first: range.subnet(0),
             lease: LeaseId::default(),
+            is_written: false,
             holder: Holder {
                 host: host.clone(),
                 earlier: Vec::new(),
@@ -132,8 +135,11 @@ impl Subnet {
     /// Takes a new lease, and the subnet with it.
     async fn write(&mut self, condition: Condition) -> Result<(), StoreError> {
         self.lease = self.backend.grant(Self::TTL).await?.id;
+        self.is_written = false;
         let written = self.put(condition).await;
-        if written.is_err() {
+        self.is_written = written.is_ok();
+        // After other errors the record may be there, and would end with the lease.
+        if matches!(written, Err(StoreError::Conflict { .. })) {
             // Best effort: the lease has no keys.
             let _ = self.backend.revoke(self.lease).await;
         }
@@ -198,6 +204,14 @@ impl Subnet {
                 self.write(Condition::Absent).await?;
                 Ok(false)
             }
+            Ok(()) if !self.is_written => {
+                let entry = self.backend.get(&self.key()).await?;
+                if entry.is_none_or(|entry| entry.lease != Some(self.lease)) {
+                    self.put(Condition::Absent).await?;
+                }
+                self.is_written = true;
+                Ok(false)
+            }
             renewed => renewed.map(|()| true),
         }
     }
@@ -257,16 +271,36 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn more_jobs_than_one_commit_takes_are_told() {
-        let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-        let mut subnet = Subnet {
-            backend: Arc::clone(&backend),
+    fn unwritten(backend: &Arc<dyn Backend>) -> Subnet {
+        Subnet {
+            backend: Arc::clone(backend),
             range: AddressRange::DEFAULT,
             first: AddressRange::DEFAULT.subnet(0),
             lease: LeaseId::default(),
+            is_written: false,
             holder: serde_json::from_str(r#"{"host":"a"}"#).unwrap(),
-        };
+        }
+    }
+
+    #[tokio::test]
+    async fn a_renewal_finishes_a_write_that_broke_off() {
+        for was_carried_out in [false, true] {
+            let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+            let mut subnet = unwritten(&backend);
+            subnet.lease = backend.grant(Subnet::TTL).await.unwrap().id;
+            if was_carried_out {
+                subnet.put(Condition::Absent).await.unwrap();
+            }
+            assert!(!subnet.renew().await.unwrap());
+            assert!(backend.get(&subnet.key()).await.unwrap().is_some());
+            assert!(subnet.renew().await.unwrap());
+        }
+    }
+
+    #[tokio::test]
+    async fn more_jobs_than_one_commit_takes_are_told() {
+        let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let mut subnet = unwritten(&backend);
         subnet.write(Condition::Absent).await.unwrap();
         let addrs = (0..).map(Ipv4Addr::from_bits).take(backend.limits().ops);
         let jobs = addrs.map(|addr| NetworkKey::Job("shop".parse().unwrap(), addr));

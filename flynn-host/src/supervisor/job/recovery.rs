@@ -21,7 +21,7 @@ impl JobState {
         state.run = 1;
         match container {
             Some(ContainerState::Running(started)) => {
-                state.enter_running(started, cx);
+                state.enter_running(started, was_up, cx);
                 if was_up {
                     for port in 0..state.job.spec.ports.len() {
                         state.healthy(port, cx);

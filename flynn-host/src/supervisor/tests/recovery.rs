@@ -24,7 +24,7 @@ fn a_job_that_was_up_goes_on_through_a_restart_of_the_daemon() {
         actions(commands),
         [
             Command::Watch(id("a"), 1),
-            Command::Check(Arc::clone(&job), endpoint(1), 1, started(0).at_ms),
+            Command::Check(Arc::clone(&job), endpoint(1), 1, None),
             Command::Register(Arc::clone(&job), endpoint(1)),
         ]
     );

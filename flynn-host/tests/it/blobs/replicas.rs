@@ -11,8 +11,9 @@ use flynn_discovery::{
 };
 use flynn_host::{
     blob::{
-        BlobServer, BlobStore, DeleteOptions, Error, FsBlobStore, HttpBlobStore, Peer, Peers,
-        PutOptions, RegistryPeers, ReplicatedBlobStore, Result, Servers, StaticPeers, body_of,
+        BlobServer, BlobStore, DeleteOptions, Error, FsBlobStore, HttpBlobStore, ListOptions, Peer,
+        Peers, PutOptions, RegistryPeers, ReplicatedBlobStore, Result, Servers, StaticPeers,
+        body_of, list_all,
     },
     conformance::Skip,
 };
@@ -199,6 +200,10 @@ async fn a_damaged_copy_is_replaced_from_a_peer() {
     let got = read(&*cluster.replicas[0].store, "slugs/a.tgz").await;
     assert_eq!(got.unwrap(), vec![3; 100_000]);
     cluster.local(0).verify(&name("slugs/a.tgz")).await.unwrap();
+    // A list does not leave out one whose header is damaged.
+    fs::write(file_of(cluster.replicas[0].dir.path(), "slugs"), "").unwrap();
+    let listed = list_all(&*cluster.replicas[0].store, ListOptions::default());
+    assert_eq!(listed.await.unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,7 +11,6 @@
 //! ```
 
 mod chores;
-mod claim;
 mod deployments;
 mod leader;
 

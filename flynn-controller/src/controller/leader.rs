@@ -4,9 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use flynn_sched::{ClusterState, GroupId, GroupKind, Transaction, transaction::Change};
 
-use super::{
-    View, Work, chores, claim::while_held, deployments::is_stand_in, retry, until_stopped,
-};
+use super::{View, Work, chores, deployments::is_stand_in, retry, until_stopped};
 use crate::{
     Result,
     deploy::Wait,
@@ -29,6 +27,7 @@ pub(super) async fn lead(work: Work) {
     let mut backoff = retry();
     loop {
         let store = work.platform.store();
+        let asked_at = tokio::time::Instant::now();
         match store.claim("leader", &id, ttl).await {
             Ok(Some(claim)) => {
                 backoff.reset();
@@ -38,7 +37,16 @@ pub(super) async fn lead(work: Work) {
                 let leading = Leader::new(work.clone(), claim.clone(), view.clone()).run();
                 let chores = chores::run(&work, &claim, view);
                 let all = async { tokio::join!(following, leading, chores) };
-                while_held(store, &claim, ttl, work.stopped.clone(), all).await;
+                tokio::select! {
+                    _ = all => {}
+                    () = store.keep_claim(&claim, ttl, asked_at) => {
+                        tracing::warn!(claim = %claim.name, "a claim was lost; another controller may go on with it");
+                    }
+                    () = until_stopped(work.stopped.clone()) => {}
+                }
+                if let Err(error) = store.release_claim(&claim).await {
+                    tracing::debug!(%error, "the lead could not be given back; it will run out");
+                }
             }
             Ok(None) => {}
             Err(error) => {

@@ -92,10 +92,12 @@ impl Server {
     pub fn into_router(self) -> Router {
         let platform = self.platform.clone();
         let status = status_route(VERSION, move || health(platform.clone()));
-        let document = Arc::new(openapi::document());
+        // Anybody may ask for it, so it is written only once.
+        let document = bytes::Bytes::from(openapi::document().to_string());
+        let document = ([(header::CONTENT_TYPE, "application/json")], document);
         api::routes()
             .route("/ping", get(|| async {}))
-            .route("/openapi.json", get(async move || axum::Json(document)))
+            .route("/openapi.json", get(async move || document))
             .route("/ca-cert", get(routes::authority))
             .merge(unsupported::routes())
             .fallback(async || StatusCode::NOT_FOUND)

@@ -119,6 +119,11 @@ impl Resource {
     /// Does a variable of the release have its URL or its password, present or former?
     #[must_use]
     pub fn is_used_by(&self, release: &Release) -> bool {
+        self.has_secret_in(release, |_| true)
+    }
+
+    /// As [`is_used_by`](Self::is_used_by), with only those URLs and passwords that `counts` accepts.
+    fn has_secret_in(&self, release: &Release, counts: impl Fn(&String) -> bool) -> bool {
         let is_unique = |name: &str| {
             ["_URL", "PASSWORD", "_PWD"]
                 .iter()
@@ -126,7 +131,7 @@ impl Resource {
         };
         let own = [&self.env].into_iter().chain(&self.former_envs);
         let own = own.flat_map(|it| it.iter()).filter(|it| is_unique(it.0));
-        let own: Vec<&String> = own.map(|(_, value)| value).collect();
+        let own: Vec<&String> = own.map(|it| it.1).filter(|it| counts(it)).collect();
         release.envs().flat_map(|it| it.values()).any(|value| {
             owner(value) == Some(&self.id) || own.iter().any(|own| value.contains(*own))
         })
@@ -184,16 +189,18 @@ impl Resource {
         }
     }
 
-    /// Has an app with these variables something that leads to it, and to no other of `all`?
-    pub(crate) fn is_in(&self, env: &Env, all: &[Self]) -> bool {
+    /// Has the release something that leads to it, and to no other of `all`?
+    pub(crate) fn is_in(&self, release: &Release, all: &[Self]) -> bool {
+        let env = &release.env;
         let is_own = |value: &String| {
             let mut others = all.iter().filter(|other| other.id != self.id);
             !others.any(|other| other.env.values().any(|it| it == value))
         };
-        self.env.iter().any(|(name, value)| {
+        let has_variable = self.env.iter().any(|(name, value)| {
             let is_there = env.get(name) == Some(value) || env.get(&self.own(name)) == Some(value);
             is_there && is_own(value)
-        })
+        });
+        has_variable || self.has_secret_in(release, |value| !value.is_empty() && is_own(value))
     }
 
     /// Takes it away from all apps.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use flynn_sched::ClusterState;
+use futures::TryFutureExt as _;
 
 use super::Platform;
 use crate::{
@@ -134,7 +135,9 @@ impl Platform {
                 continue;
             }
             let total: u64 = used.iter().map(|usage| usage.cpu_millis).sum();
-            let percent = 100.0 * total as f64 / (limit as f64 * used.len() as f64);
+            // Jobs that are not up yet will take their part of the load.
+            let sharing = used.len().max(present as usize);
+            let percent = 100.0 * total as f64 / (limit as f64 * sharing as f64);
             let key = (app.id.clone(), name.clone());
             let scaler = match scalers.0.entry(key) {
                 Entry::Occupied(known) => known.into_mut(),
@@ -163,21 +166,26 @@ impl Platform {
             return Ok(());
         }
         let platform = self.for_caller(Caller::platform("autoscaler"));
-        let scale =
-            |counts| platform.scale(ScaleRequest::to(&app.id, &release.id, counts).while_current());
+        let scale = |counts| {
+            let request = ScaleRequest::to(&app.id, &release.id, counts).while_current();
+            platform.scale(request).map_ok(drop)
+        };
         let mut scaled = scale(counts.clone()).await;
         if matches!(scaled, Err(Error::Invalid { .. })) {
-            // A quota that has no room for all of them may have room for one more.
-            for (name, count) in &mut counts {
-                let present = formation.processes.get(name).copied().unwrap_or_default();
-                *count = (*count).min(present.saturating_add(1));
+            // A quota that has no room for all of them may have room for one more of one type. Those that shrink make room first.
+            let present = |name: &str| formation.processes.get(name).copied().unwrap_or_default();
+            let mut counts = Vec::from_iter(counts);
+            counts.sort_by_key(|(name, count)| *count > present(name));
+            scaled = Ok(());
+            for (name, count) in counts {
+                let count = count.min(present(&name).saturating_add(1));
+                scaled = scaled.and(scale(Counts::from([(name, count)])).await);
             }
-            scaled = scale(counts).await;
         }
         match scaled {
             // While the app is deployed, its counts belong to the deployment.
             Err(Error::Conflict { .. }) => Ok(()),
-            scaled => scaled.map(drop),
+            scaled => scaled,
         }
     }
 }

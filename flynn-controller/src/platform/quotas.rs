@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flynn_discovery::Backoff;
 use flynn_sched::{ClusterState, Group, JobSpec};
-use tokio::{runtime::Handle, time::Instant};
+use tokio::{sync::oneshot, time::Instant};
 
 use super::{Platform, app_share::batch_demand, crons::most_runs, jobs_of};
 use crate::{
@@ -32,14 +32,21 @@ const MAX_COUNTED_BUILDS: usize = 100;
 /// Room in a team's quota. The team's other requests wait until it is dropped: keep it until the change is written.
 #[derive(Debug, Default)]
 #[must_use]
-pub(super) struct Admission(Option<(Store, Claim)>);
+pub(super) struct Admission(Option<oneshot::Sender<()>>);
 
-impl Drop for Admission {
-    fn drop(&mut self) {
-        if let (Some((store, claim)), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
+impl Admission {
+    /// Keeps the team's lock until this is dropped.
+    fn holding(store: Store, claim: Claim, asked_at: Instant) -> Self {
+        let (held, dropped) = oneshot::channel();
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = dropped => {}
+                () = store.keep_claim(&claim, LOCK_TTL, asked_at) => return,
+            }
             // If this fails, the claim ends with its lease.
-            runtime.spawn(async move { store.release_claim(&claim).await });
-        }
+            let _ = store.release_claim(&claim).await;
+        });
+        Self(Some(held))
     }
 }
 
@@ -234,12 +241,13 @@ impl Platform {
         let (name, deadline) = (format!("quota/{team}"), Instant::now() + LOCK_DEADLINE);
         let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
         while Instant::now() < deadline {
+            let asked_at = Instant::now();
             if let Some(claim) = self
                 .store
                 .claim(&name, self.caller.name(), LOCK_TTL)
                 .await?
             {
-                return Ok(Admission(Some((self.store.clone(), claim))));
+                return Ok(Admission::holding(self.store.clone(), claim, asked_at));
             }
             backoff.wait().await;
         }

@@ -410,7 +410,7 @@ impl Platform {
             let name = &resource.name;
             return Err(Error::Conflict {
                 why: format!(
-                    "an app still uses {name}; remove it from all its apps first, with `flynn -a APP resource remove {name}`. After a rollback to it, type `flynn -a APP resource restore {name}` before that"
+                    "an app still uses {name}; remove it from all its apps first, with `flynn -a APP resource remove {name}`. After a rollback to it, type `flynn -a APP resource restore {name}` before that. Also unset your own variables that have its URL or password"
                 ),
             });
         }
@@ -454,12 +454,31 @@ impl Platform {
         self.store.forget_resource(resource).await
     }
 
+    /// Gives an app back the removed databases that its current release leads to, so that they are kept as long as the deleted app.
+    pub(super) async fn take_back_resources(&self, app: &App) -> Result<()> {
+        let release = self
+            .store
+            .release(app.release.as_deref().unwrap_or_default());
+        let release = release.await?.unwrap_or_default();
+        let all = self.store.resources().await?;
+        let is_kept = |it: &&Resource| it.kept_until().is_some_and(|until| Time::now() < until);
+        for resource in all.iter().filter(is_kept) {
+            if resource.apps == [&*app.id] && resource.is_in(&release, &all) {
+                let attach = |it: &mut Resource| it.attach(&app.id);
+                self.store
+                    .change_resource(resource, &app.id, &attach)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
     /// An app whose current release leads to a database. Only those that had it last count: anybody can guess some of its variables.
     async fn user_of(&self, resource: &Resource, all: &[Resource]) -> Result<Option<String>> {
         let apps = self.store.apps().await?.into_iter();
         for app in apps.filter(|app| resource.apps.contains(&app.id)) {
             let release = self.current_release(&app.id).await?.unwrap_or_default();
-            if resource.is_in(&release.env, all) {
+            if resource.is_in(&release, all) {
                 return Ok(Some(app.id));
             }
         }

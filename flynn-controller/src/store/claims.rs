@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use flynn_discovery::backend::{Compare, Condition, Key, LeaseId, Op};
+use flynn_discovery::backend::{Compare, Condition, Key, Lease, LeaseId, Op};
+use tokio::time::Instant;
 
 use super::{Claim, Store, key};
 use crate::{Error, Result};
@@ -53,6 +54,12 @@ impl Store {
             }),
             other => Ok(other?),
         }
+    }
+
+    /// Renews a claim that was asked for at `asked_at` for `ttl`. Returns when it is lost, or may be.
+    pub(crate) async fn keep_claim(&self, claim: &Claim, ttl: Duration, asked_at: Instant) {
+        let id = LeaseId(claim.lease);
+        Lease { id, ttl }.keep(&*self.backend, asked_at).await;
     }
 
     /// Gives a claim back.

@@ -123,13 +123,16 @@ impl Store {
         .await
     }
 
-    /// Makes a release the current one of its app, without starting or stopping anything.
+    /// Makes a release the current one of its app, without starting or stopping anything. Refused while a deployment replaces the current one.
     pub async fn set_release(&self, app: &str, release: &str) -> Result<Release> {
         self.change(app, || async {
             let stored = self.existing_app(app).await?;
             let target = self.release_of(&stored.value.id, release).await?;
             let mut txn = Txn::default();
             self.expect_alive(&mut txn, &stored.value).await?;
+            let current = stored.value.release.as_ref().unwrap_or(&target.value.id);
+            self.expect_not_deploying(&mut txn, &stored.value, current)
+                .await?;
             txn.unchanged(&target);
             self.plan_current_release(&mut txn, &stored, &target.value)
                 .await?;

@@ -177,6 +177,21 @@ async fn a_deleted_app_comes_back_with_all_that_it_had() {
 }
 
 #[tokio::test]
+async fn a_deleted_app_comes_back_with_a_removed_database_that_it_still_used() {
+    let Shop { world, user, .. } = &shop().await;
+    let platform = &world.platform;
+    // Its variables stay in the release, as after a rollback.
+    let removed = platform.remove_resource("postgres", "shop-postgres").await;
+    removed.unwrap();
+    user.says("-a shop delete -y").await;
+    user.says("restore shop").await;
+    let [database] = &platform.resources("shop").await.unwrap()[..] else {
+        panic!("it has no database");
+    };
+    assert_eq!(database.removed_at, None);
+}
+
+#[tokio::test]
 async fn who_takes_the_name_of_a_deleted_app_gets_none_of_its_data() {
     let shop = shop().await;
     let Shop {

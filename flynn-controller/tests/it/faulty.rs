@@ -30,6 +30,8 @@ pub(crate) enum Fault {
     DiesBefore,
     /// Whoever makes it dies just after.
     DiesAfter,
+    /// It is made so much later.
+    Late(Duration),
 }
 
 #[derive(Debug)]
@@ -135,6 +137,7 @@ impl Backend for Faulty {
         match fault {
             Some(Fault::Refused) => return Err(unavailable()),
             Some(Fault::DiesBefore) => return self.die().await,
+            Some(Fault::Late(time)) => tokio::time::sleep(time).await,
             _ => {}
         }
         let revision = self.inner.commit(compares, ops).await?;

@@ -1,6 +1,6 @@
 //! The quotas of teams bind every way to get more, and no way to keep what a team has.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use flynn_controller::{
     Platform,
@@ -15,9 +15,11 @@ use futures::{future::join_all, stream::BoxStream};
 
 use crate::{
     databases::{Databases, for_app, postgres},
-    faulty::Faulty,
+    faulty::{Fault, Faulty},
     streams::FakeStreams,
-    world::{World, controller_of, event_where, job_of, platform, release_of, scale_to},
+    world::{
+        World, a_host, controller_of, event_where, job_of, obey, platform, release_of, scale_to,
+    },
 };
 
 /// An app of the team `red`, with a current release that has the types `web` and `worker`.
@@ -104,7 +106,7 @@ async fn requests_at_the_same_moment_do_not_exceed_a_quota_together() {
     // Each controller has its own copy of the cell, which lags.
     let controller = || {
         let mut slow = Faulty::over(Arc::clone(&world.backend));
-        slow.lag = std::time::Duration::from_millis(100);
+        slow.lag = Duration::from_millis(100);
         platform(
             &world.backend,
             Arc::new(DiscoveryCluster::new(Arc::new(slow))),
@@ -119,6 +121,25 @@ async fn requests_at_the_same_moment_do_not_exceed_a_quota_together() {
     assert_eq!(join_all(scales).await.into_iter().flatten().count(), 1);
     let runs = (0..5).map(async |_| controller().run("shop", &command("sleep")).await);
     assert_eq!(join_all(runs).await.into_iter().flatten().count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_write_does_not_let_another_request_past_the_quota() {
+    let world = World::with_hosts(0).await;
+    let (_, shop) = of_red(&world.platform, "shop").await;
+    let (_, blog) = of_red(&world.platform, "blog").await;
+    world.platform.put_quota("red", jobs(3)).await.unwrap();
+    let mut slow = Faulty::over(Arc::clone(&world.backend));
+    // The first commit takes the team's lock.
+    slow.planned = Some((1, Fault::Late(Duration::from_secs(18))));
+    let slow = platform(&(Arc::new(slow) as _), Arc::clone(&world.cluster));
+    let (first, second) = tokio::join!(slow.scale(scale_to(&shop, 2)), async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        world.platform.scale(scale_to(&blog, 2)).await
+    });
+    first.unwrap();
+    let refusal = second.unwrap_err().to_string();
+    assert!(refusal.contains("its quota is 3"), "{refusal}");
 }
 
 #[tokio::test]
@@ -146,6 +167,58 @@ async fn the_load_scales_a_team_up_to_its_quota() {
         (quota.used.jobs, &*quota.refusals[0].caller),
         (2, "autoscaler")
     );
+}
+
+/// Scales `shop` to these counts, each of whose jobs is busy. Returns the counts after some rounds of the autoscaler.
+async fn autoscaled(world: &World, counts: &[(&str, u32)], prepare: impl AsyncFnOnce()) -> Counts {
+    let streams = Arc::new(FakeStreams::new());
+    let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
+    let _controller = controller_of(platform.clone());
+    let (_, release) = of_red(&platform, "shop").await;
+    let counts: Counts = counts
+        .iter()
+        .map(|(it, n)| ((*it).to_owned(), *n))
+        .collect();
+    let request = ScaleRequest::to("shop", &release.id, counts.clone());
+    platform.scale(request).await.unwrap();
+    for (name, count) in &counts {
+        world.until_up(&release, name, *count as usize).await;
+    }
+    prepare().await;
+    for name in counts.keys() {
+        let policy = Autoscale {
+            min: 1,
+            max: 9,
+            cpu: 10,
+            cooldown_seconds: None,
+        };
+        platform.put_autoscale("shop", name, policy).await.unwrap();
+    }
+    for job in platform.jobs("shop").await.unwrap() {
+        streams.write(&job.uuid, 1, "stdout", "busy");
+    }
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let formation = platform.formation("shop", &release.id).await;
+    formation.unwrap().processes
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_room_of_a_quota_goes_to_one_of_two_busy_types() {
+    let world = World::with_hosts(1).await;
+    let limit = async || drop(world.platform.put_quota("red", jobs(3)).await.unwrap());
+    let counts = autoscaled(&world, &[("web", 1), ("worker", 1)], limit).await;
+    assert_eq!(counts.values().sum::<u32>(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_load_is_not_counted_again_for_jobs_that_are_not_up_yet() {
+    let world = World::with_hosts(0).await;
+    let mut small = a_host(&"small".parse().unwrap());
+    small.max_jobs = Some(1);
+    let link = DiscoveryCluster::new(Arc::clone(&world.backend));
+    let _host = tokio::spawn(obey(small, Arc::new(link)));
+    let counts = autoscaled(&world, &[("web", 1)], async || ()).await;
+    assert_eq!(counts["web"], 3);
 }
 
 #[tokio::test]

@@ -473,6 +473,25 @@ async fn a_database_is_deleted_a_week_after_its_app_if_nobody_uses_it() {
 }
 
 #[tokio::test]
+async fn a_removed_database_stays_while_a_variable_of_the_user_leads_to_it() {
+    let databases = Arc::new(Databases::default());
+    let world = world_with(&databases).await;
+    let platform = &world.platform;
+    let database = platform.add_resource("postgres", for_app("blog")).await;
+    let database = database.unwrap();
+    let app = platform.app("blog").await.unwrap();
+    let mut release = release_of(&app, "ok");
+    let url = format!("{}?pool=5", database.env["DATABASE_URL"]);
+    release.env.insert("OWN".to_owned(), url);
+    let release = platform.create_release(release).await.unwrap();
+    platform.set_release("blog", &release.id).await.unwrap();
+    let removed = platform.remove_resource("postgres", &database.id).await;
+    removed.unwrap();
+    platform.purge_resources(after(7 * 24 + 2)).await.unwrap();
+    assert_eq!(databases.count(), 1);
+}
+
+#[tokio::test]
 async fn the_cell_s_own_provider_is_found_through_discovery() {
     let databases = Arc::new(Databases::default());
     let world = world_with(&databases).await;

@@ -256,6 +256,7 @@ async fn a_release_that_is_being_deployed_is_not_scaled() {
         store.scale(to(&new, &[("web", 3)])).await.map(|_| ()),
         store.delete_formation("blog", &old.id).await,
         store.delete_release("blog", &new.id).await,
+        store.set_release("blog", &new.id).await.map(|_| ()),
     ] {
         assert!(
             matches!(refused, Err(Error::Conflict { .. })),

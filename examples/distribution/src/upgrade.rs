@@ -45,6 +45,7 @@ pub(crate) async fn run(data_dir: &Path, operator: &Operator) -> Result<()> {
         true => Some(turn(operator).await?),
         false => None,
     };
+    // A lost turn stops nothing: the restart of a single server may outlast its lease.
     let upgraded = upgrade(data_dir, &own, operator, may_change).await;
     if let Some(turn) = turn {
         // Its lease releases it, too.

@@ -65,6 +65,9 @@ pub(crate) struct Trial {
     pub(crate) left_out: BTreeSet<String>,
     /// The last file of the log that was replayed.
     pub(crate) log: String,
+    /// The latest time of the backups that existed before this one. It gives their order when a clock was wrong.
+    #[serde(default)]
+    pub(crate) follows_ms: u64,
 }
 
 impl Archive {
@@ -139,7 +142,12 @@ impl Archive {
     ///
     /// When the store does not answer.
     pub async fn verified_at(&self, database: &str) -> Result<Option<u64>> {
-        let Some(newest) = self.newest().await? else {
+        // A backup that is dated in the future would hide that later ones fail.
+        let newest = match self.newest_until(now_ms()).await? {
+            None => self.newest().await?,
+            found => found,
+        };
+        let Some(newest) = newest else {
             return Ok(None);
         };
         let is_in = self.trial_of(&newest).await?.has(database);
@@ -155,8 +163,20 @@ impl Archive {
         Ok(names.filter_map(Good::parse).collect())
     }
 
+    /// The backup that was made last. One that is dated in the future is passed over only for one that was made after it:
+    /// our own clock may be behind.
     pub(crate) async fn newest(&self) -> Result<Option<Good>> {
-        Ok(self.good().await?.pop())
+        let Some(last) = self.good().await?.pop() else {
+            return Ok(None);
+        };
+        let now_ms = now_ms();
+        if last.at_ms > now_ms + MARGIN_MS
+            && let Some(good) = self.newest_until(now_ms).await?
+            && self.trial_of(&good).await?.follows_ms >= last.at_ms
+        {
+            return Ok(Some(good));
+        }
+        Ok(Some(last))
     }
 
     /// The newest backup that is not dated after `now_ms`, as those are that were made while a clock was ahead.
@@ -165,8 +185,9 @@ impl Archive {
         Ok(all.rfind(|good| good.at_ms <= now_ms + MARGIN_MS))
     }
 
-    pub(crate) async fn add_good(&self, good: &Good, trial: &Trial) -> Result<()> {
-        let trial = serde_json::to_vec(trial).expect("names are always JSON");
+    pub(crate) async fn add_good(&self, good: &Good, mut trial: Trial) -> Result<()> {
+        trial.follows_ms = self.good().await?.last().map_or(0, |last| last.at_ms);
+        let trial = serde_json::to_vec(&trial).expect("names are always JSON");
         self.put(&good.to_string(), trial).await
     }
 
@@ -191,7 +212,9 @@ impl Archive {
 
     /// The databases that a backup has left out, each with the last backup that has it.
     pub(crate) async fn substitutes(&self, good: &Good) -> Result<Vec<(String, Good)>> {
-        let (all, mut found) = (self.good().await?, Vec::new());
+        let (mut all, mut found) = (self.good().await?, Vec::new());
+        // Those with a later date were made earlier, by a clock that was ahead.
+        all.sort_by_key(|it| it.at_ms <= good.at_ms);
         for database in self.trial_of(good).await?.left_out {
             if let Some(earlier) = self.last_with(&all, &database).await? {
                 found.push((database, earlier.clone()));

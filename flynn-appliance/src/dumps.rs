@@ -16,7 +16,7 @@ use async_compression::{
 };
 use async_trait::async_trait;
 use flynn_discovery::one_line;
-use flynn_host::blob::BlobName;
+use flynn_host::blob::{self, BlobName};
 use jiff::{Timestamp, civil::DateTime, tz::Offset};
 use tokio::{
     io::{AsyncRead, AsyncWrite, BufReader, duplex},
@@ -168,18 +168,25 @@ async fn finish_restores(server: &impl Dump, archive: &Archive, primary: &str) {
 async fn back_up_regularly(server: &impl Dump, archive: &Archive, primary: &str) {
     // Wait before the first backup: a new cluster is busy with its first database and its copies.
     let mut pause = FIRST_LOOK;
+    let mut pruned_ms = 0;
     loop {
         sleep(pause).await;
         let begun = Instant::now();
-        if let Err(error) = back_up_if_due(server, archive, primary).await {
+        if let Err(error) = back_up_if_due(server, archive, primary, &mut pruned_ms).await {
             tracing::warn!(primary, error = %one_line(&error), "the backup failed; trying again later");
         }
         pause = pause_after(begun.elapsed()).min(Duration::from_millis(HOUR_MS));
     }
 }
 
-/// Makes a backup once an hour, when there is a new database, and soon after one was left out. Then deletes old ones.
-async fn back_up_if_due(server: &impl Dump, archive: &Archive, primary: &str) -> Result<()> {
+/// Makes a backup once an hour, when there is a new database, and soon after one was left out. Deletes old ones after
+/// each backup, also after one that was made on request. `pruned_ms` is the time of the last backup that has led to that.
+async fn back_up_if_due(
+    server: &impl Dump,
+    archive: &Archive,
+    primary: &str,
+    pruned_ms: &mut u64,
+) -> Result<()> {
     if let Some(newest) = archive.newest_until(now_ms()).await?
         && now_ms() < newest.at_ms + HOUR_MS
     {
@@ -197,19 +204,43 @@ async fn back_up_if_due(server: &impl Dump, archive: &Archive, primary: &str) ->
             trial.databases.extend(twice);
         }
         if server.databases(primary).await?.is_subset(&trial.databases) {
-            return Ok(());
+            return match std::mem::replace(pruned_ms, newest.at_ms) == newest.at_ms {
+                true => Ok(()),
+                false => prune(archive, newest.at_ms).await,
+            };
         }
     }
-    let now_ms = back_up(server, archive, primary).await?.at_ms;
+    let good = back_up(server, archive, primary).await?;
+    *pruned_ms = good.at_ms;
+    prune(archive, good.at_ms).await
+}
+
+/// Deletes the backups that have expired, except those that have a database which a kept one lacks.
+async fn prune(archive: &Archive, now_ms: u64) -> Result<()> {
     let all = archive.good().await?;
     let mut needed = BTreeSet::from_iter(archive.newest_blobs().await?);
     let (kept, mut expired) = (kept(&all, now_ms), BTreeSet::new());
+    let mut earlier: Vec<(&Good, Trial)> = Vec::new();
     for good in &all {
-        let blobs = archive.blobs_of(good).await?;
-        match kept.contains(&good) {
+        let (blobs, is_kept) = (archive.blobs_of(good).await?, kept.contains(&good));
+        match is_kept {
             true => needed.extend(blobs),
             false => expired.extend(blobs),
         }
+        let trial = match archive.trial_of(good).await {
+            // A damaged one must not stop all deleting.
+            Err(Error::Backup { .. } | Error::Blobs(blob::Error::Corrupt { .. })) => continue,
+            trial => trial?,
+        };
+        if is_kept {
+            for database in &trial.left_out {
+                let found = earlier.iter().rfind(|(_, it)| it.has(database));
+                if let Some((substitute, _)) = found {
+                    needed.extend(archive.blobs_of(substitute).await?);
+                }
+            }
+        }
+        earlier.push((good, trial));
     }
     archive
         .delete("", |blob| {
@@ -282,7 +313,7 @@ async fn back_up(server: &impl Dump, archive: &Archive, primary: &str) -> Result
     }
     let (at_ms, trial) = tried?;
     let good = Good { at_ms, base };
-    archive.add_good(&good, &trial).await?;
+    archive.add_good(&good, trial).await?;
     tracing::info!(primary, "a backup was restored on trial, and is good");
     Ok(good)
 }

@@ -236,7 +236,7 @@ impl Postgres {
             log,
             ..Trial::default()
         };
-        archive.add_good(&Good { at_ms, base }, &trial).await
+        archive.add_good(&Good { at_ms, base }, trial).await
     }
 
     /// The system identifier of our data, which is the first thing in this file in all versions.

@@ -57,12 +57,18 @@ impl Postgres {
         let time = format!("{}::timestamptz", escape_literal(time));
         let time = moment(&server, &time).await?;
         // Without a backup of the present data, the restore could not be undone.
-        archive
+        let newest = archive
             .newest_of(&server)
             .await?
             .ok_or_else(no_good_backup)?;
         // Recovery reaches its target time only when it sees a later write.
         let (now, _) = archive.mark(primary, "now").await?;
+        // After the mark: a hole shows only when a later file is stored.
+        if !archive.is_whole_since(&newest).await? {
+            return Err(Error::backup(
+                "the log of writes lacks a part, so the restore could not be undone: try again in a few minutes, when there is a new backup",
+            ));
+        }
         let good = archive.good().await?;
         let good = good.iter().rfind(|good| good.at_ms <= time.ms);
         let good = good

@@ -108,6 +108,9 @@ impl Postgres {
                 format!("INSERT INTO pg_db_role_setting VALUES (0, {name}::regrole, {settings})");
             server.run(&insert).await?;
         }
+        // A large index needs more than apps may use. The setting holds only for logins as this user.
+        let lift = format!("ALTER ROLE {name} SET temp_file_limit = -1");
+        server.run(&lift).await?;
         server.set_password(loader, &self.settings.secret).await?;
         let to = format!("--dbname={conninfo} user={}", quoted(loader));
         Ok([format!("--role={owner}"), to])

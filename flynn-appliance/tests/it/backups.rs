@@ -228,7 +228,8 @@ async fn a_restored_database_has_its_settings_and_gives_its_owner_no_rights() {
         INSERT INTO sales VALUES (1);
         ALTER DATABASE shop SET search_path = stock, public;
         ALTER DATABASE shop SET timezone = 'Asia/Tokyo';
-        CREATE MATERIALIZED VIEW zone AS SELECT current_setting('timezone') AS it;";
+        CREATE MATERIALIZED VIEW zone AS SELECT current_setting('timezone') AS it;
+        CREATE MATERIALIZED VIEW room AS SELECT current_setting('temp_file_limit') AS it;";
     shop.batch_execute(fill).await.unwrap();
     let before = now(&shop).await;
     shop.batch_execute("DELETE FROM sales").await.unwrap();
@@ -251,6 +252,11 @@ async fn a_restored_database_has_its_settings_and_gives_its_owner_no_rights() {
         found,
         ["off", "stock, public", "Asia/Tokyo", "blog flynn shop"]
     );
+    // Only the load may have temporary files of any size.
+    let ask = "SELECT (TABLE room), current_setting('temp_file_limit')";
+    let row = shop.query_one(ask, &[]).await.unwrap();
+    let limits: [String; 2] = std::array::from_fn(|i| row.get(i));
+    assert_eq!(limits, ["-1", "10GB"]);
     kept.shutdown().await;
 }
 
@@ -331,6 +337,12 @@ async fn a_log_that_lacks_a_file_is_not_backed_up_as_whole() {
     let addr = primary(&backend, &world.service).await;
     create(&addr, "shop").await;
     world.proven().await;
+    let shop = client(&addr, "shop", "x").await.unwrap();
+    let before = now(&shop).await;
+    kept.server.back_up_now(&addr).await.unwrap();
+    shop.batch_execute("CREATE TABLE sales AS SELECT 1 AS number")
+        .await
+        .unwrap();
     let all = kept.server.back_up_now(&addr).await.unwrap();
     // A backup without a primary has the log, too.
     let without_primary = world.archive.newest_blobs().await.unwrap();
@@ -341,6 +353,11 @@ async fn a_log_that_lacks_a_file_is_not_backed_up_as_whole() {
     let refused = kept.server.back_up_now(&addr).await;
     let error = refused.unwrap_err().to_string();
     assert!(error.contains("lacks a part"), "{error}");
+    // The time before the hole could be restored, but the present could not.
+    let refused = kept.server.restore_at(&addr, "shop", &before).await;
+    let error = refused.unwrap_err().to_string();
+    assert!(error.contains("could not be undone"), "{error}");
+    assert_eq!(sales(&shop).await, [1]);
     kept.shutdown().await;
 }
 

@@ -4,6 +4,10 @@ mod mariadb;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use aws_lc_rs::{
+    aead::{AES_256_GCM, Aad, RandomizedNonceKey},
+    hmac,
+};
 use bson::doc;
 use flynn_appliance::{
     Archive, Backups, Database, Databases as _, Mariadb, Member, Mongodb, MongodbDatabases, Redis,
@@ -75,6 +79,17 @@ async fn numbers(kind: Kind, host: &str) -> Vec<u64> {
     all.into_iter().filter(|number| *number > 0).collect()
 }
 
+/// Encrypts a blob as an archive does.
+fn sealed(name: &BlobName, content: &str) -> Vec<u8> {
+    let secret = hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes());
+    let key = hmac::sign(&secret, b"backups");
+    let key = RandomizedNonceKey::new(&AES_256_GCM, key.as_ref()).unwrap();
+    let mut content = content.as_bytes().to_vec();
+    let nonce = key.seal_in_place_append_tag(Aad::from(name.as_str()), &mut content);
+    content.extend(nonce.unwrap().as_ref());
+    content
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dump_of_no_known_backup_is_kept_for_two_weeks() {
     let dir = directory();
@@ -93,17 +108,24 @@ async fn a_dump_of_no_known_backup_is_kept_for_two_weeks() {
         name
     };
     let (expired, dump) = (fetched(1, 30).await, fetched(2, 1).await);
-    // Only the first has expired: the second is the last one before the week that can be restored.
+    // The one of 250 hours ago is the last one before the week that can be restored. Earlier ones have expired.
     let now_ms = Timestamp::now().as_millisecond();
     let good = |hours: i64| {
         let at_ms = now_ms - hours * 3_600_000;
         BlobName::parse(format!("{}db/good/{at_ms:014}/1/{at_ms}", Archive::DIR)).unwrap()
     };
-    for hours in [300, 250, 2] {
+    for hours in [300, 2] {
         blobs
             .put(&good(hours), body_of(""), PutOptions::new())
             .await
             .unwrap();
+    }
+    let whole = r#"{"databases": ["shop", "wiki"], "log": ""}"#;
+    let partial = r#"{"databases": ["wiki"], "left_out": ["shop"], "log": ""}"#;
+    for (hours, trial) in [(450, whole), (400, whole), (250, partial)] {
+        let name = good(hours);
+        let trial = body_of(sealed(&name, trial));
+        blobs.put(&name, trial, PutOptions::new()).await.unwrap();
     }
     tokio::select! {
         () = server.keep_backups(member.status()) => panic!("the member has ended"),
@@ -112,6 +134,19 @@ async fn a_dump_of_no_known_backup_is_kept_for_two_weeks() {
     blobs.head(&dump).await.unwrap();
     blobs.head(&good(300)).await.unwrap_err();
     blobs.head(&good(250)).await.unwrap();
+    blobs.head(&good(450)).await.unwrap_err();
+    let substitute = blobs.head(&good(400)).await;
+    substitute.expect("it has the database that a kept dump lacks");
+
+    // With frequent backups on request, no regular one is ever due.
+    let expired = fetched(3, 30).await;
+    let primary = server.addr().to_string();
+    server.back_up_now(&primary).await.unwrap();
+    tokio::select! {
+        () = server.keep_backups(member.status()) => panic!("the member has ended"),
+        () = until("the next is deleted", async || blobs.head(&expired).await.is_err()) => {}
+    }
+    blobs.head(&good(400)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -127,12 +162,27 @@ async fn a_dump_by_a_clock_that_was_ahead_does_not_stop_the_next_ones() {
     let ahead = BlobName::parse(format!("{good}{at_ms:014}/1/{at_ms}")).unwrap();
     let put = blobs.put(&ahead, body_of(""), PutOptions::new());
     put.await.unwrap();
+    let mut client = Kind::Redis.connect(&host).await.unwrap();
+    client.write(7).await.unwrap();
     let backups = async || blobs.list(ListOptions::prefix(&*good)).await.unwrap().blobs;
     tokio::select! {
         () = server.keep_backups(member.status()) => panic!("the member has ended"),
         () = until("another backup", async || backups().await.len() == 2) => {}
     }
     member.shutdown().await;
+    assert!(archive.verified_at("shop").await.unwrap().is_some());
+    assert!(!archive.newest_blobs().await.unwrap().contains(&ahead));
+    let new = address(116, 2).ip().to_string();
+    let (member, _) = start(Kind::Redis, dir.path().join("2"), &new, &archive).await;
+    assert_eq!(numbers(Kind::Redis, &new).await, [7]);
+    member.shutdown().await;
+
+    // No backup was made after this one, so it is the newest. Our own clock may be behind.
+    let at_ms = at_ms + 1;
+    let last = BlobName::parse(format!("{good}{at_ms:014}/1/{at_ms}")).unwrap();
+    let trial = body_of(sealed(&last, r#"{"databases": [], "log": ""}"#));
+    blobs.put(&last, trial, PutOptions::new()).await.unwrap();
+    assert_eq!(archive.newest_blobs().await.unwrap(), [last]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

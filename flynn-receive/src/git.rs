@@ -308,7 +308,11 @@ fn without_login(url: &str) -> (String, Option<String>) {
     let parts = url.split_once("://").and_then(|(scheme, rest)| {
         let host = rest.find('/').unwrap_or(rest.len());
         let at = rest[..host].rfind('@')?;
-        let login: Vec<u8> = percent_decode_str(&rest[..at]).collect();
+        let mut login: Vec<u8> = percent_decode_str(&rest[..at]).collect();
+        // A token alone is a user with an empty password.
+        if !login.contains(&b':') {
+            login.push(b':');
+        }
         Some((format!("{scheme}://{}", &rest[at + 1..]), login))
     });
     match parts {
@@ -359,12 +363,16 @@ impl Repository {
     /// commit is kept under another ref, so that the client need not send it again.
     pub(crate) async fn offer(&self, deployed: Option<&str>) -> Result<()> {
         let mut list = self.git(["for-each-ref", "--format=%(objectname) %(refname)"]);
-        list.arg("refs/heads");
+        list.arg("refs/heads").args(update::MISTAKEN_TAGS);
         for line in output(list).await?.lines() {
             let Some((commit, name)) = line.split_once(' ') else {
                 continue;
             };
-            if deployed == Some(commit) {
+            // Git would take such a tag for the branch.
+            if update::MISTAKEN_TAGS.contains(&name) {
+                output(self.git(["update-ref", "-d", name])).await?;
+            }
+            if deployed == Some(commit) || !name.starts_with("refs/heads/") {
                 continue;
             }
             let kept = name.replacen("refs/heads/", "refs/pushed/", 1);
@@ -449,6 +457,23 @@ impl Repository {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         command
+    }
+
+    /// Refuses an `object` that is no commit. Git itself would refuse it only after the deployment.
+    pub(crate) async fn check_commit(
+        &self,
+        object: &str,
+        quarantine: &[(String, String)],
+    ) -> Result<()> {
+        let mut git = self.git(["cat-file", "-t", object]);
+        git.envs(quarantine.iter().cloned());
+        match output(git).await?.trim() {
+            "commit" => Ok(()),
+            kind => Err(Error::refused(format!(
+                "a {kind} was pushed in place of a commit: {}",
+                update::TO_DEPLOY_A_TAG
+            ))),
+        }
     }
 
     /// Is `ancestor` known to be in the history of `commit`? `quarantine` says where git has put what was just pushed.
@@ -653,6 +678,7 @@ mod tests {
     fn a_login_is_taken_out_of_a_url() {
         let cases = [
             ("https://h/a.git", "https://h/a.git", None),
+            ("https://TOKEN@h/a.git", "https://h/a.git", Some("VE9LRU46")),
             (
                 "https://me:p%40ss@h:1/a@b",
                 "https://h:1/a@b",

@@ -275,6 +275,7 @@ impl Pushes {
         let Some(Update { new: commit, .. }) = update else {
             return Ok(());
         };
+        repository.check_commit(commit, &pushed.quarantine).await?;
         // Only a warning: git does not tell the server whether a push was forced.
         if let Some(deployed) = self.pipeline.deployed(&turn.app).await?
             && !repository

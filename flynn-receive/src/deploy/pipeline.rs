@@ -455,9 +455,10 @@ impl Pipeline {
                 let applied = settings.apply(controller, &app, &release, domain, console);
                 if let Err(error) = applied.await {
                     let why = one_line(&error);
-                    console
-                        .line(format!(" !     {why}: mend it and push again"))
-                        .await;
+                    // Git does not push the same commit again.
+                    let remedy =
+                        "mend it and push a new commit (`git commit --allow-empty` makes one)";
+                    console.line(format!(" !     {why}: {remedy}")).await;
                 }
                 return Ok(());
             }

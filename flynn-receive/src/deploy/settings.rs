@@ -259,11 +259,12 @@ impl Settings {
         shared_domain: Option<&str>,
         console: &Console,
     ) -> Result<()> {
-        self.scale_new_types(controller, app, release).await?;
+        let scaled = self.scale_new_types(controller, app, release).await;
         let routes = self.add_routes(controller, app, shared_domain, console);
         let routes = routes.await;
-        // A refused route does not keep the crons from being applied.
-        self.put_crons(controller, app, console).await.and(routes)
+        // One failure does not keep the rest from being applied.
+        let crons = self.put_crons(controller, app, console).await;
+        scaled.and(crons).and(routes)
     }
 
     async fn add_routes(

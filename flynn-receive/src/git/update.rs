@@ -40,6 +40,12 @@ impl Update {
 /// [`Error::Refused`] with the sentence that says what can be pushed.
 pub(crate) fn deployable(updates: &[Update]) -> Result<Option<&Update>> {
     let branches: Vec<_> = updates.iter().filter(|update| !update.is_tag()).collect();
+    let is_mistaken = |update: &Update| MISTAKEN_TAGS.contains(&&*update.name) && !update.deletes();
+    if branches.is_empty() && updates.iter().any(is_mistaken) {
+        return Err(Error::refused(format!(
+            "a tag named main or master is not accepted: {TO_DEPLOY_A_TAG}"
+        )));
+    }
     if let Some(deleted) = branches.iter().find(|update| update.deletes()) {
         return Err(Error::refused(format!(
             "{} cannot be deleted here: to remove the app itself use `flynn delete`",
@@ -69,6 +75,13 @@ fn short(name: &str) -> &str {
 }
 
 const DEPLOYED: [&str; 2] = ["refs/heads/main", "refs/heads/master"];
+
+/// Git makes such a tag of `git push <remote> v1:main` when the branch is not offered.
+pub(super) const MISTAKEN_TAGS: [&str; 2] = ["refs/tags/main", "refs/tags/master"];
+
+/// The remedy for a tag that was pushed in place of a commit.
+pub(super) const TO_DEPLOY_A_TAG: &str =
+    "deploy a tag with `git push <remote> '<tag>^{}:refs/heads/main'`";
 
 #[cfg(test)]
 mod tests {

@@ -239,6 +239,16 @@ async fn put_manifest(
     // The pusher may have held the body back until after the loss of the role.
     if let Some(pusher) = pusher {
         check_developer(&pusher, &name, None).await?;
+        // Builds store their steps through a registry on the loopback, which has no pusher.
+        if tag(&app, &reference).is_ok_and(|tag| is_step(&tag)) {
+            let why =
+                "tags of 64 hexadecimal digits are reserved for the build cache: use another tag";
+            return Err(Refusal::new(
+                StatusCode::BAD_REQUEST,
+                "TAG_INVALID",
+                why.to_owned(),
+            ));
+        }
     }
     let digest = Digest::of(&text);
     let manifest = Manifest::parse(text)?;

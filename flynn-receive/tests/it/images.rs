@@ -123,6 +123,9 @@ async fn only_whole_images_are_taken() {
     let pushed = registry.tag("latest", &layer).await.unwrap();
     let found = registry.ask(Method::GET, tag, "").await.unwrap();
     assert_eq!(found.headers()["docker-content-digest"], *pushed);
+
+    let like_a_step = format!("/v2/tiny/manifests/{whole}");
+    refused(Method::PUT, &like_a_step, &manifest, "use another tag").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

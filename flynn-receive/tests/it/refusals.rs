@@ -135,6 +135,30 @@ async fn only_main_or_master_is_deployed_and_tags_are_ignored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tag_that_is_pushed_as_main_is_refused_with_a_remedy_that_works() {
+    let tiny = Tiny::new().await;
+    let checkout = &tiny.checkout;
+    let url = checkout.url("tiny");
+    let push = async |what: &str| checkout.git(&["push", &url, what]).await;
+    checkout.git_ok(&["tag", "-am", "one", "v1"]).await;
+    let remedy = "`git push <remote> '<tag>^{}:refs/heads/main'`";
+    for what in ["v1:main", "v1:master", "v1:refs/heads/main"] {
+        push(what).await.refused().shows(remedy);
+    }
+    assert!(tiny.release().await.is_none());
+    let said = push("v1^{}:refs/heads/main").await;
+    said.ok().shows("Application deployed");
+
+    // An older receiver has accepted such a tag.
+    let repository = format!("receiver/git/apps/{}", tiny.app.id);
+    let stray = tiny.town.dir.path().join(repository).join("refs/tags/main");
+    let head = checkout.git_ok(&["rev-parse", "HEAD"]).await;
+    std::fs::write(&stray, head).unwrap();
+    push("HEAD:main").await.ok();
+    assert!(!stray.exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_that_is_too_large_is_refused() {
     let mut tiny = Tiny::new().await;
     let noise: String = (0..40_000_u32)

@@ -125,6 +125,7 @@ async fn routes_are_added_in_any_order_and_beside_one_that_is_refused() {
     let said = tiny.push_with(&[("flynn.toml", settings)]).await;
     said.ok().shows("a.test/shop leads to the app");
     said.ok().shows("route *.b.test of its flynn.toml");
+    said.shows("`git commit --allow-empty`");
     let many = format!("route = [{}'c.test']", "'*.b.test', ".repeat(20));
     tiny.push_with(&[("flynn.toml", &many)]).await.ok();
     assert_eq!(tiny.town.client.routes("tiny").await.unwrap().len(), 3);

@@ -53,7 +53,8 @@ use crate::{Error, Result, attach::Attached};
 /// Runs jobs in containers of a Docker Engine on this machine.
 ///
 /// The containers see the same files as those of [`Oci`](super::Oci), so no image is downloaded. The engine may restart: calls fail with
-/// [`Error::NoEngine`] meanwhile, and jobs that ended with the engine are reported as lost.
+/// [`Error::NoEngine`] meanwhile, and jobs that ended with the engine are reported as lost. After a quick restart, such a job
+/// may get its own exit status instead.
 #[derive(Debug)]
 pub struct DockerRuntime {
     shims: ProcessRuntime,
@@ -140,7 +141,7 @@ impl DockerRuntime {
             tokio::task::spawn_blocking(move || -> io::Result<(u32, PathBuf)> {
                 let user = oci::give_files(&id, &spec)?.unwrap_or(0);
                 for (file, text) in USERS.into_iter().zip(oci::users(user)) {
-                    fs::write(dir.join(file), text)?;
+                    oci::write_for_all(dir.join(file), &text)?;
                 }
                 Bundle::write_client(&client, &dir, &contained, view)?;
                 Ok((user, oci::resolvers(&spec, &dir)?))

@@ -46,6 +46,7 @@ pub(super) use self::{
 pub(super) use self::{
     bundle::{ENDED, LOG, PROCESS},
     config::variables,
+    resolv_conf::write_for_all,
     stack::{make_stack, users},
 };
 use super::{ContainerSpec, Image, Process};

@@ -71,6 +71,34 @@ async fn jobs_are_back_when_the_docker_engine_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_outlives_the_docker_engine_logs_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = || Engine::start_with(dir.path(), "--live-restore", "true");
+    conformance::run(async { start() }, |engine| async {
+        let socket = dir.path().join(SOCKET);
+        let cell = Cell::start_on(|dir| runtime(dir, &socket)).await;
+        // The job ends by itself, because this engine would leave it behind after a failed test.
+        let script = "for i in $(seq 900); do echo count $i >&2; sleep 0.1; done";
+        let job = cell.place(sh(script)).await;
+        cell.until_logged(&job, "count").await;
+
+        drop(engine);
+        let engine = start().unwrap();
+        fixture::eventually("the job counts after the gap", async || {
+            let lines = cell.log(&job).await;
+            let is_gap = |line: &String| line.contains("output may be missing");
+            let gap = lines.iter().position(is_gap)?;
+            lines[gap..].iter().position(|line| line.contains("count"))
+        })
+        .await;
+        assert_eq!(cell.until_phase(&job, Phase::Up).await.restarts, 0);
+        cell.end().await;
+        drop(engine);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_terminal_of_the_docker_engine_passes_on_every_byte() {
     conformance::run(async { shared_engine() }, |socket| async move {
         let cell = Cell::start_on(|dir| runtime(dir, &socket)).await;
@@ -148,6 +176,10 @@ struct Engine {
 
 impl Engine {
     fn start(dir: &Path, at_the_end: &str) -> Result<Self, Skip> {
+        Self::start_with(dir, "", at_the_end)
+    }
+
+    fn start_with(dir: &Path, options: &str, at_the_end: &str) -> Result<Self, Skip> {
         let missing = |why: String| Skip::new("docker", why);
         let found = Command::new("dockerd").arg("--version").output();
         found.map_err(|e| missing(format!("{e}; install the package docker.io")))?;
@@ -157,7 +189,7 @@ impl Engine {
         let keeper = Command::new("sh")
             .arg("-c")
             .arg(format!(
-                "{ENGINE} & read -r end; kill $!; wait; umount $0/exec/netns/default; {at_the_end}"
+                "{ENGINE} {options} & read -r end; kill $!; wait; umount $0/exec/netns/default; {at_the_end}"
             ))
             .arg(dir)
             .stdin(Stdio::piped())

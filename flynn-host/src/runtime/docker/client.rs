@@ -26,11 +26,10 @@ use bollard::{
     models::{ContainerState, ContainerStateStatusEnum, ExecConfig},
     query_parameters::{
         InspectContainerOptions, KillContainerOptionsBuilder, ResizeContainerTTYOptionsBuilder,
-        ResizeExecOptionsBuilder, StartContainerOptions, WaitContainerOptions,
+        ResizeExecOptionsBuilder, StartContainerOptions,
     },
 };
 use flynn_sched::Exceeded;
-use futures::StreamExt;
 use rustix::{
     net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg},
     process::{Pid, WaitId, WaitIdOptions, ioctl_tiocsctty, kill_process_group, setsid, waitid},
@@ -225,19 +224,26 @@ async fn follow() -> io::Result<ExitCode> {
     let _ = pass_output(output, terminal).await;
     let mut failures = 0;
     let status = loop {
-        let waiting = engine.wait_container(name, None::<WaitContainerOptions>);
-        let _ = std::pin::pin!(waiting).next().await;
         match state(&engine, name).await {
             Ok(state) if !state.running.unwrap_or_default() => break ended(&state, &contained),
-            // The engine is back, and has kept its containers alive.
-            Ok(_) if failures > 0 => {
-                if let Ok((output, _input)) = attach(&contained).await {
+            // The engine is back and has kept its containers alive, or the container is about to end.
+            Ok(_) => {
+                // Ask again after attaching: the output of a container that has ended meanwhile would never end.
+                if let Ok((mut output, _input)) = attach(&contained).await
+                    && let Ok(now) = state(&engine, name).await
+                    && now.running.unwrap_or_default()
+                {
+                    // No request fails if systemd holds the engine's socket. Then only more output shows the restart.
+                    if failures > 0 || output.fill_buf().await.is_ok_and(|more| !more.is_empty()) {
+                        let _ = stderr().write_all(GAP).await;
+                    }
                     failures = 0;
-                    let _ = stderr().write_all(GAP).await;
                     let _ = pass_output(output, terminal).await;
                 }
+                // Most likely it has ended now.
+                sleep(PAUSE / 10).await;
+                continue;
             }
-            Ok(_) => {}
             Err(error) if status(&error) == Some(404) => break ExitStatus::lost(REMOVED),
             Err(_) if failures >= MAX_FAILURES && !Path::new(&process).exists() => {
                 break ExitStatus::lost(AWAY);

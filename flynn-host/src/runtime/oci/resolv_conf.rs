@@ -45,7 +45,8 @@ pub(super) fn hosts(id: &JobId, spec: &ContainerSpec, dir: &Path) -> io::Result<
     write_for_all(dir.join("hosts"), &text)
 }
 
-fn write_for_all(path: PathBuf, text: &str) -> io::Result<PathBuf> {
+/// Writes a file that every user can read, whatever the umask.
+pub(in crate::runtime) fn write_for_all(path: PathBuf, text: &str) -> io::Result<PathBuf> {
     fs::write(&path, text)?;
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644))?;
     Ok(path)

@@ -218,10 +218,14 @@ pub(crate) fn routes(mut routes: Vec<Route>) -> Value {
                 path => rule.path.as_str(),
                 pattern => pattern(rule),
                 sticky => rule.sticky,
-                has_rules => *rule.policy != HttpPolicy::default(),
+                has_rules => rule.redirect_http || *rule.policy != HttpPolicy::default(),
                 ..common
             },
-            rule => context! { port => rule.tcp_port(), ..common },
+            rule => context! {
+                port => rule.tcp_port(),
+                proxy_protocol => matches!(rule, Rule::Tcp { proxy_protocol: true, .. }),
+                ..common
+            },
         }
     };
     routes.iter().map(route).collect()

@@ -141,6 +141,35 @@ fn the_first_route_that_fits_is_the_one_that_the_router_takes() {
 }
 
 #[test]
+fn a_tcp_route_keeps_its_proxy_protocol() {
+    let plain = Route::tcp(5000, name("db")).unwrap();
+    for (route, is_sent) in [(plain.clone(), false), (plain.with_proxy_protocol(), true)] {
+        let known = Known::from([
+            (Topic::Routes, routes(vec![route])),
+            (Topic::Service(name("db")), instances(&set(&["10.0.0.1:1"]))),
+        ]);
+        for (template, line) in [
+            ("haproxy", "10.0.0.1:1 send-proxy-v2\n"),
+            ("nginx", "proxy_protocol on;\n"),
+        ] {
+            let text = Template::read(template).unwrap().render(&known).text;
+            let text = text.unwrap();
+            assert_eq!(text.contains(line), is_sent, "{text}");
+        }
+    }
+}
+
+#[test]
+fn a_redirect_to_https_is_a_rule() {
+    let mut route = http("a.test", "/", "web");
+    if let Rule::Http(rule) = &mut route.rule {
+        rule.redirect_http = true;
+    }
+    let known = Known::from([(Topic::Routes, routes(vec![route]))]);
+    assert_eq!(render("{{ routes()[0].has_rules }}", &known), "True");
+}
+
+#[test]
 fn the_template_of_the_readme_renders() {
     let readme = include_str!("../../../README.md");
     let start = readme.find("{% for i in service").unwrap();

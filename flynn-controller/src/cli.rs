@@ -238,7 +238,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
             return deploy::deploy(&context, dir, command).await;
         }
         Command::Webhook { command } => deploy::webhook(&context, command).await,
-        Command::GitCredentials { operation } => deploy::git_credentials(&operation),
+        Command::GitCredentials { operation } => deploy::git_credentials(&context, &operation),
         Command::Remote(command) => app::remote(&context, &command).await,
         Command::Key { command } => key::run(&context, command).await,
         Command::Env {

@@ -46,7 +46,7 @@ impl Context {
     /// The cluster: that of the app's git remote, the one named, or the default.
     pub(super) fn cluster(&self) -> Result<&Cluster> {
         if self.cluster.is_none()
-            && let Some(cluster) = self.remote_cluster()
+            && let Some(cluster) = self.remote_cluster()?
         {
             return Ok(cluster);
         }
@@ -139,16 +139,38 @@ impl Context {
         self.format.print(&items, |_| table(header, rows))
     }
 
-    fn remote_cluster(&self) -> Option<&Cluster> {
-        let remotes = git_remotes();
-        let cluster_of = |(_, url): &(String, String)| {
-            let mut clusters = self.config.clusters.iter();
-            clusters.find(|cluster| app_of(cluster, url).is_some())
-        };
-        match &self.app {
-            Some(named) => cluster_of(remotes.iter().find(|(name, _)| name == named)?),
-            None => remotes.iter().find_map(cluster_of),
+    /// The first cluster that fits. Several entries may lead to one cluster: the named one is tried first, then the default.
+    pub(super) fn find_cluster(&self, fits: impl Fn(&Cluster) -> bool) -> Option<&Cluster> {
+        [self.cluster.as_deref(), None]
+            .into_iter()
+            .filter_map(|name| self.config.cluster(name).ok())
+            .chain(&self.config.clusters)
+            .find(|cluster| fits(cluster))
+    }
+
+    fn remote_cluster(&self) -> Result<Option<&Cluster>> {
+        let mut remotes = Vec::new();
+        for (remote, url) in git_remotes() {
+            if let Some(cluster) = self.find_cluster(|it| app_of(it, &url).is_some()) {
+                remotes.push((remote, cluster));
+            }
         }
+        let named = self.app.clone();
+        let named = named.or_else(|| git(&["config", "flynn.remote"]));
+        let found = remotes.iter().find(|it| Some(&it.0) == named.as_ref());
+        if found.is_some() || self.app.is_some() {
+            return Ok(found.map(|it| it.1));
+        }
+        ensure!(
+            remotes.iter().all(|it| it.1.name == remotes[0].1.name),
+            "the git remotes lead to several clusters ({}): name a remote with -a or `git config flynn.remote`, or a cluster with -c",
+            remotes
+                .iter()
+                .map(|(remote, cluster)| format!("{remote}: {}", cluster.name))
+                .collect::<Vec<_>>()
+                .join(", ")
+        );
+        Ok(remotes.first().map(|it| it.1))
     }
 }
 

@@ -57,7 +57,14 @@ pub(super) async fn run(context: &Context, command: Option<CronCommand>) -> Resu
                 overlap: overlap.into(),
                 ..Cron::default()
             };
+            let before = client.crons(&app.name).await?;
             let cron = client.put_cron(&app.name, &new).await?;
+            if let Some(former) = before.iter().find(|it| it.name == cron.name) {
+                note(&format!(
+                    "Replaced {} and its former schedule, {}. To keep both, add one with another --name.",
+                    former.name, former.schedule
+                ));
+            }
             note(&format!(
                 "{} runs next {}. `flynn cron` tells how it went.",
                 cron.name,

@@ -2,8 +2,10 @@
 
 use std::{
     collections::BTreeSet,
+    ffi::OsStr,
     fs,
     io::{self, Write as _},
+    os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
     process::{ExitCode, Stdio},
 };
@@ -19,7 +21,7 @@ use tokio_util::io::{ReaderStream, StreamReader};
 
 use super::{
     args::webhook::{DeployCommand, WebhookCommand},
-    config::{Cluster, Config},
+    config::Cluster,
     context::{Context, behind_routers, read_password},
     output::{line, note},
 };
@@ -147,21 +149,15 @@ fn hide_login(url: &str) -> String {
 }
 
 /// Answers git, which asks for the password of a URL.
-pub(super) fn git_credentials(operation: &str) -> Result<()> {
+pub(super) fn git_credentials(context: &Context, operation: &str) -> Result<()> {
     let asked = io::read_to_string(io::stdin())?;
     let value = |name| asked.lines().find_map(|line| line.strip_prefix(name));
     let (Some(protocol), Some(name)) = (value("protocol="), value("host=")) else {
         return Ok(());
     };
-    let config = Config::of_user()?;
-    let is_it = |cluster: &&Cluster| cluster.scheme() == protocol && host(cluster) == name;
+    let is_it = |cluster: &Cluster| cluster.scheme() == protocol && host(cluster) == name;
     // About others, and about what git would have kept, nothing is said.
-    if let Some(cluster) = config
-        .clusters
-        .iter()
-        .find(is_it)
-        .filter(|_| operation == "get")
-    {
+    if let Some(cluster) = context.find_cluster(is_it).filter(|_| operation == "get") {
         line(&format!("username=flynn\npassword={}", cluster.key));
     }
     Ok(())
@@ -179,35 +175,55 @@ fn receiver(cluster: &Cluster) -> Result<Http> {
     Ok(behind_routers(cluster, &host(cluster), "receiver")?)
 }
 
-/// The files of a directory that belong to the app: what git would take, or else all.
-async fn archive(dir: &Path) -> Result<Body> {
-    let mut git = Command::new("git");
-    git.args([
-        "ls-files",
-        "-z",
-        "--cached",
-        "--others",
-        "--exclude-standard",
-    ]);
-    let listed = git.current_dir(dir).env("LC_ALL", "C").output().await;
-    let listed = match listed {
-        Ok(output) if output.status.success() => output.stdout,
-        // Without its word, what is not for others would be sent.
-        Ok(output) if !String::from_utf8_lossy(&output.stderr).contains("not a git repository") => {
-            bail!("git: {}", String::from_utf8_lossy(&output.stderr).trim());
-        }
-        _ => Vec::new(),
-    };
+/// The names of the files that git would take, also from submodules and nested repositories. Each ends with a zero byte.
+async fn git_files(dir: &Path) -> Result<Vec<u8>> {
     let mut files = Vec::new();
-    let names: BTreeSet<&[u8]> = listed.split_inclusive(|byte| *byte == 0).collect();
-    for name in names {
-        use std::os::unix::ffi::OsStrExt as _;
-        let path = std::ffi::OsStr::from_bytes(name.strip_suffix(b"\0").unwrap_or(name));
-        // What was deleted is listed until that is committed.
-        if dir.join(path).symlink_metadata().is_ok() {
-            files.extend_from_slice(name);
+    let mut repositories = vec![PathBuf::new()];
+    while let Some(repository) = repositories.pop() {
+        let mut git = Command::new("git");
+        git.args([
+            "ls-files",
+            "-z",
+            "--cached",
+            "--others",
+            "--exclude-standard",
+        ]);
+        git.current_dir(dir.join(&repository)).env("LC_ALL", "C");
+        let Ok(output) = git.output().await else {
+            ensure!(
+                repository.as_os_str().is_empty(),
+                "git could not be run in {}",
+                repository.display()
+            );
+            break;
+        };
+        let why = String::from_utf8_lossy(&output.stderr);
+        let is_plain = repository.as_os_str().is_empty() && why.contains("not a git repository");
+        // Without its word, what is not for others would be sent.
+        ensure!(output.status.success() || is_plain, "git: {}", why.trim());
+        let names: BTreeSet<&[u8]> = output.stdout.split(|byte| *byte == 0).collect();
+        for name in names.into_iter().filter(|name| !name.is_empty()) {
+            let path = repository.join(OsStr::from_bytes(name));
+            let full = dir.join(&path);
+            // What was deleted is listed until that is committed.
+            let Ok(metadata) = full.symlink_metadata() else {
+                continue;
+            };
+            // A submodule that is not initialised lists itself as `./`.
+            if metadata.is_dir() && name != b"./" && full.join(".git").exists() {
+                repositories.push(path);
+            } else {
+                files.extend_from_slice(path.as_os_str().as_bytes());
+                files.push(0);
+            }
         }
     }
+    Ok(files)
+}
+
+/// The files of a directory that belong to the app: what git would take, or else all.
+async fn archive(dir: &Path) -> Result<Body> {
+    let mut files = git_files(dir).await?;
     if files.is_empty() {
         // No repository; or a directory that git ignores, such as one that another program has made.
         files = b".\0".to_vec();
@@ -232,4 +248,22 @@ async fn archive(dir: &Path) -> Result<Body> {
         }
     });
     Ok(Body::from_stream(ReaderStream::new(packed).chain(end)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn what_a_submodule_or_a_nested_repository_ignores_is_not_sent() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = "git init -q && git init -q sub && git init -q sub/nested && mkdir empty
+            for it in sub sub/nested; do echo .env >$it/.gitignore; touch $it/.env; done
+            for it in sub empty; do git update-index --add --cacheinfo 160000,$(echo | git hash-object --stdin),$it; done";
+        let mut sh = Command::new("sh");
+        sh.args(["-ec", script]).current_dir(dir.path());
+        assert!(sh.status().await.unwrap().success());
+        let files = String::from_utf8(git_files(dir.path()).await.unwrap()).unwrap();
+        assert_eq!(files, "empty\0sub/.gitignore\0sub/nested/.gitignore\0");
+    }
 }

@@ -51,14 +51,19 @@ pub(super) async fn run(context: &Context, command: Option<RouteCommand>) -> Res
             }
         }
         RouteCommand::Update {
-            route,
+            route: named,
             to,
             https,
             no_tls,
             policy,
             unset,
         } => {
-            let route = find(&client, &app.name, &route).await?;
+            let mut route = find(&client, &app.name, &named).await?;
+            let auth = basic_auth(&policy)?;
+            if auth.is_some() {
+                // The route may have changed while the password was typed.
+                route = find(&client, &app.name, &named).await?;
+            }
             let mut changed = NewRoute::of(&route);
             if no_tls {
                 changed.certificate = None;
@@ -66,7 +71,7 @@ pub(super) async fn run(context: &Context, command: Option<RouteCommand>) -> Res
             }
             lead(&mut changed, to);
             serve_https(&mut changed, https)?;
-            change(&mut changed, *policy, &unset)?;
+            change(&mut changed, *policy, auth, &unset)?;
             let route = client.update_route(&app.name, &route.id, &changed).await?;
             warn_of_unknown_service(&client, &app, &route).await;
             warn_of_open_paths(&client, &app, &route).await;
@@ -183,8 +188,17 @@ fn serve_https(route: &mut NewRoute, https: Https) -> Result<()> {
     Ok(())
 }
 
+/// Asks for the password, if the command line names a user.
+fn basic_auth(policy: &Policy) -> Result<Option<BasicAuth>> {
+    let Some(user) = policy.basic_auth.clone() else {
+        return Ok(None);
+    };
+    let password = read_password(&format!("Password for {user}: "))?;
+    Ok(Some(BasicAuth::new(user, &password)?))
+}
+
 /// Changes what the command line says of requests.
-fn change(route: &mut NewRoute, new: Policy, unset: &Unset) -> Result<()> {
+fn change(route: &mut NewRoute, new: Policy, auth: Option<BasicAuth>, unset: &Unset) -> Result<()> {
     fn set<T>(setting: &mut Option<T>, new: Option<T>, is_unset: bool) {
         if new.is_some() || is_unset {
             *setting = new;
@@ -200,10 +214,6 @@ fn change(route: &mut NewRoute, new: Policy, unset: &Unset) -> Result<()> {
     let policy = &mut route.policy;
     let split: BTreeMap<_, _> = new.split.into_iter().collect();
     let split = (!split.is_empty()).then(|| Split::try_from(split));
-    let auth = new.basic_auth.map(|user| -> Result<_> {
-        let password = read_password(&format!("Password for {user}: "))?;
-        Ok(BasicAuth::new(user, &password)?)
-    });
     let size = new.max_body.map(|size| size.0);
     set(
         &mut policy.redirect_to,
@@ -211,11 +221,7 @@ fn change(route: &mut NewRoute, new: Policy, unset: &Unset) -> Result<()> {
         unset.no_redirect_to,
     );
     set(&mut policy.rate_limit, new.rate_limit, unset.no_rate_limit);
-    set(
-        &mut policy.basic_auth,
-        auth.transpose()?,
-        unset.no_basic_auth,
-    );
+    set(&mut policy.basic_auth, auth, unset.no_basic_auth);
     set(
         &mut policy.maintenance,
         new.maintenance,
@@ -323,7 +329,8 @@ fn route_of(add: RouteAdd) -> Result<NewRoute> {
                 ..NewRoute::http(domain, "")
             };
             serve_https(&mut route, https)?;
-            change(&mut route, *policy, &Unset::default())?;
+            let auth = basic_auth(&policy)?;
+            change(&mut route, *policy, auth, &Unset::default())?;
             (route, to)
         }
         RouteAdd::Tcp {

@@ -55,7 +55,7 @@ pub(super) async fn run(context: &Context, args: ScaleArgs) -> Result<()> {
     let started = Instant::now();
     let mut request = ScaleRequest::to(&app.id, &release.id, wanted.clone());
     request.if_current = args.release.is_none();
-    let done = scale(context, &client, &app, request, args.no_wait).await?;
+    let done = scale(context, &client, &app, request, &wanted, args.no_wait).await?;
     let mut counts = counts_with(done.old_processes.unwrap_or_default());
     counts.extend(wanted);
     context.format.print(&counts, |_| match done.state {
@@ -88,20 +88,23 @@ pub(super) async fn restart(context: &Context, process_type: Option<&str>) -> Re
     let started = Instant::now();
     let request = ScaleRequest {
         restart: counts.keys().cloned().collect(),
-        ..ScaleRequest::to(&app.id, &release.id, counts).while_current()
+        ..ScaleRequest::to(&app.id, &release.id, Counts::new()).while_current()
     };
-    let done = scale(context, &client, &app, request, false).await?;
+    let done = scale(context, &client, &app, request, &counts, false).await?;
     context.format.print(&done, |_| {
         format!("Restarted in {:.1} s.", started.elapsed().as_secs_f64())
     })
 }
 
 /// Asks for the counts of `request`, and waits until the jobs are as their process types say, unless nobody wants to wait.
+///
+/// The jobs of the types in `watched` are reported.
 pub(super) async fn scale(
     context: &Context,
     client: &Client,
     app: &App,
     request: ScaleRequest,
+    watched: &Counts,
     no_wait: bool,
 ) -> Result<ScaleRequest> {
     let wanted = request.new_processes.clone().unwrap_or_default();
@@ -123,7 +126,7 @@ pub(super) async fn scale(
     if no_wait || request.state != ScaleState::Pending {
         return Ok(request);
     }
-    let mut report = Report::new(&request.release, &wanted, &before);
+    let mut report = Report::new(&request.release, watched, &before);
     let waiting = async {
         let mut is_replaced = false;
         while let Some(event) = events.try_next().await? {
@@ -151,9 +154,10 @@ pub(super) async fn scale(
                 ScaleState::Cancelled | ScaleState::Complete => {
                     let formation = client.formation(&app.name, &request.release).await?;
                     let counts = formation.unwrap_or_default().processes;
-                    let is_kept = wanted
-                        .iter()
-                        .all(|(name, count)| counts.get(name) == Some(count));
+                    let is_kept = watched.keys().all(|name| match wanted.get(name) {
+                        Some(count) => counts.get(name) == Some(count),
+                        None => counts.get(name).is_some_and(|count| *count > 0),
+                    });
                     ensure!(is_kept, "another scale of {} replaced this one", app.name);
                     if done.state == ScaleState::Complete {
                         return Ok(done);

@@ -235,9 +235,12 @@ async fn replace_jobs(
         return Ok(());
     }
     note(&format!("Replacing the jobs of {}", volume.job_type));
-    let same = Counts::from([(volume.job_type.clone(), count)]);
-    let request = ScaleRequest::to(&app.id, &release.id, same).while_current();
-    scale(context, client, app, request, false).await.map(drop)
+    let watched = Counts::from([(volume.job_type.clone(), count)]);
+    // No count is sent: it could undo somebody's scale.
+    let request = ScaleRequest::to(&app.id, &release.id, Counts::new()).while_current();
+    scale(context, client, app, request, &watched, false)
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]

@@ -343,6 +343,43 @@ async fn a_git_remote_that_leads_to_the_app_is_replaced_without_asking() {
 }
 
 #[tokio::test]
+async fn git_remotes_say_which_cluster_and_which_key_is_meant() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    user.says("create blog").await;
+    let path = user.dir.path().join("flynnrc");
+    let mut config = Config::load(&path).unwrap();
+    config.clusters[0].git_url = "ssh://b".to_owned();
+    // Only the default has the right key.
+    for (name, git_url) in [("twin", "ssh://b"), ("other", "ssh://a")] {
+        let mut cluster = config.clusters[0].clone();
+        name.clone_into(&mut cluster.name);
+        git_url.clone_into(&mut cluster.git_url);
+        cluster.key = "wrong".to_owned();
+        config.clusters.insert(0, cluster);
+    }
+    config.save(&path).unwrap();
+    let git = async |args: &str| {
+        let status = user.command("git").args(args.split(' ')).status().await;
+        assert!(status.unwrap().success());
+    };
+    git("init -q").await;
+    git("remote add staging ssh://b/blog.git").await;
+    user.says("ps").await;
+
+    git("remote add production ssh://a/blog.git").await;
+    let said = user.is_told("ps").await;
+    assert!(
+        said.contains("(production: other, staging: test)"),
+        "{said}"
+    );
+    user.says("-c test ps").await;
+    user.says("-a staging ps").await;
+    git("config flynn.remote staging").await;
+    user.says("ps").await;
+}
+
+#[tokio::test]
 async fn whoever_links_apps_is_told_where_the_other_one_answers() {
     let mut world = World::with_hosts(0).await;
     let user = world.user().await;
@@ -554,7 +591,10 @@ async fn a_command_that_cannot_be_done_says_what_to_type_instead() {
     }
     // A restart changes no count, whatever the bounds are.
     user.says("-a blog autoscale web --min 2").await;
-    user.says("-a blog restart web").await;
+    let done = user.says("--json -a blog restart web").await;
+    // A count that was sent back could undo somebody's scale.
+    let done: serde_json::Value = serde_json::from_str(&done).unwrap();
+    assert_eq!(done["new_processes"], serde_json::json!({}));
 }
 
 #[tokio::test]

@@ -91,6 +91,9 @@ async fn a_cron_is_named_after_its_program_and_its_options_come_before_its_comma
         .await;
     let crons = world.platform.crons("blog").await.unwrap();
     assert_eq!(crons[0].name, "report");
+    let again = "-a blog cron add @hourly PATH=/bin ./report.sh";
+    let told = user.is_told(again).await;
+    assert!(told.contains("former schedule, @daily"), "{told}");
 
     let late = "-a blog cron add @daily ./mail --zone Europe/Berlin";
     let told = user.is_told(late).await;

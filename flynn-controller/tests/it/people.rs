@@ -277,3 +277,24 @@ async fn git_is_given_the_token_of_the_environment() {
     let said = String::from_utf8(helper.output().await.unwrap().stdout).unwrap();
     assert_eq!(said, "username=flynn\npassword=t0ken\n");
 }
+
+#[tokio::test]
+async fn git_is_given_the_key_of_the_named_cluster_or_of_the_default() {
+    let user = User {
+        dir: tempfile::tempdir().unwrap(),
+    };
+    let cluster = |name: &str| {
+        format!(
+            "[[cluster]]\nName = '{name}'\nKey = '{name}'\nControllerURL = 'http://controller.example.com'\n"
+        )
+    };
+    let config = format!("default = 'b'\n{}", ["a", "b", "c"].map(cluster).concat());
+    std::fs::write(user.dir.path().join("flynnrc"), config).unwrap();
+    let ask = r#"printf 'protocol=http\nhost=git.example.com\n' | "$0" $1 git-credentials get"#;
+    for (option, key) in [("", "b"), ("-c c", "c")] {
+        let mut helper = user.command("sh");
+        helper.args(["-c", ask, FLYNN, option]);
+        let said = String::from_utf8(helper.output().await.unwrap().stdout).unwrap();
+        assert_eq!(said, format!("username=flynn\npassword={key}\n"));
+    }
+}

@@ -195,7 +195,7 @@ impl Scene {
         let job = platform.jobs(&app.id).await.unwrap().remove(0).uuid;
         streams.write(&job, 1, "stdout", TEAM);
         let databases = Arc::new(Databases::default());
-        *databases.env.lock() = [("DATABASE_URL", HUSH)].into();
+        *databases.env.lock() = [("DATABASE_URL", &*format!("{HUSH}-database"))].into();
         let provider = Provider {
             name: "whole".to_owned(),
             url: format!("{}/whole", databases.serve().await),

@@ -80,6 +80,31 @@ async fn rules_of_a_route_are_set_shown_and_taken_back() {
 }
 
 #[tokio::test]
+async fn a_change_that_is_made_while_a_password_is_typed_is_kept() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    user.says("create shop").await;
+    user.says("-a shop route add http www.example.org").await;
+    let update = "-a shop route update www.example.org";
+    let script = format!("{FLYNN} {update} --basic-auth anna");
+    let mut command = user.command("script");
+    command.args(["-qc", &script, "/dev/null"]);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    let mut stdin = child.stdin.take().unwrap();
+    let mut stdout = BufReader::new(child.stdout.take().unwrap());
+    let mut prompt = Vec::new();
+    let asked = timeout(DEADLINE, stdout.read_until(b':', &mut prompt)).await;
+    asked.expect("the password is asked for").unwrap();
+    user.says(&format!("{update} --sticky")).await;
+    stdin.write_all(b"secret\n").await.unwrap();
+    let ended = timeout(DEADLINE, child.wait()).await;
+    ended.expect("the command ends").unwrap();
+    let listed = user.says("-a shop route").await;
+    assert!(listed.contains("sticky; basic-auth anna"), "{listed}");
+}
+
+#[tokio::test]
 async fn who_answers_is_changed_with_the_options_that_said_it_first() {
     let mut world = World::with_hosts(0).await;
     let platform = world.platform.clone();

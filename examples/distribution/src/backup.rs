@@ -582,6 +582,8 @@ fn passphrase(file: Option<&Path>, is_new: bool) -> Result<SecretString> {
     Ok(passphrase.into())
 }
 
+/// There while a restore goes on, or when it was interrupted.
+pub(crate) const RESTORING: &str = "controller/restoring";
 const APPS: &str = "controller/state/apps/";
 const RELEASES: &str = "controller/state/releases/";
 const ARTIFACTS: &str = "controller/state/artifacts/";

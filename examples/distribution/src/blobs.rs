@@ -131,7 +131,7 @@ pub(crate) async fn of_cell(operator: &Operator) -> Result<HttpBlobStore> {
 }
 
 /// The servers that are up, each with its own copies of blobs.
-async fn replicas(operator: &Operator) -> Result<Vec<Peer>> {
+pub(crate) async fn replicas(operator: &Operator) -> Result<Vec<Peer>> {
     let registry = Registry::new(Arc::clone(operator.backend()));
     let servers = RegistryPeers::new(registry, Servers::Hosts, "", operator.credentials().clone());
     Ok(servers.peers().await?)
@@ -192,6 +192,17 @@ impl Names {
             }
         }
     }
+}
+
+/// The names that begin with `prefix`, on all servers that are up. Unlike [`Names::of_cell`], it fails if one does not answer.
+pub(crate) async fn names_below(operator: &Operator, prefix: &str) -> Result<BTreeSet<BlobName>> {
+    let store = of_cell(operator).await?;
+    let mut all = blob::list_all(&store, ListOptions::prefix(prefix)).await?;
+    for server in replicas(operator).await? {
+        let listed = blob::list_all(&*server.store, ListOptions::prefix(prefix)).await;
+        all.extend(listed.with_context(|| format!("{} does not list its blobs", server.id))?);
+    }
+    Ok(all.into_iter().map(|info| info.name).collect())
 }
 
 /// Deletes the build caches of all apps. A build's host can put programs into them, and nothing records where an app was built.

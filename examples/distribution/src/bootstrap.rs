@@ -20,7 +20,10 @@ use flynn_controller::{
     },
     model::{Grant, NewAccount, Place, Role},
 };
-use flynn_discovery::cli::output::{line, note};
+use flynn_discovery::{
+    backend::Key,
+    cli::output::{line, note},
+};
 use flynn_host::{
     network::FloatingAddress,
     operator::{HostSummary, Operator},
@@ -30,7 +33,10 @@ use flynn_router::Network;
 use flynn_sched::placement::HostState;
 use tokio::time::{Instant, sleep};
 
-use crate::settings::{self, Settings};
+use crate::{
+    backup::RESTORING,
+    settings::{self, Settings},
+};
 
 /// What to bootstrap.
 #[derive(Debug, clap::Args)]
@@ -143,6 +149,10 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
         );
     }
     for step in &steps {
+        // A key that has leaked must be replaced in any case.
+        if !options.new_key {
+            refuse_during_restore(&operator).await?;
+        }
         let started = Instant::now();
         let what = tokio::select! {
             what = bootstrap.step(step) => what,
@@ -181,6 +191,18 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
             note("Users' keys are valid as before. If they are lost, add --new-key.");
         }
     }
+    Ok(())
+}
+
+/// Fails if a restore has not finished: the next restore would take the platform for its own remains, and replace it.
+///
+/// A store that does not answer yet is no failure, since the first step waits for it. So ask before each step.
+async fn refuse_during_restore(operator: &Operator) -> Result<()> {
+    let restoring = operator.backend().get(&Key::parse(RESTORING)?).await;
+    ensure!(
+        !matches!(restoring, Ok(Some(_))),
+        "a restore has not finished on these hosts: repeat `flynn-host restore`, which replaces all that runs here, or set the hosts up anew with empty data directories"
+    );
     Ok(())
 }
 

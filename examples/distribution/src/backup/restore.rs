@@ -17,6 +17,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use flynn_appliance::Archive;
 use flynn_controller::{
     bootstrap::{Bootstrap, Step},
     model::{App, Artifact, Formation, Release, Volume},
@@ -27,7 +28,7 @@ use flynn_discovery::{
     cli::output::{Format, note},
 };
 use flynn_host::{
-    blob::{self, BlobName, BlobStore as _, HttpBlobStore, PutOptions},
+    blob::{self, BlobName, BlobStore as _, DeleteOptions, HttpBlobStore, PutOptions},
     operator::Operator,
 };
 use flynn_sched::{
@@ -35,14 +36,15 @@ use flynn_sched::{
 };
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all};
 use serde::de::IgnoredAny;
+use serde_json::Value;
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep, timeout},
 };
 
 use super::{
-    APPS, ARTIFACTS, BLOBS, BROKEN, IMAGES, RELEASES, Store, Summary, change_volumes, client,
-    databases, deployed_blobs,
+    APPS, ARTIFACTS, BLOBS, BROKEN, IMAGES, RELEASES, RESTORING, Store, Summary, change_volumes,
+    client, databases, deployed_blobs,
     file::{Item, Reader, content_of},
     keys::{Class, class},
     passphrase, path_of, running, values,
@@ -160,6 +162,9 @@ async fn restore_all(
             "only the platform's own apps run, and no others until a restore is complete: repeat it (slugs restored: {slugs}, volumes: {volumes})"
         )
     })?;
+    let (backend, restoring) = (operator.backend(), Key::parse(RESTORING)?);
+    // From here on, databases make backups of their own, which no later restore may delete.
+    backend.put(&restoring, "".into(), Condition::Any).await?;
     commit(operator, last).await?;
     let services = Transaction {
         changes: services.into_iter().map(Change::PutGroup).collect(),
@@ -171,8 +176,6 @@ async fn restore_all(
             refused.why
         ));
     }
-    let restoring = Key::parse(RESTORING)?;
-    let backend = operator.backend();
     backend.delete(&restoring, Condition::Any).await?;
     note("All is restored; the apps start.");
     // Before the waits: if an app does not start, the operator needs `flynn` to see why.
@@ -230,6 +233,9 @@ fn place_volumes(store: &mut Store, state: &ClusterState) -> Result<BTreeMap<Str
         let release = app.and_then(|app| app.release.as_ref());
         let has_image = of_images.iter().any(|it| Some(&it.id) == release);
         let mut hosts: BTreeMap<String, String> = BTreeMap::new();
+        // Volumes in use choose the host: a removed one may have been on another.
+        let mut volumes: Vec<&mut Volume> = volumes.iter_mut().collect();
+        volumes.sort_by_key(|volume| volume.decommissioned_at.is_some());
         for volume in volumes {
             let tags = formations
                 .iter()
@@ -266,9 +272,49 @@ fn in_turn(store: Store, apps: &[App]) -> (Store, Store) {
     };
     let starts = |op: &Op| class(op.key()) == Some(Class::Starts) && !is_of_platform(op);
     let parts = store.into_iter();
-    parts
+    let (mut first, mut last): (Store, Store) = parts
         .map(|ops| ops.into_iter().partition(|op| !starts(op)))
-        .unzip()
+        .unzip();
+    // Crons start jobs too, so an app with crons is written twice.
+    for op in first.iter_mut().flatten() {
+        if let Op::Put { key, value, .. } = op
+            && key.as_str().starts_with(APPS)
+            && let Ok(Value::Object(mut app)) = serde_json::from_slice::<Value>(value)
+            && app.remove("crons").is_some()
+        {
+            // Before its deployment or deletion goes on, which changes the record.
+            last.insert(0, vec![Op::put(key.clone(), value.clone())]);
+            *value = Value::Object(app).to_string().into();
+        }
+    }
+    (first, last)
+}
+
+/// The backups of databases that interrupted restores wrote. Servers would begin from them, if they are newer than the file's.
+///
+/// Backups that were there before may be the only ones of the lost cell. So a restore that finds none notes in [`RESTORING`] where
+/// it looked, and without that note the answer is empty.
+async fn backups_of_earlier_restores(operator: &Operator) -> Result<BTreeSet<BlobName>> {
+    let (backend, restoring) = (operator.backend(), Key::parse(RESTORING)?);
+    let has_bucket = backend.get(&Key::parse(blobs::BUCKET)?).await?.is_some();
+    let servers = blobs::replicas(operator).await?.into_iter();
+    let servers: BTreeSet<_> = servers.map(|server| server.id).collect();
+    let place = format!("servers: {servers:?}, bucket: {has_bucket}");
+    let present = blobs::names_below(operator, Archive::DIR).await?;
+    let noted = backend.get(&restoring).await?;
+    if noted.is_some_and(|entry| entry.value == place) {
+        return Ok(present);
+    }
+    if present.is_empty() {
+        backend
+            .put(&restoring, place.into(), Condition::Any)
+            .await?;
+    } else {
+        note(
+            "These hosts have backups of databases already. Each database begins from its newest one, which may not be the file's.",
+        );
+    }
+    Ok(BTreeSet::new())
 }
 
 /// Deletes the keys of an interrupted restore that are not in `wanted`.
@@ -386,6 +432,7 @@ async fn restore_contents(
     let state = operator.state().await?;
     let total = Arc::new(AtomicU64::new(0));
     let mut absent = volumes.clone();
+    let mut stale = backups_of_earlier_restores(operator).await?;
     while let Some(mut item) = file.next().await? {
         if let Some(volume) = item
             .name
@@ -399,6 +446,9 @@ async fn restore_contents(
             continue;
         }
         absent.remove(&item.name);
+        if let Some(Ok(name)) = item.name.strip_prefix(BLOBS).map(BlobName::parse) {
+            stale.remove(&name);
+        }
         let total = Arc::clone(&total);
         let counted = item.content.inspect_ok(move |bytes| {
             total.fetch_add(bytes.len() as u64, Ordering::Relaxed);
@@ -452,6 +502,9 @@ async fn restore_contents(
         }
     }
     summary.bytes = total.load(Ordering::Relaxed);
+    for name in &stale {
+        blobs.delete(name, DeleteOptions::default()).await?;
+    }
     // A database whose server did not see the backups would begin empty.
     blobs::copy_to_all(operator).await
 }
@@ -532,14 +585,15 @@ async fn leave_empty(operator: &Operator, state: &ClusterState, volume: &Volume)
     Ok(host.make_volume(&volume.app, &volume.id).await?)
 }
 
-/// There while a restore goes on, or when it was interrupted.
-const RESTORING: &str = "controller/restoring";
-
 const STEPS: &str =
     r#"[{ "action": "wait-hosts", "id": "hosts" }, { "action": "wait-jobs", "id": "jobs" }]"#;
 
 #[cfg(test)]
 mod tests {
+    use flynn_controller::model::Time;
+    use flynn_sched::{Host, HostId, Resources};
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -576,5 +630,35 @@ mod tests {
         let (first, last) = in_turn(store, &apps);
         assert!(first[0].iter().map(Op::key).eq([&key("router")]));
         assert!(last[0].iter().map(Op::key).eq([&key("shop")]));
+    }
+
+    #[test]
+    fn crons_are_restored_last() {
+        let key = Key::parse(format!("{APPS}shop")).unwrap();
+        let app = json!({"id": "shop", "unknown": 1, "crons": [{"name": "bill"}]});
+        let (first, last) = in_turn(vec![vec![Op::put(key, app.to_string())]], &[]);
+        let without = json!({"id": "shop", "unknown": 1});
+        assert_eq!(values::<Value>(&first, APPS), [without]);
+        assert_eq!(values::<Value>(&last, APPS), [app]);
+    }
+
+    #[test]
+    fn a_removed_volume_does_not_choose_the_host_of_one_in_use() {
+        let mut state = ClusterState::default();
+        for id in ["host1", "host2"] {
+            let host = Host::new(HostId::parse(id).unwrap(), Resources::default());
+            state = state.host_joined(host, 0).unwrap();
+        }
+        let on = |host: &str, decommissioned_at: Option<Time>| Volume {
+            id: format!("of-{host}"),
+            host_id: host.to_owned(),
+            decommissioned_at,
+            ..Volume::default()
+        };
+        let volumes = [on("host1", Some(Time::now())), on("host2", None)];
+        let key = Key::parse("controller/state/volumes/shop").unwrap();
+        let mut store = vec![vec![Op::put(key, serde_json::to_vec(&volumes).unwrap())]];
+        let placed = place_volumes(&mut store, &state).unwrap();
+        assert_eq!(placed[&path_of(&volumes[1])].host_id, "host2");
     }
 }

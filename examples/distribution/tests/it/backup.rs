@@ -110,6 +110,8 @@ fn a_restore_starts_no_app_before_each_server_has_the_blobs() -> Result<()> {
     restore.current_dir(old.dir());
     let why = ["only the platform's own apps run", &last.addr.to_string()];
     refused(&restore.output()?, &why)?;
+    let bootstrap = new.bed.bootstrap().output()?;
+    refused(&bootstrap, &["a restore has not finished"])?;
     fs::remove_dir_all(&blob)?;
     checked(restore.output()?, "restore")?;
     ensure!(blob.is_file(), "the last server lacks the blob");
@@ -310,6 +312,9 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
     // The log of a trial server is shown only if the trial fails.
     ensure!(!told.contains("Ready to accept connections"), "{told}");
 
+    // Only the next backup has this.
+    ask(&old, "update notes set text = 'too late'")?;
+
     // A database whose trial fails does not keep the platform from its backup.
     let broken = tempfile::tempdir()?;
     std::os::unix::fs::symlink("/bin/false", broken.path().join("redis-server"))?;
@@ -337,7 +342,8 @@ fn a_platform_is_restored_on_other_hosts_and_a_damaged_backup_starts_no_app() ->
         &run(&new, "restore", &file, &wrong)?,
         &["the passphrase is not"],
     )?;
-    let whole = fs::read(&file)?;
+    // The later backup is damaged, so the operator falls back to the earlier one.
+    let whole = fs::read(old.dir().join("spoiled"))?;
     let mut changed = whole.clone();
     changed[1000] ^= 1;
     let damaged = old.dir().join("damaged");

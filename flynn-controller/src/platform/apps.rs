@@ -249,6 +249,7 @@ impl Platform {
                 app.name
             )));
         }
+        #[cfg(feature = "http")]
         self.take_back_resources(&app).await?;
         self.store.begin_deletion(&app.id).await
     }

@@ -186,8 +186,46 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use flynn_discovery::{ServiceName, http::Secret};
+    use flynn_host::blob::FsBlobStore;
+
     use super::*;
-    use crate::archive::Base;
+    use crate::archive::{Base, Trial, now_ms};
+
+    /// An archive with one backup and one later file of the log, all stored now by a primary whose clock is two hours ahead.
+    async fn ahead(dir: &tempfile::TempDir) -> (Archive, Good) {
+        let blobs = FsBlobStore::open(dir.path().join("blobs")).await.unwrap();
+        let service = ServiceName::parse("db").unwrap();
+        let archive = Archive::new(Arc::new(blobs), &service, Secret::new("secret"));
+        let at_ms = now_ms() + 2 * MARGIN_MS;
+        let base = Base {
+            series: "1".to_owned(),
+            begun_ms: at_ms,
+        };
+        archive.put_base(&base, &b"files"[..]).await.unwrap();
+        let good = Good { at_ms, base };
+        archive.add_good(&good, Trial::default()).await.unwrap();
+        archive.put("log/1/later", Vec::new()).await.unwrap();
+        (archive, good)
+    }
+
+    #[tokio::test]
+    async fn a_backup_by_a_clock_that_was_ahead_has_the_log_since_then() {
+        let dir = tempfile::tempdir().unwrap();
+        let (archive, good) = ahead(&dir).await;
+        let blobs = archive.blobs_of(&good).await.unwrap();
+        assert!(blobs.contains(&archive.name("log/1/later").unwrap()));
+    }
+
+    #[tokio::test]
+    async fn a_backup_by_a_clock_that_was_ahead_is_kept_while_it_is_needed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (archive, good) = ahead(&dir).await;
+        archive.prune(good.at_ms + KEPT_MS).await.unwrap();
+        assert_eq!(archive.list("").await.unwrap().len(), 3);
+    }
 
     #[test]
     fn a_log_with_a_hole_is_not_whole() {

@@ -277,7 +277,19 @@ mod tests {
         later.rows.insert("apps/1/0".to_owned(), ROW);
         files.write(&later).unwrap();
         assert_eq!(["apps", "apps/0", "hosts"].map(count), [1, MAX_RINGS, 1]);
+        // The controller's clock is a week ahead.
         later.minute += MINUTES + 1;
+        files.write(&later).unwrap();
+        assert_eq!(["apps", "apps/0", "hosts"].map(count), [1, MAX_RINGS, 1]);
+        let week = std::time::Duration::from_secs(u64::from(MINUTES) * 60);
+        for owner in ["apps/0", "hosts/a"].map(|it| dir.path().join(it)) {
+            for name in names(&owner) {
+                let file = File::open(owner.join(name)).unwrap();
+                let modified = file.metadata().unwrap().modified().unwrap();
+                file.set_modified(modified - week).unwrap();
+            }
+        }
+        later.minute += 60;
         files.write(&later).unwrap();
         assert_eq!(["apps", "hosts"].map(count), [0, 0]);
         for outside in ["../a", "/a", "hosts/../../a"] {

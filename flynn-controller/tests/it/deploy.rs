@@ -149,6 +149,27 @@ async fn all_at_once_moves_all_jobs() {
 }
 
 #[tokio::test]
+async fn a_release_is_deployed_on_a_host_whose_clock_is_ahead() {
+    let world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let (app, _) = running(&world, "all-at-once", 1).await;
+    let (_, deployment) = deploys(&world, &app, "ahead").await;
+    let events = ended(world.store(), &deployment).await;
+    assert_eq!(events.last().unwrap().status, DeploymentStatus::Complete);
+}
+
+#[tokio::test]
+async fn a_release_that_crashes_after_a_second_fails_on_a_host_whose_clock_is_behind() {
+    let world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    // One crash of each job is enough to give up.
+    let (app, _) = running(&world, "all-at-once", 5).await;
+    let (_, deployment) = deploys(&world, &app, "behind").await;
+    let events = ended(world.store(), &deployment).await;
+    assert_eq!(events.last().unwrap().status, DeploymentStatus::Failed);
+}
+
+#[tokio::test]
 async fn a_release_that_crashes_is_rolled_back_with_the_reason() {
     let world = World::with_hosts(1).await;
     let _controller = world.controller();

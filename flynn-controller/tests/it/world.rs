@@ -197,7 +197,8 @@ impl World {
 }
 
 /// A release whose `web` does what its first argument says: `ok`, `sleep` (counts as up at once, not after 3 s), `crash`, `flap` (crashes after a second), `hang`,
-/// `finish`, `fail` (ends with status 3) or `deaf` (never opens its port).
+/// `finish`, `fail` (ends with status 3), `deaf` (never opens its port), `ahead` (`ok` on a host whose clock is an hour ahead) or
+/// `behind` (`flap` on a host whose clock is an hour behind).
 pub(crate) fn release_of(app: &App, behaviour: &str) -> Release {
     Release {
         app_id: app.id.clone(),
@@ -264,17 +265,22 @@ pub(crate) async fn obey(host: Host, link: Arc<dyn HostLink>) {
         for job in &jobs {
             let phase = known.get(&job.id).copied().unwrap_or_default();
             let behaviour = job.spec.args.first().map_or("", String::as_str);
+            let now_ms = flynn_controller::model::Time::now().as_millis();
             let mut status = JobStatus {
-                since_ms: flynn_controller::model::Time::now().as_millis(),
+                since_ms: match behaviour {
+                    "ahead" => now_ms + 3_600_000,
+                    "behind" => now_ms - 3_600_000,
+                    _ => now_ms,
+                },
                 ..JobStatus::default()
             };
             status.phase = match (behaviour, job.is_stopping) {
                 _ if phase.is_final() => continue,
                 (_, true) => Phase::Done,
                 ("hang", false) => Phase::Starting,
-                // Up for so long that deployments need not wait whether it stays so.
+                // Without a time, so that deployments do not wait whether it stays up.
                 ("sleep", false) => {
-                    status.since_ms = 1;
+                    status.since_ms = 0;
                     Phase::Up
                 }
                 ("finish", false) => {
@@ -291,7 +297,7 @@ pub(crate) async fn obey(host: Host, link: Arc<dyn HostLink>) {
                     status.error = Some("never opened port 8000 within 30 s".to_owned());
                     Phase::Starting
                 }
-                ("flap", false) => {
+                ("flap" | "behind", false) => {
                     crashing.insert(job.id.clone());
                     let (since, count) = flaps
                         .entry(job.id.clone())

@@ -13,6 +13,7 @@ use flynn_discovery::{
 };
 use futures::FutureExt as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -183,6 +184,15 @@ async fn a_certificate_ends_by_date_unless_it_is_renewed() {
     let others = KeyPair::generate();
     let others = authority.sign(&router, others.public(), None).unwrap();
     assert!(shown.renew(&others).is_err());
+}
+
+/// A machine whose clock has no battery starts in 1970.
+#[test]
+fn a_certificate_is_valid_from_the_start_of_1970() {
+    let host = Authority::generate().issue(&identity("host", "host1"));
+    let host = host.unwrap();
+    let der = CertificateDer::from_pem_slice(host.signed().as_bytes()).unwrap();
+    assert!(der.windows(13).any(|time| time == b"700101000000Z"));
 }
 
 #[test]

@@ -263,14 +263,15 @@ impl Archive {
     /// The blobs that make up a backup, with the log of writes since then, if there is one.
     pub(crate) async fn blobs_of(&self, good: &Good) -> Result<Vec<BlobName>> {
         let parts = self.list(&good.base.to_string()).await?;
+        let begun_ms = good.begun_ms_among(&parts);
         let mut names: Vec<_> = parts.into_iter().map(|blob| blob.name).collect();
         names.push(self.name(&good.to_string())?);
-        let Base { series, begun_ms } = &good.base;
+        let series = &good.base.series;
         if let Some((_, fork)) = series.split_once('-') {
             names.push(BlobName::parse(format!("{FORKS}{fork}"))?);
         }
         let log = self.list(&format!("log/{series}/")).await?.into_iter();
-        let log = log.filter(|blob| blob.version.0 + MARGIN_MS >= *begun_ms);
+        let log = log.filter(|blob| blob.version.0 + MARGIN_MS >= begun_ms);
         names.extend(log.map(|blob| blob.name));
         Ok(names)
     }
@@ -393,6 +394,15 @@ impl Trial {
 }
 
 impl Good {
+    /// When its base was begun, for comparing with the versions of blobs. The clock that dated the base may have been ahead,
+    /// so this is no later than the trial, or than the base's first part among `blobs`.
+    pub(crate) fn begun_ms_among(&self, blobs: &[BlobInfo]) -> u64 {
+        let dir = self.base.to_string();
+        let parts = blobs.iter().filter(|it| it.name.as_str().contains(&dir));
+        let versions = parts.map(|part| part.version.0);
+        versions.fold(self.base.begun_ms.min(self.at_ms), u64::min)
+    }
+
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let mut parts = name.strip_prefix("good/")?.split('/');
         Some(Self {

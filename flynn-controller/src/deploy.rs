@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::strategy::STRATEGIES;
 pub(crate) use self::{
-    observe::{JobFailure, Observed, observe},
+    observe::{JobFailure, Observed, UpSince, observe},
     strategy::{CANARY, DeployStrategy, ONE_DOWN_ONE_UP},
 };
 use crate::model::{Counts, Deployment, ProcessType};

@@ -9,6 +9,7 @@ use flynn_sched::{ClusterState, Exceeded, Group, JobSpec, Phase};
 use sha2::{Digest, Sha256};
 
 use crate::{
+    deploy::{UpSince, observe},
     model::{Job, JobState, Time},
     reconcile::{META_APP, META_RELEASE, META_TYPE, OWNER},
 };
@@ -252,9 +253,10 @@ pub(crate) fn is_settled(
     state: &ClusterState,
     release: &crate::model::Release,
     counts: &crate::model::Counts,
+    up_since: &UpSince,
     now_ms: u64,
 ) -> bool {
-    let observed = crate::deploy::observe(state, None, release, &release.id, now_ms).new;
+    let observed = observe(state, None, release, &release.id, up_since, now_ms).new;
     release.processes.keys().all(|name| {
         let wanted = counts.get(name).copied().unwrap_or_default();
         let seen = observed.get(name);

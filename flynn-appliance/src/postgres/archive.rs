@@ -123,7 +123,11 @@ impl Archive {
 
     /// Deletes the blobs that no restore to the last seven days needs.
     pub(super) async fn prune(&self, now_ms: u64) -> Result<()> {
-        let Some(needed_ms) = needed_since(&self.good().await?, now_ms) else {
+        let (mut all, parts) = (self.good().await?, self.list("bases/").await?);
+        for good in &mut all {
+            good.base.begun_ms = good.begun_ms_among(&parts);
+        }
+        let Some(needed_ms) = needed_since(&all, now_ms) else {
             return Ok(());
         };
         self.delete("", |blob| blob.version.0 + MARGIN_MS < needed_ms)

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     Backups, Datastore as _, Error, Restored, Result, Status, Stop,
-    archive::{Archive, BLOCK, Base, Good, Trial},
+    archive::{Archive, BLOCK, Base, Good, MARGIN_MS, Trial},
     backups::{no_archive, pause_after, primary_of_last},
     cluster::Role,
     server::{check_room, clear, file, free_bytes},
@@ -146,6 +146,7 @@ impl Postgres {
         let mut newest = archive.newest_until(now.ms).await?;
         if let Some(good) = &newest {
             if good.base.begun_ms + DAY_MS <= now.ms
+                || good.base.begun_ms > now.ms + MARGIN_MS
                 || good.base.series != series
                 || failed.exists()
                 || !archive.is_whole_since(good).await?

@@ -7,7 +7,9 @@ use flynn_sched::{ClusterState, GroupId, Phase};
 use super::leader::Leader;
 use crate::{
     Error, Result,
-    deploy::{Action, DEFAULT_TIMEOUT, DeployStrategy, Plan, Rollout, Wait, has_jobs, observe},
+    deploy::{
+        Action, DEFAULT_TIMEOUT, DeployStrategy, Plan, Rollout, UpSince, Wait, has_jobs, observe,
+    },
     job_view::is_settled,
     model::{Deployment, DeploymentEvent, DeploymentStatus, JobState, ProcessType, Time},
     reconcile::group_id,
@@ -80,7 +82,14 @@ impl Leader {
             true => deployment.id.clone(),
             false => new.id.clone(),
         };
-        let mut observed = observe(state, old.map(|old| &**old), new, &owner, now_ms);
+        let mut observed = observe(
+            state,
+            old.map(|old| &**old),
+            new,
+            &owner,
+            &self.up_since,
+            now_ms,
+        );
         let command = group_id(&new.app_id, &owner, ProcessType::RELEASE)?;
         observed.command = state.group_status(&command).cloned().unwrap_or_default();
         observed.is_command_running = state
@@ -123,6 +132,7 @@ pub(super) fn is_stand_in(
     catalog: &Catalog,
     state: &ClusterState,
     group: &GroupId,
+    up_since: &UpSince,
     now_ms: u64,
 ) -> bool {
     let deployments = catalog.deployments.values();
@@ -160,7 +170,7 @@ pub(super) fn is_stand_in(
     };
     let mut jobs = state.jobs_of(group);
     jobs.any(|job| job.status.phase == Phase::Up)
-        && !is_settled(state, current, &formation.processes, now_ms)
+        && !is_settled(state, current, &formation.processes, up_since, now_ms)
 }
 
 fn event(deployment: &Deployment, release: &str) -> DeploymentEvent {

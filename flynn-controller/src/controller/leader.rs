@@ -7,7 +7,7 @@ use flynn_sched::{ClusterState, GroupId, GroupKind, Transaction, transaction::Ch
 use super::{View, Work, chores, deployments::is_stand_in, retry, until_stopped};
 use crate::{
     Result,
-    deploy::Wait,
+    deploy::{UpSince, Wait},
     job_view::{is_settled, news},
     model::{Job, Time, new_id},
     platform::jobs_of,
@@ -69,6 +69,8 @@ pub(super) struct Leader {
     pub(super) claim: Claim,
     /// The open deployments as this controller last wrote them, by id.
     pub(super) rollouts: BTreeMap<String, DeploymentRecord>,
+    /// Since when the jobs are up, as of the state that is being looked at.
+    pub(super) up_since: UpSince,
     /// The jobs as last announced; read from the store when the lead begins.
     recorded: Option<BTreeMap<String, Job>>,
     reconciler: Reconciler,
@@ -81,6 +83,7 @@ impl Leader {
             view,
             claim,
             rollouts: BTreeMap::new(),
+            up_since: UpSince::default(),
             recorded: None,
             reconciler: Reconciler::default(),
         }
@@ -115,10 +118,13 @@ impl Leader {
     /// whether every step succeeded. A step that fails holds up no other.
     async fn look(&mut self, catalog: &Catalog, state: &ClusterState) -> (Option<u64>, bool) {
         let now_ms = Time::now().as_millis();
+        self.up_since.look(state, now_ms);
         let mut changes = self.reconciler.changes(catalog, state.groups());
         let changing: Vec<GroupId> = changes.iter().filter_map(group_of).collect();
         changes.retain(|change| match change {
-            Change::RemoveGroup(group) => !is_stand_in(catalog, state, group, now_ms),
+            Change::RemoveGroup(group) => {
+                !is_stand_in(catalog, state, group, &self.up_since, now_ms)
+            }
             _ => true,
         });
         let changes = self.without_past_commands(changes).await;
@@ -264,7 +270,7 @@ impl Leader {
             ) else {
                 continue;
             };
-            if is_settled(state, release, &formation.processes, now_ms) {
+            if is_settled(state, release, &formation.processes, &self.up_since, now_ms) {
                 finished = finished.and(self.work.platform.store().finish_scale(request).await);
             }
         }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flynn_sched::{
-    ClusterState, GroupStatus, Job, Phase,
+    ClusterState, GroupStatus, Job, JobId, Phase,
     placement::{HostState, Need, Obstacle, obstacle},
     spec::CheckKind,
 };
@@ -83,6 +83,37 @@ pub(crate) struct JobFailure {
     pub is_never_ready: bool,
 }
 
+/// Since when the jobs are up, by the leader's clock. The clock of a job's host may differ from it by any amount.
+#[derive(Debug, Default)]
+pub(crate) struct UpSince {
+    /// For each job that is up: its restarts, and when that run was first seen up. `None` before the first look.
+    jobs: Option<BTreeMap<JobId, (u32, u64)>>,
+}
+
+impl UpSince {
+    /// Notes the jobs that have come up since the last look, and forgets those that are no longer up.
+    pub(crate) fn look(&mut self, state: &ClusterState, now_ms: u64) {
+        let up = state.jobs().filter(|job| job.status.phase == Phase::Up);
+        let up = up.map(|job| {
+            // A new leader takes the word of the hosts, or all jobs would have to settle again.
+            // A job whose host tells no time is not waited for.
+            let since_ms = if self.jobs.is_none() || job.status.since_ms == 0 {
+                job.status.since_ms
+            } else {
+                self.of(job).unwrap_or(now_ms)
+            };
+            // Never in the future: our own clock may have been set back, too.
+            (job.id.clone(), (job.status.restarts, since_ms.min(now_ms)))
+        });
+        self.jobs = Some(up.collect());
+    }
+
+    fn of(&self, job: &Job) -> Option<u64> {
+        let (restarts, since_ms) = *self.jobs.as_ref()?.get(&job.id)?;
+        (restarts == job.status.restarts).then_some(since_ms)
+    }
+}
+
 /// Reads the state of both releases from the cell. `new_id` is the id in the names of the new groups: the release's, or the
 /// deployment's for a release command or a canary.
 pub(crate) fn observe(
@@ -90,13 +121,21 @@ pub(crate) fn observe(
     old: Option<&Release>,
     new: &Release,
     new_id: &str,
+    up_since: &UpSince,
     now_ms: u64,
 ) -> Observed {
     let mut observed = Observed::default();
     if let Some(old) = old {
-        observed.old = types(state, old, &old.id, now_ms, &mut None);
+        observed.old = types(state, old, &old.id, up_since, now_ms, &mut None);
     }
-    observed.new = types(state, new, new_id, now_ms, &mut observed.settles_at_ms);
+    observed.new = types(
+        state,
+        new,
+        new_id,
+        up_since,
+        now_ms,
+        &mut observed.settles_at_ms,
+    );
     observed
 }
 
@@ -104,6 +143,7 @@ fn types(
     state: &ClusterState,
     release: &Release,
     id: &str,
+    up_since: &UpSince,
     now_ms: u64,
     settles_at_ms: &mut Option<u64>,
 ) -> BTreeMap<String, TypeState> {
@@ -137,7 +177,7 @@ fn types(
             // A job from an earlier scale, with other tags say, will be replaced: it does not count as up.
             let is_current =
                 spec.is_some_and(|spec| Arc::ptr_eq(spec, &job.spec) || **spec == *job.spec);
-            count_job(job, is_current, now_ms, &mut seen, settles_at_ms);
+            count_job(job, is_current, up_since, now_ms, &mut seen, settles_at_ms);
         }
         types.insert(name.clone(), seen);
     }
@@ -147,6 +187,7 @@ fn types(
 fn count_job(
     job: &Job,
     is_current: bool,
+    up_since: &UpSince,
     now_ms: u64,
     seen: &mut TypeState,
     settles_at_ms: &mut Option<u64>,
@@ -167,7 +208,7 @@ fn count_job(
             _ => SETTLE_AGAIN,
         };
         let settle_ms = u64::try_from(settle.as_millis()).unwrap_or(u64::MAX);
-        let settled_at = status.since_ms.saturating_add(settle_ms);
+        let settled_at = up_since.of(job).unwrap_or(now_ms).saturating_add(settle_ms);
         if settle.is_zero() || now_ms >= settled_at {
             seen.up += 1;
         } else {

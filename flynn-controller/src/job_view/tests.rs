@@ -278,7 +278,8 @@ async fn restarts_of_a_job_that_leaves_fail_no_deployment() {
         ..crate::model::Release::default()
     };
     let failures = || {
-        let observed = crate::deploy::observe(&cluster.state(), None, &release, &release.id, 9_000);
+        let (state, up_since) = (cluster.state(), UpSince::default());
+        let observed = observe(&state, None, &release, &release.id, &up_since, 9_000);
         observed.new["web"].failures.len()
     };
     assert_eq!(failures(), 1);

@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::task::spawn_blocking;
 
 use super::ring::{self, MINUTES, RECORD_BYTES, RING_BYTES, Row, Rows};
+use crate::model::Time;
 
 /// Keeps seven days of metrics for the controller, in files of 197 KiB: one for each host, one for the requests of each app,
 /// and one for each process type. Serve its [`routes`](Self::routes) with the API of every host that is not a worker.
@@ -126,14 +127,15 @@ impl HistoryFiles {
 
     /// Deletes the rings of deleted apps, those without a row for a week, and those beyond [`MAX_RINGS`].
     fn prune(&self, batch: &Batch) -> io::Result<()> {
+        // One clock that is ahead, the controller's or ours, must not make all rings look old.
+        let now = batch.minute.min(ring::minute(Time::now().as_millis()));
         for kind in ["apps", "hosts"] {
             for owner in names(&self.dir.join(kind)) {
                 let dir = self.dir.join(kind).join(&owner);
                 let mut rings: Vec<_> = names(&dir).map(|name| dir.join(name)).collect();
                 rings.sort_by_cached_key(|ring| Reverse(written(ring)));
                 let is_gone = kind == "apps" && !batch.apps.contains(&owner);
-                let is_fresh =
-                    |ring: &&PathBuf| batch.minute.saturating_sub(written(ring)) < MINUTES;
+                let is_fresh = |ring: &&PathBuf| now.saturating_sub(written(ring)) < MINUTES;
                 match rings.iter().take(MAX_RINGS).take_while(is_fresh).count() {
                     kept if kept == 0 || is_gone => fs::remove_dir_all(dir)?,
                     kept => rings[kept..].iter().try_for_each(fs::remove_file)?,
@@ -208,7 +210,6 @@ mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
-    use crate::model::Time;
 
     const ROW: Row = [Some(1.0); 4];
 

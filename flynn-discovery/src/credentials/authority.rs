@@ -122,8 +122,12 @@ impl Authority {
         let names = [format!("{admission:x}.{host}.{role}"), role.clone()];
         let mut params = CertificateParams::new(names).map_err(invalid)?;
         params.distinguished_name = named(&identity.to_string());
+        // A machine whose clock has no battery starts in 1970.
+        params.not_before = date_time_ymd(1970, 1, 1);
+        // `read` would refuse to renew a certificate that ends earlier.
+        let earliest_end = SystemTime::UNIX_EPOCH + IN_2000;
         params.not_after = match lifetime {
-            Some(lifetime) => (SystemTime::now() + lifetime).into(),
+            Some(lifetime) => earliest_end.max(SystemTime::now() + lifetime).into(),
             None => date_time_ymd(4096, 1, 1),
         };
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

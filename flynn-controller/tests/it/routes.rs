@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use flynn_controller::{
+    Platform,
     http::{Client, EventQuery},
     model::{App, AppUpdate, EventKind, NewCertificate, NewRoute, Place, Port, PrivatePem, Role},
 };
@@ -42,6 +43,32 @@ async fn an_app_without_a_name_is_given_one_and_a_user_app_a_route() {
     world.platform.create_app(system).await.unwrap();
     assert!(client.routes("router").await.unwrap().is_empty());
     assert_eq!(client.all_routes().await.unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn a_new_name_must_fit_into_a_domain_and_an_app_keeps_a_longer_one() {
+    let world = World::with_hosts(0).await;
+    let platform = &world.platform;
+    let (longest, long, old) = ("a".repeat(63), "b".repeat(64), "c".repeat(64));
+    let rename = |name: &str| AppUpdate {
+        name: Some(name.to_owned()),
+        ..AppUpdate::default()
+    };
+    platform.create_app(App::named(&longest)).await.unwrap();
+    assert_eq!(platform.routes(&longest).await.unwrap().len(), 1);
+    for refused in [
+        platform.create_app(App::named(&long)).await,
+        platform.update_app(&longest, rename(&long)).await,
+    ] {
+        let error = refused.unwrap_err().to_string();
+        assert!(error.contains("at most 63"), "{error}");
+    }
+
+    let without_domain = Platform::new(Arc::clone(&world.backend), Arc::clone(platform.cluster()));
+    let app = without_domain.create_app(App::named(&old)).await.unwrap();
+    for name in [&*old, "short", &*old] {
+        platform.update_app(&app.id, rename(name)).await.unwrap();
+    }
 }
 
 #[tokio::test]
@@ -378,6 +405,23 @@ async fn a_name_gives_no_right_to_the_domains_that_another_app_has_below_it() {
         ..NewRoute::http("former.example.com", "former-web")
     };
     eve.create_route("former", &route).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_names_of_other_apps_are_protected_however_the_platforms_domain_is_written() {
+    for domain in ["Example.com", "example.com."] {
+        let mut world = World::with_hosts(0).await;
+        let platform = world.platform.clone().with_default_route_domain(domain);
+        let url = world.serve(platform).await;
+        let admin = Client::new(vec![url.clone()], Secret::new(KEY)).unwrap();
+        admin.create_app(&App::named("shop")).await.unwrap();
+        let app = admin.create_app(&App::named("blog")).await.unwrap();
+        let token = person(&admin, "eve", Role::Developer, Place::from(&app)).await;
+        let eve = Client::new(vec![url], Secret::new(token)).unwrap();
+        let route = NewRoute::http("login.shop.example.com", "blog-web");
+        let refused = eve.create_route("blog", &route).await.unwrap_err();
+        assert!(refused.to_string().contains("overlaps"), "{refused}");
+    }
 }
 
 #[tokio::test]

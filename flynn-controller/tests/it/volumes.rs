@@ -52,6 +52,17 @@ async fn whoever_adds_a_cron_learns_that_it_sees_no_volume() {
 }
 
 #[tokio::test]
+async fn two_volumes_of_a_type_cannot_have_one_variable() {
+    let world = World::with_hosts(1).await;
+    world.blog(0).await;
+    let add = async |path: &str| world.platform.add_volume("blog", data(path, "")).await;
+    let first = add("/data/a-b").await.unwrap();
+    let error = add("/data/a_b").await.unwrap_err().to_string();
+    assert!(error.contains("FLYNN_VOLUME_DATA_A_B"), "{error}");
+    assert_eq!(add("/data/a-b").await.unwrap().id, first.id);
+}
+
+#[tokio::test]
 async fn of_two_volumes_with_one_path_the_one_of_the_named_type_is_removed() {
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();

@@ -297,6 +297,30 @@ async fn a_site_at_the_root_does_not_show_what_is_for_the_platform() {
     assert!(!site.join("Staticfile").exists() && !site.join("drafts").exists());
 }
 
+#[tokio::test]
+async fn a_staticfile_from_windows_names_the_directory_to_serve() {
+    let text = "\u{feff}root: site\r\n";
+    let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+    for bytes in [text.as_bytes().to_vec(), little, big] {
+        let mut workshop = Workshop::new();
+        workshop.file("site/index.html", "hello");
+        fs::write(workshop.source.join("Staticfile"), bytes).unwrap();
+        workshop.build().await.unwrap();
+        let root = fs::read_to_string(workshop.source.join(".flynn/static-root"));
+        assert_eq!(root.unwrap(), "site\n");
+    }
+}
+
+#[tokio::test]
+async fn buildpacks_see_the_first_line_of_a_procfile_with_a_byte_order_mark() {
+    let mut workshop = Workshop::new();
+    workshop
+        .file("index.html", "hello")
+        .file("Procfile", "\u{feff}web: sleep 1000\r\n");
+    assert_eq!(workshop.build().await.unwrap().kind, "Procfile");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_site_does_not_show_the_source_of_php() {
     for (dir, served) in [(".", ".flynn/site"), ("public", "public")] {

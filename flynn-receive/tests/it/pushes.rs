@@ -482,6 +482,25 @@ async fn a_build_as_a_job_needs_no_secret_and_shows_its_output() {
         .shows("remote:  !     Procfile has no process type");
 }
 
+/// Linux passes no variable of more than 128 KiB to a program.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_build_as_a_job_gets_variables_that_are_too_large_for_one() {
+    let tiny = Tiny::in_town(Town::with_job_builds().await).await;
+    let large = "x".repeat(70 << 10);
+    let env = [("A", &*large), ("B", &*large), ("BUILDPACK_URL", "unheard")];
+    let release = Release {
+        app_id: tiny.app.id.clone(),
+        env: env.into(),
+        ..Release::default()
+    };
+    let client = &tiny.town.client;
+    let release = client.create_release(&release).await.unwrap();
+    client.set_release("tiny", &release.id).await.unwrap();
+    // Only a build that has started and has the variables says this.
+    let said = tiny.push().await;
+    said.refused().shows("there is no buildpack unheard here");
+}
+
 #[tokio::test]
 async fn a_console_nobody_reads_does_not_hold_up_the_work() {
     let (console, written) = Console::new();

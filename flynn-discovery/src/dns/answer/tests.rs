@@ -82,6 +82,16 @@ fn each_form_of_a_name_has_its_meaning_whatever_its_case() {
 }
 
 #[test]
+fn an_underscore_of_a_process_type_is_a_dash_of_its_service() {
+    let of = |which| Meaning::Instances(ServiceName::parse("shop-api-server").unwrap(), which);
+    assert_eq!(meaning("api_server.shop.discoverd"), of(Which::All));
+    assert_eq!(
+        meaning("leader.api_server.shop.discoverd"),
+        of(Which::Leader)
+    );
+}
+
+#[test]
 fn addresses_are_told_once_each_and_by_family() {
     let set = set(&[
         "a 10.0.0.1:1 tcp",

@@ -178,10 +178,12 @@ impl Platform {
         self
     }
 
-    /// Gives each new app of a user the route `<name>.<domain>`.
+    /// Gives each new app of a user the route `<name>.<domain>`. A new name may then have at most 63 characters.
     #[must_use]
     pub fn with_default_route_domain(mut self, domain: &str) -> Self {
-        self.default_route_domain = Some(domain.into());
+        // It is compared with the domains of routes, which `Domain::parse` has changed in the same way.
+        let domain = domain.strip_suffix('.').unwrap_or(domain);
+        self.default_route_domain = Some(domain.to_ascii_lowercase().into());
         self
     }
 

@@ -150,6 +150,17 @@ impl Build {
         };
         // Check the Procfile before the slow steps.
         let procfile = own_file(&self.dir, Path::new("Procfile"))?;
+        // Buildpacks look for `web:` at the start of a line, and would miss it after a byte order mark.
+        if let Some(text) = procfile
+            .as_deref()
+            .and_then(|it| it.strip_prefix('\u{feff}'))
+        {
+            let path = self.dir.join("Procfile");
+            // The file may be a link, or read-only.
+            fs::remove_file(&path)
+                .and_then(|()| fs::write(&path, text))
+                .map_err(Error::storage("write the Procfile"))?;
+        }
         let procfile = procfile.map(|text| parse_procfile(&text)).transpose()?;
         let named = self.named_buildpacks()?;
         if fs::symlink_metadata(self.dir.join(OURS)).is_ok_and(|m| !m.is_dir()) {

@@ -20,6 +20,9 @@ pub const ROUTE_PORTS: RangeInclusive<u16> = 3000..=3500;
 /// The most services in a route's split. Every router follows each of them.
 const MAX_SHARES: usize = 10;
 
+/// The longest part of a domain between two dots.
+const MAX_LABEL_LEN: usize = 63;
+
 /// Whether a TCP or UDP route may have this port.
 ///
 /// The others belong to the platform: 22 to the servers' own SSH, 53 to its name servers, 80 and 443 to the routers' HTTP, 1024 to 1999 to hosts, and those from 10000 to the
@@ -155,11 +158,18 @@ impl Platform {
         Ok(())
     }
 
-    /// Refuses a name for an app while another one has a [domain of that name](Self::taken_domain).
+    /// Refuses a new name for an app if it is too long for a domain, or while another app has a
+    /// [domain of that name](Self::taken_domain).
     pub(super) async fn check_domains_of_name(&self, app: &App, name: &str) -> Result<()> {
         // The store refuses the name of another app, with a plainer message.
         if self.store.app(name).await?.is_some() {
             return Ok(());
+        }
+        if name.len() > MAX_LABEL_LEN && self.default_route_domain.is_some() && !app.is_system() {
+            let why = format!(
+                "must be at most {MAX_LABEL_LEN} characters, because it is part of the app's domain: choose a shorter one"
+            );
+            return Err(Error::invalid("name", why));
         }
         match self.taken_domain(app, name).await? {
             None => Ok(()),

@@ -148,6 +148,16 @@ impl Platform {
         }) {
             return Err(path_taken(taken.label(), &wanted));
         }
+        let variable = mounted(&wanted).variable();
+        let mut others = group.spec.volumes.iter().filter(is_own);
+        if let Some(other) = others.find(|volume| volume.variable() == variable) {
+            let why = format!(
+                "{} would share the variable {variable} with the volume {}: choose another path",
+                wanted.path,
+                other.label()
+            );
+            return Err(Error::invalid("path", why));
+        }
         let state = self.cluster.snapshot().await?;
         let volume = Volume {
             id: new_id(),

@@ -80,7 +80,8 @@ pub(super) fn labels(name: &Name<'_>) -> Vec<String> {
 fn service_name(labels: &[&str]) -> Option<ServiceName> {
     let name = match labels {
         [service] => (*service).to_owned(),
-        [process_type, app] => format!("{app}-{process_type}"),
+        // A process type may have underscores. Its service has dashes in their place.
+        [process_type, app] => format!("{app}-{}", process_type.replace('_', "-")),
         _ => return None,
     };
     ServiceName::parse(name).ok()

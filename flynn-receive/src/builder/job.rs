@@ -56,7 +56,7 @@ pub(crate) enum JobReport {
 /// The prefix of a build job's last line.
 pub(crate) const REPORT_PREFIX: &str = "##flynn-build ";
 
-/// The prefix of the job's variables that hold the app's secrets.
+/// The prefix of the job's variables that hold the app's secrets, and its other variables if those do not fit into the order.
 pub(crate) const SECRET_PREFIX: &str = "FLYNN_BUILD_SECRET_";
 /// The environment variable that holds a build job's order.
 pub(crate) const JOB_ORDER_VARIABLE: &str = "FLYNN_BUILD";

@@ -337,10 +337,22 @@ pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     /// Mounts one over an existing directory; says so if that cannot be done here.
-    #[expect(clippy::print_stderr, reason = "a skipped test says so aloud")]
     pub(crate) fn mount(over: &Path, size: &str) -> Option<Self> {
+        Self::mount_with(
+            over,
+            &["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"],
+        )
+    }
+
+    /// Mounts a directory over itself, read-only. A remount would be refused while files are open for writing.
+    pub(crate) fn read_only(dir: &Path) -> Option<Self> {
+        Self::mount_with(dir, &["--bind", "-o", "ro", dir.to_str().unwrap()])
+    }
+
+    #[expect(clippy::print_stderr, reason = "a skipped test says so aloud")]
+    fn mount_with(over: &Path, args: &[&str]) -> Option<Self> {
         let mounted = std::process::Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])
+            .args(args)
             .arg(over)
             .status();
         if mounted.is_ok_and(|status| status.success()) {

@@ -615,6 +615,20 @@ async fn a_full_disk_fails_the_job_and_not_the_daemon() {
     drop(unmount);
 }
 
+/// It could neither restart a job nor drain, and the cell replaces only the jobs of a host that is gone.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_whose_disk_becomes_read_only_ends() {
+    let mut cell = Cell::without_host();
+    cell.start_host(|builder| builder).await;
+    let Some(disk) = SmallDisk::read_only(cell.dir.path()) else {
+        return;
+    };
+    let error = timeout(DEADLINE, cell.host().failed()).await.unwrap();
+    assert!(error.to_string().contains("takes no writes"), "{error}");
+    drop(disk);
+    cell.end().await;
+}
+
 /// In a process and as a user of its own: the system counts the threads of a user.
 #[test]
 fn a_host_that_is_refused_new_threads_goes_on() {

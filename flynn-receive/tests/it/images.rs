@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 use crate::{
     roles::person,
     tiny::Tiny,
-    town::{ALICE, RunningReceiver},
+    town::{ALICE, RunningReceiver, SmallDisk},
 };
 
 struct Registry {
@@ -35,7 +35,7 @@ impl Registry {
         let tiny = Tiny::new().await;
         let blobs = tiny.town.blobs.clone();
         let change = |b: flynn_receive::ReceiverBuilder| b.with_images(blobs, BTreeMap::new());
-        let receiver = tiny.town.second_receiver(change).await;
+        let receiver = tiny.town.receiver_in("registry", change).await;
         Self { tiny, receiver }
     }
 
@@ -85,6 +85,36 @@ impl Registry {
 
 fn name_of(digest: &str) -> BlobName {
     BlobName::parse(digest.replace("sha256:", "images/")).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upload_that_is_refused_for_room_leaves_no_file() {
+    let registry = Registry::new().await;
+    let uploads = registry.tiny.town.dir.path().join("registry/uploads");
+    let Some(disk) = SmallDisk::mount(uploads.clone()) else {
+        return;
+    };
+    let begun = registry.ask(Method::POST, "/v2/tiny/blobs/uploads/", "");
+    let begun = begun.await.unwrap();
+    let upload = begun.headers()[header::LOCATION].to_str().unwrap();
+    registry.ask(Method::PATCH, upload, "first").await.unwrap();
+    let file = uploads.join(upload.rsplit('/').next().unwrap());
+    assert!(file.exists());
+    disk.fill();
+    assert!(registry.ask(Method::PATCH, upload, "more").await.is_err());
+    assert!(!file.exists());
+}
+
+#[tokio::test]
+async fn old_uploads_are_removed_at_the_start() {
+    let mut tiny = Tiny::new().await;
+    tiny.town.receiver.stop().await;
+    let uploads = tiny.town.dir.path().join("receiver/uploads");
+    let old = std::fs::File::create(uploads.join("old")).unwrap();
+    old.set_modified(std::time::UNIX_EPOCH).unwrap();
+    std::fs::write(uploads.join("new"), "").unwrap();
+    tiny.town.receiver_again().await.shut_down().await;
+    assert!(!uploads.join("old").exists() && uploads.join("new").exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

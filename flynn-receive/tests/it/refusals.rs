@@ -23,7 +23,7 @@ use tokio::{
 
 use crate::{
     tiny::{Tiny, get},
-    town::eventually,
+    town::{SmallDisk, eventually},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -281,21 +281,13 @@ async fn strangers_have_only_a_few_keys_looked_up_at_once() {
 #[tokio::test]
 async fn a_push_of_tags_does_not_take_the_end_of_the_disk() {
     let tiny = Tiny::new().await;
-    let (checkout, apps) = (&tiny.checkout, "receiver/git/apps");
-    let run = async |script: &str| {
-        let mut shell = tokio::process::Command::new("sh");
-        shell
-            .args(["-c", script])
-            .arg(tiny.town.dir.path().join(apps));
-        shell.status().await.unwrap().success()
-    };
+    let checkout = &tiny.checkout;
     checkout.git_ok(&["tag", "v1"]).await;
-    if !run("mount -t tmpfs -o size=100m,mode=711 small $0").await {
-        return crate::languages::say_skipped(&["root, to mount a small disk"]);
-    }
-    let is_filled = run("fallocate -l 101700K $0/filler").await;
+    let Some(disk) = SmallDisk::mount(tiny.town.dir.path().join("receiver/git/apps")) else {
+        return;
+    };
+    disk.fill();
     let said = checkout.git(&["push", &checkout.url("tiny"), "v1"]).await;
-    assert!(run("umount -l $0").await && is_filled);
     said.refused().shows("disk is nearly full");
 }
 

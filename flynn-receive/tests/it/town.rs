@@ -79,6 +79,35 @@ impl RunningReceiver {
     }
 }
 
+/// A file system of 100 MiB over a directory, until it is dropped.
+pub(crate) struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    pub(crate) fn mount(dir: PathBuf) -> Option<Self> {
+        let mut mount = std::process::Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", "size=100m,mode=711", "small"]);
+        if mount.arg(&dir).status().unwrap().success() {
+            return Some(Self(dir));
+        }
+        crate::languages::say_skipped(&["root, to mount a small disk"]);
+        None
+    }
+
+    /// Leaves some room, but less than the reserve.
+    pub(crate) fn fill(&self) {
+        let mut fill = std::process::Command::new("fallocate");
+        fill.args(["-l", "101700K"]).arg(self.0.join("filler"));
+        assert!(fill.status().unwrap().success());
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let mut unmount = std::process::Command::new("umount");
+        let _ = unmount.arg("-l").arg(&self.0).status();
+    }
+}
+
 const KEY: &str = "controller-key";
 
 /// The key of somebody with this name.
@@ -152,7 +181,8 @@ impl Town {
         self.receiver_in("receiver", |builder| builder).await
     }
 
-    async fn receiver_in(
+    /// A receiver whose directory has this name.
+    pub(crate) async fn receiver_in(
         &self,
         dir: &str,
         change: impl FnOnce(ReceiverBuilder) -> ReceiverBuilder,

@@ -12,13 +12,13 @@ use http::{HeaderMap, Method, StatusCode, Uri, header};
 use serde_json::{Value, json};
 use sha2::Sha256;
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     interruptions::Slow,
     process::PATIENCE,
     tiny::Tiny,
-    town::{ALICE, Town, eventually, own_buildpack, serve_on_loopback},
+    town::{ALICE, SmallDisk, Town, eventually, own_buildpack, serve_on_loopback},
 };
 
 /// What git's own server answers: a program with the interface of CGI.
@@ -84,6 +84,18 @@ pub(crate) async fn call(tiny: &Tiny, secret: &str, body: &Value) -> (StatusCode
 pub(crate) async fn serve_repository(dir: &Path, stop: &CancellationToken) -> String {
     let routes = Router::new().fallback(forge).with_state(dir.to_owned());
     format!("{}/.git", serve_on_loopback(routes, stop).await)
+}
+
+/// Gives the app a webhook for its branch `main`. Returns a client, the secret, and a guard that keeps the forge running.
+async fn connect(tiny: &Tiny) -> (Http, String, DropGuard) {
+    let stop = CancellationToken::new();
+    let repository = serve_repository(&tiny.checkout.dir, &stop).await;
+    let url = format!("http://{}", tiny.checkout.http);
+    let http = Http::new(vec![url]).unwrap().with_key(Secret::new(ALICE));
+    let new = json!({ "repository": repository, "branch": "main" });
+    let made: Value = http.put("/apps/tiny/webhook", &new).await.unwrap();
+    let secret = made["secret"].as_str().unwrap().to_owned();
+    (http, secret, stop.drop_guard())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -162,18 +174,11 @@ async fn who_pushes_to_a_forge_has_the_branch_deployed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_build_that_a_forge_was_promised_is_made_when_the_receiver_is_back() {
     let mut slow = Slow::new().await;
-    let stop = CancellationToken::new();
-    let _stop = stop.clone().drop_guard();
-    let repository = serve_repository(&slow.tiny.checkout.dir, &stop).await;
-    let url = format!("http://{}", slow.tiny.checkout.http);
-    let http = Http::new(vec![url]).unwrap().with_key(Secret::new(ALICE));
-    let new = json!({ "repository": repository, "branch": "main" });
-    let made: Value = http.put("/apps/tiny/webhook", &new).await.unwrap();
+    let (_, secret, _forge) = connect(&slow.tiny).await;
     let pushed = json!({ "ref": "refs/heads/main" });
-    let secret = made["secret"].as_str().unwrap();
     // The second waits for the first.
     for _ in 0..2 {
-        let (status, text) = call(&slow.tiny, secret, &pushed).await;
+        let (status, text) = call(&slow.tiny, &secret, &pushed).await;
         assert_eq!(status, StatusCode::ACCEPTED, "{text}");
         assert!(slow.is_running().await);
     }
@@ -191,20 +196,27 @@ async fn a_build_that_a_forge_was_promised_is_made_when_the_receiver_is_back() {
     again.shut_down().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_build_is_promised_on_a_full_disk() {
+    let tiny = Tiny::new().await;
+    let (_, secret, _forge) = connect(&tiny).await;
+    let Some(disk) = SmallDisk::mount(tiny.town.dir.path().join("receiver/git/temporary")) else {
+        return;
+    };
+    disk.fill();
+    let (status, why) = call(&tiny, &secret, &json!({ "ref": "refs/heads/main" })).await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{why}");
+    assert!(why.contains("disk is nearly full"), "{why}");
+}
+
 /// A receiver that resumes a build after a restart may no longer be the one that gets the pushes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_build_does_not_undo_a_commit_that_another_receiver_deployed_meanwhile() {
     let mut slow = Slow::new().await;
-    let stop = CancellationToken::new();
-    let _stop = stop.clone().drop_guard();
-    let repository = serve_repository(&slow.tiny.checkout.dir, &stop).await;
-    let url = format!("http://{}", slow.tiny.checkout.http);
-    let http = Http::new(vec![url]).unwrap().with_key(Secret::new(ALICE));
+    let (http, secret, _forge) = connect(&slow.tiny).await;
     let path = "/apps/tiny/webhook";
-    let new = json!({ "repository": repository, "branch": "main" });
-    let made: Value = http.put(path, &new).await.unwrap();
     let pushed = json!({ "ref": "refs/heads/main" });
-    call(&slow.tiny, made["secret"].as_str().unwrap(), &pushed).await;
+    call(&slow.tiny, &secret, &pushed).await;
     assert!(slow.is_running().await);
 
     let second = slow.tiny.town.second_receiver(|builder| builder).await;
@@ -261,14 +273,8 @@ async fn only_the_end_of_a_builds_endless_output_is_kept() {
     let compile = "head -c 5000000 /dev/zero | tr '\\0' x; echo the cause; exit 1";
     let town = Town::with_buildpacks(own_buildpack(dir.path(), compile)).await;
     let tiny = Tiny::in_town(town).await;
-    let stop = CancellationToken::new();
-    let _stop = stop.clone().drop_guard();
-    let repository = serve_repository(&tiny.checkout.dir, &stop).await;
-    let url = format!("http://{}", tiny.checkout.http);
-    let http = Http::new(vec![url]).unwrap().with_key(Secret::new(ALICE));
-    let new = json!({ "repository": repository, "branch": "main" });
-    let _: Value = http.put("/apps/tiny/webhook", &new).await.unwrap();
-    let deployed = http.post("/apps/tiny/webhook/deploy", &new).await;
+    let (http, _, _forge) = connect(&tiny).await;
+    let deployed = http.post("/apps/tiny/webhook/deploy", &json!({})).await;
     let () = deployed.unwrap();
 
     let log = format!("receiver/repositories/{}.log", tiny.app.id);

@@ -35,7 +35,7 @@ use crate::{
     Archive, Datastore, Error, Link, Position, Result, Stop,
     cluster::{Peer, Writes},
     datastore::identity,
-    server::{RETRY, Runner, Server, clear, file, is_full, remove, runs},
+    server::{RETRY, Runner, Server, clear, file, free_bytes, is_full, remove, runs},
 };
 
 /// A PostgreSQL server and its data directory.
@@ -319,9 +319,23 @@ impl Postgres {
     }
 
     /// Copies all data from `primary`, which has this major version.
-    async fn copy_anew(&self, primary: &Peer, version: u32) -> Result<()> {
+    ///
+    /// The old data stay until the end if there is room: should the primary's disk break meanwhile, they may be the best that is left.
+    async fn copy_anew(&self, primary: &Peer, connection: &Connection, version: u32) -> Result<()> {
+        let program = versions::program(version, "pg_basebackup")?;
+        if self.has_data() {
+            // The answer also shows that the primary, which has all acknowledged writes, is still there.
+            let bytes: u64 = connection.ask(SIZE).await?.parse().unwrap_or_default();
+            // The copy includes the log that is written meanwhile.
+            let log_bytes = (bytes / 4).max(1 << 30);
+            if free_bytes(&self.settings.dir)? < bytes + log_bytes {
+                tracing::warn!(
+                    "deleting the old data first, because the disk has no room for a second copy"
+                );
+                self.remove_data()?;
+            }
+        }
         let new = self.settings.dir.join("data.new");
-        remove(&new)?;
         let args = [
             format!("--pgdata={}", new.display()),
             format!(
@@ -331,7 +345,6 @@ impl Postgres {
             "--wal-method=stream".to_owned(),
             "--checkpoint=fast".to_owned(),
         ];
-        let program = versions::program(version, "pg_basebackup")?;
         self.runner.run(&program, args).await?;
         self.replace_data(&new)
     }
@@ -425,11 +438,15 @@ impl Postgres {
         made
     }
 
-    fn replace_data(&self, new: &Path) -> Result<()> {
+    fn remove_data(&self) -> Result<()> {
         self.runner.write(&self.unfinished(), "")?;
         remove(&self.data())?;
         // The spooled log belongs to the old data.
-        remove(&self.settings.dir.join(settings::SPOOL))?;
+        remove(&self.settings.dir.join(settings::SPOOL))
+    }
+
+    fn replace_data(&self, new: &Path) -> Result<()> {
+        self.remove_data()?;
         fs::rename(new, self.data()).map_err(|source| file(new, source))?;
         remove(&self.unfinished())
     }
@@ -531,6 +548,8 @@ impl Datastore for Postgres {
 
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
         clear(&self.settings.dir.join(upgrade::UPGRADE)).await?;
+        // An interrupted copy may have filled the disk, so its files go before anything is written.
+        remove(&self.settings.dir.join("data.new"))?;
         let server = Connection::open(&primary.addr, &self.settings.secret, "postgres").await?;
         let version = server.version().await?;
         let is_whole = self.version() == Some(version) && !self.unfinished().exists();
@@ -548,7 +567,7 @@ impl Datastore for Postgres {
                 done => return done,
             }
         }
-        self.copy_anew(primary, version).await?;
+        self.copy_anew(primary, &server, version).await?;
         self.runner.write(&self.data().join(STANDBY), "")
     }
 
@@ -678,5 +697,7 @@ const STANDBY: &str = "standby.signal";
 /// The WAL senders. The views `pg_stat_replication` and `pg_stat_activity` would wait for locks on shared catalogs.
 const SENDERS: &str =
     "pg_stat_get_wal_senders() AS sender JOIN pg_stat_get_activity(NULL) USING (pid)";
+/// The bytes of all databases.
+const SIZE: &str = "SELECT sum(pg_database_size(oid)) FROM pg_database";
 const IS_COPY: &str = "SELECT pg_is_in_recovery()";
 const POSITION: &str = "SELECT pg_current_wal_flush_lsn() - '0/0'";

@@ -327,9 +327,11 @@ pub(crate) async fn clear(dir: &Path) -> Result<()> {
     removed.expect("it does not panic")
 }
 
-/// Has the disk of `dir` less room than one file of PostgreSQL's log takes?
+/// Has the disk of `dir` less room than one file of PostgreSQL's log takes, or almost no inodes?
 pub(crate) fn is_full(dir: &Path) -> bool {
-    free_bytes(dir).is_ok_and(|free| free < 16 << 20)
+    // Some file systems do not count inodes.
+    let lacks_inodes = statvfs(dir).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < 100);
+    lacks_inodes || free_bytes(dir).is_ok_and(|free| free < 16 << 20)
 }
 
 /// The room that is left on the disk of `dir`.

@@ -90,7 +90,7 @@ impl Host {
         Err(self.failed().await)
     }
 
-    /// Resolves when the host cannot go on: another has taken its id, or the addresses of its jobs.
+    /// Resolves when the host cannot go on: another has taken its id or the addresses of its jobs, or its disk takes no writes.
     pub async fn failed(&self) -> Error {
         let mut failure = self.failure.clone();
         let failed = failure.wait_for(Option::is_some).await;

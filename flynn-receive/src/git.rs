@@ -213,6 +213,11 @@ impl Repositories {
         Ok(commit.to_owned())
     }
 
+    /// Is the disk too full for a [`fetch`](Self::fetch)?
+    pub(crate) fn is_full(&self) -> bool {
+        check_room(&self.git_dir.join(TEMPORARY), 0).is_err()
+    }
+
     /// The file with the output of the app's last build that a webhook began.
     pub(crate) fn log_of(&self, app_id: &str) -> PathBuf {
         self.dir.join(format!("{app_id}.log"))

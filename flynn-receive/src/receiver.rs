@@ -11,7 +11,7 @@ use tracing::info;
 
 use crate::{
     Error, Result,
-    blob::BlobStore,
+    blob::{BlobStore, remove_leftovers},
     build::BuildRunner,
     deploy::{Deployer, Pipeline, Routers},
     git::{MAX_PUSH_BYTES, PRIVATE, Repositories, make_dir},
@@ -182,6 +182,7 @@ impl ReceiverBuilder {
         let uploads = self.data_dir.join("uploads");
         make_dir(&uploads, PRIVATE)
             .map_err(Error::storage(format!("make {}", uploads.display())))?;
+        remove_leftovers(&uploads).await?;
         let repositories = Repositories::open(&self.data_dir, &self.path, self.push_limit).await?;
         let controller = Client::over(self.controller.clone());
         let registry = self.images.map(|(blobs, env)| {

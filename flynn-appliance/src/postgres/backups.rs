@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{
-    Postgres,
+    Postgres, SIZE,
     archive::{TRIALS, databases, moment},
     client::Connection,
     recovery::PAST,
@@ -196,9 +196,7 @@ impl Postgres {
     /// for another one.
     pub(super) async fn make_room(&self, server: &Connection, name: &str) -> Result<()> {
         clear(&self.settings.dir.join(name)).await?;
-        let bytes = server
-            .ask("SELECT sum(pg_database_size(oid)) FROM pg_database")
-            .await?;
+        let bytes = server.ask(SIZE).await?;
         check_room(&self.settings.dir, bytes.parse().unwrap_or(u64::MAX))
     }
 

@@ -347,11 +347,13 @@ impl HostBuilder {
             joined,
             told_to_leave,
         );
+        let (broken, disk_faults) = mpsc::channel(1);
         tasks.spawn(disk::watch(
             dir,
             Arc::clone(&machine),
             watched_jobs.clone(),
             event_sender.clone(),
+            broken,
         ));
         let shell = Shell {
             supervisor: Supervisor::new(self.options.clone()),
@@ -359,6 +361,7 @@ impl HostBuilder {
             link: tokio::spawn(stay),
             leave: Some(leave),
             failure: failed,
+            disk_faults,
             machine: Arc::clone(&machine),
             journal,
             reports,
@@ -412,7 +415,7 @@ fn required<T>(value: Option<T>, what: &str) -> Result<T> {
 
 /// Takes the data directory. A daemon that was just told to end may still hold it for a moment.
 async fn lock(dir: &Path) -> Result<File> {
-    let path = dir.join("lock");
+    let path = dir.join(disk::LOCK);
     let file = File::create(&path).map_err(|e| Error::file("create", &path, e))?;
     for _ in 0..LOCK_TRIES {
         match file.try_lock() {

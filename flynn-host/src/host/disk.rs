@@ -16,7 +16,10 @@ use std::{
 };
 
 use flynn_sched::spec::Partition;
-use rustix::fs::statvfs;
+use rustix::{
+    fs::{Mode, OFlags, open, statvfs},
+    io::Errno,
+};
 use tokio::{
     sync::{mpsc, watch},
     task::spawn_blocking,
@@ -26,14 +29,16 @@ use tokio::{
 use self::measure::INODE_BYTES;
 pub(super) use self::measure::{FULL_SCAN, Quota, Unit, measure};
 use super::{JobView, Jobs, machine::Machine};
-use crate::supervisor::Event;
+use crate::{Error, supervisor::Event};
 
 /// Runs for ever: updates [`Machine::shortage`], and during a shortage empties the cache of artifacts, then kills jobs.
+/// Tells `broken` if the disk takes no more writes.
 pub(super) async fn watch(
     dir: PathBuf,
     machine: Arc<Machine>,
     jobs: watch::Receiver<Arc<Jobs>>,
     events: mpsc::Sender<Event>,
+    broken: mpsc::Sender<Error>,
 ) {
     let mut pause = MAX_PAUSE;
     let mut fruitless: Option<(Instant, Room)> = None;
@@ -42,10 +47,13 @@ pub(super) async fn watch(
         let (path, before) = (dir.clone(), machine.shortage.borrow().clone());
         // This also keeps one of tokio's blocking threads alive. With none left, tokio panics if the system refuses a new thread; with
         // one, the work is queued.
-        let looked = spawn_blocking(move || (shortage(&path, before), room(&path)));
-        let Ok((now, room)) = looked.await else {
+        let looked = spawn_blocking(move || (shortage(&path, before), room(&path), fault(&path)));
+        let Ok((now, room, found)) = looked.await else {
             return; // the runtime ends
         };
+        if let Some(error) = found {
+            let _ = broken.try_send(error);
+        }
         let is_short = now.is_some();
         if !is_short {
             *machine.growth.lock() = Growth::default();
@@ -67,6 +75,19 @@ pub(super) async fn watch(
         }
         pause = pause.max(MIN_PAUSE);
     }
+}
+
+/// The reason to end the host, if its disk is read-only or its file system has shut down.
+fn fault(dir: &Path) -> Option<Error> {
+    // The flags of `statvfs` do not show that ext4 has become read-only after an error.
+    let flags = OFlags::WRONLY | OFlags::CLOEXEC;
+    let error = open(dir.join(LOCK), flags, Mode::empty()).err()?;
+    [Errno::ROFS, Errno::IO].contains(&error).then(|| Error::Ended {
+        why: format!(
+            "the disk of {} takes no writes ({error}): repair or replace it; `dmesg` may show the cause",
+            dir.display()
+        ),
+    })
 }
 
 /// Deletes the artifacts that no job of this host needs. `false`: there were none.
@@ -317,6 +338,8 @@ fn reserve(all: u64, wanted: u64) -> u64 {
     wanted.min(all / 50)
 }
 
+/// The file in the data directory that the daemon keeps locked.
+pub(super) const LOCK: &str = "lock";
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 /// In bytes per millisecond. The fuller the disk, the shorter the pause, so that no job uses up the reserve between two checks.

@@ -42,6 +42,7 @@ pub(super) struct Shell {
     pub(super) link: JoinHandle<Result<(), Error>>,
     pub(super) leave: Option<oneshot::Sender<bool>>,
     pub(super) failure: watch::Sender<Option<Arc<Error>>>,
+    pub(super) disk_faults: mpsc::Receiver<Error>,
     /// How long stopping all jobs may take beyond the longest grace.
     pub(super) stop_margin: Duration,
     /// Lines for jobs' logs, in order.
@@ -93,6 +94,10 @@ impl Shell {
                     self.fail(error);
                     continue;
                 },
+                Some(error) = self.disk_faults.recv(), if !has_failed => {
+                    self.fail(error);
+                    continue;
+                },
                 Some(_) = self.tasks.join_next() => continue,
                 () = sleep_until(stopping.unwrap_or(self.began)), if stopping.is_some() => {
                     tracing::warn!("jobs did not stop in time");
@@ -111,7 +116,7 @@ impl Shell {
 
     fn fail(&mut self, error: Error) {
         tracing::error!(%error, "the host cannot go on");
-        // Another host has our id or our addresses, so our jobs leave discovery.
+        // Another host has our id or our addresses, or will run our jobs. So they leave discovery.
         self.registrars.clear();
         self.failure.send_replace(Some(Arc::new(error)));
     }

@@ -144,6 +144,9 @@ pub(super) async fn deploy(
         );
         return Err(Failure::new(StatusCode::CONFLICT, "webhook", why));
     };
+    if api.pushes.repositories.is_full() {
+        return Err(Failure::unavailable(NO_ROOM));
+    }
     let what = format!("deploy branch {}", webhook.branch);
     let noted = pusher.controller.note_push(&app.id, &Push { what }).await;
     noted.map_err(refuse)?;
@@ -206,6 +209,9 @@ pub(super) async fn called(
     let Webhook { branch, .. } = &webhook;
     if pushed != format!("refs/heads/{branch}") {
         return (StatusCode::OK, format!("only {branch} is deployed\n"));
+    }
+    if api.pushes.repositories.is_full() {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("{NO_ROOM}\n"));
     }
     let answer = format!(
         "{branch} is being deployed; `flynn -a {} webhook` shows how it goes\n",
@@ -391,3 +397,5 @@ const RETRY: Duration = Duration::from_secs(1);
 const USUAL_BYTES: usize = 64 << 10;
 /// The most bytes of all larger calls that are being read.
 pub(crate) const MAX_BUFFERED: usize = 8 * MAX_BYTES;
+const NO_ROOM: &str =
+    "the receiver's disk is nearly full: ask an operator to make room, and try again";

@@ -40,8 +40,16 @@ impl Uploads {
         Ok(name)
     }
 
-    /// Appends the request's body, and returns the upload's size.
+    /// Appends the request's body, and returns the upload's size. An upload that does not fit is removed: its client begins anew.
     pub(super) async fn add(&self, name: &str, request: Request) -> Result<u64> {
+        let added = self.append(name, request).await;
+        if matches!(added, Err(Error::TooLarge { .. } | Error::Storage { .. })) {
+            let _ = tokio::fs::remove_file(self.path(name)?).await;
+        }
+        added
+    }
+
+    async fn append(&self, name: &str, request: Request) -> Result<u64> {
         let failed = || Error::storage("write an upload");
         let path = self.path(name)?;
         let mut file = OpenOptions::new();

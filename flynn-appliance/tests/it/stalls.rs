@@ -26,7 +26,7 @@ use flynn_discovery::{
 use futures::stream::BoxStream;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::postgres::reaches;
@@ -364,6 +364,25 @@ async fn a_primary_whose_server_cannot_be_stopped_is_replaced() {
     assert_eq!(state.unwrap().primary, server.id);
     let leader = Registry::new(store).leader(&service()).await.unwrap();
     assert_ne!(leader.map(|it| it.id), Some(primary.id.clone()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_primary_whose_clean_stop_hangs_is_replaced() {
+    for is_shut_down in [false, true] {
+        let store = Store::new();
+        let mut all = three(&store).await;
+        let (first, primary) = all.remove(0);
+        reaches(&first, "two copies", |it| it.copies() == 2).await;
+        primary.stop_s.store(60, SeqCst);
+        if is_shut_down {
+            let _ = timeout(MAX_DETACHED * 2, first.shutdown()).await;
+        } else {
+            let _ = fail_over(&*store, &service()).await;
+        }
+        let (sync, server) = &all[0];
+        let state = sync.status().borrow().state.clone();
+        assert_eq!(state.unwrap().primary, server.id, "{is_shut_down}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

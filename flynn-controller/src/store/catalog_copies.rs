@@ -37,17 +37,33 @@ mod tests {
     use flynn_discovery::backend::MemoryBackend;
 
     use super::*;
+    use crate::auth::Caller;
 
     #[tokio::test(start_paused = true)]
     async fn only_a_few_copies_of_the_catalog_are_held_at_once() {
         let store = Store::new(Arc::new(MemoryBackend::new()));
+        let of_caller = |n: usize| store.for_caller(&Caller::holder(&n.to_string()));
+        let others: Vec<_> = (0..MAX_COPIES).map(of_caller).collect();
         let mut held = Vec::new();
-        for _ in 0..MAX_COPIES {
-            held.push(store.catalog().await.unwrap());
+        for other in &others {
+            held.push(other.catalog().await.unwrap());
         }
         let refused = store.catalog().await;
         assert!(matches!(refused, Err(Error::Unavailable { .. })));
         held.clear();
         assert!(store.catalog().await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_requests_of_one_caller_keep_no_other_caller_waiting() {
+        let store = Store::new(Arc::new(MemoryBackend::new()));
+        let eve = store.for_caller(&Caller::holder("eve"));
+        let many = futures::future::join_all((0..2 * MAX_COPIES).map(|_| eve.catalog()));
+        let later = async {
+            tokio::time::sleep(WAIT / 10).await;
+            timeout(WAIT / 10, store.catalog()).await
+        };
+        let (_held, other) = tokio::join!(many, later);
+        assert!(matches!(other, Ok(Ok(_))));
     }
 }

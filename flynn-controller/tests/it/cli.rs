@@ -109,6 +109,17 @@ impl World {
     }
 }
 
+/// Starts the app `blog` with one job. Returns a user, the streams that the user reads, and the job's id.
+async fn blog_with_streams(world: &mut World) -> (User, Arc<FakeStreams>, String) {
+    let streams = Arc::new(FakeStreams::new());
+    let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
+    let user = User::of(world, platform).await;
+    world.blog(1).await;
+    let state = world.cluster.snapshot().await.unwrap();
+    let job = state.jobs().next().unwrap().id.to_string();
+    (user, streams, job)
+}
+
 pub(crate) const FLYNN: &str = env!("CARGO_BIN_EXE_flynn");
 
 #[tokio::test]
@@ -152,12 +163,7 @@ async fn what_a_job_wrote_cannot_command_the_terminal() {
     const LINE: &str = "\x1b]0;title\x07\x1b[31mred";
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();
-    let streams = Arc::new(FakeStreams::new());
-    let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
-    let user = User::of(&mut world, platform).await;
-    world.blog(1).await;
-    let state = world.cluster.snapshot().await.unwrap();
-    let job = state.jobs().next().unwrap().id.to_string();
+    let (user, streams, job) = blog_with_streams(&mut world).await;
     streams.write(&job, 1, "stdout", LINE);
 
     let piped = user.says("-a blog log -r").await;
@@ -179,12 +185,7 @@ async fn what_a_job_wrote_cannot_command_the_terminal() {
 async fn a_log_that_is_cut_without_being_asked_says_so() {
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();
-    let streams = Arc::new(FakeStreams::new());
-    let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
-    let user = User::of(&mut world, platform).await;
-    world.blog(1).await;
-    let state = world.cluster.snapshot().await.unwrap();
-    let job = state.jobs().next().unwrap().id.to_string();
+    let (user, streams, job) = blog_with_streams(&mut world).await;
     streams.write(&job, 1, "stdout", "first");
     assert_eq!(user.is_told("-a blog log").await, "");
     for at_ms in 2..10_002 {
@@ -296,14 +297,9 @@ async fn a_one_off_job_gets_the_limits_of_web_that_are_above_the_defaults() {
 async fn jobs_are_listed_with_what_they_use_also_if_a_host_does_not_say() {
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();
-    let streams = Arc::new(FakeStreams::new());
-    let platform = world.platform_with(Arc::<FakeStreams>::clone(&streams));
-    let user = User::of(&mut world, platform).await;
-    world.blog(1).await;
+    let (user, streams, job) = blog_with_streams(&mut world).await;
     let listed = user.says("-a blog ps").await;
     assert!(listed.contains(" -  "), "{listed}");
-    let state = world.cluster.snapshot().await.unwrap();
-    let job = state.jobs().next().unwrap().id.to_string();
     streams.write(&job, 1, "stdout", "hello");
     let listed = user.says("-a blog ps").await;
     assert!(listed.contains("250 m  64 MiB"), "{listed}");

@@ -132,6 +132,20 @@ fn a_group_without_a_process_type_is_called_run_and_is_not_scaled_with_its_app()
     for part in ["blog.web: 1 fewer", "blog.run: 1 more"] {
         assert!(report.contains(part), "{report}");
     }
+    let outcome = what_if(&state, "scale blog.run to 2", NOW_MS, &mut schedulers()).unwrap();
+    assert_eq!(counts(&outcome), [0, 2, 0], "{outcome}");
+}
+
+#[test]
+fn groups_of_the_same_name_are_told_apart_by_their_ids() {
+    let mut next = group("blog", "web", 1);
+    next.id = GroupId::parse("blog1.r2.web").unwrap();
+    let state = cell();
+    let added = Transaction::on(&state).put_group(next);
+    let state = state.apply(&added).unwrap().state;
+    let error = what_if(&state, "scale blog.web to 0", NOW_MS, &mut schedulers()).unwrap_err();
+    let ids = "any of blog1.r1.web, blog1.r2.web";
+    assert!(error.to_string().contains(ids), "{error}");
 }
 
 #[test]

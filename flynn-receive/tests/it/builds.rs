@@ -627,6 +627,11 @@ async fn the_runner_becomes_the_program_whatever_the_line_looks_like() {
     );
     assert_eq!(run(&["A='b c' printenv A"]).await.1, "b c");
     assert_eq!(run(&["A=b c", "printenv", "A"]).await.1, "b c");
+    // Without a command, `env` would print the app's secrets.
+    for args in [&["A=7"][..], &["A=7", "B=8"], &["A=7 B='c d'"]] {
+        let (status, said) = run(args).await;
+        assert!(status == Some(127) && said.is_empty(), "{args:?}");
+    }
     assert_eq!(run(&["true && echo two; echo three"]).await.1, "two\nthree");
     assert_eq!(run(&["exec echo x"]).await.1, "x");
     // The shell gets SIGTERM, and waits for the program's end.

@@ -283,7 +283,7 @@ impl Worker {
                 _ = renewing.join_next() => None,
                 ended = self.work() => Some(ended),
                 _ = &mut stopped => {
-                    self.stop(Stop::Cleanly).await;
+                    self.leave(Stop::Cleanly, renewing).await;
                     return presence.end().await;
                 }
             };
@@ -309,13 +309,11 @@ impl Worker {
                     self.stop(Stop::AtOnce).await;
                 }
                 Some(ended) => {
-                    if let Err(error) = ended {
-                        tracing::warn!(error = %one_line(&error), "the server is started anew");
+                    if let Err(error) = &ended {
+                        tracing::warn!(error = %one_line(error), "the server is started anew");
                     }
                     self.publish_status();
-                    // On a disk that hangs, the stop never ends. The sync may take over meanwhile, as after a lost lease.
-                    drop(renewing);
-                    self.stop(Stop::AtOnce).await;
+                    self.leave(ended.unwrap_or(Stop::AtOnce), renewing).await;
                     presence.end().await;
                     // If there is a sync, it takes over now.
                     sleep(PAUSE).await;
@@ -355,6 +353,18 @@ impl Worker {
         Presence::begin(&self.backend, &key, record, self.settings.lease).await
     }
 
+    /// Stops the server, and the renewal of the lease.
+    async fn leave(&mut self, stop: Stop, renewing: JoinSet<()>) {
+        let mut stopping = pin!(self.stop(stop));
+        // Only a clean stop needs the lease: the sync must wait for the last writes.
+        if stop == Stop::Cleanly && timeout(LAST_WRITES, &mut stopping).await.is_ok() {
+            return;
+        }
+        // On a disk that hangs, the stop never ends. The sync may take over meanwhile, as after a lost lease.
+        drop(renewing);
+        stopping.await;
+    }
+
     async fn stop(&mut self, stop: Stop) {
         // First, so that clients are not sent to a server that cannot be stopped.
         self.registration = None;
@@ -366,8 +376,8 @@ impl Worker {
         self.is_online = false;
     }
 
-    /// Watches the cluster and the server, and carries out each step. Returns on an error, or to hand over to the sync.
-    async fn work(&mut self) -> Result<()> {
+    /// Watches the cluster and the server, and carries out each step. Returns on an error, or with the way to stop for a hand-over.
+    async fn work(&mut self) -> Result<Stop> {
         let mut events = self.backend.watch(&self.view.prefix);
         let mut leaders = self.registry.watch(&self.settings.service);
         let mut unanswered_since = None;
@@ -375,11 +385,7 @@ impl Worker {
         self.view.apply(next(&mut events).await?);
         loop {
             if let Some(stop) = self.hand_over() {
-                // Only a clean stop needs the lease: the sync must wait for the last writes. `run` stops the server at once.
-                if stop == Stop::Cleanly {
-                    self.stop(stop).await;
-                }
-                return Ok(());
+                return Ok(stop);
             }
             self.upgrade(&mut events).await?;
             // The time that the upstream takes to start is not the copy's failure.
@@ -767,6 +773,8 @@ const ANSWER: Duration = Duration::from_secs(2);
 /// How long a primary may give no answer. It is stopped when the next poll fails: after 5 s, if it hangs. Its lease must have ended
 /// before [`MAX_DETACHED`], when its sync gives up its place.
 const SILENCE: Duration = Duration::from_secs(3);
+/// How long the lease is renewed during a clean stop. It must have ended before [`MAX_DETACHED`], too.
+const LAST_WRITES: Duration = Duration::from_secs(5);
 /// How long a primary may take to change its sync before it is started anew, which frees all locks and connections.
 const SYNC_CHANGE: Duration = Duration::from_secs(60);
 

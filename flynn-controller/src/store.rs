@@ -123,6 +123,8 @@ pub struct Store {
     /// One permit for each copy of the catalog that a request holds.
     #[cfg(feature = "http")]
     copies: Arc<tokio::sync::Semaphore>,
+    #[cfg(feature = "http")]
+    readers: Arc<catalog_copies::Readers>,
     /// Whom events name.
     caller: Arc<str>,
     /// The request that changes are recorded for in the audit log.
@@ -142,6 +144,8 @@ impl Store {
             sequence: Arc::default(),
             #[cfg(feature = "http")]
             copies: Arc::new(tokio::sync::Semaphore::new(catalog_copies::MAX_COPIES)),
+            #[cfg(feature = "http")]
+            readers: Arc::default(),
             caller: "platform".into(),
             request: None,
         }

@@ -1,9 +1,9 @@
 //! The bound on the copies of the catalog that requests read. Any account can ask for one, and each has the records of all apps.
 
-use std::time::Duration;
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures::StreamExt as _;
-use tokio::{sync::SemaphorePermit, time::timeout};
+use tokio::{sync::Mutex, time::timeout};
 
 use super::{Catalog, Store};
 use crate::{Error, Result};
@@ -13,13 +13,23 @@ pub(super) const MAX_COPIES: usize = 4;
 /// How long a request waits for its turn.
 const WAIT: Duration = Duration::from_secs(10);
 
+/// A lock for each caller that holds or waits for a copy.
+pub(super) type Readers = parking_lot::Mutex<HashMap<Arc<str>, Arc<Mutex<()>>>>;
+
 impl Store {
     /// The present catalog. Keep the permit as long as the catalog, and wait for nothing that a user can delay meanwhile.
-    pub(crate) async fn catalog(&self) -> Result<(Catalog, SemaphorePermit<'_>)> {
+    pub(crate) async fn catalog(&self) -> Result<(Catalog, impl Send)> {
         let unavailable = |why: &str| Error::Unavailable {
             why: why.to_owned(),
         };
-        let Ok(Ok(turn)) = timeout(WAIT, self.copies.acquire()).await else {
+        let own = {
+            let mut readers = self.readers.lock();
+            readers.retain(|_, lock| Arc::strong_count(lock) > 1);
+            Arc::clone(readers.entry(Arc::clone(&self.caller)).or_default())
+        };
+        // A caller's requests wait for each other first, so that only one of them is ahead of other callers.
+        let waiting = async { (own.lock_owned().await, self.copies.acquire().await) };
+        let Ok(turn @ (_, Ok(_))) = timeout(WAIT, waiting).await else {
             return Err(unavailable(
                 "too many requests read all apps at once: try again",
             ));
@@ -32,8 +42,6 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use flynn_discovery::backend::MemoryBackend;
 
     use super::*;

@@ -191,20 +191,24 @@ fn hosts(state: &ClusterState, kind: &str, name: &str) -> Result<Vec<Arc<Host>>,
     Ok(found.iter().map(|host| Arc::clone(&host.host)).collect())
 }
 
-/// The group of this name, of this id, or the only one of the app. Crons and one-off jobs are found by their ids only.
+/// The group of this name, of this id, or the only one of the app. An app's name does not stand for its crons and one-off jobs.
 fn find_group<'s>(state: &'s ClusterState, wanted: &str) -> Result<&'s Group, String> {
     let is_meant = |group: &&Arc<Group>| {
         let metadata = &group.spec.metadata;
         let is_one_off = metadata.get(TYPE).is_some_and(String::is_empty);
-        let is_named = name(group) == wanted || metadata.get(APP).is_some_and(|app| app == wanted);
-        group.id.as_str() == wanted || (is_named && !is_one_off)
+        let is_of_app = metadata.get(APP).is_some_and(|app| app == wanted);
+        group.id.as_str() == wanted || name(group) == wanted || (is_of_app && !is_one_off)
     };
     let found: Vec<&Arc<Group>> = state.groups().filter(is_meant).collect();
     match found[..] {
         [group] => Ok(group),
         [] => Err(format!("there is no group {wanted}")),
         _ => {
-            let names: Vec<String> = found.iter().map(|group| name(group)).collect();
+            let names = found.iter().map(|group| match name(group) {
+                same if same == wanted => group.id.to_string(),
+                other => other,
+            });
+            let names: Vec<String> = names.collect();
             Err(format!("{wanted} may be any of {}", names.join(", ")))
         }
     }

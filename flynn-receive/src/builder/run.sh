@@ -12,8 +12,16 @@ for profile in .profile.d/*.sh .profile; do
     # shellcheck disable=SC1090
     [ -r "$profile" ] && . "./$profile"
 done
+# Without a command, `env` would print all variables, also the secret ones.
+flynn_env() {
+    for flynn_word in "$@"; do
+        case $flynn_word in *=*) ;; *) exec env "$@" ;; esac
+    done
+    echo "No command follows the variables. Add one: NAME=VALUE COMMAND" >&2
+    exit 127
+}
 if [ "$#" -ne 1 ]; then
-    case ${1-} in *=*) exec env "$@" ;; esac
+    case ${1-} in *=*) flynn_env "$@" ;; esac
     exec "$@"
 fi
 flynn_last=${1##*;} && flynn_last=${flynn_last##*&&}
@@ -28,6 +36,6 @@ case $1 in
 esac
 case ${1%%[[:space:]]*} in
 exec) eval "$1" ;;
-*=*) eval "exec env $1" ;;
+*=*) eval "flynn_env $1" ;;
 *) eval "exec $1" ;;
 esac

@@ -120,6 +120,7 @@ impl Platform {
         let state = self.cluster.snapshot().await?;
         let facts = self.slow_facts(&state, app, true).await?;
         let (catalog, _turn) = self.store.catalog().await?;
+        // The first snapshot may lack the jobs of a release that is newer than it: the app would seem to be down.
         let state = self.cluster.snapshot().await?;
         Ok(find_problems(facts, catalog, &state))
     }

@@ -216,7 +216,7 @@ impl Member {
         self.status.clone()
     }
 
-    /// Stops the server. If it is the primary, its sync has everything and takes over at once.
+    /// Stops the server. If it is the primary, its sync takes over at once. If the stop is slow, the sync waits only for 5 s and one lease.
     pub async fn shutdown(self) {
         let Self { stop, task, .. } = self;
         drop(stop);

@@ -438,7 +438,13 @@ mod tests {
             let addrs: Vec<_> = (0..voters).map(|n: usize| n.to_string()).collect();
             let alert = reserve(&addrs, &hosts);
             assert_eq!(alert.is_some(), is_told, "{servers} {voters} {lost}");
-            assert!(alert.is_none_or(|it| it.text.contains("Start host0") == (lost > 0)));
+            for remedy in ["Start host0", "flynn-host remove"] {
+                assert!(
+                    alert
+                        .iter()
+                        .all(|it| it.text.contains(remedy) == (lost > 0))
+                );
+            }
         }
     }
 

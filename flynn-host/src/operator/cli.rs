@@ -631,13 +631,22 @@ mod tests {
     }
 
     #[test]
-    fn a_second_drain_warns_only_if_it_leaves_one_server() {
+    fn a_drain_warns_if_it_leaves_one_server() {
         let id = |number: usize| HostId::parse(format!("host{number}")).unwrap();
-        for (count, drained, warns) in [(3, 0, false), (3, 1, true), (4, 1, false)] {
+        for (count, drained, is_worker, warns) in [
+            (1, 0, false, false),
+            (2, 0, false, true),
+            (2, 1, false, true),
+            (2, 0, true, false),
+            (3, 0, false, false),
+            (3, 1, false, true),
+            (4, 1, false, false),
+        ] {
             let mut state = ClusterState::default();
             for number in 0..count {
                 let mut host = Host::new(id(number), Resources::default());
                 host.is_draining = (1..=drained).contains(&number);
+                host.is_worker = is_worker && number == 0;
                 state = state.host_joined(host, 1).unwrap();
             }
             let warning = last_server(&state, &id(0));

@@ -309,7 +309,11 @@ fn who_drains_a_host_does_not_wait_for_jobs_that_must_stay() -> Result<()> {
     })?;
     cluster.host_json(0, &["run", "--name", "idle", "sleep", "1000"])?;
     let mut drain = cluster.flynn_host(0, &["drain", "host1", "--timeout", "30"]);
-    refused(&drain.output()?, &["no other host can take over 1 of idle"])
+    let said = [
+        "only host1 has the cell's store",
+        "no other host can take over 1 of idle",
+    ];
+    refused(&drain.output()?, &said)
 }
 
 fn a_second_daemon_in_one_directory_is_refused(cluster: &Cluster) -> Result<()> {

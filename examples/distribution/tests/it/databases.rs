@@ -254,21 +254,42 @@ fn they_take_writes_when_the_second_of_two_servers_is_removed() -> Result<()> {
     };
     eventually("the doctor to see the copy", || has_copies(&cluster))?;
 
-    cluster.runtime.block_on(cluster.bed.cut_power(&[1]))?;
-    cluster.forget(1)?;
-    // Another database, whose primary is gone and had no synchronous copy.
+    // Another database, whose primary is on host2 and has no synchronous copy.
     let state = Key::parse("datastores/other/state")?;
     let peer = Key::parse("datastores/other/peers/1")?;
     let of_state = json!({ "generation": 2, "primary": "2", "sync": null });
     let of_peer = json!({ "id": "1", "addr": "10.0.0.1:5432", "is_online": true });
+    let primary = Key::parse("datastores/other/peers/2")?;
+    let addr = format!("{}:5432", cluster.bed.hosts()[1].addr);
+    let of_primary = json!({ "id": "2", "addr": addr, "is_online": true });
     let put = vec![
+        Op::put(primary.clone(), of_primary.to_string()),
         Op::put(state.clone(), of_state.to_string()),
         Op::put(peer.clone(), of_peer.to_string()),
     ];
     cluster.runtime.block_on(store.commit(Vec::new(), put))?;
+    let mut drain = cluster.flynn_host(0, &["drain", "host2", "--timeout", "10"]);
+    refused(
+        &drain.output()?,
+        &["only host2 has the latest writes of other"],
+    )?;
+    let hosts = cluster.host_json(0, &["list"])?;
+    ensure!(hosts[1]["state"] != "draining", "{hosts}");
+
+    cluster.runtime.block_on(cluster.bed.cut_power(&[1]))?;
+    cluster.forget(1)?;
+    eventually("the alert to name the forgotten server", || {
+        let alerts = cluster.flynn_json(&["alert", "--all-apps"])?;
+        says(&alerts.to_string(), &["Start host2 again"])
+    })?;
+    let delete = vec![Op::delete(primary)];
+    cluster.runtime.block_on(store.commit(Vec::new(), delete))?;
     refused(
         &cluster.flynn_host(0, &["remove", "host2"]).output()?,
-        &["the latest writes of other may be only on host2"],
+        &[
+            "the latest writes of other may be only on host2",
+            "flynn-host undrain",
+        ],
     )?;
     let delete = vec![Op::delete(state), Op::delete(peer)];
     cluster.runtime.block_on(store.commit(Vec::new(), delete))?;

@@ -9,7 +9,7 @@ use flynn_discovery::{
 };
 use flynn_distribution::settings::{self, DISCOVERY_PORT};
 use futures::TryStreamExt as _;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
@@ -57,6 +57,7 @@ fn a_watch_goes_on_when_its_host_loses_its_copy_of_the_store() -> Result<()> {
         cluster.runtime.block_on(watch.try_next())?;
         watches.push(watch);
     }
+    drain_copies_blobs(&cluster)?;
     cluster.bed.kill_daemon(2)?;
     let remove = || cluster.flynn_host(0, &["remove", "host3"]).output();
     eventually("the removal", || checked(remove()?, "remove"))?;
@@ -75,6 +76,65 @@ fn a_watch_goes_on_when_its_host_loses_its_copy_of_the_store() -> Result<()> {
     })
 }
 
+/// Drains host3 while it has the only copy of a blob.
+fn drain_copies_blobs(cluster: &Cluster) -> Result<()> {
+    let hosts = cluster.bed.hosts();
+    eventually("host3 to take a blob", || {
+        let mut put = curl(&hosts[2], "/blobs/slugs/one");
+        put.args([
+            "-f",
+            "-X",
+            "PUT",
+            "-H",
+            "blobstore-scope: local",
+            "-d",
+            "content",
+        ]);
+        checked(put.output()?, "curl")
+    })?;
+    checked(
+        cluster.flynn_host(0, &["drain", "host3"]).output()?,
+        "drain",
+    )?;
+    for host in &hosts[..2] {
+        let blob = host.data_dir.join("blobs/blobs/slugs%one");
+        ensure!(blob.is_file(), "{} lacks the blob", host.id);
+    }
+    Ok(())
+}
+
+/// A new job of the platform on the first host is told of the voters that came after its daemon had started.
+fn founder_names_later_voters(cluster: &Cluster, seen_by: usize) -> Result<()> {
+    let hosts = cluster.bed.hosts();
+    eventually("the founder to know other voters", || {
+        let urls = settings::Settings::load(&hosts[0].data_dir)?.discovery_urls();
+        ensure!(urls.len() > 1, "{urls:?}");
+        Ok(())
+    })?;
+    let args = ["sh", "-c", "echo store=$DISCOVERD; exec sleep 1000"];
+    let service = json!({ "count": hosts.len(), "args": args, "partition": "system" });
+    eventually("the service to be taken", || {
+        let mut put = curl(&hosts[seen_by], "/cell/services/part");
+        put.args(["-f", "-X", "PUT", "-d", &service.to_string()]);
+        checked(put.output()?, "curl")
+    })?;
+    let own = format!(
+        "store=https://{}",
+        settings::at(hosts[0].addr, DISCOVERY_PORT)
+    );
+    let log = eventually("the founder's job to print", || {
+        let log = cluster.flynn_host(seen_by, &["log", "part"]).output()?;
+        let log = String::from_utf8(log.stdout)?;
+        says(&log, &[&own]).map(|()| log)
+    })?;
+    says(&log, &[&format!("{own},https://")])?;
+    checked(
+        cluster.flynn_host(seen_by, &["stop", "part"]).output()?,
+        "stop",
+    )
+    .map(drop)
+}
+
 fn hosts_choose_voters_by_themselves_and_a_dead_one_is_removed() -> Result<()> {
     let mut cluster = Cluster::hosts(4)?;
     let clients = wait_for(&cluster, 0, 4, 3)?;
@@ -83,6 +143,7 @@ fn hosts_choose_voters_by_themselves_and_a_dead_one_is_removed() -> Result<()> {
     };
     let id = cluster.bed.hosts()[client].id.to_string();
     let seen_by = usize::from(client == 0);
+    founder_names_later_voters(&cluster, seen_by)?;
     // A slow machine may have let this host have the store for a moment, too.
     eventually("the refusal", || {
         let output = cluster.flynn_host(client, &["token"]).output()?;

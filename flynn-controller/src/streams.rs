@@ -77,6 +77,16 @@ pub trait JobStreams: fmt::Debug + Send + Sync + 'static {
         Ok(Vec::new())
     }
 
+    /// The ids of the servers that have joined and were not removed, also of those that the scheduler has forgotten; none if nobody
+    /// keeps such a list.
+    ///
+    /// # Errors
+    ///
+    /// When the list cannot be read.
+    async fn admitted_servers(&self) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     /// Makes an empty volume, unless it is there. Hosts do not make an app's volume by themselves: it may be one that they have lost.
     ///
     /// # Errors

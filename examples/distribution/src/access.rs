@@ -96,8 +96,17 @@ fn role(name: &str) -> Role {
                 Right::Observe,
                 Right::Control,
             ],
-            reads: KEYS_OF_CONTROLLERS,
-            writes: KEYS_OF_CONTROLLERS,
+            reads: &[
+                "cell/",
+                "controller/",
+                "drains/",
+                "identity/hosts/",
+                "network/",
+                "router/",
+                "secrets/",
+                "services/",
+            ],
+            writes: WRITTEN_BY_CONTROLLERS,
         },
         "scheduler" => Role {
             rights: &[Right::Discover, Right::Store],
@@ -164,7 +173,7 @@ fn role(name: &str) -> Role {
     }
 }
 
-const KEYS_OF_CONTROLLERS: &[&str] = &[
+const WRITTEN_BY_CONTROLLERS: &[&str] = &[
     "cell/",
     "controller/",
     "drains/",

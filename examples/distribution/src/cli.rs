@@ -320,8 +320,16 @@ async fn operate(data_dir: &Path, format: Format, command: Command) -> Result<Ex
             {
                 check_service_name(&with_daemon(data_dir)?, name).await?;
             }
-            if let operator::Command::Drain { host, .. } = &command {
-                removal::warn_of_volumes(&with_daemon(data_dir)?, host).await;
+            if let operator::Command::Drain {
+                host,
+                no_wait,
+                timeout: seconds,
+                ..
+            } = &command
+            {
+                let (host, seconds) = (host.clone(), *seconds);
+                let max_wait = (!*no_wait).then(|| Duration::from_secs(seconds));
+                return removal::drain(data_dir, &host, max_wait, command, format).await;
             }
             let operator = || with_daemon(data_dir);
             return command.run(operator, &mut scheduler::all(), format).await;

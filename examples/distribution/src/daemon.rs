@@ -226,7 +226,8 @@ impl Home {
             (&self.data_dir, &self.bin_dir, drains.logs()),
             PartsEnv {
                 own: self.certificate.clone(),
-                hosts: self.settings.discovery_urls(),
+                settings: self.settings.clone(),
+                data_dir: self.data_dir.clone(),
                 env: parts_env(self.settings.addr, self.settings.zone.as_ref()),
             },
             Arc::clone(&backend),

@@ -311,12 +311,17 @@ pub(crate) async fn has_one_server(store: &dyn Backend) -> Result<bool> {
 
 /// How many of the hosts that have a key below `prefix` are not workers.
 pub(crate) async fn count_servers(store: &dyn Backend, prefix: &str) -> Result<usize> {
+    Ok(servers(store, prefix).await?.len())
+}
+
+/// The ids of the hosts that have a key below `prefix` and are not workers.
+pub(crate) async fn servers(store: &dyn Backend, prefix: &str) -> Result<Vec<String>> {
     let hosts = list_all(store, &Prefix::parse(prefix)?).await?;
     let workers = list_all(store, &Prefix::parse("cell/workers/")?).await?;
     let host = |entry: &Entry| entry.key.as_str().rsplit('/').next().map(str::to_owned);
     let workers: HashSet<_> = workers.iter().map(host).collect();
     let servers = hosts.iter().filter(|it| !workers.contains(&host(it)));
-    Ok(servers.count())
+    Ok(servers.filter_map(host).collect())
 }
 
 /// Was the host admitted, and not removed since?

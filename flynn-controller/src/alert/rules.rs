@@ -280,7 +280,9 @@ fn reserve(voters: &[String], hosts: &[HostFacts]) -> Option<Alert> {
     let lost = servers.iter().filter(|it| it.is_lost).map(|it| &*it.id);
     let remedy = match lost.collect::<Vec<_>>().join(", ").as_str() {
         "" => "Add a server".to_owned(),
-        lost => format!("Start {lost} again, or add a server"),
+        lost => format!(
+            "Start {lost} again. If a server is gone for good, take it out with `flynn-host remove`, and add another"
+        ),
     };
     let text = format!(
         "The store has {living} of {all} voters: if one more is lost, nothing can be deployed or moved. {remedy}; this tells how, typed on a server:"

@@ -104,7 +104,7 @@ pub enum Command {
         /// Restart batch jobs elsewhere after this many seconds; by default they run to their end.
         #[arg(long, value_name = "SECONDS")]
         deadline: Option<u64>,
-        /// Do not wait for its jobs to go.
+        /// Do not wait for its jobs to go, nor for copies of its data.
         #[arg(long)]
         no_wait: bool,
         /// Wait at most this many seconds.
@@ -541,19 +541,28 @@ fn warnings(state: &ClusterState, host: &HostId, outcome: &Outcome) -> Vec<Strin
     groups.chain(last_server(state, host)).collect()
 }
 
-/// Warns if another server drains already, and at most one would go on: a database needs two to take writes.
+/// Warns if the drain of a server leaves too few others: a database needs two to take writes.
 fn last_server(state: &ClusterState, host: &HostId) -> Option<String> {
+    if state.host(host)?.host.is_worker {
+        return None;
+    }
     let others = || {
         state
             .hosts()
             .filter(|it| it.id() != host && !it.host.is_worker)
     };
-    let drained = others().find(|it| it.host.is_draining)?.id();
-    (others().filter(|it| it.is_schedulable()).count() < 2).then(|| {
-        format!(
+    let drained = others()
+        .find(|it| it.host.is_draining)
+        .map(|it| &it.host.id);
+    match (others().filter(|it| it.is_schedulable()).count(), drained) {
+        (0 | 1, Some(drained)) => Some(format!(
             "Warning: {drained} is drained too. Databases may take no writes until you type `flynn-host undrain {drained}`."
-        )
-    })
+        )),
+        (1, None) => Some(format!(
+            "Warning: only one other server takes jobs. Databases may take no writes until another one does, or you type `flynn-host undrain {host}`."
+        )),
+        _ => None,
+    }
 }
 
 fn sentence(left: &[Left]) -> String {

@@ -1,16 +1,81 @@
 //! Taking a host out of the cell, and the data that stay behind on it.
 
-use std::{collections::BTreeMap, path::Path, process::ExitCode, sync::Arc};
+use std::{collections::BTreeMap, path::Path, process::ExitCode, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use flynn_controller::model::{Time, Volume};
-use flynn_discovery::cli::output::{Format, note};
+use flynn_discovery::{
+    backend::Key,
+    cli::output::{Format, note},
+};
 use flynn_host::operator::{Operator, cli as operator};
-use flynn_sched::{HostId, remote::worker_key};
-use tokio::time::sleep;
+use flynn_sched::{ClusterState, HostId, remote::worker_key};
+use tokio::time::{sleep, timeout};
 
 use super::with_daemon;
-use crate::{blobs, components::datastores, daemon, identity, settings::Settings};
+use crate::{
+    blobs,
+    components::{datastores, scheduler},
+    daemon, identity,
+    settings::Settings,
+};
+
+/// Runs `command`, the drain of `host`, and has the other servers get its blobs. `max_wait` is `None` with `--no-wait`.
+pub(super) async fn drain(
+    data_dir: &Path,
+    host: &HostId,
+    max_wait: Option<Duration>,
+    command: operator::Command,
+    format: Format,
+) -> Result<ExitCode> {
+    let operator = with_daemon(data_dir)?;
+    let state = operator.state().await?;
+    let servers = state
+        .hosts()
+        .filter(|it| !it.host.is_worker && it.lost_since_ms.is_none());
+    let servers: Vec<&HostId> = servers.map(|it| &it.host.id).collect();
+    let can_hand_over = servers.len() > 1 && servers.contains(&host);
+    if can_hand_over {
+        let stopped = databases_only_on(&operator, &state, host).await;
+        if max_wait.is_some() {
+            let stopped = stopped?;
+            ensure!(
+                stopped.is_empty(),
+                "only {host} has the latest writes of {stopped}, which a drain would stop: wait until `flynn doctor` names no database, or add --no-wait to drain all the same"
+            );
+        } else if let Ok(stopped) = stopped
+            && !stopped.is_empty()
+        {
+            note(&format!(
+                "Warning: only {host} has the latest writes of {stopped}. Expect an outage until you type `flynn-host undrain {host}`."
+            ));
+        }
+    }
+    warn_of_store(&operator, host).await?;
+    warn_of_volumes(&operator, host).await;
+
+    let bucket = Key::parse(blobs::BUCKET)?;
+    let must_copy = can_hand_over && operator.backend().get(&bucket).await?.is_none();
+    let copy = async {
+        let Some(max_wait) = max_wait.filter(|_| must_copy) else {
+            return Ok(());
+        };
+        note(
+            "The servers copy the blobs that they lack. Do not stop one before this command ends.",
+        );
+        let copied = timeout(max_wait, blobs::copy_to_all(&operator)).await;
+        copied.context("the copy takes longer than --timeout")?
+    };
+    let mut schedulers = scheduler::all();
+    let drain = command.run(|| with_daemon(data_dir), &mut schedulers, format);
+    // Side by side: the jobs of a server with a broken disk must not wait for its blobs.
+    let (drained, copied) = tokio::join!(drain, copy);
+    let code = drained?;
+    copied.with_context(|| {
+        format!("host {host} is drained, but may have blobs that other servers lack, so type this again before you remove it")
+    })?;
+    Ok(code)
+}
 
 /// Takes a host out of the cell, and has everybody refuse it.
 pub(super) async fn remove(
@@ -101,24 +166,57 @@ async fn check_databases(operator: &Operator, host: &HostId) -> Result<()> {
     if state.host(host).is_none() && !identity::is_admitted(&**operator.backend(), host).await? {
         return Ok(());
     }
-    let gone = state
-        .hosts()
-        .filter(|it| it.host.id == *host || it.lost_since_ms.is_some() && !it.host.is_worker);
-    let gone: Vec<&str> = gone
-        .flat_map(|it| [it.host.id.as_str(), it.host.addr.as_str()])
-        .collect();
-    let waiting = datastores::waiting_clusters(&**operator.backend(), &gone).await?;
+    let waiting = waiting_without(operator, &state, Some(host)).await?;
     ensure!(
         waiting.is_empty(),
         "the latest writes of {} may be only on {host} or on another server that is down, and a removed server cannot come back with its data: \
-         let them run until the databases are copied. If they are gone for good, add --force, make a backup, and restore it into a new cell",
+         start them, end any drain with `flynn-host undrain`, and wait until the databases are copied. If they are gone for good, add --force, make a backup, and restore it into a new cell",
         waiting.join(", ")
     );
     Ok(())
 }
 
+/// Names the databases that would be down without this server, except those that are down anyway.
+async fn databases_only_on(
+    operator: &Operator,
+    state: &ClusterState,
+    host: &HostId,
+) -> Result<String> {
+    let down = waiting_without(operator, state, None).await?;
+    let mut waiting = waiting_without(operator, state, Some(host)).await?;
+    waiting.retain(|it| !down.contains(it));
+    Ok(waiting.join(", "))
+}
+
+/// The databases that lack their latest writes without the lost servers and `host`.
+async fn waiting_without(
+    operator: &Operator,
+    state: &ClusterState,
+    host: Option<&HostId>,
+) -> Result<Vec<String>> {
+    let gone = state
+        .hosts()
+        .filter(|it| Some(&it.host.id) == host || it.lost_since_ms.is_some() && !it.host.is_worker);
+    let gone: Vec<&str> = gone
+        .flat_map(|it| [it.host.id.as_str(), it.host.addr.as_str()])
+        .collect();
+    datastores::waiting_clusters(&**operator.backend(), &gone).await
+}
+
+/// Warns if the host is the store's only voter: a drain does not move the vote.
+async fn warn_of_store(operator: &Operator, host: &HostId) -> Result<()> {
+    let mut voters = operator.hosts().await?;
+    voters.retain(|it| matches!(it.raft, "leader" | "follower"));
+    if matches!(&voters[..], [only] if only.id == *host) {
+        note(&format!(
+            "Warning: only {host} has the cell's store, which is down while its daemon is, and lost with its disk. Before you take it away for good, let servers join until there are three."
+        ));
+    }
+    Ok(())
+}
+
 /// Names the volumes that a drain leaves behind, also those that no job uses.
-pub(super) async fn warn_of_volumes(operator: &Operator, host: &HostId) {
+async fn warn_of_volumes(operator: &Operator, host: &HostId) {
     let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
     if let Some(left) = volumes_on(&apps.volumes().await.unwrap_or_default(), host) {
         note(&format!(

@@ -30,7 +30,11 @@ pub async fn main() -> Result<()> {
     let stop = program::shutdown()?;
     let job = JobEnv::from_env()?;
     let listener = job.listen("PORT", "controller").await?;
-    let streams = HostStreams::new(job.certificate.clone(), job.urls.clone())?;
+    let streams = HostStreams::new(
+        job.certificate.clone(),
+        job.urls.clone(),
+        Arc::clone(&job.backend),
+    )?;
     let courier = NetworkCourier::new(Arc::clone(&job.backend), job.host_addr.to_string());
     let routers = Routers::new(job.registry.clone(), job.certificate.clone());
     let mut platform = Platform::new(Arc::clone(&job.backend), job.cluster())

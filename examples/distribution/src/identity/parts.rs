@@ -1,6 +1,6 @@
 //! The certificates of the platform's parts.
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use async_trait::async_trait;
@@ -19,6 +19,7 @@ use flynn_sched::{HostId, Job, JobSpec, spec::Partition};
 use tokio::time::sleep;
 
 use super::{Admissions, HOSTS, forbidden};
+use crate::settings::{self, Settings};
 
 impl Admissions {
     /// Renews the certificate of a part of the platform. It may have ended: the cell may have been without a majority for longer.
@@ -93,7 +94,8 @@ pub(crate) fn role_of(spec: &JobSpec) -> Option<&str> {
 /// The variables that a host gives the parts of the platform: the store's addresses, and a certificate.
 pub(crate) struct PartsEnv {
     pub(crate) own: Certificate,
-    pub(crate) hosts: Vec<String>,
+    pub(crate) settings: Settings,
+    pub(crate) data_dir: PathBuf,
     pub(crate) env: BTreeMap<String, String>,
 }
 
@@ -108,9 +110,10 @@ impl fmt::Debug for PartsEnv {
 impl SystemEnv for PartsEnv {
     async fn variables(&self, job: &Job) -> flynn_host::Result<BTreeMap<String, String>> {
         let mut env = self.env.clone();
-        env.insert("DISCOVERD".to_owned(), self.hosts.join(","));
+        let hosts = self.hosts();
+        env.insert("DISCOVERD".to_owned(), hosts.join(","));
         if let Some(role) = role_of(&job.spec) {
-            let certificate = self.certificate(role).await;
+            let certificate = self.certificate(role, hosts).await;
             let certificate = certificate.map_err(|error| flynn_host::Error::Invalid {
                 what: format!("a certificate for {role}"),
                 why: format!("{error:#}"),
@@ -123,9 +126,18 @@ impl SystemEnv for PartsEnv {
 }
 
 impl PartsEnv {
-    async fn certificate(&self, role: &str) -> Result<Certificate> {
+    /// The URLs of discovery APIs as of now: servers may have joined since the daemon started.
+    fn hosts(&self) -> Vec<String> {
+        let mut now = self.settings.clone();
+        if let Ok(voters) = settings::read_voters(&self.data_dir) {
+            now.voters = voters;
+        }
+        now.discovery_urls()
+    }
+
+    async fn certificate(&self, role: &str, hosts: Vec<String>) -> Result<Certificate> {
         let key = KeyPair::generate();
-        let client = Client::new(self.hosts.clone())?;
+        let client = Client::new(hosts)?;
         let client = client.with_credentials(self.own.clone(), Identity::HOST);
         let path = format!("/identity/{}", segment(role));
         let signed: String = client.post(&path, &hex::encode(key.public())).await?;

@@ -148,12 +148,31 @@ impl Platform {
             }
         };
         let voters = async { timeout(HOST_DEADLINE, streams?.voters()).await.ok()?.ok() };
+        let admitted = async {
+            timeout(HOST_DEADLINE, streams?.admitted_servers())
+                .await
+                .ok()?
+                .ok()
+        };
         let hosts: Vec<_> = state.hosts().map(host).collect();
-        let (hosts, voters, databases) = tokio::join!(
+        let (mut hosts, voters, admitted, databases) = tokio::join!(
             join_all(hosts),
             voters,
+            admitted,
             self.database_facts(app, asks_providers)
         );
+        // The store cannot be judged without both lists.
+        let voters = voters.filter(|_| admitted.is_some());
+        // The scheduler forgets a lost server, but databases wait for it until it is removed.
+        for id in admitted.unwrap_or_default() {
+            if hosts.iter().all(|it| it.id != id) {
+                hosts.push(HostFacts {
+                    id,
+                    is_lost: true,
+                    ..HostFacts::default()
+                });
+            }
+        }
         Ok(Facts {
             routes: self.all_routes().await?,
             hosts,

@@ -1,6 +1,6 @@
 //! The controller's way to jobs' output and standard streams: the hosts' APIs.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use async_trait::async_trait;
 use flynn_controller::{
@@ -9,7 +9,7 @@ use flynn_controller::{
     streams::{AttachOptions, ByteStream, JobStreams, LogOptions, OutputLine},
 };
 use flynn_discovery::{
-    Identity,
+    Backend, Identity,
     credentials::Certificate,
     http::{self, Upgraded},
 };
@@ -23,21 +23,29 @@ use flynn_host::{
 use flynn_sched::{Host, JobId, JobUsage, remote::log_drain::DrainStatus, spec::Volume};
 use futures::{StreamExt as _, stream::BoxStream};
 
+use crate::identity;
+
 /// Asks each host with the controller's certificate.
 #[derive(Debug, Clone)]
 pub(super) struct HostStreams {
     certificate: Certificate,
     discovery: http::Client,
+    store: Arc<dyn Backend>,
 }
 
 impl HostStreams {
-    /// With this certificate, and the URLs of the hosts' discovery APIs.
-    pub(super) fn new(certificate: Certificate, urls: Vec<String>) -> anyhow::Result<Self> {
+    /// With this certificate, the URLs of the hosts' discovery APIs, and the store.
+    pub(super) fn new(
+        certificate: Certificate,
+        urls: Vec<String>,
+        store: Arc<dyn Backend>,
+    ) -> anyhow::Result<Self> {
         let discovery =
             http::Client::new(urls)?.with_credentials(certificate.clone(), Identity::HOST);
         Ok(Self {
             certificate,
             discovery,
+            store,
         })
     }
 
@@ -133,6 +141,13 @@ impl JobStreams for HostStreams {
             why: error.to_string(),
         })?;
         Ok(peers.iter().map(|peer| peer.ip().to_string()).collect())
+    }
+
+    async fn admitted_servers(&self) -> Result<Vec<String>> {
+        let servers = identity::servers(&*self.store, identity::HOSTS).await;
+        servers.map_err(|error| Error::Unavailable {
+            why: error.to_string(),
+        })
     }
 
     async fn make_volume(&self, host: &Host, volume: &Volume) -> Result<()> {

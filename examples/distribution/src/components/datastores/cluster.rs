@@ -120,6 +120,7 @@ impl Cluster {
             tokio::join!(
                 alone,
                 explain_waits(&service, status.clone()),
+                explain_refusals(&service, status.clone()),
                 server.keep_backups(status)
             );
         });
@@ -172,6 +173,21 @@ async fn explain_waits(service: &ServiceName, mut status: watch::Receiver<Status
             "the database waits for a server that is down, because no other is sure to have all writes: start that server, and do not remove it; if it is gone for good, make a backup, and restore it into a new cell"
         );
         let _ = status.wait_for(|it| !waits(it)).await;
+    }
+}
+
+/// Logs why the cluster takes no writes, each time that it loses its last copy.
+async fn explain_refusals(service: &ServiceName, mut status: watch::Receiver<Status>) {
+    let refuses = |it: &Status| {
+        let needs_copy = it.state.as_ref().is_some_and(|state| !state.is_singleton);
+        needs_copy && it.peers.len() == 1 && !it.lacks_latest_data()
+    };
+    while status.wait_for(refuses).await.is_ok() {
+        tracing::warn!(
+            %service,
+            "the database takes no writes while it runs on only one server: start or undrain another; if the others are gone for good, take them out with `flynn-host remove`"
+        );
+        let _ = status.wait_for(|it| !refuses(it)).await;
     }
 }
 

@@ -1,6 +1,6 @@
 //! Where the cell's blobs are: on the disks of its servers, or in a bucket of S3 if an operator says so.
 
-use std::{collections::BTreeSet, env, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, env, net::IpAddr, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use flynn_discovery::{
@@ -19,7 +19,10 @@ use flynn_host::{
 use flynn_receive::garbage::is_build_cache;
 use tokio::time::sleep;
 
-use crate::{components::job_env::JobEnv, settings::HOST_PORT};
+use crate::{
+    components::job_env::JobEnv,
+    settings::{HOST_PORT, at},
+};
 
 /// Which bucket, and where.
 #[derive(Debug, clap::Args)]
@@ -137,26 +140,52 @@ pub(crate) async fn replicas(operator: &Operator) -> Result<Vec<Peer>> {
     Ok(servers.peers().await?)
 }
 
-/// Gives each server that is up the blobs of the others now. An upload waits only for a majority.
-pub(crate) async fn copy_to_all(operator: &Operator) -> Result<()> {
-    let copy = async || {
-        let servers = replicas(operator).await?;
-        for to in &servers {
-            for from in servers.iter().filter(|it| it.id != to.id) {
-                let copied = copy_newer(&*from.store, &*to.store).await;
-                let (from, to) = (&from.id, &to.id);
-                copied.with_context(|| format!("blobs cannot be copied from {from} to {to}, so mend or stop the server that fails"))?;
-            }
-        }
-        Ok(())
-    };
+/// Gives each server that is up the blobs of the others now, or only those of `source`. An upload waits only for a majority.
+pub(crate) async fn copy_to_all(operator: &Operator, source: Option<IpAddr>) -> Result<()> {
+    let source = source.map(|addr| at(addr, HOST_PORT));
     let mut failures = 0;
     loop {
-        match copy().await {
+        match copy_once(operator, source.as_deref()).await {
             Err(_) if failures < RETRIES => failures += 1,
             copied => return copied,
         }
         sleep(Duration::from_secs(1)).await;
+    }
+}
+
+async fn copy_once(operator: &Operator, source: Option<&str>) -> Result<()> {
+    let servers = replicas(operator).await?;
+    let mut sources = servers.clone();
+    if let Some(source) = source {
+        sources.retain(|it| it.id == source);
+        ensure!(
+            !sources.is_empty() && servers.len() > 1,
+            "{source} is down, or all other servers are: `flynn-host list` says which"
+        );
+    }
+    for to in &servers {
+        for from in sources.iter().filter(|it| it.id != to.id) {
+            let copied = tokio::select! {
+                copied = copy_newer(&*from.store, &*to.store) => copied.map_err(anyhow::Error::from),
+                () = until_down(operator, &from.id, &to.id) => Err(anyhow::anyhow!("one of them is down")),
+            };
+            let (from, to) = (&from.id, &to.id);
+            copied.with_context(|| format!("blobs cannot be copied from {from} to {to}, so mend or stop the server that fails"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns when one of two servers has left discovery. A request to a frozen server would wait for minutes.
+async fn until_down(operator: &Operator, one: &str, other: &str) {
+    loop {
+        sleep(Duration::from_secs(1)).await;
+        if let Ok(mut up) = replicas(operator).await {
+            up.retain(|it| it.id == one || it.id == other);
+            if up.len() < 2 {
+                return;
+            }
+        }
     }
 }
 

@@ -506,7 +506,7 @@ async fn restore_contents(
         blobs.delete(name, DeleteOptions::default()).await?;
     }
     // A database whose server did not see the backups would begin empty.
-    blobs::copy_to_all(operator).await
+    blobs::copy_to_all(operator, None).await
 }
 
 /// Gives an image to every host: nobody knows where its jobs will run.

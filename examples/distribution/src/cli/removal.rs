@@ -41,7 +41,7 @@ pub(super) async fn drain(
             let stopped = stopped?;
             ensure!(
                 stopped.is_empty(),
-                "only {host} has the latest writes of {stopped}, which a drain would stop: wait until `flynn doctor` names no database, or add --no-wait to drain all the same"
+                "only {host} has the latest writes of {stopped}, which a drain would stop: start or undrain the other servers and wait until `flynn doctor` names no database, or add --no-wait to drain all the same"
             );
         } else if let Ok(stopped) = stopped
             && !stopped.is_empty()
@@ -56,14 +56,14 @@ pub(super) async fn drain(
 
     let bucket = Key::parse(blobs::BUCKET)?;
     let must_copy = can_hand_over && operator.backend().get(&bucket).await?.is_none();
+    // Only from this server: it may be drained because its disk takes nothing.
+    let source = state.host(host).and_then(|it| it.host.addr.parse().ok());
     let copy = async {
         let Some(max_wait) = max_wait.filter(|_| must_copy) else {
             return Ok(());
         };
-        note(
-            "The servers copy the blobs that they lack. Do not stop one before this command ends.",
-        );
-        let copied = timeout(max_wait, blobs::copy_to_all(&operator)).await;
+        note("The other servers get its blobs. Do not stop it before this command ends.");
+        let copied = timeout(max_wait, blobs::copy_to_all(&operator, source)).await;
         copied.context("the copy takes longer than --timeout")?
     };
     let mut schedulers = scheduler::all();

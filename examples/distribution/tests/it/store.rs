@@ -76,22 +76,22 @@ fn a_watch_goes_on_when_its_host_loses_its_copy_of_the_store() -> Result<()> {
     })
 }
 
-/// Drains host3 while it has the only copy of a blob.
+/// Drains host3 while it has the only copy of a blob, and its disk takes none of the others.
 fn drain_copies_blobs(cluster: &Cluster) -> Result<()> {
     let hosts = cluster.bed.hosts();
-    eventually("host3 to take a blob", || {
-        let mut put = curl(&hosts[2], "/blobs/slugs/one");
-        put.args([
-            "-f",
-            "-X",
-            "PUT",
-            "-H",
-            "blobstore-scope: local",
-            "-d",
-            "content",
-        ]);
-        checked(put.output()?, "curl")
-    })?;
+    let put_on = |host: usize, path: &str| {
+        eventually("a host to take a blob", || {
+            let mut put = curl(&hosts[host], path);
+            put.args(["-f", "-X", "PUT", "-d", "content"]);
+            put.args(["-H", "blobstore-scope: local"]);
+            checked(put.output()?, "curl")
+        })
+    };
+    put_on(2, "/blobs/slugs/one")?;
+    let incoming = hosts[2].data_dir.join("blobs/incoming");
+    fs::remove_dir_all(&incoming)?;
+    fs::write(&incoming, "")?;
+    put_on(0, "/blobs/slugs/two")?;
     checked(
         cluster.flynn_host(0, &["drain", "host3"]).output()?,
         "drain",

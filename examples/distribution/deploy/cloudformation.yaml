@@ -39,6 +39,7 @@ Resources:
         - { IpProtocol: tcp, FromPort: 443, ToPort: 443, CidrIp: 0.0.0.0/0 }
         - { IpProtocol: tcp, FromPort: 2222, ToPort: 2222, CidrIp: 0.0.0.0/0 }
         - { IpProtocol: tcp, FromPort: 3000, ToPort: 9999, CidrIp: 0.0.0.0/0 }
+        - { IpProtocol: udp, FromPort: 3000, ToPort: 9999, CidrIp: 0.0.0.0/0 }
   HostsFirewall:
     Type: AWS::EC2::SecurityGroupIngress
     Properties:

@@ -25,7 +25,7 @@ use flynn_discovery::http::{Failure, Json, serve};
 use futures::stream;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, sync::Notify};
 
 /// A provider, which is somebody else's service: it has its databases in memory.
 #[derive(Debug, Default)]
@@ -41,6 +41,8 @@ pub(crate) struct Databases {
     pub(crate) lacks_primary: AtomicBool,
     pub(crate) lacks_copy: AtomicBool,
     pub(crate) tells_no_status: AtomicBool,
+    /// Told when a password has changed, before the answer is sent.
+    pub(crate) rotated: Notify,
 }
 
 impl Databases {
@@ -102,6 +104,7 @@ async fn rotate(
     }
     let url = format!("postgres://:password-{}@databases", rotation.number);
     let env = [("DATABASE_URL", &*url)].into();
+    all.rotated.notify_one();
     Json(Database { id: which.id, env }).into_response()
 }
 

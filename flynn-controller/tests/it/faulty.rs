@@ -32,6 +32,8 @@ pub(crate) enum Fault {
     DiesAfter,
     /// It is made so much later.
     Late(Duration),
+    /// It is made, and its answer comes so much later.
+    AnswerLate(Duration),
 }
 
 #[derive(Debug)]
@@ -144,6 +146,10 @@ impl Backend for Faulty {
         match fault {
             Some(Fault::AnswerLost) => unknown(),
             Some(Fault::DiesAfter) => self.die().await,
+            Some(Fault::AnswerLate(time)) => {
+                tokio::time::sleep(time).await;
+                Ok(revision)
+            }
             _ if take(&self.answers_lost) => {
                 let refused = self.refused_later.swap(0, Ordering::SeqCst);
                 self.refused.fetch_add(refused, Ordering::SeqCst);

@@ -1,24 +1,29 @@
 //! A team of three, from the invitation to the audit log, with the command `flynn`.
 
 use std::{
+    fmt::Debug,
     process::Stdio,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use axum::http::{StatusCode, header};
 use flynn_controller::model::App;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    sync::mpsc,
     time::timeout,
 };
+use tracing::{Dispatch, Event, Metadata, Subscriber, field::Field, span};
 
 use crate::{
     cli::{FLYNN, User},
+    faulty::{Fault, Faulty},
     rights::PASSWORD,
-    world::{DEADLINE, World},
+    world::{DEADLINE, World, platform, red},
 };
 
 impl User {
@@ -243,6 +248,49 @@ async fn a_followed_audit_log_outlasts_an_outage_and_misses_no_record() {
     root.says("team create gamma").await;
     has(&next().await, "beta");
     has(&next().await, "gamma");
+}
+
+/// Passes on the lines of the controller's log that a drain of the audit log takes.
+struct AuditLines(mpsc::UnboundedSender<String>);
+
+impl Subscriber for AuditLines {
+    fn enabled(&self, _: &Metadata<'_>) -> bool {
+        true
+    }
+    fn event(&self, event: &Event<'_>) {
+        event.record(&mut |_: &Field, value: &dyn Debug| {
+            let line = format!("{value:?}");
+            if line.starts_with("audit {") {
+                let _ = self.0.send(line);
+            }
+        });
+    }
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_change_of_a_client_that_hangs_up_is_in_the_controller_s_log() {
+    let (sender, mut lines) = mpsc::unbounded_channel();
+    // With only one subscriber, `tracing` turns a line off for all threads if another test's thread reaches it first.
+    let _second = Dispatch::new(AuditLines(sender.clone()));
+    let _logging = tracing::subscriber::set_default(AuditLines(sender));
+    let world = World::with_hosts(0).await;
+    let mut slow = Faulty::over(Arc::clone(&world.backend));
+    slow.planned = Some((0, Fault::AnswerLate(Duration::from_secs(2))));
+    let slow = platform(&(Arc::new(slow) as _), Arc::clone(&world.cluster));
+    let slow = slow.audited("POST /teams", String::new(), Vec::new());
+    timeout(Duration::from_secs(1), red(&slow))
+        .await
+        .unwrap_err();
+    assert_eq!(world.platform.teams().await.unwrap().len(), 1);
+    let line = timeout(DEADLINE, lines.recv()).await;
+    has(&line.expect("the change is logged").unwrap(), "POST /teams");
 }
 
 #[tokio::test]

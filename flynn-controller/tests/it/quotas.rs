@@ -1,6 +1,9 @@
 //! The quotas of teams bind every way to get more, and no way to keep what a team has.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use flynn_controller::{
     Platform,
@@ -142,6 +145,24 @@ async fn a_slow_write_does_not_let_another_request_past_the_quota() {
     assert!(refusal.contains("its quota is 3"), "{refusal}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_slow_write_whose_client_hangs_up_lets_no_other_request_past_the_quota() {
+    let world = World::with_hosts(0).await;
+    let (_, shop) = of_red(&world.platform, "shop").await;
+    let (_, blog) = of_red(&world.platform, "blog").await;
+    world.platform.put_quota("red", jobs(3)).await.unwrap();
+    let mut slow = Faulty::over(Arc::clone(&world.backend));
+    // The first commit takes the team's lock.
+    slow.planned = Some((1, Fault::Late(Duration::from_secs(5))));
+    let slow = platform(&(Arc::new(slow) as _), Arc::clone(&world.cluster));
+    let slow = slow.audited("PUT /scale", String::new(), Vec::new());
+    let first = tokio::time::timeout(Duration::from_secs(1), slow.scale(scale_to(&shop, 2)));
+    first.await.unwrap_err();
+    let second = world.platform.scale(scale_to(&blog, 2)).await;
+    let refusal = second.unwrap_err().to_string();
+    assert!(refusal.contains("its quota is 3"), "{refusal}");
+}
+
 #[tokio::test]
 async fn the_load_scales_a_team_up_to_its_quota() {
     let world = World::with_hosts(1).await;
@@ -259,6 +280,29 @@ async fn databases_count_when_they_are_made_restored_or_moved() {
     platform.put_cron("wiki", cron).await.unwrap();
     let wiki = platform.app("wiki").await.unwrap();
     platform.move_app(&wiki.id, "red").await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_second_database_that_was_interrupted_is_finished_at_the_limit() {
+    let world = World::with_hosts(0).await;
+    let platform = &world.platform;
+    let databases = Arc::new(Databases::default());
+    let provider = postgres(&databases.serve().await);
+    platform.add_provider(provider).await.unwrap();
+    of_red(platform, "shop").await;
+    let limits = TeamLimits {
+        databases: Some(2),
+        ..jobs(0)
+    };
+    platform.put_quota("red", limits).await.unwrap();
+    let add = async || platform.add_resource("postgres", for_app("shop")).await;
+    add().await.unwrap();
+    databases.loses_next_answer.store(true, Ordering::SeqCst);
+    add().await.unwrap_err();
+    assert_eq!(add().await.unwrap().name, "shop-postgres-2");
+    let refused = add().await.unwrap_err().to_string();
+    assert!(refused.contains("would have 3 databases"), "{refused}");
+    assert_eq!(databases.count(), 2);
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use crate::{
     databases::{Databases, HOUR_MS, for_app, postgres},
     postgres::Postgres,
     replay::processes::Processes,
-    world::{World, release_of},
+    world::{World, event_where, release_of},
 };
 
 fn after(hours: u64) -> Time {
@@ -336,6 +336,25 @@ async fn an_app_that_an_interrupted_rotation_left_behind_is_explained() {
     user.says(remedy).await;
     let said = user.says("-a shop explain").await;
     assert!(!said.contains(remedy), "{said}");
+}
+
+#[tokio::test]
+async fn a_new_password_is_recorded_though_the_client_hangs_up() {
+    let databases = Arc::new(Databases::default());
+    let world = world_with(&databases).await;
+    let platform = &world.platform;
+    let added = platform.add_resource("postgres", for_app("shop")).await;
+    let id = added.unwrap().id;
+    tokio::select! {
+        biased;
+        () = databases.rotated.notified() => {}
+        rotated = platform.rotate_resource("postgres", &id) => panic!("it ended: {rotated:?}"),
+    }
+    let mut events = world.store().watch_events(Some(0));
+    event_where(&mut events, "the new password is recorded", |event| {
+        event.data["rotations"] == 1
+    })
+    .await;
 }
 
 #[tokio::test]

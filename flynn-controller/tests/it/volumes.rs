@@ -10,8 +10,9 @@ use flynn_controller::{
 use flynn_sched::{Cluster as _, JobId};
 
 use crate::{
+    faulty::{Fault, Faulty},
     streams::FakeStreams,
-    world::{World, event_where, release_of, scale_to},
+    world::{World, event_where, platform, release_of, scale_to},
 };
 
 /// An app with two jobs of `web`.
@@ -126,6 +127,31 @@ async fn the_single_job_of_an_image_with_a_volume_stops_before_the_next_one_star
         client.add_volume(name, &data("/data", "")).await.unwrap();
         assert_eq!(client.app(name).await.unwrap().strategy, strategy);
     }
+}
+
+#[tokio::test]
+async fn an_image_gets_its_strategy_though_its_first_volume_is_interrupted() {
+    let world = World::with_hosts(1).await;
+    let app = world.platform.create_app(App::named("db")).await.unwrap();
+    let mut release = release_of(&app, "ok");
+    release.meta.insert("image".to_owned(), "some".to_owned());
+    let release = world.platform.create_release(release).await.unwrap();
+    world.platform.set_release("db", &release.id).await.unwrap();
+    let mut faulty = Faulty::over(Arc::clone(&world.backend));
+    faulty.planned = Some((0, Fault::DiesAfter));
+    let faulty = Arc::new(faulty);
+    let dying = platform(
+        &(Arc::<Faulty>::clone(&faulty) as _),
+        Arc::clone(&world.cluster),
+    );
+    tokio::select! {
+        added = dying.add_volume("db", data("/data", "")) => panic!("it ended: {added:?}"),
+        () = faulty.death.notified() => {}
+    }
+    let repeated = world.platform.add_volume("db", data("/data", "")).await;
+    repeated.unwrap();
+    let app = world.platform.app("db").await.unwrap();
+    assert_eq!(app.strategy, "one-down-one-up");
 }
 
 #[tokio::test]

@@ -29,6 +29,7 @@ pub mod reconcile;
 pub mod secret;
 pub mod store;
 pub mod streams;
+mod task;
 
 pub use controller::{Controller, Running};
 pub use error::{Error, Result};

@@ -39,8 +39,13 @@ impl Admission {
     fn holding(store: Store, claim: Claim, asked_at: Instant) -> Self {
         let (held, dropped) = oneshot::channel();
         tokio::spawn(async move {
+            let ended = async {
+                let _ = dropped.await;
+                // If the client has hung up, its change may still be under way, and the next request must count it.
+                store.settled().await;
+            };
             tokio::select! {
-                _ = dropped => {}
+                () = ended => {}
                 () = store.keep_claim(&claim, LOCK_TTL, asked_at) => return,
             }
             // If this fails, the claim ends with its lease.

@@ -17,6 +17,7 @@ use crate::{
         Time, Upgrade, Upgraded, check_name, new_id,
     },
     provider::{Database, DatabaseStatus, NewDatabase, ROLE, Rotation, SERVICE},
+    task::run_to_end,
 };
 
 /// How long a provider may take to make a database. Clients of the controller wait for 30 s.
@@ -160,18 +161,20 @@ impl Platform {
             }
         }
         let number = resource.rotations.unwrap_or(0) + 1;
-        let mut changed: Database = self
-            .ask_provider(
-                &provider,
-                &resource,
-                "rotate",
-                &Rotation { number },
-                CREATION_DEADLINE,
-            )
-            .await?;
-        self.seal_passwords(&resource.id, &mut changed.env).await?;
-        let rotate = |it: &mut Resource| it.rotate(number, &changed.env);
-        self.store.change_resource(&resource, "", &rotate).await
+        let platform = self.clone();
+        // A rotation that stops halfway locks the apps out, and leaves no record that says so.
+        run_to_end(async move {
+            let rotation = Rotation { number };
+            let mut changed: Database = platform
+                .ask_provider(&provider, &resource, "rotate", &rotation, CREATION_DEADLINE)
+                .await?;
+            platform
+                .seal_passwords(&resource.id, &mut changed.env)
+                .await?;
+            let rotate = |it: &mut Resource| it.rotate(number, &changed.env);
+            platform.store.change_resource(&resource, "", &rotate).await
+        })
+        .await
     }
 
     /// Makes another server the primary of a database, and of all that share its servers.
@@ -263,18 +266,18 @@ impl Platform {
         };
         check_name(&wanted.name)?;
         // A database that was begun for the same apps is counted already, and this request finishes it.
-        let is_begun = self.store.resources().await?.iter().any(|it| {
-            it.external_id.is_empty()
-                && (&it.name, &it.provider, &it.apps)
-                    == (&wanted.name, &wanted.provider, &wanted.apps)
-        });
+        let (found, is_begun) = self.store.name_resource(&wanted, is_named).await?;
         let present = if is_begun { &*wanted.apps } else { &[] };
         // No servers start for a request that is refused. The team's other requests do not wait for them.
         drop(self.admit_database(&wanted.apps, present).await?);
         self.in_background().start_servers(&provider).await?;
         let client = self.client_of(&provider).await?;
         let admissions = self.admit_database(&wanted.apps, present).await?;
-        let begun = self.store.begin_resource(wanted.clone(), is_named).await?;
+        let begun = match is_begun {
+            // Another request may have finished it by now, and a new one was not admitted.
+            true => found,
+            false => self.store.begin_resource(wanted.clone(), is_named).await?,
+        };
         drop(admissions);
         let database = NewDatabase {
             key: begun.id.clone(),

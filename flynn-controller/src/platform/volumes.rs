@@ -64,18 +64,14 @@ impl Platform {
         let app = self.app_for(Role::Developer, app).await?;
         let (release, formation) = self.current_formation(&app).await?;
         let before = self.store.volumes_of(app.first_name()).await?;
-        let volume = self.make_volume(&app, &release, &formation, wanted).await?;
         // Such an app is often a database, and two containers of PostgreSQL do not notice each other on one directory.
         let is_first = before.iter().all(|it| it.decommissioned_at.is_some());
         let jobs: u64 = formation.processes.values().map(|n| u64::from(*n)).sum();
-        if is_first && jobs <= 1 && release.is_image() && app.strategy == DEFAULT_STRATEGY {
-            let stop_first = |app: &mut App| {
-                ONE_DOWN_ONE_UP.clone_into(&mut app.strategy);
-                Ok(())
-            };
-            self.store.change_app(&app.id, &stop_first).await?;
-        }
-        Ok(volume)
+        let stops_first =
+            is_first && jobs <= 1 && release.is_image() && app.strategy == DEFAULT_STRATEGY;
+        let strategy = stops_first.then_some(ONE_DOWN_ONE_UP);
+        self.make_volume(&app, &release, &formation, wanted, strategy)
+            .await
     }
 
     /// Gives an app the volumes that a release names for the process types that are to run by a formation.
@@ -105,19 +101,22 @@ impl Platform {
                         path: path.clone(),
                         ..Volume::default()
                     };
-                    self.make_volume(app, release, formation, wanted).await?;
+                    self.make_volume(app, release, formation, wanted, None)
+                        .await?;
                 }
             }
         }
         Ok(())
     }
 
+    /// If the volume is new and is not refused, the app gets `strategy`.
     async fn make_volume(
         &self,
         app: &App,
         release: &Release,
         formation: &Formation,
         wanted: Volume,
+        strategy: Option<&str>,
     ) -> Result<Volume> {
         check_volume_path(&wanted.path)?;
         if wanted.size_bytes == Some(0) {
@@ -171,17 +170,25 @@ impl Platform {
             ..Volume::default()
         };
         let add = |volumes: &mut Vec<Volume>| add(volumes, volume.clone());
-        self.place_volume(&state, app, &volume, &add).await
+        self.make_directories(&state, app, &add).await?;
+        // The strategy comes first: if the request is interrupted after the volume, a repeat does not take it for the first one.
+        if let Some(strategy) = strategy {
+            let set = |app: &mut App| {
+                strategy.clone_into(&mut app.strategy);
+                Ok(())
+            };
+            self.store.change_app(&app.id, &set).await?;
+        }
+        self.change_volume(app, &volume, &add).await
     }
 
-    /// Makes a change that adds or moves volumes. Their directories are made first, or jobs would find them missing.
-    async fn place_volume(
+    /// Makes the directories for a change that adds or moves volumes. Call it before the change, or jobs would find them missing.
+    async fn make_directories(
         &self,
         state: &ClusterState,
         app: &App,
-        volume: &Volume,
         change: &VolumeChange<'_>,
-    ) -> Result<Volume> {
+    ) -> Result<()> {
         // A trial that writes nothing, so that a refused change leaves no directory.
         let unchanged = |_: &mut Vec<Volume>| Ok(());
         let before = self.store.change_volumes(app.first_name(), &unchanged);
@@ -196,7 +203,7 @@ impl Platform {
                 streams.make_volume(&host.host, &mounted(placed)).await?;
             }
         }
-        self.change_volume(app, volume, change).await
+        Ok(())
     }
 
     /// Lets the jobs of a volume's process type run on another host, with all volumes of the type: on `host`, or if that is
@@ -218,7 +225,8 @@ impl Platform {
             relocate(volumes, &volume.job_type, &host);
             Ok(())
         };
-        self.place_volume(&state, &app, &volume, &change).await
+        self.make_directories(&state, &app, &change).await?;
+        self.change_volume(&app, &volume, &change).await
     }
 
     /// Takes a volume away from its app. It can be restored for [`Volume::KEPT`]; then its content is deleted.

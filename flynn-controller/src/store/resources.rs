@@ -39,42 +39,55 @@ impl Store {
         self.list(&prefix("resources")?).await.map(values)
     }
 
-    /// Puts a database on record before its provider is asked for it. Returns the one that was begun before for the
-    /// same apps, if the provider's answer to that was lost. If `is_named` is false, a number may be added to the name.
+    /// Puts a database on record before its provider is asked for it, unless it [was begun](Self::name_resource) before.
     pub(crate) async fn begin_resource(
         &self,
         wanted: Resource,
         is_named: bool,
     ) -> Result<Resource> {
         self.change(&wanted.name, || async {
-            let mut resource = wanted.clone();
-            let mut number = 1;
-            loop {
+            let mut txn = Txn::default();
+            let (resource, is_begun) = self.name_resource(&wanted, is_named).await?;
+            if !is_begun {
+                for app in &resource.apps {
+                    let app = self.existing_app(app).await?.value;
+                    self.expect_alive(&mut txn, &app).await?;
+                }
                 let path = resource_key(&resource.name)?;
-                let Some(known) = self.read::<Resource>(&path).await? else {
-                    let mut txn = Txn::default();
-                    for app in &resource.apps {
-                        let app = self.existing_app(app).await?.value;
-                        self.expect_alive(&mut txn, &app).await?;
-                    }
-                    txn.expect(&path, Condition::Absent).put(path, &resource);
-                    return Ok((txn, resource));
-                };
-                let known = known.value;
-                if known.external_id.is_empty()
-                    && (&known.provider, &known.apps) == (&resource.provider, &resource.apps)
-                {
-                    return Ok((Txn::default(), known));
-                }
-                if is_named {
-                    let what = format!("resource {}", resource.name);
-                    return Err(Error::Exists { what });
-                }
-                number += 1;
-                resource.name = format!("{}-{number}", wanted.name);
+                txn.expect(&path, Condition::Absent).put(path, &resource);
             }
+            Ok((txn, resource))
         })
         .await
+    }
+
+    /// Returns `wanted` with a free name; or, with `true`, the database that was begun before for the same apps, if the
+    /// provider's answer to that was lost. If `is_named` is false, a number may be added to the name.
+    pub(crate) async fn name_resource(
+        &self,
+        wanted: &Resource,
+        is_named: bool,
+    ) -> Result<(Resource, bool)> {
+        let mut resource = wanted.clone();
+        let mut number = 1;
+        loop {
+            let path = resource_key(&resource.name)?;
+            let Some(known) = self.read::<Resource>(&path).await? else {
+                return Ok((resource, false));
+            };
+            let known = known.value;
+            if known.external_id.is_empty()
+                && (&known.provider, &known.apps) == (&resource.provider, &resource.apps)
+            {
+                return Ok((known, true));
+            }
+            if is_named {
+                let what = format!("resource {}", resource.name);
+                return Err(Error::Exists { what });
+            }
+            number += 1;
+            resource.name = format!("{}-{number}", wanted.name);
+        }
     }
 
     /// Changes a database, and returns it. The event is about `app`, which may be empty.

@@ -1,6 +1,6 @@
 //! One change of the store: conditions, writes and the events that tell of them, all or nothing.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flynn_discovery::{
@@ -9,11 +9,13 @@ use flynn_discovery::{
 };
 use flynn_router::RouteChange;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::sync::OwnedMutexGuard;
 
 use super::{MAX_EVENTS, NewEvent, Store, Stored, key};
 use crate::{
     Error, Result,
     model::{Change, Event, EventKind, Time},
+    task::run_to_end,
 };
 
 /// Merges the stored JSON (the first argument) into the new JSON, so that fields of a later release are kept.
@@ -189,6 +191,11 @@ impl Store {
     }
 
     /// Makes a change, with its record in the audit log if a request asks for it.
+    ///
+    /// # Cancel safety
+    ///
+    /// A change with a record goes on once its turn has come. Otherwise a client that hangs up could keep its change out of the
+    /// controller's log.
     pub(super) async fn commit(&self, txn: &Txn) -> Result<Outcome> {
         let (mut ops, mut events) = (txn.writes(), txn.events.clone());
         // A default etcd takes few operations. A change with an event for each volume or process type keeps the last ones, since
@@ -204,11 +211,37 @@ impl Store {
             ops.push(Op::put(key.clone(), json));
             events.push(NewEvent::new(EventKind::Audit, "", &record.id, record));
         }
-        let outcome = self.commit_with_events(&txn.compares, ops, &events).await?;
-        if let (Outcome::Done(_), Some((_, record))) = (&outcome, &audit) {
-            self.audit_written(record);
+        let compares = txn.compares.clone();
+        if events.is_empty() {
+            return match self.backend.commit(compares, ops).await {
+                Ok(_) => Ok(Outcome::Done(Vec::new())),
+                Err(flynn_discovery::Error::Conflict { .. }) => Ok(Outcome::Stale),
+                Err(error) => Err(error.into()),
+            };
         }
-        Ok(outcome)
+        // Taken outside of the task, so that clients that hang up leave no queue of tasks.
+        let sequence = Arc::clone(&self.sequence).lock_owned().await;
+        let Some((_, record)) = audit else {
+            return self
+                .commit_with_events(sequence, &compares, ops, &events)
+                .await;
+        };
+        let store = self.clone();
+        run_to_end(async move {
+            let outcome = store
+                .commit_with_events(sequence, &compares, ops, &events)
+                .await;
+            if matches!(outcome, Ok(Outcome::Done(_))) {
+                store.audit_written(&record);
+            }
+            outcome
+        })
+        .await
+    }
+
+    /// Waits for the end of a change that goes on without its client.
+    pub(crate) async fn settled(&self) {
+        drop(self.sequence.lock().await);
     }
 
     /// Makes a change with its events, numbered in the order of changes.
@@ -217,20 +250,13 @@ impl Store {
     /// So a change whose answer was lost can be tried again safely too: it cannot happen twice.
     async fn commit_with_events(
         &self,
+        mut sequence: OwnedMutexGuard<Sequence>,
         compares: &[Compare],
         changes: Vec<Op>,
         news: &[NewEvent],
     ) -> Result<Outcome> {
-        if news.is_empty() {
-            return match self.backend.commit(compares.to_vec(), changes).await {
-                Ok(_) => Ok(Outcome::Done(Vec::new())),
-                Err(flynn_discovery::Error::Conflict { .. }) => Ok(Outcome::Stale),
-                Err(error) => Err(error.into()),
-            };
-        }
         let sequence_key = key("event-seq")?;
         let name = uuid::Uuid::new_v4().to_string();
-        let mut sequence = self.sequence.lock().await;
         let mut in_doubt: Option<u64> = None;
         for attempt in 0..Self::MAX_ATTEMPTS {
             let (last, condition) = match sequence.take() {

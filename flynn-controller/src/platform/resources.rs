@@ -7,7 +7,10 @@ use flynn_discovery::{
     http::{Client, ClientError, segment},
 };
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep},
+};
 
 use super::{PURGE_MARGIN, Platform};
 use crate::{
@@ -31,6 +34,9 @@ const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 
 /// How long a provider may take to restore or to upgrade a database. Routers wait as long for the answer.
 const LONG_DEADLINE: Duration = Duration::from_secs(600);
+
+/// One permit for each rotation under way. The limit of open requests does not count those whose clients have hung up.
+static ROTATIONS: Semaphore = Semaphore::const_new(64);
 
 impl Platform {
     /// The providers of databases, newest first.
@@ -148,6 +154,8 @@ impl Platform {
     ///
     /// As [`rewind_resource`](Self::rewind_resource). The old password may have stopped working: ask again.
     pub async fn rotate_resource(&self, provider: &str, resource: &str) -> Result<Resource> {
+        // Taken first: after a wait, the number of an earlier read could stand for an old password.
+        let turn = ROTATIONS.acquire().await;
         let (provider, resource) = self
             .resource_for(Role::Operator, provider, resource)
             .await?;
@@ -164,6 +172,7 @@ impl Platform {
         let platform = self.clone();
         // A rotation that stops halfway locks the apps out, and leaves no record that says so.
         run_to_end(async move {
+            let _turn = turn;
             let rotation = Rotation { number };
             let mut changed: Database = platform
                 .ask_provider(&provider, &resource, "rotate", &rotation, CREATION_DEADLINE)

@@ -1,6 +1,9 @@
 //! Databases: a provider makes them, apps are told where they are, and removed ones can be had back.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use axum::http::StatusCode;
 use flynn_controller::{
@@ -14,9 +17,10 @@ use flynn_discovery::{Instance, RegisterOptions, Registration, Registry, Service
 use crate::{
     cli::{FLYNN, User},
     databases::{Databases, HOUR_MS, for_app, postgres},
+    faulty::{Fault, Faulty},
     postgres::Postgres,
     replay::processes::Processes,
-    world::{World, event_where, release_of},
+    world::{World, event_where, platform, release_of},
 };
 
 fn after(hours: u64) -> Time {
@@ -355,6 +359,26 @@ async fn a_new_password_is_recorded_though_the_client_hangs_up() {
         event.data["rotations"] == 1
     })
     .await;
+}
+
+#[tokio::test]
+async fn clients_that_hang_up_leave_only_so_many_rotations() {
+    let world = world_with(&Arc::default()).await;
+    let added = world.platform.add_resource("postgres", for_app("shop"));
+    let id = added.await.unwrap().id;
+    let mut stuck = Faulty::over(Arc::clone(&world.backend));
+    stuck.planned = Some((0, Fault::DiesBefore));
+    let stuck = platform(&(Arc::new(stuck) as _), Arc::clone(&world.cluster));
+    let stuck = stuck.audited("POST /rotate", String::new(), Vec::new());
+    let runtime = tokio::runtime::Handle::current().metrics();
+    let before = runtime.num_alive_tasks();
+    tokio::time::pause();
+    for _ in 0..200 {
+        let rotation = stuck.rotate_resource("postgres", &id);
+        let hung_up = tokio::time::timeout(Duration::from_millis(1), rotation);
+        hung_up.await.unwrap_err();
+    }
+    assert!(runtime.num_alive_tasks() < before + 100);
 }
 
 #[tokio::test]

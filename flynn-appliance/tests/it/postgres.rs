@@ -419,6 +419,40 @@ async fn a_copy_is_made_anew_on_a_disk_without_room_for_two() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_on_a_full_disk_forces_no_checkpoint_on_its_primary() {
+    let dir = directory();
+    let Some(disk) = SmallDisk::mount(dir.path().join("2"), "size=128m") else {
+        return;
+    };
+    let fill = |name: &str| {
+        let room = rustix::fs::statvfs(&disk.0).unwrap();
+        let filler = usize::try_from(room.f_bavail * room.f_frsize).unwrap() - (4 << 20);
+        fs::write(disk.0.join(name), vec![0; filler]).unwrap();
+    };
+    let primary = alone(dir.path(), 147).await;
+    let all = connect(&primary).await;
+    let checkpoint = async || -> String {
+        let last = "SELECT checkpoint_lsn::text FROM pg_control_checkpoint()";
+        all.query_one(last, &[]).await.unwrap().get(0)
+    };
+    // Its data are not those of a copy, so it would rewind them.
+    let former = Postgres::new(&disk.0, address(147, 2), Secret::new(SECRET)).unwrap();
+    former.create().await.unwrap();
+    let before = checkpoint().await;
+
+    fill("filler");
+    former.copy(&peer(&primary), false).await.unwrap_err();
+    assert!(former.has_data());
+    assert_eq!(checkpoint().await, before, "it began to rewind");
+
+    fs::remove_dir_all(disk.0.join("data")).unwrap();
+    fill("more");
+    former.copy(&peer(&primary), true).await.unwrap_err();
+    assert_eq!(checkpoint().await, before, "it began to copy");
+    primary.stop(Stop::AtOnce).await.unwrap();
+}
+
 #[test]
 fn a_disk_without_inodes_is_full() {
     let dir = directory();

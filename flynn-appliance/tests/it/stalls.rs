@@ -12,7 +12,7 @@ use std::{
 
 use async_trait::async_trait;
 use flynn_appliance::{
-    Datastore, Link, Member, Settings, Status, Stop,
+    Datastore, Error, Link, Member, Settings, Status, Stop,
     cluster::{MAX_DETACHED, Peer, Role, Writes},
     fail_over,
 };
@@ -240,6 +240,26 @@ async fn a_copy_that_crashes_on_a_full_disk_keeps_its_data() {
     copy.crashes.store(true, SeqCst);
     sleep(MAX_DETACHED * 3).await;
     assert_eq!(copy.new_copies.load(SeqCst), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_copy_is_tried_less_and_less_often_until_the_cluster_changes() {
+    let store = Store::new();
+    let mut all = three(&store).await;
+    let server = Server::new(4, Some(Arc::clone(&all[0].1)));
+    server.is_full.store(true, SeqCst);
+    let _joiner = start(&store, settings(), &server);
+    sleep(MAX_DETACHED + Duration::from_secs(2)).await;
+    assert!(server.new_copies.load(SeqCst) > 0, "it gave up no data");
+    sleep(Duration::from_secs(300)).await;
+    let copies = server.new_copies.load(SeqCst);
+    assert!((5..=30).contains(&copies), "{copies} in five minutes");
+
+    server.is_full.store(false, SeqCst);
+    all.remove(2).0.shutdown().await;
+    sleep(Duration::from_secs(2)).await;
+    let state = all[0].0.status().borrow().state.clone();
+    assert!(state.unwrap().asyncs.contains(&server.id));
 }
 
 #[tokio::test(start_paused = true)]
@@ -563,6 +583,12 @@ impl Datastore for Server {
             self.new_copies.fetch_add(1, SeqCst);
             self.crashes
                 .fetch_and(self.is_incurable.load(SeqCst), SeqCst);
+        }
+        if self.is_full.load(SeqCst) {
+            return Err(Error::Program {
+                program: "copy".to_owned(),
+                output: "no space is left".to_owned(),
+            });
         }
         Ok(())
     }

@@ -182,6 +182,17 @@ async fn a_cluster_without_room_is_found() {
 }
 
 #[tokio::test]
+async fn the_doctor_of_one_app_says_that_it_skips_the_hosts() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    world.platform.create_app(App::named("blog")).await.unwrap();
+    for (command, skips) in [("-a blog doctor", true), ("doctor", false)] {
+        let told = user.is_told(command).await;
+        assert_eq!(told.contains("hosts are not checked"), skips, "{told}");
+    }
+}
+
+#[tokio::test]
 async fn a_paused_deployment_is_named_and_no_false_alarm_raised() {
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();

@@ -222,6 +222,18 @@ mod tests {
         assert_eq!(voters(&members), ["host0"]);
     }
 
+    #[test]
+    fn the_second_of_two_voters_is_not_removed_for_a_short_silence() {
+        // The third voter was removed, and the host that is to replace it is silent, too.
+        let mut hosts = [host(0, 0, None), host(1, 0, Some(5)), host(2, 0, Some(5))];
+        let voter = |host| member(host, MemberRole::Voter);
+        let members: Vec<_> = hosts[..2].iter().map(voter).collect();
+        assert_eq!(next_change(&hosts, &members), None);
+        hosts[1].silent = Some(REPLACE_AFTER);
+        let remove = VoterChange::Remove(members[1].id);
+        assert_eq!(next_change(&hosts, &members), Some(remove));
+    }
+
     fn any_state() -> impl Strategy<Value = (Vec<Candidate>, Vec<Member>)> {
         let silent = prop_oneof![3 => Just(None), 1 => Just(Some(5)), 1 => Just(Some(500))];
         let role = prop_oneof![

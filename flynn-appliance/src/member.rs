@@ -9,7 +9,7 @@ mod view;
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use flynn_discovery::{
-    Backend, Error as StoreError, Instance, InstanceId, LeaderPolicy, RegisterOptions,
+    Backend, Backoff, Error as StoreError, Instance, InstanceId, LeaderPolicy, RegisterOptions,
     Registration, Registry, ServiceEvent, ServiceName,
     backend::{Compare, Condition, LeaseId, Op, Revision, WatchEvent},
     one_line,
@@ -198,6 +198,7 @@ impl Member {
             has_led: false,
             has_failed: false,
             crashes: Crashes::default(),
+            join_pauses: Backoff::new(PAUSE, MAX_JOIN_PAUSE),
             awaited: None,
             handed_over: None,
             upgraded: None,
@@ -247,6 +248,8 @@ struct Worker {
     /// Did the server fail to take its role?
     has_failed: bool,
     crashes: Crashes,
+    /// The pauses between failed attempts to join the same members: each attempt loads the primary.
+    join_pauses: Backoff,
     /// The generation in which this member lost its lease, and until when its primary may return.
     awaited: Option<(u64, Instant)>,
     /// The last request for a fail-over that we have followed.
@@ -541,6 +544,8 @@ impl Worker {
         self.local.forget();
         if matches!(role, Role::Join { failures: 1.., .. }) {
             self.crashes.note_new_data();
+        } else if !is_same {
+            self.join_pauses.reset();
         }
         // Set the role first, so that `is_still_due` decides as if the server had it.
         self.local.role = Some(role.clone());
@@ -606,10 +611,10 @@ impl Worker {
                         tracing::info!(error = %one_line(&error), "trying again");
                         // Count as detached: after a while, the member gives up its place or its data.
                         let now = Instant::now().into_std();
-                        self.local.detached_since = Some(failing_since.unwrap_or(now));
+                        let since = failing_since.unwrap_or(now);
+                        self.local.detached_since = Some(since);
                         self.has_failed = true;
-                        sleep(PAUSE).await;
-                        return Ok(());
+                        return self.pause_after(&role, since.into(), events).await;
                     }
                 },
                 event = next(events) => self.view.apply(event?),
@@ -623,6 +628,44 @@ impl Worker {
                 return Ok(());
             }
         }
+    }
+
+    /// Waits after a failure to take `role`, which has failed `since` then. A join waits longer each time, but only while the same
+    /// members are to be joined.
+    async fn pause_after(
+        &mut self,
+        role: &Role,
+        since: Instant,
+        events: &mut Events,
+    ) -> Result<()> {
+        let Role::Join {
+            primary,
+            upstream,
+            failures,
+        } = role
+        else {
+            sleep(PAUSE).await;
+            return Ok(());
+        };
+        let mut until = Instant::now() + self.join_pauses.next().unwrap_or(PAUSE);
+        // The first copy of all data is not put off: it may be the cure.
+        if *failures == 0 {
+            until = until.min(since + MAX_DETACHED);
+        }
+        while let Step::Be(Role::Join {
+            primary: due,
+            upstream: last,
+            ..
+        }) = self.next_step()
+            && due == *primary
+            && last == *upstream
+        {
+            tokio::select! {
+                () = sleep_until(until) => break,
+                event = next(events) => self.view.apply(event?),
+            }
+        }
+        Ok(())
     }
 
     /// A join goes on when another member has joined meanwhile: beginning anew would copy all data again.
@@ -766,6 +809,8 @@ impl Worker {
 
 /// How long to wait after a failure.
 const PAUSE: Duration = Duration::from_millis(500);
+/// The longest pause between two attempts to join. Writes may be waiting for this member.
+const MAX_JOIN_PAUSE: Duration = Duration::from_secs(30);
 const SETTLED: Duration = Duration::from_secs(1);
 const UNSETTLED: Duration = Duration::from_millis(50);
 /// How long a server may take for an answer.

@@ -318,6 +318,18 @@ impl Postgres {
         }
     }
 
+    /// Fails on a full disk. A rewind or a copy would fail too, but only after it has forced a checkpoint on the primary.
+    fn check_disk(&self) -> Result<()> {
+        if is_full(&self.settings.dir) {
+            return Err(Error::Server {
+                addr: self.settings.addr.to_string(),
+                operation: "copy its primary",
+                source: "its disk is full: make room, and it goes on by itself".into(),
+            });
+        }
+        Ok(())
+    }
+
     /// Copies all data from `primary`, which has this major version.
     ///
     /// The old data stay until the end if there is room: should the primary's disk break meanwhile, they may be the best that is left.
@@ -335,6 +347,7 @@ impl Postgres {
                 self.remove_data()?;
             }
         }
+        self.check_disk()?;
         let new = self.settings.dir.join("data.new");
         let args = [
             format!("--pgdata={}", new.display()),
@@ -562,6 +575,8 @@ impl Datastore for Postgres {
         self.runner.own_dir(&self.settings.dir)?;
         self.settings.write_credentials(&self.runner)?;
         if is_whole && !anew {
+            // The data stay for now: if room is made soon, they can still be repaired.
+            self.check_disk()?;
             match self.rewind(primary, &server).await {
                 Err(error) => tracing::info!(%error, "copying all data, because repairing failed"),
                 done => return done,

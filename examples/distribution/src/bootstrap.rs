@@ -148,7 +148,8 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
             "SSH keys, accounts, tokens and invitations that were made with the old key still work. If it has leaked, check `flynn key`, `flynn user` and `flynn audit --who admin -n 100000`.",
         );
     }
-    for step in &steps {
+    let limit = Duration::from_secs(options.timeout);
+    for (number, step) in steps.iter().enumerate() {
         // A key that has leaked must be replaced in any case.
         if !options.new_key {
             refuse_during_restore(&operator).await?;
@@ -161,18 +162,18 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
         let what = what.with_context(|| format!("step {}", step.id()))?;
         let took = started.elapsed().as_secs_f64();
         note(&format!("{:<18} {what} ({took:.2} s)", step.id()));
+        // The first step has waited for the hosts.
+        if number == 0 && options.min_hosts > 1 {
+            three_hosts_vote(&operator, limit).await?;
+        }
     }
     let values = bootstrap.finish().await;
-    let limit = Duration::from_secs(options.timeout);
     let key = values.get(USERS_KEY);
     let mut cluster = cluster(&operator, settings.addr, name, &chosen).await?;
     // Before the waits, which may fail: the key cannot be read again.
     if let Some(key) = key {
         cluster.key.clone_from(key);
         tell_users(&cluster, &options)?;
-    }
-    if options.min_hosts > 1 {
-        three_hosts_vote(&operator, limit).await?;
     }
     if has_users {
         routers_answer(&cluster, limit).await?;
@@ -319,7 +320,9 @@ fn choices(options: &Options) -> BTreeMap<String, String> {
 }
 
 /// Waits until the loss of any host leaves the store a majority.
-async fn three_hosts_vote(operator: &Operator, limit: Duration) -> Result<()> {
+///
+/// Call it before the platform's jobs start: a job knows only the hosts that had the store at its start.
+pub(crate) async fn three_hosts_vote(operator: &Operator, limit: Duration) -> Result<()> {
     let deadline = Instant::now() + limit;
     loop {
         let hosts = operator.hosts().await?;

@@ -20,7 +20,7 @@ use super::{
     explain::{
         Facts, database_problems, deployment_problem, in_maintenance, jobs_of, outdated_variables,
     },
-    output::{ago, indented},
+    output::{ago, indented, note},
     problem::{Problem, texts},
 };
 use crate::{
@@ -83,6 +83,10 @@ impl Findings {
         };
         if named.is_none() {
             self.look_at_hosts(&client).await?;
+        } else {
+            note(
+                "The hosts are not checked, because an app is named. To check them, leave out -a and unset FLYNN_APP.",
+            );
         }
         self.look_at_jobs(&client, &apps).await?;
         self.problems

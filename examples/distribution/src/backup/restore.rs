@@ -49,7 +49,10 @@ use super::{
     keys::{Class, class},
     passphrase, path_of, running, values,
 };
-use crate::{blobs, bootstrap::configure_restored};
+use crate::{
+    blobs,
+    bootstrap::{configure_restored, three_hosts_vote},
+};
 
 /// What to restore.
 #[derive(Debug, clap::Args)]
@@ -128,6 +131,9 @@ async fn restore_all(
     let mut store: Store = file.json("store.json").await?;
     let services: Vec<Arc<Group>> = file.json("services.json").await?;
     platform.step(hosts).await?;
+    if options.min_hosts >= 3 {
+        three_hosts_vote(operator, limit).await?;
+    }
     let is_repeated = begin(operator).await?;
     let volumes = place_volumes(&mut store, &*operator.state().await?)?;
     let apps: Vec<App> = values(&store, APPS);

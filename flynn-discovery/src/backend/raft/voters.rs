@@ -62,8 +62,10 @@ pub fn next_change(hosts: &[Candidate], members: &[Member]) -> Option<VoterChang
     // A silent host may be starting with an empty store. Its learner and the living voters wait for it: two voters are no
     // worse than three of which one is dead, and one voter would have the only copy.
     let is_short = wanted.len() < seats(hosts);
+    // One of two voters can be removed only with its own vote. So a removal would hit a host that is just coming back.
+    let stays = |host: &Candidate| host.silent.is_none() || (voters.len() == 2 && !is_lost(host));
     let waits = |member: &Member| {
-        is_short && host_of(member).is_some_and(|host| host.silent.is_none() || !is_voter(member))
+        is_short && host_of(member).is_some_and(|host| stays(host) || !is_voter(member))
     };
     let unwanted = members.iter().filter(|it| !is_wanted(it) && !waits(it));
     let mut unwanted: Vec<&Member> = unwanted.collect();
@@ -79,7 +81,6 @@ pub fn next_change(hosts: &[Candidate], members: &[Member]) -> Option<VoterChang
 
 /// The hosts that should vote: spread over the zones, with current voters preferred.
 fn choose(hosts: &[Candidate], votes: impl Fn(&Candidate) -> bool) -> Vec<&Candidate> {
-    let is_lost = |host: &Candidate| host.silent.is_some_and(|silent| silent >= REPLACE_AFTER);
     // A lost voter stays until another host can take its place.
     let may_vote = |host: &&Candidate| host.silent.is_none() || votes(host);
     let mut left: Vec<&Candidate> = hosts.iter().filter(may_vote).collect();
@@ -112,6 +113,10 @@ fn seats(hosts: &[Candidate]) -> usize {
         3..7 => 3,
         _ => 5,
     }
+}
+
+fn is_lost(host: &Candidate) -> bool {
+    host.silent.is_some_and(|silent| silent >= REPLACE_AFTER)
 }
 
 fn is_majority(part: usize, of: usize) -> bool {

@@ -544,7 +544,7 @@ impl Worker {
         self.local.forget();
         if matches!(role, Role::Join { failures: 1.., .. }) {
             self.crashes.note_new_data();
-        } else if !is_same {
+        } else {
             self.join_pauses.reset();
         }
         // Set the role first, so that `is_still_due` decides as if the server had it.
@@ -611,10 +611,9 @@ impl Worker {
                         tracing::info!(error = %one_line(&error), "trying again");
                         // Count as detached: after a while, the member gives up its place or its data.
                         let now = Instant::now().into_std();
-                        let since = failing_since.unwrap_or(now);
-                        self.local.detached_since = Some(since);
+                        self.local.detached_since = Some(failing_since.unwrap_or(now));
                         self.has_failed = true;
-                        return self.pause_after(&role, since.into(), events).await;
+                        return self.pause_after(&role, events).await;
                     }
                 },
                 event = next(events) => self.view.apply(event?),
@@ -630,28 +629,19 @@ impl Worker {
         }
     }
 
-    /// Waits after a failure to take `role`, which has failed `since` then. A join waits longer each time, but only while the same
-    /// members are to be joined.
-    async fn pause_after(
-        &mut self,
-        role: &Role,
-        since: Instant,
-        events: &mut Events,
-    ) -> Result<()> {
+    /// Waits after a failure to take `role`. A copy of all data waits longer each time, but only while the same members are to be
+    /// joined. A join that reuses the data does not: it has only [`MAX_DETACHED`] to succeed.
+    async fn pause_after(&mut self, role: &Role, events: &mut Events) -> Result<()> {
         let Role::Join {
             primary,
             upstream,
-            failures,
+            failures: 1..,
         } = role
         else {
             sleep(PAUSE).await;
             return Ok(());
         };
-        let mut until = Instant::now() + self.join_pauses.next().unwrap_or(PAUSE);
-        // The first copy of all data is not put off: it may be the cure.
-        if *failures == 0 {
-            until = until.min(since + MAX_DETACHED);
-        }
+        let until = Instant::now() + self.join_pauses.next().unwrap_or(PAUSE);
         while let Step::Be(Role::Join {
             primary: due,
             upstream: last,

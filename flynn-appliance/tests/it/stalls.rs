@@ -243,6 +243,19 @@ async fn a_copy_that_crashes_on_a_full_disk_keeps_its_data() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_join_that_fails_only_for_a_moment_keeps_its_data() {
+    let store = Store::new();
+    let all = three(&store).await;
+    let server = Server::new(4, Some(Arc::clone(&all[0].1)));
+    server.is_full.store(true, SeqCst);
+    let _joiner = start(&store, settings(), &server);
+    sleep(MAX_DETACHED * 9 / 10).await;
+    server.is_full.store(false, SeqCst);
+    reaches(&all[0].0, "three copies", |it| it.copies() == 3).await;
+    assert_eq!(server.new_copies.load(SeqCst), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failed_copy_is_tried_less_and_less_often_until_the_cluster_changes() {
     let store = Store::new();
     let mut all = three(&store).await;

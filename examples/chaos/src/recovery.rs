@@ -92,7 +92,10 @@ fn is_same_process(one: &Job, other: &Job) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::plan::Planner;
 
     fn begin(fault: Fault) -> (Cell, Recovery) {
         let cell = Cell::of_test(&[("shop", 1), ("shop", 2)]);
@@ -158,6 +161,35 @@ mod tests {
             recovery.outstanding(&cell).unwrap(),
             "postgres lacks a copy"
         );
+    }
+
+    #[test]
+    fn a_cell_has_not_recovered_while_its_store_is_silent() {
+        let (cell, mut recovery) = begin(Fault::Frozen);
+        let mut told = json!(cell);
+        told["is_stale"] = json!(true);
+        let cell = serde_json::from_value(told).unwrap();
+        recovery.end(s(5), &cell);
+        let outstanding = recovery.outstanding(&cell);
+        assert_eq!(outstanding.unwrap(), "the store does not answer");
+    }
+
+    #[test]
+    fn the_lease_of_a_killed_daemon_does_not_count_for_its_successor() {
+        let with_daemon = |incarnation: u64| -> Cell {
+            let mut told = json!(Cell::of_test(&[]));
+            told["hosts"][0]["incarnation"] = json!(incarnation);
+            serde_json::from_value(told).unwrap()
+        };
+        let planner = Planner {
+            apps: [].into(),
+            radius: 100,
+        };
+        let plans = planner.plans(&with_daemon(1), Fault::Clock);
+        let recovery = Recovery::new(with_daemon(1), &plans[0]);
+        let waiting = "the new daemon of host1 has not joined";
+        assert_eq!(recovery.outstanding(&with_daemon(1)).unwrap(), waiting);
+        assert_eq!(recovery.outstanding(&with_daemon(3)), None);
     }
 
     #[test]

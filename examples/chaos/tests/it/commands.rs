@@ -3,7 +3,7 @@
 use std::{fs, process::Stdio, time::Duration};
 
 use anyhow::ensure;
-use flynn_chaos::processes::processes_of;
+use flynn_chaos::{load, processes::processes_of};
 use flynn_demo::testbed::{Testbed, TestbedOptions, bin_dir, eventually};
 use flynn_distribution::settings::{Network, Runtime};
 use nix::{
@@ -11,7 +11,7 @@ use nix::{
     unistd::Pid,
 };
 use tokio::{
-    io::{AsyncBufReadExt as _, BufReader},
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
     process::Command,
 };
 
@@ -40,19 +40,12 @@ async fn faults_stay_within_their_bounds() {
     .unwrap();
     bed.start_all().unwrap();
     assert!(bed.bootstrap().output().unwrap().status.success());
-    let site = concat!(env!("CARGO_MANIFEST_DIR"), "/../apps/static-site");
-    for args in [
-        &["create", "--remote=", "shop"][..],
-        &["-a", "shop", "deploy", site],
-        &["-a", "shop", "scale", "web=3"],
-    ] {
-        let output = bed.command("flynn").args(args).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-    }
+    deploy(&bed, "shop", "web=3");
 
     an_app_that_has_opted_out_is_spared(&bed).await;
     hosts_that_share_a_machine_keep_its_network_and_its_disk(&bed).await;
     a_schedule_causes_a_fault_at_each_time(&bed).await;
+    a_schedule_stops_when_a_measured_app_is_down(&bed).await;
     a_host_thaws_however_the_caller_ends(&bed).await;
     bed.stop_all().await.unwrap();
 }
@@ -120,6 +113,44 @@ async fn a_schedule_causes_a_fault_at_each_time(bed: &Testbed) {
     schedule.wait().await.unwrap();
 }
 
+async fn a_schedule_stops_when_a_measured_app_is_down(bed: &Testbed) {
+    let blog_answers = async |wanted: u16| {
+        let look = || async {
+            for addr in bed.router_addrs() {
+                let (status, _) = load::get(&[addr], "blog.flynn.localhost", "/").await?;
+                ensure!(status == wanted, "it answers {status}");
+            }
+            Ok(())
+        };
+        eventually("the routers to follow blog", PATIENCE, look)
+            .await
+            .unwrap();
+    };
+    deploy(bed, "blog", "web=1");
+    blog_answers(200).await;
+    let mut schedule = chaos(bed, "schedule --target shop");
+    schedule.args(["* * * * * *", "monkey"]);
+    schedule.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut schedule = schedule.spawn().unwrap();
+    let mut notes = BufReader::new(schedule.stderr.take().unwrap());
+    let mut said = String::new();
+    while !said.contains("The next experiment is at") {
+        assert!(notes.read_line(&mut said).await.unwrap() > 0, "{said}");
+    }
+
+    // The app goes down before the first experiment.
+    signal(schedule.id(), Signal::SIGSTOP);
+    flynn(bed, &["-a", "blog", "scale", "web=0"]);
+    blog_answers(503).await;
+    signal(schedule.id(), Signal::SIGCONT);
+
+    let mut verdicts = BufReader::new(schedule.stdout.take().unwrap()).lines();
+    assert_eq!(verdicts.next_line().await.unwrap(), None);
+    notes.read_to_string(&mut said).await.unwrap();
+    assert!(said.contains("so nothing was harmed"), "{said}");
+    assert!(!schedule.wait().await.unwrap().success());
+}
+
 async fn a_host_thaws_however_the_caller_ends(bed: &Testbed) {
     let host = [bed.hosts()[2].data_dir.clone()];
     let is_stopped = |pid: &i32| {
@@ -159,6 +190,18 @@ async fn a_host_thaws_however_the_caller_ends(bed: &Testbed) {
             .await
             .unwrap();
     }
+}
+
+fn deploy(bed: &Testbed, app: &str, scale: &str) {
+    let site = concat!(env!("CARGO_MANIFEST_DIR"), "/../apps/static-site");
+    flynn(bed, &["create", "--remote=", app]);
+    flynn(bed, &["-a", app, "deploy", site]);
+    flynn(bed, &["-a", app, "scale", scale]);
+}
+
+fn flynn(bed: &Testbed, args: &[&str]) {
+    let output = bed.command("flynn").args(args).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
 
 fn chaos(bed: &Testbed, args: &str) -> Command {

@@ -225,8 +225,8 @@ impl Victim {
         self.renew();
         if let Some(filler) = &self.filler {
             ensure!(
-                filler.metadata()?.len() > 0,
-                "this file system cannot be filled: it lacks fallocate"
+                takes_room(&filler.metadata()?),
+                "this file system cannot be filled, because fallocate reserves no room on it: choose another host or fault"
             );
         }
         Ok(())
@@ -287,12 +287,20 @@ impl Victim {
 fn fill(file: &fs::File) {
     use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
     let mut step = fstatvfs(file).map_or(0, |disk| disk.f_bfree * disk.f_frsize);
+    let blocks = || file.metadata().map_or(0, |file| file.blocks());
     while step >= 4096 {
         let end = file.metadata().map_or(0, |file| file.len());
-        if fallocate(file, FallocateFlags::empty(), end, step).is_err() {
+        let before = blocks();
+        // On ZFS, fallocate succeeds and reserves nothing.
+        if fallocate(file, FallocateFlags::empty(), end, step).is_err() || blocks() <= before {
             step /= 2;
         }
     }
+}
+
+/// Does the file have blocks for most of its length? On ZFS, even an empty file has one block.
+fn takes_room(file: &fs::Metadata) -> bool {
+    file.len() > 0 && file.blocks() * 512 > file.len() / 2
 }
 
 fn libfaketime() -> Result<PathBuf> {
@@ -312,4 +320,17 @@ fn output(program: &str, args: &[&str]) -> Result<String> {
     let why = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{program} failed: {}", why.trim());
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_only_long_takes_no_room() {
+        let file = tempfile::tempfile().unwrap();
+        assert!(!takes_room(&file.metadata().unwrap()));
+        file.set_len(1 << 20).unwrap();
+        assert!(!takes_room(&file.metadata().unwrap()));
+    }
 }

@@ -16,6 +16,9 @@ pub(crate) struct Cell {
     pub(crate) groups: BTreeMap<String, Group>,
     /// For each replicated database, how many of its servers have joined and run; 0 while it takes no writes.
     pub(crate) copies: BTreeMap<String, usize>,
+    /// The store has not answered for some seconds, so the other fields may be out of date.
+    #[serde(default)]
+    pub(crate) is_stale: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +29,8 @@ pub(crate) struct Host {
     pub(crate) is_voter: bool,
     /// It answers, and is healthy.
     pub(crate) is_well: bool,
+    /// A number that its daemon draws at each start; `None` from an agent of an earlier release.
+    pub(crate) incarnation: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +66,7 @@ impl Cell {
             zone: host.host.zone.clone(),
             is_voter: voters.contains(host.id().as_str()),
             is_well: host.lost_since_ms.is_none() && host.host.unhealthy.is_none(),
+            incarnation: Some(host.host.incarnation),
         });
         let jobs = state.jobs().filter(|job| !job.status.phase.is_final());
         let jobs = jobs.map(|job| Job {
@@ -92,6 +98,7 @@ impl Cell {
             jobs: jobs.collect(),
             groups: groups.collect(),
             copies: copies.clone(),
+            is_stale: false,
         }
     }
 
@@ -104,6 +111,20 @@ impl Cell {
     /// The jobs of a group that are up.
     pub(crate) fn up_in<'c>(&'c self, group: &'c str) -> impl Iterator<Item = &'c Job> {
         self.serving().filter(move |job| job.group == group)
+    }
+
+    /// The first database that has fewer copies than hosts that run its servers.
+    pub(crate) fn degraded_database(&self) -> Option<&str> {
+        let (name, _) = self.copies.iter().find(|(name, copies)| {
+            // The jobs of `redis.redis` run the servers of each `redis-NAME`.
+            let kind = name.split('-').next().unwrap_or_default();
+            let servers = format!("{kind}.{kind}");
+            let jobs = self.serving();
+            let jobs = jobs.filter(|job| self.groups[&job.group].name == servers);
+            let hosts: BTreeSet<_> = jobs.map(|job| &job.host).collect();
+            **copies < hosts.len()
+        })?;
+        Some(name)
     }
 }
 
@@ -119,6 +140,7 @@ impl Cell {
                 zone: Some(zone.to_owned()),
                 is_voter: true,
                 is_well: true,
+                incarnation: None,
             });
         }
         for (n, (app, host)) in jobs.iter().enumerate() {
@@ -135,5 +157,23 @@ impl Cell {
             });
         }
         cell
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_database_is_degraded_unless_each_host_with_its_job_has_a_copy() {
+        // During a deployment, a host has two jobs.
+        let mut cell = Cell::of_test(&[("redis", 1), ("redis", 2), ("redis", 3), ("redis", 3)]);
+        cell.groups.get_mut("redis").unwrap().name = "redis.redis".to_owned();
+        // This database was stopped.
+        cell.copies.insert("postgres".to_owned(), 0);
+        cell.copies.insert("redis-a-b".to_owned(), 3);
+        assert_eq!(cell.degraded_database(), None);
+        cell.copies.insert("redis-a-b".to_owned(), 2);
+        assert_eq!(cell.degraded_database(), Some("redis-a-b"));
     }
 }

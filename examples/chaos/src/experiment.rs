@@ -45,6 +45,8 @@ struct Users<'a> {
 const STEADY: Duration = Duration::from_millis(1500);
 /// How long the cell has to be as before, once the fault has ended.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(90);
+/// How long a database may take to get all its copies before a fault. The agents wait a minute for the word to begin.
+const COPIES_LIMIT: Duration = Duration::from_secs(30);
 /// A harm ends by itself this long after its time, if this program does not end it.
 const MARGIN: Duration = Duration::from_secs(10);
 
@@ -70,6 +72,17 @@ impl<'a> Experiment<'a> {
         let (before, worked) = observer.during(steady, |_| {}).await?;
         if let Some(failure) = &before.first_failure {
             bail!("requests fail already, so nothing was harmed: {failure}");
+        }
+        // After a fault or on a busy machine, a copy may be away for a moment.
+        let deadline = Instant::now() + COPIES_LIMIT;
+        while let Some(database) = observer.cell.degraded_database() {
+            ensure!(
+                Instant::now() < deadline,
+                "{database} lacks a copy already, so nothing was harmed: see `flynn doctor`"
+            );
+            observer
+                .during(sleep(Duration::from_millis(200)), |_| {})
+                .await?;
         }
         if let Some(host) = observer.cell.hosts.iter().find(|host| !host.is_well) {
             bail!(
@@ -107,16 +120,18 @@ impl<'a> Experiment<'a> {
         } = self;
         let mut recovery = Recovery::new(observer.cell.clone(), plan);
         let (at, began) = (Time::now(), Instant::now());
-        let harming = async {
-            let works = users.harm(plan, &mut agents).await;
-            users.undo(plan, agents).await.and(works)
-        };
         let see = |cell: &Cell| recovery.see(began.elapsed(), cell);
-        let mut works = observer.during(harming, see).await??;
+        // An error here must wait until the fault is undone.
+        let works = observer.during(users.harm(plan, &mut agents), see).await;
+        // Before the undo starts the daemons that stay.
+        recovery.expect_restarts(&observer.cell);
+        let see = |cell: &Cell| recovery.see(began.elapsed(), cell);
+        let undone = observer.during(users.undo(plan, agents), see).await?;
+        let mut works = undone.and(works?)?;
         works.retain(|name, _| worked.get(name) == Some(&true));
         recovery.end(began.elapsed(), &observer.cell);
 
-        let recovering = users.recover(&mut observer, &mut recovery, began);
+        let recovering = users.recover(plan, &worked, &mut observer, &mut recovery, began);
         let not_recovered = users.session.until_interrupted(recovering).await?;
         let recovered = began.elapsed();
         let during = load.finish().await;
@@ -183,9 +198,12 @@ impl Users<'_> {
         undone.into_iter().collect()
     }
 
-    /// Waits until the cell is as before and all probes answer. If that takes too long, returns what is missing.
+    /// Waits until the cell is as before, all probes answer, and the checks that `worked` work again. If that takes too long,
+    /// returns what is missing.
     async fn recover(
         self,
+        plan: &Plan,
+        worked: &BTreeMap<String, bool>,
         observer: &mut Observer,
         recovery: &mut Recovery,
         began: Instant,
@@ -202,7 +220,14 @@ impl Users<'_> {
                 join_all(probes).await.into_iter().flatten().next()
             };
             let see = |cell: &Cell| recovery.see(began.elapsed(), cell);
-            let silent = observer.during(looking, see).await?;
+            let mut silent = observer.during(looking, see).await?;
+            // The checks come last, because they start a job each time.
+            if silent.is_none() && recovery.outstanding(&observer.cell).is_none() {
+                let see = |cell: &Cell| recovery.see(began.elapsed(), cell);
+                let mut broken = observer.during(self.check(plan), see).await?;
+                broken.retain(|name, works| !*works && worked.get(name) == Some(&true));
+                silent = broken.keys().next().map(|it| format!("{it} does not work"));
+            }
             let outstanding = recovery.outstanding(&observer.cell).or(silent);
             if outstanding.is_none() || Instant::now() > deadline {
                 return Ok(outstanding);

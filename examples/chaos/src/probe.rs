@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use flynn_controller::{
     cli::config::Cluster,
     http::Client,
@@ -34,11 +34,13 @@ const PAUSE: Duration = Duration::from_millis(100);
 const MOST_PROBES: usize = 10;
 
 impl Probe {
-    /// The probes of these URLs, or without any, of the first page of each app.
+    /// The probes of these URLs, or without any, of the first page of each app. An app that does not answer is left out,
+    /// unless its route is among the `earlier` probes: that is an outage, and an error.
     pub(crate) async fn all(
         client: &Client,
         cluster: &Cluster,
         urls: &[String],
+        earlier: &[Self],
     ) -> Result<Vec<Self>> {
         let apps = client.apps().await?;
         let routes = client.all_routes().await?.into_iter().filter_map(|route| {
@@ -47,7 +49,10 @@ impl Probe {
                 .find(|app| route.parent_ref.ends_with(&app.id))?;
             Some((app.clone(), route))
         });
-        let routes: Vec<_> = routes.collect();
+        let mut routes: Vec<_> = routes.collect();
+        let was_probed = |route: &Route| earlier.iter().any(|probe| probe.route.id == route.id);
+        // Newer routes must not take the places of the earlier probes.
+        routes.sort_by_key(|(_, route)| !was_probed(route));
         let mut probes = Vec::<Self>::new();
         for url in urls {
             probes.push(Self::of(url, cluster, &routes).await?);
@@ -64,6 +69,9 @@ impl Probe {
                 };
                 match answering.await {
                     Ok(probe) => probes.push(probe),
+                    Err(error) if was_probed(route) => bail!(
+                        "{url} no longer answers ({error:#}), so nothing was harmed: mend it, then start the schedule again"
+                    ),
                     Err(error) => note(&format!("{url} is not measured: {error:#}")),
                 }
             }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     cell::{Cell, Job},
-    plan::{Fault, Plan},
+    plan::{Fault, Harm, Plan},
 };
 
 /// Follows the cell through one experiment.
@@ -13,6 +13,10 @@ pub(crate) struct Recovery {
     before: Cell,
     /// The jobs that serve no more, whatever the cell still says of them.
     harmed: Vec<Job>,
+    /// The hosts whose daemons the fault kills.
+    restarted: Vec<String>,
+    /// The incarnations of those daemons. A dead daemon's lease shows its host as well for some more seconds.
+    killed: Vec<u64>,
     fault: Fault,
     /// When the cell first told that a harmed job is not up.
     pub(crate) noticed: Option<Duration>,
@@ -27,15 +31,29 @@ impl Recovery {
             Fault::Latency | Fault::FullDisk | Fault::Clock => Vec::new(),
             _ => plan.jobs.iter().filter(|job| job.is_up).cloned().collect(),
         };
+        let harms = plan.harms.iter();
+        let restarted = harms.filter(|(_, harm)| matches!(harm, Harm::PowerOff | Harm::SkewClock));
         let mut recovery = Self {
             before: before.clone(),
             harmed,
+            restarted: restarted.map(|(host, _)| host.clone()).collect(),
+            killed: Vec::new(),
             fault: plan.fault,
             noticed: None,
             back: None,
         };
+        recovery.expect_restarts(&before);
         recovery.see(Duration::ZERO, &before);
         recovery
+    }
+
+    /// The daemons that the restarted hosts have in this cell will not outlive the fault.
+    pub(crate) fn expect_restarts(&mut self, cell: &Cell) {
+        for host in &cell.hosts {
+            if self.restarted.contains(&host.id) {
+                self.killed.extend(host.incarnation);
+            }
+        }
     }
 
     pub(crate) fn see(&mut self, now: Duration, cell: &Cell) {
@@ -56,10 +74,18 @@ impl Recovery {
         self.see(now, cell);
     }
 
-    /// The first host, group or database that has not recovered.
+    /// The first thing that has not recovered: the store, a host, a group or a database.
     pub(crate) fn outstanding(&self, cell: &Cell) -> Option<String> {
+        if cell.is_stale {
+            return Some("the store does not answer".to_owned());
+        }
         if let Some(host) = cell.hosts.iter().find(|host| !host.is_well) {
             return Some(format!("{} is not well", host.id));
+        }
+        let is_killed = |incarnation: u64| self.killed.contains(&incarnation);
+        let mut hosts = cell.hosts.iter();
+        if let Some(host) = hosts.find(|host| host.incarnation.is_some_and(is_killed)) {
+            return Some(format!("the new daemon of {} has not joined", host.id));
         }
         if let Some((group, _)) = self.lacking(cell).next() {
             return Some(format!("{group} lacks jobs"));
@@ -92,8 +118,6 @@ fn is_same_process(one: &Job, other: &Job) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::plan::Planner;
 
@@ -165,10 +189,8 @@ mod tests {
 
     #[test]
     fn a_cell_has_not_recovered_while_its_store_is_silent() {
-        let (cell, mut recovery) = begin(Fault::Frozen);
-        let mut told = json!(cell);
-        told["is_stale"] = json!(true);
-        let cell = serde_json::from_value(told).unwrap();
+        let (mut cell, mut recovery) = begin(Fault::Frozen);
+        cell.is_stale = true;
         recovery.end(s(5), &cell);
         let outstanding = recovery.outstanding(&cell);
         assert_eq!(outstanding.unwrap(), "the store does not answer");
@@ -177,18 +199,21 @@ mod tests {
     #[test]
     fn the_lease_of_a_killed_daemon_does_not_count_for_its_successor() {
         let with_daemon = |incarnation: u64| -> Cell {
-            let mut told = json!(Cell::of_test(&[]));
-            told["hosts"][0]["incarnation"] = json!(incarnation);
-            serde_json::from_value(told).unwrap()
+            let mut cell = Cell::of_test(&[]);
+            cell.hosts[0].incarnation = Some(incarnation);
+            cell
         };
         let planner = Planner {
             apps: [].into(),
             radius: 100,
         };
         let plans = planner.plans(&with_daemon(1), Fault::Clock);
-        let recovery = Recovery::new(with_daemon(1), &plans[0]);
+        let mut recovery = Recovery::new(with_daemon(1), &plans[0]);
         let waiting = "the new daemon of host1 has not joined";
         assert_eq!(recovery.outstanding(&with_daemon(1)).unwrap(), waiting);
+        // The daemon with the wrong clock.
+        recovery.expect_restarts(&with_daemon(2));
+        assert_eq!(recovery.outstanding(&with_daemon(2)).unwrap(), waiting);
         assert_eq!(recovery.outstanding(&with_daemon(3)), None);
     }
 

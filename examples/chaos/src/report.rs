@@ -21,7 +21,7 @@ pub(crate) struct Outcome {
     pub(crate) capacity_back: Option<Duration>,
     /// When everything was as before, or the wait for that ended.
     pub(crate) recovered: Duration,
-    /// The host, group, database or URL that had not recovered by then.
+    /// The store, host, group, database, URL or check that had not recovered by then.
     pub(crate) not_recovered: Option<String>,
     /// The checks that worked before the fault, and whether they did during it.
     pub(crate) works: BTreeMap<String, bool>,

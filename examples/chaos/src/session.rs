@@ -43,6 +43,11 @@ pub(crate) enum Verdict {
     Skipped,
 }
 
+/// A scheduled experiment that is later than this is left out.
+const LATE_LIMIT_MS: u64 = 60_000;
+/// A schedule looks at the time of day so often.
+const LOOK_EVERY_MS: u64 = 10_000;
+
 impl<'a> Session<'a> {
     pub(crate) fn new((cluster, client): (Cluster, Client), options: &'a Options) -> Result<Self> {
         let (interrupt, interrupted) = watch::channel(false);
@@ -61,7 +66,7 @@ impl<'a> Session<'a> {
 
     /// Prints what each fault could hit.
     pub(crate) async fn show(&self) -> Result<()> {
-        let probes = self.probes().await?;
+        let probes = self.probes(&[]).await?;
         for probe in &probes {
             note(&format!("Would ask for {}", probe.url));
         }
@@ -93,22 +98,21 @@ impl<'a> Session<'a> {
     /// Causes a fault at each time of a timetable. Returns whether all experiments passed.
     pub(crate) async fn follow(&self, timetable: &Timetable) -> Result<bool> {
         // Mistakes in the options show now, and not at the first time.
-        self.survey(&self.probes().await?).await?;
+        let mut probes = self.probes(&[]).await?;
+        self.survey(&probes).await?;
         while let Some(next) = timetable.next_after(Time::now().as_millis()) {
             note(&format!(
                 "The next experiment is at {}.",
                 Time::from_millis(next)
             ));
-            let wait = async {
-                sleep(Duration::from_millis(
-                    next.saturating_sub(Time::now().as_millis()),
-                ))
-                .await;
-                Ok(())
-            };
-            self.until_interrupted(wait).await?;
+            let wait = async { Ok(wakes_in_time(next).await) };
+            if !self.until_interrupted(wait).await? {
+                note("That experiment is left out: this machine slept, or its clock was changed.");
+                continue;
+            }
+            probes = self.probes(&probes).await?;
             let fault = self.options.faults().choose(&mut rand::rng()).copied();
-            if self.run(fault.as_slice()).await? == Verdict::Failed {
+            if self.cause(fault.as_slice(), &probes).await? == Verdict::Failed {
                 return Ok(false);
             }
         }
@@ -117,17 +121,20 @@ impl<'a> Session<'a> {
 
     /// Causes each fault once.
     pub(crate) async fn run(&self, faults: &[Fault]) -> Result<Verdict> {
-        let probes = self.probes().await?;
+        self.cause(faults, &self.probes(&[]).await?).await
+    }
+
+    async fn cause(&self, faults: &[Fault], probes: &[Probe]) -> Result<Verdict> {
         let (mut outcomes, mut skipped) = (Vec::new(), 0);
         'all: for &fault in faults {
             let mut targets = vec![self.options.target.clone()];
             if fault == Fault::Parts && self.options.target.is_none() {
-                let (cell, planner) = self.survey(&probes).await?;
+                let (cell, planner) = self.survey(probes).await?;
                 let plans = planner.plans(&cell, fault).into_iter();
                 targets = plans.map(|plan| Some(plan.target)).collect();
             }
             for target in targets {
-                match self.experiment(fault, target.as_deref(), &probes).await? {
+                match self.experiment(fault, target.as_deref(), probes).await? {
                     Ok(outcome) => {
                         self.print(&outcome.to_string(), &outcome.to_json());
                         let is_harmed = outcome.not_recovered.is_some() || outcome.after.failed > 0;
@@ -237,8 +244,8 @@ impl<'a> Session<'a> {
         .await
     }
 
-    async fn probes(&self) -> Result<Vec<Probe>> {
-        let probes = Probe::all(&self.client, &self.cluster, &self.options.probe);
+    async fn probes(&self, earlier: &[Probe]) -> Result<Vec<Probe>> {
+        let probes = Probe::all(&self.client, &self.cluster, &self.options.probe, earlier);
         self.until_interrupted(probes).await
     }
 
@@ -260,5 +267,28 @@ impl<'a> Session<'a> {
             true => line(&json.to_string()),
             false => line(text),
         }
+    }
+}
+
+/// Sleeps until a time of day, in short steps: a timer stands still while its machine is suspended.
+async fn wakes_in_time(at_ms: u64) -> bool {
+    loop {
+        let now_ms = Time::now().as_millis();
+        if now_ms >= at_ms {
+            return now_ms - at_ms <= LATE_LIMIT_MS;
+        }
+        sleep(Duration::from_millis(LOOK_EVERY_MS.min(at_ms - now_ms))).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_time_that_is_long_past_is_left_out() {
+        let now_ms = Time::now().as_millis();
+        assert!(wakes_in_time(now_ms - 1000).await);
+        assert!(!wakes_in_time(now_ms - 3_600_000).await);
     }
 }

@@ -16,13 +16,15 @@ use flynn_distribution::settings::{Settings, read_operator};
 use flynn_host::operator::Operator;
 use flynn_sched::Cluster as _;
 use futures::{StreamExt as _, stream};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::say;
 use crate::cell::Cell;
 
 /// Between two looks at the databases, and before a watch that broke begins again.
 const PAUSE: Duration = Duration::from_millis(500);
+/// The cell is stale when no read has succeeded for so long. That is shorter than any fault, while a read may take longer to fail.
+const STALE_AFTER: Duration = Duration::from_secs(3);
 
 /// Prints the cell as a line of JSON, now and after each change.
 pub(super) async fn run(data_dir: &Path) -> Result<()> {
@@ -46,8 +48,13 @@ pub(super) async fn run(data_dir: &Path) -> Result<()> {
         count_copies(backend).await
     }));
     let mut told = None;
+    let mut stale_at = Instant::now() + STALE_AFTER;
     loop {
-        let cell = Cell::of(&state, &voters, &copies);
+        let is_stale = Instant::now() >= stale_at;
+        let cell = Cell {
+            is_stale,
+            ..Cell::of(&state, &voters, &copies)
+        };
         if told.as_ref() != Some(&cell) {
             say(&serde_json::to_string(&cell)?);
             told = Some(cell);
@@ -61,7 +68,11 @@ pub(super) async fn run(data_dir: &Path) -> Result<()> {
                     states = operator.cluster().watch();
                 }
             },
-            Some(counted) = counts.next() => copies = counted.unwrap_or(copies),
+            Some(counted) = counts.next() => if let Ok(counted) = counted {
+                copies = counted;
+                stale_at = Instant::now() + STALE_AFTER;
+            },
+            () = sleep_until(stale_at), if !is_stale => {}
         }
     }
 }

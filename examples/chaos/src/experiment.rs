@@ -43,10 +43,8 @@ struct Users<'a> {
 
 /// How long the steady state is measured before a fault, and after it.
 const STEADY: Duration = Duration::from_millis(1500);
-/// How long the cell has to be as before, once the fault has ended.
+/// How long the cell has to be as before, once the fault has ended. A database has as long to get its copies before a fault.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(90);
-/// How long a database may take to get all its copies before a fault. The agents wait a minute for the word to begin.
-const COPIES_LIMIT: Duration = Duration::from_secs(30);
 /// A harm ends by itself this long after its time, if this program does not end it.
 const MARGIN: Duration = Duration::from_secs(10);
 
@@ -62,6 +60,17 @@ impl<'a> Experiment<'a> {
         let mut hosts: Vec<_> = cell.hosts.iter().collect();
         hosts.sort_by_key(|host| (plan.harms.contains_key(&host.id), !host.is_voter));
         let mut observer = Observer::start(shell, hosts.iter().map(|host| &host.id)).await?;
+        // After a fault or on a busy machine, a copy may be catching up. Wait first: agents give up after a minute.
+        let deadline = Instant::now() + RECOVERY_LIMIT;
+        while let Some(database) = observer.cell.degraded_database() {
+            ensure!(
+                Instant::now() < deadline,
+                "{database} lacks a copy already, so nothing was harmed: see `flynn doctor`"
+            );
+            observer
+                .during(sleep(Duration::from_millis(200)), |_| {})
+                .await?;
+        }
         let agents = try_join_all(plan.harms.iter().map(async |(host, harm)| {
             let task = Task::Harm(harm.clone(), users.duration() + MARGIN);
             let mut agent = Remote::start(shell, host, task).await?;
@@ -72,17 +81,6 @@ impl<'a> Experiment<'a> {
         let (before, worked) = observer.during(steady, |_| {}).await?;
         if let Some(failure) = &before.first_failure {
             bail!("requests fail already, so nothing was harmed: {failure}");
-        }
-        // After a fault or on a busy machine, a copy may be away for a moment.
-        let deadline = Instant::now() + COPIES_LIMIT;
-        while let Some(database) = observer.cell.degraded_database() {
-            ensure!(
-                Instant::now() < deadline,
-                "{database} lacks a copy already, so nothing was harmed: see `flynn doctor`"
-            );
-            observer
-                .during(sleep(Duration::from_millis(200)), |_| {})
-                .await?;
         }
         if let Some(host) = observer.cell.hosts.iter().find(|host| !host.is_well) {
             bail!(

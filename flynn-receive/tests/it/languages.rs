@@ -225,6 +225,32 @@ fn nest_without_its_tools_is_started_by_its_script_for_production() {
 }
 
 #[test]
+fn the_servers_that_nuxt_and_sveltekit_build_are_started() {
+    for (files, web) in [
+        (
+            &[".output/server/index.mjs"][..],
+            r#"web: "node .output/server/index.mjs""#,
+        ),
+        (
+            &["build/index.js", "build/handler.js"],
+            r#"web: "node build/index.js""#,
+        ),
+        (
+            &["build/index.js", "build/index.html"],
+            r#"web: ".flynn/static-server""#,
+        ),
+    ] {
+        let app = Workshop::new();
+        app.file("package.json", r#"{"scripts": {"build": "true"}}"#);
+        for file in files {
+            app.file(file, "");
+        }
+        let said = said_by("node/bin/release", &app);
+        assert!(said.contains(web), "{said}");
+    }
+}
+
+#[test]
 fn a_python_script_does_not_make_an_app_of_node_or_go_one_of_python() {
     for (file, command, detected) in [
         ("package.json", "node server.js", ""),
@@ -397,7 +423,7 @@ async fn uv_and_poetry_install_what_their_lock_files_name() {
     );
     develop(&Workshop::new(), &install);
     for manager in ["uv", "poetry"] {
-        let workshop = Workshop::of_sample("python-web");
+        let mut workshop = Workshop::of_sample("python-web");
         let project = "[project]\nname = 'web'\nversion = '1'\nrequires-python = '>=3.9'\ndependencies = ['waitress']\n";
         workshop.file("pyproject.toml", project);
         let lock = format!(
@@ -410,6 +436,12 @@ async fn uv_and_poetry_install_what_their_lock_files_name() {
             workshop
                 .file("src/web/__init__.py", "")
                 .file("Procfile", procfile);
+        } else {
+            let edited = project.replace("'waitress'", "'waitress', 'six'");
+            workshop.file("pyproject.toml", &edited);
+            workshop.refusal().await;
+            assert!(workshop.output.contains("uv lock"), "{}", workshop.output);
+            workshop.file("pyproject.toml", project);
         }
         let answer = answer_of(workshop, &format!("Installing packages with {manager}")).await;
         assert!(answer.contains("Hello from python-web"), "{answer}");
@@ -740,12 +772,18 @@ async fn a_python_app_does_not_start_with_another_version_than_it_was_built_for(
 
 #[tokio::test]
 async fn a_pipfile_is_refused_with_what_to_do() {
-    let mut app = Workshop::new();
-    app.file("Pipfile", "")
-        .file("app.py", "")
-        .file("Procfile", "web: python3 app.py\n");
-    app.refusal().await;
-    assert!(app.output.contains("pipenv requirements"), "{}", app.output);
+    for (file, content) in [
+        ("app.py", ""),
+        ("web/__init__.py", ""),
+        ("pyproject.toml", "[tool.ruff]\n"),
+    ] {
+        let mut app = Workshop::new();
+        app.file("Pipfile", "")
+            .file(file, content)
+            .file("Procfile", "web: gunicorn web:app\n");
+        app.refusal().await;
+        assert!(app.output.contains("pipenv requirements"), "{}", app.output);
+    }
 }
 
 #[tokio::test]

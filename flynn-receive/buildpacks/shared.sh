@@ -66,10 +66,10 @@ pick() {
         has "$program" || continue
         case $program in *go) ask=version ;; *) ask=--version ;; esac
         # Go 1.21 and later download the version that go.mod names. If that fails, they use their own.
-        said=$("$program" $ask 2>&1) || { export GOTOOLCHAIN=local && said=$("$program" $ask 2>&1); } ||
-            { broken="$program does not start: $said"; continue; }
         # Standard error may have other numbers, as in Java's "Picked up JAVA_TOOL_OPTIONS: -Xmx512m".
-        version=$("$program" $ask 2>/dev/null | sed -n 's/^[^0-9]*\([0-9][0-9.]*\).*/\1/p' | head -n 1)
+        said=$("$program" $ask 2>/dev/null) || { export GOTOOLCHAIN=local && said=$("$program" $ask 2>/dev/null); } ||
+            { broken="$program does not start: $("$program" $ask 2>&1 || true)"; continue; }
+        version=$(echo "$said" | sed -n 's/^[^0-9]*\([0-9][0-9.]*\).*/\1/p' | head -n 1)
         if [ -z "$range" ] || fits "$version" "$range"; then
             say "Using $language $version"
             return

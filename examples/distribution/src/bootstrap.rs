@@ -41,7 +41,7 @@ use crate::{
 /// What to bootstrap.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// How many hosts must be there: 1, or 3 and more (with two, losing one stops the store).
+    /// How many hosts must be there: 1, or 3 and more (with two, losing either stops the databases' writes).
     #[arg(short = 'n', long, default_value_t = 1)]
     min_hosts: usize,
     /// How long each step may take, in seconds.
@@ -101,7 +101,7 @@ fn network(text: &str) -> Result<String> {
 pub async fn run(operator: Operator, settings: &Settings, options: Options) -> Result<()> {
     ensure!(
         options.min_hosts == 1 || options.min_hosts >= 3,
-        "with {} hosts, losing one stops the store: bootstrap with one host, or with three or more",
+        "with {} hosts, losing either stops the databases' writes: bootstrap with one host, or with three or more",
         options.min_hosts
     );
     if let Some(addr) = options.floating_address {

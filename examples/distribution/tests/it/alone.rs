@@ -190,11 +190,10 @@ fn a_bootstrap_can_be_repeated() -> Result<()> {
         cluster.flynn_json(&["apps"])? == apps,
         "the second bootstrap changed the apps"
     );
-    // With two hosts, losing one stops the store.
     let two = ["bootstrap", "--min-hosts", "2", "--domain", "x.localhost"];
     refused(
         &cluster.flynn_host(0, &two).output()?,
-        &["losing one stops the store"],
+        &["losing either stops"],
     )
 }
 

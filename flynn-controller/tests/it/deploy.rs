@@ -8,7 +8,7 @@ use flynn_controller::{
     Store,
     model::{
         App, AppUpdate, Counts, Deployment, DeploymentEvent, DeploymentStatus, EventKind, JobState,
-        NewDeployment, ProcessType, Release, ScaleRequest, Volume,
+        NewDeployment, Port, ProcessType, Release, ScaleRequest, Volume,
     },
     reconcile::{META_TRIAL, group_id},
 };
@@ -148,25 +148,30 @@ async fn all_at_once_moves_all_jobs() {
     );
 }
 
-#[tokio::test]
-async fn a_release_is_deployed_on_a_host_whose_clock_is_ahead() {
+/// How the deployment of a command ends whose jobs have no health check, so that they count as up only after a while.
+async fn end_without_a_check(command: &str) -> DeploymentStatus {
     let world = World::with_hosts(1).await;
     let _controller = world.controller();
-    let (app, _) = running(&world, "all-at-once", 1).await;
-    let (_, deployment) = deploys(&world, &app, "ahead").await;
+    // With five jobs, one crash of each is enough to give up.
+    let (app, _) = running(&world, "all-at-once", 5).await;
+    let mut release = release_of(&app, command);
+    release.processes.get_mut("web").unwrap().ports = vec![Port::default()];
+    let release = world.platform.create_release(release).await.unwrap();
+    let deployment = world.platform.deploy("blog", &release.id).await.unwrap();
     let events = ended(world.store(), &deployment).await;
-    assert_eq!(events.last().unwrap().status, DeploymentStatus::Complete);
+    events.last().unwrap().status
+}
+
+#[tokio::test]
+async fn a_release_is_deployed_on_a_host_whose_clock_is_ahead() {
+    let end = end_without_a_check("ahead").await;
+    assert_eq!(end, DeploymentStatus::Complete);
 }
 
 #[tokio::test]
 async fn a_release_that_crashes_after_a_second_fails_on_a_host_whose_clock_is_behind() {
-    let world = World::with_hosts(1).await;
-    let _controller = world.controller();
-    // One crash of each job is enough to give up.
-    let (app, _) = running(&world, "all-at-once", 5).await;
-    let (_, deployment) = deploys(&world, &app, "behind").await;
-    let events = ended(world.store(), &deployment).await;
-    assert_eq!(events.last().unwrap().status, DeploymentStatus::Failed);
+    let end = end_without_a_check("behind").await;
+    assert_eq!(end, DeploymentStatus::Failed);
 }
 
 #[tokio::test]

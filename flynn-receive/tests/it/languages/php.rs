@@ -1,0 +1,161 @@
+//! The buildpack for PHP.
+
+use super::{answer_of, is_there, printed, say_skipped};
+use crate::{builds::Workshop, process::Process};
+
+#[tokio::test]
+async fn php_runs_the_compile_script_of_composer() {
+    if !is_there("php-cgi") || !is_there("php") {
+        return say_skipped(&["php"]);
+    }
+    let app = Workshop::new();
+    // It stands in for composer on a host that has none.
+    let composer = "<?php if (in_array('compile', $argv)) touch('made');";
+    app.file("composer.json", r#"{"scripts": {"compile": "touch made"}}"#)
+        .file("composer.phar", composer)
+        .file("index.php", "");
+    assert_eq!(printed(app, "ls made", &[]).await, "made\n");
+}
+
+#[tokio::test]
+async fn herokus_server_for_php_is_refused_with_what_to_do() {
+    let mut workshop = Workshop::new();
+    workshop
+        .file("index.php", "")
+        .file("Procfile", "web: vendor/bin/heroku-php-apache2 web/\n");
+    workshop.refusal().await;
+    let output = &workshop.output;
+    let remedy = "delete its line `web:`, or the file if it has no other";
+    assert!(output.contains(remedy), "{output}");
+}
+
+#[tokio::test]
+async fn php_publishes_no_file_that_herokus_server_would_hide() {
+    if !is_there("php-cgi") {
+        return say_skipped(&["php"]);
+    }
+    for (page, other, why) in [
+        ("site/index.php", "config.yml", "there is no index.php"),
+        ("site/index.php", "index.html", "there is no index.php"),
+        (
+            "index.php",
+            "private/.htaccess",
+            "private/.htaccess may restrict",
+        ),
+        (
+            "htdocs/index.php",
+            "htdocs/a/.htaccess",
+            "htdocs/a/.htaccess may restrict",
+        ),
+    ] {
+        let mut workshop = Workshop::new();
+        workshop
+            .file("composer.json", "{}")
+            .file(page, "")
+            .file(other, "  Require all denied\n");
+        workshop.refusal().await;
+        assert!(workshop.output.contains(why), "{}", workshop.output);
+    }
+    for guard in ["Order allow,deny\n", "RewriteRule .* - [forbidden]\n"] {
+        let mut workshop = Workshop::new();
+        workshop
+            .file("public/index.php", "")
+            .file("public/.htaccess", guard);
+        workshop.refusal().await;
+        assert!(
+            workshop.output.contains("may restrict"),
+            "{}",
+            workshop.output
+        );
+    }
+    let mut worker = Workshop::new();
+    worker
+        .file("composer.json", "{}")
+        .file("Procfile", "worker: php work.php\n");
+    let built = worker.build().await.unwrap();
+    assert!(built.processes.keys().eq(["worker"]), "{built:?}");
+}
+
+#[tokio::test]
+async fn php_serves_an_index_html_and_takes_no_app_of_another_language() {
+    if !is_there("php-cgi") || !is_there("npm") {
+        return say_skipped(&["php"]);
+    }
+    let site = Workshop::new();
+    site.file("composer.json", "{}")
+        .file("public/.htaccess", "Order allow,deny\nAllow from all\n")
+        .file("public/index.html", "hello");
+    assert!(answer_of(site, "PHP").await.ends_with("hello"));
+    let mut node = Workshop::new();
+    node.file("package.json", r#"{"scripts": {"start": "true"}}"#)
+        .file("www/index.php", "");
+    node.build().await.unwrap();
+    assert!(!node.output.contains("PHP"), "{}", node.output);
+}
+
+#[tokio::test]
+async fn php_keeps_sessions_where_a_container_can_write() {
+    if !is_there("php-cgi") {
+        return say_skipped(&["php"]);
+    }
+    let site = Workshop::new();
+    site.file(
+        "index.php",
+        "<?php session_start(); echo 'in [', session_save_path(), ']';",
+    );
+    assert!(answer_of(site, "PHP").await.ends_with("in []"));
+}
+
+#[tokio::test]
+async fn php_has_the_settings_for_production_without_those_of_its_host() {
+    if !is_there("php-cgi") || !is_there("php") {
+        return say_skipped(&["php"]);
+    }
+    let site = Workshop::new();
+    let page = "<?php foreach (['register_argc_argv', 'zend.assertions', 'zend.exception_ignore_args', 'output_buffering'] as $name) echo (int) ini_get($name), ' ';";
+    site.file("index.php", page).file("empty.ini", "");
+    let line = "php-cgi -q index.php; php -r 'echo $argv[1];' argument";
+    let said = printed(site, line, &[("PHPRC", "empty.ini")]).await;
+    assert_eq!(said, "0 -1 1 4096 argument");
+}
+
+#[tokio::test]
+async fn php_serves_the_pages_of_directories_and_knows_its_visitors() {
+    if !is_there("php-cgi") {
+        return say_skipped(&["php"]);
+    }
+    let mut site = Workshop::new();
+    site.file("public/index.php", "framework")
+        .file("public/admin/index.php", "admin")
+        .file(
+            "public/who.php",
+            "<?= $_SERVER['HTTPS'], ' ', $_SERVER['REMOTE_ADDR'];",
+        );
+    let built = site.build().await.unwrap();
+    let slug = site.unpack();
+    let mut web = Process::start(slug.path(), &built.processes["web"], &[]);
+    assert!(web.get("/admin/?a=1").await.ends_with("admin"));
+    assert!(web.get("/admin/users").await.ends_with("framework"));
+    let cookie = "x".repeat(20_000);
+    let routed = format!(
+        "X-Forwarded-For: 6.6.6.6, 192.0.2.1\r\nX-Forwarded-Proto: https\r\nCookie: {cookie}\r\n"
+    );
+    let who = web.get_with("/who.php", &routed).await;
+    assert!(who.ends_with("on 192.0.2.1"), "{who}");
+    web.stop().await;
+}
+
+#[tokio::test]
+async fn php_needs_no_composer_for_extensions_and_names_the_missing_one() {
+    if !is_there("php-cgi") {
+        return say_skipped(&["php"]);
+    }
+    let mut workshop = Workshop::of_sample("php-web");
+    let wants = |extension| format!(r#"{{"require": {{"php": ">=7", "ext-{extension}": "*"}}}}"#);
+    workshop.file("composer.json", &wants("pdo"));
+    workshop.build().await.unwrap();
+    workshop.file("composer.json", &wants("absent"));
+    workshop.refusal().await;
+    let said = "this host lacks the extension absent of PHP";
+    assert!(workshop.output.contains(said), "{}", workshop.output);
+}

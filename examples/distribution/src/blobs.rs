@@ -160,7 +160,7 @@ async fn copy_once(operator: &Operator, source: Option<&str>) -> Result<()> {
         sources.retain(|it| it.id == source);
         ensure!(
             !sources.is_empty() && servers.len() > 1,
-            "{source} is down, or all other servers are: `flynn-host list` says which"
+            "{source} is down or not upgraded yet, or all other servers are: `flynn-host list` says which"
         );
     }
     for to in &servers {

@@ -138,9 +138,10 @@ semver:
 
 # These benches run our programs.
 RUNS_PROGRAMS = $(filter databases push,$(or $(BENCH),push))
+BENCHED = appliance benches controller dashboard distribution host
 bench:
 	@.ci/setup build demo containers crun runsc bench
-	@$(ROCKSDB); $(if $(RUNS_PROGRAMS),$(BUILD) -p flynn-appliance --features flynn-appliance/cli --release;) \
+	@$(ROCKSDB); $(if $(RUNS_PROGRAMS),cargo build --locked --release $(addprefix -p flynn-,$(BENCHED)) --features flynn-benches/programs;) \
 	cargo bench --locked -p flynn-benches $(if $(RUNS_PROGRAMS),--features programs) $(if $(BENCH),--bench $(BENCH))
 
 # Each daemon holds a lock on its settings.

@@ -4,10 +4,11 @@ use std::{net::TcpListener, sync::Arc};
 
 use flynn_controller::{
     cli::config::Config,
-    model::{App, Artifact, Limits, ProcessType, Release},
+    model::{App, Artifact, Limits, ProcessType, Release, Time},
     reconcile::group_id,
 };
-use flynn_sched::{Cluster as _, ClusterState};
+use flynn_sched::{Cluster as _, ClusterState, Host, HostId, HostLink as _, Resources};
+use serde_json::json;
 
 use crate::{
     cli::User,
@@ -169,6 +170,36 @@ async fn a_release_names_its_image() {
         .await;
     let line = format!("Image:     nginx:1@sha256:{sha256}");
     assert!(shown.contains(&line), "{shown}");
+}
+
+#[tokio::test]
+async fn a_silent_host_is_found_unless_it_is_new_or_lost() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    let mut members = Vec::new();
+    for (id, began_ms, silent) in [
+        ("deaf", 1, vec!["old", "new", "dead", "gone"]),
+        ("old", 1, vec![]),
+        ("new", Time::now().as_millis(), vec![]),
+        ("dead", 1, vec!["old"]),
+    ] {
+        let mut host = json!(Host::new(HostId::parse(id).unwrap(), Resources::default()));
+        host["addr"] = json!(id);
+        host["began_ms"] = json!(began_ms);
+        host["silent_peers"] = json!(silent);
+        let host = serde_json::from_value(host).unwrap();
+        members.push(world.cluster.join(host).await.unwrap());
+    }
+    members.pop().unwrap().leave().await.unwrap();
+    world
+        .until("a host is lost", |state| state.lost_hosts().count() == 1)
+        .await;
+    let said = String::from_utf8(user.flynn("doctor").await.stdout).unwrap();
+    assert!(
+        said.contains("Host deaf hears nothing from old through WireGuard"),
+        "{said}"
+    );
+    assert_eq!(said.matches("51820").count(), 1, "{said}");
 }
 
 #[tokio::test]

@@ -18,11 +18,12 @@ use flynn_host::{
     runtime::Oci,
 };
 use flynn_sched::{
-    HostId, JobId, JobSpec, Phase,
+    ClusterState, HostId, JobId, JobSpec, Phase,
     remote::worker_key,
     spec::{Partition, Port},
 };
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
+use serde_json::{Value, json};
 use tokio::{
     runtime::{Builder, Handle, Runtime},
     task::spawn_blocking,
@@ -184,6 +185,22 @@ fn connections_to_a_dead_machine_end_and_those_to_a_machine_without_a_daemon_sta
             incoming.take_error().unwrap()
         })
         .await;
+
+        // The second machine has no daemon, but is not silent.
+        let is_told = |state: &ClusterState, peers: Value| {
+            state
+                .hosts()
+                .any(|it| it.is_schedulable() && json!(*it.host)["silent_peers"] == peers)
+        };
+        one.cell()
+            .until_state("the cell to know the silent host", |state| {
+                is_told(state, json!(["10.99.0.3"]))
+            })
+            .await;
+        ip(&["-n", &lan.name, "link", "set", "port3", "up"]);
+        one.cell()
+            .until_state("the silence to end", |state| is_told(state, Value::Null))
+            .await;
     });
 }
 

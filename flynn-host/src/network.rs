@@ -4,11 +4,12 @@ mod ports;
 #[cfg(feature = "process")]
 mod routed;
 
-use std::{fmt, net::IpAddr, ops::RangeInclusive, path::PathBuf};
+use std::{collections::BTreeSet, fmt, net::IpAddr, ops::RangeInclusive, path::PathBuf};
 
 use async_trait::async_trait;
 use flynn_sched::{Job, JobId};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 pub use ports::default_range;
 #[cfg(feature = "process")]
@@ -46,6 +47,11 @@ pub trait Network: fmt::Debug + Send + Sync + 'static {
     /// Resolves when the jobs' addresses may lead to another host: this host cannot go on then. A dropped call loses nothing.
     async fn failed(&self) -> Error {
         std::future::pending().await
+    }
+
+    /// The addresses of the hosts that this one hears nothing from. The host reports them to the cell, for operators.
+    fn silent_peers(&self) -> watch::Receiver<BTreeSet<IpAddr>> {
+        watch::channel(BTreeSet::new()).1
     }
 
     /// Has the host lost this address, which a job had before the daemon restarted? Such a job is killed, and counts as lost.

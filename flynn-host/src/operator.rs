@@ -26,6 +26,7 @@ use tokio::time::timeout;
 use crate::{
     Error, Result,
     attach::Attached,
+    clock::wall_ms,
     host::Drain,
     http::{Client, ExecBody, LogEntry, LogQuery},
 };
@@ -53,6 +54,8 @@ pub struct HostSummary {
     pub state: &'static str,
     /// Why it takes no new jobs although it is alive.
     pub unhealthy: Option<String>,
+    /// Which live hosts its jobs cannot reach, and the remedy.
+    pub network_problem: Option<String>,
     /// The release that its daemon runs; empty if it is from before hosts said so.
     pub release: String,
     /// Its role in the store: `leader`, `follower` or `client`; `worker` for a worker; `-` if the store has no members.
@@ -212,6 +215,7 @@ impl Operator {
                     None => "up",
                 },
                 unhealthy: host.unhealthy.clone(),
+                network_problem: state.network_problem(&host.id, wall_ms()),
                 release: host.release.clone(),
                 raft: role(host),
                 jobs: state.jobs_on(&host.id).filter(is_up).count(),

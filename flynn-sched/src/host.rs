@@ -1,6 +1,6 @@
 //! A host as the cell sees it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +56,9 @@ pub struct Host {
     /// Why it takes no new jobs although it is alive, such as a full disk; those it has stay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unhealthy: Option<String>,
+    /// The addresses of the hosts that it hears nothing from on the jobs' network, dead ones included. Schedulers ignore this.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub silent_peers: BTreeSet<String>,
     /// A number drawn at each start of the daemon, which tells a restart from a second host with the same id.
     #[serde(default)]
     pub incarnation: u64,
@@ -85,6 +88,7 @@ impl Host {
             is_draining: false,
             drain_by_ms: None,
             unhealthy: None,
+            silent_peers: BTreeSet::new(),
             incarnation: 0,
             release: String::new(),
             began_ms: None,

@@ -82,6 +82,28 @@ impl ClusterState {
         self.hosts.get(id)
     }
 
+    /// Names the [silent peers](crate::Host::silent_peers) of a live host that are alive too, with the remedy.
+    #[must_use]
+    pub fn network_problem(&self, id: &HostId, now_ms: u64) -> Option<String> {
+        // A host that has just returned is still listed as silent for some seconds.
+        const GRACE_MS: u64 = 30_000;
+        let silent = &self.host(id)?.host.silent_peers;
+        if silent.is_empty() || !self.is_there(id) {
+            return None;
+        }
+        let peers = self.hosts().filter(|peer| {
+            let age_ms = now_ms.saturating_sub(peer.host.began_ms.unwrap_or(0));
+            peer.lost_since_ms.is_none() && age_ms > GRACE_MS && silent.contains(&peer.host.addr)
+        });
+        let peers: Vec<&str> = peers.map(|peer| peer.host.id.as_str()).collect();
+        (!peers.is_empty()).then(|| {
+            format!(
+                "hears nothing from {} through WireGuard, so their jobs cannot talk: open UDP port 51820 in both directions",
+                peers.join(", ")
+            )
+        })
+    }
+
     /// Is the host alive?
     pub(crate) fn is_there(&self, id: &HostId) -> bool {
         let host = self.host(id);

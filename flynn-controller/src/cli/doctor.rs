@@ -104,6 +104,10 @@ impl Findings {
         let hosts = client.hosts().await?;
         for host in &hosts {
             let id = &host.id;
+            if let Some(problem) = &host.network_problem {
+                self.problems
+                    .push(Problem::new(format!("Host {id} {problem}.")));
+            }
             let problem = match (host.lost_since, &host.unhealthy) {
                 (Some(since), _) => {
                     let cause = format!(

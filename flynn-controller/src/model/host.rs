@@ -22,6 +22,9 @@ pub struct HostSummary {
     /// Why it takes no new jobs although it answers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unhealthy: Option<String>,
+    /// Which live hosts its jobs cannot reach, and the remedy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network_problem: Option<String>,
     /// Processor time that the host has for jobs, in thousandths of a processor.
     pub cpu_millis: u64,
     /// Processor time that is left for new jobs, in thousandths of a processor.

@@ -114,6 +114,7 @@ impl Platform {
             lost_since: known.lost_since_ms.map(Time::from_millis),
             is_draining: known.host.is_draining,
             unhealthy: known.host.unhealthy.clone(),
+            network_problem: state.network_problem(known.id(), Time::now().as_millis()),
             cpu_millis: known.host.capacity.cpu_millis,
             free_cpu_millis: known.free().cpu_millis,
             memory_bytes: known.host.capacity.memory_bytes,

@@ -342,8 +342,11 @@ impl HostBuilder {
             host,
             link,
             event_sender.clone(),
-            machine.draining.watch(),
-            machine.shortage.subscribe(),
+            membership::Conditions {
+                drain: machine.draining.watch(),
+                shortage: machine.shortage.subscribe(),
+                silent_peers: machine.network.silent_peers(),
+            },
             joined,
             told_to_leave,
         );

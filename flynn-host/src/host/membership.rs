@@ -1,6 +1,6 @@
-//! A host's membership in the cell: joining, following assignments, and announcing drains and a full disk.
+//! A host's membership in the cell: joining, following assignments, and announcing drains, a full disk and silent peers.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use flynn_discovery::Backoff;
 use flynn_sched::{HostLink, cluster::Membership};
@@ -18,8 +18,7 @@ pub(super) async fn run(
     mut host: flynn_sched::Host,
     link: Arc<dyn HostLink>,
     events: mpsc::Sender<Event>,
-    mut drains: watch::Receiver<Option<Drain>>,
-    mut shortages: watch::Receiver<Option<String>>,
+    mut conditions: Conditions,
     is_joined: watch::Sender<bool>,
     mut leave: oneshot::Receiver<bool>,
 ) -> Result<(), Error> {
@@ -27,7 +26,7 @@ pub(super) async fn run(
     let mut backoff = Backoff::default();
     let began = Instant::now();
     let membership: Box<dyn Membership> = loop {
-        describe(&mut host, &mut drains, &mut shortages);
+        conditions.describe(&mut host);
         tokio::select! {
             joined = link.join(host.clone()) => match joined {
                 Ok(membership) => break membership,
@@ -72,7 +71,7 @@ pub(super) async fn run(
     };
     let leaves = tokio::select! {
         () = follow => false,
-        () = tell_changes(&*membership, host, drains, shortages) => false,
+        () = tell_changes(&*membership, host, conditions) => false,
         () = membership.lost() => {
             return Err(Error::Ended {
                 why: format!("another host has taken the id {id}: give one of them another id"),
@@ -89,33 +88,41 @@ pub(super) async fn run(
 /// A dead host's lease ends within this time.
 const LEASE_ENDS: Duration = Duration::from_secs(10);
 
-fn describe(
-    host: &mut flynn_sched::Host,
-    drains: &mut watch::Receiver<Option<Drain>>,
-    shortages: &mut watch::Receiver<Option<String>>,
-) {
-    let drain = *drains.borrow_and_update();
-    host.is_draining = drain.is_some();
-    host.drain_by_ms = drain.and_then(|drain| drain.by_ms);
-    host.unhealthy.clone_from(&shortages.borrow_and_update());
+/// The parts of a host's description that change while it runs.
+pub(super) struct Conditions {
+    pub(super) drain: watch::Receiver<Option<Drain>>,
+    pub(super) shortage: watch::Receiver<Option<String>>,
+    pub(super) silent_peers: watch::Receiver<BTreeSet<IpAddr>>,
 }
 
-/// Tells the cell whenever the host begins or ceases to drain, or to have room on its disk.
+impl Conditions {
+    fn describe(&mut self, host: &mut flynn_sched::Host) {
+        let drain = *self.drain.borrow_and_update();
+        host.is_draining = drain.is_some();
+        host.drain_by_ms = drain.and_then(|drain| drain.by_ms);
+        host.unhealthy
+            .clone_from(&self.shortage.borrow_and_update());
+        let silent = self.silent_peers.borrow_and_update();
+        host.silent_peers = silent.iter().map(ToString::to_string).collect();
+    }
+}
+
+/// Tells the cell whenever the host's conditions change.
 async fn tell_changes(
     membership: &dyn Membership,
     mut host: flynn_sched::Host,
-    mut drains: watch::Receiver<Option<Drain>>,
-    mut shortages: watch::Receiver<Option<String>>,
+    mut conditions: Conditions,
 ) {
     loop {
         tokio::select! {
-            Ok(()) = drains.changed() => {}
-            Ok(()) = shortages.changed() => {}
+            Ok(()) = conditions.drain.changed() => {}
+            Ok(()) = conditions.shortage.changed() => {}
+            Ok(()) = conditions.silent_peers.changed() => {}
             else => break,
         }
         let mut backoff = Backoff::default();
         loop {
-            describe(&mut host, &mut drains, &mut shortages);
+            conditions.describe(&mut host);
             match membership.update(host.clone()).await {
                 Ok(()) => break,
                 Err(error) => {

@@ -19,7 +19,7 @@
 //! | `rules` (core) | the table of nftables: one for each host, always replaced as a whole |
 //! | `reconcile` | the tasks that tell the store of this host's jobs, and follow what it says of others |
 //! | `servers` | the hosts that may connect to this host's jobs: all but workers |
-//! | `silence` | the task that ends the connections to a dead host |
+//! | `silence` | the task that ends the connections to a silent host, and reports that host |
 //! | `wireguard` | the device `flynn-wg`, which leads to the subnets of all other hosts |
 //!
 //! Hosts on loopback addresses share a machine and need no `flynn-wg`. On all other hosts, jobs on the host's network have the first
@@ -78,6 +78,7 @@ pub struct RoutedNetwork {
     plan: Arc<watch::Sender<Plan>>,
     /// The addresses that the installed rules cover; `None` until all jobs from before a restart are known.
     admitted: watch::Receiver<Admitted>,
+    silent_peers: watch::Receiver<BTreeSet<IpAddr>>,
     tasks: JoinSet<()>,
 }
 
@@ -159,6 +160,7 @@ impl RoutedNetwork {
             ..Plan::default()
         }));
         let (told, admitted) = watch::channel(None);
+        let (silent, silent_peers) = watch::channel(BTreeSet::new());
         let mut tasks = JoinSet::new();
         if let Some(wireguard) = wireguard {
             host.move_to(layout.gateway().into());
@@ -175,6 +177,7 @@ impl RoutedNetwork {
                 peers,
                 Arc::clone(&wireguard),
                 devices.clone(),
+                silent,
             ));
             tasks.spawn(reconcile::link(
                 Arc::clone(&backend),
@@ -198,6 +201,7 @@ impl RoutedNetwork {
             devices,
             plan,
             admitted,
+            silent_peers,
             tasks,
         })
     }
@@ -396,6 +400,10 @@ impl Network for RoutedNetwork {
                 self.subnet
             ),
         }
+    }
+
+    fn silent_peers(&self) -> watch::Receiver<BTreeSet<IpAddr>> {
+        self.silent_peers.clone()
     }
 
     fn has_lost(&self, addr: IpAddr) -> bool {

@@ -231,6 +231,7 @@ async fn list(operator: &Operator, format: Format) -> Result<()> {
     format.print(&operator.hosts().await?, |hosts| {
         let rows = hosts.iter().map(|host| {
             let mib = |bytes: u64| bytes >> 20;
+            let problems = host.unhealthy.iter().chain(&host.network_problem);
             [
                 host.id.to_string(),
                 host.addr.clone(),
@@ -244,7 +245,7 @@ async fn list(operator: &Operator, format: Format) -> Result<()> {
                     mib(host.promised_memory_bytes),
                     mib(host.memory_bytes)
                 ),
-                host.unhealthy.clone().unwrap_or_default(),
+                problems.map(String::as_str).collect::<Vec<_>>().join("; "),
             ]
         });
         table(header, rows)

@@ -1,9 +1,15 @@
-//! Ends the TCP connections to a host that has fallen silent.
+//! Ends the TCP connections to a host that has fallen silent, and reports that host.
 //!
 //! A machine that dies closes nothing. Its peers would wait for answers for 15 minutes or longer, and most apps have no timeout
 //! of their own. The store is not asked: a host that has lost its lease may still run its jobs.
 
-use std::{collections::BTreeMap, io::ErrorKind, net::Ipv4Addr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::ErrorKind,
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::future::join_all;
 use tokio::{
@@ -23,6 +29,7 @@ pub(super) async fn watch(
     peers: watch::Receiver<BTreeMap<Ipv4Addr, Peer>>,
     wireguard: Arc<WireGuard>,
     devices: Devices,
+    silent: watch::Sender<BTreeSet<IpAddr>>,
 ) {
     let mut silence = Silence::default();
     let mut probed = BTreeMap::new();
@@ -49,6 +56,10 @@ pub(super) async fn watch(
             let (host, filter) = (probed[&subnet].addr, which.filter(subnet));
             let connections = devices.abort_connections(&filter).await;
             tracing::warn!(%host, ?which, connections, "a host is silent: ended the connections to it and its jobs");
+        }
+        let hosts = silence.hosts(probed.iter().map(|(subnet, peer)| (*subnet, peer.addr)));
+        if *silent.borrow() != hosts {
+            silent.send_replace(hosts);
         }
     }
 }
@@ -117,6 +128,22 @@ impl Silence {
         due
     }
 
+    /// The addresses of the silent hosts. A new host may have the address of a dead one, whose subnet is still there.
+    fn hosts(&self, peers: impl Iterator<Item = (Ipv4Addr, IpAddr)>) -> BTreeSet<IpAddr> {
+        let (mut silent, mut heard) = (BTreeSet::new(), BTreeSet::new());
+        for (subnet, addr) in peers {
+            match self.has_ended_all(subnet) {
+                true => silent.insert(addr),
+                false => heard.insert(addr),
+            };
+        }
+        silent
+            .difference(&heard)
+            .copied()
+            .take(MAX_REPORTED)
+            .collect()
+    }
+
     fn has_ended_all(&self, subnet: Ipv4Addr) -> bool {
         self.0.get(&subnet).is_some_and(|it| it.probes >= END_ALL)
     }
@@ -138,6 +165,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const END_OUTGOING: u8 = 6;
 const END_ALL: u8 = 14;
 const DISCARD_PORT: u16 = 9;
+/// Keeps the host's record in the store small.
+const MAX_REPORTED: usize = 128;
 
 #[cfg(test)]
 mod tests {
@@ -163,6 +192,19 @@ mod tests {
         let rounds = dead.into_iter().chain([None]).chain(dead);
         let ended = [(6, Outgoing), (14, All), (307, Outgoing), (315, All)];
         assert_eq!(ended_in(rounds), ended);
+    }
+
+    #[test]
+    fn a_host_is_reported_after_a_long_silence_unless_its_address_has_a_new_host() {
+        let addr = IpAddr::from([10, 0, 0, 1]);
+        let [old, new] = [5, 6].map(|number| (Ipv4Addr::new(10, 213, number, 0), addr));
+        let mut silence = Silence::default();
+        for _ in 0..=END_ALL {
+            assert!(silence.hosts([old].into_iter()).is_empty());
+            silence.note([(old.0, Some(0))].into_iter());
+        }
+        assert_eq!(silence.hosts([old].into_iter()), BTreeSet::from([addr]));
+        assert!(silence.hosts([old, new].into_iter()).is_empty());
     }
 
     #[test]

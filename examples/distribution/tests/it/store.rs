@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use flynn_discovery::{
     Backend as _,
-    backend::{Condition, Key, Prefix, RemoteBackend},
+    backend::{Condition, Key, Op, Prefix, RemoteBackend},
 };
 use flynn_distribution::settings::{self, DISCOVERY_PORT};
 use futures::TryStreamExt as _;
@@ -46,6 +46,7 @@ fn wait_for(cluster: &Cluster, seen_by: usize, up: usize, voters: usize) -> Resu
 fn a_watch_goes_on_when_its_host_loses_its_copy_of_the_store() -> Result<()> {
     let mut cluster = Cluster::hosts(3)?;
     wait_for(&cluster, 0, 3, 3)?;
+    second_drain_is_refused(&cluster)?;
     let operator = settings::read_operator(&cluster.bed.hosts()[0].data_dir)?;
     // The hosts' own certificates do not open this.
     let prefix = Prefix::parse("datastores/")?;
@@ -74,6 +75,29 @@ fn a_watch_goes_on_when_its_host_loses_its_copy_of_the_store() -> Result<()> {
         }
         Ok(())
     })
+}
+
+/// A database needs two of the three servers.
+fn second_drain_is_refused(cluster: &Cluster) -> Result<()> {
+    let run = |args: &[&str]| cluster.flynn_host(0, args).output();
+    let store = cluster.store()?;
+    let commit = |op: Op| cluster.runtime.block_on(store.commit(Vec::new(), vec![op]));
+    let member = Key::parse("datastores/other/peers/1")?;
+    let peer = json!({ "id": "1", "addr": "10.0.0.1:5432", "is_online": true });
+    commit(Op::put(member.clone(), peer.to_string()))?;
+    checked(run(&["drain", "host2", "--no-wait"])?, "drain")?;
+    refused(
+        &run(&["drain", "host3"])?,
+        &["no writes", "host2", "--no-wait"],
+    )?;
+    let hosts = cluster.host_json(0, &["list"])?;
+    ensure!(hosts[2]["state"] != "draining", "{hosts}");
+    checked(run(&["drain", "host3", "--no-wait"])?, "drain")?;
+    for host in ["host2", "host3"] {
+        checked(run(&["undrain", host])?, "undrain")?;
+    }
+    commit(Op::delete(member))?;
+    Ok(())
 }
 
 /// Drains host3 while it has the only copy of a blob, and its disk takes none of the others.

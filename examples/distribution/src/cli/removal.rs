@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::Path, process::ExitCode, sync::Arc, time:
 use anyhow::{Context as _, Result, ensure};
 use flynn_controller::model::{Time, Volume};
 use flynn_discovery::{
-    backend::Key,
+    backend::{Key, Prefix, list_all},
     cli::output::{Format, note},
 };
 use flynn_host::operator::{Operator, cli as operator};
@@ -43,6 +43,7 @@ pub(super) async fn drain(
                 stopped.is_empty(),
                 "only {host} has the latest writes of {stopped}, which a drain would stop: start or undrain the other servers and wait until `flynn doctor` names no database, or add --no-wait to drain all the same"
             );
+            check_writes(&operator, &state, host).await?;
         } else if let Ok(stopped) = stopped
             && !stopped.is_empty()
         {
@@ -176,6 +177,28 @@ async fn check_databases(operator: &Operator, host: &HostId) -> Result<()> {
     Ok(())
 }
 
+/// Refuses a drain that would stop the databases' writes because another server is away.
+async fn check_writes(operator: &Operator, state: &ClusterState, host: &HostId) -> Result<()> {
+    if let Some(away) = missing_reserve(state, host) {
+        let keys = list_all(&**operator.backend(), &Prefix::parse("datastores/")?).await?;
+        let has_databases = keys.iter().any(|it| it.key.as_str().contains("/peers/"));
+        ensure!(
+            !has_databases,
+            "databases would take no writes without {host}, because they need two servers and {away} is drained or down: undrain or start {away}, let another server join, or add --no-wait to drain all the same"
+        );
+    }
+    Ok(())
+}
+
+/// A drained or lost server, if `host` is one of the last two that run jobs. A cell of two has none, and so can shrink to one.
+fn missing_reserve<'s>(state: &'s ClusterState, host: &HostId) -> Option<&'s HostId> {
+    let servers = state.hosts().filter(|it| !it.host.is_worker);
+    let (away, working): (Vec<_>, Vec<_>) =
+        servers.partition(|it| it.host.is_draining || it.lost_since_ms.is_some());
+    let is_needed = working.len() == 2 && working.iter().any(|it| it.host.id == *host);
+    is_needed.then_some(&away.first().copied()?.host.id)
+}
+
 /// Names the databases that would be down without this server, except those that are down anyway.
 async fn databases_only_on(
     operator: &Operator,
@@ -244,7 +267,36 @@ fn volumes_on(volumes: &BTreeMap<String, Vec<Volume>>, host: &HostId) -> Option<
 
 #[cfg(test)]
 mod tests {
+    use flynn_sched::{Host, Resources};
+
     use super::*;
+
+    #[test]
+    fn a_drain_lacks_a_reserve_only_if_it_leaves_one_of_three_or_more_servers() {
+        let id = |number: usize| HostId::parse(format!("host{number}")).unwrap();
+        for (hosts, missing) in [
+            ("up up drained", Some(2)),
+            ("up lost up worker", Some(1)),
+            ("up up", None),
+            ("up up up", None),
+            ("up up up drained", None),
+            ("drained up up", None),
+            ("worker up up drained", None),
+        ] {
+            let mut state = ClusterState::default();
+            for (number, kind) in hosts.split(' ').enumerate() {
+                let mut host = Host::new(id(number), Resources::default());
+                host.is_draining = kind == "drained";
+                host.is_worker = kind == "worker";
+                state = state.host_joined(host, 1).unwrap();
+                if kind == "lost" {
+                    state = state.host_lost(&id(number), 2);
+                }
+            }
+            let found = missing_reserve(&state, &id(0)).cloned();
+            assert_eq!(found, missing.map(id), "{hosts}");
+        }
+    }
 
     #[test]
     fn the_volumes_in_use_on_a_removed_host_are_named() {

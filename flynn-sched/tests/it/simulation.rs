@@ -247,3 +247,9 @@ fn the_log_names_a_group_that_no_scheduler_takes() {
     assert!(log.contains("no scheduler takes group lonely"), "{log}");
     assert!(!log.contains("no scheduler takes group web"), "{log}");
 }
+
+#[test]
+#[should_panic(expected = "host typo never joined")]
+fn a_host_that_never_joined_cannot_be_lost() {
+    SimCluster::new(1).lose(&host_id("typo"));
+}

@@ -6,7 +6,7 @@
 mod agents;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     convert::Infallible,
     fmt::Write,
     sync::Arc,
@@ -49,6 +49,8 @@ struct Sim {
     refusals: f64,
     staleness: usize,
     behaviours: BTreeMap<GroupId, Behaviour>,
+    /// All hosts that ever joined, also those that schedulers have forgotten.
+    joined: BTreeSet<HostId>,
     events: Events,
     log: String,
     counters: SimCounters,
@@ -109,6 +111,7 @@ impl SimCluster {
                 refusals: 0.0,
                 staleness: 0,
                 behaviours: BTreeMap::new(),
+                joined: BTreeSet::new(),
                 events: Events::default(),
                 log: String::new(),
                 counters: SimCounters::default(),
@@ -167,13 +170,19 @@ impl SimCluster {
             if was_lost {
                 sim.restart_jobs(&id);
             }
+            sim.joined.insert(id);
             Ok(())
         })
     }
 
     /// A host is lost, with all that runs on it.
+    ///
+    /// # Panics
+    ///
+    /// If the host never joined: a test with a mistyped id would pass without a loss.
     pub fn lose(&self, host: &HostId) {
         self.change(|sim| {
+            assert!(sim.joined.contains(host), "host {host} never joined");
             let next = sim.state.host_lost(host, sim.now_ms);
             sim.replace(next);
             sim.note(format_args!("host {host} was lost"));

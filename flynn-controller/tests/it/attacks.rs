@@ -328,6 +328,53 @@ async fn the_audit_log_keeps_the_newest_records_for_their_time() {
 }
 
 #[tokio::test]
+async fn only_the_receiver_reads_the_login_of_a_webhook() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let (developer, admin) = (scene.client(people.token("developer")), scene.client(KEY));
+    let (receiver, shop) = (scene.client(RECEIVER_KEY), "crimson-shop");
+    let set = async |repository: &str, branch: &str| {
+        let webhook = format!(r#"{{"repository":"{repository}","branch":"{branch}"}}"#);
+        let meta = [(App::WEBHOOK.to_owned(), webhook)].into();
+        developer.set_meta(shop, &meta).await
+    };
+    let (url, hidden) = (
+        "https://ann:p@ss@forge.test/a@b",
+        "https://***@forge.test/a@b",
+    );
+    for app in [
+        set(url, "main").await,
+        developer.app(shop).await,
+        developer.link("crimson-blog", shop).await,
+        admin.move_app(shop, "crimson").await,
+    ] {
+        let app = app.unwrap();
+        assert!(app.meta[App::WEBHOOK].contains(hidden), "{app:?}");
+    }
+
+    // Clients send back the meta that they were shown.
+    let stored = receiver.app(shop).await.unwrap().meta;
+    let shown = admin.app(shop).await.unwrap().meta;
+    admin.set_meta(shop, &shown).await.unwrap();
+    assert_eq!(receiver.app(shop).await.unwrap().meta, stored);
+
+    set(hidden, "next").await.unwrap();
+    for other in [
+        "https://***@other.test/a@b",
+        "https://***@forge.test/c",
+        "http://***@forge.test/a@b",
+    ] {
+        set(other, "main").await.unwrap_err();
+    }
+    let stored = receiver.app(shop).await.unwrap().meta;
+    let webhook = &stored[App::WEBHOOK];
+    assert!(
+        webhook.contains(url) && webhook.contains("next"),
+        "{webhook}"
+    );
+}
+
+#[tokio::test]
 async fn a_webhook_and_ssh_keys_end_with_their_owner() {
     let people = People::new().await;
     let scene = Scene::new(&people).await;

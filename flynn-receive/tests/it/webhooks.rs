@@ -249,7 +249,11 @@ async fn a_build_that_waits_takes_the_webhook_as_it_is_at_its_turn() {
         let new = json!({ "repository": repository, "branch": branch });
         http.put::<Value>(path, &new).await.unwrap()["secret"].clone()
     };
-    let first = set("https://elsewhere.test/a.git", "other").await;
+    let private = "https://ann:hush@elsewhere.test/a.git";
+    let first = set(private, "other").await;
+    assert_eq!(set(private, "another").await, first);
+    let shown: Value = http.get(path).await.unwrap();
+    assert_eq!(shown["repository"], "https://***@elsewhere.test/a.git");
     let mut secrets = Vec::new();
     for branch in ["main", "second", "third"] {
         secrets.push(set(&repository, branch).await);

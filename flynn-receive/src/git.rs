@@ -309,7 +309,7 @@ pub(crate) async fn complaints(mut stderr: impl AsyncRead + Send + Unpin) -> Str
 }
 
 /// Takes the login out of a URL, as the header needs it.
-fn without_login(url: &str) -> (String, Option<String>) {
+pub(crate) fn without_login(url: &str) -> (String, Option<String>) {
     let parts = url.split_once("://").and_then(|(scheme, rest)| {
         let host = rest.find('/').unwrap_or(rest.len());
         let at = rest[..host].rfind('@')?;

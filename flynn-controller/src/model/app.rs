@@ -72,7 +72,8 @@ impl App {
     /// The meta key with the [most routes](Share::routes) that the app may have.
     pub const MAX_ROUTES: &str = "flynn-max-routes";
 
-    /// The meta key with the app's webhook. It holds a secret, so viewers and events do not have it.
+    /// The meta key with the app's webhook. It holds a secret, so viewers and events do not have it. The login in its URL is
+    /// shown as `***` to all but the receiver.
     pub const WEBHOOK: &str = "webhook";
 
     /// The meta key with the account that set the webhook, whose role it deploys with. Only the controller writes it.

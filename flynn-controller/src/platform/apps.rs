@@ -147,9 +147,11 @@ impl Platform {
                 );
                 return Err(Error::invalid("meta", why));
             }
+            self.restore_login(&before.id, meta).await?;
         }
         let Some(name) = &update.name else {
-            return self.store.update_app(&before.id, update, None).await;
+            let changed = self.store.update_app(&before.id, update, None);
+            return Ok(self.hide_login(changed.await?));
         };
         check_name(name)?;
         if before.is_system() && *name != before.name {
@@ -168,9 +170,8 @@ impl Platform {
             let routes: Vec<_> = routes.filter(|it| app_of(it) == before.id).collect();
             route = self.route_of_new_name(&before, &renamed, &routes).await;
         }
-        self.store
-            .update_app(&before.id, update, route.as_ref())
-            .await
+        let changed = self.store.update_app(&before.id, update, route.as_ref());
+        Ok(self.hide_login(changed.await?))
     }
 
     /// A webhook belongs to the account that changed it last, and ends with that account's role.
@@ -230,7 +231,7 @@ impl Platform {
             let store = self.store.audited_in(Place::from(&other));
             store.audit("link", &app.name).await?;
         }
-        self.store.link(&app.id, &other.id).await
+        Ok(self.shown_link(self.store.link(&app.id, &other.id).await?))
     }
 
     /// Ends a link, from either side. Returns the other app.

@@ -71,6 +71,7 @@ impl Platform {
             }
         }
         self.store.forget_tombstone(&tombstone).await?;
+        let app = self.hide_login(app);
         Ok(Restored { app, notes })
     }
 

@@ -344,7 +344,7 @@ impl Platform {
             app.team = Some(team.name.clone());
             Ok(())
         };
-        self.store.change_app(&app.id, &change).await
+        Ok(self.hide_login(self.store.change_app(&app.id, &change).await?))
     }
 
     /// The team of a new app: the one that is named, or the only one in which the caller may create apps. Those who may

@@ -131,7 +131,7 @@ impl Platform {
     pub(crate) fn shown_app(&self, app: App) -> Option<App> {
         Some(match self.role_for(&app)? {
             Role::Viewer => app.without_webhook(),
-            _ => app,
+            _ => self.hide_login(app),
         })
     }
 

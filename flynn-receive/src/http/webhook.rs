@@ -27,6 +27,7 @@ use super::Api;
 use crate::{
     Console, Error, Result,
     deploy::{MAX_OVERTAKEN, Outcome, Turn},
+    git::without_login,
     pusher::Pusher,
 };
 
@@ -97,14 +98,16 @@ pub(super) async fn set(
     Extension(pusher): Extension<Pusher>,
     Path(name): Path<String>,
     Json(new): Json<Webhook>,
-) -> Answer<Json<Webhook>> {
+) -> Answer<Json<Option<Webhook>>> {
     if !new.repository.starts_with("https://") && !new.repository.starts_with("http://") {
         let why = "must be a URL that begins with https://";
         return Err(Failure::validation("repository", why));
     }
     let mut app = app(&pusher, &name).await?;
+    // The controller hides the old login.
+    let url = |it: &Webhook| without_login(&it.repository).0;
     let secret = match Webhook::of(&app) {
-        Some(old) if old.repository == new.repository && old.branch != new.branch => old.secret,
+        Some(old) if url(&old) == url(&new) && old.branch != new.branch => old.secret,
         _ => uuid::Uuid::new_v4().simple().to_string(),
     };
     let new = Webhook {
@@ -116,8 +119,7 @@ pub(super) async fn set(
     let json = serde_json::to_string(&new).expect("it is JSON");
     app.meta.insert(App::WEBHOOK.to_owned(), json);
     let changed = pusher.controller.set_meta(&app.id, &app.meta).await;
-    changed.map_err(refuse)?;
-    Ok(Json(new))
+    Ok(Json(Webhook::of(&changed.map_err(refuse)?)))
 }
 
 pub(super) async fn remove(

@@ -15,7 +15,7 @@ use serde_json::json;
 use super::{Form, Page, ask, briefly, page};
 use crate::{
     person::{OnApp, Person},
-    problem::{Answer, Problem},
+    problem::Answer,
     words::{self, State},
 };
 
@@ -57,29 +57,6 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// The repository without the login that its URL may hold.
-    fn shown(&self) -> String {
-        match split_login(&self.repository) {
-            (scheme, Some(_), rest) => format!("{scheme}://{HIDDEN}@{rest}"),
-            _ => self.repository.clone(),
-        }
-    }
-
-    /// Puts the stored login back into a URL that was shown without it. Another server must not get the login.
-    fn with_login(&self, typed: &str) -> Answer<String> {
-        let (scheme, Some(HIDDEN), rest) = split_login(typed) else {
-            return Ok(typed.to_owned());
-        };
-        match split_login(&self.repository) {
-            (known, Some(login), old) if known == scheme && server(old) == server(rest) => {
-                Ok(format!("{scheme}://{login}@{rest}"))
-            }
-            _ => Err(Problem::invalid(format!(
-                "no login is stored for this server: write USER:TOKEN in the place of {HIDDEN}"
-            ))),
-        }
-    }
-
     /// The end of the build's output, without the codes for colours.
     fn tail(&self) -> String {
         let start = self.output.len().saturating_sub(MAX_OUTPUT_BYTES);
@@ -88,19 +65,6 @@ impl Source {
         let rest = parts.map(|part| part.split_once(char::is_alphabetic).unwrap_or_default().1);
         [first].into_iter().chain(rest).collect()
     }
-}
-
-/// A URL's scheme, its login, and the rest.
-fn split_login(url: &str) -> (&str, Option<&str>, &str) {
-    let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    match server(rest).rfind('@') {
-        Some(at) => (scheme, Some(&rest[..at]), &rest[at + 1..]),
-        None => (scheme, None, rest),
-    }
-}
-
-fn server(rest: &str) -> &str {
-    rest.split('/').next().unwrap_or_default()
 }
 
 pub(super) async fn show(OnApp(me, app): OnApp) -> Page {
@@ -175,10 +139,9 @@ async fn steps(
 }
 
 /// Connects the repository if it is a new one, and deploys its branch.
-pub(super) async fn build(OnApp(me, app): OnApp, Form(mut new): Form<Source>) -> Answer<String> {
+pub(super) async fn build(OnApp(me, app): OnApp, Form(new): Form<Source>) -> Answer<String> {
     let known: Option<Source> = me.receiver.get(&webhook(&app)).await?;
     let known = known.unwrap_or_default();
-    new.repository = known.with_login(&new.repository)?;
     let mut said = format!("Building {}.", new.branch);
     if (&new.repository, &new.branch) != (&known.repository, &known.branch) {
         let body = json!({ "repository": new.repository, "branch": new.branch });
@@ -278,8 +241,6 @@ fn webhook(app: &App) -> String {
     format!("/apps/{}/webhook", segment(&app.id))
 }
 
-/// Stands for the login in a URL.
-const HIDDEN: &str = "***";
 const MAX_OUTPUT_BYTES: usize = 32 << 10;
 const MAX_STEPS: usize = 100;
 
@@ -288,38 +249,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_source_is_shown_without_its_login_and_its_colours() {
+    fn a_source_is_shown_without_its_colours() {
         let source = Source {
-            repository: "https://ann:p@ss@forge.test/a@b.git".to_owned(),
             output: "a \x1b[1;31mred\x1b[0m word".to_owned(),
             ..Source::default()
         };
-        assert_eq!(source.shown(), "https://***@forge.test/a@b.git");
         assert_eq!(source.tail(), "a red word");
-    }
-
-    #[test]
-    fn an_edited_url_keeps_its_login_only_on_the_same_server() {
-        let source = Source {
-            repository: "https://ann:pw@forge.test/a".to_owned(),
-            ..Source::default()
-        };
-        for (typed, stored) in [
-            (
-                "https://***@forge.test/b",
-                Some("https://ann:pw@forge.test/b"),
-            ),
-            (
-                "https://bob:x@forge.test/a",
-                Some("https://bob:x@forge.test/a"),
-            ),
-            ("https://forge.test/a", Some("https://forge.test/a")),
-            ("https://***@other.test/a", None),
-            ("https://***@forge.test:444/a", None),
-            ("http://***@forge.test/a", None),
-        ] {
-            assert_eq!(source.with_login(typed).ok().as_deref(), stored, "{typed}");
-        }
-        assert!(Source::default().with_login(&source.shown()).is_err());
     }
 }

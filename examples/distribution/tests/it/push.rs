@@ -89,7 +89,10 @@ fn code_comes_over_http_and_without_git(cluster: &Cluster) -> Result<()> {
     cluster.flynn(&["-a", "ways", "webhook", "add", elsewhere])?;
     let shown = cluster.flynn(&["-a", "ways", "webhook"])?;
     let url = format!("http://{host}/webhooks/ways");
-    says(&shown, &["main of https://…@forge.example/ways.git", &url])?;
+    says(
+        &shown,
+        &["main of https://***@forge.example/ways.git", &url],
+    )?;
     cluster.flynn(&["-a", "ways", "webhook", "remove"])?;
     let absent = cluster.flynn_output(&["-a", "ways", "webhook"])?;
     says(

@@ -56,6 +56,7 @@ impl Databases {
             // One kind has all that a provider may offer.
             .route("/whole/rewind", says(json!({"at": now, "undo": now})))
             .route("/dying/rewind", post(|| async { broken_answer() }))
+            .route("/silent/rotate", post(pending::<()>))
             .route("/whole/failover", says(json!({"addr": "a:1"})))
             .route("/whole/upgrade", says(json!({"version": "2"})))
             .with_state(Arc::clone(self));

@@ -382,6 +382,32 @@ async fn clients_that_hang_up_leave_only_so_many_rotations() {
 }
 
 #[tokio::test]
+async fn the_rotations_of_one_app_do_not_delay_those_of_another() {
+    let databases = Arc::new(Databases::default());
+    let world = world_with(&databases).await;
+    let platform = &world.platform;
+    let silent = Provider {
+        name: "silent".to_owned(),
+        url: format!("{}/silent", databases.serve().await),
+        ..Provider::default()
+    };
+    platform.add_provider(silent).await.unwrap();
+    for (provider, app) in [("silent", "shop"), ("postgres", "blog")] {
+        platform.add_resource(provider, for_app(app)).await.unwrap();
+    }
+    for _ in 0..100 {
+        let rotation = platform.rotate_resource("silent", "shop-silent");
+        let _ = tokio::time::timeout(Duration::from_millis(1), rotation).await;
+    }
+    // More than may run at once: a rotation that has ended does not count.
+    for _ in 0..10 {
+        let rotation = platform.rotate_resource("postgres", "blog-postgres");
+        let rotated = tokio::time::timeout(Duration::from_secs(10), rotation).await;
+        rotated.expect("blog does not wait for shop").unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_database_without_a_primary_is_found_and_explained() {
     let databases = Arc::new(Databases::default());
     let mut world = world_with(&databases).await;

@@ -93,6 +93,9 @@ pub struct Platform {
     credentials: Option<flynn_discovery::Credentials>,
     #[cfg(feature = "http")]
     courier: Option<Arc<dyn crate::alert::Courier>>,
+    /// The team, or else the app, of each rotation of a password. A rotation holds a clone of its entry until it ends.
+    #[cfg(feature = "http")]
+    rotations: Arc<parking_lot::Mutex<Vec<Arc<str>>>>,
 
     default_route_domain: Option<Arc<str>>,
     auto_tls: Option<Domain>,
@@ -113,6 +116,8 @@ impl Platform {
             credentials: None,
             #[cfg(feature = "http")]
             courier: None,
+            #[cfg(feature = "http")]
+            rotations: Arc::default(),
 
             default_route_domain: None,
             auto_tls: None,

@@ -1,16 +1,13 @@
 //! Databases for apps: their providers make them, each asked at its URL.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use flynn_discovery::{
     ServiceName,
     http::{Client, ClientError, segment},
 };
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use super::{PURGE_MARGIN, Platform};
 use crate::{
@@ -35,8 +32,11 @@ const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a provider may take to restore or to upgrade a database. Routers wait as long for the answer.
 const LONG_DEADLINE: Duration = Duration::from_secs(600);
 
-/// One permit for each rotation under way. The limit of open requests does not count those whose clients have hung up.
-static ROTATIONS: Semaphore = Semaphore::const_new(64);
+/// How many rotations may be under way. The limit of open requests does not count those whose clients have hung up.
+const MAX_ROTATIONS: usize = 64;
+
+/// The same for one team, or for one app without a team.
+const MAX_ROTATIONS_OF_TEAM: usize = 8;
 
 impl Platform {
     /// The providers of databases, newest first.
@@ -153,9 +153,8 @@ impl Platform {
     /// # Errors
     ///
     /// As [`rewind_resource`](Self::rewind_resource). The old password may have stopped working: ask again.
+    /// [`Error::Conflict`] while too many rotations are under way; nothing is changed then.
     pub async fn rotate_resource(&self, provider: &str, resource: &str) -> Result<Resource> {
-        // Taken first: after a wait, the number of an earlier read could stand for an old password.
-        let turn = ROTATIONS.acquire().await;
         let (provider, resource) = self
             .resource_for(Role::Operator, provider, resource)
             .await?;
@@ -168,6 +167,7 @@ impl Platform {
                 return Err(Error::Conflict { why });
             }
         }
+        let turn = self.admit_rotation(&resource).await?;
         let number = resource.rotations.unwrap_or(0) + 1;
         let platform = self.clone();
         // A rotation that stops halfway locks the apps out, and leaves no record that says so.
@@ -184,6 +184,23 @@ impl Platform {
             platform.store.change_resource(&resource, "", &rotate).await
         })
         .await
+    }
+
+    /// Counts a rotation until the result is dropped. It never waits for room: after a wait, the number of the rotation could
+    /// stand for an old password.
+    async fn admit_rotation(&self, resource: &Resource) -> Result<Arc<str>> {
+        let app = resource.apps.first().unwrap_or(&resource.id);
+        let team = self.current_place(&Place::app(app)).await?.team;
+        let owner: Arc<str> = team.as_ref().unwrap_or(app).as_str().into();
+        let mut all = self.rotations.lock();
+        all.retain(|it| Arc::strong_count(it) > 1);
+        let of_owner = all.iter().filter(|it| **it == owner).count();
+        if all.len() >= MAX_ROTATIONS || of_owner >= MAX_ROTATIONS_OF_TEAM {
+            let why = "too many passwords are being changed: try again in a minute".to_owned();
+            return Err(Error::Conflict { why });
+        }
+        all.push(Arc::clone(&owner));
+        Ok(owner)
     }
 
     /// Makes another server the primary of a database, and of all that share its servers.

@@ -376,7 +376,10 @@ async fn clients_that_hang_up_leave_only_so_many_rotations() {
     for _ in 0..200 {
         let rotation = stuck.rotate_resource("postgres", &id);
         let hung_up = tokio::time::timeout(Duration::from_millis(1), rotation);
-        hung_up.await.unwrap_err();
+        assert!(matches!(
+            hung_up.await,
+            Err(_) | Ok(Err(Error::Conflict { .. }))
+        ));
     }
     assert!(runtime.num_alive_tasks() < before + 100);
 }

@@ -115,6 +115,15 @@ async fn nothing_outside_the_directory_is_served_by_name_or_link() {
 }
 
 #[tokio::test]
+async fn the_source_of_php_is_not_served() {
+    let site = Site::with(&[("forms/mail.php", "secret"), ("OLD.PHP", "secret")]).await;
+    for path in ["/forms/mail.php", "/forms/mail.ph%70", "/OLD.PHP"] {
+        let status = site.status(&format!("GET {path} HTTP/1.1")).await;
+        assert_eq!(status, "404", "{path}");
+    }
+}
+
+#[tokio::test]
 async fn parts_and_unchanged_files_are_answered_as_http_says() {
     let site = Site::with(&[("data.txt", "0123456789")]).await;
     let part = site.ask("GET /data.txt HTTP/1.1\r\nrange: bytes=2-4").await;

@@ -35,6 +35,7 @@ use range::{Range, requested_range};
 /// A directory is answered with its `index.html`, and `/about` leads to `/about.html`. A name without a file gets the root's `404.html`.
 /// A site without that page counts as a single-page app: browsers get its `index.html`.
 /// Names that begin with `.` are not served (but `/.well-known/` is), and links that lead out of the directory neither.
+/// Nor are `*.php` files, because their source often holds passwords.
 #[derive(Debug, Clone)]
 pub struct StaticServer {
     root: Arc<PathBuf>,
@@ -104,7 +105,10 @@ impl StaticServer {
         } else if path.ends_with('/') {
             return Found::Nothing;
         }
-        Found::File(real)
+        match real.extension() {
+            Some(ending) if ending.eq_ignore_ascii_case("php") => Found::Nothing,
+            _ => Found::File(real),
+        }
     }
 }
 

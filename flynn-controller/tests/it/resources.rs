@@ -102,6 +102,23 @@ async fn a_database_is_made_shared_removed_and_restored() {
 }
 
 #[tokio::test]
+async fn no_empty_database_takes_the_place_of_one_that_is_half_removed() {
+    let databases = Arc::new(Databases::default());
+    let mut world = world_with(&databases).await;
+    let user = world.user().await;
+    user.says("-a shop resource add postgres").await;
+    // The first step of `resource remove`.
+    user.says("-a shop env unset DATABASE_URL PGHOST").await;
+    let told = user.is_told("-a shop resource add postgres").await;
+    let remedy = "-a shop resource attach shop-postgres";
+    assert!(told.contains(remedy), "{told}");
+    assert_eq!(databases.count(), 1);
+    user.says(remedy).await;
+    user.says("-a shop resource add postgres").await;
+    assert_eq!(databases.count(), 2);
+}
+
+#[tokio::test]
 async fn a_rollback_to_a_removed_database_says_how_to_get_that_back() {
     let databases = Arc::new(Databases::default());
     let mut world = world_with(&databases).await;

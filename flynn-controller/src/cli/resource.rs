@@ -37,7 +37,11 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
             name,
             size,
         } => {
-            let provider = by_other_name(&client.providers().await?, provider);
+            let providers = client.providers().await?;
+            let provider = by_other_name(&providers, provider);
+            if name.is_none() {
+                check_all_used(&client, &app, &providers, &provider).await?;
+            }
             let config = Config {
                 size,
                 ..Config::default()
@@ -142,6 +146,28 @@ fn by_other_name(providers: &[Provider], name: String) -> String {
         _ => return name,
     };
     usual.to_owned()
+}
+
+/// Refuses while the app has a database of this provider without its variables, as after an interrupted `remove` or `add`. A new,
+/// empty one would take its place.
+async fn check_all_used(
+    client: &Client,
+    app: &App,
+    providers: &[Provider],
+    provider: &str,
+) -> Result<()> {
+    let release = client.current_release(&app.id).await?.unwrap_or_default();
+    for it in client.resources(&app.id).await? {
+        let is_of_provider = it.provider == provider || kind(providers, &it) == provider;
+        // Other providers may give no URL: then the use is not known.
+        if is_of_provider && it.url_variable(&it.env).is_some() && !it.is_used_by(&release) {
+            let (app, name) = (&app.name, &it.name);
+            bail!(
+                "{app} has the database {name}, but not its variables; get them back with `flynn -a {app} resource attach {name}`, or add an empty database with --name NAME"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// A client that waits for providers, a little longer than the controller does.

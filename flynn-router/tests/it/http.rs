@@ -367,7 +367,7 @@ async fn visitors_of_an_app_that_is_not_there_get_a_page_in_plain_words() {
         .await;
     let mut client = stage.connect().await;
     for (host, sentence) in [
-        ("idle.test", "idle is not responding"),
+        ("idle.test", "idle is not running"),
         ("dead.test", "dead is not responding"),
         ("shop.test", "shop.test is not responding"),
     ] {

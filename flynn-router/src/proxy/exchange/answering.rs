@@ -72,6 +72,7 @@ impl Exchange {
     ) -> Next {
         let counters = &self.proxy.counters;
         let (status, what) = match failure {
+            Failure::Connect if service.view().is_empty() => (503, "is not running"),
             Failure::Connect => (503, "is not responding"),
             Failure::Closed { .. } => (502, "ended the connection without an answer"),
             Failure::TimedOut => (504, "did not answer in time"),

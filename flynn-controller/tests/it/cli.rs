@@ -254,6 +254,17 @@ async fn a_release_is_compared_with_the_one_that_it_replaced() {
 }
 
 #[tokio::test]
+async fn the_default_limits_are_shown_before_the_first_push() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    world.platform.create_app(App::named("shop")).await.unwrap();
+    let defaults = "(default):  cpu=1000  max_fd=10000  memory=1GiB  temp_disk=100MiB\n";
+    assert_eq!(user.says("-a shop limit").await, defaults);
+    user.says("-a shop env set A=1").await;
+    assert_eq!(user.says("-a shop limit").await, defaults);
+}
+
+#[tokio::test]
 async fn limits_are_shown_and_set_in_a_new_release() {
     let mut world = World::with_hosts(0).await;
     let user = world.user().await;

@@ -5,12 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, anyhow, bail};
 use flynn_sched::Bytes;
 
-use super::{
-    args::LimitCommand,
-    context::{Context, release},
-    deployment::deploy_change,
-    release::process_of,
-};
+use super::{args::LimitCommand, context::Context, deployment::deploy_change, release::process_of};
 use crate::model::{Limits, ProcessResources, ProcessType};
 
 pub(super) async fn run(
@@ -47,7 +42,7 @@ pub(super) async fn run(
         .await;
     }
     let (client, app) = context.on_app().await?;
-    let mut release = release(&client, &app, None).await?;
+    let mut release = client.current_release(&app.id).await?.unwrap_or_default();
     if let Some(name) = process_type {
         process_of(&mut release, name)?;
         release.processes.retain(|known, _| known == name);
@@ -55,6 +50,8 @@ pub(super) async fn run(
     let types = release.processes.into_iter();
     let shown: BTreeMap<_, _> = types.map(|(name, it)| (name, it.resources)).collect();
     context.format.print(&shown, |shown| {
+        let defaults = BTreeMap::from([("(default)".to_owned(), ProcessResources::default())]);
+        let shown = if shown.is_empty() { &defaults } else { shown };
         let lines = shown.iter().map(|(name, resources)| {
             let mut resources = resources.clone();
             resources.fill_defaults();

@@ -420,9 +420,7 @@ impl Repository {
 
     /// Refuses to take the disk's reserve.
     pub(crate) fn check_room(&self) -> Result<()> {
-        let why =
-            "the receiver's disk is nearly full: ask an operator to make room, and push again";
-        check_room(&self.path, 0).map_err(|_| Error::refused(why))
+        check_room(&self.path, 0).map_err(|_| Error::refused(NO_ROOM))
     }
 
     /// The advertisement of refs that precedes a push over HTTP.
@@ -589,6 +587,8 @@ const FILES: [(&str, &str); 3] = [
 const APPS: &str = "apps";
 const TEMPORARY: &str = "temporary";
 const MAKE_TEMPORARY: &str = "make a temporary directory";
+pub(crate) const NO_ROOM: &str =
+    "the receiver's disk is nearly full: ask an operator to make room, and try again";
 
 /// The most bytes of all paths of a commit.
 const MAX_LISTING_BYTES: u64 = 64 << 20;

@@ -27,7 +27,7 @@ use super::Api;
 use crate::{
     Console, Error, Result,
     deploy::{MAX_OVERTAKEN, Outcome, Turn},
-    git::without_login,
+    git::{NO_ROOM, without_login},
     pusher::Pusher,
 };
 
@@ -399,5 +399,3 @@ const RETRY: Duration = Duration::from_secs(1);
 const USUAL_BYTES: usize = 64 << 10;
 /// The most bytes of all larger calls that are being read.
 pub(crate) const MAX_BUFFERED: usize = 8 * MAX_BYTES;
-const NO_ROOM: &str =
-    "the receiver's disk is nearly full: ask an operator to make room, and try again";

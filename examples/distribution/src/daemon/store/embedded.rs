@@ -401,11 +401,17 @@ impl Embedded {
                 Some(VoterChange::Invite(addr)) => {
                     let client = self.client(vec![api_of(&addr)])?;
                     let wait = Awaited::Member(Instant::now());
-                    awaited.entry(addr).or_insert(wait);
+                    awaited.entry(addr.clone()).or_insert(wait);
                     client
                         .post::<IgnoredAny>("/raft/promote", &self.api())
                         .await?;
-                    return Ok(());
+                    if timeout(LOOK_INTERVAL, added(&members.raft, &addr))
+                        .await
+                        .is_err()
+                    {
+                        return Ok(());
+                    }
+                    awaited.remove(&addr);
                 }
                 Some(VoterChange::Promote(member)) => {
                     if let Some(learner) = status.members.iter().find(|it| it.id == member) {
@@ -588,6 +594,13 @@ impl RaftInfo for Embedded {
             tracing::warn!(%error, "where the store's leader is could not be written down");
         }
         Ok(())
+    }
+}
+
+/// Waits until the store has a member at `addr`.
+async fn added(raft: &RaftBackend, addr: &str) {
+    while raft.status().members.iter().all(|it| it.addr != addr) {
+        sleep(Duration::from_millis(10)).await;
     }
 }
 

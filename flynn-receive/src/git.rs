@@ -166,6 +166,11 @@ impl Repositories {
         to: &Path,
         limits: Limits,
     ) -> Result<String> {
+        // As in the copy of an app that was read through the API.
+        if url.contains("://***@") {
+            let why = "the webhook has *** in the place of its login: add it again with `flynn webhook add`";
+            return Err(Error::refused(why));
+        }
         let dir = self.temporary("clone")?;
         let repository = self.at(dir.path())?;
         let (url, login) = without_login(url);

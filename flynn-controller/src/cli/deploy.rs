@@ -121,6 +121,7 @@ pub(super) async fn webhook(context: &Context, command: Option<WebhookCommand>) 
         app.name
     );
     webhook["url"] = url.into();
+    webhook["repository"] = hide_login(webhook["repository"].as_str().unwrap_or_default()).into();
     context.format.print(&webhook, |webhook| {
         let text = |name: &str| webhook[name].as_str().unwrap_or_default();
         let shown = [
@@ -136,6 +137,15 @@ pub(super) async fn webhook(context: &Context, command: Option<WebhookCommand>) 
         ];
         shown.join("\n").trim_end().to_owned()
     })
+}
+
+/// A URL without the user and password in it, for screens and the logs of a CI. Older controllers do not hide them.
+fn hide_login(url: &str) -> String {
+    let hidden = url.split_once("://").and_then(|(scheme, rest)| {
+        let at = rest.split('/').next()?.rfind('@')?;
+        Some(format!("{scheme}://***{}", &rest[at..]))
+    });
+    hidden.unwrap_or_else(|| url.to_owned())
 }
 
 /// Answers git, which asks for the password of a URL.

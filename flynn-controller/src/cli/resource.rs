@@ -159,8 +159,7 @@ async fn check_all_used(
     let release = client.current_release(&app.id).await?.unwrap_or_default();
     for it in client.resources(&app.id).await? {
         let is_of_provider = it.provider == provider || kind(providers, &it) == provider;
-        // Other providers may give no URL: then the use is not known.
-        if is_of_provider && it.url_variable(&it.env).is_some() && !it.is_used_by(&release) {
+        if is_of_provider && it.is_missing_from(&release) {
             let (app, name) = (&app.name, &it.name);
             bail!(
                 "{app} has the database {name}, but not its variables; get them back with `flynn -a {app} resource attach {name}`, or add an empty database with --name NAME"

@@ -122,6 +122,12 @@ impl Resource {
         self.has_secret_in(release, |_| true)
     }
 
+    /// Is it certain that the release does not use it, as after an interrupted removal? Never for a resource without a URL.
+    #[must_use]
+    pub fn is_missing_from(&self, release: &Release) -> bool {
+        self.url_variable(&self.env).is_some() && !self.is_used_by(release)
+    }
+
     /// As [`is_used_by`](Self::is_used_by), with only those URLs and passwords that `counts` accepts.
     fn has_secret_in(&self, release: &Release, counts: impl Fn(&String) -> bool) -> bool {
         let is_unique = |name: &str| {

@@ -414,7 +414,13 @@ impl Cluster {
 
     /// Gives an app a database. On a busy machine, the first servers of a kind may take longer than one request waits.
     pub(crate) fn add_database(&self, app: &str, kind: &str) -> Result<String> {
-        eventually(kind, || self.flynn(&["-a", app, "resource", "add", kind]))
+        let resource = |verb, name: &str| self.flynn(&["-a", app, "resource", verb, name]);
+        eventually(kind, || match resource("add", kind) {
+            Err(error) if format!("{error:#}").contains("but not its variables") => {
+                resource("attach", &format!("{app}-{kind}"))
+            }
+            added => added,
+        })
     }
 
     /// The log of a host's daemon.

@@ -184,7 +184,7 @@ async fn check_writes(operator: &Operator, state: &ClusterState, host: &HostId) 
         let has_databases = keys.iter().any(|it| it.key.as_str().contains("/peers/"));
         ensure!(
             !has_databases,
-            "databases would take no writes without {host}, because they need two servers and {away} is drained or down: undrain or start {away}, let another server join, or add --no-wait to drain all the same"
+            "databases would take no writes without {host}, because they need two servers and {away} is drained or down: undrain or start {away}, let another server join, or `flynn-host remove {away}` if it is gone for good; --no-wait drains all the same, and copies no blobs"
         );
     }
     Ok(())

@@ -98,7 +98,8 @@ async fn sending<T: AsyncWrite + Unpin, R>(
 }
 
 fn settings(limits: &Limits) -> server::Builder {
-    /// The flow control windows of a stream and of the connection.
+    /// The flow control windows of a stream and of the connection. The second also bounds `h2`'s table of received frames, which
+    /// never shrinks: with room for all streams, one idle connection could keep 32 MiB.
     const WINDOWS: (u32, u32) = (256 * 1024, 1024 * 1024);
     /// The longest head. It is lower than for HTTP/1, because HPACK expands a few bytes into a whole head, for each stream.
     const HEAD: u32 = 32 * 1024;

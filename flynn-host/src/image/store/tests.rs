@@ -331,6 +331,33 @@ async fn a_truncated_archive_is_refused() {
         .unwrap_err();
 }
 
+#[tokio::test]
+async fn a_cached_archive_that_was_damaged_is_fetched_again() {
+    let f = fixture();
+    let store = f.store();
+    let bytes = archive(&[("a", EntryType::Regular, "x")]);
+    let slug = [f.artifact(&bytes)];
+    let paths = store.prepare(&slug, None).await.unwrap().shared;
+
+    fs::write(&paths[0], [b'x'; 1024]).unwrap();
+    trees::trees(&paths, Owner::Image).unwrap_err();
+    store.prepare(&slug, None).await.unwrap();
+    assert_eq!(fs::read(&paths[0]).unwrap(), bytes);
+
+    fs::write(&paths[0], [b'x'; 1024]).unwrap();
+    let error = store.prepare(&slug, Some(&f.root)).await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
+    store.prepare(&slug, Some(&f.root)).await.unwrap();
+
+    // Neither a bad archive nor a manifest under its image's digest is damaged.
+    let bad = [f.artifact(&[b'x'; 1024])];
+    fs::write(&paths[0], r#"{"config": {"digest": "", "size": 0}}"#).unwrap();
+    for intact in [bad, slug] {
+        let error = store.prepare(&intact, Some(&f.root)).await.unwrap_err();
+        assert!(!error.is_transient(), "{error}");
+    }
+}
+
 /// Counts how often it is asked.
 #[derive(Debug, Clone)]
 struct Counted {

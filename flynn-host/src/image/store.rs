@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     fs::{self, DirBuilder, File},
-    io,
+    io::{self, BufRead as _, BufReader},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -200,7 +200,7 @@ impl ArtifactStore {
             let why = format!("it has {size} bytes where {expected} were announced");
             return Err(failed(artifact, why, true));
         }
-        // Only `flush` reports an error of the last write. Cached files are never verified again, so sync before the rename.
+        // Only `flush` reports an error of the last write. Cached files are not verified before use, so sync before the rename.
         file.flush().await.map_err(disk)?;
         file.sync_all().await.map_err(disk)?;
         Ok(hex::encode(hash.finalize()))
@@ -370,7 +370,10 @@ impl ArtifactStore {
             let root = root.to_owned();
             let unpacked = tokio::task::spawn_blocking({
                 let root = root.clone();
-                move || unpack(file, &root, UnpackLimits::default())
+                move || {
+                    unpack(file, &root, UnpackLimits::default())
+                        .map_err(|e| (e, delete_if_damaged(&path)))
+                }
             });
             let began = Instant::now();
             let Ok(unpacked) = timeout(time_left, unpacked).await else {
@@ -378,13 +381,15 @@ impl ArtifactStore {
                 return Err(failed(artifact, why, true));
             };
             time_left = time_left.saturating_sub(began.elapsed());
-            unpacked.map_err(|_| Error::Closed)?.map_err(|e| {
-                if is_disk_full(&e) {
-                    Error::DiskFull { dir: root }
-                } else {
-                    failed(artifact, e.to_string(), false)
-                }
-            })?;
+            unpacked
+                .map_err(|_| Error::Closed)?
+                .map_err(|(e, was_damaged)| {
+                    if is_disk_full(&e) {
+                        Error::DiskFull { dir: root }
+                    } else {
+                        failed(artifact, e.to_string(), was_damaged)
+                    }
+                })?;
         }
         Ok(files)
     }
@@ -509,6 +514,34 @@ impl Drop for Temporary {
 /// The path of the cached file with this checksum.
 pub(super) fn cached(dir: &Path, sha256: &str) -> PathBuf {
     dir.join(format!("{KEPT}{sha256}"))
+}
+
+/// Deletes a cached archive that no longer has its checksum, so that it is fetched again. Returns whether it did. It blocks.
+pub(super) fn delete_if_damaged(archive: &Path) -> bool {
+    let name = archive.file_name().unwrap_or_default().to_string_lossy();
+    let Some(expected) = name.strip_prefix(KEPT) else {
+        return false;
+    };
+    let is_damaged = match sha256_of(archive) {
+        Ok(sha256) => !sha256.eq_ignore_ascii_case(expected),
+        Err(error) => error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()),
+    };
+    // A manifest may be kept under its image's digest, and any job can name that as its archive.
+    if !is_damaged || Manifest::read(archive).is_ok() {
+        return false;
+    }
+    tracing::warn!(path = %archive.display(), "deleting a damaged archive from the cache");
+    fs::remove_file(archive).is_ok()
+}
+
+fn sha256_of(path: &Path) -> io::Result<String> {
+    let mut file = BufReader::with_capacity(BLOCK, File::open(path)?);
+    let mut hash = Sha256::new();
+    while !file.fill_buf()?.is_empty() {
+        hash.update(file.buffer());
+        file.consume(file.buffer().len());
+    }
+    Ok(hex::encode(hash.finalize()))
 }
 
 /// A part of an image in the cell's blob store.

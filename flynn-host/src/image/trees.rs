@@ -13,7 +13,10 @@ use std::{
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
-use super::unpack::{Owner, UnpackLimits, unpack_over};
+use super::{
+    store::delete_if_damaged,
+    unpack::{Owner, UnpackLimits, unpack_over},
+};
 use crate::{clock::wall, tree};
 
 /// The file trees of archives that lie in one directory, the lowest first. Each is unpacked unless that was done before.
@@ -36,7 +39,9 @@ pub(crate) fn trees(archives: &[PathBuf], owner: Owner) -> io::Result<Vec<PathBu
                 claim(&place(archive, below, Owner::Unknown), &tree, user);
             }
             if !is_there(&tree) {
-                unpack(&file, &tree, owner, &trees, limits)?;
+                unpack(&file, &tree, owner, &trees, limits).inspect_err(|_| {
+                    delete_if_damaged(archive);
+                })?;
             }
         }
         // All of them together have one limit, whichever were there.

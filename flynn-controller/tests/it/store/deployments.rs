@@ -8,7 +8,7 @@ use flynn_controller::{
     Error, Store,
     model::{
         App, Deployment, DeploymentEvent, DeploymentStatus, EventKind, NewDeployment, Release,
-        ScaleRequest, Tags, new_id,
+        ScaleRequest, Tags, Time, new_id,
     },
     store::{Claim, DeploymentRecord, MAX_FINISHED_DEPLOYMENTS},
 };
@@ -406,6 +406,33 @@ async fn a_release_that_ran_is_marked_when_another_replaces_it() {
     advance(&store, &claim, record).await.unwrap();
     let old = store.release(&old.id).await.unwrap().unwrap();
     assert!(old.served_at.is_some());
+}
+
+/// A rollback chooses the release with the latest mark.
+#[tokio::test]
+async fn releases_are_marked_in_order_after_a_clock_was_ahead() {
+    let store = store();
+    let (_, old, new) = two_releases(&store).await;
+    let ahead = Some(Time::from_millis(Time::now().as_millis() + 86_400_000));
+    let earlier = Release {
+        id: new_id(),
+        served_at: ahead,
+        ..old.clone()
+    };
+    store.create_release(earlier).await.unwrap();
+    let deployment = deploy(&store, &new).await.unwrap();
+    let (claim, record) = claimed(&store, &deployment).await;
+    let mut record = half_way(&record);
+    record.deployment.status = DeploymentStatus::Complete;
+    record.rollout.has_old_served = true;
+    advance(&store, &claim, record).await.unwrap();
+    let request = store.scale(to(&new, &[("web", 3)])).await.unwrap();
+    store.finish_scale(&request).await.unwrap();
+
+    let old = store.release(&old.id).await.unwrap().unwrap();
+    let new = store.release(&new.id).await.unwrap().unwrap();
+    assert!(ahead < old.served_at);
+    assert!(old.served_at < new.served_at);
 }
 
 /// So whoever waits for it hears the end.

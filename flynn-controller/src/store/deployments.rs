@@ -1,6 +1,6 @@
 //! Deployments: one at a time per app, taken forward by whoever holds the claim.
 
-use std::collections::btree_map::Entry;
+use std::{collections::btree_map::Entry, time::Duration};
 
 use flynn_discovery::backend::{Condition, Key, Revision};
 
@@ -229,13 +229,16 @@ let present = old.as_ref().map(|old| old.value.clone());
                 txn.event(EventKind::Deployment, app, &deployment.id, event);
             }
             if deployment.status == DeploymentStatus::Complete {
+                let releases = self.releases(Some(app)).await?;
+                let mut latest = releases.into_iter().filter_map(|it| it.served_at).max();
                 if let Some(old) = &deployment.old_release {
                     self.drop_formation(&mut txn, app, old).await?;
                     // Releases of earlier versions were never marked, and a rollback looks for the mark.
                     if record.rollout.has_old_served
                         && let Some(mut old) = self.find_release(old).await?
                     {
-                        mark_served(&mut txn, &mut old);
+                        mark_served(&mut txn, &mut old, latest);
+                        latest = old.value.served_at;
                     }
                 }
                 if record.rollout.new.is_empty() && !deployment.processes.is_empty() {
@@ -246,7 +249,7 @@ let present = old.as_ref().map(|old| old.value.clone());
                 let stored = self.existing_app(app).await?;
                 let mut release = self.release_of(app, new).await?;
                 if has_jobs(&record.rollout.new) {
-                    mark_served(&mut txn, &mut release);
+                    mark_served(&mut txn, &mut release, latest);
                 }
                 self.plan_current_release(&mut txn, &stored, &release.value)
                     .await?;
@@ -435,8 +438,11 @@ pub(super) fn plan_failure(
 }
 
 /// Adds to `txn` that a release serves now, or did until now. A rollback chooses the release that served last.
-pub(super) fn mark_served(txn: &mut Txn, release: &mut Stored<Release>) {
-    release.value.served_at = Some(Time::now());
+///
+/// The mark is later than `latest`, which may come from a clock that was ahead.
+pub(super) fn mark_served(txn: &mut Txn, release: &mut Stored<Release>, latest: Option<Time>) {
+    let next = latest.map(|it| it.after(Duration::from_millis(1)));
+    release.value.served_at = next.max(Some(Time::now()));
     txn.unchanged(release)
         .put(release.key.clone(), &release.value);
 }

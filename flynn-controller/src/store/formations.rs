@@ -159,7 +159,8 @@ impl Store {
         let formation = self.find_formation(&done.app, &done.release).await?;
         if formation.is_some_and(|formation| formation.value.is_active()) {
             let mut release = self.release_of(&done.app, &done.release).await?;
-            mark_served(&mut txn, &mut release);
+            let latest = release.value.served_at;
+            mark_served(&mut txn, &mut release, latest);
         }
         txn.unchanged(&stored).put(stored.key.clone(), &done);
         txn.event(EventKind::ScaleRequest, &done.app, &done.id, &done);

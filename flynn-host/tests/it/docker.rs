@@ -12,7 +12,7 @@ use std::{
 
 use flynn_host::{
     conformance::{self, Skip},
-    runtime::DockerRuntime,
+    runtime::{DockerRuntime, Signal},
 };
 use flynn_sched::{JobSpec, JobStatus, Phase};
 
@@ -71,19 +71,21 @@ async fn jobs_are_back_when_the_docker_engine_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_that_outlives_the_docker_engine_logs_again() {
+async fn a_job_that_outlives_the_docker_engine_gets_its_signal_and_logs_again() {
     let dir = tempfile::tempdir().unwrap();
     let start = || Engine::start_with(dir.path(), "--live-restore", "true");
     conformance::run(async { start() }, |engine| async {
         let socket = dir.path().join(SOCKET);
         let cell = Cell::start_on(|dir| runtime(dir, &socket)).await;
         // The job ends by itself, because this engine would leave it behind after a failed test.
-        let script = "for i in $(seq 900); do echo count $i >&2; sleep 0.1; done";
+        let script = "trap 'got=signalled; trap - TERM' TERM; for i in $(seq 900); do echo count $i $got >&2; sleep 0.1; done";
         let job = cell.place(sh(script)).await;
         cell.until_logged(&job, "count").await;
 
         drop(engine);
+        cell.host().handle().signal(&job, Signal::TERM).await.unwrap();
         let engine = start().unwrap();
+        cell.until_logged(&job, "signalled").await;
         fixture::eventually("the job counts after the gap", async || {
             let lines = cell.log(&job).await;
             let is_gap = |line: &String| line.contains("output may be missing");

@@ -342,9 +342,9 @@ impl ContainerRuntime for DockerRuntime {
     }
 
     async fn kill(&self, id: &JobId, signal: Signal) -> Result<()> {
-        let engine = self.engine().await?;
         // Killing the client as well would lose output that is on its way.
         if signal == Signal::KILL {
+            let engine = self.engine().await?;
             let name = self.container(id);
             let killed = engine.kill_container(&name, None::<KillContainerOptions>);
             if killed.await.is_ok() {

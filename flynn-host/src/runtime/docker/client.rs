@@ -428,7 +428,15 @@ impl Followed {
         match self {
             Self::Container(name) => {
                 let options = KillContainerOptionsBuilder::new().signal(&kind.to_string());
-                let _ = engine.kill_container(name, Some(options.build())).await;
+                let options = options.build();
+                // With `live-restore`, the container runs on while the engine is away.
+                while engine
+                    .kill_container(name, Some(options.clone()))
+                    .await
+                    .is_err_and(|error| status(&error).is_none())
+                {
+                    sleep(PAUSE).await;
+                }
             }
             // The engine cannot signal an exec.
             Self::Other(_, pid) => {

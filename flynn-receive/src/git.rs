@@ -684,6 +684,17 @@ mod tests {
         assert_eq!(output(shell).await.unwrap(), "600\n");
     }
 
+    #[tokio::test]
+    async fn a_hidden_login_is_not_sent_to_the_repository() {
+        let dir = tempfile::tempdir().unwrap();
+        let repositories = Repositories::open(dir.path(), "/usr/bin:/bin", MAX_PUSH_BYTES);
+        let repositories = repositories.await.unwrap();
+        let remote = ("http://***@127.0.0.1:1/a.git", "main");
+        let fetched = repositories.fetch(remote, false, dir.path(), Limits::default());
+        let error = fetched.await.unwrap_err().to_string();
+        assert!(error.contains("flynn webhook add"), "{error}");
+    }
+
     #[test]
     fn a_login_is_taken_out_of_a_url() {
         let cases = [

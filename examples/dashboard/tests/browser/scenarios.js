@@ -380,7 +380,18 @@ scenario('what was added is removed, and a deleted app is restored', async () =>
   await page.locator('section', { hasText: 'www.example.com' }).getByRole('button', { name: 'Remove' }).click();
   await button(page, 'Yes').click();
   await gone('www.example.com');
+  // No empty database takes the place of one whose variables are gone.
+  await tab('Variables');
+  for (const name of ['REDIS_URL', 'REDIS_PASSWORD']) {
+    await confirm(page, `Remove ${name}`);
+    await gone(name);
+  }
   await tab('Databases');
+  await page.getByLabel('Kind').selectOption('redis');
+  await button(page, 'Add database').click();
+  await sees(page, 'flynn resource attach shop-redis');
+  expectFaults(page, '400 /apps/shop/databases');
+  await page.reload();
   await confirm(page, 'Remove shop-redis');
   await gone('shop-redis');
   await tab('Variables');

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use h2::{
-    Reason,
+    Reason, SendStream,
     client::{self, SendRequest},
     ext::Protocol,
 };
@@ -50,6 +50,24 @@ impl Client {
     pub(crate) async fn ready(&mut self) -> Result<&mut SendRequest<Bytes>, h2::Error> {
         self.send = within("room for a request", self.send.clone().ready()).await?;
         Ok(&mut self.send)
+    }
+
+    /// Makes a request that the router answers itself.
+    pub(crate) async fn round_trip(&mut self) {
+        let request = Request::get("http://nobody/").body(()).unwrap();
+        let sender = self.ready().await.unwrap();
+        let (answer, _) = sender.send_request(request, true).unwrap();
+        assert_eq!(read(answer).await.unwrap().0.status(), 404);
+    }
+
+    /// Sends more small frames than `h2` lets wait, and checks that the connection stays usable.
+    pub(crate) async fn send_small_frames(&mut self, stream: &mut SendStream<Bytes>) {
+        for _ in 0..20 {
+            for _ in 0..250 {
+                stream.send_data(vec![0; 20].into(), false).unwrap();
+            }
+            self.round_trip().await;
+        }
     }
 
     pub(crate) async fn get(

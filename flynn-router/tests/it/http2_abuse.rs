@@ -7,11 +7,11 @@ use std::{
     time::Duration,
 };
 
-use h2::Reason;
+use h2::{Reason, ext::Protocol};
 use http::Request;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
+    net::{TcpListener, TcpStream},
 };
 
 use crate::{
@@ -234,6 +234,20 @@ async fn floods_of_frames_do_not_fill_the_memory() {
         let mut good = Client::connect(stage.addr).await;
         assert_eq!(good.get("/").await.unwrap().1, "hello");
     }
+}
+
+/// A frame that waits in `h2` keeps a whole read buffer. The test notices such frames because `h2` closes a connection with thousands
+/// of small ones; an attacker avoids that by sending large frames in between.
+#[tokio::test]
+async fn the_frames_of_a_websocket_that_nobody_reads_do_not_pile_up() {
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stage = Stage::simple(&[silent.local_addr().unwrap()]).await;
+    let mut client = Client::connect(stage.addr).await;
+    client.round_trip().await;
+    let ask = Request::connect("http://test/").extension(Protocol::from_static("websocket"));
+    let sender = client.ready().await.unwrap();
+    let (_answer, mut messages) = sender.send_request(ask.body(()).unwrap(), false).unwrap();
+    client.send_small_frames(&mut messages).await;
 }
 
 #[tokio::test]

@@ -259,15 +259,7 @@ async fn a_call_whose_backend_does_not_read_harms_no_other_call() {
     let _backend = raw_backend(&listener).await;
     // More than the backend's window, and then small messages.
     messages.send_data(vec![0; 100_000].into(), false).unwrap();
-    for _ in 0..20 {
-        for _ in 0..250 {
-            messages.send_data(vec![0; 20].into(), false).unwrap();
-        }
-        let other = Request::get("http://nobody/").body(()).unwrap();
-        let sender = client.ready().await.unwrap();
-        let (answer, _) = sender.send_request(other, true).unwrap();
-        assert_eq!(read(answer).await.unwrap().0.status(), 404);
-    }
+    client.send_small_frames(&mut messages).await;
 }
 
 /// gRPC reads the status from a head only if that head ends the stream.

@@ -20,7 +20,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) enum Downstream<'c> {
     H1(&'c mut Stream),
-    H2(&'c mut http2::Client),
+    H2(&'c http2::Client),
 }
 
 /// What comes from a client, in the form of HTTP/1. An error or the end mean that the client is gone.

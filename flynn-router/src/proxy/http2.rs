@@ -271,10 +271,15 @@ async fn serve_stream(
     if client.is_gone().await {
         return false;
     }
-    let mut downstream = Downstream::H2(&mut client);
-    let next = match parsed {
-        Ok(_) => exchange.serve(&mut downstream).await,
-        Err(refusal) => exchange.refuse(&mut downstream, refusal).await,
+    let next = {
+        let answer = pin!(async {
+            let mut downstream = Downstream::H2(&client);
+            match parsed {
+                Ok(_) => exchange.serve(&mut downstream).await,
+                Err(refusal) => exchange.refuse(&mut downstream, refusal).await,
+            }
+        });
+        client.reading_ahead(answer).await
     };
     let is_gone = client.is_gone().await;
     if next == Next::Abort && !is_gone {

@@ -1,13 +1,6 @@
 //! The request, on its way to the backend.
 
-use std::{
-    future::{pending, poll_fn},
-    io,
-    pin::pin,
-    sync::atomic::Ordering,
-    task::Poll,
-    time::Duration,
-};
+use std::{future::pending, io, sync::atomic::Ordering, time::Duration};
 
 use tokio::io::AsyncWriteExt as _;
 
@@ -113,17 +106,14 @@ impl Sending<'_> {
             {
                 return Err(Some(ClientFault::LargeBody));
             }
-            let sent = reading_ahead(&mut self.from, async {
-                match &mut self.to {
-                    ToBackend::H1(to) => {
-                        let n = body.scan(bytes).map_err(|_| Unsent::BadChunk)?;
-                        to.write_all(&bytes[..n]).await?;
-                        Ok(n)
-                    }
-                    ToBackend::H2(backend) => backend.pass_on(&mut body, bytes, &mut framing).await,
+            let sent = match &mut self.to {
+                ToBackend::H1(to) => {
+                    let n = body.scan(bytes).map_err(|_| Some(ClientFault::BadBody))?;
+                    to.write_all(&bytes[..n]).await.map_err(|_| None)?;
+                    Ok(n)
                 }
-            })
-            .await;
+                ToBackend::H2(backend) => backend.pass_on(&mut body, bytes, &mut framing).await,
+            };
             match sent {
                 Ok(n) => {
                     let passed = before.and_then(|body| body.data_in(&bytes[..n]).ok());
@@ -136,17 +126,4 @@ impl Sending<'_> {
         }
         Ok(())
     }
-}
-
-/// Does `work`. While it waits, takes the frames of an HTTP/2 client, so that they do not pile up in the client's connection.
-async fn reading_ahead<T>(from: &mut FromClient<'_>, work: impl Future<Output = T>) -> T {
-    let mut work = pin!(work);
-    poll_fn(|context| {
-        let polled = work.as_mut().poll(context);
-        if let (Poll::Pending, FromClient::H2(client)) = (&polled, &mut *from) {
-            client.read_ahead(context);
-        }
-        polled
-    })
-    .await
 }

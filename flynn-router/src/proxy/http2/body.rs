@@ -72,10 +72,12 @@ impl Incoming {
         while let Some(Ok(_)) = poll_fn(|context| self.frames.poll_data(context)).await {}
     }
 
-    /// Takes the frames that have arrived, without opening the flow control window. `h2` closes a connection on which many small
-    /// frames wait.
+    /// Copies the frames that have arrived, without opening the flow control window. A frame that waits in `h2` keeps a whole read
+    /// buffer, however small it is, and `h2` closes a connection on which many small frames wait.
     pub(super) fn read_ahead(&mut self, context: &mut Context<'_>) {
-        while let Poll::Ready(Some(Ok(data))) = self.frames.poll_data(context) {
+        while !self.has_ended
+            && let Poll::Ready(Some(Ok(data))) = self.frames.poll_data(context)
+        {
             self.ahead.extend_from_slice(&data);
         }
     }

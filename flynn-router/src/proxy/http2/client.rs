@@ -10,6 +10,7 @@ use std::{
 use bytes::Bytes;
 use h2::{Reason, RecvStream, server::SendResponse};
 use http::HeaderMap;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::timeout,
@@ -21,22 +22,34 @@ use crate::proxy::http1::LINGER;
 /// A client that waits for the answer to its request.
 #[derive(Debug)]
 pub(crate) struct Client {
-    body: Incoming,
+    /// Only the task of the connection takes this lock, so it is never contended.
+    body: Mutex<Incoming>,
     answer: Outgoing,
 }
 
 impl Client {
     pub(super) fn new(body: RecvStream, is_chunked: bool, respond: SendResponse<Bytes>) -> Self {
         Self {
-            body: Incoming::new(body, is_chunked, None),
+            body: Mutex::new(Incoming::new(body, is_chunked, None)),
             answer: Outgoing::new(Stage::Head(respond)),
         }
     }
 
     /// Both directions, to be used at the same time.
-    pub(crate) fn split(&mut self) -> (FromClient<'_>, &Outgoing) {
-        let (body, answer) = (&mut self.body, &self.answer);
-        (FromClient { body, answer }, answer)
+    pub(crate) fn split(&self) -> (FromClient<'_>, &Outgoing) {
+        (FromClient(self), &self.answer)
+    }
+
+    /// Does `work`, and [reads ahead](Incoming::read_ahead) whenever it waits.
+    pub(super) async fn reading_ahead<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
+        poll_fn(|context| {
+            let polled = work.as_mut().poll(context);
+            if polled.is_pending() {
+                self.body.lock().read_ahead(context);
+            }
+            polled
+        })
+        .await
     }
 
     /// Has the client reset the stream?
@@ -46,11 +59,12 @@ impl Client {
 
     /// Keeps the stream open until the client has finished sending: many clients drop the answer when the stream is reset.
     pub(super) async fn linger(&mut self) {
-        if self.body.has_ended {
+        let body = self.body.get_mut();
+        if body.has_ended {
             return;
         }
         // After the time limit, close anyway.
-        let _ = timeout(LINGER, self.body.discard()).await;
+        let _ = timeout(LINGER, body.discard()).await;
     }
 
     pub(super) fn reset(&self, reason: Reason) {
@@ -59,17 +73,17 @@ impl Client {
 }
 
 /// After an upgrade, the stream is read and written like a connection.
-impl AsyncRead for Client {
+impl AsyncRead for &Client {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.body.poll_read(context, buffer).map_ok(drop)
+        self.body.lock().poll_read(context, buffer).map_ok(drop)
     }
 }
 
-impl AsyncWrite for Client {
+impl AsyncWrite for &Client {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -89,33 +103,25 @@ impl AsyncWrite for Client {
 
 /// Reads the request body. After its end, reading waits until the client resets the stream, and then fails.
 #[derive(Debug)]
-pub(crate) struct FromClient<'c> {
-    body: &'c mut Incoming,
-    answer: &'c Outgoing,
-}
+pub(crate) struct FromClient<'c>(&'c Client);
 
 impl FromClient<'_> {
-    /// See [`Incoming::read_ahead`].
-    pub(crate) fn read_ahead(&mut self, context: &mut Context<'_>) {
-        self.body.read_ahead(context);
-    }
-
     /// Waits until the client resets the stream, or its connection ends.
     pub(crate) async fn gone(&self) {
-        poll_fn(|context| self.answer.poll_gone(context)).await;
+        poll_fn(|context| self.0.answer.poll_gone(context)).await;
     }
 }
 
 impl AsyncRead for FromClient<'_> {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if ready!(self.body.poll_read(context, buffer))? {
+        if ready!(self.0.body.lock().poll_read(context, buffer))? {
             return Poll::Ready(Ok(()));
         }
-        ready!(self.answer.poll_gone(context));
+        ready!(self.0.answer.poll_gone(context));
         Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()))
     }
 }

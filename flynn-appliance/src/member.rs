@@ -4,6 +4,7 @@ mod crashes;
 mod failover;
 mod presence;
 mod status;
+mod transition;
 mod upgrade;
 mod view;
 
@@ -20,7 +21,7 @@ use serde::Serialize;
 use tokio::{
     sync::{oneshot, watch},
     task::{JoinHandle, JoinSet},
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use self::{crashes::Crashes, presence::Presence, view::View};
@@ -446,155 +447,6 @@ impl Worker {
         cluster::next(self.view.state.as_ref(), &self.view.peers, &self.local, now)
     }
 
-    /// Gives the server a role. Gives up when the cluster changes so that another role is due.
-    async fn assume(&mut self, role: Role, events: &mut Events) -> Result<()> {
-        tracing::info!(?role, "the member has a new role");
-        self.has_failed = false;
-        let is_same = self.local.role.as_ref() == Some(&role);
-        let failing_since = self.local.detached_since.filter(|_| is_same);
-        // A start, a promotion and a copy take as long as the data need. A change of the sync does not.
-        let changes_sync = self.has_led && matches!(role, Role::Lead(_));
-        let deadline = Instant::now() + SYNC_CHANGE;
-        self.local.forget();
-        if matches!(role, Role::Join { failures: 1.., .. }) {
-            self.crashes.note_new_data();
-        } else {
-            self.join_pauses.reset();
-        }
-        // Set the role first, so that `is_still_due` decides as if the server had it.
-        self.local.role = Some(role.clone());
-        self.may_lead |= matches!(role, Role::Lead(_));
-        if !self.is_primary() {
-            self.registration = None;
-        }
-        let datastore = Arc::clone(&self.datastore);
-        let peers = self.view.peers.clone();
-        let is_new = self
-            .view
-            .state
-            .as_ref()
-            .is_some_and(|it| it.generation == 1);
-        let work = async {
-            match &role {
-                Role::Wait => Ok(()),
-                Role::StandBy => datastore.stand_by().await,
-                Role::Lead(writes) => {
-                    if is_new {
-                        datastore.create().await?;
-                    }
-                    datastore.lead(writes).await
-                }
-                Role::Follow { upstream, is_sync } => {
-                    datastore.follow(&peers[upstream], *is_sync).await
-                }
-                Role::Join {
-                    primary,
-                    upstream,
-                    failures,
-                } => {
-                    let primary = peers.get(primary).ok_or_else(|| Error::Server {
-                        addr: primary.to_string(),
-                        operation: "be copied",
-                        source: "it is gone".into(),
-                    })?;
-                    datastore.copy(primary, *failures > 0).await?;
-                    datastore.follow(&peers[upstream], false).await
-                }
-            }
-        };
-        let mut work = pin!(work);
-        loop {
-            tokio::select! {
-                done = &mut work => match done {
-                    Ok(()) => {
-                        self.may_lead = matches!(role, Role::Lead(_));
-                        self.has_led = self.may_lead;
-                        if role == Role::StandBy {
-                            self.local.link = Some(Link::Follows { is_attached: false });
-                            self.is_online = true;
-                        }
-                        return Ok(());
-                    }
-                    Err(error) if self.may_lead => return Err(error),
-                    // Stop the server, so that the others do not count on it.
-                    Err(error) if role == Role::StandBy && self.is_online => return Err(error),
-                    Err(error) => {
-                        if role == Role::StandBy && !is_same {
-                            tracing::error!("the sync cannot take over until its server starts: if that goes on, start the primary's host");
-                        }
-                        tracing::info!(error = %one_line(&error), "trying again");
-                        // Count as detached: after a while, the member gives up its place or its data.
-                        let now = Instant::now().into_std();
-                        self.local.detached_since = Some(failing_since.unwrap_or(now));
-                        self.has_failed = true;
-                        return self.pause_after(&role, events).await;
-                    }
-                },
-                event = next(events) => self.view.apply(event?),
-                () = sleep_until(deadline), if changes_sync => {
-                    let why = format!("it took more than {SYNC_CHANGE:?}");
-                    return Err(self.failed("change its sync", &why));
-                }
-            }
-            if !self.is_still_due(&role) {
-                self.local.forget();
-                return Ok(());
-            }
-        }
-    }
-
-    /// Waits after a failure to take `role`. A copy of all data waits longer each time, but only while the same members are to be
-    /// joined. A join that reuses the data does not: it has only [`MAX_DETACHED`] to succeed.
-    async fn pause_after(&mut self, role: &Role, events: &mut Events) -> Result<()> {
-        let Role::Join {
-            primary,
-            upstream,
-            failures: 1..,
-        } = role
-        else {
-            sleep(PAUSE).await;
-            return Ok(());
-        };
-        let until = Instant::now() + self.join_pauses.next().unwrap_or(PAUSE);
-        while let Step::Be(Role::Join {
-            primary: due,
-            upstream: last,
-            ..
-        }) = self.next_step()
-            && due == *primary
-            && last == *upstream
-        {
-            tokio::select! {
-                () = sleep_until(until) => break,
-                event = next(events) => self.view.apply(event?),
-            }
-        }
-        Ok(())
-    }
-
-    /// A join goes on when another member has joined meanwhile: beginning anew would copy all data again.
-    fn is_still_due(&mut self, role: &Role) -> bool {
-        match (role, self.next_step()) {
-            (
-                Role::Join {
-                    primary,
-                    upstream,
-                    failures: 0,
-                },
-                Step::Be(Role::Join {
-                    primary: due,
-                    failures: 0,
-                    ..
-                }),
-            ) => *primary == due && self.view.peers.contains_key(upstream),
-            // A primary that keeps crashing would interrupt it each time that it registers.
-            (Role::StandBy, Step::Be(Role::Follow { upstream, .. })) => {
-                !self.view.peers[&upstream].is_online
-            }
-            (role, due) => due == Step::Be(role.clone()),
-        }
-    }
-
     /// Writes a new state, unless the stored one has changed, our lease has ended, or the member `gone` is back.
     async fn change(&mut self, state: State, gone: Option<&InstanceId>) -> Result<()> {
         let mut compares = vec![self.view.is_current(), self.view.is_alive(&self.local.id)];
@@ -724,8 +576,6 @@ const ANSWER: Duration = Duration::from_secs(2);
 const SILENCE: Duration = Duration::from_secs(3);
 /// How long the lease is renewed during a clean stop. It must have ended before [`MAX_DETACHED`], too.
 const LAST_WRITES: Duration = Duration::from_secs(5);
-/// How long a primary may take to change its sync before it is started anew, which frees all locks and connections.
-const SYNC_CHANGE: Duration = Duration::from_secs(60);
 
 /// Changes of the cluster's keys in the store.
 type Events = BoxStream<'static, flynn_discovery::Result<WatchEvent>>;

@@ -3,6 +3,7 @@
 mod archive;
 mod backups;
 mod client;
+mod data_dir;
 mod recovery;
 mod settings;
 mod spare;
@@ -11,10 +12,8 @@ mod versions;
 
 use std::{
     collections::BTreeSet,
-    fs,
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::Stdio,
     sync::Arc,
     time::Duration,
 };
@@ -23,7 +22,6 @@ use async_trait::async_trait;
 use flynn_discovery::{InstanceId, http::Secret};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
-    io::{AsyncRead, AsyncWrite, copy},
     net::TcpStream,
     sync::Mutex,
     time::{Instant, sleep},
@@ -35,7 +33,7 @@ use crate::{
     Archive, Datastore, Error, Link, Position, Result, Stop,
     cluster::{Peer, Writes},
     datastore::identity,
-    server::{RETRY, Runner, Server, clear, file, free_bytes, is_full, remove, runs},
+    server::{RETRY, Runner, Server, clear, is_full, remove, runs},
 };
 
 /// A PostgreSQL server and its data directory.
@@ -316,152 +314,6 @@ impl Postgres {
                 written = writer.run("SELECT pg_logical_emit_message(true, 'flynn', '')") => written?,
             }
         }
-    }
-
-    /// Fails on a full disk. A rewind or a copy would fail too, but only after it has forced a checkpoint on the primary.
-    fn check_disk(&self) -> Result<()> {
-        if is_full(&self.settings.dir) {
-            return Err(Error::Server {
-                addr: self.settings.addr.to_string(),
-                operation: "copy its primary",
-                source: "its disk is full: make room, and it goes on by itself".into(),
-            });
-        }
-        Ok(())
-    }
-
-    /// Copies all data from `primary`, which has this major version.
-    ///
-    /// The old data stay until the end if there is room: should the primary's disk break meanwhile, they may be the best that is left.
-    async fn copy_anew(&self, primary: &Peer, connection: &Connection, version: u32) -> Result<()> {
-        let program = versions::program(version, "pg_basebackup")?;
-        if self.has_data() {
-            // The answer also shows that the primary, which has all acknowledged writes, is still there.
-            let bytes: u64 = connection.ask(SIZE).await?.parse().unwrap_or_default();
-            // The copy includes the log that is written meanwhile.
-            let log_bytes = (bytes / 4).max(1 << 30);
-            if free_bytes(&self.settings.dir)? < bytes + log_bytes {
-                tracing::warn!(
-                    "deleting the old data first, because the disk has no room for a second copy"
-                );
-                self.remove_data()?;
-            }
-        }
-        self.check_disk()?;
-        let new = self.settings.dir.join("data.new");
-        let args = [
-            format!("--pgdata={}", new.display()),
-            format!(
-                "--dbname={}",
-                self.settings.conninfo(&self.id, &primary.addr)
-            ),
-            "--wal-method=stream".to_owned(),
-            "--checkpoint=fast".to_owned(),
-        ];
-        self.runner.run(&program, args).await?;
-        self.replace_data(&new)
-    }
-
-    /// Runs `pg_rewind`: discards writes that `primary` lacks, and copies its changes.
-    async fn rewind(&self, primary: &Peer, connection: &Connection) -> Result<()> {
-        // Until the primary is promoted, it has our history, and the tool would keep what only we have written.
-        while connection.ask(IS_COPY).await? == "t" {
-            sleep(RETRY).await;
-        }
-        // The tool reads the primary's timeline from its last checkpoint.
-        connection.run("CHECKPOINT").await?;
-        self.runner.write(&self.unfinished(), "")?;
-        let args = [
-            format!("--target-pgdata={}", self.data().display()),
-            format!(
-                "--source-server={} dbname=postgres",
-                self.settings.conninfo(&self.id, &primary.addr)
-            ),
-        ];
-        // After a crash the tool first runs the server, which without our settings deletes the log that the tool needs.
-        let config = self.settings.dir.join(settings::CONFIG);
-        let config = (self.version() >= Some(15) && config.exists())
-            .then(|| format!("--config-file={}", config.display()));
-        let args = args.into_iter().chain(config);
-        let program = self.program("pg_rewind")?;
-        self.runner.run(&program, args).await?;
-        self.runner.write(&self.data().join(STANDBY), "")?;
-        remove(&self.unfinished())
-    }
-
-    /// Writes all files of the running server as a `tar.gz`.
-    async fn back_up(&self, to: &mut (dyn AsyncWrite + Send + Unpin)) -> Result<()> {
-        let addr = self.settings.addr.to_string();
-        let args = [
-            "--pgdata=-".to_owned(),
-            format!("--dbname={}", self.settings.conninfo(&self.id, &addr)),
-            "--format=tar".to_owned(),
-            "--wal-method=fetch".to_owned(),
-            "--checkpoint=fast".to_owned(),
-            "--compress=1".to_owned(),
-        ];
-        self.settings.write_credentials(&self.runner)?;
-        let program = self.program("pg_basebackup")?;
-        let mut tool = self
-            .runner
-            .spawn(&program, args, (Stdio::null(), Stdio::piped()))?;
-        let mut output = tool.stdout.take().expect("it is piped");
-        let copied = copy(&mut output, to).await;
-        copied.map_err(|source| file(&program, source))?;
-        self.runner.finish(&program, tool).await
-    }
-
-    /// Makes the data directory from such an archive.
-    async fn restore(&self, from: &mut (dyn AsyncRead + Send + Unpin)) -> Result<()> {
-        let _running = self.running.lock().await;
-        let new = self.settings.dir.join("data.new");
-        remove(&new)?;
-        self.runner.own_dir(&self.settings.dir)?;
-        self.runner.own_dir(&new)?;
-        let program = Path::new("tar");
-        let args = ["-xz".to_owned(), "-C".to_owned(), new.display().to_string()];
-        let mut tool = self
-            .runner
-            .spawn(program, args, (Stdio::piped(), Stdio::null()))?;
-        let mut input = tool.stdin.take().expect("it is piped");
-        let copied = copy(from, &mut input).await;
-        drop(input);
-        // Report the tool's error first: it explains a failed copy.
-        self.runner.finish(program, tool).await?;
-        copied.map_err(|source| file(program, source))?;
-        self.replace_data(&new)
-    }
-
-    /// Makes empty data in `new`, with the `initdb` at `program`.
-    async fn initdb(&self, program: &Path, new: &Path) -> Result<()> {
-        let password = self.settings.dir.join("password.new");
-        self.runner
-            .write(&password, self.settings.secret.expose())?;
-        let args = [
-            format!("--pgdata={}", new.display()),
-            format!("--pwfile={}", password.display()),
-            format!("--username={}", settings::USER),
-            "--encoding=UTF8".to_owned(),
-            "--locale=C.UTF-8".to_owned(),
-            "--auth=scram-sha-256".to_owned(),
-            "--data-checksums".to_owned(),
-        ];
-        let made = self.runner.run(program, args).await;
-        remove(&password)?;
-        made
-    }
-
-    fn remove_data(&self) -> Result<()> {
-        self.runner.write(&self.unfinished(), "")?;
-        remove(&self.data())?;
-        // The spooled log belongs to the old data.
-        remove(&self.settings.dir.join(settings::SPOOL))
-    }
-
-    fn replace_data(&self, new: &Path) -> Result<()> {
-        self.remove_data()?;
-        fs::rename(new, self.data()).map_err(|source| file(new, source))?;
-        remove(&self.unfinished())
     }
 }
 

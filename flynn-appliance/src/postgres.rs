@@ -157,6 +157,11 @@ impl Postgres {
         self.settings.dir.join("data")
     }
 
+    /// New data are made here, and replace `data` when they are complete.
+    fn new_data(&self) -> PathBuf {
+        self.settings.dir.join("data.new")
+    }
+
     /// This file exists while `data` is being rewound or replaced. If it is found after a crash, `data` is useless.
     fn unfinished(&self) -> PathBuf {
         self.settings.dir.join("unfinished")
@@ -350,7 +355,7 @@ impl Datastore for Postgres {
             return self.begin_from(archive, &good).await;
         }
         let _running = self.running.lock().await;
-        let new = self.settings.dir.join("data.new");
+        let new = self.new_data();
         remove(&new)?;
         self.runner.own_dir(&self.settings.dir)?;
         self.initdb(&self.program("initdb")?, &new).await?;
@@ -414,7 +419,7 @@ impl Datastore for Postgres {
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
         clear(&self.settings.dir.join(upgrade::UPGRADE)).await?;
         // An interrupted copy may have filled the disk, so its files go before anything is written.
-        remove(&self.settings.dir.join("data.new"))?;
+        remove(&self.new_data())?;
         let server = Connection::open(&primary.addr, &self.settings.secret, "postgres").await?;
         let version = server.version().await?;
         let is_whole = self.version() == Some(version) && !self.unfinished().exists();

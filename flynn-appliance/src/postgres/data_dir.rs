@@ -50,7 +50,7 @@ impl Postgres {
             }
         }
         self.check_disk()?;
-        let new = self.settings.dir.join("data.new");
+        let new = self.new_data();
         let args = [
             format!("--pgdata={}", new.display()),
             format!(
@@ -116,7 +116,7 @@ impl Postgres {
     /// Makes the data directory from such an archive.
     pub(super) async fn restore(&self, from: &mut (dyn AsyncRead + Send + Unpin)) -> Result<()> {
         let _running = self.running.lock().await;
-        let new = self.settings.dir.join("data.new");
+        let new = self.new_data();
         remove(&new)?;
         self.runner.own_dir(&self.settings.dir)?;
         self.runner.own_dir(&new)?;

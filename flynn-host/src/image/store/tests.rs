@@ -358,6 +358,23 @@ async fn a_cached_archive_that_was_damaged_is_fetched_again() {
     }
 }
 
+#[tokio::test]
+async fn an_archive_beyond_the_limits_is_not_checked_for_damage() {
+    let f = fixture();
+    let store = f.store();
+    let slug = [f.artifact(&archive(&[("a", EntryType::Regular, "x")]))];
+    let paths = store.prepare(&slug, None).await.unwrap().shared;
+    // A check would find the wrong checksum, and delete the file.
+    let mut huge = Header::new_gnu();
+    huge.set_size(UnpackLimits::default().bytes + 1);
+    huge.set_cksum();
+    fs::write(&paths[0], huge.as_bytes()).unwrap();
+
+    let error = store.prepare(&slug, Some(&f.root)).await.unwrap_err();
+    assert!(error.to_string().contains("unpacks to more"), "{error}");
+    assert!(paths[0].exists());
+}
+
 /// Counts how often it is asked.
 #[derive(Debug, Clone)]
 struct Counted {

@@ -26,7 +26,7 @@ use super::{
     early::EarlyUnpack,
     manifest::{Manifest, Part, is_sha256},
     skopeo, trees,
-    unpack::{Owner, UnpackLimits, unpack},
+    unpack::{OverLimit, Owner, UnpackLimits, unpack},
 };
 use crate::{Error, Result, clock::wall, error::is_disk_full, host::check_room, tree};
 
@@ -372,7 +372,7 @@ impl ArtifactStore {
                 let root = root.clone();
                 move || {
                     unpack(file, &root, UnpackLimits::default())
-                        .map_err(|e| (e, delete_if_damaged(&path)))
+                        .map_err(|e| (may_be_damage(&e) && delete_if_damaged(&path), e))
                 }
             });
             let began = Instant::now();
@@ -383,7 +383,7 @@ impl ArtifactStore {
             time_left = time_left.saturating_sub(began.elapsed());
             unpacked
                 .map_err(|_| Error::Closed)?
-                .map_err(|(e, was_damaged)| {
+                .map_err(|(was_damaged, e)| {
                     if is_disk_full(&e) {
                         Error::DiskFull { dir: root }
                     } else {
@@ -514,6 +514,12 @@ impl Drop for Temporary {
 /// The path of the cached file with this checksum.
 pub(super) fn cached(dir: &Path, sha256: &str) -> PathBuf {
     dir.join(format!("{KEPT}{sha256}"))
+}
+
+/// Can a damaged archive be the cause of this failure to unpack it?
+pub(super) fn may_be_damage(error: &io::Error) -> bool {
+    let is_over_limit = matches!(error.get_ref(), Some(cause) if cause.is::<OverLimit>());
+    !is_over_limit && !is_disk_full(error)
 }
 
 /// Deletes a cached archive that no longer has its checksum, so that it is fetched again. Returns whether it did. It blocks.

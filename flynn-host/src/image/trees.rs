@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
 use super::{
-    store::delete_if_damaged,
+    store::{delete_if_damaged, may_be_damage},
     unpack::{Owner, UnpackLimits, unpack_over},
 };
 use crate::{clock::wall, tree};
@@ -39,8 +39,10 @@ pub(crate) fn trees(archives: &[PathBuf], owner: Owner) -> io::Result<Vec<PathBu
                 claim(&place(archive, below, Owner::Unknown), &tree, user);
             }
             if !is_there(&tree) {
-                unpack(&file, &tree, owner, &trees, limits).inspect_err(|_| {
-                    delete_if_damaged(archive);
+                unpack(&file, &tree, owner, &trees, limits).inspect_err(|error| {
+                    if may_be_damage(error) {
+                        delete_if_damaged(archive);
+                    }
                 })?;
             }
         }

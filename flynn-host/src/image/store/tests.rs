@@ -375,6 +375,34 @@ async fn an_archive_beyond_the_limits_is_not_checked_for_damage() {
     assert!(paths[0].exists());
 }
 
+#[test]
+fn a_start_that_read_a_damaged_archive_is_retried_and_keeps_the_new_copy() {
+    let f = fixture();
+    let store = f.store();
+    let bytes = archive(&[("a", EntryType::Regular, "x")]);
+    let slug = [f.artifact(&bytes)];
+    let path = cached(&store.dir, &sha256(&bytes));
+    fs::create_dir(&store.dir).unwrap();
+    fs::write(&path, [b'x'; 1024]).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .max_blocking_threads(1)
+        .build()
+        .unwrap();
+    // The start opens the archive, and then waits for the only thread.
+    let (release, released) = std::sync::mpsc::channel();
+    let _busy = runtime.spawn_blocking(move || released.recv());
+    let other_start = async {
+        fs::remove_file(&path).unwrap();
+        fs::write(&path, &bytes).unwrap();
+        release.send(()).unwrap();
+    };
+    let both = futures::future::join(store.prepare(&slug, Some(&f.root)), other_start);
+    let error = runtime.block_on(both).0.unwrap_err();
+    assert!(error.is_transient(), "{error}");
+    assert_eq!(fs::read(&path).unwrap(), bytes);
+}
+
 /// Counts how often it is asked.
 #[derive(Debug, Clone)]
 struct Counted {

@@ -119,6 +119,14 @@ impl Manifest {
         Ok(manifest)
     }
 
+    /// Is the file a manifest as this host writes them?
+    pub(super) fn is_own(mut file: &File) -> io::Result<bool> {
+        let mut bytes = Vec::new();
+        file.rewind()?;
+        file.take(MAX_JSON).read_to_end(&mut bytes)?;
+        Ok(serde_json::from_slice::<Self>(&bytes).is_ok())
+    }
+
     pub(super) fn parts(&self) -> impl Iterator<Item = &Part> {
         std::iter::once(&self.config).chain(&self.layers)
     }

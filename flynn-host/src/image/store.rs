@@ -3,8 +3,8 @@
 use std::{
     collections::{BTreeMap, HashMap},
     fs::{self, DirBuilder, File},
-    io::{self, BufRead as _, BufReader},
-    os::unix::fs::DirBuilderExt,
+    io::{self, BufRead as _, BufReader, Seek as _},
+    os::unix::fs::{DirBuilderExt, MetadataExt},
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
@@ -371,8 +371,8 @@ impl ArtifactStore {
             let unpacked = tokio::task::spawn_blocking({
                 let root = root.clone();
                 move || {
-                    unpack(file, &root, UnpackLimits::default())
-                        .map_err(|e| (may_be_damage(&e) && delete_if_damaged(&path), e))
+                    unpack(&file, &root, UnpackLimits::default())
+                        .map_err(|e| (may_be_damage(&e) && delete_if_damaged(&path, &file), e))
                 }
             });
             let began = Instant::now();
@@ -522,26 +522,33 @@ pub(super) fn may_be_damage(error: &io::Error) -> bool {
     !is_over_limit && !is_disk_full(error)
 }
 
-/// Deletes a cached archive that no longer has its checksum, so that it is fetched again. Returns whether it did. It blocks.
-pub(super) fn delete_if_damaged(archive: &Path) -> bool {
-    let name = archive.file_name().unwrap_or_default().to_string_lossy();
+/// Deletes `file`, opened at `path` in the cache, if it no longer has its checksum. Returns whether it is damaged. It blocks.
+pub(super) fn delete_if_damaged(path: &Path, file: &File) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
     let Some(expected) = name.strip_prefix(KEPT) else {
         return false;
     };
-    let is_damaged = match sha256_of(archive) {
-        Ok(sha256) => !sha256.eq_ignore_ascii_case(expected),
-        Err(error) => error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()),
-    };
     // A manifest may be kept under its image's digest, and any job can name that as its archive.
-    if !is_damaged || Manifest::read(archive).is_ok() {
+    let is_intact = sha256_of(file)
+        .and_then(|sha256| Ok(sha256.eq_ignore_ascii_case(expected) || Manifest::is_own(file)?))
+        .unwrap_or_else(|e| e.raw_os_error() != Some(rustix::io::Errno::IO.raw_os_error()));
+    if is_intact {
         return false;
     }
-    tracing::warn!(path = %archive.display(), "deleting a damaged archive from the cache");
-    fs::remove_file(archive).is_ok()
+    // Another start may have deleted the file and fetched a new copy. The lock keeps it from doing so after the comparison.
+    let _ = file.lock();
+    if let (Ok(damaged), Ok(current)) = (file.metadata(), fs::metadata(path))
+        && damaged.ino() == current.ino()
+    {
+        tracing::warn!(path = %path.display(), "deleting a damaged file from the cache");
+        let _ = fs::remove_file(path);
+    }
+    true
 }
 
-fn sha256_of(path: &Path) -> io::Result<String> {
-    let mut file = BufReader::with_capacity(BLOCK, File::open(path)?);
+fn sha256_of(mut file: &File) -> io::Result<String> {
+    file.rewind()?;
+    let mut file = BufReader::with_capacity(BLOCK, file);
     let mut hash = Sha256::new();
     while !file.fill_buf()?.is_empty() {
         hash.update(file.buffer());

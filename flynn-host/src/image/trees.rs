@@ -41,7 +41,7 @@ pub(crate) fn trees(archives: &[PathBuf], owner: Owner) -> io::Result<Vec<PathBu
             if !is_there(&tree) {
                 unpack(&file, &tree, owner, &trees, limits).inspect_err(|error| {
                     if may_be_damage(error) {
-                        delete_if_damaged(archive);
+                        delete_if_damaged(archive, &file);
                     }
                 })?;
             }

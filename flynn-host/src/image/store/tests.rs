@@ -1,6 +1,6 @@
 use std::{
     io::Write,
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    os::unix::fs::PermissionsExt as _,
     sync::atomic::{AtomicUsize, Ordering},
 };
 

@@ -403,6 +403,34 @@ fn a_start_that_read_a_damaged_archive_is_retried_and_keeps_the_new_copy() {
     assert_eq!(fs::read(&path).unwrap(), bytes);
 }
 
+#[tokio::test]
+async fn a_cached_manifest_that_was_damaged_is_fetched_again() {
+    let f = fixture();
+    let config = sha256(b"{}");
+    let part = serde_json::json!({"digest": format!("sha256:{config}"), "size": 2});
+    let manifest = serde_json::json!({"schemaVersion": 2, "config": part}).to_string();
+    let digest = sha256(manifest.as_bytes());
+    let source = Counted {
+        bytes: manifest.as_bytes().to_vec(),
+        opened: Arc::default(),
+    };
+    let store = f.store().with_source("blob", source.clone());
+    fs::create_dir(&store.dir).unwrap();
+    fs::write(cached(&store.dir, &config), "{}").unwrap();
+    let path = cached(&store.dir, &digest);
+    let image = [Artifact {
+        uri: format!("{CELL_IMAGE}app"),
+        sha256: Some(digest),
+        size: None,
+    }];
+    let wrong_part = manifest.replace(&config, &sha256(b"other"));
+    for (content, fetches) in [("x", 1), (wrong_part.as_str(), 1), (manifest.as_str(), 0)] {
+        fs::write(&path, content).unwrap();
+        store.prepare(&image, Some(&f.root)).await.unwrap();
+        assert_eq!(source.opened.swap(0, Ordering::SeqCst), fetches);
+    }
+}
+
 /// Counts how often it is asked.
 #[derive(Debug, Clone)]
 struct Counted {

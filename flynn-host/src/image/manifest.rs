@@ -119,12 +119,13 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Is the file a manifest as this host writes them?
+    /// Is the file a manifest as this host writes them? Those of registries have a `schemaVersion`.
     pub(super) fn is_own(mut file: &File) -> io::Result<bool> {
         let mut bytes = Vec::new();
         file.rewind()?;
         file.take(MAX_JSON).read_to_end(&mut bytes)?;
-        Ok(serde_json::from_slice::<Self>(&bytes).is_ok())
+        let json: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        Ok(json.get("schemaVersion").is_none() && serde_json::from_value::<Self>(json).is_ok())
     }
 
     pub(super) fn parts(&self) -> impl Iterator<Item = &Part> {

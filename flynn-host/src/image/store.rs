@@ -200,7 +200,7 @@ impl ArtifactStore {
             let why = format!("it has {size} bytes where {expected} were announced");
             return Err(failed(artifact, why, true));
         }
-        // Only `flush` reports an error of the last write. Cached files are not verified before use, so sync before the rename.
+        // Only `flush` reports an error of the last write. Cached archives are not verified before use, so sync before the rename.
         file.flush().await.map_err(disk)?;
         file.sync_all().await.map_err(disk)?;
         Ok(hex::encode(hash.finalize()))
@@ -216,7 +216,7 @@ impl ArtifactStore {
         let bad = |e: io::Error| failed(&image, e.to_string(), false);
         let manifest = match image.uri.starts_with(CELL_IMAGE) {
             true => {
-                let (path, _) = self.open(&part_of_cell(&sha256, None), false).await?;
+                let path = self.fetch_checked(&part_of_cell(&sha256, None)).await?;
                 let manifest = Manifest::read(&path).map_err(bad)?;
                 let parts = manifest.parts();
                 let parts = parts.map(|part| Ok(part_of_cell(part.sha256()?, Some(part.size))));
@@ -230,6 +230,14 @@ impl ArtifactStore {
             }
         };
         JobImage::read(&self.dir, &manifest).map_err(bad)
+    }
+
+    /// The path of a small artifact, which is fetched unless an intact copy is here.
+    async fn fetch_checked(&self, artifact: &Artifact) -> Result<PathBuf> {
+        let (path, file) = self.open(artifact, false).await?;
+        let checked = tokio::task::spawn_blocking(move || delete_if_damaged(&path, &file));
+        checked.await.map_err(|_| Error::Closed)?;
+        Ok(self.open(artifact, false).await?.0)
     }
 
     /// Fetches the configuration and the layers of an image. With `makes_trees`, each layer is unpacked while later ones arrive.

@@ -536,6 +536,28 @@ const MAX_FAILURES: u32 = 4;
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn a_signal_whose_answer_is_lost_is_not_sent_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("socket");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let version = bollard::API_DEFAULT_VERSION;
+        let engine = Docker::connect_with_unix(socket.to_str().unwrap(), 30, version).unwrap();
+        let mut request = String::new();
+        let second_request = async {
+            let mut first = BufReader::new(listener.accept().await.unwrap().0);
+            first.read_line(&mut request).await.unwrap();
+            drop(first);
+            listener.accept().await
+        };
+        let followed = Followed::Container("job".to_owned());
+        tokio::select! {
+            () = followed.signal(&engine, 15) => {}
+            _ = second_request => panic!("the signal is sent again"),
+        }
+        assert!(request.contains("/containers/job/kill"), "{request}");
+    }
+
     #[test]
     fn no_variable_of_a_job_reaches_the_loader_before_the_job_is_limited() {
         let contained = |ports| Contained {

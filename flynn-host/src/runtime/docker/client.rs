@@ -430,10 +430,10 @@ impl Followed {
                 let options = KillContainerOptionsBuilder::new().signal(&kind.to_string());
                 let options = options.build();
                 // With `live-restore`, the container runs on while the engine is away.
-                while engine
-                    .kill_container(name, Some(options.clone()))
-                    .await
-                    .is_err_and(|error| status(&error).is_none())
+                // Retry only if no connection was made: many apps end at once at a second SIGTERM.
+                while let Err(DockerError::HyperLegacyError { err }) =
+                    engine.kill_container(name, Some(options.clone())).await
+                    && err.is_connect()
                 {
                     sleep(PAUSE).await;
                 }

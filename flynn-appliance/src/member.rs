@@ -307,10 +307,7 @@ impl Worker {
             }
             self.upgrade(&mut events).await?;
             // The time that the upstream takes to start is not the copy's failure.
-            if let Some(Role::Follow { upstream, .. } | Role::Join { upstream, .. }) =
-                &self.local.role
-                && !self.view.peers.get(upstream).is_some_and(|it| it.is_online)
-            {
+            if self.is_upstream_online() == Some(false) {
                 self.local.detached_since = None;
             }
             if matches!(self.next_step(), Step::TakeOver { .. }) && !self.awaits_primary() {
@@ -411,15 +408,19 @@ impl Worker {
 
     /// Counts a crash of a copy, unless new data could not help: its upstream is down, or its disk is full.
     fn count_crash(&mut self) {
-        let has_upstream = match &self.local.role {
-            Some(Role::Follow { upstream, .. } | Role::Join { upstream, .. }) => {
-                self.view.peers.get(upstream).is_some_and(|it| it.is_online)
-            }
-            _ => false,
-        };
-        match has_upstream && !self.datastore.is_full() {
+        match self.is_upstream_online() == Some(true) && !self.datastore.is_full() {
             true => self.crashes.count(Instant::now()),
             false => self.crashes.forget(),
+        }
+    }
+
+    /// `None` if this member's role has no upstream.
+    fn is_upstream_online(&self) -> Option<bool> {
+        match &self.local.role {
+            Some(Role::Follow { upstream, .. } | Role::Join { upstream, .. }) => {
+                Some(self.view.peers.get(upstream).is_some_and(|it| it.is_online))
+            }
+            _ => None,
         }
     }
 

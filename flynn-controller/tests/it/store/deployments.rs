@@ -63,6 +63,16 @@ async fn under_way(store: &Store) -> (App, Release, Release, Claim) {
     (app, old, new, claim)
 }
 
+/// Deploys `new` to the end, in the place of a release that served.
+async fn replace_serving(store: &Store, new: &Release) {
+    let deployment = deploy(store, new).await.unwrap();
+    let (claim, record) = claimed(store, &deployment).await;
+    let mut record = half_way(&record);
+    record.deployment.status = DeploymentStatus::Complete;
+    record.rollout.has_old_served = true;
+    advance(store, &claim, record).await.unwrap();
+}
+
 /// There is nothing to move; a deployment of the current release too.
 #[tokio::test]
 async fn a_first_deployment_is_complete_at_once() {
@@ -398,12 +408,7 @@ async fn a_release_that_ran_is_told_from_one_that_never_did() {
 async fn a_release_that_ran_is_marked_when_another_replaces_it() {
     let store = store();
     let (_, old, new) = two_releases(&store).await;
-    let deployment = deploy(&store, &new).await.unwrap();
-    let (claim, record) = claimed(&store, &deployment).await;
-    let mut record = half_way(&record);
-    record.deployment.status = DeploymentStatus::Complete;
-    record.rollout.has_old_served = true;
-    advance(&store, &claim, record).await.unwrap();
+    replace_serving(&store, &new).await;
     let old = store.release(&old.id).await.unwrap().unwrap();
     assert!(old.served_at.is_some());
 }
@@ -420,12 +425,7 @@ async fn releases_are_marked_in_order_after_a_clock_was_ahead() {
         ..old.clone()
     };
     store.create_release(earlier).await.unwrap();
-    let deployment = deploy(&store, &new).await.unwrap();
-    let (claim, record) = claimed(&store, &deployment).await;
-    let mut record = half_way(&record);
-    record.deployment.status = DeploymentStatus::Complete;
-    record.rollout.has_old_served = true;
-    advance(&store, &claim, record).await.unwrap();
+    replace_serving(&store, &new).await;
     let request = store.scale(to(&new, &[("web", 3)])).await.unwrap();
     store.finish_scale(&request).await.unwrap();
 

@@ -425,13 +425,18 @@ async fn releases_are_marked_in_order_after_a_clock_was_ahead() {
         ..old.clone()
     };
     store.create_release(earlier).await.unwrap();
+    let request = store.scale(to(&old, &[("web", 1)])).await.unwrap();
+    store.finish_scale(&request).await.unwrap();
+    let scaled = store.release(&old.id).await.unwrap().unwrap();
+    assert!(ahead < scaled.served_at);
+
     replace_serving(&store, &new).await;
     let request = store.scale(to(&new, &[("web", 3)])).await.unwrap();
     store.finish_scale(&request).await.unwrap();
 
     let old = store.release(&old.id).await.unwrap().unwrap();
     let new = store.release(&new.id).await.unwrap().unwrap();
-    assert!(ahead < old.served_at);
+    assert!(scaled.served_at < old.served_at);
     assert!(old.served_at < new.served_at);
 }
 

@@ -229,16 +229,12 @@ let present = old.as_ref().map(|old| old.value.clone());
                 txn.event(EventKind::Deployment, app, &deployment.id, event);
             }
             if deployment.status == DeploymentStatus::Complete {
-                let releases = self.releases(Some(app)).await?;
-                let mut latest = releases.into_iter().filter_map(|it| it.served_at).max();
+                let mut replaced = None;
                 if let Some(old) = &deployment.old_release {
                     self.drop_formation(&mut txn, app, old).await?;
                     // Releases of earlier versions were never marked, and a rollback looks for the mark.
-                    if record.rollout.has_old_served
-                        && let Some(mut old) = self.find_release(old).await?
-                    {
-                        mark_served(&mut txn, &mut old, latest);
-                        latest = old.value.served_at;
+                    if record.rollout.has_old_served {
+                        replaced = self.find_release(old).await?;
                     }
                 }
                 if record.rollout.new.is_empty() && !deployment.processes.is_empty() {
@@ -248,9 +244,11 @@ let present = old.as_ref().map(|old| old.value.clone());
                 }
                 let stored = self.existing_app(app).await?;
                 let mut release = self.release_of(app, new).await?;
+                let mut served: Vec<_> = replaced.iter_mut().collect();
                 if has_jobs(&record.rollout.new) {
-                    mark_served(&mut txn, &mut release, latest);
+                    served.push(&mut release);
                 }
+                self.mark_served(&mut txn, app, served).await?;
                 self.plan_current_release(&mut txn, &stored, &release.value)
                     .await?;
                 txn.delete(deploying_key(app)?);
@@ -265,6 +263,27 @@ let present = old.as_ref().map(|old| old.value.clone());
             Ok((txn, record.clone()))
         })
         .await
+    }
+
+    /// Adds to `txn` that these releases of an app served, in this order. A rollback chooses the release that served last.
+    ///
+    /// Each mark is later than all other marks of the app, which may come from a clock that was ahead.
+    pub(super) async fn mark_served(
+        &self,
+        txn: &mut Txn,
+        app: &str,
+        served: Vec<&mut Stored<Release>>,
+    ) -> Result<()> {
+        let all = self.releases(Some(app)).await?;
+        let mut latest = all.into_iter().filter_map(|it| it.served_at).max();
+        for release in served {
+            let next = latest.map(|it| it.after(Duration::from_millis(1)));
+            latest = next.max(Some(Time::now()));
+            release.value.served_at = latest;
+            txn.unchanged(release)
+                .put(release.key.clone(), &release.value);
+        }
+        Ok(())
     }
 
     /// Pauses or resumes a deployment. Nothing changes if it is over, or in that state already.
@@ -435,16 +454,6 @@ pub(super) fn plan_failure(
         .delete(deploying_key(&record.deployment.app)?)
         .status_changed(&record.deployment);
     Ok(record.deployment)
-}
-
-/// Adds to `txn` that a release serves now, or did until now. A rollback chooses the release that served last.
-///
-/// The mark is later than `latest`, which may come from a clock that was ahead.
-pub(super) fn mark_served(txn: &mut Txn, release: &mut Stored<Release>, latest: Option<Time>) {
-    let next = latest.map(|it| it.after(Duration::from_millis(1)));
-    release.value.served_at = next.max(Some(Time::now()));
-    txn.unchanged(release)
-        .put(release.key.clone(), &release.value);
 }
 
 /// The deployment of `release`, from the app's settings and the formations of the release before and of the

@@ -2,12 +2,7 @@
 
 use flynn_discovery::backend::{Condition, Key};
 
-use super::{
-    Store, Stored, Txn,
-    deployments::{deploying_key, mark_served},
-    key,
-    releases::release_key,
-};
+use super::{Store, Stored, Txn, deployments::deploying_key, key, releases::release_key};
 use crate::{
     Error, Result,
     model::{
@@ -159,8 +154,8 @@ impl Store {
         let formation = self.find_formation(&done.app, &done.release).await?;
         if formation.is_some_and(|formation| formation.value.is_active()) {
             let mut release = self.release_of(&done.app, &done.release).await?;
-            let latest = release.value.served_at;
-            mark_served(&mut txn, &mut release, latest);
+            self.mark_served(&mut txn, &done.app, vec![&mut release])
+                .await?;
         }
         txn.unchanged(&stored).put(stored.key.clone(), &done);
         txn.event(EventKind::ScaleRequest, &done.app, &done.id, &done);

@@ -112,6 +112,11 @@ async fn no_empty_database_takes_the_place_of_one_that_is_half_removed() {
     let told = user.is_told("-a shop resource add postgres").await;
     let remedy = "-a shop resource attach shop-postgres";
     assert!(told.contains(remedy), "{told}");
+    let refused = world
+        .platform
+        .add_resource("postgres", for_app("shop"))
+        .await;
+    assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
     assert_eq!(databases.count(), 1);
     user.says(remedy).await;
     user.says("-a shop resource add postgres").await;

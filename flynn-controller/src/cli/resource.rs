@@ -39,9 +39,6 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
         } => {
             let providers = client.providers().await?;
             let provider = by_other_name(&providers, provider);
-            if name.is_none() {
-                check_all_used(&client, &app, &providers, &provider).await?;
-            }
             let config = Config {
                 size,
                 ..Config::default()
@@ -146,27 +143,6 @@ fn by_other_name(providers: &[Provider], name: String) -> String {
         _ => return name,
     };
     usual.to_owned()
-}
-
-/// Refuses while the app has a database of this provider without its variables, as after an interrupted `remove` or `add`. A new,
-/// empty one would take its place.
-async fn check_all_used(
-    client: &Client,
-    app: &App,
-    providers: &[Provider],
-    provider: &str,
-) -> Result<()> {
-    let release = client.current_release(&app.id).await?.unwrap_or_default();
-    for it in client.resources(&app.id).await? {
-        let is_of_provider = it.provider == provider || kind(providers, &it) == provider;
-        if is_of_provider && it.is_missing_from(&release) {
-            let (app, name) = (&app.name, &it.name);
-            bail!(
-                "{app} has the database {name}, but not its variables; get them back with `flynn -a {app} resource attach {name}`, or add an empty database with --name NAME"
-            );
-        }
-    }
-    Ok(())
 }
 
 /// A client that waits for providers, a little longer than the controller does.

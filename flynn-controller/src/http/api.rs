@@ -296,7 +296,7 @@ operations! {
     POST "/providers" add_provider() {Provider} -> Provider;
     /// One provider, by id or name.
     GET "/providers/{provider}" provider(provider) -> Provider;
-    /// Has a provider make a database for apps.
+    /// Has a provider make a database for apps. It needs a name while an app lacks the variables of another one of this provider.
     POST "/providers/{provider}/resources" add_resource(provider) {NewResource} -> Resource;
     /// One database, by id or name, with the time of its last backup that came back.
     GET "/providers/{provider}/resources/{resource}" resource(provider, resource) -> Resource;

@@ -123,8 +123,7 @@ impl Resource {
     }
 
     /// Is it certain that the release does not use it, as after an interrupted removal? Never for a resource without a URL.
-    #[must_use]
-    pub fn is_missing_from(&self, release: &Release) -> bool {
+    pub(crate) fn is_missing_from(&self, release: &Release) -> bool {
         self.url_variable(&self.env).is_some() && !self.is_used_by(release)
     }
 

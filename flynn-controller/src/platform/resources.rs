@@ -267,6 +267,10 @@ impl Platform {
     /// [`Resource::add_to`].
     ///
     /// Asking again after an error does not make another one.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] if `new` has no name, and one of the apps has a database of this provider without its variables.
     pub async fn add_resource(&self, provider: &str, new: NewResource) -> Result<Resource> {
         let provider = self.with_all_rights().provider(provider).await?;
         if new.apps.is_empty() {
@@ -291,6 +295,9 @@ impl Platform {
             ..Resource::default()
         };
         check_name(&wanted.name)?;
+        if !is_named {
+            self.check_all_used(&wanted).await?;
+        }
         // A database that was begun for the same apps is counted already, and this request finishes it.
         let (found, is_begun) = self.store.name_resource(&wanted, is_named).await?;
         let present = if is_begun { &*wanted.apps } else { &[] };
@@ -346,6 +353,23 @@ impl Platform {
             delete(&client, &needless).await?;
         }
         done
+    }
+
+    /// After an interrupted removal or addition, an app has a database without its variables. The empty `wanted` must not take
+    /// its place.
+    async fn check_all_used(&self, wanted: &Resource) -> Result<()> {
+        for app in &wanted.apps {
+            let release = self.current_release(app).await?.unwrap_or_default();
+            for it in self.resources(app).await? {
+                if it.provider == wanted.provider && it.is_missing_from(&release) {
+                    let (app, name) = (self.app(app).await?.name, it.name);
+                    return Err(Error::refused(format!(
+                        "{app} has the database {name}, but not its variables; get them back with `flynn -a {app} resource attach {name}`, remove it, or add an empty database with --name NAME"
+                    )));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Gives a database to an app. One that was removed is restored for it, and for no other.

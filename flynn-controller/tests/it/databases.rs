@@ -18,7 +18,8 @@ use axum::{
     routing::post,
 };
 use flynn_controller::{
-    model::{Env, NewResource, Provider, Time},
+    Platform,
+    model::{Env, NewResource, Provider, Release, Time},
     provider::{Database, DatabaseId, NewDatabase, Rotation},
 };
 use flynn_discovery::http::{Failure, Json, serve};
@@ -148,6 +149,19 @@ pub(crate) fn for_app(app: &str) -> NewResource {
         apps: vec![app.to_owned()],
         ..NewResource::default()
     }
+}
+
+/// Gives an app a current release with the variables of all its databases.
+pub(crate) async fn use_databases(platform: &Platform, app: &str) {
+    let mut release = Release {
+        app_id: app.to_owned(),
+        ..Release::default()
+    };
+    for database in platform.resources(app).await.unwrap() {
+        database.add_to(&mut release.env);
+    }
+    let release = platform.create_release(release).await.unwrap();
+    platform.set_release(app, &release.id).await.unwrap();
 }
 
 /// The answer of a provider that dies.

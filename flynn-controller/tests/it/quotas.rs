@@ -17,7 +17,7 @@ use flynn_sched::{Cluster, ClusterState, DiscoveryCluster, Transaction, transact
 use futures::{future::join_all, stream::BoxStream};
 
 use crate::{
-    databases::{Databases, for_app, postgres},
+    databases::{Databases, for_app, postgres, use_databases},
     faulty::{Fault, Faulty},
     streams::FakeStreams,
     world::{
@@ -297,9 +297,11 @@ async fn a_second_database_that_was_interrupted_is_finished_at_the_limit() {
     platform.put_quota("red", limits).await.unwrap();
     let add = async || platform.add_resource("postgres", for_app("shop")).await;
     add().await.unwrap();
+    use_databases(platform, "shop").await;
     databases.loses_next_answer.store(true, Ordering::SeqCst);
     add().await.unwrap_err();
     assert_eq!(add().await.unwrap().name, "shop-postgres-2");
+    use_databases(platform, "shop").await;
     let refused = add().await.unwrap_err().to_string();
     assert!(refused.contains("would have 3 databases"), "{refused}");
     assert_eq!(databases.count(), 2);

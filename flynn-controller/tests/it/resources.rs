@@ -16,7 +16,7 @@ use flynn_discovery::{Instance, RegisterOptions, Registration, Registry, Service
 
 use crate::{
     cli::{FLYNN, User},
-    databases::{Databases, HOUR_MS, for_app, postgres},
+    databases::{Databases, HOUR_MS, for_app, postgres, use_databases},
     faulty::{Fault, Faulty},
     postgres::Postgres,
     replay::processes::Processes,
@@ -540,7 +540,9 @@ async fn whoever_asks_again_gets_the_database_that_was_begun() {
     assert_eq!(client.resources("shop").await.unwrap(), []);
     let made = add().await.unwrap();
     assert_eq!((&*made.name, databases.count()), ("shop-postgres", 1));
+    use_databases(&world.platform, "shop").await;
     assert_eq!(add().await.unwrap().name, "shop-postgres-2");
+    use_databases(&world.platform, "shop").await;
 
     // One that makes another one each time is told to delete what nobody needs.
     databases.ignores_keys.store(true, Ordering::SeqCst);
@@ -560,7 +562,10 @@ async fn a_database_is_deleted_a_week_after_its_app_if_nobody_uses_it() {
     let of_shop = add("shop").await.unwrap();
     let of_blog = add("blog").await.unwrap();
     databases.loses_next_answer.store(true, Ordering::SeqCst);
-    assert!(matches!(add("blog").await, Err(Error::Unavailable { .. })));
+    let mut second = for_app("blog");
+    second.name = Some("second".to_owned());
+    let lost = platform.add_resource("postgres", second).await;
+    assert!(matches!(lost, Err(Error::Unavailable { .. })));
     assert_eq!(databases.count(), 3);
 
     let said = user.says("-a shop delete -y").await;

@@ -80,7 +80,6 @@ async fn described(me: &Person, providers: &[Provider], resources: Vec<Resource>
 }
 
 pub(super) async fn add(OnApp(me, app): OnApp, Form(provider): Form<Named>) -> Answer<String> {
-    check_all_used(&me, &app, &provider.name).await?;
     let what = format!("add a {} database to {}", provider.name, app.name);
     let client = me.client.clone();
     to_the_end(&me, what, async move {
@@ -93,27 +92,6 @@ pub(super) async fn add(OnApp(me, app): OnApp, Form(provider): Form<Named>) -> A
         Ok(format!("The app has the variables of {name} now."))
     })
     .await
-}
-
-/// Refuses while an empty database would take the place of one whose variables the app lacks.
-async fn check_all_used(me: &Person, app: &App, provider: &str) -> Answer<()> {
-    let client = &me.client;
-    let (providers, resources, release) = try_join!(
-        client.providers(),
-        client.resources(&app.id),
-        client.current_release(&app.id)
-    )?;
-    let release = release.unwrap_or_default();
-    let provider = providers.iter().find(|it| it.name == provider);
-    let mut same = resources
-        .iter()
-        .filter(|it| provider.is_some_and(|of| of.id == it.provider));
-    match same.find(|it| it.is_missing_from(&release)) {
-        Some(Resource { name, .. }) => Err(Problem::invalid(format!(
-            "the app has the database {name}, but not its variables: get them back with `flynn resource attach {name}`, or remove it"
-        ))),
-        None => Ok(()),
-    }
 }
 
 /// The app does without it first: what its jobs use must not be removed.

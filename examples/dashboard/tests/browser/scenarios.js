@@ -389,7 +389,7 @@ scenario('what was added is removed, and a deleted app is restored', async () =>
   await tab('Databases');
   await page.getByLabel('Kind').selectOption('redis');
   await button(page, 'Add database').click();
-  await sees(page, 'flynn resource attach shop-redis');
+  await sees(page, 'flynn -a shop resource attach shop-redis');
   expectFaults(page, '400 /apps/shop/databases');
   await page.reload();
   await confirm(page, 'Remove shop-redis');

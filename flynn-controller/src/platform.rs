@@ -43,7 +43,7 @@ mod routes;
 mod secrets;
 mod tokens;
 mod volumes;
-mod webhook_login;
+pub(crate) mod webhook_login;
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 

@@ -25,7 +25,10 @@ use super::{
     context::{Context, behind_routers, read_password},
     output::{line, note},
 };
-use crate::http::attach::{self, FromJob};
+use crate::{
+    http::attach::{self, FromJob},
+    platform::webhook_login::with_hidden_login,
+};
 
 /// Sends a directory to be built, and shows what the build writes.
 pub(super) async fn deploy(
@@ -121,7 +124,10 @@ pub(super) async fn webhook(context: &Context, command: Option<WebhookCommand>) 
         app.name
     );
     webhook["url"] = url.into();
-    webhook["repository"] = hide_login(webhook["repository"].as_str().unwrap_or_default()).into();
+    // Older controllers do not hide the login.
+    if let Some(hidden) = webhook["repository"].as_str().and_then(with_hidden_login) {
+        webhook["repository"] = hidden.into();
+    }
     context.format.print(&webhook, |webhook| {
         let text = |name: &str| webhook[name].as_str().unwrap_or_default();
         let shown = [
@@ -137,15 +143,6 @@ pub(super) async fn webhook(context: &Context, command: Option<WebhookCommand>) 
         ];
         shown.join("\n").trim_end().to_owned()
     })
-}
-
-/// A URL without the user and password in it, for screens and the logs of a CI. Older controllers do not hide them.
-fn hide_login(url: &str) -> String {
-    let hidden = url.split_once("://").and_then(|(scheme, rest)| {
-        let at = rest.split('/').next()?.rfind('@')?;
-        Some(format!("{scheme}://***{}", &rest[at..]))
-    });
-    hidden.unwrap_or_else(|| url.to_owned())
 }
 
 /// Answers git, which asks for the password of a URL.

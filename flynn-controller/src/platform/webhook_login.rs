@@ -54,11 +54,16 @@ impl Platform {
 fn take_login(webhook: &str) -> Option<(Value, Value)> {
     let mut json: Value = serde_json::from_str(webhook).ok()?;
     let repository = json.get_mut(REPOSITORY)?;
-    let (scheme, rest) = repository.as_str()?.split_once("://")?;
-    let at = rest.split('/').next()?.rfind('@')?;
-    let hidden = format!("{scheme}://{HIDDEN}{}", &rest[at..]);
+    let hidden = with_hidden_login(repository.as_str()?)?;
     let url = std::mem::replace(repository, hidden.into());
     Some((json, url))
+}
+
+/// A URL with `***` for its login; `None` if it has no login.
+pub(crate) fn with_hidden_login(url: &str) -> Option<String> {
+    let (scheme, rest) = url.split_once("://")?;
+    let at = rest.split('/').next()?.rfind('@')?;
+    Some(format!("{scheme}://{HIDDEN}{}", &rest[at..]))
 }
 
 const REPOSITORY: &str = "repository";

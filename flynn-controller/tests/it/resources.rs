@@ -1,9 +1,8 @@
 //! Databases: a provider makes them, apps are told where they are, and removed ones can be had back.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+mod rotation;
+
+use std::sync::{Arc, atomic::Ordering};
 
 use axum::http::StatusCode;
 use flynn_controller::{
@@ -17,10 +16,9 @@ use flynn_discovery::{Instance, RegisterOptions, Registration, Registry, Service
 use crate::{
     cli::{FLYNN, User},
     databases::{Databases, HOUR_MS, for_app, postgres, use_databases},
-    faulty::{Fault, Faulty},
     postgres::Postgres,
     replay::processes::Processes,
-    world::{World, event_where, platform, release_of},
+    world::{World, release_of},
 };
 
 fn after(hours: u64) -> Time {
@@ -216,44 +214,6 @@ async fn a_rollback_to_a_database_that_is_shared_no_more_leaves_that_out() {
 }
 
 #[tokio::test]
-async fn a_new_password_waits_for_no_deployment_and_no_canary() {
-    let mut world = world_with(&Arc::default()).await;
-    let user = world.user().await;
-    let platform = &world.platform;
-    user.says("-a shop resource add postgres").await;
-    user.says("-a shop deployment strategy canary").await;
-    let shop = platform.app("shop").await.unwrap();
-    let env = platform.current_release("shop").await.unwrap().unwrap().env;
-    let next = async || {
-        let mut release = release_of(&shop, "sleep");
-        release.env.clone_from(&env);
-        platform.create_release(release).await.unwrap()
-    };
-    let first = next().await;
-    platform.set_release("shop", &first.id).await.unwrap();
-    platform
-        .scale(crate::world::scale_to(&first, 1))
-        .await
-        .unwrap();
-    let open = platform.deploy("shop", &next().await.id).await.unwrap();
-    assert!(open.canary.is_some());
-    let rotate = async || platform.rotate_resource("postgres", "shop-postgres").await;
-    let refused = rotate().await.unwrap_err().to_string();
-    assert!(refused.contains("is being deployed"), "{refused}");
-
-    platform.cancel_deployment(&open.id).await.unwrap();
-    let mut renewed = release_of(&shop, "sleep");
-    let outdated = next().await;
-    rotate().await.unwrap().add_to(&mut renewed.env);
-    let outdated = platform.deploy("shop", &outdated.id).await.unwrap();
-    assert!(outdated.canary.is_some());
-    platform.cancel_deployment(&outdated.id).await.unwrap();
-    let renewed = platform.create_release(renewed).await.unwrap();
-    let urgent = platform.deploy("shop", &renewed.id).await.unwrap();
-    assert_eq!(urgent.canary, None);
-}
-
-#[tokio::test]
 async fn the_advice_after_a_rollback_leads_from_a_purged_database_to_the_present_one() {
     let databases = Arc::new(Databases::default());
     let mut world = world_with(&databases).await;
@@ -283,43 +243,6 @@ async fn a_second_database_that_replaces_the_first_loses_its_own_variables() {
     assert_eq!(said, "shop finds cache at $DATABASE_URL now.\n");
 }
 
-#[tokio::test]
-async fn a_new_password_reaches_all_apps_their_own_variables_and_earlier_releases() {
-    let mut world = world_with(&Arc::default()).await;
-    let _controller = world.controller();
-    let user = world.user().await;
-    let url = async |app: &str, name: &str| {
-        user.says(&format!("-a {app} env get {name} --reveal"))
-            .await
-    };
-    user.says("-a shop resource add postgres").await;
-    user.says("-a blog resource attach shop-postgres").await;
-    user.says("-a blog env set OWN=postgres://databases/1?pool=5")
-        .await;
-    // The first attempt ends before any app has heard of it.
-    let interrupted = world.platform.rotate_resource("postgres", "shop-postgres");
-    interrupted.await.unwrap();
-    user.says("-a shop resource rotate postgres").await;
-    let new = "postgres://:password-2@databases";
-    assert_eq!(url("shop", "DATABASE_URL").await.trim(), new);
-    assert_eq!(url("blog", "OWN").await, format!("{new}?pool=5\n"));
-
-    user.says("-a blog release rollback v1 -y").await;
-    assert_eq!(url("blog", "DATABASE_URL").await.trim(), new);
-    let events = world.store().events(&EventQuery::default()).await.unwrap();
-    assert!(
-        !serde_json::to_string(&events)
-            .unwrap()
-            .contains("password-1")
-    );
-
-    let told = user.is_told("-a shop resource failover postgres").await;
-    assert!(
-        told.contains("postgres does not offer `failover`"),
-        "{told}"
-    );
-}
-
 /// Clients repeat a request after a transient error. The answer to that would hide that the first one may have changed the data.
 #[tokio::test]
 async fn a_restore_whose_provider_dies_is_not_repeated_and_its_outcome_is_called_unknown() {
@@ -346,90 +269,6 @@ async fn a_restore_whose_provider_dies_is_not_repeated_and_its_outcome_is_called
     databases.loses_next_answer.store(true, Ordering::SeqCst);
     let error = platform.rotate_resource("dying", &id).await.unwrap_err();
     assert!(error.is_transient(), "a rotation is safe to repeat");
-}
-
-#[tokio::test]
-async fn an_app_that_an_interrupted_rotation_left_behind_is_explained() {
-    let mut world = world_with(&Arc::default()).await;
-    let _controller = world.controller();
-    let user = world.user().await;
-    user.says("-a shop resource add postgres").await;
-    let interrupted = world.platform.rotate_resource("postgres", "shop-postgres");
-    interrupted.await.unwrap();
-    let remedy = "-a shop resource attach shop-postgres";
-    let said = user.says("-a shop explain").await;
-    assert!(said.contains(remedy), "{said}");
-    user.says(remedy).await;
-    let said = user.says("-a shop explain").await;
-    assert!(!said.contains(remedy), "{said}");
-}
-
-#[tokio::test]
-async fn a_new_password_is_recorded_though_the_client_hangs_up() {
-    let databases = Arc::new(Databases::default());
-    let world = world_with(&databases).await;
-    let platform = &world.platform;
-    let added = platform.add_resource("postgres", for_app("shop")).await;
-    let id = added.unwrap().id;
-    tokio::select! {
-        biased;
-        () = databases.rotated.notified() => {}
-        rotated = platform.rotate_resource("postgres", &id) => panic!("it ended: {rotated:?}"),
-    }
-    let mut events = world.store().watch_events(Some(0));
-    event_where(&mut events, "the new password is recorded", |event| {
-        event.data["rotations"] == 1
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn clients_that_hang_up_leave_only_so_many_rotations() {
-    let world = world_with(&Arc::default()).await;
-    let added = world.platform.add_resource("postgres", for_app("shop"));
-    let id = added.await.unwrap().id;
-    let mut stuck = Faulty::over(Arc::clone(&world.backend));
-    stuck.planned = Some((0, Fault::DiesBefore));
-    let stuck = platform(&(Arc::new(stuck) as _), Arc::clone(&world.cluster));
-    let stuck = stuck.audited("POST /rotate", String::new(), Vec::new());
-    let runtime = tokio::runtime::Handle::current().metrics();
-    let before = runtime.num_alive_tasks();
-    tokio::time::pause();
-    for _ in 0..200 {
-        let rotation = stuck.rotate_resource("postgres", &id);
-        let hung_up = tokio::time::timeout(Duration::from_millis(1), rotation);
-        assert!(matches!(
-            hung_up.await,
-            Err(_) | Ok(Err(Error::Conflict { .. }))
-        ));
-    }
-    assert!(runtime.num_alive_tasks() < before + 100);
-}
-
-#[tokio::test]
-async fn the_rotations_of_one_app_do_not_delay_those_of_another() {
-    let databases = Arc::new(Databases::default());
-    let world = world_with(&databases).await;
-    let platform = &world.platform;
-    let silent = Provider {
-        name: "silent".to_owned(),
-        url: format!("{}/silent", databases.serve().await),
-        ..Provider::default()
-    };
-    platform.add_provider(silent).await.unwrap();
-    for (provider, app) in [("silent", "shop"), ("postgres", "blog")] {
-        platform.add_resource(provider, for_app(app)).await.unwrap();
-    }
-    for _ in 0..100 {
-        let rotation = platform.rotate_resource("silent", "shop-silent");
-        let _ = tokio::time::timeout(Duration::from_millis(1), rotation).await;
-    }
-    // More than may run at once: a rotation that has ended does not count.
-    for _ in 0..10 {
-        let rotation = platform.rotate_resource("postgres", "blog-postgres");
-        let rotated = tokio::time::timeout(Duration::from_secs(10), rotation).await;
-        rotated.expect("blog does not wait for shop").unwrap();
-    }
 }
 
 #[tokio::test]

@@ -71,9 +71,9 @@ impl Store {
                 None => None,
             };
             if let Some(current) = &app.release {
-txn.unchanged_or_absent(&formation_key(&app.id, current)?, old.as_ref());
-}
-let present = old.as_ref().map(|old| old.value.clone());
+                txn.unchanged_or_absent(&formation_key(&app.id, current)?, old.as_ref());
+            }
+            let present = old.as_ref().map(|old| old.value.clone());
             let next = self.next_formation(app).await?;
             // A rollback is urgent, and so is a release for jobs that have lost their database.
             let wants_canary = app.strategy == CANARY

@@ -1,8 +1,12 @@
 //! The cell's store, whose members choose and replace themselves.
 
-use std::fs;
+use std::{
+    fs,
+    io::{BufRead as _, BufReader},
+    process::Stdio,
+};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use flynn_discovery::{
     Backend as _,
     backend::{Condition, Key, Op, Prefix, RemoteBackend},
@@ -58,10 +62,14 @@ fn a_watch_goes_on_when_its_host_loses_its_copy_of_the_store() -> Result<()> {
         cluster.runtime.block_on(watch.try_next())?;
         watches.push(watch);
     }
-    drain_copies_blobs(&cluster)?;
+    drain_and_remove_copy_blobs(&cluster)?;
     cluster.bed.kill_daemon(2)?;
     let remove = || cluster.flynn_host(0, &["remove", "host3"]).output();
-    eventually("the removal", || checked(remove()?, "remove"))?;
+    let removed = eventually("the removal", || checked(remove()?, "remove"))?;
+    says(
+        &String::from_utf8(removed.stderr)?,
+        &["blobs were not checked"],
+    )?;
     let key = Key::parse("datastores/news")?;
     eventually("one of the two to be a client", || {
         let logs = [0, 1].map(|host| cluster.daemon_log(host)).concat();
@@ -100,8 +108,8 @@ fn second_drain_is_refused(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Drains host3 while it has the only copy of a blob, and its disk takes none of the others.
-fn drain_copies_blobs(cluster: &Cluster) -> Result<()> {
+/// Drains host3 while it has the only copy of a blob, and its disk takes none of the others. Then begins to remove it.
+fn drain_and_remove_copy_blobs(cluster: &Cluster) -> Result<()> {
     let hosts = cluster.bed.hosts();
     let put_on = |host: usize, path: &str| {
         eventually("a host to take a blob", || {
@@ -120,11 +128,31 @@ fn drain_copies_blobs(cluster: &Cluster) -> Result<()> {
         cluster.flynn_host(0, &["drain", "host3"]).output()?,
         "drain",
     )?;
-    for host in &hosts[..2] {
-        let blob = host.data_dir.join("blobs/blobs/slugs%one");
-        ensure!(blob.is_file(), "{} lacks the blob", host.id);
+    let others_have = |name: &str| -> Result<()> {
+        for host in &hosts[..2] {
+            let blob = host.data_dir.join("blobs/blobs").join(name);
+            ensure!(blob.is_file(), "{} lacks {name}", host.id);
+        }
+        Ok(())
+    };
+    others_have("slugs%one")?;
+
+    fs::remove_file(&incoming)?;
+    fs::create_dir(&incoming)?;
+    put_on(2, "/blobs/slugs/three")?;
+    let mut remove = cluster.flynn_host(0, &["remove", "host3"]);
+    let mut remove = remove.stderr(Stdio::piped()).spawn()?;
+    let mut said = String::new();
+    for line in BufReader::new(remove.stderr.take().context("piped")?).lines() {
+        said = line?;
+        if said.contains("Waiting for the daemon") {
+            break;
+        }
     }
-    Ok(())
+    remove.kill()?;
+    remove.wait()?;
+    says(&said, &["Waiting for the daemon"])?;
+    others_have("slugs%three")
 }
 
 /// A new job of the platform on the first host is told of the voters that came after its daemon had started.

@@ -8,7 +8,10 @@ use flynn_discovery::{
     backend::{Key, Prefix, list_all},
     cli::output::{Format, note},
 };
-use flynn_host::operator::{Operator, cli as operator};
+use flynn_host::{
+    blob::ListOptions,
+    operator::{Operator, cli as operator},
+};
 use flynn_sched::{ClusterState, HostId, remote::worker_key};
 use tokio::time::{sleep, timeout};
 
@@ -17,7 +20,7 @@ use crate::{
     blobs,
     components::{datastores, scheduler},
     daemon, identity,
-    settings::Settings,
+    settings::{HOST_PORT, Settings, at},
 };
 
 /// Runs `command`, the drain of `host`, and has the other servers get its blobs. `max_wait` is `None` with `--no-wait`.
@@ -93,6 +96,9 @@ pub(super) async fn remove(
     if !force && !is_worker {
         check_databases(&operator, &host).await?;
     }
+    let has_blobs = !is_worker && store.get(&Key::parse(blobs::BUCKET)?).await?.is_none();
+    // With `--force`, an intruder may have written them.
+    let are_copied = has_blobs && !force && copy_blobs(&operator, &host).await?;
     let mut was_admitted = false;
     if force {
         ensure!(
@@ -140,6 +146,12 @@ pub(super) async fn remove(
                 "Host {host} is removed. It can come back after a reboot, with an empty data directory."
             ));
         }
+        if has_blobs && !are_copied {
+            note(
+                "Its blobs were not checked. Unless `flynn-host drain` copied them, it may have had the only copy of what was stored \
+                 while other servers were down: push those apps again, and make a backup.",
+            );
+        }
         if !is_worker && identity::has_one_server(store).await.unwrap_or(false) {
             note(
                 "One server is left. Its databases take writes without a copy until another server joins. A database stays down if this \
@@ -158,6 +170,32 @@ pub(super) async fn remove(
         return Ok(ExitCode::SUCCESS);
     }
     removed
+}
+
+/// Has the other servers get the blobs of a draining server that still answers. Returns whether they did.
+async fn copy_blobs(operator: &Operator, host: &HostId) -> Result<bool> {
+    const PATIENCE: Duration = Duration::from_secs(3);
+    let state = operator.state().await?;
+    // The removal refuses any other server that answers.
+    let draining = state.host(host).filter(|it| it.host.is_draining);
+    let Some(source) = draining.and_then(|it| it.host.addr.parse().ok()) else {
+        return Ok(false);
+    };
+    let servers = blobs::replicas(operator).await?;
+    let Some(server) = servers.iter().find(|it| it.id == at(source, HOST_PORT)) else {
+        return Ok(false);
+    };
+    // A daemon that has just stopped is still registered.
+    let answer = timeout(PATIENCE, server.store.list(ListOptions::prefix("slugs/"))).await;
+    if !matches!(answer, Ok(Ok(_))) {
+        return Ok(false);
+    }
+    note("The other servers get its blobs. Do not stop it yet.");
+    let copied = blobs::copy_to_all(operator, Some(source)).await;
+    copied.with_context(|| {
+        format!("host {host} is not removed, because it may have blobs that other servers lack: type this again, or stop its daemon first to do without them")
+    })?;
+    Ok(true)
 }
 
 /// Refuses to remove a server that may have the only copy of a database's latest writes.

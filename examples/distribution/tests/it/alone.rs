@@ -12,6 +12,10 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
 use flynn_demo::testbed::{bin_dir, processes_of};
+use flynn_discovery::{
+    Backend as _,
+    backend::{Key, Op},
+};
 use serde_json::{Value, json};
 
 use crate::{
@@ -53,6 +57,7 @@ fn no_host_is_upgraded_while_another_is_lost() -> Result<()> {
         })
     };
     until(&cluster, "up")?;
+    upgrade_ends_without_its_lock(&cluster)?;
     cluster.bed.kill_daemon(2)?;
     until(&cluster, "lost")?;
 
@@ -68,6 +73,28 @@ fn no_host_is_upgraded_while_another_is_lost() -> Result<()> {
     refused(&upgrade.output()?, &refusal)?;
     // The daemon runs this program already, so the platform would be next.
     refused(&cluster.flynn_host(0, &["upgrade"]).output()?, &refusal)
+}
+
+/// Takes the lock from an upgrade that waits for the restart of its daemon.
+fn upgrade_ends_without_its_lock(cluster: &Cluster) -> Result<()> {
+    cluster.leader_of_three()?;
+    let (store, lock) = (cluster.store()?, Key::parse("locks/upgrade/holder")?);
+    let log = cluster.dir().join("upgrade.log");
+    let mut upgrade = Command::new(bin_dir().join("flynn-host"))
+        .args(["upgrade", "--data-dir"])
+        .arg(&cluster.bed.hosts()[0].data_dir)
+        .stderr(fs::File::create(&log)?)
+        .spawn()?;
+    let said = |text: &str| eventually(text, || says(&fs::read_to_string(&log)?, &[text]));
+    let ended = said("Restart this host's daemon").and_then(|()| {
+        cluster
+            .runtime
+            .block_on(store.commit(Vec::new(), vec![Op::delete(lock)]))?;
+        said("lost its turn")
+    });
+    upgrade.kill()?;
+    upgrade.wait()?;
+    ended
 }
 
 fn hosts_keep_a_service_up_without_any_program_of_a_platform() -> Result<()> {

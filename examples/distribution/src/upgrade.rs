@@ -20,6 +20,7 @@ use flynn_discovery::{Identity, Lock, backend::Key, cli::output::note};
 use flynn_host::operator::Operator;
 use flynn_router::Route;
 use flynn_sched::{ClusterState, Host, HostId, Job, Phase, remote::worker_key};
+use futures::FutureExt as _;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -42,12 +43,11 @@ pub(crate) async fn run(data_dir: &Path, operator: &Operator) -> Result<()> {
     let own = Settings::load(data_dir)?.id;
     let may_change = settings::may_command(data_dir);
     // Restarts of hosts that only use the store of others endanger nothing.
-    let turn = match may_change {
-        true => Some(turn(operator).await?),
+    let mut turn = match may_change {
+        true => Some(take_turn(operator).await?),
         false => None,
     };
-    // A lost turn stops nothing: the restart of a single server may outlast its lease.
-    let upgraded = upgrade(data_dir, &own, operator, may_change).await;
+    let upgraded = upgrade(data_dir, &own, operator, turn.as_mut()).await;
     if let Some(turn) = turn {
         // Its lease releases it, too.
         let _ = turn.release().await;
@@ -56,7 +56,7 @@ pub(crate) async fn run(data_dir: &Path, operator: &Operator) -> Result<()> {
 }
 
 /// Waits until no other host is being upgraded.
-async fn turn(operator: &Operator) -> Result<Lock> {
+async fn take_turn(operator: &Operator) -> Result<Lock> {
     let backend = Arc::clone(operator.backend());
     let mut turn = std::pin::pin!(Lock::acquire(backend, "upgrade", TURN_LEASE));
     tokio::select! {
@@ -67,11 +67,20 @@ async fn turn(operator: &Operator) -> Result<Lock> {
     Ok(turn.await?)
 }
 
+/// May another host have the turn by now?
+async fn is_lost(turn: &Lock, operator: &Operator) -> bool {
+    // The store is asked, too: after a pause of this process, the lock has not noticed yet.
+    let held = turn.held();
+    let stored = operator.backend().get(&held.key).await;
+    stored.is_ok_and(|entry| !held.condition.holds(entry.as_ref()))
+        || turn.lost().now_or_never().is_some()
+}
+
 async fn upgrade(
     data_dir: &Path,
     own: &HostId,
     operator: &Operator,
-    may_change: bool,
+    turn: Option<&mut Lock>,
 ) -> Result<()> {
     let is_worker = settings::read_certificate(data_dir)?.identity().role == Identity::WORKER;
     let before = incarnation(own, operator).await?;
@@ -81,7 +90,7 @@ async fn upgrade(
         if !is_worker {
             check_others(own, operator).await?;
         }
-        restart_daemon(data_dir).await?;
+        restart_daemon(data_dir, operator, turn.as_deref()).await?;
         until_back(own, before, operator).await?;
     }
     if is_worker {
@@ -114,7 +123,11 @@ async fn upgrade(
             ),
         ),
     };
-    if may_change {
+    if let Some(turn) = turn {
+        // The restart of the store's only voter may outlast the lease.
+        if is_lost(turn, operator).await {
+            *turn = take_turn(operator).await?;
+        }
         renew_platform(operator).await?;
         note(&format!("{all} and the platform run {RELEASE}.{except}"));
     } else {
@@ -148,10 +161,12 @@ async fn check_others(own: &HostId, operator: &Operator) -> Result<Vec<String>> 
 }
 
 /// Restarts the daemon, or waits until somebody does: only systemd's unit is known here.
-async fn restart_daemon(data_dir: &Path) -> Result<()> {
-    let daemon =
-        daemon(data_dir)?.context("no daemon runs here: start it, then type this again")?;
-    let cgroup = fs::read_to_string(format!("/proc/{daemon}/cgroup")).unwrap_or_default();
+async fn restart_daemon(data_dir: &Path, operator: &Operator, turn: Option<&Lock>) -> Result<()> {
+    let old = daemon(data_dir)?.context("no daemon runs here: start it, then type this again")?;
+    if let Some(turn) = turn {
+        ensure!(!is_lost(turn, operator).await, TURN_LOST);
+    }
+    let cgroup = fs::read_to_string(format!("/proc/{old}/cgroup")).unwrap_or_default();
     if cgroup.contains(&format!("/{UNIT}")) {
         let restarted = Command::new("systemctl").args(["restart", UNIT]).status();
         let restarted = restarted.context("systemctl cannot be run")?;
@@ -165,6 +180,12 @@ async fn restart_daemon(data_dir: &Path) -> Result<()> {
         "Restart this host's daemon now, in the way you started it. Its jobs go on, and so does this command then.",
     );
     while !runs_this_program(data_dir)? {
+        // A restart that has begun must go on.
+        if let Some(turn) = turn
+            && is_lost(turn, operator).await
+        {
+            ensure!(daemon(data_dir)? != Some(old), TURN_LOST);
+        }
         sleep(PAUSE).await;
     }
     Ok(())
@@ -391,6 +412,7 @@ const PATIENCE: Duration = Duration::from_secs(180);
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long the next host waits if the command on this one was killed.
 const TURN_LEASE: Duration = Duration::from_secs(15);
+const TURN_LOST: &str = "this host has lost its turn, and another may be restarting: do not restart the daemon now, but type this again";
 
 #[cfg(test)]
 mod tests {

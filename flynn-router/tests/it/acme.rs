@@ -247,6 +247,27 @@ async fn an_order_goes_on_when_the_worker_dies_in_the_middle() {
     assert_eq!(key.expose(), order);
 }
 
+#[tokio::test]
+async fn a_deactivated_account_is_replaced_once() {
+    let edge = Edge::start(vec![auto("a.test")], |options| options.rejected_percent = 0).await;
+    edge.certificate("a.test").await;
+    let key = Key::parse("router/acme/account").unwrap();
+    let stored = edge.store.get(&key).await.unwrap().unwrap();
+    let mut stored: serde_json::Value = serde_json::from_slice(&stored.value).unwrap();
+    let credentials = serde_json::from_value(stored["credentials"].take()).unwrap();
+    edge.pebble.deactivate(credentials).await;
+
+    let names = ["b.test", "c.test", "d.test"];
+    for name in names {
+        let added = edge.stage.routes.put(auto(name), Condition::Absent);
+        added.await.unwrap();
+    }
+    for name in names {
+        edge.certificate(name).await;
+    }
+    assert_eq!(edge.pebble.log().matches("accounts in memory").count(), 2);
+}
+
 /// Parents are named `team/app`, or have no team.
 #[derive(Debug)]
 struct BeforeSlash;

@@ -8,6 +8,7 @@ use std::{
 };
 
 use flynn_router::acme::Acme;
+use instant_acme::{Account, AccountCredentials};
 use tempfile::TempDir;
 
 use crate::{curl, until};
@@ -110,6 +111,13 @@ impl Pebble {
             esac"#
         );
         format!("sh {}", self.file("dns.sh", &script).display())
+    }
+
+    /// Ends an account for good.
+    pub(crate) async fn deactivate(&self, credentials: AccountCredentials) {
+        let client = Account::builder_with_root(self.path("cert.pem")).unwrap();
+        let account = client.from_credentials(credentials).await.unwrap();
+        account.deactivate().await.unwrap();
     }
 
     /// What it has logged.

@@ -6,7 +6,7 @@ use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use instant_acme::{
     Account, AuthorizationStatus, CertificateIdentifier, ChallengeStatus, ChallengeType,
-    Error as AcmeError, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+    Error as AcmeError, Identifier, NewAccount, NewOrder, Order, OrderStatus, Problem, RetryPolicy,
 };
 use jiff::{SignedDuration, Timestamp};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
@@ -101,8 +101,9 @@ impl Worker<'_> {
             new = new.replaces(old);
         }
         let order = match account.new_order(&new).await {
-            Err(AcmeError::Api(problem)) if kind(&problem) == "accountDoesNotExist" => {
-                self.forget_account().await?;
+            Err(AcmeError::Api(problem)) if refuses_account(&problem) => {
+                // The refusal may be about this order only. The next attempt opens the account again, and so finds out.
+                *self.account.lock().await = None;
                 return Err(problem.into());
             }
             other => other?,
@@ -230,7 +231,7 @@ impl Worker<'_> {
         })
     }
 
-    /// The account with the authority, which is made when there is none.
+    /// The account with the authority, which is made when there is none, or the authority no longer accepts it.
     async fn account(&self) -> Result<Account, Failure> {
         let mut known = self.account.lock().await;
         if let Some(account) = &*known {
@@ -240,40 +241,41 @@ impl Worker<'_> {
         let contact: Vec<&str> = acme.contact.iter().map(String::as_str).collect();
         let stored = store.account().await?;
         let stored = stored.filter(|stored| stored.directory == acme.directory);
-        let account = if let Some(mut stored) = stored {
+        if let Some(mut stored) = stored {
             let is_changed = stored.contact != acme.contact;
             let credentials = serde_json::to_vec(&stored.credentials);
             let credentials = credentials.and_then(|json| serde_json::from_slice(&json));
             let credentials = credentials.map_err(AcmeError::from)?;
             let account = self.client()?.from_credentials(credentials).await?;
-            if is_changed {
-                account.update_contacts(&contact).await?;
-                stored.contact.clone_from(&acme.contact);
-                store.put_account(&stored).await?;
+            // Also with the same contacts: the answer tells whether the account is still valid.
+            match account.update_contacts(&contact).await {
+                Err(AcmeError::Api(problem)) if refuses_account(&problem) => {
+                    tracing::warn!(why = ?problem.detail, "the authority refuses the account; a new one is made");
+                }
+                updated => {
+                    if is_changed {
+                        updated?;
+                        stored.contact.clone_from(&acme.contact);
+                        store.put_account(&stored).await?;
+                    }
+                    return Ok(known.insert(account).clone());
+                }
             }
-            account
-        } else {
-            let new = NewAccount {
-                contact: &contact,
-                terms_of_service_agreed: true,
-                only_return_existing: false,
-            };
-            let directory = acme.directory.clone();
-            let (account, credentials) = self.client()?.create(&new, directory, None).await?;
-            let stored = StoredAccount {
-                directory: acme.directory.clone(),
-                contact: acme.contact.clone(),
-                credentials,
-            };
-            store.put_account(&stored).await?;
-            account
+        }
+        let new = NewAccount {
+            contact: &contact,
+            terms_of_service_agreed: true,
+            only_return_existing: false,
         };
+        let directory = acme.directory.clone();
+        let (account, credentials) = self.client()?.create(&new, directory, None).await?;
+        let stored = StoredAccount {
+            directory: acme.directory.clone(),
+            contact: acme.contact.clone(),
+            credentials,
+        };
+        store.put_account(&stored).await?;
         Ok(known.insert(account).clone())
-    }
-
-    async fn forget_account(&self) -> Result<(), Failure> {
-        *self.account.lock().await = None;
-        Ok(self.store.forget_account().await?)
     }
 
     fn client(&self) -> Result<instant_acme::AccountBuilder, Failure> {
@@ -294,6 +296,11 @@ impl Worker<'_> {
         let client = Client::builder(TokioExecutor::new()).build(connector);
         Ok(Account::builder_with_http(Box::new(client)))
     }
+}
+
+/// Is this what an authority answers to an unknown account, or a deactivated one (RFC 8555, 7.3.6)?
+fn refuses_account(problem: &Problem) -> bool {
+    matches!(kind(problem), "accountDoesNotExist" | "unauthorized")
 }
 
 /// Why the authority did not believe that the name is ours.

@@ -66,10 +66,6 @@ impl Store {
         self.write(Op::put(account_key(), json(account))).await
     }
 
-    pub(super) async fn forget_account(&self) -> Result<()> {
-        self.write(Op::delete(account_key())).await
-    }
-
     pub(super) async fn record(&self, id: &RouteId) -> Result<Record> {
         Ok(self.read(&record_key(id)).await?.unwrap_or_default())
     }

@@ -431,6 +431,40 @@ async fn a_cached_manifest_that_was_damaged_is_fetched_again() {
     }
 }
 
+#[tokio::test]
+async fn a_cached_configuration_that_was_damaged_is_fetched_again() {
+    let f = fixture();
+    let config = r#"{"config":{"User":"1"}}"#;
+    let checksum = sha256(config.as_bytes());
+    let part = serde_json::json!({"digest": format!("sha256:{checksum}"), "size": config.len()});
+    let manifest = serde_json::json!({"config": part}).to_string();
+    let digest = sha256(manifest.as_bytes());
+    let source = Counted {
+        bytes: config.as_bytes().to_vec(),
+        opened: Arc::default(),
+    };
+    let store = f.store().with_source("blob", source.clone());
+    fs::create_dir(&store.dir).unwrap();
+    fs::write(cached(&store.dir, &digest), manifest).unwrap();
+    let path = cached(&store.dir, &checksum);
+    let mut image = [Artifact {
+        uri: format!("{CELL_IMAGE}app"),
+        sha256: Some(digest),
+        size: None,
+    }];
+    for (content, fetches) in [("x", 1), ("{}", 1), (config, 0)] {
+        fs::write(&path, content).unwrap();
+        store.prepare(&image, Some(&f.root)).await.unwrap();
+        assert_eq!(source.opened.swap(0, Ordering::SeqCst), fetches);
+    }
+    // `skopeo` cannot fetch this image, so an error shows that it was asked.
+    image[0].uri = format!("oci:{}/absent", f.root.display());
+    store.prepare(&image, Some(&f.root)).await.unwrap();
+    fs::write(&path, "{}").unwrap();
+    store.prepare(&image, Some(&f.root)).await.unwrap_err();
+    assert!(!path.exists());
+}
+
 /// Counts how often it is asked.
 #[derive(Debug, Clone)]
 struct Counted {

@@ -89,7 +89,7 @@ fn stop_signal(text: &str) -> Option<i32> {
 /// What an image is made of.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Manifest {
-    config: Part,
+    pub(super) config: Part,
     #[serde(default)]
     layers: Vec<Part>,
 }

@@ -216,8 +216,11 @@ impl ArtifactStore {
         let bad = |e: io::Error| failed(&image, e.to_string(), false);
         let manifest = match image.uri.starts_with(CELL_IMAGE) {
             true => {
-                let path = self.fetch_checked(&part_of_cell(&sha256, None)).await?;
+                self.verify(&sha256).await?;
+                let (path, _) = self.open(&part_of_cell(&sha256, None), false).await?;
                 let manifest = Manifest::read(&path).map_err(bad)?;
+                let config = manifest.config.sha256().map_err(bad)?;
+                self.verify(config).await?;
                 let parts = manifest.parts();
                 let parts = parts.map(|part| Ok(part_of_cell(part.sha256()?, Some(part.size))));
                 let parts = parts.collect::<io::Result<Vec<_>>>().map_err(bad)?;
@@ -232,12 +235,15 @@ impl ArtifactStore {
         JobImage::read(&self.dir, &manifest).map_err(bad)
     }
 
-    /// The path of a small artifact, which is fetched unless an intact copy is here.
-    async fn fetch_checked(&self, artifact: &Artifact) -> Result<PathBuf> {
-        let (path, file) = self.open(artifact, false).await?;
-        let checked = tokio::task::spawn_blocking(move || delete_if_damaged(&path, &file));
-        checked.await.map_err(|_| Error::Closed)?;
-        Ok(self.open(artifact, false).await?.0)
+    /// Deletes a small cached file if it is damaged, so that it is fetched again.
+    async fn verify(&self, sha256: &str) -> Result<()> {
+        if is_sha256(sha256)
+            && let Some((path, file)) = self.find(sha256)
+        {
+            let checked = tokio::task::spawn_blocking(move || delete_if_damaged(&path, &file));
+            checked.await.map_err(|_| Error::Closed)?;
+        }
+        Ok(())
     }
 
     /// Fetches the configuration and the layers of an image. With `makes_trees`, each layer is unpacked while later ones arrive.
@@ -277,6 +283,9 @@ impl ArtifactStore {
         let path = cached(&self.dir, sha256);
         let has = |part: &Part| part.sha256().is_ok_and(|it| self.find(it).is_some());
         let manifest = self.find(sha256).and_then(|_| Manifest::read(&path).ok());
+        if let Some(config) = manifest.as_ref().and_then(|it| it.config.sha256().ok()) {
+            self.verify(config).await?;
+        }
         if !manifest.is_some_and(|manifest| manifest.parts().all(has)) {
             let archive = skopeo::open(&image.uri, sha256).await?;
             // This reader is silent while a layer arrives, and fails by itself when the layer stalls.

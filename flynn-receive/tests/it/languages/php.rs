@@ -56,7 +56,13 @@ async fn php_publishes_no_file_that_herokus_server_would_hide() {
         workshop.refusal().await;
         assert!(workshop.output.contains(why), "{}", workshop.output);
     }
-    for guard in ["Order allow,deny\n", "RewriteRule .* - [forbidden]\n"] {
+    for guard in [
+        "Order allow,deny\n",
+        "RewriteRule .* - [forbidden]\n",
+        "<Files secret>\nOrder allow,deny\n</Files>\nAllow from all\n",
+        "Order allow,deny\n<Files open>\nAllow from all\n</Files>\n",
+        "<Files a>\nAllow from all\n</Files>\n<Files b>\nOrder allow,deny\n</Files>\n",
+    ] {
         let mut workshop = Workshop::new();
         workshop
             .file("public/index.php", "")

@@ -379,6 +379,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn warnings_do_not_hide_why_git_failed() {
+        for warnings in ["1", "2000"] {
+            let script = "exec >&2; seq -f 'warning: %g' $0; echo fatal: why; echo advice; exit 1";
+            let mut git = Command::new("sh");
+            git.args(["-c", script, warnings]);
+            let error = output(git).await.unwrap_err().to_string();
+            assert!(error.contains("fatal: why"), "{error}");
+        }
+    }
+
+    #[tokio::test]
     async fn the_helpers_of_a_command_that_takes_too_long_end_with_it() {
         let (reader, writer) = io::pipe().unwrap();
         let mut slow = Command::new("sh");

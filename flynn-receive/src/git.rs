@@ -299,15 +299,29 @@ async fn output_within(time: Duration, mut command: Command) -> Result<String> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let why = stderr.lines().next().unwrap_or("no message");
+    let why = cause(&stderr);
     Err(Error::misbehaved(format!("git failed: {why}")))
 }
 
-/// The beginning of what git writes to standard error. A pusher or a server can make it write without end.
+/// The line that says why git failed. Warnings may precede it, and consequences and advice may follow.
+fn cause(stderr: &str) -> &str {
+    let is_cause = |line: &&str| {
+        matches!(
+            line.split_once(':'),
+            Some(("fatal" | "error" | "remote", _))
+        )
+    };
+    let line = stderr.lines().find(is_cause);
+    line.or_else(|| stderr.lines().next())
+        .unwrap_or("no message")
+}
+
+/// The end of what git writes to standard error. A pusher or a server can make it write without end.
 pub(crate) async fn complaints(mut stderr: impl AsyncRead + Send + Unpin) -> String {
     let mut text = Vec::new();
-    let _ = (&mut stderr).take(4096).read_to_end(&mut text).await;
-    let _ = tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await;
+    while let Ok(1..) = stderr.read_buf(&mut text).await {
+        text.drain(..text.len().saturating_sub(4096));
+    }
     String::from_utf8_lossy(&text).into_owned()
 }
 

@@ -15,7 +15,8 @@ use tokio::{
 };
 
 use super::{
-    HOOK_DIR_VARIABLE, Hook, NO_ROOM, Repositories, complaints, file_names, output, update, user,
+    HOOK_DIR_VARIABLE, Hook, NO_ROOM, Repositories, cause, complaints, file_names, output, update,
+    user,
 };
 use crate::{
     Error, Result,
@@ -207,7 +208,7 @@ impl Repository {
             unpacked?;
             if !status.success() {
                 let complaint = Handle::current().block_on(complaint).unwrap_or_default();
-                let why = complaint.lines().next().unwrap_or("no message").to_owned();
+                let why = cause(&complaint);
                 return Err(Error::refused(format!(
                     "git could not read the commit that was pushed: {why}"
                 )));

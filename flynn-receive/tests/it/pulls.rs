@@ -1,6 +1,8 @@
 //! A developer deploys images of another registry, which may be hostile.
 
-use std::{collections::BTreeMap, net::UdpSocket, process::Stdio};
+use std::{
+    collections::BTreeMap, fs, net::UdpSocket, os::unix::fs::PermissionsExt as _, process::Stdio,
+};
 
 use axum::body::{Body, to_bytes};
 use flynn_controller::model::Role;
@@ -42,20 +44,7 @@ async fn a_registry_may_redirect_the_receiver_but_not_to_its_own_machine() {
 
     let certificate = dir.join("certificate.pem").display().to_string();
     let env = BTreeMap::from([("SSL_CERT_FILE".to_owned(), certificate)]);
-    let blobs = tiny.town.blobs.clone();
-    let receiver = tiny.town.second_receiver(|it| it.with_images(blobs, env));
-    let url = format!("http://{}", receiver.await.http);
-    let token = person(&mut tiny, "bob", Role::Developer, "tiny").await;
-    let http = Http::new(vec![url]).unwrap().with_key(Secret::new(token));
-    let deploy = async |image: &str, password: &str| {
-        let image = format!("{ip}:{port}/{image}");
-        let wanted = json!({"image": image, "username": "bob", "password": password});
-        let json = [(header::CONTENT_TYPE, "application/json".parse().unwrap())];
-        let (path, json) = ("/apps/tiny/image", HeaderMap::from_iter(json));
-        let answer = http.bytes(Method::POST, path, json, wanted.to_string());
-        let output = to_bytes(Body::new(answer.await.unwrap().into_body()), 1 << 16);
-        String::from_utf8_lossy(&output.await.unwrap()).into_owned()
-    };
+    let http = developer(&mut tiny, env).await;
 
     let other_digest = format!("good/app@sha256:{}", "0".repeat(64));
     for (image, password, expected) in [
@@ -69,11 +58,42 @@ async fn a_registry_may_redirect_the_receiver_but_not_to_its_own_machine() {
         (&other_digest, "pw", "another digest"),
         ("good/app:1", "pw", "the image is for linux/s390x"),
     ] {
-        let output = deploy(image, password).await;
+        let output = deploy(&http, &format!("{ip}:{port}/{image}"), password).await;
         assert!(output.contains(expected), "{image}: {output}");
     }
     let layer = BlobName::parse(format!("images/{}", Digest::of(b"layer"))).unwrap();
     tiny.town.blobs.head(&layer).await.unwrap();
     registry.kill().await.unwrap();
     assert_eq!(printed.next_line().await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn curl_does_not_run_as_root() {
+    let mut tiny = Tiny::new().await;
+    let curl = tiny.town.dir.path().join("curl");
+    fs::write(&curl, "#!/bin/sh\nid >&2\n").unwrap();
+    fs::set_permissions(curl, fs::Permissions::from_mode(0o755)).unwrap();
+    let path = format!("{}:/usr/bin:/bin", tiny.town.dir.path().display());
+    let http = developer(&mut tiny, BTreeMap::from([("PATH".to_owned(), path)])).await;
+    let output = deploy(&http, "198.51.100.1/app", "pw").await;
+    assert!(output.contains("uid="), "{output}");
+    assert!(!output.contains("uid=0"), "{output}");
+}
+
+/// A developer's client of a receiver that copies images with the environment `env`.
+async fn developer(tiny: &mut Tiny, env: BTreeMap<String, String>) -> Http {
+    let blobs = tiny.town.blobs.clone();
+    let receiver = tiny.town.second_receiver(|it| it.with_images(blobs, env));
+    let url = format!("http://{}", receiver.await.http);
+    let token = person(tiny, "bob", Role::Developer, "tiny").await;
+    Http::new(vec![url]).unwrap().with_key(Secret::new(token))
+}
+
+async fn deploy(http: &Http, image: &str, password: &str) -> String {
+    let wanted = json!({"image": image, "username": "bob", "password": password});
+    let json = [(header::CONTENT_TYPE, "application/json".parse().unwrap())];
+    let (path, json) = ("/apps/tiny/image", HeaderMap::from_iter(json));
+    let answer = http.bytes(Method::POST, path, json, wanted.to_string());
+    let output = to_bytes(Body::new(answer.await.unwrap().into_body()), 1 << 16);
+    String::from_utf8_lossy(&output.await.unwrap()).into_owned()
 }

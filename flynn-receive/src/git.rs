@@ -37,7 +37,7 @@ use crate::{
 pub(crate) use hook::{Hook, Pushed};
 pub(crate) use repository::Repository;
 pub(crate) use update::{Update, deployable};
-pub(crate) use user::{PRIVATE, make_dir};
+pub(crate) use user::{PRIVATE, make_dir, own_files};
 
 /// The repositories below one directory.
 #[derive(Debug, Clone)]
@@ -243,8 +243,8 @@ impl Repositories {
         TempDir::with_prefix_in("source-", &self.scratch).map_err(Error::storage(MAKE_TEMPORARY))
     }
 
-    /// A temporary directory that git can reach.
-    fn temporary(&self, purpose: &str) -> Result<TempDir> {
+    /// A temporary directory that git and curl can reach.
+    pub(crate) fn temporary(&self, purpose: &str) -> Result<TempDir> {
         let dir = TempDir::with_prefix_in(format!("{purpose}-"), self.git_dir.join(TEMPORARY));
         let dir = dir.and_then(|dir| make_dir(dir.path(), user::PASSABLE).map(|()| dir));
         dir.map_err(Error::storage(MAKE_TEMPORARY))

@@ -1,11 +1,11 @@
-//! The users that git runs as.
+//! The users that git and curl run as.
 //!
 //! git reads what strangers send, and its variables and configuration can run any command. So a receiver that is root gives each
 //! repository a user of its own, who can read neither the receiver's keys nor another app's code.
 
 use std::{
     fs, io,
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown},
     path::Path,
 };
 
@@ -28,8 +28,7 @@ pub(super) fn own(dir: &Path) -> io::Result<Option<u32>> {
         }
         fs::remove_dir_all(dir)?;
         make_dir(dir, PRIVATE)?;
-        // The first bits of such a UUID are random. About one in 270 million pairs of repositories gets the same user.
-        let user = FIRST_USER + (Uuid::new_v4().as_fields().0 >> 4);
+        let user = random_user();
         chown(dir, Some(user), Some(user)).map_err(|error| {
             io::Error::other(format!(
                 "{error}; where the uid {user} cannot be used, do not run the receiver as root"
@@ -37,6 +36,27 @@ pub(super) fn own(dir: &Path) -> io::Result<Option<u32>> {
         })?;
     }
     Ok(Some(fs::metadata(dir)?.uid()))
+}
+
+/// Makes private, empty `files` for a new user, and returns that user: `None` if the receiver is not root.
+///
+/// Their directory stays the receiver's, so the user cannot put a link in a file's place.
+pub(crate) fn own_files(files: &[&Path]) -> io::Result<Option<u32>> {
+    let user = geteuid().is_root().then(random_user);
+    for file in files {
+        fs::OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(file)?;
+        chown(file, user, user)?;
+    }
+    Ok(user)
+}
+
+fn random_user() -> u32 {
+    // The first bits of such a UUID are random. About one in 270 million pairs of calls gets the same user.
+    FIRST_USER + (Uuid::new_v4().as_fields().0 >> 4)
 }
 
 /// Bounds the memory and the processor time of each of git's processes, and their number if git has a user of its own. A small pack

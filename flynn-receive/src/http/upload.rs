@@ -92,6 +92,7 @@ pub(super) async fn deploy_image(
         own.map(str::to_owned)
     });
     let is_operator = rights.role_in(&Place::CLUSTER) >= Some(Role::Operator);
+    let repositories = api.pushes.repositories.clone();
     let pipeline = Arc::clone(&api.pushes.pipeline);
     answer(&api, move |console, gone| async move {
         let turn = pipeline.turn(&app, &pusher).await?;
@@ -99,8 +100,9 @@ pub(super) async fn deploy_image(
             Some(own) => registry.own_image(&pusher, &own, &wanted.image).await?,
             None if is_operator => registry.pull(&turn.app, &wanted, &console, &gone).await?,
             None => {
+                let scratch = repositories.temporary("image")?;
                 registry
-                    .pull_fenced(&turn.app, &wanted, &console, &gone)
+                    .pull_fenced(&turn.app, &wanted, scratch.path(), &console, &gone)
                     .await?
             }
         };

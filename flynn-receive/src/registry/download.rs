@@ -3,7 +3,11 @@
 //! `skopeo` cannot do this: it follows redirects, token URLs and layer URLs to any address, and bypasses a proxy for loopback addresses.
 //! So `curl` makes one request at a time, to the addresses that [`address_filter::check`] has allowed.
 
-use std::{collections::BTreeMap, path::PathBuf, process::Stdio};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    process::Stdio,
+};
 
 use bytes::Bytes;
 use flynn_controller::model::App;
@@ -26,7 +30,7 @@ use super::{
 use crate::{
     Console, Error, Result, address_filter,
     blob::{Digest, MAX_BLOB_BYTES, PutOptions, body_of, body_of_file},
-    slug::temporary_dir,
+    git::own_files,
 };
 
 impl Registry {
@@ -35,9 +39,11 @@ impl Registry {
         &self,
         app: &App,
         wanted: &ImageSource,
+        scratch: &Path,
         console: &Console,
     ) -> Result<Digest> {
-        let scratch = temporary_dir("image")?;
+        let (head, body) = (scratch.join("head"), scratch.join("body"));
+        let user = own_files(&[&head, &body]).map_err(Error::storage("make files for curl"))?;
         let (server, repository, reference) = split(wanted.name());
         let mut remote = Remote {
             base: format!("https://{server}/v2/{repository}/"),
@@ -45,7 +51,9 @@ impl Registry {
             login: wanted.login().map(|(user, key)| basic_auth(user, key)),
             authorization: None,
             env: &self.env,
-            body: scratch.path().join("body"),
+            user,
+            head,
+            body,
         };
         let mut manifest = remote.manifest(reference).await?;
         if manifest.config()?.is_none() {
@@ -60,7 +68,7 @@ impl Registry {
             let path = format!("blobs/{SHA256}{digest}");
             // curl may write no more than was announced.
             let size = manifest.size_of(digest).min(MAX_BLOB_BYTES);
-            check_room(scratch.path(), size).map_err(Error::storage("download the image"))?;
+            check_room(scratch, size).map_err(Error::storage("download the image"))?;
             remote.get(&path, size.max(MAX_BYTES)).await?;
             let body = body_of_file(&remote.body).await?;
             self.store(app, digest, body, PutOptions::new()).await?;
@@ -81,6 +89,10 @@ struct Remote<'a> {
     login: Option<String>,
     authorization: Option<String>,
     env: &'a BTreeMap<String, String>,
+    /// The user that curl runs as, if not the receiver's.
+    user: Option<u32>,
+    /// The file with the head of the last response.
+    head: PathBuf,
     /// The file with the body of the last response.
     body: PathBuf,
 }
@@ -181,7 +193,6 @@ impl Remote<'_> {
                 "the registry leads to a server without HTTPS: ask an operator to deploy this image",
             ));
         }
-        let head = self.body.with_file_name("head");
         let mut curl = Command::new("prlimit");
         curl.arg(format!("--fsize={limit}"))
             .args(["--", "curl", "--disable", "--silent", "--show-error"])
@@ -190,13 +201,16 @@ impl Remote<'_> {
             .args(["--write-out", "%{http_code} %{redirect_url}", "--output"])
             .arg(&self.body)
             .arg("--dump-header")
-            .arg(&head)
+            .arg(&self.head)
             .env_clear()
             .envs(self.env)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
+        if let Some(user) = self.user {
+            curl.uid(user).gid(user);
+        }
         // Headers go through standard input, because other users can read a program's arguments.
         let authorization = authorization.map(|it| format!("Authorization: {it}\n"));
         let headers = format!("{ACCEPT}\n{}", authorization.unwrap_or_default());
@@ -220,7 +234,7 @@ impl Remote<'_> {
             )));
         };
         let mut fields = Vec::new();
-        if let Ok(head) = fs::File::open(head).await {
+        if let Ok(head) = fs::File::open(&self.head).await {
             let _ = head.take(MAX_HEAD_BYTES).read_to_end(&mut fields).await;
         }
         let challenge = String::from_utf8_lossy(&fields).lines().find_map(|line| {

@@ -1,6 +1,6 @@
 //! Copies images from other registries. Layers that the app has already are not fetched again.
 
-use std::io;
+use std::{io, path::Path};
 
 use flynn_controller::model::App;
 use flynn_discovery::http::Secret;
@@ -51,15 +51,16 @@ impl ImageSource {
 
 impl Registry {
     /// Copies an image here, and connects to no address that the [filter](crate::address_filter) refuses. The errors are those of
-    /// [`pull`](Self::pull).
+    /// [`pull`](Self::pull). `scratch` is an empty directory that other users can pass through.
     pub(crate) async fn pull_fenced(
         &self,
         app: &App,
         wanted: &ImageSource,
+        scratch: &Path,
         console: &Console,
         cancel: &CancellationToken,
     ) -> Result<Image> {
-        let download = async |console: Console| self.download(app, wanted, &console).await;
+        let download = async |console: Console| self.download(app, wanted, scratch, &console).await;
         let download = timeout(BUILD_TIMEOUT, with_progress(console, download));
         let digest = cancel.run_until_cancelled(download).await;
         let digest = digest.ok_or(Error::Stopped { what: "the copy" })?;

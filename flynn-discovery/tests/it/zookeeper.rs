@@ -1,6 +1,7 @@
 //! `ZooKeeperBackend` against real servers.
 
 use std::{
+    collections::VecDeque,
     fs,
     io::{self, Write},
     net::{SocketAddr, TcpStream},
@@ -23,12 +24,12 @@ use flynn_discovery::{
     },
     conformance::{Harness, Skip},
 };
-use futures::{StreamExt, stream::BoxStream};
+use futures::{FutureExt, StreamExt, stream::BoxStream};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
     sync::{OnceCell, watch},
-    task::{JoinHandle, JoinSet},
+    task::{JoinHandle, JoinSet, coop::unconstrained},
 };
 
 use crate::server::{Server, own_loopback};
@@ -430,6 +431,34 @@ async fn no_change_is_lost_where_a_log_ends() {
             (Revision(all), all)
         );
     }
+}
+
+/// On one thread, so that more changes are always under way than the client reads from the log at once.
+#[tokio::test]
+async fn a_read_does_not_wait_for_a_busy_writer_to_pause() {
+    let Some(cluster) = cluster().await else {
+        return; // the suite has said so
+    };
+    let backend = cluster.connect("busy").await.unwrap();
+    let key = Key::parse("a").unwrap();
+    let send = || {
+        let mut change = backend.commit(vec![], vec![Op::put(key.clone(), "x")]);
+        // The first poll sends the change.
+        assert!(unconstrained(&mut change).now_or_never().is_none());
+        change
+    };
+    let mut changes: VecDeque<_> = (0..256).map(|_| send()).collect();
+    let mut read = backend.get(&key);
+    // Too few to fill the log: its end would make the writer pause.
+    for _ in 0..4000 {
+        changes.pop_front().unwrap().await.unwrap();
+        changes.push_back(send());
+        if let Some(entry) = read.as_mut().now_or_never() {
+            assert!(entry.unwrap().is_some());
+            return;
+        }
+    }
+    panic!("the read still waits");
 }
 
 /// What a later release wrote is refused with a sentence.

@@ -85,8 +85,8 @@ struct Store {
     replica: Option<Replica>,
     /// The callers that wait for the outcome of a command.
     senders: HashMap<CommandId, oneshot::Sender<Answer>>,
-    /// The callers that wait until the present end of the log is applied.
-    readers: Vec<oneshot::Sender<()>>,
+    /// The callers that wait until the log is applied up to a place: the first end that a majority confirms after the call.
+    readers: Vec<(Option<Place>, oneshot::Sender<()>)>,
     /// The elected client, while it waits for the state at the end of a log.
     snapshot: Option<oneshot::Sender<(u64, KvState)>>,
     /// Why the last request of the session failed.
@@ -252,7 +252,7 @@ impl Shared {
         {
             let mut store = self.store.lock();
             store.check()?;
-            store.readers.push(reader);
+            store.readers.push((None, reader));
         }
         self.read_requested.notify_one();
         match timeout(REQUEST_TIMEOUT, is_done).await {

@@ -34,7 +34,7 @@ pub(super) async fn follow(shared: &Shared) {
                 let mut store = shared.store.lock();
                 store.last_error = why;
                 // Drop the readers that gave up: without a session, nothing else does.
-                store.readers.retain(|reader| !reader.is_closed());
+                store.readers.retain(|(_, reader)| !reader.is_closed());
             }
         }
         backoff.wait().await;
@@ -93,23 +93,30 @@ impl<'a> Reader<'a> {
         if readers.is_empty() && !self.has_more {
             return self.wait().await;
         }
-        let is_all = self.read_records(!readers.is_empty()).await;
-        self.has_more = !matches!(is_all, Ok(true));
-        if self.has_more {
-            let waiting = readers.into_iter().filter(|reader| !reader.is_closed());
-            self.shared.store.lock().readers.extend(waiting);
-        } else {
-            for reader in readers {
+        let is_asked = readers.iter().any(|(until, _)| until.is_none());
+        let read = self.read_records(is_asked).await;
+        let end = read.as_ref().ok().copied().flatten();
+        let mut store = self.shared.store.lock();
+        let next = store.replica.as_ref().map(Replica::next);
+        let is_reached = |place: Option<Place>| place.is_some() && place <= next;
+        self.has_more = !is_reached(end);
+        for (until, reader) in readers {
+            // A reader keeps its first end: beside a busy writer, the newest end is never reached.
+            let until = until.or(end);
+            if is_reached(until) {
                 let _ = reader.send(());
+            } else if !reader.is_closed() {
+                store.readers.push((until, reader));
             }
         }
-        is_all.map(drop)
+        read.map(drop)
     }
 
-    /// Reads the next records; were there no more? With `is_asked`, a majority confirms that.
-    async fn read_records(&mut self, is_asked: bool) -> Result<bool, Fault> {
+    /// Reads the next records, and returns the place behind the log's last record if the log is open. With `is_asked`, a
+    /// majority confirms that place.
+    async fn read_records(&mut self, is_asked: bool) -> Result<Option<Place>, Fault> {
         let Some((Place { log, .. }, missing)) = self.next() else {
-            return Ok(false);
+            return Ok(None);
         };
         let client = self.client.clone();
         // All at once: ZooKeeper answers the requests of a session in their order.
@@ -123,19 +130,19 @@ impl<'a> Reader<'a> {
         if let Some(confirmed) = confirmed {
             confirmed.await.map_err(Fault::of)?;
         }
-        let (mut found, mut has_end) = (Vec::new(), false);
+        let (mut found, mut end) = (Vec::new(), None::<Place>);
         for (place, record) in missing.into_iter().zip(records) {
             match record.await {
                 Ok((bytes, _)) => {
                     let record = decode(&bytes).map_err(End::Broken)?;
                     found.push((place, record, bytes.len()));
                 }
-                Err(Refusal::NoNode) => has_end = true,
+                Err(Refusal::NoNode) => end = end.or(Some(place)),
                 Err(error) => return Err(Fault::of(error)),
             }
         }
         let log_node = log_node.await.map_err(Fault::of)?;
-        self.count = if has_end {
+        self.count = if end.is_some() {
             FEWEST_RECORDS
         } else {
             (self.count * 2).min(MOST_RECORDS)
@@ -145,15 +152,16 @@ impl<'a> Reader<'a> {
         match log_node {
             // The end of a log is written into its znode too.
             Some(node) if node.version == 0 => {
-                let is_same_log = self.next().is_some_and(|(next, _)| next.log == log);
-                return Ok(has_end && is_same_log);
+                // Records are numbered from 0, and none is deleted from an open log.
+                let counted = Place::new(log, node.num_children.cast_unsigned());
+                return Ok(end.or(Some(counted)));
             }
             Some(_) if has_found || self.ended != Some(log) => self.ended = Some(log),
             _ if has_found => {}
             // We were away for so long that the records are deleted.
             _ => self.shared.load(&self.client).await?,
         }
-        Ok(false)
+        Ok(None)
     }
 
     fn next(&self) -> Option<(Place, Vec<Place>)> {

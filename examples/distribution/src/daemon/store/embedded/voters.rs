@@ -170,7 +170,7 @@ mod tests {
     use std::{net::IpAddr, path::Path, sync::Arc};
 
     use flynn_discovery::{
-        Identity,
+        Backend as _, Identity,
         backend::{
             MemoryBackend,
             raft::{ChannelNetwork, MemoryLog, RaftConfig},
@@ -178,6 +178,7 @@ mod tests {
         credentials::Authority,
     };
     use flynn_sched::{Host, HostId, HostLink as _, Resources};
+    use futures::FutureExt as _;
     use tokio::sync::{Notify, watch};
 
     use super::*;
@@ -213,6 +214,28 @@ mod tests {
         let config = if n == 1 { config.founding() } else { config };
         let started = RaftBackend::start(config, MemoryLog::new(), network.transport());
         started.await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_host_that_cannot_write_follows_new_voters_and_saves_them_later() {
+        let network = ChannelNetwork::new();
+        let members = RaftMembers {
+            raft: Arc::new(start_on(&network, 1).await),
+            api_port: DISCOVERY_PORT,
+            raft_port: RAFT_PORT,
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = dir.path().join("missing");
+        let host = first_host(&members, &data_dir);
+        let (before, voters) = (host.backend.name(), vec!["127.0.0.1:1".to_owned()]);
+        host.follow(voters.clone(), None).unwrap();
+        assert_ne!(host.backend.name(), before);
+        assert_eq!(host.peers(), voters);
+
+        std::fs::create_dir(&data_dir).unwrap();
+        // The voters need not answer.
+        let _ = host.look_for_voters(voters.clone(), None).now_or_never();
+        assert_eq!(settings::read_voters(&data_dir).unwrap(), voters);
     }
 
     #[tokio::test]

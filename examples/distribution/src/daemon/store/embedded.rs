@@ -210,10 +210,17 @@ impl Embedded {
         settings::write_voters(&self.data_dir, &known)
     }
 
+    /// As [`Self::remember`], for callers that must go on when the disk is full.
+    fn remember_or_warn(&self, apis: Vec<String>) {
+        if let Err(error) = self.remember(apis) {
+            tracing::warn!(error = %format!("{error:#}"), "the store's voters could not be saved");
+        }
+    }
+
     /// Makes this host a client of these voters.
     fn follow(&self, voters: Vec<String>, leader: Option<String>) -> Result<()> {
         let remote = self.remote(&voters)?;
-        self.remember(voters.clone())?;
+        self.remember_or_warn(voters.clone());
         self.backend.switch(Arc::new(remote));
         self.role.send_replace(Role::Client { voters, leader });
         Ok(())
@@ -378,6 +385,8 @@ impl Embedded {
     }
 
     async fn look_for_voters(&self, before: Vec<String>, led: Option<String>) -> Result<()> {
+        // The disk may have been full when this host began to follow them.
+        self.remember_or_warn(before.clone());
         let client = self.client(before.clone())?;
         let voters: Vec<String> = client.get("/raft/peers").await?;
         let leader: Value = client.get("/raft/leader").await?;
@@ -456,11 +465,9 @@ impl RaftInfo for Embedded {
     async fn promote(&self, leader: Option<SocketAddr>) -> flynn_discovery::Result<()> {
         if self.members().is_err() {
             self.invited.notify_one();
-        } else if let Some(leader) = leader
-            && let Err(error) = self.remember(vec![leader.to_string()])
-        {
+        } else if let Some(leader) = leader {
             // The member here may have been removed without hearing of it, and look for the others where they were.
-            tracing::warn!(%error, "where the store's leader is could not be written down");
+            self.remember_or_warn(vec![leader.to_string()]);
         }
         Ok(())
     }

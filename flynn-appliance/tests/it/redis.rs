@@ -1,6 +1,7 @@
 //! When Redis takes writes, and what its clients may do.
 
 use std::{
+    fs,
     process::{Command, Stdio},
     sync::Arc,
     time::Duration,
@@ -143,6 +144,32 @@ async fn a_sync_of_redis_that_cannot_read_a_newer_primary_leads_with_what_it_had
     sync.lead(&Writes::Alone).await.unwrap();
     assert_eq!(ask(&sync, &["get", "a"]), "b");
     assert!(as_copy.contains("MASTERDOWN"), "{as_copy}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redis_whose_log_was_deleted_leads_only_after_a_new_copy() {
+    let servers = Servers::new(79);
+    let (primary, sync) = orphan(&servers).await;
+    sync.stop(Stop::Cleanly).await.unwrap();
+    for file in fs::read_dir(servers.dir.path().join("2/data/appendonlydir")).unwrap() {
+        fs::remove_file(file.unwrap().path()).unwrap();
+    }
+    sync.stand_by().await.unwrap_err();
+    // A sync that runs would take over without standing by.
+    sync.follow(&peer(&primary), true).await.unwrap_err();
+    sync.lead(&Writes::Alone).await.unwrap_err();
+
+    primary.lead(&Writes::Alone).await.unwrap();
+    sync.copy(&peer(&primary), false).await.unwrap();
+    sync.follow(&peer(&primary), false).await.unwrap();
+    until("the copy is attached", &sync, |link| {
+        link == Link::Follows { is_attached: true }
+    })
+    .await;
+    sync.stop(Stop::AtOnce).await.unwrap();
+    sync.stand_by().await.unwrap();
+    sync.lead(&Writes::Alone).await.unwrap();
+    assert_eq!(ask(&sync, &["get", "a"]), "b");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,9 @@
 
 mod dump;
 
-use std::{collections::BTreeMap, fmt::Write as _, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeMap, fmt::Write as _, fs, net::SocketAddr, path::PathBuf, time::Duration,
+};
 
 use async_trait::async_trait;
 use flynn_discovery::{BoxError, InstanceId, http::Secret};
@@ -159,6 +161,14 @@ impl Redis {
         if runs(running.server.as_ref()) {
             return Ok(());
         }
+        // It would start empty, and as a primary it would empty the other members.
+        if self.has_lost_log() {
+            return Err(Error::Server {
+                addr: self.addr.to_string(),
+                operation: "start",
+                source: format!("its data in {} were deleted", self.data().display()).into(),
+            });
+        }
         let mut config = String::new();
         for (name, value) in &self.settings {
             let _ = writeln!(config, "{name} {}", quoted(value));
@@ -251,7 +261,22 @@ impl Redis {
 
     fn create_empty(&self) -> Result<()> {
         self.runner.own_dir(&self.dir)?;
+        if !self.has_data() {
+            self.runner.write(&self.unfinished(), "")?;
+        }
         self.runner.own_dir(&self.data())
+    }
+
+    /// Does a finished data directory lack the log that even an empty server writes? Redis does not load an `.rdb` file instead.
+    fn has_lost_log(&self) -> bool {
+        // The log's name depends on the version and the settings.
+        let is_no_log = |path: PathBuf| {
+            path.extension().is_some_and(|it| it == "rdb")
+                || fs::read_dir(path).is_ok_and(|mut files| files.next().is_none())
+        };
+        !self.unfinished().exists()
+            && fs::read_dir(self.data())
+                .is_ok_and(|mut entries| entries.all(|it| it.is_ok_and(|it| is_no_log(it.path()))))
     }
 
     /// The fields of the server's `INFO`.
@@ -317,11 +342,11 @@ impl Datastore for Redis {
     }
 
     async fn lead(&self, writes: &Writes) -> Result<()> {
-        // What it has is now the cluster's data, which a later `create` must keep.
-        remove(&self.unfinished())?;
         let mut running = self.running.lock().await;
         self.start(&mut running)?;
         self.reload_if_emptied(&mut running).await?;
+        // The server has a log by now. That is the cluster's data, which a later `create` must keep.
+        remove(&self.unfinished())?;
         running.refused_at = None;
         running.expected = None;
         // With a sync, `link` decides.
@@ -366,15 +391,11 @@ impl Datastore for Redis {
 
     /// Redis itself discards the writes that its upstream lacks.
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
-        if anew {
+        if anew || self.has_lost_log() {
             // Only a server that has loaded its data and does not wait for an upstream answers this.
             let _: u64 = self.ask_at(&primary.addr, &cmd("DBSIZE")).await?;
             self.stop(Stop::AtOnce).await?;
             remove(&self.data())?;
-        }
-        if !self.has_data() {
-            self.runner.own_dir(&self.dir)?;
-            self.runner.write(&self.unfinished(), "")?;
         }
         self.create_empty()
     }

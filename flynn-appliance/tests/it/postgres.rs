@@ -5,6 +5,7 @@ use std::{
     net::SocketAddr,
     os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
+    pin::pin,
     process::Command,
     sync::Arc,
     time::Duration,
@@ -20,6 +21,7 @@ use flynn_discovery::{
     backend::{Condition, Key, MemoryBackend},
     http::Secret,
 };
+use futures::StreamExt as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tempfile::TempDir;
@@ -293,6 +295,43 @@ async fn a_grant_by_another_user_does_not_keep_a_user_from_being_removed() {
     assert!(all.query(left, &[]).await.unwrap().is_empty());
     let kept = loader.batch_execute("SELECT pg_sleep(10)").await;
     assert!(kept.is_err(), "a removed role keeps its connection");
+    server.stop(Stop::AtOnce).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removal_ends_a_client_that_reads_nothing_but_not_a_slow_one() {
+    let dir = directory();
+    let server = alone(dir.path(), 78).await;
+    let (addr, all) = (server.addr().to_string(), connect(&server).await);
+    let endless = "COPY (SELECT repeat('x', 100000), generate_series(1, 1000000000)) TO STDOUT";
+    let stuck = client(&addr, "shop", "x").await.unwrap();
+    let _unread = stuck.copy_out(endless).await.unwrap();
+    let slow = client(&addr, "shop", "x").await.unwrap();
+    let mut rows = pin!(slow.copy_out(endless).await.unwrap());
+    all.batch_execute("CREATE DATABASE other").await.unwrap();
+
+    let databases = PostgresDatabases::new(Secret::new(SECRET));
+    let removal = async {
+        let writers = "SELECT FROM pg_stat_activity WHERE wait_event = 'ClientWrite'";
+        while all.query(writers, &[]).await.unwrap().len() < 2 {
+            sleep(Duration::from_millis(20)).await;
+        }
+        databases.remove(&addr, "other", "other").await.unwrap();
+    };
+    let reads_slowly = async {
+        loop {
+            rows.next().await.unwrap().unwrap();
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! {
+        removed = timeout(DEADLINE, removal) => removed.expect("the database is removed"),
+        never = reads_slowly => never,
+    }
+    // More than the sockets hold.
+    for _ in 0..500 {
+        rows.next().await.unwrap().unwrap();
+    }
     server.stop(Stop::AtOnce).await.unwrap();
 }
 

@@ -1,6 +1,8 @@
 //! The client of PostgreSQL that members and providers use.
 
 use std::{
+    collections::BTreeMap,
+    future::poll_fn,
     io,
     pin::Pin,
     task::{Context, Poll, ready},
@@ -16,7 +18,7 @@ use tokio::{
     net::TcpStream,
     time::timeout,
 };
-use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
+use tokio_postgres::{AsyncMessage, Client, Config, NoTls, SimpleQueryMessage, tls::NoTlsStream};
 use uuid::Uuid;
 
 use super::settings::USER;
@@ -93,6 +95,13 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) async fn open(addr: &str, secret: &Secret, database: &str) -> Result<Self> {
+        let (connection, driver) = Self::log_in(addr, secret, database).await?;
+        // It ends with the client, after the last answer.
+        tokio::spawn(drive(driver, addr.to_owned(), secret.clone()));
+        Ok(connection)
+    }
+
+    async fn log_in(addr: &str, secret: &Secret, database: &str) -> Result<(Self, Driver)> {
         let failed = |source| Error::Server {
             addr: addr.to_owned(),
             operation: "be reached",
@@ -111,13 +120,9 @@ impl Connection {
         };
         let connected = timeout(CONNECT, connecting).await;
         let connected = connected.map_err(|error| failed(Box::new(error)))?;
-        let (client, connection) = connected.map_err(|error| failed(Box::new(error)))?;
-        // It ends with the client.
-        tokio::spawn(connection);
-        Ok(Self {
-            addr: addr.to_owned(),
-            client,
-        })
+        let (client, driver) = connected.map_err(|error| failed(Box::new(error)))?;
+        let addr = addr.to_owned();
+        Ok((Self { addr, client }, driver))
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -210,6 +215,8 @@ impl Connection {
     async fn drop_database(&self, name: &str) -> Result<()> {
         // For the rest of this connection: a user can lock the database again before the drop.
         self.run("SET lock_timeout = '10s'").await?;
+        // `drive` needs the notices.
+        self.run("SET client_min_messages = log").await?;
         self.run(&end_lockers(name)).await?;
         let is_template = self.has("pg_database WHERE datistemplate AND datname", name);
         let (is_template, name) = (is_template.await?, escape::escape_identifier(name));
@@ -238,6 +245,43 @@ impl Connection {
             addr: self.addr.clone(),
             operation: "run a command",
             source: Box::new(error),
+        }
+    }
+}
+
+type Driver = tokio_postgres::Connection<ScramOnly, NoTlsStream>;
+
+/// Runs a connection, and ends the sessions that hold up its `DROP DATABASE`, also after the caller has stopped waiting.
+///
+/// A drop waits until each session of each database has handled a signal. A session cannot while its client reads nothing.
+/// Only the server's notices name that session: `pg_stat_activity` shows `ClientWrite` for a slow client, too.
+async fn drive(mut driver: Driver, addr: String, secret: Secret) {
+    let mut notices = BTreeMap::<u32, u32>::new();
+    while let Some(Ok(message)) = poll_fn(|cx| driver.poll_message(cx)).await {
+        let AsyncMessage::Notice(notice) = message else {
+            continue;
+        };
+        let mut numbers = notice.message().split(|it: char| !it.is_ascii_digit());
+        let pid = numbers.find_map(|it| it.parse::<u32>().ok());
+        let (Some("WaitForProcSignalBarrier"), Some(pid)) = (notice.routine(), pid) else {
+            continue;
+        };
+        let count = notices.entry(pid).or_default();
+        *count += 1;
+        // After a failure, the next notice causes another attempt.
+        if *count >= MAX_NOTICES
+            && let Ok((other, other_driver)) = Connection::log_in(&addr, &secret, "postgres").await
+        {
+            tokio::spawn(other_driver);
+            let end = format!(
+                "SELECT pg_terminate_backend(pid) FROM pg_stat_get_activity({pid}) WHERE wait_event = 'ClientWrite' AND usesysid <> 10"
+            );
+            if other.ask(&end).await.is_ok_and(|it| it == "t") {
+                tracing::warn!(
+                    pid,
+                    "ended a connection that reads nothing and holds up the drop of a database"
+                );
+            }
         }
     }
 }
@@ -318,6 +362,8 @@ impl AsyncWrite for ScramOnly {
 
 /// The limit for each user, which leaves some of the server's 100 connections for the others.
 const MAX_CONNECTIONS: u32 = 20;
+/// How long a session may hold up a drop: the server sends a notice every 5 s.
+const MAX_NOTICES: u32 = 6;
 const SCRAM: [u8; 4] = 10_u32.to_be_bytes();
 const CONNECT: Duration = Duration::from_secs(3);
 

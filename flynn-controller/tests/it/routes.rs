@@ -68,19 +68,39 @@ async fn a_new_name_must_fit_into_a_domain_and_an_app_keeps_a_longer_one() {
 }
 
 #[tokio::test]
-async fn maintenance_does_not_lock_everybody_out_of_the_controller() {
+async fn no_change_of_a_route_locks_everybody_out_of_the_controller() {
     let world = World::with_hosts(0).await;
     let platform = &world.platform;
     let mut controller = App::named("controller");
     controller.meta = [(App::SYSTEM.to_owned(), "true".to_owned())].into();
     platform.create_app(controller).await.unwrap();
-    let mut new = NewRoute::http("controller.example.com", "controller");
+    let new = NewRoute::http("controller.example.com", "controller");
     let route = platform.create_route("controller", new.clone()).await;
-    new.policy.maintenance = Some("Upgrading".to_owned());
     let id = route.unwrap().id;
-    let error = platform.update_route("controller", &id, &new).await;
-    let error = error.unwrap_err().to_string();
-    assert!(error.contains("nobody could undo"), "{error}");
+    let with = |policy: &str| NewRoute {
+        policy: serde_json::from_str(policy).unwrap(),
+        ..new.clone()
+    };
+    for changed in [
+        with(r#"{"maintenance": "Upgrading"}"#),
+        with(r#"{"timeout_ms": 1}"#),
+        with(r#"{"rate_limit": "1/h"}"#),
+        with(r#"{"max_body_bytes": 1}"#),
+        NewRoute::http("controller.example.com", "typo"),
+    ] {
+        let error = platform.update_route("controller", &id, &changed).await;
+        let error = error.unwrap_err().to_string();
+        assert!(error.contains("lock everybody out"), "{error}");
+    }
+    let wide = with(r#"{"timeout_ms": 10000, "max_body_bytes": 1048576}"#);
+    let updated = platform.update_route("controller", &id, &wide).await;
+    updated.unwrap();
+
+    let error = platform.delete_route("controller", &id).await.unwrap_err();
+    assert!(error.to_string().contains("lock everybody out"), "{error}");
+    let other = NewRoute::http("controller.example.org", "controller");
+    platform.create_route("controller", other).await.unwrap();
+    platform.delete_route("controller", &id).await.unwrap();
 }
 
 #[tokio::test]
@@ -92,6 +112,8 @@ async fn the_routes_that_the_platform_reaches_by_http_cannot_redirect_to_https()
         app.meta = [(App::SYSTEM.to_owned(), "true".to_owned())].into();
         platform.create_app(app).await.unwrap();
     }
+    let spare = NewRoute::http("controller.example.net", "controller");
+    platform.create_route("controller", spare).await.unwrap();
     for (app, domain, is_refused) in [
         ("controller", "controller.example.com", true),
         ("receive", "git.example.com", true),

@@ -390,7 +390,7 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] for the root of a domain that has routes below it.
+    /// [`Error::Invalid`] for the root of a domain that has routes below it, and for the controller's last HTTP route.
     pub async fn delete_route(&self, app: &str, id: &RouteId) -> Result<()> {
         let app = self.app_for(Role::Developer, app).await?;
         let route = match self.route(&app.id, id).await {
@@ -414,6 +414,14 @@ impl Platform {
                 .any(|other| other.domain == rule.domain);
             if has_dependents {
                 return Err(Error::refused("Route has dependent routes"));
+            }
+            let is_spare = |other: &Route| {
+                other.id != route.id && app_of(other) == app.id && other.rule.as_http().is_some()
+            };
+            if is_controller(&app) && !routes.iter().any(is_spare) {
+                return Err(Error::refused(
+                    "removing the controller's last route would lock everybody out: add another one first",
+                ));
             }
         }
         self.store.remove_route(&app.id, &route).await
@@ -493,14 +501,30 @@ impl Platform {
 
 /// Refuses rules that would keep every client from the controller, also the one that removes them.
 fn check_lockout(app: &App, route: &Route) -> Result<()> {
-    let policy = route.rule.as_http().map(|rule| &rule.policy);
-    let is_closed = policy.is_some_and(|it| it.is_closed() || it.redirect_to.is_some());
-    if is_closed && app.is_system() && app.name == "controller" {
-        return Err(Error::refused(
-            "nobody could undo maintenance, a password or a redirect on the controller's route: set them on the routes of your apps",
-        ));
-    }
-    Ok(())
+    let Some(rule) = route.rule.as_http().filter(|_| is_controller(app)) else {
+        return Ok(());
+    };
+    let policy = &rule.policy;
+    let what = if route.service.as_str() != app.name {
+        "another service"
+    } else if policy.is_closed() || policy.redirect_to.is_some() {
+        "maintenance, a password or a redirect"
+    } else if policy.rate_limit.is_some() {
+        "a rate limit"
+    } else if policy.timeout_ms.is_some_and(|ms| ms.get() < 10_000) {
+        "a timeout below 10 s"
+    } else if policy.max_body_bytes.is_some_and(|bytes| bytes < (1 << 20)) {
+        "a body limit below 1 MiB"
+    } else {
+        return Ok(());
+    };
+    Err(Error::refused(format!(
+        "{what} on the controller's route could lock everybody out: set that only on the routes of your apps"
+    )))
+}
+
+fn is_controller(app: &App) -> bool {
+    app.is_system() && app.name == "controller"
 }
 
 /// Refuses an app of a user another route when it has as many as it may. Each router has all of them in memory.

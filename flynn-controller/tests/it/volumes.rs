@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use flynn_controller::{
     http::Client,
-    model::{App, EventKind, Job, ProcessType, Release, Restore, Time, Volume, VolumeRequest},
+    model::{
+        App, EventKind, Job, Port, ProcessType, Release, Restore, ScaleRequest, Time, Volume,
+        VolumeRequest,
+    },
     platform::MAX_VOLUMES,
 };
 use flynn_sched::{Cluster as _, JobId};
@@ -109,32 +112,56 @@ async fn until_on(world: &World, host: &str, paths: &[&str]) {
 }
 
 #[tokio::test]
-async fn the_single_job_of_an_image_with_a_volume_stops_before_the_next_one_starts() {
+async fn the_single_job_of_a_volume_stops_first_unless_another_server_would_pause() {
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();
     let client = world.client().await;
-    for (name, made_of, count, strategy) in [
-        ("database", "image", 1, "one-down-one-up"),
-        ("shared", "image", 2, "all-at-once"),
-        ("slug", "buildpack", 1, "all-at-once"),
+    for (name, count, others, ports, strategy) in [
+        ("alone", 1, 0, 1, "one-down-one-up"),
+        ("shared", 2, 0, 0, "all-at-once"),
+        ("with-worker", 1, 1, 0, "one-down-one-up"),
+        ("with-server", 1, 1, 1, "all-at-once"),
+        ("with-servers", 1, 2, 1, "one-down-one-up"),
     ] {
         let app = client.create_app(&App::named(name)).await.unwrap();
         let mut release = release_of(&app, "ok");
-        release.meta.insert(made_of.to_owned(), "some".to_owned());
+        let other = ProcessType {
+            ports: vec![Port::default(); ports],
+            ..ProcessType::command(["ok"])
+        };
+        release.processes.insert("other".to_owned(), other);
         let release = client.create_release(&release).await.unwrap();
         client.set_release(&app.id, &release.id).await.unwrap();
-        client.scale(&scale_to(&release, count)).await.unwrap();
+        let counts = [("web".to_owned(), count), ("other".to_owned(), others)];
+        let request = ScaleRequest::to(&app.id, &release.id, counts.into());
+        client.scale(&request).await.unwrap();
         client.add_volume(name, &data("/data", "")).await.unwrap();
         assert_eq!(client.app(name).await.unwrap().strategy, strategy);
     }
 }
 
 #[tokio::test]
-async fn an_image_gets_its_strategy_though_its_first_volume_is_interrupted() {
+async fn the_only_job_of_an_app_stops_first_if_its_release_names_a_volume() {
+    let world = World::with_hosts(1).await;
+    let platform = &world.platform;
+    let app = platform.create_app(App::named("db")).await.unwrap();
+    let mut release = release_of(&app, "ok");
+    release.processes.get_mut("web").unwrap().volumes = vec![VolumeRequest {
+        path: "/data".to_owned(),
+        ..VolumeRequest::default()
+    }];
+    let release = platform.create_release(release).await.unwrap();
+    platform.set_release("db", &release.id).await.unwrap();
+    platform.scale(scale_to(&release, 1)).await.unwrap();
+    let app = platform.app("db").await.unwrap();
+    assert_eq!(app.strategy, "one-down-one-up");
+}
+
+#[tokio::test]
+async fn an_app_gets_its_strategy_though_its_first_volume_is_interrupted() {
     let world = World::with_hosts(1).await;
     let app = world.platform.create_app(App::named("db")).await.unwrap();
-    let mut release = release_of(&app, "ok");
-    release.meta.insert("image".to_owned(), "some".to_owned());
+    let release = release_of(&app, "ok");
     let release = world.platform.create_release(release).await.unwrap();
     world.platform.set_release("db", &release.id).await.unwrap();
     let mut faulty = Faulty::over(Arc::clone(&world.backend));

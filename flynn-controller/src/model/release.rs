@@ -73,7 +73,7 @@ impl Release {
     }
 
     /// Does it run an image?
-    pub(crate) fn is_image(&self) -> bool {
+    fn is_image(&self) -> bool {
         self.meta.contains_key("image")
     }
 

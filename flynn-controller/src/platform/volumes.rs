@@ -59,17 +59,13 @@ impl Platform {
     /// [`Volume::host_id`], or if that is empty, on the host with the most room. The jobs are replaced by ones that have it. A volume
     /// that the process type has at this path already is given the new size.
     ///
-    /// If the app is one job of an image, its first volume changes the default strategy to `one-down-one-up`.
+    /// An app's first volume changes the default strategy to `one-down-one-up`, if its process type has at most one job, and no other
+    /// type with a port has exactly one.
     pub async fn add_volume(&self, app: &str, wanted: Volume) -> Result<Volume> {
         let app = self.app_for(Role::Developer, app).await?;
         let (release, formation) = self.current_formation(&app).await?;
         let before = self.store.volumes_of(app.first_name()).await?;
-        // Such an app is often a database, and two containers of PostgreSQL do not notice each other on one directory.
-        let is_first = before.iter().all(|it| it.decommissioned_at.is_some());
-        let jobs: u64 = formation.processes.values().map(|n| u64::from(*n)).sum();
-        let stops_first =
-            is_first && jobs <= 1 && release.is_image() && app.strategy == DEFAULT_STRATEGY;
-        let strategy = stops_first.then_some(ONE_DOWN_ONE_UP);
+        let strategy = safe_strategy(&app, &release, &formation, &wanted.job_type, &before);
         self.make_volume(&app, &release, &formation, wanted, strategy)
             .await
     }
@@ -91,6 +87,7 @@ impl Platform {
             .filter(|volume| volume.decommissioned_at.is_none() || volume.app == app.id)
             .map(|volume| (&volume.job_type, &volume.path))
             .collect();
+        let jobs: u64 = formation.processes.values().map(|n| u64::from(*n)).sum();
         for (name, process) in &release.processes {
             let count = formation.processes.get(name);
             let is_to_run = count.is_some_and(|count| *count > 0) && !process.omni;
@@ -101,7 +98,10 @@ impl Platform {
                         path: path.clone(),
                         ..Volume::default()
                     };
-                    self.make_volume(app, release, formation, wanted, None)
+                    // Nobody is told of the new strategy here, so it must affect no other job.
+                    let strategy = safe_strategy(app, release, formation, name, &present)
+                        .filter(|_| jobs == 1);
+                    self.make_volume(app, release, formation, wanted, strategy)
                         .await?;
                 }
             }
@@ -420,6 +420,27 @@ fn group_with(
         )));
     }
     Ok(group)
+}
+
+/// The strategy that an app gets with a new volume of `process`, if it changes. A single job with a volume often holds a database,
+/// and two containers of PostgreSQL do not notice each other on one directory.
+fn safe_strategy(
+    app: &App,
+    release: &Release,
+    formation: &Formation,
+    process: &str,
+    present: &[Volume],
+) -> Option<&'static str> {
+    // After the first volume, the default may be the user's choice.
+    let is_first = present.iter().all(|it| it.decommissioned_at.is_some());
+    if !is_first || app.strategy != DEFAULT_STRATEGY || app.is_system() {
+        return None;
+    }
+    let count = |name: &str| formation.processes.get(name).copied().unwrap_or_default();
+    // The strategy applies to all process types.
+    let mut others = release.processes.iter().filter(|it| it.0 != process);
+    let pauses_server = others.any(|(name, it)| count(name) == 1 && !it.ports.is_empty());
+    (count(process) <= 1 && !pauses_server).then_some(ONE_DOWN_ONE_UP)
 }
 
 /// The host for the volumes of a group: the one that is wanted, or else the one with the most room but `present`.

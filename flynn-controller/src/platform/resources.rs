@@ -9,7 +9,7 @@ use flynn_discovery::{
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, sleep};
 
-use super::{PURGE_MARGIN, Platform};
+use super::{PURGE_MARGIN, Platform, secrets::unsealed};
 use crate::{
     Error, Result,
     model::{
@@ -17,6 +17,7 @@ use crate::{
         Time, Upgrade, Upgraded, check_name, new_id,
     },
     provider::{Database, DatabaseStatus, NewDatabase, ROLE, Rotation, SERVICE},
+    secret,
     task::run_to_end,
 };
 
@@ -417,6 +418,10 @@ impl Platform {
 
     /// Takes a database away from an app. Without any other, it is removed, as by
     /// [`remove_resource`](Self::remove_resource).
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Conflict`] if other apps keep it while a variable of this app leads to it.
     pub async fn detach_resource(
         &self,
         provider: &str,
@@ -430,6 +435,16 @@ impl Platform {
                 "resource {} of app {}",
                 resource.name, app.name
             )));
+        }
+        // A purge looks only at the apps that had the database last.
+        let all = self.store.resources().await?;
+        if resource.apps.len() > 1 && self.leads_to(&app, &resource, &all).await? {
+            return Err(Error::Conflict {
+                why: format!(
+                    "a variable of {} still leads to {}, which its other apps could then delete: unset the variables that have its URL or password, and repeat this",
+                    app.name, resource.name
+                ),
+            });
         }
         self.store
             .change_resource(&resource, &app.id, &|it| it.detach(&app.id))
@@ -509,14 +524,10 @@ impl Platform {
 
     /// Gives an app back the removed databases that its current release leads to, so that they are kept as long as the deleted app.
     pub(super) async fn take_back_resources(&self, app: &App) -> Result<()> {
-        let release = self
-            .store
-            .release(app.release.as_deref().unwrap_or_default());
-        let release = release.await?.unwrap_or_default();
         let all = self.store.resources().await?;
         let is_kept = |it: &&Resource| it.kept_until().is_some_and(|until| Time::now() < until);
         for resource in all.iter().filter(is_kept) {
-            if resource.apps == [&*app.id] && resource.is_in(&release, &all) {
+            if resource.apps == [&*app.id] && self.leads_to(app, resource, &all).await? {
                 let attach = |it: &mut Resource| it.attach(&app.id);
                 self.store
                     .change_resource(resource, &app.id, &attach)
@@ -530,12 +541,27 @@ impl Platform {
     async fn user_of(&self, resource: &Resource, all: &[Resource]) -> Result<Option<String>> {
         let apps = self.store.apps().await?.into_iter();
         for app in apps.filter(|app| resource.apps.contains(&app.id)) {
-            let release = self.current_release(&app.id).await?.unwrap_or_default();
-            if resource.is_in(&release, all) {
+            if self.leads_to(&app, resource, all).await? {
                 return Ok(Some(app.id));
             }
         }
         Ok(None)
+    }
+
+    /// Does the app's current release lead to a database? A user's copy of a password equals the original only when both are unsealed.
+    async fn leads_to(&self, app: &App, resource: &Resource, all: &[Resource]) -> Result<bool> {
+        let current = app.release.as_deref().unwrap_or_default();
+        let mut release = self.store.release(current).await?.unwrap_or_default();
+        let keyring = self.store.keyring();
+        for env in release.envs_mut() {
+            for value in env.values_mut() {
+                if secret::owner(value) == Some(app.id.as_str()) {
+                    *value = keyring.unseal(value).await?;
+                }
+            }
+        }
+        let resource = unsealed(&keyring, resource.clone()).await?;
+        Ok(resource.is_in(&release, all))
     }
 
     /// A database and its provider. A role above the viewer's is needed for all apps that have it.

@@ -160,7 +160,7 @@ impl Platform {
     }
 }
 
-async fn unsealed(keyring: &Keyring, mut resource: Resource) -> Result<Resource> {
+pub(super) async fn unsealed(keyring: &Keyring, mut resource: Resource) -> Result<Resource> {
     for env in std::iter::once(&mut resource.env).chain(&mut resource.former_envs) {
         for value in env.values_mut() {
             *value = keyring.unseal(value).await?;

@@ -10,8 +10,11 @@ use flynn_controller::{
     http::Secret,
     model::{App, EventQuery, Provider, Rewind, Time},
     provider::SERVICE,
+    secret::key_of,
 };
-use flynn_discovery::{Instance, RegisterOptions, Registration, Registry, ServiceName};
+use flynn_discovery::{
+    Instance, RegisterOptions, Registration, Registry, ServiceName, backend::Condition,
+};
 
 use crate::{
     cli::{FLYNN, User},
@@ -476,6 +479,29 @@ async fn a_copy_of_a_sealed_url_keeps_a_database_shared_and_prevents_its_purge()
     let purged = world.platform.purge_resources(after(7 * 24 + 2)).await;
     purged.unwrap();
     assert_eq!(databases.count(), 1);
+}
+
+#[tokio::test]
+async fn damaged_secrets_prevent_no_deletion_and_no_purge() {
+    let databases = Arc::new(Databases::default());
+    *databases.env.lock() = [("DATABASE_URL", "postgres://:password@databases")].into();
+    let mut world = world_with(&databases).await;
+    let user = world.user().await;
+    let platform = &world.platform;
+    for app in ["shop", "blog"] {
+        user.says(&format!("-a {app} env set --secret A=b")).await;
+        let added = platform.add_resource("postgres", for_app(app)).await;
+        let added = added.unwrap();
+        let removed = platform.remove_resource("postgres", &added.id).await;
+        removed.unwrap();
+        for owner in [&added.id, &added.apps[0]] {
+            let key = key_of(owner).unwrap();
+            world.backend.delete(&key, Condition::Any).await.unwrap();
+        }
+    }
+    platform.delete_app("shop").await.unwrap();
+    platform.purge_resources(after(7 * 24 + 2)).await.unwrap();
+    assert_eq!(databases.count(), 0);
 }
 
 #[tokio::test]

@@ -555,13 +555,15 @@ impl Platform {
         let keyring = self.store.keyring();
         for env in release.envs_mut() {
             for value in env.values_mut() {
-                if secret::owner(value) == Some(app.id.as_str()) {
-                    *value = keyring.unseal(value).await?;
+                if secret::owner(value) == Some(app.id.as_str())
+                    && let Some(clear) = unless_damaged(keyring.unseal(value).await)?
+                {
+                    *value = clear;
                 }
             }
         }
-        let resource = unsealed(&keyring, resource.clone()).await?;
-        Ok(resource.is_in(&release, all))
+        let clear = unless_damaged(unsealed(&keyring, resource.clone()).await)?;
+        Ok(clear.as_ref().unwrap_or(resource).is_in(&release, all))
     }
 
     /// A database and its provider. A role above the viewer's is needed for all apps that have it.
@@ -641,6 +643,14 @@ impl Platform {
         }
         let client = Client::new(urls).map_err(|error| provider_error(provider, error))?;
         Ok(with_provider_defaults(client).with_credentials(credentials, ROLE))
+    }
+}
+
+/// `None` for a damaged secret. It must not keep an app or a database from being deleted.
+fn unless_damaged<T>(clear: Result<T>) -> Result<Option<T>> {
+    match clear {
+        Err(Error::Invalid { .. }) => Ok(None),
+        other => other.map(Some),
     }
 }
 

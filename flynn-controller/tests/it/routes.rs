@@ -84,7 +84,8 @@ async fn no_change_of_a_route_locks_everybody_out_of_the_controller() {
     for changed in [
         with(r#"{"maintenance": "Upgrading"}"#),
         with(r#"{"timeout_ms": 1}"#),
-        with(r#"{"rate_limit": "1/h"}"#),
+        with(r#"{"rate_limit": "10/h"}"#),
+        with(r#"{"rate_limit": "10/s,1"}"#),
         with(r#"{"max_body_bytes": 1}"#),
         NewRoute::http("controller.example.com", "typo"),
     ] {
@@ -92,7 +93,7 @@ async fn no_change_of_a_route_locks_everybody_out_of_the_controller() {
         let error = error.unwrap_err().to_string();
         assert!(error.contains("lock everybody out"), "{error}");
     }
-    let wide = with(r#"{"timeout_ms": 10000, "max_body_bytes": 1048576}"#);
+    let wide = with(r#"{"timeout_ms": 10000, "max_body_bytes": 1048576, "rate_limit": "10/s"}"#);
     let updated = platform.update_route("controller", &id, &wide).await;
     updated.unwrap();
 

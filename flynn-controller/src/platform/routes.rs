@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use flynn_discovery::backend::Condition;
 use flynn_router::{
-    Certificate, Domain, PathPrefix, PrivateKey, Route, RouteId, RouteStore as _, Rule, Split,
-    StoredRoute,
+    Certificate, Domain, PathPrefix, PrivateKey, RateLimit, Route, RouteId, RouteStore as _, Rule,
+    Split, StoredRoute,
 };
 
 use super::{Platform, app_of, parent_ref};
@@ -505,12 +505,13 @@ fn check_lockout(app: &App, route: &Route) -> Result<()> {
         return Ok(());
     };
     let policy = &rule.policy;
+    let is_tight = |it: RateLimit| it.interval().as_millis() > 100 || it.burst() < 10;
     let what = if route.service.as_str() != app.name {
         "another service"
     } else if policy.is_closed() || policy.redirect_to.is_some() {
         "maintenance, a password or a redirect"
-    } else if policy.rate_limit.is_some() {
-        "a rate limit"
+    } else if policy.rate_limit.is_some_and(is_tight) {
+        "a rate limit below 10/s or 10 at once"
     } else if policy.timeout_ms.is_some_and(|ms| ms.get() < 10_000) {
         "a timeout below 10 s"
     } else if policy.max_body_bytes.is_some_and(|bytes| bytes < (1 << 20)) {

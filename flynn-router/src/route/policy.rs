@@ -144,7 +144,8 @@ pub struct RateLimit {
 
 impl RateLimit {
     /// The average time between two allowed requests.
-    pub(crate) fn interval(&self) -> Duration {
+    #[must_use]
+    pub fn interval(&self) -> Duration {
         let seconds = match self.unit {
             's' => 1,
             'm' => 60,
@@ -153,7 +154,9 @@ impl RateLimit {
         Duration::from_secs(seconds) / self.requests
     }
 
-    pub(crate) fn burst(&self) -> u32 {
+    /// How many requests may come at once.
+    #[must_use]
+    pub fn burst(&self) -> u32 {
         self.burst
     }
 }

@@ -465,6 +465,24 @@ async fn a_cached_configuration_that_was_damaged_is_fetched_again() {
     assert!(!path.exists());
 }
 
+#[tokio::test]
+async fn a_large_file_that_is_named_as_a_manifest_is_not_checked_for_damage() {
+    let f = fixture();
+    let store = f.store();
+    let digest = sha256(b"layer");
+    let path = cached(&store.dir, &digest);
+    fs::create_dir(&store.dir).unwrap();
+    // A check would find the wrong checksum, and delete the file.
+    File::create(&path).unwrap().set_len(5 << 20).unwrap();
+    let image = [Artifact {
+        uri: format!("{CELL_IMAGE}app"),
+        sha256: Some(digest),
+        size: None,
+    }];
+    store.prepare(&image, Some(&f.root)).await.unwrap_err();
+    assert!(path.exists());
+}
+
 /// Counts how often it is asked.
 #[derive(Debug, Clone)]
 struct Counted {

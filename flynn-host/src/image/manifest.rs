@@ -253,4 +253,4 @@ struct RunConfig {
     stop_signal: Option<String>,
 }
 
-const MAX_JSON: u64 = 4 << 20;
+pub(super) const MAX_JSON: u64 = 4 << 20;

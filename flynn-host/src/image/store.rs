@@ -24,7 +24,7 @@ use uuid::Uuid;
 use super::{
     ArtifactReader, ArtifactSource, CELL_IMAGE, Files, JobImage,
     early::EarlyUnpack,
-    manifest::{Manifest, Part, is_sha256},
+    manifest::{MAX_JSON, Manifest, Part, is_sha256},
     skopeo, trees,
     unpack::{OverLimit, Owner, UnpackLimits, unpack},
 };
@@ -235,10 +235,12 @@ impl ArtifactStore {
         JobImage::read(&self.dir, &manifest).map_err(bad)
     }
 
-    /// Deletes a small cached file if it is damaged, so that it is fetched again.
+    /// Deletes a small cached file if it is damaged, so that it is fetched again. A large file is skipped: a job can name any layer as
+    /// its manifest or configuration, and each start would hash it.
     async fn verify(&self, sha256: &str) -> Result<()> {
         if is_sha256(sha256)
             && let Some((path, file)) = self.find(sha256)
+            && file.metadata().is_ok_and(|it| it.len() <= MAX_JSON)
         {
             let checked = tokio::task::spawn_blocking(move || delete_if_damaged(&path, &file));
             checked.await.map_err(|_| Error::Closed)?;

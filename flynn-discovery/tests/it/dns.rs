@@ -9,7 +9,7 @@ use flynn_discovery::{
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpSocket, UdpSocket},
+    net::{TcpSocket, TcpStream, UdpSocket},
     process::Command,
 };
 
@@ -108,6 +108,36 @@ async fn what_is_too_long_for_a_datagram_is_asked_for_again_over_tcp() {
     assert_eq!(all.lines().count(), 200);
     let some = dig(server, "+short many.discoverd").await;
     assert_eq!(some.lines().count(), 3);
+}
+
+#[tokio::test]
+async fn a_message_that_is_long_or_has_many_records_is_not_parsed() {
+    let server = serve(StaticSource::new(), Resolvers::These(Vec::new())).await;
+    let mut stream = TcpStream::connect(server).await.unwrap();
+    let record = [0xc0_u8, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 192, 0, 2, 1];
+    // The reply's code and its count of questions: only a parsed question is repeated.
+    let (answered, unparsed) = ((0, 1), (1, 0));
+    for (counts, padding, expected) in [
+        ([1_u16, 0, 1, 2], 0, answered),
+        ([100, 0, 0, 0], 0, unparsed),
+        ([1, 100, 0, 0], 0, unparsed),
+        ([1, 0, 100, 0], 0, unparsed),
+        ([1, 0, 0, 100], 0, unparsed),
+        ([1, 0, 0, 0], 4096, unparsed),
+    ] {
+        let records = counts[1] + counts[2] + counts[3];
+        let mut message = vec![0_u8; 4];
+        message.extend(counts.into_iter().flat_map(u16::to_be_bytes));
+        message.extend(b"\x09discoverd\x00\x00\x01\x00\x01".repeat(counts[0].into()));
+        message.append(&mut record.repeat(records.into()));
+        message.append(&mut vec![0; padding]);
+        let len = u16::try_from(message.len()).unwrap();
+        stream.write_u16(len).await.unwrap();
+        stream.write_all(&message).await.unwrap();
+        let mut reply = vec![0_u8; stream.read_u16().await.unwrap().into()];
+        stream.read_exact(&mut reply).await.unwrap();
+        assert_eq!((reply[3] & 0xf, reply[5]), expected, "{counts:?}");
+    }
 }
 
 #[tokio::test]

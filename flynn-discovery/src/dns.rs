@@ -41,7 +41,7 @@ use futures::{
     FutureExt,
     future::{BoxFuture, WeakShared},
 };
-use simple_dns::{OPCODE, Packet, PacketFlag, QTYPE, RCODE, TYPE};
+use simple_dns::{OPCODE, Packet, PacketFlag, QTYPE, RCODE, TYPE, header_buffer};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, UdpSocket},
@@ -213,6 +213,9 @@ impl Server {
         transport: Transport,
         client: IpAddr,
     ) -> Option<Vec<u8>> {
+        if !is_small(&bytes) {
+            return malformed(&bytes);
+        }
         let Ok(request) = Packet::parse(&bytes) else {
             return malformed(&bytes);
         };
@@ -362,10 +365,23 @@ impl Server {
     }
 }
 
+/// Is this message cheap to parse? Each name may follow compression pointers through the whole message, so the cost is the
+/// length times the number of names.
+fn is_small(bytes: &[u8]) -> bool {
+    bytes.len() <= MAX_QUESTION
+        && matches!(header_buffer::questions(bytes), Ok(0 | 1))
+        && matches!(header_buffer::answers(bytes), Ok(0..=MAX_RECORDS))
+        && matches!(header_buffer::name_servers(bytes), Ok(0..=MAX_RECORDS))
+        && matches!(
+            header_buffer::additional_records(bytes),
+            Ok(0..=MAX_RECORDS)
+        )
+}
+
 /// The format error for an unreadable message, if its header says that it is a question.
 fn malformed(bytes: &[u8]) -> Option<Vec<u8>> {
-    let flags = simple_dns::header_buffer::has_flags(bytes, PacketFlag::RESPONSE);
-    let mut reply = Packet::new_reply(simple_dns::header_buffer::id(bytes).ok()?);
+    let flags = header_buffer::has_flags(bytes, PacketFlag::RESPONSE);
+    let mut reply = Packet::new_reply(header_buffer::id(bytes).ok()?);
     *reply.rcode_mut() = RCODE::FormatError;
     matches!(flags, Ok(false)).then(|| reply.build_bytes_vec().ok())?
 }
@@ -393,6 +409,8 @@ fn now() -> u32 {
 
 /// Questions are short.
 const MAX_QUESTION: usize = 4096;
+/// Records in each other section of a question. EDNS and a signature take one each.
+const MAX_RECORDS: u16 = 4;
 /// Questions that wait for the store or another name server. More are dropped: clients ask again.
 const MAX_WAITING: usize = 1024;
 /// More connections wait until others are closed.

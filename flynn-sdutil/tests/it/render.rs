@@ -258,7 +258,12 @@ async fn jobs_come_and_go(
     for route in [
         Route::http(domain("shop.test"), service("shop-web"))
             .with_path(PathPrefix::parse("/admin").unwrap())
+            .with_policy(rules.clone()),
+        Route::http(domain("menu.test"), service("wild"))
+            .with_path(PathPrefix::parse("/caf%C3%A9").unwrap())
             .with_policy(rules),
+        Route::http(domain("shop.test"), service("shop-web"))
+            .with_path(PathPrefix::parse("/admin/open").unwrap()),
         Route::tls(domain("shop.test"), service("shop-web")),
         Route::udp(git_port, service("git")).unwrap(),
         Route::http(domain("*"), service("rest")),
@@ -306,6 +311,20 @@ async fn jobs_come_and_go(
         ("SHOP.test:80", "/", 200, "four"),
         // Only the router keeps its rules.
         ("shop.test", "/admin", 404, "no route leads here"),
+        ("shop.test", "/%61dmin", 404, "no route leads here"),
+        ("shop.test", "/ad%6Din", 404, "no route leads here"),
+        ("shop.test", "/admin%2fx", 404, "no route leads here"),
+        ("shop.test", "//admin", 404, "no route leads here"),
+        ("shop.test", "/./admin", 404, "no route leads here"),
+        ("shop.test", "/x/../admin", 404, "no route leads here"),
+        ("shop.test", "/x/%2e%2E/admin", 404, "no route leads here"),
+        ("shop.test", "/admin\\x", 404, "no route leads here"),
+        ("shop.test", "/admin/open/..", 404, "no route leads here"),
+        ("menu.test", "/caf%c3%a9", 404, "no route leads here"),
+        ("shop.test", "/admin/open", 200, "four"),
+        ("shop.test", "/.well-known/a%20b", 200, "four"),
+        ("shop.test", "/?to=//%61dmin", 200, "four"),
+        ("x.shop.test", "//%61dmin", 200, "wild"),
         ("x.shop.test", "/", 200, "wild"),
     ] {
         Client::new(port, host).wait_for(path, status, body).await;

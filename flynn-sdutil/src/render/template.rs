@@ -216,7 +216,8 @@ pub(crate) fn routes(mut routes: Vec<Route>) -> Value {
             Rule::Http(rule) => context! {
                 domain => rule.domain.as_str(),
                 path => rule.path.as_str(),
-                pattern => pattern(rule),
+                pattern => prefix_pattern(rule, rule.path.as_str()) + "([/?]|$)",
+                odd_pattern => odd_pattern(rule),
                 sticky => rule.sticky,
                 has_rules => rule.redirect_http || *rule.policy != HttpPolicy::default(),
                 ..common
@@ -231,26 +232,38 @@ pub(crate) fn routes(mut routes: Vec<Route>) -> Value {
     routes.iter().map(route).collect()
 }
 
-/// A regular expression for the host and path of the requests that a route takes. No character of it has a meaning
-/// between quotes, whatever the path.
-fn pattern(rule: &HttpRule) -> String {
+/// A regular expression for the requests to a route's hosts whose path may be another spelling of the route's path, as
+/// `/%61dmin`, `//admin` and `/x/../admin` are of `/admin`. It matches more than those, but not a harmless escape such as `%20`.
+fn odd_pattern(rule: &HttpRule) -> String {
+    let mut pattern = prefix_pattern(rule, "") + r"(/[^?]*)?(?i://|/\x2e[/\x2e]|[\x23\x5c]|%2e|%5c";
+    for byte in rule.path.as_str().bytes().collect::<BTreeSet<_>>() {
+        if byte == b'%' {
+            // A request may have the escaped character itself, or its escape in another case.
+            pattern.push_str("|[^-a-z0-9_/.?]");
+        } else {
+            _ = write!(pattern, "|%{byte:02x}");
+        }
+    }
+    pattern + ")"
+}
+
+/// A regular expression for the hosts of a route, followed by `path`. No character of it has a meaning between quotes,
+/// whatever the path.
+fn prefix_pattern(rule: &HttpRule, path: &str) -> String {
     let (hosts, name) = match rule.domain.wildcard() {
         None => ("", rule.domain.as_str()),
         Some("") => ("[^/?]*", ""),
         Some(name) => (r"[^/?]+\x2e", name),
     };
     let mut pattern = format!("^{hosts}");
-    for byte in name
-        .bytes()
-        .chain(rule.path.as_str().trim_end_matches('/').bytes())
-    {
+    for byte in name.bytes().chain(path.trim_end_matches('/').bytes()) {
         if byte.is_ascii_alphanumeric() || matches!(byte, b'/' | b'-' | b'_') {
             pattern.push(byte.into());
         } else {
             _ = write!(pattern, r"\x{byte:02x}");
         }
     }
-    pattern + "([/?]|$)"
+    pattern
 }
 
 #[cfg(test)]

@@ -290,3 +290,18 @@ async fn restarts_of_a_job_that_leaves_fail_no_deployment() {
     cluster.commit(stop).await.unwrap();
     assert_eq!(failures(), 0);
 }
+
+#[test]
+fn a_job_shows_only_the_beginning_of_a_long_command() {
+    let shown = |args: &[&str]| {
+        let spec = JobSpec {
+            args: args.iter().map(|arg| (*arg).to_owned()).collect(),
+            metadata: [(META_APP.to_owned(), "app".to_owned())].into(),
+            ..JobSpec::default()
+        };
+        of_spec(&spec).unwrap().args
+    };
+    assert_eq!(shown(&["sh", "-c", "true"]), ["sh", "-c", "true"]);
+    assert_eq!(shown(&["sh", "-c", &"x".repeat(2000)]), ["sh", "-c", "…"]);
+    assert_eq!(shown(&[""; 1000]).len(), 65);
+}

@@ -182,6 +182,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn very_many_empty_arguments_are_refused() {
+        let args = vec![String::new(); 2049];
+        check_text("args", &args[1..]).unwrap();
+        check_text("args", &args).unwrap_err();
+    }
+
+    #[test]
     fn a_release_without_process_types_asks_for_a_push() {
         assert_eq!(
             Release::default().why_no_process("web"),

@@ -417,3 +417,22 @@ async fn a_key_is_added_once_and_removed_once() {
     assert_eq!(events_of(&store, EventKind::Key).await.len(), 1);
     assert_eq!(events_of(&store, EventKind::KeyDeletion).await.len(), 1);
 }
+
+#[tokio::test]
+async fn the_events_of_a_job_leave_out_large_meta() {
+    let store = store();
+    let app = an_app(&store, "blog").await;
+    let mut run = job(&app, JobState::Up);
+    run.meta.insert("cron".to_owned(), "backup".to_owned());
+    run.meta.insert("note".to_owned(), "x".repeat(2000));
+    store
+        .record_jobs(vec![run.clone()], &BTreeSet::new())
+        .await
+        .unwrap();
+    let told = events_of(&store, EventKind::Job).await;
+    assert_eq!(told.len(), 2);
+    for event in told {
+        assert_eq!(event.data["meta"], serde_json::json!({"cron": "backup"}));
+    }
+    assert_eq!(store.jobs(Some(&app.id)).await.unwrap()[0].meta, run.meta);
+}

@@ -110,10 +110,26 @@ fn of_spec(spec: &JobSpec) -> Option<Job> {
         app: meta.get(META_APP)?.clone(),
         release: meta.get(META_RELEASE).cloned().unwrap_or_default(),
         process_type: meta.get(META_TYPE).cloned().unwrap_or_default(),
-        args: spec.args.clone(),
+        args: shown_args(&spec.args),
         meta: user_meta,
         ..Job::default()
     })
+}
+
+/// The beginning of a command. Each job has a copy in lists, in its record and in each of its events.
+fn shown_args(args: &[String]) -> Vec<String> {
+    const MAX_ARGS: usize = 64;
+    const MAX_BYTES: usize = 1024;
+    let mut bytes = 0;
+    let fitting = args.iter().take(MAX_ARGS).take_while(|arg| {
+        bytes += arg.len();
+        bytes <= MAX_BYTES
+    });
+    let mut shown: Vec<String> = fitting.cloned().collect();
+    if shown.len() < args.len() {
+        shown.push("…".to_owned());
+    }
+    shown
 }
 
 fn phase_state(phase: Phase, is_stopping: bool) -> JobState {

@@ -40,7 +40,7 @@ pub struct Job {
     pub process_type: String,
     /// Where in its life it is.
     pub state: JobState,
-    /// The command and its arguments.
+    /// The command and its arguments. `…` stands for those beyond the first 64, or beyond 1 KiB.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub args: Vec<String>,
     /// Free-form facts.

@@ -147,15 +147,21 @@ pub(crate) fn check_text<'t>(
     field: &'static str,
     parts: impl IntoIterator<Item = &'t String>,
 ) -> Result<()> {
-    match parts.into_iter().map(String::len).sum::<usize>() <= MAX_TEXT_BYTES {
-        true => Ok(()),
-        false => Err(Error::invalid(
-            field,
-            format!("must be shorter than {} KiB", MAX_TEXT_BYTES >> 10),
-        )),
-    }
+    let (count, bytes) = parts.into_iter().fold((0, 0), |(count, bytes), part| {
+        (count + 1, bytes + part.len())
+    });
+    let why = if bytes > MAX_TEXT_BYTES {
+        format!("must be shorter than {} KiB", MAX_TEXT_BYTES >> 10)
+    } else if count > MAX_TEXT_PARTS {
+        format!("must have at most {MAX_TEXT_PARTS} strings")
+    } else {
+        return Ok(());
+    };
+    Err(Error::invalid(field, why))
 }
 
+/// Even an empty string takes memory.
+const MAX_TEXT_PARTS: usize = 2048;
 const MAX_TEXT_BYTES: usize = 16 << 10;
 const MAX_PORTS: usize = 16;
 

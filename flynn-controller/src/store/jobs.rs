@@ -7,11 +7,14 @@ use flynn_discovery::backend::{Condition, Key};
 use super::{MAX_FINISHED_JOBS, Store, Stored, Txn, apps::app_key, key, prefix};
 use crate::{
     Result,
-    model::{EventKind, Job, JobState},
+    model::{Cron, EventKind, Job, JobState, NewJob},
 };
 
 /// How many jobs are written in one change.
 const BATCH: usize = 100;
+
+/// How large the meta of a job may be in an event, as JSON.
+const MAX_META_BYTES: usize = 1024;
 
 impl Store {
     /// Records the state of jobs, with an event for each that changed. `known` has the UUIDs of the jobs in the cell: their records
@@ -63,14 +66,18 @@ impl Store {
                         txn.expect(&key, Condition::Absent);
                         // However soon a job was started, clients are told of it from its beginning.
                         if !matches!(job.state, JobState::Pending | JobState::Blocked) {
-                            let pending = pending(job);
+                            let pending = for_event(pending(job));
                             txn.event(EventKind::Job, app, &job.uuid, &pending);
                         }
                     }
                 }
                 is_changed = true;
-                txn.put(key, *job)
-                    .event(EventKind::Job, app, &job.uuid, *job);
+                txn.put(key, *job).event(
+                    EventKind::Job,
+                    app,
+                    &job.uuid,
+                    &for_event((*job).clone()),
+                );
             }
             if !is_changed {
                 return Ok((Txn::default(), ()));
@@ -110,6 +117,18 @@ impl Store {
         }
         Ok(())
     }
+}
+
+/// Cuts large meta down to the keys that name a cron or a build: thousands of events are kept.
+fn for_event(mut job: Job) -> Job {
+    let json = serde_json::to_vec(&job.meta).expect("the model is JSON");
+    if json.len() > MAX_META_BYTES {
+        job.meta.retain(|name, value| {
+            [Cron::META, NewJob::BUILD_META].contains(&name.as_str())
+                && value.len() <= MAX_META_BYTES
+        });
+    }
+    job
 }
 
 /// A job before it had a host.

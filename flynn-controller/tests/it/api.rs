@@ -166,6 +166,7 @@ async fn no_users_app_answers_under_a_name_that_is_sent_keys() {
         "flynn-host",
         "controller",
         "gitreceive",
+        "redis-db0a1b",
         "router-http",
         "router-status",
     ] {
@@ -178,6 +179,10 @@ async fn no_users_app_answers_under_a_name_that_is_sent_keys() {
             .platform
             .create_release(announcing(&receive, "web", service));
         own.await.unwrap();
+    }
+    for service in ["redis-db", "redis-db1-web", "redis-cache"] {
+        let release = announcing(&blog, "web", service);
+        client.create_release(&release).await.unwrap();
     }
 }
 

@@ -38,6 +38,7 @@ impl Store {
         service: &str,
     ) -> Result<Option<String>> {
         let is_platform = PLATFORM.contains(&service)
+            || is_redis_database(service)
             || service
                 .strip_prefix(SERVICE)
                 .is_some_and(|rest| rest.starts_with('-'));
@@ -62,6 +63,15 @@ impl Store {
         let own = claims.into_iter().filter(|claim| claim.value == app);
         Ok(own.map(|claim| claim.key).collect())
     }
+}
+
+/// Each Redis database has a service of its own: `redis-db` and 1 to 32 letters and digits.
+fn is_redis_database(service: &str) -> bool {
+    let id = service.strip_prefix("redis-db").unwrap_or_default();
+    (1..=32).contains(&id.len())
+        && id
+            .bytes()
+            .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
 }
 
 fn owner_key(service: &str) -> Result<Key> {

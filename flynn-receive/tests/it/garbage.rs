@@ -199,6 +199,41 @@ async fn an_image_keeps_its_layers_when_another_names_its_manifest_as_a_layer() 
     town.blobs.head(&layer).await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_app_whose_releases_cannot_be_listed_keeps_only_what_they_may_name() {
+    let slugs = ["slugs/unknown", "slugs/unlisted", "slugs/used"];
+    for (current, expected) in [
+        (json!({"id": "r", "artifacts": ["used"]}), &slugs[1..]),
+        (json!({"id": "r", "artifacts": ["lost"]}), &slugs[..]),
+        (json!("unreadable"), &slugs[..]),
+    ] {
+        let apps = json!([{"id": "a", "name": "shop", "release": "r"}]);
+        let artifacts = json!([
+            {"id": "used", "uri": "blob:slugs/used"},
+            {"id": "x", "app": "purged", "uri": "blob:slugs/unlisted"},
+        ]);
+        let answer = |value: Value| get(move || ready(Json(value.clone())));
+        let routes = Router::new()
+            .route("/apps", answer(apps))
+            .route("/apps/a/releases", answer(json!("unreadable")))
+            .route("/releases/r", answer(current))
+            .route("/artifacts", answer(artifacts));
+        let controller = with_unreadable_apps(routes).await;
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = FsBlobStore::open(dir.path().join("blobs")).await.unwrap();
+        for name in slugs {
+            let name = BlobName::parse(name).unwrap();
+            let put = blobs.put(&name, body_of("bytes"), PutOptions::new());
+            put.await.unwrap();
+        }
+
+        collect(&controller, &blobs, Duration::ZERO).await.unwrap();
+        let left = blobs.list(ListOptions::default()).await.unwrap().blobs;
+        let left: Vec<_> = left.iter().map(|blob| blob.name.as_str()).collect();
+        assert_eq!(left, expected);
+    }
+}
+
 /// A controller with these routes, the apps `damaged` and `purged`, and otherwise empty lists.
 async fn with_unreadable_apps(routes: Router) -> Client {
     let fail = |status: StatusCode, code: &'static str| {

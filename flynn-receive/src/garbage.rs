@@ -79,12 +79,25 @@ pub async fn collect(
     // The artifacts of releases that are current or have jobs, with the names of their apps.
     let mut running = BTreeMap::new();
     let mut is_use_known = true;
+    let mut are_releases_known = true;
     let mut needed = BTreeSet::new();
     let mut images = BTreeSet::new();
     for app in &apps {
         // Formations first, so that the release of each is listed.
         let formations = controller.formations(&app.id).await.map_err(failed)?;
-        let releases = controller.releases(&app.id).await.map_err(failed)?;
+        let releases = match controller.releases(&app.id).await {
+            Ok(releases) => releases,
+            // The list may be too large. One app must not stop the collection for all apps.
+            Err(error) => {
+                warn!(app = app.name, %error, "an app's releases cannot be listed, so its old ones stay");
+                are_releases_known = false;
+                let mut used = Vec::new();
+                for id in BTreeSet::from_iter(in_use(app, &formations)) {
+                    used.extend(controller.release(id).await.ok());
+                }
+                used
+            }
+        };
         if !in_use(app, &formations).all(|id| releases.iter().any(|it| it.id == *id)) {
             warn!(app = app.name, "{LOST}");
             is_use_known = false;
@@ -142,6 +155,10 @@ pub async fn collect(
     }
     let of_unlisted = known.values().filter(|it| unlisted.contains(&*it.app));
     artifacts.extend(of_unlisted.map(|it| it.id.clone()));
+    if !are_releases_known {
+        // A release may name an artifact of any app. The controller deletes the artifacts that no release names.
+        artifacts.extend(known.keys().cloned());
+    }
     for id in &artifacts {
         let Some(artifact) = known.get(id) else {
             // No job can be started from a lost artifact, so only jobs that exist may need its blobs.

@@ -1,10 +1,12 @@
 //! What attackers did to similar platforms, tried by people with few rights. And what ends when somebody loses theirs.
 
+use std::sync::{Arc, atomic::Ordering};
+
 use flynn_controller::{
     Platform,
     http::{Client, EventQuery, LogQuery, Secret},
-    model::{App, AuditQuery, Grant, Login, NewExec, Place, Restore, Role, Time, Token},
-    store::AUDIT_KEPT,
+    model::{App, AuditQuery, EventKind, Grant, Login, NewExec, Place, Restore, Role, Time, Token},
+    store::{AUDIT_KEPT, NewEvent},
 };
 use flynn_discovery::backend::{Condition, Key};
 use flynn_sched::{Cluster as _, Transaction};
@@ -16,6 +18,7 @@ use tokio::{
 };
 
 use crate::{
+    faulty::Faulty,
     platform::operators,
     rights::{HUSH, PASSWORD, People, SSH_KEY, Scene, data, person},
     world::{DEADLINE, KEY, RECEIVER_KEY},
@@ -97,6 +100,33 @@ async fn a_developer_does_not_publish_an_operators_service() {
     let publish = r#"POST /apps/own/routes {"type":"tcp","service":"own-db"}"#;
     let (status, why) = scene.send(people.token("anybody"), publish).await;
     assert!(status == 400 && why.contains("an operator"), "{why}");
+}
+
+#[tokio::test]
+async fn a_developer_who_asks_for_one_event_does_not_have_all_read() {
+    let people = People::new().await;
+    let scene = Scene::new(&people).await;
+    let world = &scene.world;
+    let backend = Arc::new(Faulty::over(Arc::clone(&world.backend)));
+    let cluster = Arc::clone(&world.cluster);
+    let caller = world.platform.caller_with(people.token("developer")).await;
+    let platform =
+        Platform::new(Arc::<Faulty>::clone(&backend), cluster).for_caller(caller.unwrap().unwrap());
+    let own = platform.apps().await.unwrap().remove(0).id;
+    for n in 0..1000 {
+        let app = if n < 999 { own.as_str() } else { "other" };
+        let event = NewEvent::new(EventKind::Route, app, "route", &n);
+        world.store().record(event).await.unwrap();
+    }
+    let newest = EventQuery {
+        count: Some(1),
+        kinds: vec![EventKind::Route],
+        ..EventQuery::default()
+    };
+    let events = platform.events(newest).await.unwrap();
+    assert_eq!(events.len(), 1);
+    assert_eq!(events[0].data, 998);
+    assert_eq!(backend.pages.load(Ordering::SeqCst), 1);
 }
 
 async fn token(

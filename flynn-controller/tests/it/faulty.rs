@@ -51,6 +51,8 @@ pub(crate) struct Faulty {
     pub(crate) planned: Option<(usize, Fault)>,
     /// So many commits were made.
     pub(crate) commits: AtomicUsize,
+    /// So many lists began after a key, as those of events do.
+    pub(crate) pages: AtomicUsize,
     /// Told when whoever uses this backend is to die.
     pub(crate) death: Notify,
     /// How late each change is heard of.
@@ -72,6 +74,7 @@ impl Faulty {
             requests_lost: AtomicU32::new(0),
             planned: None,
             commits: AtomicUsize::new(0),
+            pages: AtomicUsize::new(0),
             death: Notify::new(),
             lag: Duration::ZERO,
             watch_length: usize::MAX,
@@ -124,6 +127,9 @@ impl Backend for Faulty {
     }
     async fn list(&self, prefix: &Prefix, options: ListOptions) -> Result<Page> {
         self.check()?;
+        if options.after.is_some() {
+            self.pages.fetch_add(1, Ordering::SeqCst);
+        }
         self.inner.list(prefix, options).await
     }
     async fn commit(&self, compares: Vec<Compare>, ops: Vec<Op>) -> Result<Revision> {

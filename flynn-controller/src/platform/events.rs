@@ -17,16 +17,9 @@ const MAX_RECORDS: usize = 1000;
 impl Platform {
     /// The events that fit, newest first. [`EventQuery::app`] may be a name.
     pub async fn events(&self, filter: EventQuery) -> Result<Vec<Event>> {
-        let (mut filter, seen) = self.visible_apps(filter).await?;
-        let Some(seen) = seen else {
-            return self.store.events(&filter).await;
-        };
-        let count = filter.count.take().unwrap_or(usize::MAX);
-        let events = self.store.events(&filter).await?.into_iter();
-        Ok(events
-            .filter(|it| seen.contains(&it.app))
-            .take(count)
-            .collect())
+        let (filter, seen) = self.visible_apps(filter).await?;
+        let is_seen = |event: &Event| seen.as_ref().is_none_or(|seen| seen.contains(&event.app));
+        self.store.events_where(&filter, is_seen).await
     }
 
     /// Follows the events that fit: those after `after`, or from now on.
@@ -92,12 +85,17 @@ impl Platform {
         };
         let filter = EventQuery {
             app: Some(app.to_owned()),
+            count: Some(1),
             ..EventQuery::default()
         };
+        if self.store.events(&filter).await?.is_empty() {
+            return Err(missing);
+        }
+        let filter = filter.only(&[EventKind::App]);
         let events = self.store.events(&filter).await?;
         let last = events.iter().find_map(app_in);
         let place = last.as_ref().map_or_else(|| Place::app(app), Place::from);
-        match !events.is_empty() && self.has(Role::Viewer, &place) {
+        match self.has(Role::Viewer, &place) {
             true => Ok(app.to_owned()),
             false => Err(missing),
         }

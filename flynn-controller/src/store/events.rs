@@ -50,27 +50,39 @@ impl Store {
 
     /// The events that fit, newest first. The newest [`MAX_EVENTS`] are kept.
     pub async fn events(&self, filter: &EventQuery) -> Result<Vec<Event>> {
+        self.events_where(filter, |_| true).await
+    }
+
+    /// The same, for events that also pass `is_wanted`.
+    pub(crate) async fn events_where(
+        &self,
+        filter: &EventQuery,
+        is_wanted: impl Fn(&Event) -> bool + Send + Sync,
+    ) -> Result<Vec<Event>> {
         let last = self.last_event().await?;
         let oldest = last - i64::try_from(MAX_EVENTS).unwrap_or(i64::MAX);
         let since = filter.since.unwrap_or(0).clamp(oldest.max(0), last);
         let most = filter.count.unwrap_or(usize::MAX);
         let mut end = filter.before.unwrap_or(i64::MAX).min(last + 1);
-        let mut found = Vec::new();
+        let mut found: Vec<Event> = Vec::new();
         // Read backwards in steps, so that a request for a few events does not read all.
         while end > since + 1 && found.len() < most {
             let begin = (end - STEP).max(since);
-            let mut events = Vec::new();
+            let mut newest = VecDeque::new();
             let mut next = Some(begin);
             while let Some(after) = next.filter(|after| *after < end - 1) {
-                let found;
-                (found, next) = page(&*self.backend, after).await?;
-                events.extend(found.into_iter().filter(|event| event.id < end));
+                let entries;
+                (entries, next) = page(&*self.backend, after).await?;
+                for event in entries.iter().filter_map(readable) {
+                    if event.id < end && filter.admits(&event) && is_wanted(&event) {
+                        newest.push_front(event);
+                        newest.truncate(most - found.len());
+                    }
+                }
             }
-            let fitting = events.into_iter().rev().filter(|it| filter.admits(it));
-            found.extend(fitting);
+            found.extend(newest);
             end = begin + 1;
         }
-        found.truncate(most);
         Ok(found)
     }
 
@@ -125,21 +137,24 @@ struct Follow {
     live: broadcast::Receiver<Arc<Event>>,
     fit: EventQuery,
     seen: i64,
-    backlog: VecDeque<Event>,
+    backlog: VecDeque<Entry>,
     /// The id after which the next stored page begins; `None` when all pages are read.
     next_page: Option<i64>,
 }
 
 async fn next(mut follow: Follow) -> Result<Option<(Event, Follow)>> {
     loop {
-        if let Some(event) = follow.backlog.pop_front() {
+        if let Some(entry) = follow.backlog.pop_front() {
+            let Some(event) = readable(&entry) else {
+                continue;
+            };
             follow.seen = event.id;
             if follow.fit.admits(&event) {
                 return Ok(Some((event, follow)));
             }
         } else if let Some(after) = follow.next_page {
-            let (events, next_page) = page(&*follow.hub.backend, after).await?;
-            follow.backlog.extend(events);
+            let (entries, next_page) = page(&*follow.hub.backend, after).await?;
+            follow.backlog.extend(entries);
             follow.next_page = next_page;
         } else {
             match follow.live.recv().await {
@@ -264,17 +279,18 @@ async fn announce(
     }
 }
 
-/// A page of the events after an id, oldest first, without unreadable ones. If more follow, also the last id on this page.
-async fn page(backend: &dyn Backend, after: i64) -> Result<(Vec<Event>, Option<i64>)> {
+/// A page of the events after an id, oldest first. If more follow, also the last id on this page.
+///
+/// Callers parse one event at a time: a parsed event can take many times the memory of its JSON.
+async fn page(backend: &dyn Backend, after: i64) -> Result<(Vec<Entry>, Option<i64>)> {
     let options = ListOptions {
         after: Some(txn::event_key(u64::try_from(after).unwrap_or(0))?),
         ..ListOptions::default()
     };
     let page = backend.list(&prefix("events")?, options).await?;
-    let events = page.entries.iter().filter_map(readable);
     let last = page.entries.last().filter(|_| page.more);
     let last = last.and_then(|entry| entry.key.as_str().rsplit('/').next()?.parse().ok());
-    Ok((events.collect(), last))
+    Ok((page.entries, last))
 }
 
 fn readable(entry: &Entry) -> Option<Event> {

@@ -5,7 +5,10 @@ use std::{env, fs, process::Command};
 use flynn_host::{conformance, runtime::Oci};
 use flynn_sched::{JobSpec, Phase, Resources, spec::RestartPolicy};
 
-use crate::fixture::{self, Cell, sh};
+use crate::{
+    fixture::{self, Cell, sh},
+    lifecycle::stop_a_job_that_traces,
+};
 
 async fn a_job_has_a_user_and_namespaces_of_its_own_and_no_privileges(oci: Oci) {
     let cell = Cell::start_in(oci).await;
@@ -132,6 +135,15 @@ async fn a_job_cannot_take_all_terminals_of_its_host() {
         assert_eq!(cell.until_logged(&job, "got").await, "got 64.");
         cell.end().await;
     };
+    for program in ["runc", "crun"] {
+        with(program, case).await;
+    }
+}
+
+/// A tracer inside runsc holds no process of the host.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_traces_its_init_is_killed() {
+    let case = async |oci| stop_a_job_that_traces(Cell::start_in(oci).await, "1").await;
     for program in ["runc", "crun"] {
         with(program, case).await;
     }

@@ -282,6 +282,49 @@ async fn a_job_that_ignores_its_grace_is_killed_with_all_its_processes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_leaves_its_process_group_gets_its_signals() {
+    let cell = Cell::start().await;
+    let script = "exec python3 -uc 'import os, time; os.setpgid(0, os.getpgid(os.getppid())); print(\"ready\"); time.sleep(60)'";
+    for (signal, code) in [(Signal::TERM, 143), (Signal::KILL, 137)] {
+        let spec = JobSpec {
+            restart: RestartPolicy::Never,
+            ..sh(script)
+        };
+        let id = cell.place(spec).await;
+        cell.until_logged(&id, "ready").await;
+        cell.until_phase(&id, Phase::Up).await;
+        cell.host().handle().signal(&id, signal).await.unwrap();
+        cell.until(&id, "ended", |s| s.exit_status == Some(code))
+            .await;
+    }
+    cell.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_that_traces_its_first_process_is_killed() {
+    stop_a_job_that_traces(Cell::start().await, "$$").await;
+}
+
+/// `PTRACE_SEIZE` with `PTRACE_O_TRACEEXIT` keeps `pid` from ending while the tracer lives.
+pub(crate) async fn stop_a_job_that_traces(cell: Cell, pid: &str) {
+    // The tracer ends by itself, because a failed test would leave it behind.
+    let script = format!(
+        "trap '' TERM; setsid python3 -uc \"import ctypes, time; \
+         ctypes.CDLL(None).ptrace(0x4206, {pid}, 0, 0x40); print('ready'); time.sleep(60)\" & wait"
+    );
+    let spec = JobSpec {
+        stop_grace: Some(Duration::from_millis(100)),
+        ..sh(&script)
+    };
+    let id = cell.place(spec).await;
+    cell.until_logged(&id, "ready").await;
+    cell.stop(&id).await;
+    let status = cell.until_phase(&id, Phase::Done).await;
+    assert_eq!(status.exit_status, Some(137));
+    cell.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn processes_that_start_others_without_end_do_not_outlive_their_job() {
     let cell = Cell::start().await;
     // In a session of its own, which the job's signals do not reach. Each process starts two others and ends.

@@ -1,6 +1,6 @@
 //! The identity of a process, safe against the reuse of pids.
 
-use std::{fs, io};
+use std::{collections::BTreeMap, fs, io};
 
 use serde::{Deserialize, Serialize};
 
@@ -102,6 +102,21 @@ pub(super) fn processes() -> impl Iterator<Item = (u32, Stat)> {
             let pid = entry.ok()?.file_name().to_str()?.parse().ok()?;
             Some((pid, Stat::read(pid)?))
         })
+}
+
+/// The descendants of a process, each after its parent.
+pub(super) fn descendants(pid: u32) -> Vec<u32> {
+    let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+    for (child, stat) in processes() {
+        children.entry(stat.parent).or_default().push(child);
+    }
+    let mut found = Vec::new();
+    let mut pending = children.remove(&pid).unwrap_or_default();
+    while let Some(process) = pending.pop() {
+        found.push(process);
+        pending.extend(children.remove(&process).unwrap_or_default());
+    }
+    found
 }
 
 #[cfg(test)]

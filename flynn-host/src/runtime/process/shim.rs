@@ -200,7 +200,7 @@ impl Shim {
                 Ok(signal) => {
                     if let Some(signal) = rustix::process::Signal::from_named_raw(signal as i32) {
                         if let State::Running { pid, .. } = &*state {
-                            let _ = rustix::process::kill_process_group(*pid, signal);
+                            requests::send(*pid, signal);
                         } else {
                             *state = State::Ending(ExitStatus::killed(
                                 "was killed before it was started",

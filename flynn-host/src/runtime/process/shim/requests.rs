@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::BytesMut;
-use rustix::process::Pid;
+use rustix::process::{Pid, getpgid, kill_process, kill_process_group};
 use tokio::time::Instant;
 
 use super::{
@@ -29,7 +29,7 @@ use crate::{
         oci::{OTHER_PID, PID},
         process::{
             confine::confine,
-            identity::Identity,
+            identity::{Identity, descendants},
             limits::{self, Applied},
             output::{Output, Queue},
             protocol::{JOB, Keyed, MAX_REQUEST, Reply, Request, Running, write},
@@ -254,7 +254,7 @@ impl Shim {
     pub(super) fn signal(&self, signal: i32) -> Reply {
         let mut state = self.state.lock();
         match &*state {
-            State::Running { pid, .. } => {
+            State::Running { pid, limits, .. } => {
                 let stop = self
                     .spec
                     .stop_signal
@@ -265,8 +265,17 @@ impl Shim {
                         why: format!("signal {signal} has no name on this system"),
                     };
                 };
-                // After the end of the first process the rest is killed as well: see `watch`.
-                match send(*pid, known) {
+                // The first process goes first, so that its exit status shows the signal.
+                let is_there = send(*pid, known);
+                if signal == KILL {
+                    // A traced process may not end while its tracer lives, so `watch` would never kill the rest.
+                    limits.kill_at_once();
+                    let rest = descendants(std::process::id());
+                    for process in rest.into_iter().filter_map(to_pid) {
+                        let _ = kill_process(process, known);
+                    }
+                }
+                match is_there {
                     true => Reply::Signalled,
                     false => Reply::NotRunning,
                 }
@@ -284,7 +293,7 @@ impl Shim {
     pub(super) fn wake(&self) {
         self.changed.notify_all();
         let me = rustix::process::getpid();
-        let _ = rustix::process::kill_process(me, rustix::process::Signal::CHILD);
+        let _ = kill_process(me, rustix::process::Signal::CHILD);
     }
 
     /// Waits for the job's end; `None` if the client has left.
@@ -518,11 +527,16 @@ fn read_request(reader: &mut BufReader<UnixStream>) -> io::Result<Vec<u8>> {
 }
 
 /// Signals a process with its group; says whether it is there.
-fn send(pid: Pid, signal: rustix::process::Signal) -> bool {
-    let is_there = rustix::process::kill_process_group(pid, signal).is_ok();
+pub(super) fn send(pid: Pid, signal: rustix::process::Signal) -> bool {
+    let deliver = |signal| {
+        // The process may have left its group.
+        let is_reached = kill_process_group(pid, signal).is_ok() && getpgid(Some(pid)) == Ok(pid);
+        is_reached || kill_process(pid, signal).is_ok()
+    };
+    let is_there = deliver(signal);
     if [rustix::process::Signal::TERM, rustix::process::Signal::HUP].contains(&signal) {
         // A stopped process handles the signal only after SIGCONT.
-        let _ = rustix::process::kill_process_group(pid, rustix::process::Signal::CONT);
+        deliver(rustix::process::Signal::CONT);
     }
     is_there
 }

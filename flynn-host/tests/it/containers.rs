@@ -149,6 +149,27 @@ async fn a_job_that_traces_its_init_is_killed() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_memory_is_as_large_as_the_memory_limit() {
+    let case = async |oci| check_size_of_shared_memory(Cell::start_in(oci).await).await;
+    for program in ["runc", "crun"] {
+        with(program, case).await;
+    }
+}
+
+pub(crate) async fn check_size_of_shared_memory(cell: Cell) {
+    for (memory_bytes, expected) in [(256 << 20, "size 256"), (0, "size 64")] {
+        let limit = Resources {
+            memory_bytes,
+            ..Resources::default()
+        };
+        let looks = sh("echo size $(($(stat -fc '%b * %S' /dev/shm) >> 20)); exec sleep 60");
+        let job = cell.place(JobSpec { limit, ..looks }).await;
+        assert_eq!(cell.until_logged(&job, "size").await, expected);
+    }
+    cell.end().await;
+}
+
 /// Runs other tests of this program where `/run` is mounted as on a stock Debian.
 #[tokio::test]
 async fn containers_start_where_nothing_in_run_may_be_executed() {

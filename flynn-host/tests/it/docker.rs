@@ -16,7 +16,10 @@ use flynn_host::{
 };
 use flynn_sched::{JobSpec, JobStatus, Phase};
 
-use crate::fixture::{self, Cell, sh};
+use crate::{
+    containers::check_size_of_shared_memory,
+    fixture::{self, Cell, sh},
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_are_back_when_the_docker_engine_is() {
@@ -145,6 +148,15 @@ async fn a_container_of_the_docker_engine_knows_the_users_of_database_servers() 
             outside.stdout.trim_ascii()
         );
         cell.end().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_memory_of_the_docker_engine_is_as_large_as_the_memory_limit() {
+    conformance::run(async { shared_engine() }, |socket| async move {
+        let cell = Cell::start_on(|dir| runtime(dir, &socket)).await;
+        check_size_of_shared_memory(cell).await;
     })
     .await;
 }

@@ -285,6 +285,11 @@ impl Limits {
         let hard = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
         Some(self.max_files?.min(hard.unwrap_or(u64::MAX)))
     }
+
+    /// The size of a container's `/dev/shm`, at least the usual 64 MiB. Its files count towards `memory_bytes`.
+    fn shared_memory_bytes(&self) -> u64 {
+        self.memory_bytes.unwrap_or_default().max(64 << 20)
+    }
 }
 
 /// A container's use of resources.

@@ -216,6 +216,7 @@ impl DockerRuntime {
             memory,
             // Together with swap.
             memory_swap: memory,
+            shm_size: Some(number(limits.shared_memory_bytes())),
             cpu_period: quota.map(|_| number(oci::CPU_PERIOD_MICROS)),
             cpu_quota: quota,
             pids_limit: limits.max_processes.map(number),

@@ -35,6 +35,7 @@ impl Oci {
             json!({"type": "bind", "source": source, "destination": target, "options": options})
         };
         let own = |kind: &str, target: &str, options: &[&str]| json!({"type": kind, "source": kind, "destination": target, "options": options});
+        let shm_size = format!("size={}", spec.limits.shared_memory_bytes());
         let mut mounts = vec![
             own("proc", "/proc", &["nosuid", "noexec", "nodev"]),
             own("tmpfs", "/dev", &["nosuid", "mode=755", "size=64k"]),
@@ -54,7 +55,7 @@ impl Oci {
             own(
                 "tmpfs",
                 "/dev/shm",
-                &["nosuid", "noexec", "nodev", "mode=1777", "size=64m"],
+                &["nosuid", "noexec", "nodev", "mode=1777", shm_size.as_str()],
             ),
             own(
                 "tmpfs",

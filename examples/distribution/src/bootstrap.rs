@@ -438,4 +438,15 @@ mod tests {
     fn the_built_in_manifest_is_understood() {
         assert!(!Step::parse_all(MANIFEST).unwrap().is_empty());
     }
+
+    /// Each Redis has about six threads, and MariaDB has one for each connection.
+    #[test]
+    fn redis_and_mariadb_may_have_threads_for_many_databases() {
+        let steps: Vec<serde_json::Value> = serde_json::from_str(MANIFEST).unwrap();
+        for app in ["redis", "mariadb"] {
+            let step = steps.iter().find(|step| step["id"] == app).unwrap();
+            let limit = &step["processes"][app]["resources"]["max_procs"]["limit"];
+            assert!(limit.as_u64() > Some(880 * 6), "{app}: {limit}");
+        }
+    }
 }

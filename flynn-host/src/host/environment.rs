@@ -7,6 +7,7 @@ use std::{
 
 use flynn_sched::{HostId, Job};
 
+use super::HostBuilder;
 use crate::network::Endpoint;
 
 /// What the environment is made of.
@@ -40,7 +41,7 @@ pub(super) fn environment(sources: &Sources<'_>) -> BTreeMap<String, String> {
     match sources.image {
         // Its home is that of its user, which the runtime finds in the image.
         Some(image) => {
-            set("PATH", IMAGE_PATH);
+            set("PATH", HostBuilder::DEFAULT_PATH);
             image.iter().for_each(|(name, value)| set(name, value));
         }
         None => {
@@ -83,9 +84,6 @@ pub(super) fn environment(sources: &Sources<'_>) -> BTreeMap<String, String> {
     });
     env
 }
-
-/// Where images have their programs, if they do not say.
-const IMAGE_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The attributes of a job's instances in discovery.
 pub(super) fn attributes(host: &HostId, job: &Job) -> BTreeMap<String, String> {

@@ -167,3 +167,26 @@ impl fmt::Debug for Certificate {
 fn invalid(why: impl Into<String>) -> Error {
     crate::error::invalid("certificate", why)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_certificates_of_a_file_are_kept() {
+        let [cert, key] = ["CERTIFICATE", "PRIVATE KEY"]
+            .map(|label| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----"));
+        let chain = format!("{cert}\r\n\r\n{cert}");
+        for file in [
+            format!("{chain}\n"),
+            format!("{key}\n{chain}"),
+            format!("{chain}{key}"),
+            format!("{cert}\n{key}\r\n\r\n{cert}"),
+            format!("# {cert}\n{chain}"),
+            format!("-----BEGIN CERTIFICATE-----\n{key}\n{chain}"),
+        ] {
+            let kept = Certificate::without_key(&file).unwrap();
+            assert_eq!(kept.chain(), chain, "{file}");
+        }
+    }
+}

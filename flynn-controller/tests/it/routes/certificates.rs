@@ -66,7 +66,8 @@ async fn a_certificate_comes_with_its_key_and_the_key_is_never_told() {
         "Certificate invalid: the private key is that of another certificate, or the chain does not begin with its own"
     );
     let old = NewRoute {
-        tls_cert: mine.cert.clone(),
+        // One file may hold both.
+        tls_cert: format!("{}{}", mine.cert, mine.key.0),
         tls_key: mine.key.clone(),
         ..NewRoute::http("www.example.org", "blog-web")
     };

@@ -51,16 +51,18 @@ impl Certificate {
 
     /// A certificate whose private key the store has already, in PEM.
     ///
+    /// Only the certificates in `chain` are kept: the chain is public, and its file may also hold the key.
+    ///
     /// # Errors
     ///
     /// [`Error::Invalid`] when `chain` holds no certificate in PEM.
     pub fn without_key(chain: &str) -> Result<Self> {
-        let chain = chain.trim();
+        let chain = certificate_blocks(chain.trim());
         // A cheap check, because routes are read often. The chain was parsed when it was stored with its key.
-        if !chain.contains("-----BEGIN CERTIFICATE-----") {
+        if chain.is_empty() {
             return Err(invalid("it is not one in PEM"));
         }
-        let (chain, key) = (Arc::from(chain), None);
+        let (chain, key) = (Arc::from(chain.trim()), None);
         Ok(Self { chain, key })
     }
 
@@ -162,6 +164,21 @@ impl fmt::Debug for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Certificate({})", self.id())
     }
+}
+
+/// The `CERTIFICATE` blocks, each with the white space before it: chains are compared as text, so a plain one must not change.
+fn certificate_blocks(pem: &str) -> String {
+    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+    const END: &str = "-----END CERTIFICATE-----";
+    let blocks = pem.match_indices(BEGIN).filter_map(|(begin, _)| {
+        let (before, body) = (&pem[..begin], begin + BEGIN.len());
+        let end = body + pem[body..].find("-----")?;
+        // rustls, too, ignores a block that begins within a line.
+        let begins_line = before.is_empty() || before.ends_with(['\n', '\r']);
+        let is_block = begins_line && pem[end..].starts_with(END);
+        is_block.then(|| &pem[before.trim_end().len()..end + END.len()])
+    });
+    blocks.collect()
 }
 
 fn invalid(why: impl Into<String>) -> Error {

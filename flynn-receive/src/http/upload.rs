@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use flynn_controller::model::{Place, Rights, Role};
 use flynn_discovery::{http::Failure, one_line};
 use flynn_host::attach::{Channel, Frame};
-use futures::{StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, stream};
 use http::{HeaderMap, StatusCode, header};
 use http_body_util::Limited;
 use tempfile::TempDir;
@@ -144,15 +144,7 @@ where
 
 /// Unpacks the body. A body that is cut off anywhere is an error.
 async fn received(api: &Api, body: Body) -> Result<TempDir> {
-    let limit = usize::try_from(MAX_PUSH_BYTES).unwrap_or(usize::MAX);
-    let parts = Body::new(Limited::new(body, limit)).into_data_stream();
-    let parts = stream::unfold(parts, async |mut parts| {
-        let part = match timeout(UPLOAD_SILENCE, parts.next()).await {
-            Ok(part) => part?.map_err(io::Error::other),
-            Err(_) => Err(io::ErrorKind::TimedOut.into()),
-        };
-        Some((part, parts))
-    });
+    let parts = limited(body);
     let mut body = SyncIoBridge::new(StreamReader::new(parts.fuse().boxed()));
     let dir = api.pushes.repositories.scratch()?;
     let limits = api.pushes.source_limits;
@@ -163,6 +155,19 @@ async fn received(api: &Api, body: Body) -> Result<TempDir> {
         Ok(dir)
     })
     .await
+}
+
+/// The parts of an upload, within the limits on its size and time.
+fn limited(body: Body) -> impl Stream<Item = io::Result<Bytes>> + Send {
+    let limit = usize::try_from(MAX_PUSH_BYTES).unwrap_or(usize::MAX);
+    let parts = Body::new(Limited::new(body, limit)).into_data_stream();
+    stream::unfold(parts, async |mut parts| {
+        let part = match timeout(UPLOAD_SILENCE, parts.next()).await {
+            Ok(part) => part?.map_err(io::Error::other),
+            Err(_) => Err(io::ErrorKind::TimedOut.into()),
+        };
+        Some((part, parts))
+    })
 }
 
 fn encoded(frame: &Frame) -> Bytes {

@@ -178,3 +178,22 @@ fn encoded(frame: &Frame) -> Bytes {
 
 /// How long an upload may pause. It holds the app's turn meanwhile.
 const UPLOAD_SILENCE: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upload_that_trickles_ends_after_an_hour() {
+        let trickle = stream::iter(0..100).then(|_| async {
+            tokio::time::sleep(Duration::from_secs(55)).await;
+            io::Result::Ok(Bytes::from_static(b"x"))
+        });
+        let mut parts = limited(Body::from_stream(trickle)).boxed();
+        for _ in 0..3600 / 55 {
+            parts.next().await.unwrap().unwrap();
+        }
+        let error = parts.next().await.unwrap().unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+}

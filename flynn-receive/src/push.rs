@@ -341,7 +341,7 @@ async fn write_within(
 }
 
 /// How long a client may take to send its push. It is no limit on silence: git is silent while its `pre-push` hook runs tests.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(crate) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How long a client may take for one piece of output. A person may have paused the terminal.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(300);

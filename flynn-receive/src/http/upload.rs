@@ -16,7 +16,10 @@ use futures::{Stream, StreamExt as _, stream};
 use http::{HeaderMap, StatusCode, header};
 use http_body_util::Limited;
 use tempfile::TempDir;
-use tokio::{sync::oneshot, time::timeout};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout_at},
+};
 use tokio_util::{
     io::{StreamReader, SyncIoBridge},
     sync::CancellationToken,
@@ -27,6 +30,7 @@ use crate::{
     Console, Error, Result,
     deploy::Settings,
     git::MAX_PUSH_BYTES,
+    push::UPLOAD_TIMEOUT,
     pusher::Pusher,
     registry::ImageSource,
     slug::{blocking, unpack},
@@ -56,7 +60,7 @@ pub(super) async fn deploy(
     // The turn comes first, so that an app has only one upload on the disk.
     let received = async {
         let turn = api.pushes.pipeline.turn(&app, &pusher).await?;
-        Ok::<_, Error>((turn, received(&api, body).await?))
+        Ok::<_, Error>((turn, received(&api, &app, &pusher, body).await?))
     };
     let (turn, source) = match received.await {
         Ok(received) => received,
@@ -143,8 +147,23 @@ where
 }
 
 /// Unpacks the body. A body that is cut off anywhere is an error.
-async fn received(api: &Api, body: Body) -> Result<TempDir> {
-    let parts = limited(body);
+async fn received(api: &Api, app: &str, pusher: &Pusher, body: Body) -> Result<TempDir> {
+    let (app, pusher, mut checked) = (app.to_owned(), pusher.clone(), Instant::now());
+    let parts = limited(body).then(move |part| {
+        let due = (checked.elapsed() >= BETWEEN_ROLE_CHECKS).then(|| {
+            checked = Instant::now();
+            (app.clone(), pusher.clone())
+        });
+        async move {
+            // A controller that is down ends no upload.
+            if let Some((app, pusher)) = due
+                && let Err(Error::Refused { why }) = pusher.check_role(&app).await
+            {
+                return Err(io::Error::other(why));
+            }
+            part
+        }
+    });
     let mut body = SyncIoBridge::new(StreamReader::new(parts.fuse().boxed()));
     let dir = api.pushes.repositories.scratch()?;
     let limits = api.pushes.source_limits;
@@ -161,8 +180,10 @@ async fn received(api: &Api, body: Body) -> Result<TempDir> {
 fn limited(body: Body) -> impl Stream<Item = io::Result<Bytes>> + Send {
     let limit = usize::try_from(MAX_PUSH_BYTES).unwrap_or(usize::MAX);
     let parts = Body::new(Limited::new(body, limit)).into_data_stream();
-    stream::unfold(parts, async |mut parts| {
-        let part = match timeout(UPLOAD_SILENCE, parts.next()).await {
+    let deadline = Instant::now() + UPLOAD_TIMEOUT;
+    stream::unfold(parts, move |mut parts| async move {
+        let until = deadline.min(Instant::now() + UPLOAD_SILENCE);
+        let part = match timeout_at(until, parts.next()).await {
             Ok(part) => part?.map_err(io::Error::other),
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
         };
@@ -178,6 +199,9 @@ fn encoded(frame: &Frame) -> Bytes {
 
 /// How long an upload may pause. It holds the app's turn meanwhile.
 const UPLOAD_SILENCE: Duration = Duration::from_secs(60);
+
+/// How often the role of the pusher is checked during an upload.
+const BETWEEN_ROLE_CHECKS: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {

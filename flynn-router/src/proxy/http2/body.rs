@@ -336,6 +336,32 @@ mod tests {
 
     use super::*;
 
+    #[tokio::test]
+    async fn the_window_stays_closed_for_what_was_only_read_ahead() {
+        let (ours, theirs) = duplex(256);
+        let (mut send, client) = h2::client::handshake(theirs).await.unwrap();
+        tokio::spawn(client);
+        let request = Request::post("http://test/").body(()).unwrap();
+        let (_response, mut upload) = send.send_request(request, false).unwrap();
+        upload
+            .send_data(Bytes::from(vec![0_u8; 48 * 1024]), true)
+            .unwrap();
+        let mut connection = h2::server::handshake(ours).await.unwrap();
+        let (request, _respond) = connection.accept().await.unwrap().unwrap();
+        tokio::spawn(async move { connection.accept().await.is_some() });
+        let mut body = Incoming::new(request.into_body(), false, None);
+        let first_byte = poll_fn(|context| {
+            body.read_ahead(context);
+            match body.frames.is_end_stream() {
+                true => body.poll_read(context, &mut ReadBuf::new(&mut [0])),
+                false => Poll::Pending,
+            }
+        });
+        assert!(first_byte.await.unwrap());
+        let held = body.frames.flow_control().used_capacity();
+        assert!(held >= 32 * 1024, "{held}");
+    }
+
     /// Flow control counts bytes only, and a frame that waits takes some hundred bytes of memory.
     #[tokio::test]
     async fn few_frames_wait_for_a_connection_that_is_not_written() {

@@ -3,7 +3,7 @@
 use std::{
     collections::VecDeque,
     future::poll_fn,
-    io, mem,
+    io,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -26,12 +26,15 @@ pub(super) struct Incoming {
     is_chunked: bool,
     /// What was received and not read yet, with the framing of HTTP/1 around it.
     text: VecDeque<Bytes>,
-    /// The data of the frames that were [read ahead](Self::read_ahead).
-    ahead: Vec<u8>,
+    /// The data of the frames that were [read ahead](Self::read_ahead), in pieces that are freed one by one.
+    ahead: VecDeque<Vec<u8>>,
     pub(super) has_ended: bool,
 }
 
 impl Incoming {
+    /// Small frames are joined up to the size of a full one.
+    const PIECE_BYTES: usize = 16 * 1024;
+
     /// A body that follows `head`.
     pub(super) fn new(frames: RecvStream, is_chunked: bool, head: Option<Bytes>) -> Self {
         Self {
@@ -39,7 +42,7 @@ impl Incoming {
             frames,
             is_chunked,
             text: head.into_iter().collect(),
-            ahead: Vec::new(),
+            ahead: VecDeque::new(),
         }
     }
 
@@ -78,15 +81,20 @@ impl Incoming {
         while !self.has_ended
             && let Poll::Ready(Some(Ok(data))) = self.frames.poll_data(context)
         {
-            self.ahead.extend_from_slice(&data);
+            match self.ahead.back_mut() {
+                Some(last) if last.len() + data.len() <= Self::PIECE_BYTES => {
+                    last.extend_from_slice(&data);
+                }
+                _ => self.ahead.push_back(data.to_vec()),
+            }
         }
     }
 
     /// Appends the next frame to `text`.
     fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let data = match self.ahead.is_empty() {
-            true => ready!(self.frames.poll_data(context)),
-            false => Some(Ok(mem::take(&mut self.ahead).into())),
+        let data = match self.ahead.pop_front() {
+            None => ready!(self.frames.poll_data(context)),
+            Some(piece) => Some(Ok(piece.into())),
         };
         if let Some(data) = data {
             let data = data.map_err(io::Error::other)?;

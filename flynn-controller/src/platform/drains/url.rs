@@ -63,6 +63,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_authority_with_a_private_key_is_refused() {
+        let pem = "-----BEGIN CERTIFICATE-----\n-----BEGIN EC PRIVATE KEY-----";
+        let error = parse("https://a.example", pem).unwrap_err().to_string();
+        assert!(error.contains("private key"), "{error}");
+    }
+
+    #[test]
     fn a_url_is_shown_without_its_credentials() {
         for (url, shown) in [
             ("syslog+tls://[::1]:10514", "syslog+tls://[::1]:10514"),

@@ -25,6 +25,11 @@ impl<'a> ReceiverUrl<'a> {
         if !authority.is_empty() && !authority.contains("-----BEGIN CERTIFICATE-----") {
             return Err(Error::invalid("authority", "must be a certificate in PEM"));
         }
+        // The text is stored, and that of a drain is sent to hosts.
+        if authority.contains("PRIVATE KEY-----") {
+            let why = "must not hold a private key: give only the certificate";
+            return Err(Error::invalid("authority", why));
+        }
         let uri = url.parse().map_err(|_| invalid(expected))?;
         let parsed = Self { uri, authority };
         // A password with one of these signs would end the login early, and be taken for a host or a path.

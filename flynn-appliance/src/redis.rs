@@ -166,7 +166,11 @@ impl Redis {
             return Err(Error::Server {
                 addr: self.addr.to_string(),
                 operation: "start",
-                source: format!("its data in {} were deleted", self.data().display()).into(),
+                source: format!(
+                    "its data in {} were deleted: if no other member leads, see \"The files of a Redis are gone\" in docs/recovery.md",
+                    self.data().display()
+                )
+                .into(),
             });
         }
         let mut config = String::new();

@@ -212,6 +212,15 @@ mod tests {
         parse::<String>(text.as_bytes()).unwrap();
     }
 
+    #[test]
+    fn a_body_that_hides_its_depth_in_strings_is_refused() {
+        for dollar in ["$", r"\u0024"] {
+            let body = format!(r#"{{"{dollar}serde_json::private::\u0052awValue":"[1]"}}"#);
+            parse::<serde_json::Value>(body.as_bytes()).unwrap_err();
+        }
+        parse::<String>(br#""$PORT""#).unwrap();
+    }
+
     #[tokio::test(start_paused = true)]
     async fn only_a_few_slow_bodies_are_waited_for() {
         let slow = SlowBodies::default();

@@ -21,6 +21,10 @@ pub const MAX_JSON_BYTES: usize = 1024 * 1024;
 /// The most objects and lists in a body. In memory, a small object takes a hundred times its size.
 const MAX_CONTAINERS: usize = 16_384;
 
+/// With its feature `raw_value`, `serde_json` parses the string at this key as JSON, and counts the depth from zero again. So a small
+/// body overflows the stack. Our programs do without that feature, but axum's default features turn it on.
+const RAW_VALUE: &str = "$serde_json::private::RawValue";
+
 /// How long a client may take to send a body.
 pub const BODY_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -57,6 +61,10 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
         let why = format!("The body must not have more than {MAX_CONTAINERS} objects and lists");
         return Err(Failure::validation("", &why));
     }
+    if has_raw_value(body) {
+        let why = format!("The body must not have the string {RAW_VALUE}");
+        return Err(Failure::validation("", &why));
+    }
     serde_json::from_slice(body).map_err(|e| {
         if e.is_data() {
             Failure::validation("", &e.to_string())
@@ -69,6 +77,14 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
             .with_detail(serde_json::json!({ "cause": e.to_string() }))
         }
     })
+}
+
+/// Is [`RAW_VALUE`] among the strings of a JSON text, however it is escaped?
+fn has_raw_value(json: &[u8]) -> bool {
+    json.split(|byte| *byte == b'"')
+        .filter(|text| text.starts_with(b"$") || text.starts_with(br"\u0024"))
+        .filter_map(|text| serde_json::from_slice(&[b"\"", text, b"\""].concat()).ok())
+        .any(|text: String| text == RAW_VALUE)
 }
 
 /// The number of objects and lists in a JSON text.

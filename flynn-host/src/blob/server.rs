@@ -18,7 +18,7 @@ use axum::{
 };
 use flynn_discovery::{
     Identity,
-    http::{Failure, Health, Keys, Right, status_route},
+    http::{Failure, Health, Json, Keys, Right, status_route},
 };
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
@@ -351,11 +351,11 @@ async fn list(store: &dyn BlobStore, query: &str) -> Result<Response> {
         options.after = Some(BlobName::parse(*after)?);
     }
     if query.get("info") == Some(&"true") {
-        return Ok(axum::Json(store.list(options).await?).into_response());
+        return Ok(Json(store.list(options).await?).into_response());
     }
     let blobs = copy::list_all(store, options).await?.into_iter();
     let names: Vec<BlobName> = blobs.map(|blob| blob.name).collect();
-    Ok(axum::Json(names).into_response())
+    Ok(Json(names).into_response())
 }
 
 fn describe(info: &BlobInfo) -> HeaderMap {

@@ -3,14 +3,17 @@
 use std::{io, sync::Arc, time::Duration};
 
 use axum::{
-    Extension, Json,
+    Extension,
     body::Body,
     extract::{Path, State},
     response::{IntoResponse, Response},
 };
 use bytes::{Bytes, BytesMut};
 use flynn_controller::model::{Place, Rights, Role};
-use flynn_discovery::{http::Failure, one_line};
+use flynn_discovery::{
+    http::{Failure, Json},
+    one_line,
+};
 use flynn_host::attach::{Channel, Frame};
 use futures::{Stream, StreamExt as _, stream};
 use http::{HeaderMap, StatusCode, header};

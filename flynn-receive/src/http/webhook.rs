@@ -3,12 +3,15 @@
 use std::{io, sync::Arc, time::Duration};
 
 use axum::{
-    Extension, Json,
+    Extension,
     body::Body,
     extract::{Path, Request, State},
 };
 use flynn_controller::model::{App, Push, Time};
-use flynn_discovery::{http::Failure, one_line};
+use flynn_discovery::{
+    http::{Failure, Json},
+    one_line,
+};
 use futures::TryStreamExt as _;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use http::{HeaderMap, StatusCode};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::{
-    Extension, Json, Router,
+    Extension, Router,
     body::{Body, to_bytes},
     extract::{Path, Query, Request, State},
     middleware::{self, Next},
@@ -11,7 +11,7 @@ use axum::{
     routing::{get, patch, post},
 };
 use flynn_controller::model::{App, Place, Rights, Role};
-use flynn_discovery::one_line;
+use flynn_discovery::{http::Json, one_line};
 use http::{HeaderName, StatusCode, header};
 use serde::Deserialize;
 use serde_json::json;

@@ -2,12 +2,13 @@
 //! lists the layers of the image. It makes the release itself.
 
 use axum::{
-    Json, Router,
+    Router,
     body::Body,
     extract::{Path, State},
     routing::{get, post},
 };
 use flynn_controller::model::Artifact;
+use flynn_discovery::http::Json;
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -6,12 +6,12 @@ use std::{
     time::Duration,
 };
 
-use axum::{Json, Router, http::StatusCode, routing::get};
+use axum::{Router, http::StatusCode, routing::get};
 use flynn_controller::{
     http::{Client, Secret},
     model::{App, Artifact, Release},
 };
-use flynn_discovery::http::{Failure, serve};
+use flynn_discovery::http::{Failure, Json, serve};
 use flynn_receive::{
     blob::{BlobName, BlobStore, Digest, FsBlobStore, ListOptions, PutOptions, body_of},
     garbage::collect,

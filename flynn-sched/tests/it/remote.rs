@@ -31,7 +31,8 @@ use serde_json::json;
 
 use crate::fixture::{group, group_id, host, host_id, job, job_id, memory, phase, until};
 
-/// A backend with the least limits, which a host cannot reach for a while.
+/// A backend with the least limits, which a host cannot reach for a while. The host `restless` rewrites its key before
+/// each commit.
 #[derive(Debug)]
 struct CutOff {
     backend: Arc<dyn Backend>,
@@ -89,6 +90,11 @@ impl Backend for CutOff {
         ops: Vec<Op>,
     ) -> flynn_discovery::Result<Revision> {
         self.check()?;
+        let restless = Key::parse("cell/hosts/restless").unwrap();
+        if let Some(entry) = self.backend.get(&restless).await? {
+            let rewrite = vec![Op::put(restless, entry.value)];
+            self.backend.commit(Vec::new(), rewrite).await?;
+        }
         self.limits().check(&compares, &ops)?;
         self.backend.commit(compares, ops).await
     }
@@ -497,6 +503,32 @@ async fn a_transaction_is_split_by_the_bytes_that_the_store_takes() {
     });
     let committed = cell.commit(transaction).await.unwrap();
     assert_eq!(committed.state.groups().count(), 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_that_keeps_rewriting_its_key_holds_up_no_other_host() {
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let link = DiscoveryCluster::new(Arc::clone(&backend));
+    let _restless = link.join(host("restless", 100)).await.unwrap();
+    let _calm = link.join(host("calm", 100)).await.unwrap();
+    let cell = DiscoveryCluster::new(CutOff::over(backend));
+    until(&cell, "both are there", |state| state.hosts().count() == 2).await;
+    let transaction = Transaction::default()
+        .put_group(group("g", GroupKind::Service { count: 3 }, 1))
+        .start(job("j1", "g", "restless", 1))
+        .start(job("j2", "g", "calm", 1))
+        .start(job("j3", "g", "restless", 1))
+        .with(Change::Note {
+            group: group_id("g"),
+            status: Arc::default(),
+        })
+        .start(job("j4", "g", "calm", 1))
+        .start(job("j5", "other", "calm", 1));
+    let expected = [1, 3, 4, 5].map(|at| transaction.changes[at].clone());
+    let committed = cell.commit(transaction).await.unwrap();
+    assert_eq!(committed.state.jobs().count(), 2);
+    let refused: Vec<_> = committed.refused.into_iter().map(|no| no.change).collect();
+    assert_eq!(refused, expected);
 }
 
 #[tokio::test(start_paused = true)]

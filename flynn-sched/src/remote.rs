@@ -16,6 +16,8 @@
 //! happened, the transaction ends with that error: look in the cell for the ids of the jobs that it started. All or nothing
 //! is always one commit.
 //!
+//! If the last attempt fails on a host's key, the changes for that host are refused, and the transaction goes on.
+//!
 //! | Key below `cell/` | Value | Written by |
 //! |---|---|---|
 //! | `workers/<host>` | [`AdmittedWorker`], or nothing; the host is a worker while it is there | whoever admits hosts, before they join |

@@ -12,6 +12,7 @@ use crate::{
     Error, Result, Transaction,
     remote::{
         DiscoveryCluster,
+        keys::CellKey,
         mirror::{Mirror, View},
         pending::Pending,
         store_error,
@@ -27,6 +28,7 @@ impl DiscoveryCluster {
         let most = MAX_CHANGES.min(limits.ops);
         let mut pending = Pending::new(transaction, limits);
         let mut has_removed = false;
+        let mut skipped = 0;
         while let Some(mut part) = pending.next(&mirror, most)? {
             let (compares, ops) = (mem::take(&mut part.compares), mem::take(&mut part.ops));
             match self.backend.commit(compares, ops).await {
@@ -56,7 +58,16 @@ impl DiscoveryCluster {
                 Err(StoreError::Conflict { key }) => {
                     tracing::debug!(%key, "another commit was faster");
                     if !pending.met_another(Self::MAX_ATTEMPTS) {
-                        break;
+                        let Some(CellKey::Host(host) | CellKey::HostSeq(host)) =
+                            CellKey::parse(&key)
+                        else {
+                            break;
+                        };
+                        if skipped == MAX_SKIPPED || !pending.skip_host(&mirror.state, &host) {
+                            break;
+                        }
+                        skipped += 1;
+                        tracing::warn!(%host, %key, "the host's key keeps changing, so its changes are refused");
                     }
                     mirror = self.mirror_with(&key, &mirror).await?;
                 }
@@ -129,5 +140,7 @@ impl DiscoveryCluster {
 
 /// How many changes are decided at once: more would delay other tasks on the same thread.
 const MAX_CHANGES: usize = 1024;
+/// How many hosts one transaction skips before it refuses all remaining changes.
+const MAX_SKIPPED: usize = 8;
 /// How many descriptions are deleted at once.
 const MAX_SWEPT: usize = 256;

@@ -1,12 +1,12 @@
 //! A transaction that is committed in one or several parts. Pure: it decides the next part on a mirror, and is told whether
 //! the store accepted it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flynn_discovery::backend::{Compare, Limits, Op, Revision};
 
 use crate::{
-    ClusterState, Error, GroupId, Result, Transaction,
+    ClusterState, Error, GroupId, HostId, Result, Transaction,
     remote::{mirror::Mirror, writes::Writes},
     transaction::{Change, Mode, Refused},
 };
@@ -152,6 +152,55 @@ impl Pending {
         self.conflicts < attempts
     }
 
+    /// Refuses the remaining changes for a host whose keys keep changing, so that the others can be tried. `false` if the
+    /// transaction is all or nothing.
+    pub(super) fn skip_host(&mut self, state: &ClusterState, host: &HostId) -> bool {
+        if self.transaction.mode == Mode::AllOrNothing {
+            return false;
+        }
+        self.conflicts = 0;
+        // As in `apply`, a status is refused after a change of its group. The group's changes behind that status are refused
+        // too: a batch must count its jobs before it removes them.
+        let (mut incomplete, mut cut) = (BTreeSet::new(), BTreeSet::new());
+        self.refuse(state, OUTRUN, true, |change| {
+            let (on, group) = host_and_group(state, change);
+            let is_for_host = on == Some(host);
+            let Some(group) = group else {
+                return is_for_host;
+            };
+            if is_for_host {
+                incomplete.insert(group.clone());
+            } else if matches!(change, Change::Note { .. }) && incomplete.contains(group) {
+                cut.insert(group.clone());
+            }
+            is_for_host || cut.contains(group)
+        });
+        true
+    }
+
+    /// Refuses some of the remaining changes. The others are decided on a state without them, so no start gets the room of a
+    /// refused eviction.
+    fn refuse(
+        &mut self,
+        state: &ClusterState,
+        why: &str,
+        is_conflict: bool,
+        mut is_refused: impl FnMut(&Change) -> bool,
+    ) {
+        for change in self.transaction.changes.split_off(self.done) {
+            if is_refused(&change) {
+                self.refused.push(Refused {
+                    host: host_and_group(state, &change).0.cloned(),
+                    change,
+                    why: why.to_owned(),
+                    is_conflict,
+                });
+            } else {
+                self.transaction.changes.push(change);
+            }
+        }
+    }
+
     /// All refused changes. Changes that were never tried count as refused because others were faster.
     ///
     /// # Errors
@@ -188,6 +237,23 @@ impl Pending {
         }
         self.refused.extend(left);
         Ok(self.refused)
+    }
+}
+
+/// The host and the group that a change writes to.
+fn host_and_group<'a>(
+    state: &'a ClusterState,
+    change: &'a Change,
+) -> (Option<&'a HostId>, Option<&'a GroupId>) {
+    match change {
+        Change::Start(job) => (Some(&job.host), Some(&job.group)),
+        Change::Stop(job) | Change::Remove(job) | Change::Evict { job, .. } => {
+            state.job(job).map(|job| (&job.host, &job.group)).unzip()
+        }
+        Change::PutGroup(group) => (None, Some(&group.id)),
+        Change::RemoveGroup(group) | Change::Note { group, .. } => (None, Some(group)),
+        Change::ForgetHost(host) => (Some(host), None),
+        Change::ExpectGroup { .. } | Change::PutQuota(_) | Change::RemoveQuota(_) => (None, None),
     }
 }
 

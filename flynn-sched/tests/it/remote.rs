@@ -532,6 +532,28 @@ async fn a_host_that_keeps_rewriting_its_key_holds_up_no_other_host() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_change_that_is_too_large_holds_up_no_other_group() {
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let roomy = DiscoveryCluster::new(Arc::clone(&backend));
+    let _member = roomy.join(host("a", 100)).await.unwrap();
+    until(&roomy, "it is alive", |state| state.hosts().count() == 1).await;
+    let mut large = job("large", "g", "a", 60);
+    Arc::make_mut(&mut large.spec).args = vec!["x".repeat(Limits::LEAST.value_bytes)];
+    let start = Transaction::default().start(large);
+    let state = roomy.commit(start).await.unwrap().state;
+    let transaction = Transaction::on(&state)
+        .stop(job_id("large"))
+        .start(job("same-group", "g", "a", 1))
+        .start(job("needs-room", "h", "a", 60))
+        .start(job("small", "i", "a", 1));
+    let cell = DiscoveryCluster::new(CutOff::over(backend));
+    let committed = cell.commit(transaction).await.unwrap();
+    assert!(committed.state.job(&job_id("small")).is_some());
+    let conflicts: Vec<_> = committed.refused.iter().map(|no| no.is_conflict).collect();
+    assert_eq!(conflicts, [false, false, true]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn removing_what_is_gone_does_not_wait_for_changes_outside_the_cell() {
     let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
     let cell = DiscoveryCluster::new(Arc::clone(&backend));

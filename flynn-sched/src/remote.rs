@@ -16,7 +16,8 @@
 //! happened, the transaction ends with that error: look in the cell for the ids of the jobs that it started. All or nothing
 //! is always one commit.
 //!
-//! If the last attempt fails on a host's key, the changes for that host are refused, and the transaction goes on.
+//! If the last attempt fails on a host's key, the changes for that host are refused, and the transaction goes on. It also
+//! goes on after a change that alone is too large for the store, without the later changes of the same group.
 //!
 //! | Key below `cell/` | Value | Written by |
 //! |---|---|---|

@@ -58,11 +58,13 @@ impl Pending {
     ///
     /// # Errors
     ///
-    /// As [`ClusterState::apply`]; [`Error::Invalid`] for a change that is too large for the store, or a transaction that
-    /// is too large to be applied all or nothing.
+    /// As [`ClusterState::apply`]; [`Error::Invalid`] for a transaction that is too large for the store and cannot be split.
     pub(super) fn next(&mut self, mirror: &Mirror, most: usize) -> Result<Option<Part>> {
         while self.done < self.transaction.changes.len() {
-            let part = self.decide(mirror, most)?;
+            let Some(part) = self.decide(mirror, most)? else {
+                self.skip_too_large(&mirror.state)?;
+                continue;
+            };
             if !part.ops.is_empty() {
                 return Ok(Some(part));
             }
@@ -71,7 +73,31 @@ impl Pending {
         Ok(None)
     }
 
-    fn decide(&self, mirror: &Mirror, most: usize) -> Result<Part> {
+    /// Refuses the next change and the later ones of its group: they may depend on it, or be as large.
+    fn skip_too_large(&mut self, state: &ClusterState) -> Result<()> {
+        let count = self.transaction.changes.len();
+        let (_, group) = host_and_group(state, &self.transaction.changes[self.done]);
+        let why = match group.cloned() {
+            _ if count > 1 && self.transaction.mode == Mode::AllOrNothing => {
+                "too large to be applied all or nothing; split it or make it incremental"
+            }
+            Some(group) if count > 1 => {
+                let why = format!("a change of group {group} is {TOO_LARGE}");
+                self.refuse(state, &why, false, |change| {
+                    host_and_group(state, change).1 == Some(&group)
+                });
+                return Ok(());
+            }
+            _ => TOO_LARGE,
+        };
+        Err(Error::Invalid {
+            what: format!("transaction of {count} changes"),
+            why: why.to_owned(),
+        })
+    }
+
+    /// `None` if even the smallest part is too large for the store.
+    fn decide(&self, mirror: &Mirror, most: usize) -> Result<Option<Part>> {
         let is_whole = self.transaction.mode == Mode::AllOrNothing;
         let left = &self.transaction.changes[self.done..];
         let mut count = left.len();
@@ -96,18 +122,11 @@ impl Pending {
                     count /= 2;
                     continue;
                 }
-                let why = match count {
-                    1 => "too large for the store; make the job's description smaller",
-                    _ => "too large to be applied all or nothing; split it or make it incremental",
-                };
-                return Err(Error::Invalid {
-                    what: format!("transaction of {count} changes"),
-                    why: why.to_owned(),
-                });
+                return Ok(None);
             };
             let earlier = &asked.changes[..self.guards.len()];
             let refused = applied.refused.into_iter();
-            return Ok(Part {
+            return Ok(Some(Part {
                 compares,
                 ops,
                 has_effect: writes.has_effect(mirror),
@@ -116,7 +135,7 @@ impl Pending {
                 refused: refused.filter(|no| !earlier.contains(&no.change)).collect(),
                 groups: writes.groups().cloned().collect(),
                 count,
-            });
+            }));
         }
     }
 
@@ -257,4 +276,5 @@ fn host_and_group<'a>(
     }
 }
 
+const TOO_LARGE: &str = "too large for the store; make the job's description smaller";
 const OUTRUN: &str = "other commits were faster each time";

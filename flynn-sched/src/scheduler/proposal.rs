@@ -337,5 +337,5 @@ impl<'a> Proposal<'a> {
 
 /// How long a group that lacks room waits until it is tried again, and its status brought up to date.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The longest text in a status. These texts quote hosts, and a status that the store refuses would end every round early.
+/// The longest text in a status. These texts quote hosts, and a status that the store refuses would hold up its group.
 const MAX_TEXT_BYTES: usize = 2048;

@@ -228,7 +228,7 @@ fn a_job_that_was_counted_as_lost_is_stopped_if_its_host_returns_before_the_remo
     assert_eq!(status(&state).failed, 1);
 }
 
-/// The store would refuse such a status in every round, and all changes behind it would wait for ever.
+/// The store would refuse such a status in every round, and the group's changes behind it would wait for ever.
 #[test]
 fn a_long_text_of_a_host_does_not_make_a_status_too_large_to_store() {
     let (count, retries) = (1, 0);

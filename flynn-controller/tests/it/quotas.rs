@@ -472,6 +472,23 @@ async fn commands_that_would_fill_the_store_are_refused() {
     }
 }
 
+/// The record of a job grows when the job is evicted, and must still fit into the store.
+#[tokio::test]
+async fn a_one_off_job_may_be_larger_than_a_release_but_not_fill_a_commit() {
+    let world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    of_red(&world.platform, "shop").await;
+    let padded = |kib: usize| NewJob {
+        env: (0..kib)
+            .map(|n| (format!("V{n}"), "x".repeat(1024)))
+            .collect(),
+        ..command("sleep")
+    };
+    let refused = world.platform.run("shop", &padded(800)).await.unwrap_err();
+    assert!(refused.to_string().contains("768 KiB"), "{refused}");
+    world.platform.run("shop", &padded(700)).await.unwrap();
+}
+
 /// Events repeat them, too.
 #[tokio::test]
 async fn tags_keys_and_crons_that_would_fill_the_store_are_refused() {

@@ -39,6 +39,10 @@ use crate::{
 /// How long a one-off job may wait for a host.
 pub const PLACEMENT_DEADLINE: Duration = Duration::from_secs(15);
 
+/// How large a one-off job may be. A run or a build adds to the 512 KiB of a process type, and the job's eviction must still
+/// fit into the smallest store, which takes 896 KiB.
+const MAX_ONE_OFF_BYTES: usize = 768 << 10;
+
 /// How long the removal of an abandoned job is retried. After this time, a host ends an attached job by itself.
 const REMOVAL_DEADLINE: Duration = Duration::from_secs(600);
 
@@ -406,6 +410,12 @@ impl Platform {
                 let why = format!("names {}, which has no volumes", job.mounts_from);
                 return Err(Error::invalid("mounts_from", why));
             }
+        }
+        if serde_json::to_vec(&spec).expect("a job is JSON").len() > MAX_ONE_OFF_BYTES {
+            let most = MAX_ONE_OFF_BYTES >> 10;
+            return Err(Error::refused(format!(
+                "the job takes more than {most} KiB: give it fewer variables or artifacts"
+            )));
         }
         let id = GroupId::parse(format!("{}.run.{}", app.id, new_id()))?;
         let kind = GroupKind::Batch {

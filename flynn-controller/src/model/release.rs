@@ -195,6 +195,19 @@ mod tests {
     }
 
     #[test]
+    fn the_process_types_of_a_release_share_a_bound_on_arguments() {
+        for field in ["args", "cmd", "entrypoint", "mounts"] {
+            let check = |count: usize| {
+                let process = serde_json::json!({ field: vec![""; count] });
+                let json = serde_json::json!({ "processes": { "a": process, "b": process } });
+                serde_json::from_value::<Release>(json).unwrap().check()
+            };
+            check(1000).expect(field);
+            check(1025).expect_err(field);
+        }
+    }
+
+    #[test]
     fn a_release_without_process_types_asks_for_a_push() {
         assert_eq!(
             Release::default().why_no_process("web"),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::{Env, ProcessType, Time, check_type, empty_is_none, is_empty, nullable, time};
 use crate::{Error, Result};
@@ -95,6 +96,10 @@ impl Release {
     pub fn check(&self) -> Result<()> {
         check_env("env", &self.env)?;
         check_text("meta", self.meta.iter().flat_map(<[_; 2]>::from))?;
+        if self.processes.values().map(parts_of).sum::<usize>() > MAX_TEXT_PARTS {
+            let why = format!("must have at most {MAX_TEXT_PARTS} arguments and options together");
+            return Err(Error::invalid("processes", why));
+        }
         for (name, process) in &self.processes {
             check_type(name)?;
             // The jobs of a host share a thousand.
@@ -158,6 +163,25 @@ pub(crate) fn check_text<'t>(
         return Ok(());
     };
     Err(Error::invalid(field, why))
+}
+
+/// Counts the arguments of a process type, and the values in its free-form options.
+fn parts_of(process: &ProcessType) -> usize {
+    fn count(value: &Value) -> usize {
+        match value {
+            Value::Array(items) => 1 + items.iter().map(count).sum::<usize>(),
+            Value::Object(fields) => 1 + fields.values().map(count).sum::<usize>(),
+            _ => 1,
+        }
+    }
+    let options = [
+        &process.mounts,
+        &process.profiles,
+        &process.linux_capabilities,
+        &process.allowed_devices,
+    ];
+    let options: usize = options.into_iter().flatten().map(count).sum();
+    process.args.len() + process.cmd.len() + process.entrypoint.len() + options
 }
 
 /// Even an empty string takes memory.

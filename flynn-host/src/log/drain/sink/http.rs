@@ -227,3 +227,63 @@ fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
 
 const MAX_ANSWER_BYTES: usize = 4 << 20;
 const SIGNATURE_LIFE: Duration = Duration::from_secs(900);
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use flynn_discovery::{Backend, backend::MemoryBackend};
+    use flynn_sched::remote::log_drain::Server;
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    /// Sends `lines` to a receiver that pads the head and the body of its answer with so many bytes.
+    async fn is_taken(api: Api, lines: usize, head_bytes: usize, body_bytes: usize) -> bool {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server = Server {
+            host: "127.0.0.1".to_owned(),
+            port: listener.local_addr().unwrap().port(),
+            is_tls: false,
+            authority: String::new(),
+        };
+        let body = " ".repeat(body_bytes) + r#"{"items":[]}"#;
+        let (padding, length) = ("x".repeat(head_bytes), body.len());
+        let answer =
+            format!("HTTP/1.1 200 OK\r\nx: {padding}\r\ncontent-length: {length}\r\n\r\n{body}");
+        let _receiver = AbortOnDropHandle::new(tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            stream.read_u8().await.unwrap();
+            let _ = stream.write_all(answer.as_bytes()).await;
+            let _ = stream.read_to_end(&mut Vec::new()).await;
+        }));
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let dialer = Dialer::new(&server, false, "", &store);
+        let resource = Resource {
+            server,
+            path: "/".to_owned(),
+            login: None,
+        };
+        let batch = Batch {
+            bytes: vec![b'\n'; lines],
+            sequences: vec![1; lines],
+        };
+        let mut sink = HttpSink::new(dialer, resource, api);
+        matches!(sink.send(batch).await, Ok(Outcome::Taken { refused: 0 }))
+    }
+
+    #[tokio::test]
+    async fn a_bulk_answer_must_be_in_proportion_to_its_batch() {
+        assert!(is_taken(Api::Bulk, 1000, 1, 1 << 20).await);
+        assert!(!is_taken(Api::Bulk, 1, 1, 1 << 20).await);
+    }
+
+    #[tokio::test]
+    async fn a_logplex_answer_may_have_a_long_body_but_no_long_head() {
+        assert!(is_taken(Api::logplex("d"), 1, 16 << 10, 1 << 20).await);
+        assert!(!is_taken(Api::logplex("d"), 1, 256 << 10, 0).await);
+    }
+}

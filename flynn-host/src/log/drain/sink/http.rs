@@ -9,7 +9,7 @@ use flate2::{Compression, write::GzEncoder};
 use flynn_sched::{HostId, remote::log_drain::Resource};
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
 use object_store::{
@@ -72,6 +72,16 @@ impl Api {
             host: host.clone(),
         })
     }
+
+    /// How long the body of the answer to `batch` may be.
+    fn max_answer_bytes(&self, batch: &Batch) -> usize {
+        let Self::Bulk = self else {
+            return MAX_ANSWER_BYTES;
+        };
+        // An error may quote its line several times.
+        let items = batch.sequences.len() * ITEM_BYTES + 4 * batch.bytes.len();
+        MAX_ANSWER_BYTES.min(BUFFER_BYTES + items)
+    }
 }
 
 impl HttpSink {
@@ -127,11 +137,12 @@ impl HttpSink {
         Ok(request.body(batch.bytes.into())?)
     }
 
-    /// Returns the status, and the body of a successful answer.
+    /// Returns the status, and the body of a successful answer of the bulk API. Other APIs' bodies are discarded.
     async fn exchange(
         &mut self,
         request: Request<Full<Bytes>>,
-    ) -> Result<(StatusCode, Bytes), String> {
+        max_answer_bytes: usize,
+    ) -> Result<(StatusCode, Vec<u8>), String> {
         let failed = |error: hyper::Error| format!("the request failed: {error}");
         let mut connection = self.connection.take();
         if let Some((sender, _)) = &mut connection
@@ -143,21 +154,28 @@ impl HttpSink {
             Some(connection) => connection,
             None => {
                 let stream = TokioIo::new(self.dialer.connect().await?);
-                let (sender, task) = handshake(stream).await.map_err(failed)?;
+                let mut builder = Builder::new();
+                builder.max_buf_size(BUFFER_BYTES);
+                let (sender, task) = builder.handshake(stream).await.map_err(failed)?;
                 (sender, AbortOnDropHandle::new(tokio::spawn(task)))
             }
         };
         let answer = sender.send_request(request).await.map_err(failed)?;
         let status = answer.status();
         if !status.is_success() {
-            return Ok((status, Bytes::new()));
+            return Ok((status, Vec::new()));
         }
-        let body = Limited::new(answer.into_body(), MAX_ANSWER_BYTES).collect();
-        let body = body
-            .await
-            .map_err(|error| format!("the answer broke off: {error}"))?;
+        let mut body = Limited::new(answer.into_body(), max_answer_bytes);
+        let mut kept = Vec::new();
+        // The connection can be used again only after the whole body.
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| format!("the answer broke off: {error}"))?;
+            if let (Api::Bulk, Some(data)) = (&self.api, frame.data_ref()) {
+                kept.extend_from_slice(data);
+            }
+        }
         self.connection = Some((sender, task));
-        Ok((status, body.to_bytes()))
+        Ok((status, kept))
     }
 }
 
@@ -180,9 +198,10 @@ impl Sink for HttpSink {
     }
 
     async fn send(&mut self, batch: Batch) -> Result<Outcome, String> {
+        let max_answer_bytes = self.api.max_answer_bytes(&batch);
         let request = Self::request(&self.resource, &self.api, batch).await;
         let request = request.map_err(|error| format!("no request can be made: {error}"))?;
-        let (status, answer) = within_timeout(self.exchange(request)).await?;
+        let (status, answer) = within_timeout(self.exchange(request, max_answer_bytes)).await?;
         match (status.as_u16(), &self.api) {
             (200..300, Api::Bulk) => {
                 refused_items(&answer).map(|refused| Outcome::Taken { refused })
@@ -226,6 +245,10 @@ fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
 }
 
 const MAX_ANSWER_BYTES: usize = 4 << 20;
+/// The room for each line in an answer of the bulk API.
+const ITEM_BYTES: usize = 2 * 1024;
+/// The buffer of a connection. The head of an answer must fit into it.
+const BUFFER_BYTES: usize = 32 * 1024;
 const SIGNATURE_LIFE: Duration = Duration::from_secs(900);
 
 #[cfg(test)]

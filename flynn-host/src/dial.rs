@@ -205,6 +205,7 @@ const SEND_BUFFER_BYTES: usize = 256 * 1024;
 #[cfg(test)]
 mod tests {
     use flynn_discovery::backend::{Condition, MemoryBackend};
+    use futures::FutureExt as _;
 
     use super::*;
 
@@ -228,6 +229,51 @@ mod tests {
             .unwrap();
         assert!(informed.connect().await.is_ok());
         assert!(dialer().connect().await.is_err());
+    }
+
+    /// Dials all `hosts` at once. Returns how many failed without waiting for a turn to be looked up.
+    fn served_at_once(hosts: impl Iterator<Item = String>) -> usize {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .max_blocking_threads(1)
+            .build()
+            .unwrap();
+        let _entered = runtime.enter();
+        // Takes the one thread after all queued lookups, until the result is dropped.
+        let hold_thread = || {
+            let (hold, held) = std::sync::mpsc::sync_channel::<()>(0);
+            runtime.spawn_blocking(move || held.iter().count());
+            hold.send(()).unwrap();
+            hold
+        };
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let dial = |host: String| {
+            let server = Server {
+                host,
+                port: 1,
+                is_tls: false,
+                authority: String::new(),
+            };
+            let mut dialer = Dialer::new(&server, false, "", &store);
+            Box::pin(async move { dialer.connect().await })
+        };
+        let mut dials: Vec<_> = hosts.map(dial).collect();
+        let all = dials.len();
+        // The first round queues lookups, and the second takes their results.
+        for _ in 0..2 {
+            let _held = hold_thread();
+            dials.retain_mut(|it| it.as_mut().now_or_never().is_none());
+        }
+        all - dials.len()
+    }
+
+    #[test]
+    fn lookups_are_bounded_in_all_and_for_each_name_and_addresses_need_none() {
+        // The lookup of such a name fails without a name server.
+        let name = |n: usize| format!("{n}\0");
+        let same = std::iter::repeat_n(name(0), 200);
+        assert_eq!(served_at_once(same.chain([name(1)])), 4 + 1);
+        let address = "0.0.0.0".to_owned();
+        assert_eq!(served_at_once((0..200).map(name).chain([address])), 128 + 1);
     }
 
     #[test]

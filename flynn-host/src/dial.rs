@@ -5,14 +5,16 @@
 //! shown, no proxy is used, and no redirect is followed.
 
 use std::{
+    collections::BTreeMap,
     fmt, io,
-    net::{IpAddr, SocketAddr, UdpSocket},
-    sync::Arc,
+    net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use flynn_discovery::{Backend, Registry, ServiceName};
 use flynn_sched::remote::{log_drain::Server, network::NetworkKey};
+use parking_lot::Mutex;
 use rustix::net::sockopt;
 use rustls::{
     ClientConfig, RootCertStore,
@@ -20,7 +22,8 @@ use rustls::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::{TcpStream, lookup_host},
+    net::TcpStream,
+    sync::Semaphore,
     task::spawn_blocking,
     time::timeout,
 };
@@ -112,7 +115,7 @@ impl Dialer {
             self.cell = Some(self.read_cell().await?);
         }
         let mut error: BoxError = "the name has no address".into();
-        for addr in lookup_host((&*self.server.host, self.server.port)).await? {
+        for addr in resolve(&self.server.host, self.server.port).await? {
             let addr = SocketAddr::new(addr.ip().to_canonical(), addr.port());
             error = match refusal(addr, is_local(addr), self.cell.as_ref()) {
                 Some(why) => why.into(),
@@ -143,6 +146,36 @@ impl Dialer {
             is_on_loopback: self.own.is_some_and(|own| own.is_loopback()),
         })
     }
+}
+
+/// The addresses of `host`. Lookups take turns: each holds one of the blocking threads, which the whole process shares.
+async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, BoxError> {
+    static LOOKUPS: Semaphore = Semaphore::const_new(MAX_LOOKUPS);
+    if let Ok(ip) = host.parse() {
+        return Ok(vec![SocketAddr::new(ip, port)]);
+    }
+    let of_name = lookups_of(host).acquire_owned().await?;
+    let of_all = LOOKUPS.acquire().await?;
+    let target = (host.to_owned(), port);
+    let found = spawn_blocking(move || {
+        // The lookup goes on when its caller gives up.
+        let _permits = (of_name, of_all);
+        target.to_socket_addrs()
+    });
+    Ok(found.await??.collect())
+}
+
+/// The permits that all lookups of `name` share.
+fn lookups_of(name: &str) -> Arc<Semaphore> {
+    static NAMES: Mutex<BTreeMap<String, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
+    let mut names = NAMES.lock();
+    if let Some(permits) = names.get(name).and_then(Weak::upgrade) {
+        return permits;
+    }
+    names.retain(|_, permits| permits.strong_count() > 0);
+    let permits = Arc::new(Semaphore::new(MAX_LOOKUPS_OF_NAME));
+    names.insert(name.to_owned(), Arc::downgrade(&permits));
+    permits
 }
 
 /// The addresses of the cell.
@@ -201,6 +234,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the store may take before the last known addresses are used.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 const SEND_BUFFER_BYTES: usize = 256 * 1024;
+/// A quarter of tokio's blocking threads.
+const MAX_LOOKUPS: usize = 128;
+const MAX_LOOKUPS_OF_NAME: usize = 4;
 
 #[cfg(test)]
 mod tests {

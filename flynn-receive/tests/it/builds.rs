@@ -559,16 +559,23 @@ async fn what_slugignore_names_is_left_out() {
         .file("note.tmp", "x")
         .file("node_modules/aws/docs/needed", "x")
         .file("node_modules/large", "x")
-        .file(".slugignore", "docs/\n*.tmp\n/node_modules/large\n");
+        .file("test.sh", "x")
+        .file(".profile.d/node.sh", "export NODE_ENV=production\n")
+        .file(
+            ".slugignore",
+            "docs/\n*.tmp\n/node_modules/large\n*.sh\n.f*\n.p*\nrun\n",
+        );
     let server = workshop.source.join("server");
     fs::set_permissions(server, fs::Permissions::from_mode(0o755)).unwrap();
     workshop.build().await.unwrap();
     let slug = workshop.unpack();
-    for absent in ["docs", ".git", "note.tmp", "node_modules/large"] {
+    for absent in ["docs", ".git", "note.tmp", "node_modules/large", "test.sh"] {
         assert!(!slug.path().join(absent).exists(), "{absent}");
     }
     assert!(slug.path().join("node_modules/aws/docs/needed").exists());
-    assert!(slug.path().join("Procfile").exists());
+    for kept in ["Procfile", ".profile.d/node.sh", ".flynn/run"] {
+        assert!(slug.path().join(kept).exists(), "{kept}");
+    }
 }
 
 #[tokio::test]

@@ -55,7 +55,8 @@ pub struct Packed {
 
 /// Packs the directory `dir` into the gzipped archive `to`. It blocks.
 ///
-/// `.git` and the paths in `ignore` are left out. All entries get the owner 0 and the year 1980.
+/// `.git` and the paths in `ignore` are left out, but never `.profile.d/*.sh` or the platform's files in `.flynn`.
+/// All entries get the owner 0 and the year 1980.
 ///
 /// # Errors
 ///
@@ -134,7 +135,7 @@ fn add_tree<W: Write>(
             true => ignore.names(&path, kind.is_dir()),
             false => ignore.matches(pushed.unwrap_or(&path), kind.is_dir()),
         };
-        if path == Path::new(".git") || is_ignored {
+        if path == Path::new(".git") || (is_ignored && !is_needed_to_start(&path)) {
             continue;
         }
         let mut header = Header::new_gnu();
@@ -164,6 +165,16 @@ fn add_tree<W: Write>(
         // Sockets, pipes and devices are no part of an app.
     }
     Ok(())
+}
+
+/// Does the platform start the app with this file or directory? A line such as `*.sh` or `.*` must not remove it.
+fn is_needed_to_start(path: &Path) -> bool {
+    let parent = path.parent().unwrap_or(path);
+    if path.starts_with(".flynn") {
+        return !parent.starts_with(".flynn/site") && !parent.starts_with(".flynn/node");
+    }
+    let profiles = Path::new(".profile.d");
+    path == profiles || (parent == profiles && path.extension().is_some_and(|it| it == "sh"))
 }
 
 /// Where buildpacks install packages.

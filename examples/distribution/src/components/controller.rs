@@ -30,6 +30,7 @@ pub async fn main() -> Result<()> {
     let stop = program::shutdown()?;
     let job = JobEnv::from_env()?;
     let listener = job.listen("PORT", "controller").await?;
+    let _following = job.follow_admissions();
     let streams = HostStreams::new(
         job.certificate.clone(),
         job.urls.clone(),

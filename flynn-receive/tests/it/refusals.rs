@@ -22,6 +22,7 @@ use tokio::{
 };
 
 use crate::{
+    process::PATIENCE,
     tiny::{Tiny, get},
     town::{SmallDisk, eventually},
 };
@@ -229,15 +230,60 @@ impl client::Handler for Trusting {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_before_the_command_does_not_block_the_session() {
-    let tiny = Tiny::new().await;
+async fn log_in(tiny: &Tiny) -> client::Handle<Trusting> {
     let key = load_secret_key(&tiny.checkout.key, None).unwrap();
     let key = PrivateKeyWithHashAlg::new(Arc::new(key), None);
     let session = client::connect(Arc::default(), tiny.checkout.addr, Trusting);
     let mut session = session.await.unwrap();
     let login = session.authenticate_publickey("git", key).await.unwrap();
     assert!(login.success());
+    session
+}
+
+/// With `ControlMaster`, OpenSSH keeps the connection when a push is interrupted.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_closed_channel_does_not_stop_later_pushes_of_its_connection() {
+    const PUSH: &str = "git-receive-pack 'tiny.git'";
+    let tiny = Tiny::new().await;
+    let session = log_in(&tiny).await;
+    let pushes = async {
+        let unused = session.channel_open_session().await.unwrap();
+        unused.close().await.unwrap();
+
+        let mut first = next_channel(&session).await;
+        first.exec(false, PUSH).await.unwrap();
+        while !matches!(first.wait().await.unwrap(), ChannelMsg::Data { .. }) {}
+        first.close().await.unwrap();
+
+        let mut second = next_channel(&session).await;
+        second.exec(false, PUSH).await.unwrap();
+        // A push that changes no ref.
+        second.data(b"0000".as_slice()).await.unwrap();
+        loop {
+            if let ChannelMsg::ExitStatus { exit_status } = second.wait().await.unwrap() {
+                break exit_status;
+            }
+        }
+    };
+    let status = tokio::time::timeout(PATIENCE, pushes).await;
+    assert_eq!(status.expect("the second push ends"), 0);
+}
+
+/// Opens a channel. The server refuses one until the last has ended.
+async fn next_channel(session: &client::Handle<Trusting>) -> russh::Channel<client::Msg> {
+    let mut channel = None;
+    eventually("a channel opens", async || {
+        channel = session.channel_open_session().await.ok();
+        channel.is_some()
+    })
+    .await;
+    channel.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flood_before_the_command_does_not_block_the_session() {
+    let tiny = Tiny::new().await;
+    let session = log_in(&tiny).await;
     let mut channel = session.channel_open_session().await.unwrap();
     let flood = async {
         for _ in 0..500 {

@@ -40,6 +40,8 @@ pub(super) struct Connection {
     gone: CancellationToken,
     commands: TaskTracker,
     channels: HashMap<ChannelId, UnusedChannel>,
+    /// The channel of the last command, and the guard that stops it. Only one command runs at a time.
+    last_command: Option<(ChannelId, DropGuard)>,
     pusher: Option<Pusher>,
     /// Keys are offered first and proved afterwards: the last known fingerprint is kept in between.
     known: Option<(String, Pusher)>,
@@ -62,6 +64,7 @@ impl Connection {
             gone,
             commands,
             channels: HashMap::new(),
+            last_command: None,
             pusher: None,
             known: None,
             hint: None,
@@ -168,10 +171,11 @@ impl Handler for Connection {
 
     async fn channel_close(
         &mut self,
-        _channel: ChannelId,
+        channel: ChannelId,
         _session: &mut Session,
     ) -> Result<(), Self::Error> {
-        self.gone.cancel();
+        self.channels.remove(&channel);
+        self.last_command.take_if(|(id, _)| *id == channel);
         Ok(())
     }
 
@@ -215,13 +219,9 @@ impl Handler for Connection {
         };
         info!(peer = %self.peer, pusher = pusher.name, ?command, "command");
         self.progress.send_replace(Progress::Busy);
-        let running = run(
-            Arc::clone(&self.parts),
-            pusher,
-            command,
-            open,
-            self.gone.clone(),
-        );
+        let gone = self.gone.child_token();
+        self.last_command = Some((channel, gone.clone().drop_guard()));
+        let running = run(Arc::clone(&self.parts), pusher, command, open, gone);
         let (progress, handle) = (self.progress.clone(), session.handle());
         self.commands.spawn(async move {
             let status = running.await;

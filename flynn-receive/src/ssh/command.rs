@@ -9,10 +9,7 @@ pub(crate) enum GitCommand {
         app: String,
     },
     /// `git-upload-pack` or `git-upload-archive`: the client fetches or clones.
-    UploadPack {
-        /// The app.
-        app: String,
-    },
+    UploadPack,
 }
 
 impl GitCommand {
@@ -29,7 +26,7 @@ impl GitCommand {
         let app = path.strip_suffix(".git").unwrap_or(path).to_owned();
         match program {
             "receive-pack" => Some(Self::ReceivePack { app }),
-            "upload-pack" | "upload-archive" => Some(Self::UploadPack { app }),
+            "upload-pack" | "upload-archive" => Some(Self::UploadPack),
             _ => None,
         }
     }
@@ -82,9 +79,7 @@ mod tests {
         );
         assert_eq!(
             GitCommand::parse("git-upload-pack 'web.git'"),
-            Some(GitCommand::UploadPack {
-                app: "web".to_owned()
-            })
+            Some(GitCommand::UploadPack)
         );
         for other in [
             "",

@@ -131,6 +131,21 @@ fn what_is_wrong_with_an_expression_is_said_with_its_position() {
     );
 }
 
+#[test]
+fn a_time_that_never_comes_is_refused_and_a_rare_one_is_not() {
+    let zone = "America/New_York";
+    // Since 2007, clocks there skip this hour of the second Sunday in March.
+    for never in ["* * 2 * 3 0#2", ", * * * * *", ", * * * *", "* , * * *"] {
+        let why = Timetable::parse(never, zone).unwrap_err().to_string();
+        assert!(why.contains("never comes"), "{why}");
+    }
+    Timetable::parse("30 2 * 3 0#2", zone).unwrap();
+    for weekday in 0..7 {
+        // Once in 28 years.
+        Timetable::parse(&format!("0 0 * 2 {weekday}#5"), zone).unwrap();
+    }
+}
+
 fn cron(expression: &str, change: impl FnOnce(&mut Cron)) -> Group {
     let mut cron = Cron::new(expression);
     change(&mut cron);
@@ -356,6 +371,25 @@ async fn the_status_names_a_clock_that_was_a_year_ahead() {
     }
     assert_eq!(status(&state).last_run_ms, None);
     assert!(status(&state).blocked.unwrap().contains("a wrong clock"));
+}
+
+#[tokio::test]
+async fn a_group_without_a_next_run_is_idle() {
+    for (expression, time) in [
+        ("*/30 2 * 3 0#2", "2026-11-20T12:02:00Z"),
+        ("@daily", "5001-11-20T12:02:00Z"),
+    ] {
+        let cell = DiscoveryCluster::new(Arc::new(MemoryBackend::new()));
+        let never = cron(expression, |cron| cron.zone = "America/New_York".to_owned());
+        let put = Transaction::default().put_group(never);
+        let mut state = cell.commit(put).await.unwrap().state;
+        let clock = Arc::new(ManualClock::at(ms(time)));
+        state = a_driver(&cell, &clock).round(state).await.unwrap().state;
+        assert!(status(&state).blocked.is_some(), "{expression}");
+        let (mut scheduler, mut ids) = (CronScheduler::new(), SeededIds::new(1));
+        let again = Agenda::default().round(&mut scheduler, &state, ms(time), &mut ids);
+        assert!(again.is_empty(), "{expression}");
+    }
 }
 
 /// What is started in half an hour when each run takes fifteen minutes, and how many run at the end.

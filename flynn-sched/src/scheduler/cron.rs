@@ -127,6 +127,10 @@ fn schedule(
             .map_or(now_ms, |next| next.saturating_sub(1));
         let from_ms = before_next.min(now_ms).max(known.decided_ms.unwrap_or(0));
         let status = status_at(from_ms, known.last_run_ms);
+        // Without a next run, the group would look new again after each commit.
+        if status.next_run_ms.is_none() {
+            return proposal.note(group, idle("the timetable has no next run".to_owned()));
+        }
         return decided(proposal, group, Vec::new(), status);
     };
     let Some(decision) = decide(cron, &timetable, decided_ms, now_ms, active) else {

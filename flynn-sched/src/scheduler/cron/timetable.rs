@@ -34,7 +34,8 @@ impl Timetable {
     /// # Errors
     ///
     /// [`Error::Invalid`] says what is wrong with it and at which position (in characters, from 1), that the time zone is
-    /// not known, or that the expression means no time at all, such as the 31st of February.
+    /// not known, or that the expression means no time at all, such as the 31st of February or an interval within the
+    /// hour that clocks skip every year.
     pub fn parse(expression: &str, zone: &str) -> Result<Self> {
         let parsed = parser()
             .parse(expression)
@@ -45,13 +46,18 @@ impl Timetable {
                 what: format!("time zone {zone:?}"),
                 why: "is not known: use an IANA name such as UTC or Europe/Zurich".to_owned(),
             })?;
+        // croner takes `,` for a field without values, and would then try every minute.
+        let pattern = &parsed.pattern;
+        let has_time_of_day = [&pattern.seconds, &pattern.minutes, &pattern.hours]
+            .iter()
+            .all(|field| !field.values().is_empty());
         let timetable = Self {
             expression: parsed,
             zone,
         };
-        match timetable.next_after(SOME_TIME_MS) {
-            Some(_) => Ok(timetable),
-            None => Err(Error::Invalid {
+        match has_time_of_day && timetable.next_after(LAST_YEARS_MS).is_some() {
+            true => Ok(timetable),
+            false => Err(Error::Invalid {
                 what: format!("cron expression {expression:?}"),
                 why: "means a time that never comes".to_owned(),
             }),
@@ -159,5 +165,8 @@ const NAMES: [&str; 6] = [
     "day of the week (0 to 7, SUN to SAT)",
 ];
 
-/// The year 2000. An expression that means any time at all means one after it.
-const SOME_TIME_MS: u64 = 946_684_800_000;
+/// The year 4970. croner gives up in the year 5000 and takes no other limit, so a search from here is short. These years have
+/// every date on every day of the week, and the zone's latest rules. An expression that means a time in them comes again every
+/// few decades at least, which keeps all other searches short too.
+const LAST_YEARS_MS: u64 = 94_670_899_200_000;
+const _: () = assert!(croner::YEAR_UPPER_LIMIT == 5000);

@@ -48,6 +48,11 @@ def check(server, session, envelope, mechanism, login):
     return AuthResult(success=login.password == b"hunter2", handled=False)
 
 
+def greet_at_length(reader, writer):
+    writer.write((b"554-" + b"x" * 900 + b"\r\n") * 40 + b"554 no\r\n")
+    writer.close()
+
+
 async def main():
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain("identity.pem")
@@ -64,6 +69,8 @@ async def main():
 
         server = await asyncio.get_running_loop().create_server(smtp, ADDR, 0, ssl=wrapped)
         ports[name] = server.sockets[0].getsockname()[1]
+    wordy = await asyncio.start_server(greet_at_length, ADDR, 0)
+    ports["wordy"] = wordy.sockets[0].getsockname()[1]
     say(ports)
     await asyncio.Event().wait()
 

@@ -188,6 +188,11 @@ async fn each_kind_of_receiver_gets_the_test_and_no_secret_is_shown() {
             format!("smtp://me:hunter2@{}?to=d@a.test", it.at("plain")),
             "STARTTLS is not supported",
         ),
+        // The greeting is not read to its end, so its code stays unknown.
+        (
+            format!("smtp://me:hunter2@{}?to=d@a.test", it.at("wordy")),
+            "does not speak SMTP",
+        ),
         (
             format!("smtp://me:hunter2@{host}?to=d@a.test"),
             "own machines only",
@@ -228,7 +233,7 @@ async fn each_kind_of_receiver_gets_the_test_and_no_secret_is_shown() {
     let kinds = [EventKind::AlertReceiver, EventKind::AlertReceiverDeletion];
     let query = EventQuery::of("blog").only(&kinds).with_past();
     let mut events = it.world.client().await.events(&query, None).await.unwrap();
-    for _ in 0..16 {
+    for _ in 0..18 {
         told += &events.next().await.unwrap().unwrap().data.to_string();
     }
     assert!(!(told.clone() + &refusal).contains("hunter2"), "{told}");

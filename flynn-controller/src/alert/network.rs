@@ -196,7 +196,9 @@ async fn submit(
 /// A connection of which only so much is read: lettre keeps a line of any length in memory.
 struct Bounded(Take<Box<dyn Connection>>);
 
-const MAX_ANSWER_BYTES: u64 = 256 * 1024;
+/// lettre parses the whole answer again after each line, so its work grows with the square of this bound. The handshake of
+/// STARTTLS counts too: about 10 KiB with a long chain. Lines cannot be counted here, because STARTTLS encrypts them.
+const MAX_ANSWER_BYTES: u64 = 32 * 1024;
 
 opaque_debug!(Bounded);
 

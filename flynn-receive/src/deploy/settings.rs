@@ -578,6 +578,28 @@ mod tests {
     }
 
     #[test]
+    fn deep_tables_are_refused_without_overflowing_the_stack() {
+        let open = format!("{{{}=", ["a"; 79].join("."));
+        let deep = format!("{}1{}", open.repeat(79), "}".repeat(79));
+        for (text, why) in [
+            (format!("x={deep}"), "x is not known"),
+            (format!("directory={deep}"), "did not match"),
+            (format!("x={deep}\nx=1"), "duplicate key"),
+        ] {
+            let error = Settings::parse(&text).unwrap_err().to_string();
+            assert!(error.contains(why), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_text_has_the_same_size_limit_as_a_file() {
+        let longest = "#".repeat(64 << 10);
+        Settings::parse(&longest).unwrap();
+        let error = Settings::parse(&format!("{longest}#")).unwrap_err();
+        assert!(error.to_string().contains("64 KiB"), "{error}");
+    }
+
+    #[test]
     fn one_app_of_several_may_be_at_the_top() {
         let source = tempfile::tempdir().unwrap();
         let text = "directory = { shop = '.', api = 'api' }\nrelease = './migrate'";

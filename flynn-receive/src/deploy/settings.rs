@@ -5,8 +5,9 @@
 use std::{
     collections::BTreeMap,
     fmt::Display,
-    fs, io,
+    fs, io, panic,
     path::{Component, Path, PathBuf},
+    thread,
 };
 
 use flynn_controller::{
@@ -148,6 +149,21 @@ impl Settings {
     ///
     /// As [`of`](Self::of).
     pub(crate) fn parse(text: &str) -> Result<Self> {
+        if text.len() as u64 > MAX_BYTES {
+            return Err(refused("it must have 64 KiB at most"));
+        }
+        thread::scope(|scope| {
+            thread::Builder::new()
+                .stack_size(PARSER_STACK_BYTES)
+                .spawn_scoped(scope, || Self::parse_on_large_stack(text))
+                .map_err(|error| Error::upstream("cannot start a thread for flynn.toml", error))?
+                .join()
+                .unwrap_or_else(|payload| panic::resume_unwind(payload))
+        })
+    }
+
+    /// No [`Table`] may leave this function: dropping one recurses, too.
+    fn parse_on_large_stack(text: &str) -> Result<Self> {
         let broken = |error: toml::de::Error| {
             let line = error
                 .span()
@@ -502,6 +518,10 @@ const KEYS: [&str; 9] = [
 const LIMITS: [&str; 5] = ["cpu", "max_fd", "max_pids", "memory", "temp_disk"];
 
 const MAX_BYTES: u64 = 64 << 10;
+
+/// `toml` allows 80 nested braces, each with a key of 80 parts, and recurses through all of these tables. This is about 20 KiB for
+/// each level; only the used part takes memory. Refusing deep tables beforehand would need a second parser.
+const PARSER_STACK_BYTES: usize = 128 << 20;
 
 /// Keys that people try when they want a database.
 const DATABASES: [&str; 11] = [

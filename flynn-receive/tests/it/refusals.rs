@@ -219,6 +219,27 @@ async fn a_client_that_never_exchanges_keys_is_disconnected() {
     panic!("it is still connected after five minutes");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_cheap_key_exchanges_are_offered() {
+    let tiny = Tiny::new().await;
+    let costly =
+        "-oKexAlgorithms=diffie-hellman-group18-sha512,diffie-hellman-group-exchange-sha256";
+    let said = tiny.checkout.ssh(&[costly]).await;
+    said.refused()
+        .shows("no matching key exchange")
+        .shows("kex-strict-s");
+    for cheap in [
+        "curve25519-sha256",
+        "ecdh-sha2-nistp256",
+        "ecdh-sha2-nistp384",
+        "ecdh-sha2-nistp521",
+    ] {
+        let option = format!("-oKexAlgorithms={cheap}");
+        let said = tiny.checkout.ssh(&[option.as_str()]).await;
+        said.refused().shows("there is no shell here");
+    }
+}
+
 /// An SSH client that trusts any server.
 struct Trusting;
 

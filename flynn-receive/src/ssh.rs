@@ -16,7 +16,7 @@ use std::{
 
 use flynn_controller::http::Client;
 use russh::{
-    MethodKind, MethodSet,
+    MethodKind, MethodSet, Preferred, kex,
     server::{self, Config},
 };
 use tokio::{
@@ -73,6 +73,10 @@ impl SshServer {
             keepalive_interval: Some(KEEPALIVE_INTERVAL),
             keepalive_max: KEEPALIVES_MISSED,
             nodelay: true,
+            preferred: Preferred {
+                kex: KEY_EXCHANGES.into(),
+                ..Preferred::default()
+            },
             ..Config::default()
         };
         Self {
@@ -240,6 +244,20 @@ async fn session(
     commands.close();
     commands.wait().await;
 }
+
+/// The default of russh has Diffie-Hellman groups, with which a client without a key can occupy a thread for up to a second.
+const KEY_EXCHANGES: &[kex::Name] = &[
+    kex::MLKEM768X25519_SHA256,
+    kex::CURVE25519,
+    kex::CURVE25519_PRE_RFC_8731,
+    // For clients without Curve25519.
+    kex::ECDH_SHA2_NISTP256,
+    kex::ECDH_SHA2_NISTP384,
+    kex::ECDH_SHA2_NISTP521,
+    // Markers of extensions. Strict key exchange prevents the Terrapin attack.
+    kex::EXTENSION_SUPPORT_AS_SERVER,
+    kex::EXTENSION_OPENSSH_STRICT_KEX_AS_SERVER,
+];
 
 /// The most sessions at once. A further one replaces the one that was idle longest, or is closed.
 const MAX_SESSIONS: usize = 256;

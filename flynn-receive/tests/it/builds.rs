@@ -560,10 +560,12 @@ async fn what_slugignore_names_is_left_out() {
         .file("node_modules/aws/docs/needed", "x")
         .file("node_modules/large", "x")
         .file("test.sh", "x")
+        .file(".venv/lib", "x")
+        .file(".heroku/python/.libs", "x")
         .file(".profile.d/node.sh", "export NODE_ENV=production\n")
         .file(
             ".slugignore",
-            "docs/\n*.tmp\n/node_modules/large\n*.sh\n.f*\n.p*\nrun\n",
+            "docs/\n*.tmp\n/node_modules/large\n*.sh\n.*\nrun\n",
         );
     let server = workshop.source.join("server");
     fs::set_permissions(server, fs::Permissions::from_mode(0o755)).unwrap();
@@ -573,7 +575,13 @@ async fn what_slugignore_names_is_left_out() {
         assert!(!slug.path().join(absent).exists(), "{absent}");
     }
     assert!(slug.path().join("node_modules/aws/docs/needed").exists());
-    for kept in ["Procfile", ".profile.d/node.sh", ".flynn/run"] {
+    for kept in [
+        "Procfile",
+        ".profile.d/node.sh",
+        ".flynn/run",
+        ".venv/lib",
+        ".heroku/python/.libs",
+    ] {
         assert!(slug.path().join(kept).exists(), "{kept}");
     }
 }

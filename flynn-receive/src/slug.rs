@@ -127,10 +127,10 @@ fn add_tree<W: Write>(
             .strip_prefix(".flynn/site")
             .ok()
             .filter(|it| it.parent().is_some());
-        // A line `docs` is about the app's own, and must not break `botocore/docs`.
+        // A line `docs` is about the app's own, and must not break `botocore/docs`. Nor must `.*` remove `.venv`.
         let is_ignored = match INSTALLED
             .iter()
-            .any(|dir| path.starts_with(dir) && path != Path::new(dir))
+            .any(|dir| path.starts_with(dir) && (path != Path::new(dir) || dir.starts_with('.')))
         {
             true => ignore.names(&path, kind.is_dir()),
             false => ignore.matches(pushed.unwrap_or(&path), kind.is_dir()),
@@ -178,7 +178,13 @@ fn is_needed_to_start(path: &Path) -> bool {
 }
 
 /// Where buildpacks install packages.
-const INSTALLED: [&str; 4] = [".flynn/node", ".venv", "node_modules", "vendor/bundle"];
+const INSTALLED: [&str; 5] = [
+    ".flynn/node",
+    ".heroku",
+    ".venv",
+    "node_modules",
+    "vendor/bundle",
+];
 
 /// The entries of the directory `dir` below `root`, the first name last.
 fn children(root: &Path, dir: &Path) -> io::Result<Vec<(PathBuf, fs::FileType)>> {

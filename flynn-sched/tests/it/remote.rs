@@ -553,6 +553,18 @@ async fn a_change_that_is_too_large_holds_up_no_other_group() {
     assert_eq!(conflicts, [false, false, true]);
 }
 
+#[tokio::test]
+async fn two_changes_that_are_too_large_are_both_refused() {
+    let cell = DiscoveryCluster::new(CutOff::over(Arc::new(MemoryBackend::new())));
+    let mut transaction = Transaction::default();
+    for id in ["g", "h"] {
+        let mut large = group(id, GroupKind::Service { count: 1 }, 1);
+        Arc::make_mut(&mut large.spec).args = vec!["x".repeat(Limits::LEAST.value_bytes)];
+        transaction = transaction.put_group(large);
+    }
+    assert_eq!(cell.commit(transaction).await.unwrap().refused.len(), 2);
+}
+
 #[tokio::test(start_paused = true)]
 async fn removing_what_is_gone_does_not_wait_for_changes_outside_the_cell() {
     let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());

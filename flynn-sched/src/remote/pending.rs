@@ -81,7 +81,7 @@ impl Pending {
             _ if count > 1 && self.transaction.mode == Mode::AllOrNothing => {
                 "too large to be applied all or nothing; split it or make it incremental"
             }
-            Some(group) if count > 1 => {
+            Some(group) if count > 1 || !self.refused.is_empty() => {
                 let why = format!("a change of group {group} is {TOO_LARGE}");
                 self.refuse(state, &why, false, |change| {
                     host_and_group(state, change).1 == Some(&group)

@@ -24,6 +24,7 @@ pub mod http;
 mod instance;
 mod leader;
 mod lock;
+mod lookup;
 #[cfg(feature = "mdns")]
 mod mdns;
 mod mutex;
@@ -55,6 +56,7 @@ pub use event::{Metadata, ServiceEvent};
 pub use instance::Instance;
 pub use leader::LeaderPolicy;
 pub use lock::Lock;
+pub use lookup::resolve;
 pub use name::{InstanceId, ServiceName};
 pub use record::rewritten;
 pub use registration::{Registration, RegistrationStatus};

@@ -5,16 +5,14 @@
 //! shown, no proxy is used, and no redirect is followed.
 
 use std::{
-    collections::BTreeMap,
     fmt, io,
-    net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket},
-    sync::{Arc, Weak},
+    net::{IpAddr, SocketAddr, UdpSocket},
+    sync::Arc,
     time::Duration,
 };
 
-use flynn_discovery::{Backend, Registry, ServiceName};
+use flynn_discovery::{Backend, Registry, ServiceName, resolve};
 use flynn_sched::remote::{log_drain::Server, network::NetworkKey};
-use parking_lot::Mutex;
 use rustix::net::sockopt;
 use rustls::{
     ClientConfig, RootCertStore,
@@ -23,7 +21,6 @@ use rustls::{
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
-    sync::Semaphore,
     task::spawn_blocking,
     time::timeout,
 };
@@ -148,36 +145,6 @@ impl Dialer {
     }
 }
 
-/// The addresses of `host`. Lookups take turns: each holds one of the blocking threads, which the whole process shares.
-async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, BoxError> {
-    static LOOKUPS: Semaphore = Semaphore::const_new(MAX_LOOKUPS);
-    if let Ok(ip) = host.parse() {
-        return Ok(vec![SocketAddr::new(ip, port)]);
-    }
-    let of_name = lookups_of(host).acquire_owned().await?;
-    let of_all = LOOKUPS.acquire().await?;
-    let target = (host.to_owned(), port);
-    let found = spawn_blocking(move || {
-        // The lookup goes on when its caller gives up.
-        let _permits = (of_name, of_all);
-        target.to_socket_addrs()
-    });
-    Ok(found.await??.collect())
-}
-
-/// The permits that all lookups of `name` share.
-fn lookups_of(name: &str) -> Arc<Semaphore> {
-    static NAMES: Mutex<BTreeMap<String, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
-    let mut names = NAMES.lock();
-    if let Some(permits) = names.get(name).and_then(Weak::upgrade) {
-        return permits;
-    }
-    names.retain(|_, permits| permits.strong_count() > 0);
-    let permits = Arc::new(Semaphore::new(MAX_LOOKUPS_OF_NAME));
-    names.insert(name.to_owned(), Arc::downgrade(&permits));
-    permits
-}
-
 /// The addresses of the cell.
 struct Cell {
     hosts: Vec<IpAddr>,
@@ -234,14 +201,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the store may take before the last known addresses are used.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 const SEND_BUFFER_BYTES: usize = 256 * 1024;
-/// A quarter of tokio's blocking threads.
-const MAX_LOOKUPS: usize = 128;
-const MAX_LOOKUPS_OF_NAME: usize = 4;
 
 #[cfg(test)]
 mod tests {
     use flynn_discovery::backend::{Condition, MemoryBackend};
-    use futures::FutureExt as _;
 
     use super::*;
 
@@ -265,51 +228,6 @@ mod tests {
             .unwrap();
         assert!(informed.connect().await.is_ok());
         assert!(dialer().connect().await.is_err());
-    }
-
-    /// Dials all `hosts` at once. Returns how many failed without waiting for a turn to be looked up.
-    fn served_at_once(hosts: impl Iterator<Item = String>) -> usize {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .max_blocking_threads(1)
-            .build()
-            .unwrap();
-        let _entered = runtime.enter();
-        // Takes the one thread after all queued lookups, until the result is dropped.
-        let hold_thread = || {
-            let (hold, held) = std::sync::mpsc::sync_channel::<()>(0);
-            runtime.spawn_blocking(move || held.iter().count());
-            hold.send(()).unwrap();
-            hold
-        };
-        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-        let dial = |host: String| {
-            let server = Server {
-                host,
-                port: 1,
-                is_tls: false,
-                authority: String::new(),
-            };
-            let mut dialer = Dialer::new(&server, false, "", &store);
-            Box::pin(async move { dialer.connect().await })
-        };
-        let mut dials: Vec<_> = hosts.map(dial).collect();
-        let all = dials.len();
-        // The first round queues lookups, and the second takes their results.
-        for _ in 0..2 {
-            let _held = hold_thread();
-            dials.retain_mut(|it| it.as_mut().now_or_never().is_none());
-        }
-        all - dials.len()
-    }
-
-    #[test]
-    fn lookups_are_bounded_in_all_and_for_each_name_and_addresses_need_none() {
-        // The lookup of such a name fails without a name server.
-        let name = |n: usize| format!("{n}\0");
-        let same = std::iter::repeat_n(name(0), 200);
-        assert_eq!(served_at_once(same.chain([name(1)])), 4 + 1);
-        let address = "0.0.0.0".to_owned();
-        assert_eq!(served_at_once((0..200).map(name).chain([address])), 128 + 1);
     }
 
     #[test]

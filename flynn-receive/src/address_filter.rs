@@ -3,12 +3,12 @@
 
 use std::{
     env,
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
+use flynn_discovery::resolve;
 use flynn_host::network::is_cloud_metadata;
 use http::Uri;
-use tokio::net::lookup_host;
 
 use crate::{Error, Result};
 
@@ -31,9 +31,15 @@ pub(crate) async fn check(url: &str) -> Result<String> {
     } else {
         443
     };
-    let name = format!("{}:{}", server.host(), server.port_u16().unwrap_or(usual));
-    let addrs: Vec<IpAddr> = match lookup_host(&name).await {
-        Ok(found) => found.map(|addr| addr.ip().to_canonical()).collect(),
+    let port = server.port_u16().unwrap_or(usual);
+    let name = format!("{}:{port}", server.host());
+    // `resolve` takes no IPv6 address in brackets.
+    let found = match name.parse::<SocketAddr>() {
+        Ok(addr) => Ok(vec![addr]),
+        Err(_) => resolve(server.host(), port).await,
+    };
+    let addrs: Vec<IpAddr> = match found {
+        Ok(found) => found.iter().map(|addr| addr.ip().to_canonical()).collect(),
         Err(_)
             if ["https_proxy", "HTTPS_PROXY"]
                 .iter()
@@ -86,6 +92,10 @@ mod tests {
         assert_eq!(
             check("https://10.0.0.7/a").await.unwrap(),
             "10.0.0.7:443:10.0.0.7"
+        );
+        assert_eq!(
+            check("https://[2001:db8::7]/a").await.unwrap(),
+            "[2001:db8::7]:443:[2001:db8::7]"
         );
     }
 }

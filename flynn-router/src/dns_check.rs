@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
-use tokio::{net::lookup_host, time::timeout};
+use flynn_discovery::resolve;
+use tokio::time::timeout;
 
 use crate::Domain;
 
@@ -34,7 +35,7 @@ pub(crate) async fn look_up(domain: &Domain, address: &Domain) -> (DnsTarget, Op
 async fn addresses(name: &str) -> BTreeSet<IpAddr> {
     /// Short, because a user waits for the result.
     const PATIENCE: Duration = Duration::from_secs(5);
-    let found = timeout(PATIENCE, lookup_host((name, 443))).await;
+    let found = timeout(PATIENCE, resolve(name, 443)).await;
     let found = found.into_iter().flatten().flatten();
     found.map(|addr| addr.ip()).collect()
 }

@@ -562,6 +562,7 @@ async fn what_slugignore_names_is_left_out() {
         .file("test.sh", "x")
         .file(".venv/lib", "x")
         .file(".heroku/python/.libs", "x")
+        .file(".profile.d/secrets.env", "x")
         .file(".profile.d/node.sh", "export NODE_ENV=production\n")
         .file(
             ".slugignore",
@@ -571,7 +572,14 @@ async fn what_slugignore_names_is_left_out() {
     fs::set_permissions(server, fs::Permissions::from_mode(0o755)).unwrap();
     workshop.build().await.unwrap();
     let slug = workshop.unpack();
-    for absent in ["docs", ".git", "note.tmp", "node_modules/large", "test.sh"] {
+    for absent in [
+        "docs",
+        ".git",
+        "note.tmp",
+        "node_modules/large",
+        "test.sh",
+        ".profile.d/secrets.env",
+    ] {
         assert!(!slug.path().join(absent).exists(), "{absent}");
     }
     assert!(slug.path().join("node_modules/aws/docs/needed").exists());

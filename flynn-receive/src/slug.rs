@@ -120,6 +120,8 @@ fn add_tree<W: Write>(
     ignore: &Ignore,
     mtime: u64,
 ) -> io::Result<()> {
+    // This directory stays for its scripts, so its other files must be left out one by one.
+    let ignores_profiles = ignore.matches(Path::new(".profile.d"), true);
     let mut pending = children(root, Path::new(""))?;
     while let Some((path, kind)) = pending.pop() {
         // The static buildpack has moved the files that the patterns are about.
@@ -135,6 +137,7 @@ fn add_tree<W: Write>(
             true => ignore.names(&path, kind.is_dir()),
             false => ignore.matches(pushed.unwrap_or(&path), kind.is_dir()),
         };
+        let is_ignored = is_ignored || (ignores_profiles && path.starts_with(".profile.d"));
         if path == Path::new(".git") || (is_ignored && !is_needed_to_start(&path)) {
             continue;
         }

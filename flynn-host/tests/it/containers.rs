@@ -150,7 +150,7 @@ async fn a_job_that_traces_its_init_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shared_memory_is_as_large_as_the_memory_limit() {
+async fn shared_memory_is_half_the_memory_limit() {
     let case = async |oci| check_size_of_shared_memory(Cell::start_in(oci).await).await;
     for program in ["runc", "crun"] {
         with(program, case).await;
@@ -158,7 +158,7 @@ async fn shared_memory_is_as_large_as_the_memory_limit() {
 }
 
 pub(crate) async fn check_size_of_shared_memory(cell: Cell) {
-    for (memory_bytes, expected) in [(256 << 20, "size 256"), (0, "size 64")] {
+    for (memory_bytes, expected) in [(256 << 20, "size 128"), (0, "size 64")] {
         let limit = Resources {
             memory_bytes,
             ..Resources::default()

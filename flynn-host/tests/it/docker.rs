@@ -153,7 +153,7 @@ async fn a_container_of_the_docker_engine_knows_the_users_of_database_servers() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shared_memory_of_the_docker_engine_is_as_large_as_the_memory_limit() {
+async fn shared_memory_of_the_docker_engine_is_half_the_memory_limit() {
     conformance::run(async { shared_engine() }, |socket| async move {
         let cell = Cell::start_on(|dir| runtime(dir, &socket)).await;
         check_size_of_shared_memory(cell).await;

@@ -287,8 +287,9 @@ impl Limits {
     }
 
     /// The size of a container's `/dev/shm`, at least the usual 64 MiB. Its files count towards `memory_bytes`.
+    /// It gets half, so that an oversized query fails alone and the OOM killer does not end the job.
     fn shared_memory_bytes(&self) -> u64 {
-        self.memory_bytes.unwrap_or_default().max(64 << 20)
+        (self.memory_bytes.unwrap_or_default() / 2).max(64 << 20)
     }
 }
 

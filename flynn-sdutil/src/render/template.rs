@@ -205,6 +205,26 @@ pub(crate) fn routes(mut routes: Vec<Route>) -> Value {
         }
         _ => (true, Reverse(0), Reverse(0)),
     });
+    let roots: BTreeSet<String> = routes
+        .iter()
+        .filter_map(|route| route.rule.as_http())
+        .filter(|rule| rule.path.as_str() == "/")
+        .map(|rule| rule.domain.as_str().to_owned())
+        .collect();
+    // A request can only reach routes that share a root domain, so their odd patterns all go before the first of them.
+    // Before each single domain would be too late: `a.test/open` would take `/open/../admin` past `*.test/admin`.
+    routes.sort_by_cached_key(|route| {
+        let rule = route.rule.as_http();
+        let root = rule.map_or("*", |rule| root_domain(rule, &roots));
+        (root.starts_with('*'), Reverse(root.len()))
+    });
+    let mut odd_patterns = BTreeMap::<&str, Vec<String>>::new();
+    for rule in routes.iter().filter_map(|route| route.rule.as_http()) {
+        if has_rules(rule) {
+            let patterns = odd_patterns.entry(root_domain(rule, &roots)).or_default();
+            patterns.push(odd_pattern(rule));
+        }
+    }
     let route = |route: &Route| {
         let common = context! {
             id => route.id.uuid.to_string(),
@@ -217,9 +237,9 @@ pub(crate) fn routes(mut routes: Vec<Route>) -> Value {
                 domain => rule.domain.as_str(),
                 path => rule.path.as_str(),
                 pattern => prefix_pattern(rule, rule.path.as_str()) + "([/?]|$)",
-                odd_pattern => odd_pattern(rule),
+                odd_patterns => odd_patterns.remove(root_domain(rule, &roots)).unwrap_or_default(),
                 sticky => rule.sticky,
-                has_rules => rule.redirect_http || *rule.policy != HttpPolicy::default(),
+                has_rules => has_rules(rule),
                 ..common
             },
             rule => context! {
@@ -230,6 +250,21 @@ pub(crate) fn routes(mut routes: Vec<Route>) -> Value {
         }
     };
     routes.iter().map(route).collect()
+}
+
+fn has_rules(rule: &HttpRule) -> bool {
+    rule.redirect_http || *rule.policy != HttpPolicy::default()
+}
+
+/// The domain among `roots` whose route for `/` serves a route's hosts: its own or the nearest wildcard, else `*`.
+fn root_domain<'a>(rule: &HttpRule, roots: &'a BTreeSet<String>) -> &'a str {
+    let mut name = rule.domain.as_str();
+    let mut root = roots.get(name);
+    while let (None, Some((_, parent))) = (root, name.split_once('.')) {
+        root = roots.get(&format!("*.{parent}"));
+        name = parent;
+    }
+    root.map_or("*", String::as_str)
 }
 
 /// A regular expression for the requests to a route's hosts whose path may be another spelling of the route's path, as

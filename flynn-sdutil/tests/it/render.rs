@@ -259,6 +259,13 @@ async fn jobs_come_and_go(
         Route::http(domain("shop.test"), service("shop-web"))
             .with_path(PathPrefix::parse("/admin").unwrap())
             .with_policy(rules.clone()),
+        Route::http(domain("*.corp.test"), service("wild"))
+            .with_path(PathPrefix::parse("/admin").unwrap())
+            .with_policy(rules.clone()),
+        Route::http(domain("own.corp.test"), service("shop-api")),
+        Route::http(domain("*.team.corp.test"), service("shop-api")),
+        Route::http(domain("part.corp.test"), service("shop-api"))
+            .with_path(PathPrefix::parse("/a").unwrap()),
         Route::http(domain("menu.test"), service("wild"))
             .with_path(PathPrefix::parse("/caf%C3%A9").unwrap())
             .with_policy(rules),
@@ -326,6 +333,14 @@ async fn jobs_come_and_go(
         ("shop.test", "/?to=//%61dmin", 200, "four"),
         ("x.shop.test", "//%61dmin", 200, "wild"),
         ("x.shop.test", "/", 200, "wild"),
+        // A wildcard's rules reach only the hosts without a nearer route for `/`.
+        ("own.corp.test", "/a%2Fb", 200, "api"),
+        ("own.corp.test", "//admin", 200, "api"),
+        ("x.team.corp.test", "/a%2Fb", 200, "api"),
+        ("x.corp.test", "//admin", 404, "no route leads here"),
+        ("part.corp.test", "/a", 200, "api"),
+        ("part.corp.test", "/%61dmin", 404, "no route leads here"),
+        ("part.corp.test", "/a/../admin", 404, "no route leads here"),
     ] {
         Client::new(port, host).wait_for(path, status, body).await;
     }

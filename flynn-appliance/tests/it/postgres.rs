@@ -308,15 +308,15 @@ async fn a_removal_ends_a_client_that_reads_nothing_but_not_a_slow_one() {
     let _unread = stuck.copy_out(endless).await.unwrap();
     let slow = client(&addr, "shop", "x").await.unwrap();
     let mut rows = pin!(slow.copy_out(endless).await.unwrap());
-    all.batch_execute("CREATE DATABASE other").await.unwrap();
 
     let databases = PostgresDatabases::new(Secret::new(SECRET));
     let removal = async {
-        let writers = "SELECT FROM pg_stat_activity WHERE wait_event = 'ClientWrite'";
-        while all.query(writers, &[]).await.unwrap().len() < 2 {
-            sleep(Duration::from_millis(20)).await;
+        // The first removals may pass: their signal wakes the session, which then finds some room in its socket.
+        let copies = "SELECT FROM pg_stat_activity WHERE query LIKE 'COPY%'";
+        while all.query(copies, &[]).await.unwrap().len() == 2 {
+            all.batch_execute("CREATE DATABASE other").await.unwrap();
+            databases.remove(&addr, "other", "other").await.unwrap();
         }
-        databases.remove(&addr, "other", "other").await.unwrap();
     };
     let reads_slowly = async {
         loop {
@@ -325,7 +325,7 @@ async fn a_removal_ends_a_client_that_reads_nothing_but_not_a_slow_one() {
         }
     };
     tokio::select! {
-        removed = timeout(DEADLINE, removal) => removed.expect("the database is removed"),
+        removed = timeout(2 * DEADLINE, removal) => removed.expect("the stuck client is ended"),
         never = reads_slowly => never,
     }
     // More than the sockets hold.

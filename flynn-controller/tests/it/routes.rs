@@ -10,7 +10,7 @@ use flynn_controller::{
     model::{App, AppUpdate, EventKind, NewRoute, Place, Port, Role},
 };
 use flynn_discovery::http::{ClientError, Secret};
-use flynn_router::{BasicAuth, DiscoveryRouteStore, HttpPolicy, Route, RouteStore as _};
+use flynn_router::{BasicAuth, DiscoveryRouteStore, HttpPolicy, RouteStore as _};
 
 use crate::{
     api::code,

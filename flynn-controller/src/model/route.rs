@@ -63,7 +63,7 @@ pub struct NewRoute {
     pub policy: HttpPolicy,
     /// A certificate as old clients send it.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
-    pub tls_cert: String,
+    pub tls_cert: PrivatePem,
     /// Its private key.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub tls_key: PrivatePem,
@@ -101,7 +101,7 @@ struct BasicAuth {
 }
 
 /// A certificate to be used, in PEM.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NewCertificate {
     /// The certificate, and those that lead from it to an authority.
@@ -112,7 +112,10 @@ pub struct NewCertificate {
     pub key: PrivatePem,
 }
 
-/// A private key in PEM. It is never printed.
+// `cert` may be a file that also holds the key.
+opaque_debug!(NewCertificate);
+
+/// PEM that may hold a private key. It is never printed.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
 pub struct PrivatePem(pub String);
@@ -146,7 +149,7 @@ impl NewRoute {
     /// The certificate, however it was sent.
     pub(crate) fn take_certificate(&mut self) -> Option<NewCertificate> {
         let (cert, key) = (
-            std::mem::take(&mut self.tls_cert),
+            std::mem::take(&mut self.tls_cert).0,
             std::mem::take(&mut self.tls_key),
         );
         let old = NewCertificate { cert, key };

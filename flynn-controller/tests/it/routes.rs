@@ -7,7 +7,7 @@ use std::sync::Arc;
 use flynn_controller::{
     Platform,
     http::{Client, EventQuery},
-    model::{App, AppUpdate, EventKind, NewRoute, Place, Port, Role},
+    model::{App, AppUpdate, EventKind, NewRoute, Place, Port, PrivatePem, Role},
 };
 use flynn_discovery::http::{ClientError, Secret};
 use flynn_router::{BasicAuth, DiscoveryRouteStore, HttpPolicy, RouteStore as _};
@@ -306,7 +306,7 @@ async fn routes_are_made_changed_and_removed_and_what_stands_in_the_way_is_named
         ),
         (
             NewRoute {
-                tls_cert: "PEM".to_owned(),
+                tls_cert: PrivatePem("PEM".to_owned()),
                 ..NewRoute::http("t.example.org", "blog-web")
             },
             400,

@@ -67,7 +67,7 @@ async fn a_certificate_comes_with_its_key_and_the_key_is_never_told() {
     );
     let old = NewRoute {
         // One file may hold both.
-        tls_cert: format!("{}{}", mine.cert, mine.key.0),
+        tls_cert: PrivatePem(format!("{}{}", mine.cert, mine.key.0)),
         tls_key: mine.key.clone(),
         ..NewRoute::http("www.example.org", "blog-web")
     };

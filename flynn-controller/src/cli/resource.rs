@@ -230,7 +230,10 @@ async fn remove(
         )
     })?;
     let left = client.detach_resource(&resource.provider, &resource.id, &app.id);
-    Ok(left.await?)
+    left.await.with_context(|| {
+        let (app, name) = (&app.name, &resource.name);
+        format!("{app} now runs without the variables of {name} (`flynn -a {app} resource attach {name}` gets them back), but the removal did not finish")
+    })
 }
 
 /// Purges a database, and takes it away from the app first if the app has it.

@@ -420,7 +420,7 @@ impl Platform {
             };
             if is_controller(&app) && !routes.iter().any(is_spare) {
                 return Err(Error::refused(
-                    "removing the controller's last route would lock everybody out: add another one first",
+                    "removing the controller's last route would lock everybody out: add another one first, and log in through it",
                 ));
             }
         }

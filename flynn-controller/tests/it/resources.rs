@@ -470,6 +470,7 @@ async fn a_copy_of_a_sealed_url_keeps_a_database_shared_and_prevents_its_purge()
         .await;
     let told = user.is_told("-a blog resource remove postgres").await;
     assert!(told.contains("still leads to shop-postgres"), "{told}");
+    assert!(told.contains("blog now runs without the"), "{told}");
     user.says("-a blog env unset OWN").await;
     user.says("-a blog resource remove postgres").await;
 

@@ -117,7 +117,9 @@ pub(super) async fn remove(
         deployed
             .await
             .map_err(|problem| problem.after(&format!("{name} stays")))?;
-        let left = client.detach_resource(&it.provider, &it.id, &id).await?;
+        let left = client.detach_resource(&it.provider, &it.id, &id).await;
+        let unfinished = format!("the app now runs without the variables of {name}, but the removal did not finish");
+        let left = left.map_err(|error| Problem::from(error).after(&unfinished))?;
         Ok(match left.kept_until() {
             Some(_) => format!("{name} is removed. For 7 days `flynn resource restore {name}` brings it back."),
             None => format!("The app does not use {name} any more; other apps do. Its earlier releases have the password, until `flynn resource rotate {name}` in one of those apps."),

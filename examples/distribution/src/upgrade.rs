@@ -62,7 +62,7 @@ async fn take_turn(operator: &Operator) -> Result<Lock> {
     tokio::select! {
         biased;
         turn = &mut turn => return Ok(turn?),
-        () = sleep(Duration::from_secs(1)) => note("Waiting: another host is being upgraded."),
+        () = sleep(FREE_TURN) => note("Waiting: another host is being upgraded."),
     }
     Ok(turn.await?)
 }
@@ -412,6 +412,8 @@ const PATIENCE: Duration = Duration::from_secs(180);
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long the next host waits if the command on this one was killed.
 const TURN_LEASE: Duration = Duration::from_secs(15);
+/// How long a busy store may take to give a turn that nobody has.
+const FREE_TURN: Duration = Duration::from_secs(5);
 const TURN_LOST: &str = "this host has lost its turn, and another may be restarting: do not restart the daemon now, but type this again";
 
 #[cfg(test)]

@@ -128,18 +128,8 @@ async fn a_lost_record_keeps_only_what_it_may_name() {
             .route("/apps/a/formations", answer(formations))
             .route("/artifacts", answer(artifacts));
         let controller = with_unreadable_apps(routes).await;
-        let dir = tempfile::tempdir().unwrap();
-        let blobs = FsBlobStore::open(dir.path().join("blobs")).await.unwrap();
-        for name in slugs.into_iter().chain(["caches/of-no-app"]) {
-            let name = BlobName::parse(name).unwrap();
-            let put = blobs.put(&name, body_of("bytes"), PutOptions::new());
-            put.await.unwrap();
-        }
-
-        collect(&controller, &blobs, Duration::ZERO).await.unwrap();
-        let left = blobs.list(ListOptions::default()).await.unwrap().blobs;
-        let left: Vec<_> = left.iter().map(|blob| blob.name.as_str()).collect();
-        assert_eq!(left, expected);
+        let names = slugs.into_iter().chain(["caches/of-no-app"]);
+        assert_eq!(left_of(&controller, names).await, expected);
     }
 }
 
@@ -219,18 +209,7 @@ async fn an_app_whose_releases_cannot_be_listed_keeps_only_what_they_may_name() 
             .route("/releases/r", answer(current))
             .route("/artifacts", answer(artifacts));
         let controller = with_unreadable_apps(routes).await;
-        let dir = tempfile::tempdir().unwrap();
-        let blobs = FsBlobStore::open(dir.path().join("blobs")).await.unwrap();
-        for name in slugs {
-            let name = BlobName::parse(name).unwrap();
-            let put = blobs.put(&name, body_of("bytes"), PutOptions::new());
-            put.await.unwrap();
-        }
-
-        collect(&controller, &blobs, Duration::ZERO).await.unwrap();
-        let left = blobs.list(ListOptions::default()).await.unwrap().blobs;
-        let left: Vec<_> = left.iter().map(|blob| blob.name.as_str()).collect();
-        assert_eq!(left, expected);
+        assert_eq!(left_of(&controller, slugs).await, expected);
     }
 }
 
@@ -253,4 +232,18 @@ async fn with_unreadable_apps(routes: Router) -> Client {
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(serve(listener, routes, pending()));
     Client::new(vec![url], Secret::new("key")).unwrap()
+}
+
+/// Stores blobs of these names, and returns those that a collection leaves.
+async fn left_of(controller: &Client, names: impl IntoIterator<Item = &str>) -> Vec<String> {
+    let dir = tempfile::tempdir().unwrap();
+    let blobs = FsBlobStore::open(dir.path().join("blobs")).await.unwrap();
+    for name in names {
+        let name = BlobName::parse(name).unwrap();
+        let put = blobs.put(&name, body_of("bytes"), PutOptions::new());
+        put.await.unwrap();
+    }
+    collect(controller, &blobs, Duration::ZERO).await.unwrap();
+    let left = blobs.list(ListOptions::default()).await.unwrap().blobs;
+    left.iter().map(|it| it.name.as_str().to_owned()).collect()
 }

@@ -1,5 +1,6 @@
 //! The receiver: git over SSH, and builds as jobs.
 
+mod lead;
 mod metrics;
 
 use std::{
@@ -98,7 +99,7 @@ async fn receive(has_blob_port: bool) -> Result<()> {
     let build = vec![exe.display().to_string(), "build".to_owned()];
     let env = build_env(env::vars().filter(|(name, _)| name != "HOME" && name != "TMPDIR"));
     let runner = JobBuildRunner::new(
-        controller,
+        controller.clone(),
         Arc::clone(&blobs),
         blobs::servers(&job),
         capabilities,
@@ -130,6 +131,7 @@ async fn receive(has_blob_port: bool) -> Result<()> {
         tokio::select! {
             () = stop => {}
             () = until_gone(router) => tracing::error!(%router, "this host's router is down: taking no pushes until it is back"),
+            () = lead::until_unfit(&job, &controller, &data_dir) => tracing::error!("the disk is nearly full: restarting, so that another receiver takes the pushes"),
         }
     };
     receiver.run(ssh_listener, http_listener, stop).await?;

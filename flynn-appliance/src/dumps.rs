@@ -426,7 +426,41 @@ const FIRST_LOOK: Duration = Duration::from_secs(3);
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use flynn_discovery::{ServiceName, http::Secret};
+
     use super::*;
+    use crate::Redis;
+
+    /// A look shows by its deleting an expired backup.
+    #[tokio::test(start_paused = true)]
+    async fn a_redis_with_a_fresh_backup_looks_at_its_backups_every_ten_minutes() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Arc::new(blob::FsBlobStore::open(dir.path()).await.unwrap());
+        let (service, secret) = (ServiceName::parse("db").unwrap(), Secret::new("secret"));
+        let archive = Archive::new(blobs, &service, secret.clone());
+        let server = Redis::new(dir.path().join("1"), spare_addr().unwrap(), secret).unwrap();
+        let add = async |at_ms: u64| {
+            let good = Good::parse(&format!("good/{at_ms}/dump/{at_ms}")).unwrap();
+            archive.add_good(&good, Trial::default()).await.unwrap();
+        };
+        add(now_ms() - 1000).await;
+        let steps = async {
+            sleep(FIRST_LOOK * 2).await;
+            for at_ms in [1000, 2000, now_ms()] {
+                add(at_ms).await;
+            }
+            for left in [4, 3] {
+                sleep(Duration::from_secs(6 * 60)).await;
+                assert_eq!(archive.good().await.unwrap().len(), left);
+            }
+        };
+        tokio::select! {
+            () = back_up_regularly(&server, &archive, "primary") => unreachable!(),
+            () = steps => {}
+        }
+    }
 
     #[test]
     fn recent_dumps_are_kept_and_one_of_each_of_seven_days() {

@@ -36,6 +36,9 @@ use crate::{
 /// Each `addr` is that of a server with the cluster's secret: the primary, or a spare one.
 #[async_trait]
 pub(crate) trait Dump: Datastore + Sized {
+    /// The pause between two looks for new databases and expired backups, while no backup is due.
+    const IDLE_PAUSE: Duration = BETWEEN_LOOKS;
+
     fn archive(&self) -> Option<&Archive>;
 
     /// The server's directory.
@@ -165,17 +168,21 @@ async fn finish_restores(server: &impl Dump, archive: &Archive, primary: &str) {
     }
 }
 
-async fn back_up_regularly(server: &impl Dump, archive: &Archive, primary: &str) {
+async fn back_up_regularly<D: Dump>(server: &D, archive: &Archive, primary: &str) {
     // Wait before the first backup: a new cluster is busy with its first database and its copies.
     let mut pause = FIRST_LOOK;
     let mut pruned_ms = 0;
     loop {
         sleep(pause).await;
         let begun = Instant::now();
-        if let Err(error) = back_up_if_due(server, archive, primary, &mut pruned_ms).await {
-            tracing::warn!(primary, error = %one_line(&error), "the backup failed; trying again later");
-        }
+        let looked = back_up_if_due(server, archive, primary, &mut pruned_ms).await;
         pause = pause_after(begun.elapsed()).min(Duration::from_millis(HOUR_MS));
+        if let Err(error) = looked {
+            tracing::warn!(primary, error = %one_line(&error), "the backup failed; trying again later");
+        } else {
+            let until_due = Duration::from_millis((pruned_ms + HOUR_MS).saturating_sub(now_ms()));
+            pause = pause.max(until_due.min(D::IDLE_PAUSE));
+        }
     }
 }
 

@@ -151,6 +151,9 @@ async fn version(server: &mut MultiplexedConnection) -> RedisResult<Vec<u32>> {
 
 #[async_trait]
 impl Dump for Redis {
+    /// A Redis gets no new databases, and hundreds of them may list one store of blobs.
+    const IDLE_PAUSE: Duration = Duration::from_secs(10 * 60);
+
     fn archive(&self) -> Option<&Archive> {
         self.archive.as_ref()
     }

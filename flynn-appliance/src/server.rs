@@ -374,6 +374,15 @@ pub(crate) fn file(path: &Path, source: io::Error) -> Error {
 mod tests {
     use super::*;
 
+    #[test]
+    fn clearing_fails_without_a_panic_when_the_runtime_shuts_down() {
+        let dir = tempfile::tempdir().unwrap();
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let handle = runtime.handle().clone();
+        drop(runtime);
+        handle.block_on(clear(dir.path())).unwrap_err();
+    }
+
     /// Those of PostgreSQL would keep its shared memory, and no new server could start.
     #[tokio::test(start_paused = true)]
     async fn a_server_that_must_be_killed_leaves_no_children() {

@@ -322,9 +322,10 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
 
 /// Removes a server's directory, which takes a while.
 pub(crate) async fn clear(dir: &Path) -> Result<()> {
-    let dir = dir.to_owned();
-    let removed = spawn_blocking(move || remove(&dir)).await;
-    removed.expect("it does not panic")
+    let owned = dir.to_owned();
+    let removed = spawn_blocking(move || remove(&owned)).await;
+    // A runtime that shuts down cancels the task.
+    removed.map_err(|source| file(dir, source.into()))?
 }
 
 /// Has the disk of `dir` less room than one file of PostgreSQL's log takes, or almost no inodes?

@@ -2,7 +2,7 @@
 
 mod holes;
 
-use std::{fs, sync::Arc, time::Duration};
+use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use flynn_appliance::{
@@ -62,10 +62,19 @@ impl World {
         }
     }
 
-    fn start(&self, backend: &Arc<dyn Backend>, number: u8, is_alone: bool) -> Kept {
+    fn server(&self, number: u8) -> Postgres {
         let dir = self.dir.path().join(number.to_string());
-        let server = Postgres::new(dir, address(self.test, number), Secret::new(SECRET)).unwrap();
-        let server = Arc::new(server.with_archive(self.archive.clone()));
+        Postgres::new(dir, address(self.test, number), Secret::new(SECRET)).unwrap()
+    }
+
+    /// Makes the data of the first server, and returns that server's directory.
+    async fn create_data(&self) -> PathBuf {
+        self.server(1).create().await.unwrap();
+        self.dir.path().join("1")
+    }
+
+    fn start(&self, backend: &Arc<dyn Backend>, number: u8, is_alone: bool) -> Kept {
+        let server = Arc::new(self.server(number).with_archive(self.archive.clone()));
         // Three servers and their trials share a machine that may be busy.
         let settings = Settings::new(self.service.clone()).with_lease(Duration::from_secs(10));
         let settings = if is_alone {
@@ -82,6 +91,22 @@ impl World {
             server,
             keeping,
         }
+    }
+
+    /// Starts a server as a new cluster, and returns its address once it is the primary.
+    async fn start_alone(&self, number: u8) -> (Kept, String) {
+        let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let kept = self.start(&backend, number, true);
+        (kept, primary(&backend, &self.service).await)
+    }
+
+    /// Starts the first server alone, with the database `shop` and a backup of it.
+    async fn start_shop(&self) -> (Kept, String, Client) {
+        let (kept, addr) = self.start_alone(1).await;
+        create(&addr, "shop").await;
+        self.proven().await;
+        let shop = client(&addr, "shop", "x").await.unwrap();
+        (kept, addr, shop)
     }
 
     async fn proven(&self) {
@@ -211,12 +236,7 @@ async fn any_second_comes_back_also_after_a_take_over_and_on_other_hosts() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_database_has_its_settings_and_gives_its_owner_no_rights() {
     let world = World::new(3, |disk| Arc::new(disk)).await;
-    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-    let kept = world.start(&backend, 1, true);
-    let addr = primary(&backend, &world.service).await;
-    create(&addr, "shop").await;
-    world.proven().await;
-    let shop = client(&addr, "shop", "x").await.unwrap();
+    let (kept, addr, shop) = world.start_shop().await;
     // Restoring the table calls the function.
     let fill = "
         CREATE FUNCTION grab(int) RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
@@ -265,9 +285,7 @@ async fn a_restored_database_has_its_settings_and_gives_its_owner_no_rights() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_that_never_ends_does_not_delay_that_of_another_database() {
     let world = World::new(54, |disk| Arc::new(disk)).await;
-    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-    let kept = world.start(&backend, 1, true);
-    let addr = primary(&backend, &world.service).await;
+    let (kept, addr) = world.start_alone(1).await;
     for name in ["other", "shop"] {
         create(&addr, name).await;
     }
@@ -310,9 +328,7 @@ async fn a_restore_that_never_ends_does_not_delay_that_of_another_database() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_does_not_drop_a_database_with_the_longest_name() {
     let world = World::new(5, |disk| Arc::new(disk)).await;
-    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-    let kept = world.start(&backend, 1, true);
-    let addr = primary(&backend, &world.service).await;
+    let (kept, addr) = world.start_alone(1).await;
     let name = "n".repeat(63);
     create(&addr, &name).await;
     kept.server.back_up_now(&addr).await.unwrap();
@@ -334,12 +350,7 @@ async fn a_restore_does_not_drop_a_database_with_the_longest_name() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_that_lacks_a_file_is_not_backed_up_as_whole() {
     let world = World::new(4, |disk| Arc::new(disk)).await;
-    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-    let kept = world.start(&backend, 1, true);
-    let addr = primary(&backend, &world.service).await;
-    create(&addr, "shop").await;
-    world.proven().await;
-    let shop = client(&addr, "shop", "x").await.unwrap();
+    let (kept, addr, shop) = world.start_shop().await;
     let before = now(&shop).await;
     kept.server.back_up_now(&addr).await.unwrap();
     shop.batch_execute("CREATE TABLE sales AS SELECT 1 AS number")
@@ -369,9 +380,7 @@ async fn after_a_fork_a_restore_does_not_follow_the_writes_that_were_given_up() 
     let gap = std::sync::OnceLock::<String>::new();
     // Starts a server as a new cluster, which backs up what it has after the statements.
     let run = async |number, statements: &str| {
-        let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-        let kept = world.start(&backend, number, true);
-        let addr = primary(&backend, &world.service).await;
+        let (kept, addr) = world.start_alone(number).await;
         create(&addr, "shop").await;
         let shop = client(&addr, "shop", "x").await.unwrap();
         shop.batch_execute(statements).await.unwrap();
@@ -432,7 +441,6 @@ enum Fault {
 }
 
 /// A store with the fault [`Fault::Stalls`].
-#[cfg(feature = "cli")]
 pub(crate) fn stalling(disk: FsBlobStore, stall: Arc<Barrier>) -> Arc<dyn BlobStore> {
     Arc::new(Faulty {
         disk,
@@ -498,8 +506,7 @@ async fn a_damaged_backup_is_not_called_good() {
         })
     })
     .await;
-    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-    let kept = world.start(&backend, 1, true);
+    let (kept, _) = world.start_alone(1).await;
     let tried = timeout(DEADLINE, deleted.notified()).await;
     tried.expect("it is restored on trial, and deleted");
     assert_eq!(world.archive.verified_at("postgres").await.unwrap(), None);
@@ -517,17 +524,13 @@ async fn a_backup_outlasts_more_writes_than_the_server_keeps_log_for() {
         })
     })
     .await;
-    let dir = world.dir.path().join("1");
-    let server = Postgres::new(&dir, address(world.test, 1), Secret::new(SECRET)).unwrap();
-    server.create().await.unwrap();
+    let dir = world.create_data().await;
     fs::write(dir.join("data/postgresql.auto.conf"), "wal_keep_size = 0\n").unwrap();
     // Random bytes fill the first part, and zeros the sockets' buffers: the copy stalls before the server reads the log.
     let mut noise = vec![0; 64 << 20];
     aws_lc_rs::rand::fill(&mut noise[..18 << 20]).unwrap();
     fs::write(dir.join("data/noise"), noise).unwrap();
-    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-    let kept = world.start(&backend, 1, true);
-    let addr = primary(&backend, &world.service).await;
+    let (kept, addr) = world.start_alone(1).await;
     let stalled = timeout(DEADLINE, stall.wait()).await;
     stalled.expect("a copy begins");
 
@@ -561,14 +564,11 @@ async fn a_backup_outlasts_more_writes_than_the_server_keeps_log_for() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_without_replication_slots_is_backed_up() {
     let world = World::new(8, |disk| Arc::new(disk)).await;
-    let dir = world.dir.path().join("1");
-    let server = Postgres::new(&dir, address(world.test, 1), Secret::new(SECRET)).unwrap();
-    server.create().await.unwrap();
+    let dir = world.create_data().await;
     let no_slots = "max_replication_slots = 0\n";
     fs::write(dir.join("data/postgresql.auto.conf"), no_slots).unwrap();
-    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-    let kept = world.start(&backend, 1, true);
-    create(&primary(&backend, &world.service).await, "shop").await;
+    let (kept, addr) = world.start_alone(1).await;
+    create(&addr, "shop").await;
     world.proven().await;
     kept.shutdown().await;
 }

@@ -22,15 +22,12 @@ async fn leaves_the_spool(file: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backlog_of_log_is_stored_while_the_disk_has_room() {
     let world = World::new(171, |disk| Arc::new(disk)).await;
-    let dir = world.dir.path().join("1");
-    let server = Postgres::new(&dir, address(world.test, 1), Secret::new(SECRET)).unwrap();
-    server.create().await.unwrap();
+    let dir = world.create_data().await;
     fs::create_dir_all(dir.join("spool")).unwrap();
     for number in 0..70 {
         fs::write(dir.join(format!("spool/backlog{number:02}")), "").unwrap();
     }
-    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-    let kept = world.start(&backend, 1, true);
+    let (kept, _) = world.start_alone(1).await;
     leaves_the_spool(&dir.join("spool/backlog69")).await;
     let all = list_all(&*world.blobs, ListOptions::prefix(Archive::DIR))
         .await
@@ -52,12 +49,7 @@ async fn make_hole(world: &World) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hole_during_a_restore_leaves_the_database_as_it_was() {
     let world = World::new(172, |disk| Arc::new(disk)).await;
-    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
-    let kept = world.start(&backend, 1, true);
-    let addr = primary(&backend, &world.service).await;
-    create(&addr, "shop").await;
-    world.proven().await;
-    let shop = client(&addr, "shop", "x").await.unwrap();
+    let (kept, addr, shop) = world.start_shop().await;
     let fill = "
         CREATE FUNCTION stall(int) RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
             WHILE EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = 7) LOOP
@@ -93,17 +85,8 @@ async fn a_hole_during_a_restore_leaves_the_database_as_it_was() {
 #[tokio::test]
 async fn a_hole_ends_the_pause_after_a_slow_backup() {
     let stall = Arc::new(Barrier::new(2));
-    let world = World::new(173, |disk| {
-        Arc::new(Faulty {
-            disk,
-            fault: Fault::Stalls(Arc::clone(&stall)),
-            deleted: Arc::default(),
-        })
-    })
-    .await;
-    let dir = world.dir.path().join("1");
-    let server = Postgres::new(dir, address(world.test, 1), Secret::new(SECRET)).unwrap();
-    let server = Arc::new(server.with_archive(world.archive.clone()));
+    let world = World::new(173, |disk| stalling(disk, Arc::clone(&stall))).await;
+    let server = Arc::new(world.server(1).with_archive(world.archive.clone()));
     // The member has its own runtime, so that only the clock of the backups jumps.
     let steady = Runtime::new().unwrap();
     let member = {

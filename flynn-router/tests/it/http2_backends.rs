@@ -22,7 +22,9 @@ use tokio::{
 
 use crate::{
     http2::{Client, read},
-    http2_rules::{DATA, END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, SETTINGS, frame},
+    http2_rules::{
+        DATA, END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS, frame,
+    },
     stage::{Scene, Stage, http},
     until, within,
 };
@@ -292,6 +294,58 @@ async fn a_client_may_cancel_any_number_of_calls_that_have_begun() {
         let _answer = within("a head", response).await.unwrap();
         body.send_reset(h2::Reason::CANCEL);
     }
+}
+
+/// Answers a call's first message with the same. Messages are still on their way when it hears that a call is cancelled.
+async fn serve_with_late_messages(mut stream: TcpStream) -> std::io::Result<()> {
+    stream.set_nodelay(true)?;
+    stream.read_exact(&mut [0; PREFACE.len()]).await?;
+    stream.write_all(&frame(SETTINGS, 0, 0, &[])).await?;
+    let cancel = u32::from(h2::Reason::CANCEL).to_be_bytes();
+    loop {
+        let mut head = [0; 5];
+        stream.read_exact(&mut head).await?;
+        let id = stream.read_u32().await?;
+        let mut payload = vec![0; u16::from_be_bytes([head[1], head[2]]).into()];
+        stream.read_exact(&mut payload).await?;
+        let answer = match head[3] {
+            HEADERS => frame(HEADERS, END_HEADERS, id, OK),
+            DATA if !payload.is_empty() => frame(DATA, END_STREAM, id, &payload),
+            RST_STREAM if payload == cancel => frame(DATA, 0, id, &[0; 20]).repeat(100),
+            _ => continue,
+        };
+        stream.write_all(&answer).await?;
+    }
+}
+
+#[tokio::test]
+async fn cancelled_calls_harm_no_other_call() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stage = stage_of(listener.local_addr().unwrap()).await;
+    let mut backend = JoinSet::new();
+    backend.spawn(async move {
+        let mut connections = JoinSet::new();
+        while let Ok((stream, _)) = listener.accept().await {
+            connections.spawn(serve_with_late_messages(stream));
+        }
+    });
+    let call = || Request::post("http://test/").body(()).unwrap();
+    let mut other = Client::connect(stage.addr).await;
+    let send = other.ready().await.unwrap();
+    let (response, mut messages) = send.send_request(call(), false).unwrap();
+    let mut answers = within("a head", response).await.unwrap().into_body();
+
+    let mut client = Client::connect(stage.addr).await;
+    for _ in 0..200 {
+        let send = client.ready().await.unwrap();
+        let (response, mut body) = send.send_request(call(), false).unwrap();
+        let _answer = within("a head", response).await.unwrap();
+        body.send_reset(h2::Reason::CANCEL);
+    }
+
+    messages.send_data("served".into(), true).unwrap();
+    let answer = within("the answer", answers.data()).await;
+    assert_eq!(answer.unwrap().unwrap(), "served");
 }
 
 #[tokio::test]

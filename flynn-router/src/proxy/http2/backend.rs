@@ -4,7 +4,10 @@ use std::{
     future::{Future as _, poll_fn},
     io,
     pin::Pin,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -29,6 +32,10 @@ use crate::{body::Body, forward::translate};
 /// The requests that share a connection; most servers allow no more streams.
 const STREAMS: usize = 100;
 
+/// A connection gets no new requests after so many were cancelled. `h2` counts the frames that still arrive for them, over the
+/// connection's whole life, and closes it at a limit. Without `h2`'s limits, a backend could fill the memory.
+const MAX_CANCELLED: usize = 100;
+
 /// The most bytes of a head, and of all interim responses to one request together. Heads have no flow control.
 const MAX_HEAD_BYTES: u32 = 64 * 1024;
 
@@ -36,6 +43,8 @@ const MAX_HEAD_BYTES: u32 = 64 * 1024;
 #[derive(Debug)]
 struct Connection {
     requests: SendRequest<Bytes>,
+    /// The requests that were dropped before the end of their answer.
+    cancelled: AtomicUsize,
     _in_use: oneshot::Sender<()>,
 }
 
@@ -49,6 +58,7 @@ impl Connection {
             .enable_push(false)
             .initial_connection_window_size(WINDOW)
             .max_header_list_size(MAX_HEAD_BYTES)
+            .max_concurrent_reset_streams(MAX_CANCELLED + STREAMS)
             .handshake(stream);
         let (requests, driver) = handshake.await.map_err(io::Error::other)?;
         let (in_use, dropped) = oneshot::channel();
@@ -62,6 +72,7 @@ impl Connection {
         });
         Ok(Self {
             requests,
+            cancelled: AtomicUsize::new(0),
             _in_use: in_use,
         })
     }
@@ -77,7 +88,8 @@ impl Http2Pool {
 
     /// The connection for another request; `None` if it has to be opened.
     fn find(&self) -> Option<Arc<Connection>> {
-        let connections = self.0.lock();
+        let mut connections = self.0.lock();
+        connections.retain(|it| it.cancelled.load(Ordering::Relaxed) < MAX_CANCELLED);
         let requests = |it: &&Arc<Connection>| Arc::strong_count(it) - 1;
         let has_room = |it: &&Arc<Connection>| {
             requests(it) < STREAMS.min(it.requests.current_max_send_streams())
@@ -230,6 +242,19 @@ impl Backend {
             Poll::Pending
         })
         .await;
+    }
+}
+
+impl Drop for Backend {
+    fn drop(&mut self) {
+        let is_cancelled = match self.answer.get_mut() {
+            Answer::Head(_) => true,
+            Answer::Body(body) => !body.has_ended && !body.has_arrived(),
+            Answer::None | Answer::Unsent => false,
+        };
+        if is_cancelled {
+            self.connection.cancelled.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     future::poll_fn,
     io,
     pin::Pin,
-    task::{Context, Poll, ready},
+    task::{Context, Poll, Waker, ready},
 };
 
 use bytes::Bytes;
@@ -68,6 +68,19 @@ impl Incoming {
             }
         }
         Poll::Ready(Ok(true))
+    }
+
+    /// Whether the last frame has arrived. Discards the data that wait.
+    pub(super) fn has_arrived(&mut self) -> bool {
+        // A body with a length is read only up to its last byte, and an empty frame may follow.
+        let mut context = Context::from_waker(Waker::noop());
+        loop {
+            match self.frames.poll_data(&mut context) {
+                Poll::Ready(Some(Ok(_))) => {}
+                Poll::Ready(None) => return true,
+                Poll::Ready(Some(Err(_))) | Poll::Pending => return false,
+            }
+        }
     }
 
     /// Discards the rest of the body, without opening the flow control window.

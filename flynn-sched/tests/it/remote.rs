@@ -37,16 +37,18 @@ use crate::fixture::{group, group_id, host, host_id, job, job_id, memory, phase,
 struct CutOff {
     backend: Arc<dyn Backend>,
     is_cut: AtomicBool,
-    /// Reads of one key get no answer.
-    is_silent: AtomicBool,
+    /// Reads of one key take [`SLOW_READ`].
+    is_slow: AtomicBool,
 }
+
+const SLOW_READ: Duration = Duration::from_secs(3600);
 
 impl CutOff {
     fn over(backend: Arc<dyn Backend>) -> Arc<Self> {
         Arc::new(Self {
             backend,
             is_cut: AtomicBool::new(false),
-            is_silent: AtomicBool::new(false),
+            is_slow: AtomicBool::new(false),
         })
     }
 
@@ -73,8 +75,8 @@ impl Backend for CutOff {
 
     async fn get(&self, key: &Key) -> flynn_discovery::Result<Option<Entry>> {
         self.check()?;
-        if self.is_silent.load(Ordering::SeqCst) {
-            return std::future::pending().await;
+        if self.is_slow.load(Ordering::SeqCst) {
+            tokio::time::sleep(SLOW_READ).await;
         }
         self.backend.get(key).await
     }
@@ -131,7 +133,7 @@ async fn a_host_whose_reads_hang_outlasts_a_short_outage() {
         let cut_off = CutOff::over(Arc::clone(&backend));
         let link = DiscoveryCluster::new(Arc::clone(&cut_off) as Arc<dyn Backend>);
         let _member = link.join(host("a", 100)).await.unwrap();
-        cut_off.is_silent.store(true, Ordering::SeqCst);
+        cut_off.is_slow.store(true, Ordering::SeqCst);
         tokio::time::sleep(ttl + ttl * tenths / 10).await;
         cut_off.is_cut.store(true, Ordering::SeqCst);
         tokio::time::sleep(ttl / 2).await;
@@ -635,6 +637,25 @@ async fn a_damaged_value_hides_nothing_else() {
     let mut assignments = cell.assignments(&host_id("a"));
     let jobs = assignments.next().await.unwrap().unwrap();
     assert!(jobs.iter().any(|job| job.id == job_id("j")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_reads_the_descriptions_of_many_jobs_at_once() {
+    let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+    let cell = DiscoveryCluster::new(Arc::clone(&backend));
+    let _member = cell.join(host("a", 100_000)).await.unwrap();
+    until(&cell, "it is alive", |it| it.host(&host_id("a")).is_some()).await;
+    let jobs = (1..=30).map(|mib| job(&format!("j{mib}"), "g", "a", mib));
+    let start = jobs.fold(Transaction::default(), Transaction::start);
+    cell.commit(start).await.unwrap();
+
+    let slow = CutOff::over(backend);
+    slow.is_slow.store(true, Ordering::SeqCst);
+    let mut assignments = DiscoveryCluster::new(slow).assignments(&host_id("a"));
+    let jobs = tokio::time::timeout(SLOW_READ * 2, assignments.next()).await;
+    let jobs = jobs.expect("one round of reads").unwrap().unwrap();
+    let is_read = |mib| jobs.iter().any(|job| job.spec.request == memory(mib));
+    assert!((1..=30).all(is_read));
 }
 
 #[tokio::test]

@@ -79,3 +79,27 @@ async fn a_damaged_route_is_removed_with_its_name_and_its_key() {
     store.remove(&route.id, Any).await.unwrap();
     assert_eq!(list_all(&*backend, &root).await.unwrap(), others);
 }
+
+/// The router rests after each list. With one list for each change, it would fall minutes behind.
+#[tokio::test]
+async fn a_resting_reader_gets_many_remote_changes_in_one_list() {
+    use flynn_discovery::{
+        backend::{Condition::Any, RemoteBackend},
+        http::{kv_router, serve},
+    };
+    use futures::StreamExt as _;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let api = kv_router(Arc::new(MemoryBackend::new()));
+    tokio::spawn(serve(listener, api, std::future::pending()));
+    let store = DiscoveryRouteStore::new(Arc::new(RemoteBackend::new(vec![url], None).unwrap()));
+    let mut lists = store.watch();
+    let mut next = async || crate::within("routes", lists.next()).await.unwrap();
+    assert_eq!(next().await.unwrap(), []);
+    for n in 0..100 {
+        let route = http(&format!("{n}.com"), "www");
+        store.put(route, Any).await.unwrap();
+    }
+    let count = next().await.unwrap().len();
+    assert!(count > 20, "only {count} of 100 routes");
+}

@@ -4,6 +4,10 @@ use std::{
     fs,
     io::ErrorKind,
     path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+    },
     time::Duration,
 };
 
@@ -14,6 +18,7 @@ use flynn_host::{
     conformance::{self, Skip},
     http::Client,
     image::{ArtifactReader, ArtifactSource, ArtifactStore},
+    journal::{Change, Journal, Record},
     runtime::{AttachOptions, ContainerRuntime as _, ContainerSpec, Oci, Process},
 };
 use flynn_sched::{
@@ -287,4 +292,41 @@ async fn a_shim_ends_with_a_job_that_left_its_terminal_full_of_input() {
 
     let has_ended = async || fs::read_link(&program).err();
     eventually("the shim has ended", has_ended).await;
+}
+
+/// A journal that keeps nothing. Once it is slow, it counts its writes.
+#[derive(Debug, Clone, Default)]
+struct SlowJournal {
+    is_slow: Arc<AtomicBool>,
+    writes: Arc<AtomicUsize>,
+}
+
+#[async_trait]
+impl Journal for SlowJournal {
+    async fn load(&self) -> flynn_host::Result<Vec<Record>> {
+        Ok(Vec::new())
+    }
+
+    async fn apply(&self, _: Vec<Change>) -> flynn_host::Result<()> {
+        if self.is_slow.load(SeqCst) {
+            self.writes.fetch_add(1, SeqCst);
+            sleep(Duration::from_millis(300)).await;
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_that_end_together_share_the_writes_of_a_slow_journal() {
+    const JOBS: usize = 16;
+    let journal = SlowJournal::default();
+    let cell = Cell::start_with(|host| host.with_journal(journal.clone())).await;
+    for _ in 0..JOBS {
+        let job = cell.place(sh("exec sleep 1000")).await;
+        cell.until(&job, "up", |it| it.phase == Phase::Up).await;
+    }
+    journal.is_slow.store(true, SeqCst);
+    cell.end().await;
+    let writes = journal.writes.load(SeqCst);
+    assert!(writes < JOBS, "{writes} writes");
 }

@@ -1,7 +1,7 @@
 //! What a host reads and writes of its jobs, without a mirror of the whole cell.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -94,15 +94,21 @@ impl Assigned {
                 let statuses = list_all(self.backend.as_ref(), &prefix).await?;
                 let statuses: HashMap<JobId, JobStatus> =
                     statuses.iter().filter_map(read_status).collect();
+                self.read_specs(entries.iter().collect()).await?;
                 self.jobs.clear();
                 for entry in &entries {
-                    self.put(entry, &statuses).await?;
+                    self.put(entry, &statuses);
                 }
             }
             WatchEvent::Changes { changes, .. } => {
+                let entries = changes.iter().filter_map(|change| match change {
+                    Change::Put(entry) => Some(entry),
+                    _ => None,
+                });
+                self.read_specs(entries.collect()).await?;
                 for change in changes {
                     match change {
-                        Change::Put(entry) => self.put(&entry, &HashMap::new()).await?,
+                        Change::Put(entry) => self.put(&entry, &HashMap::new()),
                         Change::Delete(key) => {
                             if let Some(CellKey::Job(_, id)) = CellKey::parse(&key) {
                                 self.jobs.remove(&id);
@@ -114,20 +120,17 @@ impl Assigned {
             }
             _ => {}
         }
+        self.specs.retain(|_, spec| Arc::strong_count(spec) > 1);
         Ok(())
     }
 
-    async fn put(
-        &mut self,
-        entry: &Entry,
-        statuses: &HashMap<JobId, JobStatus>,
-    ) -> flynn_discovery::Result<()> {
+    fn put(&mut self, entry: &Entry, statuses: &HashMap<JobId, JobStatus>) {
         let Some(CellKey::Job(host, id)) = CellKey::parse(&entry.key) else {
-            return Ok(());
+            return;
         };
-        let Some(mut job) = self.read(&id, &host, entry).await? else {
+        let Some(mut job) = self.decode(&id, &host, entry) else {
             self.jobs.insert(id.clone(), unreadable(id, host));
-            return Ok(());
+            return;
         };
         if let Some(status) = statuses.get(&id) {
             job.status = status.clone();
@@ -137,51 +140,47 @@ impl Assigned {
             job.status = known.status.clone();
         }
         self.jobs.insert(id, Arc::new(job));
-        Ok(())
     }
 
     /// A job with its description.
-    async fn read(
-        &mut self,
-        id: &JobId,
-        host: &HostId,
-        entry: &Entry,
-    ) -> flynn_discovery::Result<Option<Job>> {
+    fn decode(&self, id: &JobId, host: &HostId, entry: &Entry) -> Option<Job> {
         let stored = match serde_json::from_slice::<StoredJob>(&entry.value) {
             Ok(stored) => stored,
             Err(error) => {
                 tracing::error!(key = %entry.key, %error, "cannot read a job: it is not started, and goes on if it runs");
-                return Ok(None);
+                return None;
             }
         };
-        let spec = self.spec(stored.spec).await?;
-        Ok(spec.map(|spec| stored.with(id.clone(), host.clone(), spec)))
+        let spec = Arc::clone(self.specs.get(&stored.spec)?);
+        Some(stored.with(id.clone(), host.clone(), spec))
     }
 
-    /// A description, read once.
-    async fn spec(&mut self, hash: SpecHash) -> flynn_discovery::Result<Option<Arc<JobSpec>>> {
-        if let Some(spec) = self.specs.get(&hash) {
-            return Ok(Some(Arc::clone(spec)));
-        }
-        let key = CellKey::Spec(hash).key().expect("a hash is a segment");
-        let Some(entry) = self.backend.get(&key).await? else {
-            // The job has been removed meanwhile, and the watch will say so.
-            return Ok(None);
+    /// Reads the unknown descriptions of these jobs. None of the jobs starts before the last one is read.
+    async fn read_specs(&mut self, jobs: Vec<&Entry>) -> flynn_discovery::Result<()> {
+        let unknown: HashSet<SpecHash> = jobs
+            .into_iter()
+            .filter_map(|job| Some(serde_json::from_slice::<StoredJob>(&job.value).ok()?.spec))
+            .filter(|hash| !self.specs.contains_key(hash))
+            .collect();
+        let backend = &self.backend;
+        let read = |hash| async move {
+            let key = CellKey::Spec(hash).key().expect("a hash is a segment");
+            (hash, backend.get(&key).await)
         };
-        let spec: Arc<JobSpec> = match serde_json::from_slice(&entry.value) {
-            Ok(spec) => spec,
-            Err(error) => {
-                tracing::error!(%key, %error, "cannot read a description: its jobs are not started, and go on if they run");
-                return Ok(None);
+        let mut reads = stream::iter(unknown).map(read).buffer_unordered(MAX_READS);
+        while let Some((hash, entry)) = reads.next().await {
+            let Some(entry) = entry? else {
+                // The job has been removed meanwhile, and the watch will say so.
+                continue;
+            };
+            match serde_json::from_slice(&entry.value) {
+                Ok(spec) => drop(self.specs.insert(hash, spec)),
+                Err(error) => {
+                    tracing::error!(key = %entry.key, %error, "cannot read a description: its jobs are not started, and go on if they run");
+                }
             }
-        };
-        if self.specs.len() >= MAX_SPECS {
-            let jobs = &self.jobs;
-            self.specs
-                .retain(|_, spec| jobs.values().any(|job| Arc::ptr_eq(&job.spec, spec)));
         }
-        self.specs.insert(hash, Arc::clone(&spec));
-        Ok(Some(spec))
+        Ok(())
     }
 }
 
@@ -275,7 +274,7 @@ async fn report_batch(
     })
 }
 
-/// How many descriptions a host remembers before it forgets those that none of its jobs needs.
-const MAX_SPECS: usize = 256;
+/// How many descriptions a host reads at once.
+const MAX_READS: usize = 32;
 /// How often a report is tried while jobs are being removed.
 const MAX_ATTEMPTS: usize = 8;

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     future::Future,
+    iter,
     sync::Arc,
     time::Duration,
 };
@@ -146,14 +147,19 @@ impl Shell {
         }
     }
 
-    async fn handle(&mut self, event: Event) {
+    /// Handles `first` and the events that wait, with one write of the journal and one copy of the jobs.
+    async fn handle(&mut self, first: Event) {
         let now = Now {
             at: Instant::now() - self.began,
             wall_ms: wall_ms(),
         };
         // Events and commands are not logged: they hold the jobs' variables.
-        let is_told = matches!(event, Event::Assigned(_));
-        let commands = self.supervisor.handle(now, event);
+        let (mut commands, mut is_told) = (Vec::new(), false);
+        let waiting = iter::from_fn(|| self.events.try_recv().ok());
+        for event in iter::once(first).chain(waiting).take(MAX_BATCH) {
+            is_told |= matches!(event, Event::Assigned(_));
+            commands.append(&mut self.supervisor.handle(now, event));
+        }
         self.remember(&commands).await;
         for command in commands {
             self.perform(command);
@@ -365,6 +371,9 @@ fn failed(id: JobId, run: u32, error: &Error) -> Event {
     };
     Event::Failed(id, run, failure)
 }
+
+/// How many events are handled without a pause for other tasks.
+const MAX_BATCH: usize = 32;
 
 /// How long the last reports may take at shutdown.
 const FLUSH: Duration = Duration::from_secs(2);

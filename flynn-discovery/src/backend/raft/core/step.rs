@@ -64,6 +64,10 @@ impl Core {
     }
 
     fn step(&mut self, from: MemberId, message: Message) {
+        // A former leader passes on the reads that it gets. Their senders ask the new leader themselves.
+        if message.from != from.get() && message.get_msg_type() == MessageType::MsgReadIndex {
+            return;
+        }
         if message.from != from.get() || message.to != self.settings.me.get() {
             tracing::warn!(%from, "a member speaks in another's name; ignored");
             return;

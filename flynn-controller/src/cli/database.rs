@@ -228,6 +228,7 @@ impl Client<'_> {
         self.context.on_app_as(Role::Operator).await?;
         let (_, app, resource) = self.resource().await?;
         let (client, to) = (resource::patient_client(self.context)?, Rewind { at });
+        note("Restoring. This can take a few minutes for each GB.");
         let rewound = client.rewind_resource(&resource.provider, &resource.id, &to);
         self.context.format.print(&rewound.await?, |rewound| {
             let (Rewound { at, undo, no_undo }, name) = (rewound, &resource.name);

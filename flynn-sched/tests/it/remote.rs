@@ -39,6 +39,8 @@ struct CutOff {
     is_cut: AtomicBool,
     /// Reads of one key take [`SLOW_READ`].
     is_slow: AtomicBool,
+    /// New watches tell nothing.
+    is_silent: AtomicBool,
 }
 
 const SLOW_READ: Duration = Duration::from_secs(3600);
@@ -49,6 +51,7 @@ impl CutOff {
             backend,
             is_cut: AtomicBool::new(false),
             is_slow: AtomicBool::new(false),
+            is_silent: AtomicBool::new(false),
         })
     }
 
@@ -121,6 +124,9 @@ impl Backend for CutOff {
         prefix: &Prefix,
         after: Option<Revision>,
     ) -> BoxStream<'static, flynn_discovery::Result<WatchEvent>> {
+        if self.is_silent.load(Ordering::SeqCst) {
+            return futures::stream::pending().boxed();
+        }
         self.backend.watch_pages(prefix, after)
     }
 }
@@ -668,46 +674,9 @@ async fn ids_that_are_no_keys_are_refused_by_name() {
 
 #[tokio::test(start_paused = true)]
 async fn without_its_store_a_cell_says_so_in_time() {
-    /// Never tells anything.
-    #[derive(Debug)]
-    struct Silent(MemoryBackend);
-
-    #[async_trait]
-    impl Backend for Silent {
-        fn name(&self) -> &'static str {
-            "silent"
-        }
-        fn limits(&self) -> Limits {
-            self.0.limits()
-        }
-        async fn get(&self, key: &Key) -> flynn_discovery::Result<Option<Entry>> {
-            self.0.get(key).await
-        }
-        async fn list(&self, p: &Prefix, o: ListOptions) -> flynn_discovery::Result<Page> {
-            self.0.list(p, o).await
-        }
-        async fn commit(&self, c: Vec<Compare>, o: Vec<Op>) -> flynn_discovery::Result<Revision> {
-            self.0.commit(c, o).await
-        }
-        async fn grant(&self, ttl: Duration) -> flynn_discovery::Result<Lease> {
-            self.0.grant(ttl).await
-        }
-        async fn keep_alive(&self, lease: LeaseId) -> flynn_discovery::Result<()> {
-            self.0.keep_alive(lease).await
-        }
-        async fn revoke(&self, lease: LeaseId) -> flynn_discovery::Result<()> {
-            self.0.revoke(lease).await
-        }
-        fn watch_pages(
-            &self,
-            _: &Prefix,
-            _: Option<Revision>,
-        ) -> BoxStream<'static, flynn_discovery::Result<WatchEvent>> {
-            futures::stream::pending().boxed()
-        }
-    }
-
-    let cell = DiscoveryCluster::new(Arc::new(Silent(MemoryBackend::new())));
+    let silent = CutOff::over(Arc::new(MemoryBackend::new()));
+    silent.is_silent.store(true, Ordering::SeqCst);
+    let cell = DiscoveryCluster::new(silent);
     let error = cell.snapshot().await.unwrap_err();
     assert!(error.is_transient());
     assert!(error.to_string().contains("waiting for news"), "{error}");

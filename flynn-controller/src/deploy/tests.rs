@@ -303,6 +303,22 @@ fn too_long_a_step_ends_it_with_the_cause() {
     }
 }
 
+#[test]
+fn a_failure_does_not_call_stopped_jobs_running() {
+    let goal = counts(&[("web", 1)]);
+    let (mut rollout, plan) = (begun(&goal), plan(OneDownOneUp, &goal));
+    let nothing = Observed::default();
+    for wait in [Wait::Down, Wait::Up] {
+        rollout.step(plan, 0, &nothing);
+        assert_eq!(rollout.wait, wait);
+    }
+    let reason = "`web` did not come up within 120 s: no host has taken it. The stopped jobs of the previous release start again.";
+    assert_eq!(
+        rollout.step(plan, 120_000, &nothing),
+        Action::fail(reason.to_owned(), "web")
+    );
+}
+
 /// Waiting longer would not help, and nobody has to guess why.
 #[test]
 fn a_program_that_never_answers_ends_it_at_once() {

@@ -1,5 +1,7 @@
 //! Volumes: they belong to the app, keep its jobs on their host, and can be had back for a while.
 
+mod closed_host;
+
 use std::{sync::Arc, time::Duration};
 
 use flynn_controller::{
@@ -10,12 +12,12 @@ use flynn_controller::{
     },
     platform::MAX_VOLUMES,
 };
-use flynn_sched::{Cluster as _, HostId, HostLink as _, JobId, JobStatus, Phase};
+use flynn_sched::{Cluster as _, JobId};
 
 use crate::{
     faulty::{Fault, Faulty},
     streams::FakeStreams,
-    world::{World, a_host, event_where, platform, release_of, scale_to},
+    world::{World, event_where, platform, release_of, scale_to},
 };
 
 /// An app with two jobs of `web`.
@@ -53,51 +55,6 @@ async fn whoever_adds_a_cron_learns_that_it_sees_no_volume() {
     assert!(!is_warned("report").await);
     user.says("-a blog volume add web /data").await;
     assert!(is_warned("backup").await);
-}
-
-#[tokio::test]
-async fn a_deployment_stops_no_job_that_its_volumes_host_cannot_replace() {
-    let world = World::with_hosts(0).await;
-    let (platform, _controller) = (&world.platform, world.controller());
-    let id = HostId::parse("host0").unwrap();
-    let membership = world.cluster.join(a_host(&id)).await.unwrap();
-    world.until("it joined", |it| it.host(&id).is_some()).await;
-    let mut release = world.blog(0).await;
-    platform
-        .add_volume("blog", data("/data", ""))
-        .await
-        .unwrap();
-    platform.scale(scale_to(&release, 1)).await.unwrap();
-    world
-        .until("it is placed", |it| it.jobs().count() == 1)
-        .await;
-    let up = JobStatus {
-        phase: Phase::Up,
-        ..JobStatus::default()
-    };
-    let state = world.cluster.snapshot().await.unwrap();
-    let reports = state.jobs().map(|job| (job.id.clone(), up.clone()));
-    world.cluster.report(&id, reports.collect()).await.unwrap();
-    release.id.clear();
-    let next = platform.create_release(release).await.unwrap();
-
-    for (is_draining, unhealthy) in [(true, None), (false, Some("full")), (false, None)] {
-        let mut host = a_host(&id);
-        (host.is_draining, host.unhealthy) = (is_draining, unhealthy.map(str::to_owned));
-        membership.update(host).await.unwrap();
-        let changed = world.until("the host has changed", |state| {
-            let host = &state.host(&id).unwrap().host;
-            (host.is_draining, host.unhealthy.as_deref()) == (is_draining, unhealthy)
-        });
-        changed.await;
-        let deployed = platform.deploy("blog", &next.id).await;
-        if is_draining || unhealthy.is_some() {
-            let error = deployed.unwrap_err().to_string();
-            assert!(error.contains("its volume is on host0"), "{error}");
-        } else {
-            deployed.unwrap();
-        }
-    }
 }
 
 #[tokio::test]

@@ -4,14 +4,14 @@ use std::{sync::Arc, time::Duration};
 
 use flynn_controller::{
     Error,
-    model::{EventQuery, Provider},
+    model::{EventQuery, ProcessType, Provider},
 };
 
 use super::world_with;
 use crate::{
     databases::{Databases, for_app},
     faulty::{Fault, Faulty},
-    world::{event_where, platform, release_of},
+    world::{event_where, platform, release_of, scale_to},
 };
 
 #[tokio::test]
@@ -30,10 +30,7 @@ async fn a_new_password_waits_for_no_deployment_and_no_canary() {
     };
     let first = next().await;
     platform.set_release("shop", &first.id).await.unwrap();
-    platform
-        .scale(crate::world::scale_to(&first, 1))
-        .await
-        .unwrap();
+    platform.scale(scale_to(&first, 1)).await.unwrap();
     let open = platform.deploy("shop", &next().await.id).await.unwrap();
     assert!(open.canary.is_some());
     let rotate = async || platform.rotate_resource("postgres", "shop-postgres").await;
@@ -50,6 +47,29 @@ async fn a_new_password_waits_for_no_deployment_and_no_canary() {
     let renewed = platform.create_release(renewed).await.unwrap();
     let urgent = platform.deploy("shop", &renewed.id).await.unwrap();
     assert_eq!(urgent.canary, None);
+}
+
+#[tokio::test]
+async fn a_release_command_that_fails_does_not_keep_a_new_password_from_the_app() {
+    let mut world = world_with(&Arc::default()).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    let platform = &world.platform;
+    user.says("-a shop resource add postgres").await;
+    let mut release = release_of(&platform.app("shop").await.unwrap(), "sleep");
+    release.env = platform.current_release("shop").await.unwrap().unwrap().env;
+    let command = ProcessType::command(["fail"]);
+    release.processes.insert("release".to_owned(), command);
+    let release = platform.create_release(release).await.unwrap();
+    platform.set_release("shop", &release.id).await.unwrap();
+    platform.scale(scale_to(&release, 1)).await.unwrap();
+
+    user.says("-a shop resource rotate postgres").await;
+    let renewed = platform.current_release("shop").await.unwrap().unwrap();
+    assert_ne!(renewed.env, release.env);
+    world.until_up(&renewed, "web", 1).await;
+    let told = user.is_told("-a shop env set OTHER=1").await;
+    assert!(told.contains("The release command failed"), "{told}");
 }
 
 #[tokio::test]

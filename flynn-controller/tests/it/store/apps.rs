@@ -1,16 +1,24 @@
 //! Apps, releases, jobs and keys.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, atomic::Ordering},
+};
 
 use flynn_controller::{
-    Error,
+    Error, Store,
     model::{
         App, AppUpdate, Artifact, Counts, EventKind, EventQuery, Job, JobState, Key, Release,
         ScaleRequest, Time, new_id,
     },
 };
+use flynn_discovery::{
+    Backend as _,
+    backend::{self, MemoryBackend, Op},
+};
 
 use super::{a_release, an_app, deploy, events_of, store, to};
+use crate::faulty::Faulty;
 
 /// By id, by name; not by anything else.
 #[tokio::test]
@@ -366,6 +374,28 @@ async fn a_job_that_did_not_change_causes_no_event() {
         ]
     );
     assert_eq!(store.jobs(Some(&app.id)).await.unwrap().len(), 2);
+}
+
+/// Deployments wait while the leader records jobs, and commits with events take turns.
+#[tokio::test]
+async fn the_jobs_of_many_apps_share_a_commit_and_a_damaged_one_holds_up_no_other() {
+    let backend = Arc::new(Faulty::over(Arc::new(MemoryBackend::new())));
+    let store = Store::new(Arc::<Faulty>::clone(&backend));
+    let mut jobs = Vec::new();
+    for n in 0..50 {
+        jobs.push(job(
+            &an_app(&store, &format!("app-{n}")).await,
+            JobState::Up,
+        ));
+    }
+    let damaged = format!("controller/jobs/{}/{}", jobs[7].app, jobs[7].uuid);
+    let damaged = vec![Op::put(backend::Key::parse(damaged).unwrap(), "{")];
+    backend.commit(Vec::new(), damaged).await.unwrap();
+    backend.commits.store(0, Ordering::SeqCst);
+    let recorded = store.record_jobs(jobs, &BTreeSet::new()).await;
+    assert!(matches!(recorded, Err(Error::Damaged { .. })));
+    assert_eq!(store.jobs(None).await.unwrap().len(), 49);
+    assert_eq!(backend.commits.load(Ordering::SeqCst), 1);
 }
 
 /// Those that run are not.

@@ -1,0 +1,126 @@
+//! While the host of a volume takes no new jobs, the job that has the volume is not stopped for another release.
+
+use std::sync::Arc;
+
+use flynn_controller::{
+    Running,
+    model::{ProcessType, Release},
+};
+use flynn_sched::{Cluster as _, HostId, HostLink as _, JobStatus, Phase, cluster::Membership};
+
+use super::data;
+use crate::{
+    databases::{Databases, for_app, postgres},
+    deploy::ended,
+    world::{World, a_host, scale_to, up},
+};
+
+/// The app `blog` with a volume, and its one job on a host that the test plays.
+struct Blog {
+    world: World,
+    release: Release,
+    host: HostId,
+    membership: Box<dyn Membership>,
+    _controller: Running,
+}
+
+impl Blog {
+    async fn start() -> Self {
+        let world = World::with_hosts(0).await;
+        let host = HostId::parse("host0").unwrap();
+        let membership = world.cluster.join(a_host(&host)).await.unwrap();
+        world.until("it joined", |it| it.host(&host).is_some()).await;
+        let release = world.blog(0).await;
+        let volume = world.platform.add_volume("blog", data("/data", ""));
+        volume.await.unwrap();
+        world.platform.scale(scale_to(&release, 1)).await.unwrap();
+        let blog = Self {
+            _controller: world.controller(),
+            world,
+            release,
+            host,
+            membership,
+        };
+        blog.report("web", Phase::Up).await;
+        blog
+    }
+
+    /// Waits for the job of a process type, and reports its phase.
+    async fn report(&self, process: &str, phase: Phase) {
+        let is_meant = |job: &&Arc<flynn_sched::Job>| job.group.as_str().ends_with(process);
+        let placed = self.world.until("it is placed", |state| state.jobs().any(|it| is_meant(&it)));
+        placed.await;
+        let state = self.world.cluster.snapshot().await.unwrap();
+        let job = state.jobs().find(is_meant).unwrap();
+        let status = JobStatus {
+            phase,
+            ..JobStatus::default()
+        };
+        let report = vec![(job.id.clone(), status)];
+        self.world.cluster.report(&self.host, report).await.unwrap();
+    }
+
+    async fn set_host(&self, is_draining: bool, unhealthy: Option<&str>) {
+        let mut host = a_host(&self.host);
+        (host.is_draining, host.unhealthy) = (is_draining, unhealthy.map(str::to_owned));
+        self.membership.update(host).await.unwrap();
+        let changed = self.world.until("the host has changed", |state| {
+            let host = &state.host(&self.host).unwrap().host;
+            (host.is_draining, host.unhealthy.as_deref()) == (is_draining, unhealthy)
+        });
+        changed.await;
+    }
+
+    /// The id of another release, which has a release command.
+    async fn next_release(&self) -> String {
+        let mut next = self.release.clone();
+        next.id.clear();
+        let command = ProcessType::command(["migrate"]);
+        next.processes.insert("release".to_owned(), command);
+        self.world.platform.create_release(next).await.unwrap().id
+    }
+}
+
+#[tokio::test]
+async fn a_deployment_is_refused() {
+    let blog = Blog::start().await;
+    let (platform, next) = (&blog.world.platform, blog.next_release().await);
+    for (is_draining, unhealthy) in [(true, None), (false, Some("full"))] {
+        blog.set_host(is_draining, unhealthy).await;
+        let error = platform.deploy("blog", &next).await.unwrap_err();
+        assert!(error.to_string().contains("its volume is on host0"), "{error}");
+    }
+    blog.set_host(false, None).await;
+    platform.deploy("blog", &next).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_deployment_fails_if_the_host_closes_during_the_release_command() {
+    let blog = Blog::start().await;
+    let (world, next) = (&blog.world, blog.next_release().await);
+    let deployment = world.platform.deploy("blog", &next).await.unwrap();
+    blog.report("release", Phase::Up).await;
+    blog.set_host(false, Some("full")).await;
+    blog.report("release", Phase::Done).await;
+    let error = ended(world.store(), &deployment).await.pop().unwrap().error;
+    assert!(error.contains("its volume is on host0"), "{error}");
+    let state = world.cluster.snapshot().await.unwrap();
+    assert_eq!(up(&state, &blog.release, "web"), 1);
+}
+
+#[tokio::test]
+async fn the_password_of_its_database_stays() {
+    let blog = Blog::start().await;
+    let platform = &blog.world.platform;
+    let databases = Arc::new(Databases::default());
+    let provider = postgres(&databases.serve().await);
+    platform.add_provider(provider).await.unwrap();
+    let added = platform.add_resource("postgres", for_app("blog")).await;
+    let id = added.unwrap().id;
+    blog.set_host(true, None).await;
+    let error = platform.rotate_resource("postgres", &id).await.unwrap_err();
+    assert!(error.to_string().contains("its volume is on host0"), "{error}");
+    blog.set_host(false, None).await;
+    let rotated = platform.rotate_resource("postgres", &id).await.unwrap();
+    assert_eq!(rotated.rotations, Some(1));
+}

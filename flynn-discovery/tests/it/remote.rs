@@ -73,6 +73,23 @@ fn said(event: &WatchEvent) -> String {
     }
 }
 
+/// A reader that does much work for each batch of events would otherwise fall far behind.
+#[tokio::test]
+async fn the_events_that_came_while_a_watcher_was_busy_are_ready_together() {
+    let server = serve(&Arc::new(MemoryBackend::new())).await;
+    let remote = RemoteBackend::new(vec![server.url()], None).unwrap();
+    let mut batches = remote
+        .watch(&Prefix::parse("a/").unwrap())
+        .ready_chunks(100);
+    within(batches.next()).await.unwrap();
+    for n in 0..100 {
+        let put = vec![Op::put(key(&format!("a/{n}")), "")];
+        remote.commit(Vec::new(), put).await.unwrap();
+    }
+    let count = within(batches.next()).await.unwrap().len();
+    assert!(count > 20, "only {count} of 100 events");
+}
+
 #[tokio::test]
 async fn a_wrong_key_is_denied_in_every_operation() {
     let store = Arc::new(MemoryBackend::new());

@@ -397,7 +397,7 @@ impl Watch {
                 let (lines, server) = self
                     .store
                     .client
-                    .lines_within::<WatchEvent>(&path, SILENCE)
+                    .watch::<WatchEvent>(&path, SILENCE)
                     .await?;
                 let moved = Arc::clone(&self.store).another_answers(server, self.prefix.clone());
                 self.lines.insert(lines.take_until(moved).boxed())

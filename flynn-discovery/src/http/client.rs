@@ -263,18 +263,21 @@ impl Client {
         &self,
         path: &str,
     ) -> Result<BoxStream<'static, Result<T, ClientError>>, ClientError> {
-        let (lines, _) = self.lines_within(path, STREAM_SILENCE).await?;
+        let headers = accept("application/x-ndjson");
+        let (lines, _) = self
+            .stream(path, headers, Format::Lines, STREAM_SILENCE)
+            .await?;
         Ok(lines)
     }
 
-    /// As [`lines`](Self::lines), with another timeout for a silent server. Also returns the endpoint that sends them.
-    pub(crate) async fn lines_within<T: DeserializeOwned + Send + 'static>(
+    /// As [`lines`](Self::lines), read ahead and with another timeout for a silent server. Also returns the endpoint that sends them.
+    pub(crate) async fn watch<T: DeserializeOwned + Send + 'static>(
         &self,
         path: &str,
         silence: Duration,
     ) -> Result<(Items<T>, String), ClientError> {
         let headers = accept("application/x-ndjson");
-        self.stream(path, headers, Format::Lines, silence).await
+        self.stream(path, headers, Format::Watch, silence).await
     }
 
     /// Clients that each begin with another endpoint than this one would.

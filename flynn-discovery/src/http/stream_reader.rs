@@ -1,9 +1,10 @@
 //! Reading streams: bytes to lines, lines to server-sent events or JSON.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use futures::{
-    StreamExt, TryStreamExt,
+    Stream, StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
 use http_body_util::BodyDataStream;
@@ -11,7 +12,8 @@ use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
 use tokio_util::{
     codec::{FramedRead, LinesCodec, LinesCodecError},
-    io::StreamReader,
+    io::{ReaderStream, StreamReader},
+    task::AbortOnDropHandle,
 };
 
 use super::{ClientError, Failure, client_error::root_cause};
@@ -21,6 +23,9 @@ pub const MAX_LINE_BYTES: usize = 16 * 1024 * 1024;
 
 /// A stream without even a keep-alive for this long counts as lost.
 pub const STREAM_SILENCE: Duration = Duration::from_secs(75);
+
+/// How many bytes of a watch are read before its reader asks for them.
+const READ_AHEAD_BYTES: usize = 256 * 1024;
 
 /// The server and the request, for error messages.
 #[derive(Debug, Clone)]
@@ -127,6 +132,8 @@ struct ErrorLine {
 pub(crate) enum Format {
     Events,
     Lines,
+    /// Lines that are [read ahead](read_ahead).
+    Watch,
 }
 
 /// The items of a stream; it ends after the first error, or when the server ends it.
@@ -136,7 +143,11 @@ pub(crate) fn items<T: DeserializeOwned + Send + 'static>(
     format: Format,
     silence: Duration,
 ) -> BoxStream<'static, Result<T, ClientError>> {
-    let bytes = StreamReader::new(BodyDataStream::new(body).map_err(std::io::Error::other));
+    let chunks = BodyDataStream::new(body).map_err(io::Error::other).boxed();
+    let bytes = StreamReader::new(match format {
+        Format::Events | Format::Lines => chunks,
+        Format::Watch => read_ahead(chunks).boxed(),
+    });
     let codec = LinesCodec::new_with_max_length(MAX_LINE_BYTES);
     let lines = Lines {
         lines: FramedRead::new(bytes, codec).boxed(),
@@ -146,7 +157,7 @@ pub(crate) fn items<T: DeserializeOwned + Send + 'static>(
     stream::try_unfold(lines, move |mut lines| async move {
         let next = match format {
             Format::Events => lines.next_event().await?,
-            Format::Lines => lines.next_json().await?,
+            Format::Lines | Format::Watch => lines.next_json().await?,
         };
         let Some(text) = next else { return Ok(None) };
         match serde_json::from_str(&text) {
@@ -155,4 +166,18 @@ pub(crate) fn items<T: DeserializeOwned + Send + 'static>(
         }
     })
     .boxed()
+}
+
+/// The same bytes, read by a task of their own. hyper has only one chunk ready at a time, however many wait in the socket. A reader
+/// that handles all ready items together would then handle them one by one.
+fn read_ahead(
+    chunks: BoxStream<'static, io::Result<Bytes>>,
+) -> impl Stream<Item = io::Result<Bytes>> {
+    let (reader, mut writer) = tokio::io::duplex(READ_AHEAD_BYTES);
+    let copied = AbortOnDropHandle::new(tokio::spawn(async move {
+        tokio::io::copy_buf(&mut StreamReader::new(chunks), &mut writer).await
+    }));
+    // Without the error of a broken connection, half a line would pass for the last one.
+    let end = async { copied.await?.map(|_| Bytes::new()) };
+    ReaderStream::new(reader).chain(stream::once(end))
 }

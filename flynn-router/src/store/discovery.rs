@@ -12,7 +12,6 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use tokio::{sync::mpsc, task::JoinSet};
 
 use super::{KeyChange, RouteStore, StoredRoute, certificate};
 use crate::{
@@ -233,8 +232,10 @@ impl RouteStore for DiscoveryRouteStore {
     }
 
     fn watch(&self) -> BoxStream<'static, Result<Vec<Route>>> {
+        /// The most events that are applied before the routes are decoded again.
+        const BATCH: usize = 1024;
         let mut view = BTreeMap::<Key, Entry>::new();
-        let batches = batches(self.backend.watch(&self.routes));
+        let batches = self.backend.watch(&self.routes).ready_chunks(BATCH);
         let lists = batches.flat_map(move |events| {
             let (mut has_list, mut error) = (false, None);
             for event in events {
@@ -255,27 +256,6 @@ impl RouteStore for DiscoveryRouteStore {
         });
         lists.boxed()
     }
-}
-
-/// Each batch has the events that arrived since the last one. A task reads ahead, because a remote watch has only one event ready
-/// at a time, however many wait in its socket.
-fn batches<T: Send + 'static>(mut events: BoxStream<'static, T>) -> BoxStream<'static, Vec<T>> {
-    const MAX_EVENTS: usize = 1024;
-    let started = async move {
-        let (sender, receiver) = mpsc::channel(MAX_EVENTS);
-        let mut reader = JoinSet::new();
-        reader.spawn(async move {
-            while let Some(event) = events.next().await
-                && sender.send(event).await.is_ok()
-            {}
-        });
-        stream::unfold((receiver, reader), |(mut receiver, reader)| async move {
-            let mut batch = Vec::new();
-            let count = receiver.recv_many(&mut batch, MAX_EVENTS).await;
-            (count > 0).then_some((batch, (receiver, reader)))
-        })
-    };
-    stream::once(started).flatten().boxed()
 }
 
 /// The routes, oldest first. One damaged entry must not hide the others, or take them off the air.

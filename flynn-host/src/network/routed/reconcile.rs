@@ -2,9 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    future::ready,
     net::Ipv4Addr,
-    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -14,7 +12,7 @@ use flynn_discovery::{
     backend::{Change, WatchEvent},
 };
 use flynn_sched::{Namespace, remote::network::NetworkKey};
-use futures::{StreamExt as _, stream::BoxStream};
+use futures::{FutureExt as _, StreamExt as _, stream::BoxStream};
 use tokio::{
     sync::watch,
     time::{Instant, MissedTickBehavior, interval_at, sleep, timeout},
@@ -165,11 +163,15 @@ pub(super) async fn enforce(
         }
         admitted.send_replace(Some(present(&plan).map(|(addr, _)| addr).collect()));
         // Batches changes that arrive close together.
-        let has_news = others.note_for(PAUSE).await;
+        sleep(PAUSE).await;
         tokio::select! {
-            () = ready(()), if has_news => {}
             changed = plans.changed() => if changed.is_err() { return },
-            Some((namespace, event)) = others.watches.next() => others.note(namespace, event),
+            Some((namespace, event)) = others.watches.next() => {
+                others.note(namespace, event);
+                while let Some(Some((namespace, event))) = others.watches.next().now_or_never() {
+                    others.note(namespace, event);
+                }
+            }
             // Some programs remove all rules when they start, and a watch may have ended.
             _ = checks.tick() => if !rules::exist(&layout).await { applied.clear() },
             // The table may be there, but emptied or from a file.
@@ -309,19 +311,6 @@ impl Others {
         }
     }
 
-    /// Notes the events of this time, and says whether there were any. They cannot be collected afterwards, because a remote
-    /// watch has only one event ready at a time.
-    async fn note_for(&mut self, time: Duration) -> bool {
-        let (mut end, mut has_news) = (pin!(sleep(time)), false);
-        loop {
-            tokio::select! {
-                () = &mut end => return has_news,
-                Some((namespace, event)) = self.watches.next() => self.note(namespace, event),
-            }
-            has_news = true;
-        }
-    }
-
     fn note(&mut self, namespace: Namespace, event: flynn_discovery::Result<WatchEvent>) {
         let known = self.known.entry(namespace).or_default();
         match event {
@@ -389,31 +378,6 @@ mod tests {
     use flynn_discovery::backend::{MemoryBackend, Op};
 
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn one_pause_takes_all_events_of_a_watch_that_yields_them_singly() {
-        let shop = Namespace::parse("shop").unwrap();
-        let mut others = Others {
-            backend: Arc::new(MemoryBackend::new()),
-            watches: StreamMap::new(),
-            known: BTreeMap::new(),
-        };
-        let watch = others.backend.watch(&NetworkKey::namespace(&shop));
-        let singly = watch.then(|event| async {
-            sleep(Duration::from_millis(1)).await;
-            event
-        });
-        others.watches.insert(shop.clone(), singly.boxed());
-        others.note_for(PAUSE).await;
-        for last in 0..20 {
-            let key = NetworkKey::Job(shop.clone(), [10, 213, 5, last].into()).key();
-            let put = vec![Op::put(key, "{}")];
-            others.backend.commit(Vec::new(), put).await.unwrap();
-        }
-        assert!(others.note_for(PAUSE).await);
-        assert_eq!(others.known[&shop].jobs.len(), 20);
-        assert!(!others.note_for(PAUSE).await);
-    }
 
     #[tokio::test]
     async fn a_peer_stays_until_its_record_is_emptied_or_its_lease_ends() {

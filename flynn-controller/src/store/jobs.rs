@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flynn_discovery::backend::{Condition, Key};
-use futures::StreamExt as _;
+use futures::{StreamExt as _, stream};
 
-use super::{MAX_FINISHED_JOBS, Store, Stored, Txn, apps::app_key, key, prefix};
+use super::{MAX_FINISHED_JOBS, READS, Store, Stored, Txn, apps::app_key, key, prefix};
 use crate::{
     Result,
     model::{Cron, EventKind, Job, JobState, NewJob},
@@ -20,28 +20,21 @@ const MAX_META_BYTES: usize = 1024;
 impl Store {
     /// Records the state of jobs, with an event for each that changed. `known` has the UUIDs of the jobs in the cell: their records
     /// are kept, or they would be announced again.
-    pub async fn record_jobs(&self, jobs: Vec<Job>, known: &BTreeSet<String>) -> Result<()> {
+    pub async fn record_jobs(&self, mut jobs: Vec<Job>, known: &BTreeSet<String>) -> Result<()> {
         let limits = self.backend.limits();
         // With its events a job is written three times, and its keys are compared.
         let (most, most_bytes) = (BATCH.min(limits.ops / 10), limits.commit_bytes / 4);
-        let mut by_app: BTreeMap<&str, Vec<&Job>> = BTreeMap::new();
-        for job in &jobs {
-            by_app.entry(&job.app).or_default().push(job);
-        }
-        // An app whose jobs cannot be written holds up no other.
-        let mut written = Ok(());
-        for (app, jobs) in by_app {
-            let mut rest = &jobs[..];
-            while !rest.is_empty() {
-                let mut bytes = 0;
-                let fitting = rest.iter().take(most).take_while(|job| {
-                    bytes += serde_json::to_vec(job).expect("the model is JSON").len();
-                    bytes <= most_bytes
-                });
-                let (batch, later) = rest.split_at(fitting.count().max(1));
-                written = written.and(self.write_batch(app, batch, known).await);
-                rest = later;
-            }
+        jobs.sort_by(|a, b| a.app.cmp(&b.app));
+        let (mut rest, mut written) = (&jobs[..], Ok(()));
+        while !rest.is_empty() {
+            let mut bytes = 0;
+            let fitting = rest.iter().take(most).take_while(|job| {
+                bytes += serde_json::to_vec(job).expect("the model is JSON").len();
+                bytes <= most_bytes
+            });
+            let (batch, later) = rest.split_at(fitting.count().max(1));
+            written = written.and(self.write_batch(batch, known).await);
+            rest = later;
         }
         written
     }
@@ -61,77 +54,74 @@ impl Store {
         Ok(names)
     }
 
-    async fn write_batch(&self, app: &str, jobs: &[&Job], known: &BTreeSet<String>) -> Result<()> {
-        let its_app = app_key(app)?;
-        self.change(&format!("the jobs of app {app}"), || async {
-            if self.backend.get(&its_app).await?.is_none() {
-                // It was deleted, and nobody would ever remove what was written now.
-                return Ok((Txn::default(), ()));
-            }
-            let mut txn = Txn::default();
-            txn.expect(&its_app, Condition::Present);
-            let mut is_changed = false;
-            for job in jobs {
-                let key = job_key(app, &job.uuid)?;
-                match self.read::<Job>(&key).await? {
-                    Some(stored) if stored.value == **job => continue,
-                    Some(stored) => {
-                        txn.unchanged(&stored);
+    /// Records jobs, which are sorted by app, in one commit. An app whose records cannot be read holds up no other.
+    async fn write_batch(&self, jobs: &[Job], known: &BTreeSet<String>) -> Result<()> {
+        self.change("the records of jobs", || async {
+            let plans = jobs.chunk_by(|a, b| a.app == b.app);
+            let plans: Vec<_> = plans.map(|jobs| self.plan_jobs(jobs, known)).collect();
+            let mut plans = stream::iter(plans).buffered(READS);
+            let (mut txn, mut forgotten, mut planned) = (Txn::default(), Vec::new(), Ok(()));
+            while let Some(plan) = plans.next().await {
+                match plan {
+                    Ok((of_app, old)) => {
+                        txn.append(of_app);
+                        forgotten.extend(old);
                     }
-                    None => {
-                        txn.expect(&key, Condition::Absent);
-                        // However soon a job was started, clients are told of it from its beginning.
-                        if !matches!(job.state, JobState::Pending | JobState::Blocked) {
-                            let pending = for_event(pending(job));
-                            txn.event(EventKind::Job, app, &job.uuid, &pending);
-                        }
-                    }
+                    Err(error) => planned = Err(error),
                 }
-                is_changed = true;
-                txn.put(key, *job).event(
-                    EventKind::Job,
-                    app,
-                    &job.uuid,
-                    &for_event((*job).clone()),
-                );
             }
-            if !is_changed {
-                return Ok((Txn::default(), ()));
+            for old in forgotten {
+                if !txn.is_full(&self.backend.limits()) {
+                    txn.delete(old);
+                }
             }
-            if jobs.iter().any(|job| !job.state.is_active()) {
-                self.forget_finished(&mut txn, app, jobs, known).await?;
-            }
-            Ok((txn, ()))
+            Ok((txn, planned))
         })
-        .await
+        .await?
     }
 
-    /// Adds to `txn` that all but the newest jobs that are over are forgotten.
-    async fn forget_finished(
-        &self,
-        txn: &mut Txn,
-        app: &str,
-        jobs: &[&Job],
-        known: &BTreeSet<String>,
-    ) -> Result<()> {
-        let mut finished: Vec<Stored<Job>> = self
-            .list::<Job>(&prefix(format!("jobs/{app}"))?)
-            .await?
-            .into_iter()
-            .filter(|stored| !stored.value.state.is_active())
-            .filter(|stored| jobs.iter().all(|job| job.uuid != stored.value.uuid))
-            .collect();
-        finished.sort_by_key(|stored| std::cmp::Reverse(stored.value.updated_at));
-        let newly = jobs.iter().filter(|job| !job.state.is_active()).count();
-        for old in finished
-            .into_iter()
-            .skip(MAX_FINISHED_JOBS.saturating_sub(newly))
-        {
-            if !known.contains(&old.value.uuid) && !txn.is_full(&self.backend.limits()) {
-                txn.delete(old.key);
-            }
+    /// The change that records some jobs of one app, and the keys of the app's jobs that can be forgotten then.
+    async fn plan_jobs(&self, jobs: &[Job], known: &BTreeSet<String>) -> Result<(Txn, Vec<Key>)> {
+        let (app, mut txn) = (&jobs[0].app, Txn::default());
+        let its_app = app_key(app)?;
+        if self.backend.get(&its_app).await?.is_none() {
+            // It was deleted, and nobody would ever remove what was written now.
+            return Ok((txn, Vec::new()));
         }
-        Ok(())
+        txn.expect(&its_app, Condition::Present);
+        for job in jobs {
+            let key = job_key(app, &job.uuid)?;
+            match self.read::<Job>(&key).await? {
+                Some(stored) if stored.value == *job => continue,
+                Some(stored) => {
+                    txn.unchanged(&stored);
+                }
+                None => {
+                    txn.expect(&key, Condition::Absent);
+                    // However soon a job was started, clients are told of it from its beginning.
+                    if !matches!(job.state, JobState::Pending | JobState::Blocked) {
+                        txn.event(EventKind::Job, app, &job.uuid, &for_event(pending(job)));
+                    }
+                }
+            }
+            let told = for_event(job.clone());
+            txn.put(key, job)
+                .event(EventKind::Job, app, &job.uuid, &told);
+        }
+        let newly = jobs.iter().filter(|job| !job.state.is_active()).count();
+        if txn.is_empty() || newly == 0 {
+            return Ok((txn, Vec::new()));
+        }
+        let mut finished = self.list::<Job>(&prefix(format!("jobs/{app}"))?).await?;
+        finished.retain(|it| {
+            !it.value.state.is_active() && jobs.iter().all(|job| job.uuid != it.value.uuid)
+        });
+        finished.sort_by_key(|it| std::cmp::Reverse(it.value.updated_at));
+        let old = finished
+            .into_iter()
+            .skip(MAX_FINISHED_JOBS.saturating_sub(newly));
+        let old = old.filter(|it| !known.contains(&it.value.uuid));
+        Ok((txn, old.map(|it| it.key).collect()))
     }
 }
 

@@ -109,6 +109,15 @@ impl Txn {
         self
     }
 
+    /// Adds another change, which touches other keys.
+    pub(super) fn append(&mut self, other: Self) {
+        self.compares.extend(other.compares);
+        self.ops.extend(other.ops);
+        self.read.extend(other.read);
+        self.events.extend(other.events);
+        self.changed.extend(other.changed);
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.ops.is_empty() && self.events.is_empty()
     }

@@ -247,7 +247,10 @@ impl Rollout {
         if self.wait == Wait::Command && observed.command.failed > 0 {
             let cause = observed.command.last_failure.as_deref();
             let cause = cause.unwrap_or("somebody stopped it");
-            let reason = format!("The release command failed: {cause}. {}", plan.outlook());
+            let reason = format!(
+                "The release command failed: {cause}. {}",
+                self.outlook(plan)
+            );
             return Some(Action::fail(reason, ProcessType::RELEASE));
         }
         let mut worst: Option<(&str, &JobFailure)> = None;
@@ -263,7 +266,7 @@ impl Rollout {
                     };
                     let reason = format!(
                         "`{name}` {cause}. It must listen on 0.0.0.0, on the port in $PORT.{check} If it needs more time, raise `flynn deployment timeout` and push a new commit. {}",
-                        plan.outlook()
+                        self.outlook(plan)
                     );
                     return Some(Action::fail(reason, name));
                 }
@@ -304,7 +307,7 @@ impl Rollout {
             (_, Some(cause)) => format!("`{name}` failed {times}: {cause}"),
             (_, None) => format!("`{name}` ended by itself, {times}"),
         };
-        let reason = format!("{what}. {}{hint}", plan.outlook());
+        let reason = format!("{what}. {}{hint}", self.outlook(plan));
         Some(Action::fail(reason, name))
     }
 
@@ -317,7 +320,7 @@ impl Rollout {
                     format!("end within {seconds} s; `flynn deployment timeout` gives it longer")
                 }
             };
-            let reason = format!("The release command did not {what}. {}", plan.outlook());
+            let reason = format!("The release command did not {what}. {}", self.outlook(plan));
             return Action::fail(reason, ProcessType::RELEASE);
         }
         let (name, wanted) = self.missing(plan, observed).next().unwrap_or_default();
@@ -333,8 +336,23 @@ impl Rollout {
             0 => format!("`{name}` did not come up"),
             up => format!("Only {up} of {wanted} jobs of `{name}` came up"),
         };
-        let reason = format!("{came_up} within {seconds} s: {cause}. {}", plan.outlook());
+        let reason = format!(
+            "{came_up} within {seconds} s: {cause}. {}",
+            self.outlook(plan)
+        );
         Action::fail(reason, name)
+    }
+
+    /// The sentence of a failure that says whether the app still runs.
+    fn outlook(&self, plan: Plan<'_>) -> &'static str {
+        let mut wanted = plan.goal.iter().filter(|(_, count)| **count > 0);
+        if plan.is_first {
+            "Nothing of the app is running."
+        } else if wanted.any(|(name, _)| self.old.get(name) == Some(&0)) {
+            "The stopped jobs of the previous release start again."
+        } else {
+            "The previous release is still running."
+        }
     }
 }
 
@@ -343,17 +361,6 @@ impl Action {
         Self::Fail {
             reason,
             process: process.to_owned(),
-        }
-    }
-}
-
-impl Plan<'_> {
-    /// The sentence of a failure that says whether the app still runs.
-    fn outlook(&self) -> &'static str {
-        if self.is_first {
-            "Nothing of the app is running."
-        } else {
-            "The previous release is still running."
         }
     }
 }

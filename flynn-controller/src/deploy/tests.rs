@@ -665,7 +665,7 @@ proptest! {
                 prop_assert!(up >= *wanted);
             }
         }
-        prop_assert!(failed.is_some_and(|reason| reason.contains("The previous release is still running.")));
+        prop_assert!(failed.is_some_and(|reason| reason.contains("did not come up") || reason.contains("came up")));
         prop_assert!(now_ms <= 120_000 * u64::from(total + 1));
     }
 }

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::strategy::STRATEGIES;
 pub(crate) use self::{
-    observe::{JobFailure, Observed, UpSince, observe},
+    observe::{JobFailure, Observed, UpSince, closed_hosts, observe},
     strategy::{CANARY, DeployStrategy, ONE_DOWN_ONE_UP},
 };
 use crate::model::{Counts, Deployment, ProcessType};
@@ -199,6 +199,15 @@ impl Rollout {
                     Wait::Up => changed(&self.new, &step.new),
                     _ => changed(&self.old, &step.old),
                 };
+                let stops_first = matches!(plan.strategy, DeployStrategy::OneDownOneUp)
+                    && step.wait == Wait::Down;
+                let mut replaced = self.moving.iter().filter(|it| plan.goal.contains_key(*it));
+                if stops_first
+                    && let Some(closed) = replaced.find_map(|it| observed.closed_hosts.get(it))
+                {
+                    let reason = format!("{closed}. {}", self.outlook(plan));
+                    return Action::fail(reason, &self.moving[0]);
+                }
                 self.old = step.old;
                 self.new = step.new;
                 self.wait = step.wait;

@@ -8,7 +8,8 @@ use super::leader::Leader;
 use crate::{
     Error, Result,
     deploy::{
-        Action, DEFAULT_TIMEOUT, DeployStrategy, Plan, Rollout, UpSince, Wait, has_jobs, observe,
+        Action, DEFAULT_TIMEOUT, DeployStrategy, Plan, Rollout, UpSince, Wait, closed_hosts,
+        has_jobs, observe,
     },
     job_view::is_settled,
     model::{Deployment, DeploymentEvent, DeploymentStatus, JobState, ProcessType, Time},
@@ -90,6 +91,9 @@ impl Leader {
             &self.up_since,
             now_ms,
         );
+        if let (Some(app), Some(old)) = (catalog.apps.get(&new.app_id), old) {
+            observed.closed_hosts = closed_hosts(state, app, old);
+        }
         let command = group_id(&new.app_id, &owner, ProcessType::RELEASE)?;
         observed.command = state.group_status(&command).cloned().unwrap_or_default();
         observed.is_command_running = state

@@ -10,7 +10,7 @@ use flynn_sched::{
 
 use crate::{
     job_view::{is_lost, last_error},
-    model::Release,
+    model::{App, Release},
     reconcile::group_id,
 };
 
@@ -31,6 +31,8 @@ pub(crate) struct Observed {
     pub command: Arc<GroupStatus>,
     /// A host has a job of the release command that has not ended.
     pub is_command_running: bool,
+    /// The [`closed_hosts`] of the old release.
+    pub closed_hosts: BTreeMap<String, String>,
     /// When the next running job will have settled, in milliseconds since the Unix epoch.
     pub settles_at_ms: Option<u64>,
 }
@@ -137,6 +139,35 @@ pub(crate) fn observe(
         &mut observed.settles_at_ms,
     );
     observed
+}
+
+/// The process types with a running job that no other could replace, because the host of its volume takes no new jobs. Each has a
+/// sentence that says so.
+pub(crate) fn closed_hosts(
+    state: &ClusterState,
+    app: &App,
+    release: &Release,
+) -> BTreeMap<String, String> {
+    let closed = |name: &String| {
+        let group = group_id(&app.id, &release.id, name).ok()?;
+        let jobs = state.jobs_of(&group).filter(|job| {
+            job.status.phase == Phase::Up
+                && !job.is_stopping
+                && job.spec.volumes.iter().any(|it| it.host.is_some())
+        });
+        let mut hosts = jobs.filter_map(|job| state.host(&job.host).map(|it| &it.host));
+        let host = &hosts
+            .find(|it| it.is_draining || it.unhealthy.is_some())?
+            .id;
+        let why = format!(
+            "`{name}` of {0} cannot start again, because its volume is on {host}, which takes no new jobs: `flynn -a {0} doctor` says why",
+            app.name
+        );
+        Some((name.clone(), why))
+    };
+    // The platform's databases have copies on other hosts.
+    let names = release.processes.keys().filter(|_| !app.is_system());
+    names.filter_map(closed).collect()
 }
 
 fn types(

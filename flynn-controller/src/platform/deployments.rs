@@ -1,13 +1,10 @@
 //! Deployments: creating, pausing and cancelling them. The leading controller takes their steps.
 
-use flynn_sched::{ClusterState, Phase};
-
 use super::Platform;
 use crate::{
     Error, Result,
-    deploy::ONE_DOWN_ONE_UP,
-    model::{App, Counts, Deployment, NewDeployment, Role, TeamUsage},
-    reconcile::{META_APP, META_TYPE},
+    deploy::{ONE_DOWN_ONE_UP, closed_hosts},
+    model::{Deployment, NewDeployment, Role, TeamUsage},
     store::{check_base, check_types},
 };
 
@@ -64,7 +61,14 @@ impl Platform {
             wanted.processes.clone_from(&new.processes);
         }
         let state = self.cluster.snapshot().await?;
-        check_replaceable(&state, &app, &wanted.processes)?;
+        if app.strategy == ONE_DOWN_ONE_UP {
+            // The rollout would fail, too, but only after the release command.
+            let old = self.current_release(&app.id).await?.unwrap_or_default();
+            let closed = closed_hosts(&state, &app, &old);
+            if let Some(why) = wanted.processes.keys().find_map(|it| closed.get(it)) {
+                return Err(Error::refused(why.clone()));
+            }
+        }
         let demand = TeamUsage::of_formation(&state, &app, &release, &wanted.processes);
         let replaced = [&*release.id, current];
         if !is_back {
@@ -111,29 +115,4 @@ impl Platform {
         self.deployment_for(Role::Developer, id).await?;
         self.store.pause_deployment(id, false).await
     }
-}
-
-/// Refuses to stop a job first while the host of its volume takes no jobs: neither release could start there.
-fn check_replaceable(state: &ClusterState, app: &App, wanted: &Counts) -> Result<()> {
-    if app.strategy != ONE_DOWN_ONE_UP || app.is_system() {
-        return Ok(());
-    }
-    let serving = state
-        .jobs()
-        .filter(|job| job.status.phase == Phase::Up && !job.is_stopping);
-    for job in serving {
-        let meta = &job.spec.metadata;
-        if meta.get(META_APP) == Some(&app.id)
-            && job.spec.volumes.iter().any(|it| it.host.is_some())
-            && let Some(process) = meta.get(META_TYPE).filter(|it| wanted.contains_key(*it))
-            && let Some(host) = state.host(&job.host).map(|it| &it.host)
-            && (host.is_draining || host.unhealthy.is_some())
-        {
-            return Err(Error::refused(format!(
-                "a deployment would stop `{process}` and could not start it again, because its volume is on {}, which takes no new jobs: `flynn -a {} doctor` says why",
-                host.id, app.name
-            )));
-        }
-    }
-    Ok(())
 }

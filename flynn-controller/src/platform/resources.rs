@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     Error, Result,
+    deploy::closed_hosts,
     model::{
         App, NewResource, Place, Primary, Provider, Resource, Rewind, Rewound, Role, Time, Upgrade,
         Upgraded, check_name, new_id,
@@ -94,19 +95,13 @@ impl Platform {
     /// # Errors
     ///
     /// As [`rewind_resource`](Self::rewind_resource). The old password may have stopped working: ask again.
-    /// [`Error::Conflict`] while too many rotations are under way; nothing is changed then.
+    /// [`Error::Conflict`] while one of its apps cannot be deployed, or too many rotations are under way; nothing is changed then.
     pub async fn rotate_resource(&self, provider: &str, resource: &str) -> Result<Resource> {
         let (provider, resource) = self
             .resource_for(Role::Operator, provider, resource)
             .await?;
         for app in &resource.apps {
-            if self.store.open_deployment(app).await?.is_some() {
-                let app = self.app(app).await?.name;
-                let why = format!(
-                    "app {app} is being deployed, and could not get the new password: wait for the end, or type `flynn -a {app} deployment cancel`"
-                );
-                return Err(Error::Conflict { why });
-            }
+            self.check_takes_password(app).await?;
         }
         let turn = self.admit_rotation(&resource).await?;
         let number = resource.rotations.unwrap_or(0) + 1;
@@ -125,6 +120,28 @@ impl Platform {
             platform.store.change_resource(&resource, "", &rotate).await
         })
         .await
+    }
+
+    /// Refuses a rotation if the deployment with the new password could not succeed: the app would be locked out of its database.
+    async fn check_takes_password(&self, app: &str) -> Result<()> {
+        let Some(app) = self.store.app(app).await? else {
+            return Ok(());
+        };
+        let current = self
+            .store
+            .release(app.release.as_deref().unwrap_or_default());
+        let (current, name) = (current.await?.unwrap_or_default(), &app.name);
+        let state = self.cluster.snapshot().await?;
+        let why = if self.store.open_deployment(&app.id).await?.is_some() {
+            format!(
+                "app {name} is being deployed, and could not get the new password: wait for the end, or type `flynn -a {name} deployment cancel`"
+            )
+        } else if let Some((_, closed)) = closed_hosts(&state, &app, &current).pop_first() {
+            format!("the password stays, unless you scale the app's jobs to 0: {closed}")
+        } else {
+            return Ok(());
+        };
+        Err(Error::Conflict { why })
     }
 
     /// Counts a rotation until the result is dropped. It never waits for room: after a wait, the number of the rotation could

@@ -75,11 +75,10 @@ impl Store {
             }
             let present = old.as_ref().map(|old| old.value.clone());
             let next = self.next_formation(app).await?;
-            // A rollback is urgent, and so is a release for jobs that have lost their database.
-            let wants_canary = app.strategy == CANARY
-                && release.value.served_at.is_none()
-                && !self.brings_new_password(app, &release.value).await?;
-            let mut record = new_record(app, &release.value, present, next, first, wants_canary);
+            let running = self.release(app.release.as_deref().unwrap_or_default());
+            let running = running.await?;
+            let trials = self.trials(app, running.as_ref(), &release.value).await?;
+            let mut record = new_record(app, &release.value, present, next, first, trials);
             if let Some(new) = self.find_formation(&app.id, &release.value.id).await?
                 && !is_current
             {
@@ -119,9 +118,7 @@ impl Store {
                 }
                 self.plan_current_release(&mut txn, &stored, &release.value).await?;
             } else {
-                let current = self.release(app.release.as_deref().unwrap_or_default());
-                let current = current.await?.as_ref().map(Release::name);
-                txn.changed("release", current, release.value.name());
+                txn.changed("release", running.as_ref().map(Release::name), release.value.name());
             }
             txn.put(index_key(&deployment.id)?, &app.id)
                 .put(record_key(&app.id, &deployment.id)?, &record)
@@ -142,11 +139,40 @@ impl Store {
         Ok(())
     }
 
-    /// Does `release` replace a former password of a database in the app's current release?
-    async fn brings_new_password(&self, app: &App, release: &Release) -> Result<bool> {
-        let current = self
-            .release(app.release.as_deref().unwrap_or_default())
-            .await?;
+    /// The trials that `release` must pass before it replaces the `current` one.
+    async fn trials(
+        &self,
+        app: &App,
+        current: Option<&Release>,
+        release: &Release,
+    ) -> Result<Trials> {
+        let command = release.processes.get(ProcessType::RELEASE);
+        let mut trials = Trials {
+            has_command: command.is_some(),
+            // A rollback is urgent.
+            has_canary: app.strategy == CANARY && release.served_at.is_none(),
+        };
+        // So is a release for jobs that have lost their database.
+        if let Some(current) = current
+            && (trials.has_command || trials.has_canary)
+            && self.brings_new_password(app, current, release).await?
+        {
+            trials.has_canary = false;
+            // The same command has run for the same code. If it failed now, the app would stay without its database.
+            let before = current.processes.get(ProcessType::RELEASE);
+            trials.has_command &= current.artifacts != release.artifacts
+                || before.map(ProcessType::full_args) != command.map(ProcessType::full_args);
+        }
+        Ok(trials)
+    }
+
+    /// Does `release` replace a former password of a database in the app's `current` release?
+    async fn brings_new_password(
+        &self,
+        app: &App,
+        current: &Release,
+        release: &Release,
+    ) -> Result<bool> {
         let databases = self.resources().await?;
         let is_outdated = |release: &Release| {
             let mut env = release.env.clone();
@@ -155,7 +181,7 @@ impl Store {
             }
             env != release.env
         };
-        Ok(current.as_ref().is_some_and(is_outdated) && !is_outdated(release))
+        Ok(is_outdated(current) && !is_outdated(release))
     }
 
     /// What the next release of an app is to run: the present formation, with the counts and tags that other process
@@ -456,6 +482,13 @@ pub(super) fn plan_failure(
     Ok(record.deployment)
 }
 
+/// What a deployment does before it moves the app's jobs.
+#[derive(Debug, Clone, Copy)]
+struct Trials {
+    has_command: bool,
+    has_canary: bool,
+}
+
 /// The deployment of `release`, from the app's settings and the formations of the release before and of the
 /// [next](Store::next_formation).
 fn new_record(
@@ -464,7 +497,7 @@ fn new_record(
     before: Option<Formation>,
     next: Formation,
     first: &Counts,
-    wants_canary: bool,
+    trials: Trials,
 ) -> DeploymentRecord {
     let old = before.clone().unwrap_or_default().processes;
     // Process types that the new release does not have any more only stop.
@@ -483,16 +516,13 @@ fn new_record(
     } else {
         &app.strategy
     };
-    let is_tried = wants_canary && has_jobs(&old) && has_jobs(&processes);
+    let is_tried = trials.has_canary && has_jobs(&old) && has_jobs(&processes);
     let canary = is_tried.then(|| app.canary());
     DeploymentRecord {
         before,
         rollout: Rollout {
             old,
-            wait: Wait::first(
-                release.processes.contains_key(ProcessType::RELEASE),
-                canary.is_some(),
-            ),
+            wait: Wait::first(trials.has_command, canary.is_some()),
             ..Rollout::default()
         },
         deployment: Deployment {

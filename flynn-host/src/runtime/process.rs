@@ -624,3 +624,30 @@ const POLL: Duration = Duration::from_millis(20);
 const MAX_REPLY: u64 = 64 * 1024;
 /// Together five seconds.
 const FORCE_ROUNDS: usize = 1000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn other_tasks_run_while_the_start_of_a_shim_blocks() {
+        let dir = tempfile::tempdir().unwrap();
+        // Opening a pipe blocks until it has a reader, as a start blocks on a busy machine.
+        let pipe = dir.path().join(STDERR);
+        let made = std::process::Command::new("mkfifo").arg(&pipe).status();
+        assert!(made.unwrap().success());
+        let (ran, has_run) = std::sync::mpsc::channel();
+        let reader = std::thread::spawn(move || {
+            let waited = has_run.recv_timeout(Duration::from_secs(10));
+            File::open(pipe).unwrap();
+            waited
+        });
+        let shim = ["/bin/sh", "-c", "echo ready"].map(OsString::from);
+        let runtime = ProcessRuntime::new(dir.path(), shim.into());
+        let id = JobId::parse("job").unwrap();
+        let starting = runtime.start_shim(&id, dir.path());
+        let (started, _) = futures::future::join(starting, async { ran.send(()) }).await;
+        started.unwrap();
+        reader.join().unwrap().expect("the other task ran");
+    }
+}

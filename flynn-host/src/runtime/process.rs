@@ -172,19 +172,24 @@ impl ProcessRuntime {
                 why: "it is empty; name a binary that calls shim::run".to_owned(),
             });
         };
-        let stderr = File::create(dir.join(STDERR))
-            .map_err(|e| Error::file("create", dir.join(STDERR), e))?;
-        let mut child = Command::new(program)
+        let mut command = Command::new(program);
+        command
             .args(args)
             .arg(dir)
             .args(&self.shared)
             .env_clear()
             .current_dir("/")
             .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(stderr)
-            .spawn()
-            .map_err(|e| Self::failed(id, "start the shim of", e))?;
+            .stdout(Stdio::piped());
+        let (job, path) = (id.clone(), dir.join(STDERR));
+        // `spawn` blocks until the child has had a processor and has loaded its program. On a busy machine, that would hold up
+        // the tasks that renew leases and carry the store's heartbeats.
+        let mut child = blocking(move || {
+            let stderr = File::create(&path).map_err(|e| Error::file("create", &path, e))?;
+            let spawned = command.stderr(stderr).spawn();
+            spawned.map_err(|e| Self::failed(&job, "start the shim of", e))
+        })
+        .await?;
         let stdout = child.stdout.take().expect("it was asked for");
         let mut said = String::new();
         let mut reader = BufReader::new(stdout);

@@ -363,3 +363,87 @@ fn describe(event: &DeploymentEvent) -> Option<String> {
 const POLL: Duration = Duration::from_millis(200);
 
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use axum::{Router, routing::get};
+    use flynn_discovery::http::{Failure, Json, Secret, events, ndjson, serve};
+    use serde_json::{Value, json};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// A controller whose release command has ended. It cancels `log_read` when it is asked for the command's log, and
+    /// completes the deployment when `line_taken` is cancelled.
+    fn controller(log_read: CancellationToken, line_taken: CancellationToken) -> Router {
+        let event = |id: i64, data: Value| {
+            Ok::<_, Failure>(json!({"id": id, "object_type": "deployment", "data": data}))
+        };
+        let told = move || {
+            let line_taken = line_taken.clone();
+            let ended = event(1, json!({"status": "running", "job_type": "release"}));
+            let complete = stream::once(async move {
+                line_taken.cancelled().await;
+                event(2, json!({"status": "complete"}))
+            });
+            ready(events(stream::iter([ended]).chain(complete)))
+        };
+        let jobs = || {
+            ready(Json(
+                json!([{"uuid": "j", "release": "r", "type": "release"}]),
+            ))
+        };
+        let log = move || {
+            log_read.cancel();
+            let line = json!({"job_id": "j", "msg": "migrated"});
+            ready(ndjson(stream::iter([Ok::<_, Failure>(line)])))
+        };
+        Router::new()
+            .route("/events", get(told))
+            .route("/apps/a/jobs", get(jobs))
+            .route("/apps/a/log", get(log))
+    }
+
+    #[tokio::test]
+    async fn output_that_arrives_after_the_release_command_has_ended_is_shown_once() {
+        let (log_read, line_taken) = (CancellationToken::new(), CancellationToken::new());
+        let api = controller(log_read.clone(), line_taken.clone());
+        let late = stream::once(async move {
+            log_read.cancelled().await;
+            line_taken.cancel();
+            LogLine {
+                msg: "migrated".to_owned(),
+                ..LogLine::default()
+            }
+        });
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let client = Client::new(vec![url], Secret::new("key")).unwrap();
+        let deployer = Deployer {
+            controller: client.clone(),
+            routers: Routers {
+                controller: client,
+                http_port: 80,
+                https_port: 443,
+            },
+            domain: None,
+            turn_timeout: Duration::ZERO,
+        };
+        let deployment = Deployment {
+            id: "d".to_owned(),
+            app: "a".to_owned(),
+            new_release: "r".to_owned(),
+            ..Deployment::default()
+        };
+        let (console, mut written) = Console::new();
+        tokio::select! {
+            ended = deployer.follow(&deployment, Some(late.boxed()), &console) => ended.unwrap(),
+            _ = serve(listener, api, pending()) => panic!("the server ended"),
+            () = sleep(Duration::from_secs(20)) => panic!("the deployment did not end"),
+        }
+        assert_eq!(written.try_recv().unwrap(), "       | migrated\n");
+        assert_eq!(written.try_recv().ok(), None);
+    }
+}

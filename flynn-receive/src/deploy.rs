@@ -273,14 +273,17 @@ impl Deployer {
         let has_command = output.is_some();
         let mut is_command_over = !has_command;
         let mut output = output.unwrap_or_else(|| stream::empty().boxed()).fuse();
-        let mut output_lines = 0;
+        // The stream may lag behind the whole log, which is shown when the command has ended.
+        let (mut output_lines, mut log_lines) = (0, 0);
         let mut told = HashSet::new();
         let mut events = self.controller.deployment_events(deployment);
         loop {
             let event = tokio::select! {
                 Some(line) = output.next() => {
                     output_lines += 1;
-                    quote(&line.msg, console).await;
+                    if output_lines > log_lines {
+                        quote(&line.msg, console).await;
+                    }
                     continue;
                 }
                 event = events.next() => event,
@@ -294,6 +297,7 @@ impl Deployer {
             if !is_command_over && (is_command || event.status.is_final()) {
                 is_command_over = true;
                 let log = self.command_log(deployment).await.unwrap_or_default();
+                log_lines = log.len();
                 for line in log.iter().skip(output_lines) {
                     quote(&line.msg, console).await;
                 }

@@ -381,6 +381,27 @@ async fn the_git_remote_of_a_renamed_app_is_removed_with_it() {
 }
 
 #[tokio::test]
+async fn whoever_uses_the_first_name_of_a_renamed_app_learns_which_app_that_is() {
+    let mut world = World::with_hosts(0).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    user.says("create blog").await;
+    user.says("create next").await;
+    user.says("-a blog rename diary").await;
+    for (command, part) in [
+        ("create blog", "it is called diary now"),
+        ("-a next rename blog", "it is called diary now"),
+        ("-a blog delete --purge", "Purge the app diary "),
+    ] {
+        let told = user.is_told(command).await;
+        assert!(told.contains(part), "{command}: {told}");
+    }
+    user.says("-a diary delete -y").await;
+    let told = user.is_told("-a blog info").await;
+    assert!(told.contains("`flynn restore blog`"), "{told}");
+}
+
+#[tokio::test]
 async fn a_git_remote_that_leads_to_the_app_is_replaced_without_asking() {
     let mut world = World::with_hosts(0).await;
     let user = world.user().await;

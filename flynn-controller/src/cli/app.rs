@@ -44,10 +44,7 @@ pub(super) async fn create(
         .await
     {
         Err(ClientError::Status { code, message, .. }) if code == "object_exists" => {
-            ensure!(
-                client.app(&name).await.is_ok(),
-                "the name {name} is taken by another team: choose another one"
-            );
+            check_listed(&client, &name).await?;
             bail!("{message}; `flynn -a {name} remote add` adds a git remote that leads to it")
         }
         created => created?,
@@ -71,6 +68,19 @@ pub(super) async fn create(
             app.name
         ));
     }
+    Ok(())
+}
+
+/// Fails with the reason if `flynn apps` does not list a name that is taken.
+async fn check_listed(client: &Client, name: &str) -> Result<()> {
+    let Ok(owner) = client.app(name).await else {
+        bail!("the name {name} is taken by another team: choose another one");
+    };
+    ensure!(
+        owner.name == name,
+        "app {name} already exists: it is called {} now, and keeps its first name until it is deleted; choose another name",
+        owner.name
+    );
     Ok(())
 }
 
@@ -165,10 +175,16 @@ pub(super) async fn open(context: &Context) -> Result<()> {
 pub(super) async fn rename(context: &Context, name: String) -> Result<()> {
     let (client, app) = context.on_app().await?;
     let update = AppUpdate {
-        name: Some(name),
+        name: Some(name.clone()),
         ..AppUpdate::default()
     };
-    let renamed = client.update_app(&app.id, &update).await?;
+    let renamed = match client.update_app(&app.id, &update).await {
+        Err(ClientError::Status { code, message, .. }) if code == "object_exists" => {
+            check_listed(&client, &name).await?;
+            bail!("{message}")
+        }
+        renamed => renamed?,
+    };
     context.format.print(&renamed, |renamed| {
         let (name, first) = (&renamed.name, renamed.first_name());
         match name == first {
@@ -184,7 +200,7 @@ pub(super) async fn rename(context: &Context, name: String) -> Result<()> {
     let (old, name) = (&app.name, &renamed.name);
     if old != name && old != app.first_name() {
         note(&format!(
-            "The name {old} no longer names the app: change the git remotes that use it. Other apps can take it when its routes are removed."
+            "The name {old} no longer names the app: change the git remotes and webhook URLs that use it. Other apps can take it when its routes are removed."
         ));
     }
     let start = format!("{name}.");

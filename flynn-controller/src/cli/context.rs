@@ -219,7 +219,7 @@ async fn similar(client: &Client, name: &str) -> Option<String> {
         .await
         .ok()?
         .iter()
-        .any(|it| it.app.name == name)
+        .any(|it| it.app.name == name || it.app.first_name() == name)
     {
         return Some(format!(
             "it was deleted, and `flynn restore {name}` brings it back"

@@ -187,7 +187,7 @@ async fn an_app_deleted_while_it_is_built_is_not_released() {
     };
     let (said, ()) = tokio::join!(slow.tiny.push(), delete);
     said.refused()
-        .shows("app tiny was deleted while it was built");
+        .shows("app tiny was deleted while it was built; `flynn restore tiny`");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -485,7 +485,7 @@ impl Pipeline {
             if error.is_not_found() {
                 let name = &app.name;
                 Error::refused(format!(
-                    "app {name} was deleted while it was built; create it again with `flynn create {name}`"
+                    "app {name} was deleted while it was built; `flynn restore {name}` brings it back, unless it was purged"
                 ))
             } else {
                 Error::upstream("the app could not be looked up", error)

@@ -63,6 +63,19 @@ fn has(text: &str, part: &str) {
 }
 
 #[tokio::test]
+async fn a_volume_stays_if_its_purge_is_refused() {
+    let mut world = World::with_hosts(1).await;
+    world.blog(0).await;
+    let root = world.user().await;
+    root.says("-a blog volume add web /data").await;
+    let eve = User::invited(&root.says("-a blog user invite eve operator").await).await;
+    let told = eve.is_told("-a blog volume remove /data --purge -y").await;
+    has(&told, "eve lacks the role admin");
+    let volumes = world.platform.volumes("blog").await.unwrap();
+    assert_eq!(volumes[0].decommissioned_at, None);
+}
+
+#[tokio::test]
 async fn a_role_for_a_deleted_app_is_revoked() {
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();

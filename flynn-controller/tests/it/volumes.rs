@@ -4,6 +4,7 @@ mod closed_host;
 
 use std::{sync::Arc, time::Duration};
 
+use axum::http::StatusCode;
 use flynn_controller::{
     http::Client,
     model::{
@@ -40,6 +41,26 @@ fn data(path: &str, host: &str) -> Volume {
         host_id: host.to_owned(),
         size_bytes: Some(1 << 30),
         ..Volume::default()
+    }
+}
+
+#[tokio::test]
+async fn a_volume_command_that_fails_halfway_says_what_it_has_changed() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    world.blog(1).await;
+    let user = world
+        .user_with_faults(|request| {
+            let is_scale = request.uri().path().contains("/scale/");
+            is_scale.then_some(StatusCode::CONFLICT)
+        })
+        .await;
+    for (command, part) in [
+        ("add web /data", "/data is on host0 now"),
+        ("remove /data", "`flynn -a blog volume restore /data`"),
+    ] {
+        let told = user.is_told(&format!("-a blog volume {command}")).await;
+        assert!(told.contains(part), "{command}: {told}");
     }
 }
 

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     deploy::{DEFAULT_STRATEGY, ONE_DOWN_ONE_UP},
     http::Client,
-    model::{App, Counts, ScaleRequest, Volume},
+    model::{App, Counts, Role, ScaleRequest, Volume},
     reconcile::mounted,
 };
 
@@ -98,8 +98,22 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             (volume, text)
         }
     };
-    replace_jobs(context, &client, &app, &volume).await?;
+    let replaced = replace_jobs(context, &client, &app, &volume).await;
+    replaced.with_context(|| half_done(&app, &volume))?;
     context.format.print(&volume, |_| text)
+}
+
+/// Says that a volume was changed, although the command has failed.
+fn half_done(app: &App, volume: &Volume) -> String {
+    let (app, path, process) = (&app.name, &volume.path, &volume.job_type);
+    let done = match volume.kept_until() {
+        None => format!("{path} is on {} now", volume.host_id),
+        end => format!(
+            "{path} is removed (until {} `flynn -a {app} volume restore {path}` brings it back)",
+            day(end)
+        ),
+    };
+    format!("{done}, but the jobs of {process} may not all be replaced")
 }
 
 /// What became of the content of a volume that was moved, by its state before.
@@ -118,6 +132,7 @@ async fn purge(
     named: &VolumeName,
     yes: bool,
 ) -> Result<()> {
+    context.on_app_as(Role::Admin).await?;
     let volumes = client.volumes(&app.id).await?;
     let is_used = volumes.iter().any(|it| is_named(it, named, true));
     let (_, mut id) = find(client, app, named, is_used).await?;
@@ -138,7 +153,8 @@ async fn purge(
     )?;
     if is_used {
         let removed = client.remove_volume(&app.id, &id).await?;
-        replace_jobs(context, client, app, &removed).await?;
+        let replaced = replace_jobs(context, client, app, &removed).await;
+        replaced.with_context(|| half_done(app, &removed))?;
         id = removed.id;
     }
     patient_client(context)?.purge_volume(&app.id, &id).await?;

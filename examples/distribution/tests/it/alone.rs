@@ -72,7 +72,20 @@ fn no_host_is_upgraded_while_another_is_lost() -> Result<()> {
     says(&String::from_utf8(listed.stderr)?, &["host3 is down"])?;
     refused(&upgrade.output()?, &refusal)?;
     // The daemon runs this program already, so the platform would be next.
-    refused(&cluster.flynn_host(0, &["upgrade"]).output()?, &refusal)
+    refused(&cluster.flynn_host(0, &["upgrade"]).output()?, &refusal)?;
+    drain_is_refused_while_a_server_is_forgotten(&cluster)
+}
+
+/// A database needs two of the three servers, and host3 is down.
+fn drain_is_refused_while_a_server_is_forgotten(cluster: &Cluster) -> Result<()> {
+    let member = Key::parse("datastores/other/peers/1")?;
+    let peer = json!({ "id": "1", "addr": "10.0.0.1:5432", "is_online": true });
+    let (store, put) = (cluster.store()?, vec![Op::put(member, peer.to_string())]);
+    cluster.runtime.block_on(store.commit(Vec::new(), put))?;
+    refused(
+        &cluster.flynn_host(0, &["drain", "host2"]).output()?,
+        &["no writes", "flynn-host remove host3"],
+    )
 }
 
 /// Takes the lock from an upgrade that waits for the restart of its daemon.

@@ -217,8 +217,11 @@ async fn check_databases(operator: &Operator, host: &HostId) -> Result<()> {
 
 /// Refuses a drain that would stop the databases' writes because another server is away.
 async fn check_writes(operator: &Operator, state: &ClusterState, host: &HostId) -> Result<()> {
-    if let Some(away) = missing_reserve(state, host) {
-        let keys = list_all(&**operator.backend(), &Prefix::parse("datastores/")?).await?;
+    let store = &**operator.backend();
+    // The scheduler forgets a lost server, but the databases count it until it is removed.
+    let servers = identity::servers(store, identity::HOSTS).await?;
+    if let Some(away) = missing_reserve(state, &servers, host) {
+        let keys = list_all(store, &Prefix::parse("datastores/")?).await?;
         let has_databases = keys.iter().any(|it| it.key.as_str().contains("/peers/"));
         ensure!(
             !has_databases,
@@ -228,13 +231,19 @@ async fn check_writes(operator: &Operator, state: &ClusterState, host: &HostId) 
     Ok(())
 }
 
-/// A drained or lost server, if `host` is one of the last two that run jobs. A cell of two has none, and so can shrink to one.
-fn missing_reserve<'s>(state: &'s ClusterState, host: &HostId) -> Option<&'s HostId> {
-    let servers = state.hosts().filter(|it| !it.host.is_worker);
-    let (away, working): (Vec<_>, Vec<_>) =
-        servers.partition(|it| it.host.is_draining || it.lost_since_ms.is_some());
-    let is_needed = working.len() == 2 && working.iter().any(|it| it.host.id == *host);
-    is_needed.then_some(&away.first().copied()?.host.id)
+/// One of `servers` that is drained or down, if `host` is one of the last two that run jobs. A cell of two has none, and so can shrink to one.
+fn missing_reserve<'s>(
+    state: &ClusterState,
+    servers: &'s [String],
+    host: &HostId,
+) -> Option<&'s str> {
+    let (working, away): (Vec<&str>, Vec<&str>) =
+        servers.iter().map(String::as_str).partition(|id| {
+            let known = state.hosts().find(|it| it.host.id.as_str() == *id);
+            known.is_some_and(|it| !it.host.is_draining && it.lost_since_ms.is_none())
+        });
+    let is_needed = working.len() == 2 && working.contains(&host.as_str());
+    away.first().copied().filter(|_| is_needed)
 }
 
 /// Names the databases that would be down without this server, except those that are down anyway.
@@ -315,14 +324,21 @@ mod tests {
         for (hosts, missing) in [
             ("up up drained", Some(2)),
             ("up lost up worker", Some(1)),
+            ("up up forgotten", Some(2)),
             ("up up", None),
             ("up up up", None),
             ("up up up drained", None),
             ("drained up up", None),
             ("worker up up drained", None),
         ] {
-            let mut state = ClusterState::default();
+            let (mut state, mut servers) = (ClusterState::default(), Vec::new());
             for (number, kind) in hosts.split(' ').enumerate() {
+                if kind != "worker" {
+                    servers.push(id(number).to_string());
+                }
+                if kind == "forgotten" {
+                    continue;
+                }
                 let mut host = Host::new(id(number), Resources::default());
                 host.is_draining = kind == "drained";
                 host.is_worker = kind == "worker";
@@ -331,7 +347,8 @@ mod tests {
                     state = state.host_lost(&id(number), 2);
                 }
             }
-            let found = missing_reserve(&state, &id(0)).cloned();
+            let found = missing_reserve(&state, &servers, &id(0));
+            let found = found.map(|it| HostId::parse(it).unwrap());
             assert_eq!(found, missing.map(id), "{hosts}");
         }
     }

@@ -1,7 +1,5 @@
 //! What can go wrong, named by what the caller can do about it.
 
-use std::net::SocketAddr;
-
 use crate::{Route, RouteId};
 
 /// The result of a router operation.
@@ -38,14 +36,6 @@ pub enum Error {
         operation: &'static str,
         /// Discovery's error.
         source: flynn_discovery::Error,
-    },
-    /// An address could not be listened on.
-    #[error("could not listen on {addr}")]
-    Listen {
-        /// The address.
-        addr: SocketAddr,
-        /// The system's reason.
-        source: std::io::Error,
     },
 }
 

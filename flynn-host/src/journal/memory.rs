@@ -15,14 +15,6 @@ pub struct MemoryJournal {
     records: Arc<Mutex<BTreeMap<JobId, Record>>>,
 }
 
-impl MemoryJournal {
-    /// An empty journal.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::default()
-    }
-}
-
 #[async_trait]
 impl Journal for MemoryJournal {
     async fn load(&self) -> Result<Vec<Record>> {

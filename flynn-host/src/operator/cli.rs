@@ -576,10 +576,16 @@ fn sentence(left: &[Left]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use flynn_sched::{
-        GroupId, GroupKind, Host, JobSpec, Resources, Transaction, scheduler::ServiceScheduler,
-        spec::Volume,
+    use flynn_discovery::{
+        Backend,
+        backend::MemoryBackend,
+        http::{Json, Secret, serve},
     };
+    use flynn_sched::{
+        DiscoveryCluster, GroupId, GroupKind, Host, HostLink as _, JobSpec, Resources, Transaction,
+        scheduler::ServiceScheduler, spec::Volume,
+    };
+    use tokio::net::TcpListener;
 
     use super::*;
 
@@ -638,6 +644,49 @@ mod tests {
                 "Warning: shop.web keeps 1 job on this host, where its volume /data is, and is down while the host is. `flynn -a shop volume move /data` starts it elsewhere, without what the volume holds.",
             ]
         );
+    }
+
+    #[tokio::test]
+    async fn nobody_is_told_to_stop_a_daemon_that_the_store_needs() {
+        let (one, two, three) = ("10.0.0.1:1111", "10.0.0.2:1111", "10.0.0.3:1111");
+        for (voters, remedy) in [
+            (vec![one, two, three], "start the server at 10.0.0.3"),
+            (vec![one], "let servers join"),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("http://{}", listener.local_addr().unwrap());
+            let peers = move || std::future::ready(Json(voters.clone()));
+            let api = axum::Router::new().fallback(peers);
+            let api = tokio::spawn(serve(listener, api, std::future::pending()));
+            let backend: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+            let operator = Operator {
+                cluster: Arc::new(DiscoveryCluster::new(Arc::clone(&backend))),
+                backend,
+                ..Operator::new(vec![url], Secret::new("")).unwrap()
+            };
+            let id = |number: usize| HostId::parse(format!("host{number}")).unwrap();
+            let mut members = Vec::new();
+            for number in 1..=3 {
+                let mut host = Host::new(id(number), Resources::default());
+                host.addr = format!("10.0.0.{number}");
+                host.is_draining = number == 1;
+                members.push(operator.cluster.join(host).await.unwrap());
+            }
+            members.pop().unwrap().leave().await.unwrap();
+            operator.until_lost(&id(3)).await.unwrap();
+
+            let remove = Command::Remove {
+                host: id(1),
+                force: false,
+            };
+            let mut schedulers: [Box<dyn Scheduler>; 0] = [];
+            let remove = remove.run(|| Ok(operator), &mut schedulers, Format::Text);
+            let ended = tokio::time::timeout(Duration::from_secs(10), remove).await;
+            let ended = ended.expect("it waits for the daemon to stop");
+            let refused = ended.unwrap_err().to_string();
+            assert!(refused.contains(remedy), "{refused}");
+            api.abort();
+        }
     }
 
     #[test]

@@ -20,14 +20,14 @@ use flynn_discovery::{
     },
 };
 use flynn_sched::{
-    Bytes, ClusterState, Group, HostId, JobUsage, Phase, Scheduler, clock::Clock as _,
+    Bytes, ClusterState, Group, Host, HostId, JobUsage, Phase, Scheduler, clock::Clock as _,
     remote::SystemClock, snapshot::CellSnapshot,
 };
 use futures::{StreamExt as _, stream};
 use tokio::io::{stderr, stdout};
 
 use super::{
-    APP, JobSummary, Left, Operator, is_live,
+    APP, JobSummary, Left, Operator, addr_of, is_live,
     what_if::{Outcome, Unplaced, what_if},
 };
 use crate::{
@@ -200,10 +200,11 @@ impl Command {
                 let operator = operator()?;
                 let state = operator.state().await?;
                 if !force
-                    && state
-                        .host(&host)
-                        .is_some_and(|it| it.host.is_draining && it.lost_since_ms.is_none())
+                    && let Some(known) = state.host(&host)
+                    && known.host.is_draining
+                    && known.lost_since_ms.is_none()
                 {
+                    check_majority(&operator, &state, &known.host).await?;
                     note(&format!("Waiting for the daemon of host {host} to stop."));
                 }
                 operator.remove(&host, force).await?;
@@ -566,6 +567,32 @@ fn last_server(state: &ClusterState, host: &HostId) -> Option<String> {
     }
 }
 
+/// Refuses if the store would stop with this host's daemon. Without a majority, no voter can be removed any more.
+async fn check_majority(operator: &Operator, state: &ClusterState, host: &Host) -> Result<()> {
+    let peers: Vec<String> = operator.discovery.get("/raft/peers").await?;
+    let voters = || peers.iter().map(|peer| addr_of(peer));
+    if host.is_worker || voters().all(|addr| addr != host.addr) {
+        return Ok(());
+    }
+    let is_up = |addr: &&str| {
+        let mut hosts = state.hosts();
+        hosts.any(|it| it.host.addr == *addr && !it.host.is_worker && it.lost_since_ms.is_none())
+    };
+    let others = voters().filter(|addr| *addr != host.addr);
+    let (up, down): (Vec<&str>, Vec<&str>) = others.partition(is_up);
+    if up.len() > peers.len() / 2 {
+        return Ok(());
+    }
+    let remedy = match down.first() {
+        Some(addr) => format!("start the server at {addr}, or remove it if it is gone for good"),
+        None => "let servers join until `flynn-host list` shows two followers".to_owned(),
+    };
+    bail!(
+        "the store would have no majority without host {}, so keep its daemon running: first {remedy}",
+        host.id
+    )
+}
+
 fn sentence(left: &[Left]) -> String {
     let groups = left.iter().map(|left| match &left.why {
         Some(why) => format!("{} of {} ({why})", left.jobs, left.group),
@@ -582,7 +609,7 @@ mod tests {
         http::{Json, Secret, serve},
     };
     use flynn_sched::{
-        DiscoveryCluster, GroupId, GroupKind, Host, HostLink as _, JobSpec, Resources, Transaction,
+        DiscoveryCluster, GroupId, GroupKind, HostLink as _, JobSpec, Resources, Transaction,
         scheduler::ServiceScheduler, spec::Volume,
     };
     use tokio::net::TcpListener;

@@ -406,4 +406,27 @@ mod tests {
         assert_eq!(without(&["server2", "10.0.0.2"][..]).await, "");
         assert_eq!(without(&["server1", "10.0.0.1"]).await, "growing");
     }
+
+    #[tokio::test]
+    async fn a_cluster_without_members_waits_if_an_app_has_a_database_in_it() {
+        let store = MemoryBackend::new();
+        let put = async |key: String, value: serde_json::Value| {
+            let (key, value) = (Key::parse(key).unwrap(), value.to_string().into());
+            store.put(&key, value, Condition::Any).await.unwrap();
+        };
+        for service in ["mariadb", "postgres", "redis-dbold", "redis-dbshop"] {
+            let state = json!({ "generation": 2, "primary": "1", "sync": "2" });
+            put(format!("datastores/{service}/state"), state).await;
+        }
+        for (kind, name) in [("postgres", "dbblog"), ("redis", "dbshop")] {
+            let url = format!("discovery://datastores/{kind}");
+            let provider = json!({ "id": kind, "name": kind, "url": url });
+            put(format!("controller/providers/{kind}"), provider).await;
+            let resource =
+                json!({ "id": name, "name": name, "provider": kind, "external_id": name });
+            put(format!("controller/resources/{name}"), resource).await;
+        }
+        let waiting = waiting_clusters(&store, &["10.0.0.1"]).await.unwrap();
+        assert_eq!(waiting, ["postgres", "redis-dbshop"]);
+    }
 }

@@ -29,11 +29,7 @@ use crate::components::datastores::{Cluster, Kind, MONGOD, SECRET};
 /// The databases of apps that the cell's own servers have.
 pub(super) fn all(store: &Store) -> Vec<(Kind, Resource)> {
     let providers: Vec<Provider> = values(store, PROVIDERS);
-    let with_kind = |resource: Resource| {
-        let provider = providers.iter().find(|it| it.id == resource.provider)?;
-        let kind = Kind::named(provider.url.strip_prefix("discovery://datastores/")?)?;
-        (!resource.external_id.is_empty()).then_some((kind, resource))
-    };
+    let with_kind = |resource: Resource| Some((Kind::of(&resource, &providers)?, resource));
     let resources: Vec<Resource> = values(store, RESOURCES);
     resources.into_iter().filter_map(with_kind).collect()
 }

@@ -270,7 +270,7 @@ async fn waiting_without(
     let gone: Vec<&str> = gone
         .flat_map(|it| [it.host.id.as_str(), it.host.addr.as_str()])
         .collect();
-    datastores::waiting_clusters(&**operator.backend(), &gone).await
+    datastores::waiting_clusters(operator.backend(), &gone).await
 }
 
 /// Warns if the host is the store's only voter: a drain does not move the vote.

@@ -10,7 +10,10 @@ use anyhow::{Context as _, Result};
 use async_trait::async_trait;
 use axum::extract::{Query, State};
 use flynn_appliance::Backups;
-use flynn_controller::provider::{Database, DatabaseId, NewDatabase, Rotation};
+use flynn_controller::{
+    model,
+    provider::{Database, DatabaseId, NewDatabase, Rotation},
+};
 use flynn_discovery::{
     Backend,
     cli::program,
@@ -122,6 +125,13 @@ impl Kind {
     pub(crate) fn named(name: &str) -> Option<Self> {
         let all = [Self::Postgres, Self::Mariadb, Self::Mongodb, Self::Redis];
         all.into_iter().find(|kind| kind.name() == name)
+    }
+
+    /// The kind of a database, if the cell's own servers have made it.
+    pub(crate) fn of(resource: &model::Resource, providers: &[model::Provider]) -> Option<Self> {
+        let provider = providers.iter().find(|it| it.id == resource.provider)?;
+        let kind = Self::named(provider.url.strip_prefix("discovery://datastores/")?)?;
+        (!resource.external_id.is_empty()).then_some(kind)
     }
 
     /// Also the name of the app that runs its servers.

@@ -193,11 +193,11 @@ async fn explain_refusals(service: &ServiceName, mut status: watch::Receiver<Sta
 
 /// The clusters that would lack their latest writes without the members on some servers. `gone` has the id and the address of each.
 pub(crate) async fn waiting_clusters(
-    store: &dyn Backend,
+    store: &Arc<dyn Backend>,
     gone: &[&str],
 ) -> anyhow::Result<Vec<String>> {
     // A member listens at the gateway of its server's subnet, unless the server has a loopback address.
-    let mut subnets = list_all(store, &NetworkKey::subnets()).await?;
+    let mut subnets = list_all(&**store, &NetworkKey::subnets()).await?;
     subnets.retain(|it| Claim::owner(&it.value).is_some_and(|host| gone.contains(&host.as_str())));
     let gateways = server_gateways(&subnets, &[]);
     let is_gone = |addr: &str| {
@@ -207,14 +207,14 @@ pub(crate) async fn waiting_clusters(
         })
     };
     let (prefix, mut waiting) = (Prefix::parse("datastores/")?, Vec::new());
-    for entry in list_all(store, &prefix).await? {
+    for entry in list_all(&**store, &prefix).await? {
         let service = prefix
             .strip(&entry.key)
             .and_then(|key| key.strip_suffix("/state"));
         if let Some(service) = service.and_then(|it| ServiceName::parse(it).ok())
-            && let mut status = Status::read(store, &service).await?
-            // Otherwise it was stopped.
-            && !status.peers.is_empty()
+            && let mut status = Status::read(&**store, &service).await?
+            // The state outlives a cluster that was stopped because nobody needs it.
+            && (!status.peers.is_empty() || is_in_use(store, &service).await?)
         {
             // Their leases may not have ended yet.
             status.peers.retain(|peer| !is_gone(&peer.addr));
@@ -222,6 +222,18 @@ pub(crate) async fn waiting_clusters(
         }
     }
     Ok(waiting)
+}
+
+/// Does an app have a database in the cluster `service`?
+async fn is_in_use(store: &Arc<dyn Backend>, service: &ServiceName) -> anyhow::Result<bool> {
+    let apps = flynn_controller::Store::new(Arc::clone(store));
+    let (providers, resources) = (apps.providers().await?, apps.resources().await?);
+    let mut in_use = resources.iter().filter(|it| it.removed_at.is_none());
+    Ok(in_use.any(|resource| {
+        Kind::of(resource, &providers)
+            .and_then(|kind| Cluster::service_of(kind, &resource.external_id).ok())
+            .is_some_and(|it| it == *service)
+    }))
 }
 
 /// A member, and the task that makes its backups and follows removals of servers.
@@ -356,7 +368,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_cluster_waits_if_only_copies_are_left_that_may_lack_writes() {
-        let store = MemoryBackend::new();
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
         let put = async |key: String, value: serde_json::Value| {
             let key = Key::parse(format!("datastores/{key}")).unwrap();
             store
@@ -388,7 +400,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_member_at_the_gateway_of_a_subnet_is_gone_with_its_host() {
-        let store = MemoryBackend::new();
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
         let put = async |key: String, value: serde_json::Value| {
             let (key, value) = (Key::parse(key).unwrap(), value.to_string().into());
             store.put(&key, value, Condition::Any).await.unwrap();
@@ -409,7 +421,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_cluster_without_members_waits_if_an_app_has_a_database_in_it() {
-        let store = MemoryBackend::new();
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
         let put = async |key: String, value: serde_json::Value| {
             let (key, value) = (Key::parse(key).unwrap(), value.to_string().into());
             store.put(&key, value, Condition::Any).await.unwrap();

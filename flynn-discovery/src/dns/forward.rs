@@ -129,4 +129,11 @@ mod tests {
         let expected = ["10.0.0.2:53", "[::1]:53"].map(|addr| addr.parse().unwrap());
         assert_eq!(name_servers(text), expected);
     }
+
+    #[test]
+    fn a_name_server_may_be_followed_by_a_comment() {
+        let text = "nameserver 10.0.0.2 # office\nnameserver\t10.0.0.3\t; spare\n";
+        let expected = ["10.0.0.2:53", "10.0.0.3:53"].map(|addr| addr.parse().unwrap());
+        assert_eq!(name_servers(text), expected);
+    }
 }

@@ -76,7 +76,7 @@ fn is_at(own: SocketAddr, addr: SocketAddr) -> bool {
 /// What a file like `/etc/resolv.conf` names.
 fn name_servers(text: &str) -> Vec<SocketAddr> {
     let servers = text.lines().filter_map(|line| {
-        let addr = line.strip_prefix("nameserver")?.trim();
+        let addr = line.strip_prefix("nameserver")?.split_whitespace().next()?;
         Some(SocketAddr::new(addr.parse().ok()?, 53))
     });
     servers.collect()

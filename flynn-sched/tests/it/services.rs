@@ -468,6 +468,35 @@ fn a_group_that_stops_first_keeps_its_job_on_a_draining_host_that_is_the_only_on
 }
 
 #[test]
+fn a_group_that_stops_first_keeps_its_job_until_a_host_takes_new_jobs() {
+    let cell = cell(1, &["a"]);
+    cell.put_group(service("g", 1));
+    run(&cell, SECOND);
+    let full = Host {
+        unhealthy: Some("its disk is nearly full".to_owned()),
+        ..host("a", 1000)
+    };
+    cell.join(full).unwrap();
+    let newer = Group {
+        stops_first: true,
+        ..group("g", GroupKind::Service { count: 1 }, 11)
+    };
+    let spec = Arc::clone(&newer.spec);
+    cell.put_group(newer);
+    run(&cell, SECOND);
+    assert_eq!(up_count(&cell.state()), 1, "{}", cell.log());
+    assert!(blocked(&cell).unwrap().contains("nearly full"));
+
+    cell.join(host("a", 1000)).unwrap();
+    run(&cell, MINUTE);
+    let (state, id) = (cell.state(), group_id("g"));
+    let is_replaced = state
+        .jobs_of(&id)
+        .any(|job| job.spec == spec && job.status.phase == Phase::Up);
+    assert!(is_replaced, "{}", cell.log());
+}
+
+#[test]
 fn an_omni_group_has_a_job_on_each_matching_host_and_on_new_ones() {
     let cell = SimCluster::new(1);
     let tagged = |id: &str| {

@@ -6,6 +6,7 @@ use crate::{
     ClusterState, Group, GroupStatus, Job, Phase,
     budget::Budget,
     clock::millis,
+    placement::{Need, Obstacle, obstacle},
     scheduler::{
         Proposal, ServiceScheduler,
         backoff::{Held, how_it_ended, is_young},
@@ -24,7 +25,7 @@ pub(super) fn schedule(
 ) {
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     let mut roster = Roster::of(cell, group, millis(scheduler.lost_grace), proposal);
-    if group.stops_first {
+    if group.stops_first && has_open_host(cell, group) {
         // A job that must leave its host moves as usual: a new one may find no place.
         let is_replaced_here =
             |job: &Job| !job.is_current(group) && !must_leave(job, cell.host(&job.host));
@@ -82,6 +83,13 @@ pub(super) fn schedule(
         ..GroupStatus::default()
     };
     proposal.note(group, status);
+}
+
+/// Would any host take a job of the group, if it had room?
+fn has_open_host(cell: &ClusterState, group: &Group) -> bool {
+    let need = Need::of(group);
+    cell.hosts()
+        .any(|host| obstacle(host, &need).is_none_or(|found| found > Obstacle::Unhealthy))
 }
 
 /// Lets jobs go from hosts that must be emptied although there is no room for them elsewhere, if their group says how many

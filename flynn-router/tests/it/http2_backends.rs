@@ -174,6 +174,29 @@ async fn grpc_passes_with_its_trailers_on_one_connection() {
 }
 
 #[tokio::test]
+async fn a_grpc_answer_with_a_length_keeps_its_status() {
+    /// `content-type: application/grpc` and `content-length: 6`.
+    const FIELDS: &[u8] = b"\x0f\x10\x10application/grpc\x0f\x0d\x016";
+    const TRAILERS: &[u8] = b"\x00\x0bgrpc-status\x010";
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stage = stage_of(listener.local_addr().unwrap()).await;
+    let mut client = Client::connect(stage.addr).await;
+    let call = Request::post("http://test/").body(()).unwrap();
+    let send = client.ready().await.unwrap();
+    let (response, _) = send.send_request(call, true).unwrap();
+    let mut backend = raw_backend(&listener).await;
+    let answer = [
+        frame(HEADERS, END_HEADERS, 1, &[OK, FIELDS].concat()),
+        frame(DATA, 0, 1, b"served"),
+        frame(HEADERS, END_HEADERS | END_STREAM, 1, TRAILERS),
+    ];
+    backend.write_all(&answer.concat()).await.unwrap();
+    let (_, text, trailers) = read(response).await.unwrap();
+    assert_eq!(text, "served");
+    assert_eq!(trailers["grpc-status"], "0");
+}
+
+#[tokio::test]
 async fn a_client_of_http1_is_answered_in_its_own_way() {
     let backend = Echo::start().await;
     let stage = backend.stage().await;

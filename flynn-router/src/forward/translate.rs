@@ -108,13 +108,18 @@ pub(crate) fn write_response(
     is_head: bool,
 ) -> bool {
     let may_have_body = !is_head && !matches!(head.status.as_u16(), 100..200 | 204 | 304);
-    let lacks_length = may_have_body && !head.headers.contains_key(header::CONTENT_LENGTH);
+    // In HTTP/1, trailers cannot follow a body with a length. `h2` still checks that length.
+    let drops_length = may_have_body && has_body && expects_trailers(&head.headers);
+    let has_length = !drops_length && head.headers.contains_key(header::CONTENT_LENGTH);
+    let lacks_length = may_have_body && !has_length;
     let is_chunked = lacks_length && has_body;
     out.extend_from_slice(b"HTTP/1.1 ");
     out.extend_from_slice(head.status.as_str().as_bytes());
     out.extend_from_slice(b" \r\n");
     for (name, value) in &head.headers {
-        line(out, name.as_str().as_bytes(), value.as_bytes());
+        if !(drops_length && *name == header::CONTENT_LENGTH) {
+            line(out, name.as_str().as_bytes(), value.as_bytes());
+        }
     }
     if is_chunked {
         line(out, b"transfer-encoding", b"chunked");
@@ -124,6 +129,13 @@ pub(crate) fn write_response(
     }
     out.extend_from_slice(b"\r\n");
     is_chunked
+}
+
+/// Does a head announce trailers? gRPC has its status there, and does not say so.
+fn expects_trailers(headers: &HeaderMap) -> bool {
+    let kind = headers.get(header::CONTENT_TYPE);
+    let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    is_grpc || headers.contains_key(header::TRAILER)
 }
 
 /// The end of a body in chunks.

@@ -17,6 +17,7 @@ use crate::{
         App, Counts, Deployment, DeploymentEvent, DeploymentStatus, EventKind, Formation,
         NewDeployment, ProcessType, Release, Time,
     },
+    secret,
     store::{Claim, DeploymentRecord},
 };
 
@@ -77,8 +78,8 @@ impl Store {
             let next = self.next_formation(app).await?;
             let running = self.release(app.release.as_deref().unwrap_or_default());
             let running = running.await?;
-            let trials = self.trials(app, running.as_ref(), &release.value).await?;
-            let mut record = new_record(app, &release.value, present, next, first, trials);
+            let checks = self.checks(app, running.as_ref(), &release.value).await?;
+            let mut record = new_record(app, &release.value, present, next, first, checks);
             if let Some(new) = self.find_formation(&app.id, &release.value.id).await?
                 && !is_current
             {
@@ -139,49 +140,54 @@ impl Store {
         Ok(())
     }
 
-    /// The trials that `release` must pass before it replaces the `current` one.
-    async fn trials(
+    /// The checks that `release` must pass before it replaces the `current` one.
+    async fn checks(
         &self,
         app: &App,
         current: Option<&Release>,
         release: &Release,
-    ) -> Result<Trials> {
-        let command = release.processes.get(ProcessType::RELEASE);
-        let mut trials = Trials {
-            has_command: command.is_some(),
+    ) -> Result<Checks> {
+        let checks = Checks {
+            has_command: release.processes.contains_key(ProcessType::RELEASE),
             // A rollback is urgent.
             has_canary: app.strategy == CANARY && release.served_at.is_none(),
         };
-        // So is a release for jobs that have lost their database.
-        if let Some(current) = current
-            && (trials.has_command || trials.has_canary)
-            && self.brings_new_password(app, current, release).await?
-        {
-            trials.has_canary = false;
-            // The same command has run for the same code. If it failed now, the app would stay without its database.
-            let before = current.processes.get(ProcessType::RELEASE);
-            trials.has_command &= current.artifacts != release.artifacts
-                || before.map(ProcessType::full_args) != command.map(ProcessType::full_args);
-        }
-        Ok(trials)
-    }
-
-    /// Does `release` replace a former password of a database in the app's `current` release?
-    async fn brings_new_password(
-        &self,
-        app: &App,
-        current: &Release,
-        release: &Release,
-    ) -> Result<bool> {
+        let Some(current) = current.filter(|_| checks.has_command || checks.has_canary) else {
+            return Ok(checks);
+        };
         let databases = self.resources().await?;
-        let is_outdated = |release: &Release| {
+        let with_new_passwords = |release: &Release| {
             let mut env = release.env.clone();
             for database in databases.iter().filter(|it| it.is_of(&app.id)) {
                 database.update_password(&mut env);
             }
-            env != release.env
+            env
         };
-        Ok(is_outdated(current) && !is_outdated(release))
+        let renewed = with_new_passwords(current);
+        if renewed == current.env || with_new_passwords(release) != release.env {
+            return Ok(checks);
+        }
+        // The release brings a new password to jobs that have lost their database, so it is urgent, too. If nothing else changes,
+        // its command has run already, and a failure of it would only keep the app locked out.
+        let command = |it: &Release| {
+            it.processes
+                .get(ProcessType::RELEASE)
+                .map(ProcessType::full_args)
+        };
+        let keeps_variables = renewed.iter().all(|(name, value)| {
+            // A secret of the app with the password in it was sealed anew.
+            release
+                .env
+                .get(name)
+                .is_some_and(|it| it == value || secret::owner(it) == Some(app.id.as_str()))
+        });
+        let is_same = keeps_variables
+            && current.artifacts == release.artifacts
+            && command(current) == command(release);
+        Ok(Checks {
+            has_command: checks.has_command && !is_same,
+            has_canary: false,
+        })
     }
 
     /// What the next release of an app is to run: the present formation, with the counts and tags that other process
@@ -484,7 +490,7 @@ pub(super) fn plan_failure(
 
 /// What a deployment does before it moves the app's jobs.
 #[derive(Debug, Clone, Copy)]
-struct Trials {
+struct Checks {
     has_command: bool,
     has_canary: bool,
 }
@@ -497,7 +503,7 @@ fn new_record(
     before: Option<Formation>,
     next: Formation,
     first: &Counts,
-    trials: Trials,
+    checks: Checks,
 ) -> DeploymentRecord {
     let old = before.clone().unwrap_or_default().processes;
     // Process types that the new release does not have any more only stop.
@@ -516,13 +522,13 @@ fn new_record(
     } else {
         &app.strategy
     };
-    let is_tried = trials.has_canary && has_jobs(&old) && has_jobs(&processes);
+    let is_tried = checks.has_canary && has_jobs(&old) && has_jobs(&processes);
     let canary = is_tried.then(|| app.canary());
     DeploymentRecord {
         before,
         rollout: Rollout {
             old,
-            wait: Wait::first(trials.has_command, canary.is_some()),
+            wait: Wait::first(checks.has_command, canary.is_some()),
             ..Rollout::default()
         },
         deployment: Deployment {

@@ -10,6 +10,7 @@ use flynn_controller::{
 use super::world_with;
 use crate::{
     databases::{Databases, for_app},
+    deploy::ended,
     faulty::{Fault, Faulty},
     world::{event_where, platform, release_of, scale_to},
 };
@@ -70,6 +71,19 @@ async fn a_release_command_that_fails_does_not_keep_a_new_password_from_the_app(
     world.until_up(&renewed, "web", 1).await;
     let told = user.is_told("-a shop env set OTHER=1").await;
     assert!(told.contains("The release command failed"), "{told}");
+
+    // Another database may be empty, so the command runs for it.
+    platform
+        .rotate_resource("postgres", "shop-postgres")
+        .await
+        .unwrap();
+    let mut moved = release_of(&platform.app("shop").await.unwrap(), "sleep");
+    moved.processes = release.processes;
+    moved.env = [("DATABASE_URL", "postgres://elsewhere")].into();
+    let moved = platform.create_release(moved).await.unwrap();
+    let deployment = platform.deploy("shop", &moved.id).await.unwrap();
+    let error = ended(world.store(), &deployment).await.pop().unwrap().error;
+    assert!(error.contains("The release command failed"), "{error}");
 }
 
 #[tokio::test]

@@ -29,7 +29,9 @@ impl Blog {
         let world = World::with_hosts(0).await;
         let host = HostId::parse("host0").unwrap();
         let membership = world.cluster.join(a_host(&host)).await.unwrap();
-        world.until("it joined", |it| it.host(&host).is_some()).await;
+        world
+            .until("it joined", |it| it.host(&host).is_some())
+            .await;
         let release = world.blog(0).await;
         let volume = world.platform.add_volume("blog", data("/data", ""));
         volume.await.unwrap();
@@ -48,7 +50,9 @@ impl Blog {
     /// Waits for the job of a process type, and reports its phase.
     async fn report(&self, process: &str, phase: Phase) {
         let is_meant = |job: &&Arc<flynn_sched::Job>| job.group.as_str().ends_with(process);
-        let placed = self.world.until("it is placed", |state| state.jobs().any(|it| is_meant(&it)));
+        let placed = self
+            .world
+            .until("it is placed", |state| state.jobs().any(|it| is_meant(&it)));
         placed.await;
         let state = self.world.cluster.snapshot().await.unwrap();
         let job = state.jobs().find(is_meant).unwrap();
@@ -88,7 +92,10 @@ async fn a_deployment_is_refused() {
     for (is_draining, unhealthy) in [(true, None), (false, Some("full"))] {
         blog.set_host(is_draining, unhealthy).await;
         let error = platform.deploy("blog", &next).await.unwrap_err();
-        assert!(error.to_string().contains("its volume is on host0"), "{error}");
+        assert!(
+            error.to_string().contains("its volume is on host0"),
+            "{error}"
+        );
     }
     blog.set_host(false, None).await;
     platform.deploy("blog", &next).await.unwrap();
@@ -119,7 +126,10 @@ async fn the_password_of_its_database_stays() {
     let id = added.unwrap().id;
     blog.set_host(true, None).await;
     let error = platform.rotate_resource("postgres", &id).await.unwrap_err();
-    assert!(error.to_string().contains("its volume is on host0"), "{error}");
+    assert!(
+        error.to_string().contains("its volume is on host0"),
+        "{error}"
+    );
     blog.set_host(false, None).await;
     let rotated = platform.rotate_resource("postgres", &id).await.unwrap();
     assert_eq!(rotated.rotations, Some(1));

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::strategy::STRATEGIES;
 pub(crate) use self::{
-    observe::{JobFailure, Observed, UpSince, closed_hosts, observe},
+    observe::{JobFailure, Observed, UpSince, irreplaceable_types, observe},
     strategy::{CANARY, DeployStrategy, ONE_DOWN_ONE_UP},
 };
 use crate::model::{Counts, Deployment, ProcessType};
@@ -201,12 +201,11 @@ impl Rollout {
                 };
                 let stops_first = matches!(plan.strategy, DeployStrategy::OneDownOneUp)
                     && step.wait == Wait::Down;
-                let mut replaced = self.moving.iter().filter(|it| plan.goal.contains_key(*it));
                 if stops_first
-                    && let Some(closed) = replaced.find_map(|it| observed.closed_hosts.get(it))
+                    && let Some(name) = self.moving.first().filter(|it| plan.goal.contains_key(*it))
+                    && let Some(why) = observed.irreplaceable_types.get(name)
                 {
-                    let reason = format!("{closed}. {}", self.outlook(plan));
-                    return Action::fail(reason, &self.moving[0]);
+                    return Action::fail(format!("{why}. {}", self.outlook(plan)), name);
                 }
                 self.old = step.old;
                 self.new = step.new;

@@ -71,7 +71,7 @@ pub(super) async fn create(
     Ok(())
 }
 
-/// Fails with the reason if `flynn apps` does not list a name that is taken.
+/// Fails if a name that is taken belongs to another team, or is the first name of a renamed app.
 async fn check_listed(client: &Client, name: &str) -> Result<()> {
     let Ok(owner) = client.app(name).await else {
         bail!("the name {name} is taken by another team: choose another one");

@@ -55,7 +55,7 @@ pub(super) async fn purge(context: &Context, yes: bool, remote: &str) -> Result<
         context.on_app_as(Role::Admin).await?;
         app::warn_of_splits(&client, app).await?;
     }
-    // A first name may look like the name of an app that is no longer needed.
+    // Ask with the present name: the user may have typed the first name.
     let name = living.as_ref().map_or(name, |app| app.name.clone());
     let which = if living.is_some() {
         "the app"

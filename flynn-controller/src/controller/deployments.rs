@@ -8,8 +8,8 @@ use super::leader::Leader;
 use crate::{
     Error, Result,
     deploy::{
-        Action, DEFAULT_TIMEOUT, DeployStrategy, Plan, Rollout, UpSince, Wait, closed_hosts,
-        has_jobs, observe,
+        Action, DEFAULT_TIMEOUT, DeployStrategy, Plan, Rollout, UpSince, Wait, has_jobs,
+        irreplaceable_types, observe,
     },
     job_view::is_settled,
     model::{Deployment, DeploymentEvent, DeploymentStatus, JobState, ProcessType, Time},
@@ -92,7 +92,7 @@ impl Leader {
             now_ms,
         );
         if let (Some(app), Some(old)) = (catalog.apps.get(&new.app_id), old) {
-            observed.closed_hosts = closed_hosts(state, app, old);
+            observed.irreplaceable_types = irreplaceable_types(state, app, old);
         }
         let command = group_id(&new.app_id, &owner, ProcessType::RELEASE)?;
         observed.command = state.group_status(&command).cloned().unwrap_or_default();

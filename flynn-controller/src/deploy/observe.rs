@@ -31,8 +31,8 @@ pub(crate) struct Observed {
     pub command: Arc<GroupStatus>,
     /// A host has a job of the release command that has not ended.
     pub is_command_running: bool,
-    /// The [`closed_hosts`] of the old release.
-    pub closed_hosts: BTreeMap<String, String>,
+    /// The [`irreplaceable_types`] of the old release.
+    pub irreplaceable_types: BTreeMap<String, String>,
     /// When the next running job will have settled, in milliseconds since the Unix epoch.
     pub settles_at_ms: Option<u64>,
 }
@@ -141,9 +141,8 @@ pub(crate) fn observe(
     observed
 }
 
-/// The process types with a running job that no other could replace, because the host of its volume takes no new jobs. Each has a
-/// sentence that says so.
-pub(crate) fn closed_hosts(
+/// The process types that have a running job whose volume is on a host that takes no new jobs, each with a sentence that says so.
+pub(crate) fn irreplaceable_types(
     state: &ClusterState,
     app: &App,
     release: &Release,
@@ -160,7 +159,7 @@ pub(crate) fn closed_hosts(
             .find(|it| it.is_draining || it.unhealthy.is_some())?
             .id;
         let why = format!(
-            "`{name}` of {0} cannot start again, because its volume is on {host}, which takes no new jobs: `flynn -a {0} doctor` says why",
+            "`{name}` of {0} cannot be replaced, because its volume is on {host}, which takes no new jobs: `flynn -a {0} doctor` says why",
             app.name
         );
         Some((name.clone(), why))

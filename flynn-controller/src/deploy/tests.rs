@@ -665,7 +665,8 @@ proptest! {
                 prop_assert!(up >= *wanted);
             }
         }
-        prop_assert!(failed.is_some_and(|reason| reason.contains("did not come up") || reason.contains("came up")));
+        let has_stopped_a_type = goal.iter().any(|(name, count)| *count > 0 && rollout.old[name] == 0);
+        prop_assert_eq!(failed.map(|reason| reason.ends_with("is still running.")), Some(!has_stopped_a_type));
         prop_assert!(now_ms <= 120_000 * u64::from(total + 1));
     }
 }

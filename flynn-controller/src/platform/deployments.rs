@@ -3,7 +3,7 @@
 use super::Platform;
 use crate::{
     Error, Result,
-    deploy::{ONE_DOWN_ONE_UP, closed_hosts},
+    deploy::{ONE_DOWN_ONE_UP, irreplaceable_types},
     model::{Deployment, NewDeployment, Role, TeamUsage},
     store::{check_base, check_types},
 };
@@ -64,7 +64,7 @@ impl Platform {
         if app.strategy == ONE_DOWN_ONE_UP {
             // The rollout would fail, too, but only after the release command.
             let old = self.current_release(&app.id).await?.unwrap_or_default();
-            let closed = closed_hosts(&state, &app, &old);
+            let closed = irreplaceable_types(&state, &app, &old);
             if let Some(why) = wanted.processes.keys().find_map(|it| closed.get(it)) {
                 return Err(Error::refused(why.clone()));
             }

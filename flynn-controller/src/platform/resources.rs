@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     Error, Result,
-    deploy::closed_hosts,
+    deploy::irreplaceable_types,
     model::{
         App, NewResource, Place, Primary, Provider, Resource, Rewind, Rewound, Role, Time, Upgrade,
         Upgraded, check_name, new_id,
@@ -127,21 +127,22 @@ impl Platform {
         let Some(app) = self.store.app(app).await? else {
             return Ok(());
         };
-        let current = self
-            .store
-            .release(app.release.as_deref().unwrap_or_default());
-        let (current, name) = (current.await?.unwrap_or_default(), &app.name);
-        let state = self.cluster.snapshot().await?;
-        let why = if self.store.open_deployment(&app.id).await?.is_some() {
-            format!(
+        let name = &app.name;
+        if self.store.open_deployment(&app.id).await?.is_some() {
+            let why = format!(
                 "app {name} is being deployed, and could not get the new password: wait for the end, or type `flynn -a {name} deployment cancel`"
-            )
-        } else if let Some((_, closed)) = closed_hosts(&state, &app, &current).pop_first() {
-            format!("the password stays, unless you scale the app's jobs to 0: {closed}")
-        } else {
-            return Ok(());
-        };
-        Err(Error::Conflict { why })
+            );
+            return Err(Error::Conflict { why });
+        }
+        let current = self.current_release(&app.id).await?.unwrap_or_default();
+        let state = self.cluster.snapshot().await?;
+        if let Some((process, why)) = irreplaceable_types(&state, &app, &current).pop_first() {
+            let why = format!(
+                "{why}. The password is unchanged; to change it now, first type `flynn -a {name} scale {process}=0`"
+            );
+            return Err(Error::Conflict { why });
+        }
+        Ok(())
     }
 
     /// Counts a rotation until the result is dropped. It never waits for room: after a wait, the number of the rotation could

@@ -54,20 +54,21 @@ impl Store {
         Ok(names)
     }
 
-    /// Records jobs, which are sorted by app, in one commit. An app whose records cannot be read holds up no other.
+    /// Records jobs, which are sorted by app, in one commit. If the records of an app cannot be read, the other apps' jobs
+    /// are committed, and then that error is returned.
     async fn write_batch(&self, jobs: &[Job], known: &BTreeSet<String>) -> Result<()> {
         self.change("the records of jobs", || async {
             let plans = jobs.chunk_by(|a, b| a.app == b.app);
             let plans: Vec<_> = plans.map(|jobs| self.plan_jobs(jobs, known)).collect();
             let mut plans = stream::iter(plans).buffered(READS);
-            let (mut txn, mut forgotten, mut planned) = (Txn::default(), Vec::new(), Ok(()));
+            let (mut txn, mut forgotten, mut read) = (Txn::default(), Vec::new(), Ok(()));
             while let Some(plan) = plans.next().await {
                 match plan {
                     Ok((of_app, old)) => {
                         txn.append(of_app);
                         forgotten.extend(old);
                     }
-                    Err(error) => planned = Err(error),
+                    Err(error) => read = Err(error),
                 }
             }
             for old in forgotten {
@@ -75,7 +76,7 @@ impl Store {
                     txn.delete(old);
                 }
             }
-            Ok((txn, planned))
+            Ok((txn, read))
         })
         .await?
     }

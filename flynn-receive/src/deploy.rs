@@ -273,7 +273,7 @@ impl Deployer {
         let has_command = output.is_some();
         let mut is_command_over = !has_command;
         let mut output = output.unwrap_or_else(|| stream::empty().boxed()).fuse();
-        // The stream may lag behind the whole log, which is shown when the command has ended.
+        // The whole log is shown when the command ends. Skip the stream's lines that it included.
         let (mut output_lines, mut log_lines) = (0, 0);
         let mut told = HashSet::new();
         let mut events = self.controller.deployment_events(deployment);

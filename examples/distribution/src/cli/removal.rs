@@ -231,7 +231,7 @@ async fn check_writes(operator: &Operator, state: &ClusterState, host: &HostId) 
     Ok(())
 }
 
-/// One of `servers` that is drained or down, if `host` is one of the last two that run jobs. A cell of two has none, and so can shrink to one.
+/// One of `servers` that is drained or down, if `host` is one of the last two that run jobs. `None` in a cell of two, so that it can shrink to one.
 fn missing_reserve<'s>(
     state: &ClusterState,
     servers: &'s [String],

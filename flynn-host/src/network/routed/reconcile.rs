@@ -166,16 +166,14 @@ pub(super) async fn enforce(
         sleep(PAUSE).await;
         tokio::select! {
             changed = plans.changed() => if changed.is_err() { return },
-            Some((namespace, event)) = others.watches.next() => {
-                others.note(namespace, event);
-                while let Some(Some((namespace, event))) = others.watches.next().now_or_never() {
-                    others.note(namespace, event);
-                }
-            }
+            Some((namespace, event)) = others.watches.next() => others.note(namespace, event),
             // Some programs remove all rules when they start, and a watch may have ended.
             _ = checks.tick() => if !rules::exist(&layout).await { applied.clear() },
             // The table may be there, but emptied or from a file.
             _ = rewrites.tick() => applied.clear(),
+        }
+        while let Some(Some((namespace, event))) = others.watches.next().now_or_never() {
+            others.note(namespace, event);
         }
     }
 }

@@ -298,11 +298,11 @@ async fn a_site_at_the_root_does_not_show_what_is_for_the_platform() {
 }
 
 #[tokio::test]
-async fn a_staticfile_from_windows_names_the_directory_to_serve() {
+async fn a_staticfile_from_windows_or_with_blanks_names_the_directory_to_serve() {
     let text = "\u{feff}root: site\r\n";
     let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-    for bytes in [text.as_bytes().to_vec(), little, big] {
+    for bytes in [text.into(), little, big, "  root : site \n".into()] {
         let mut workshop = Workshop::new();
         workshop.file("site/index.html", "hello");
         fs::write(workshop.source.join("Staticfile"), bytes).unwrap();

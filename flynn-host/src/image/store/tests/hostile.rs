@@ -192,6 +192,34 @@ fn a_layer_does_not_learn_which_files_the_host_has() {
     assert_eq!(fs::read_to_string(f.root.join("x")).unwrap(), "its own");
 }
 
+#[test]
+fn absolute_names_in_a_layer_begin_at_its_root() {
+    if !rustix::process::geteuid().is_root() {
+        return; // nobody else may give files to the users of images
+    }
+    let f = fixture();
+    let victim = f.dir.path().join("victim");
+    fs::write(&victim, "untouched").unwrap();
+    let name = victim.to_str().unwrap();
+    let layer = archive(&[
+        ("/", EntryType::Directory, ""),
+        (name, EntryType::Regular, "its own"),
+        ("again", EntryType::Link, name),
+    ]);
+    let limits = UnpackLimits::default();
+    unpack_over(&*layer, &f.root, limits, Owner::Image, &[]).unwrap();
+    assert_eq!(fs::read_to_string(f.root.join("again")).unwrap(), "its own");
+    assert_eq!(fs::read_to_string(&victim).unwrap(), "untouched");
+
+    for entry in [
+        ("/../victim", EntryType::Regular, "x"),
+        ("hard", EntryType::Link, "/etc/passwd"),
+    ] {
+        let layer = archive(&[entry]);
+        unpack_over(&*layer, &f.root, limits, Owner::Image, &[]).unwrap_err();
+    }
+}
+
 #[tokio::test]
 async fn all_layers_of_an_image_share_one_limit() {
     if !rustix::process::geteuid().is_root() {

@@ -361,6 +361,8 @@ impl<'a> Unpacker<'a> {
         for component in path.components() {
             match component {
                 Component::CurDir => {}
+                // Some builders, such as kaniko, write absolute names. They begin at the image's root.
+                Component::RootDir if self.owner == Some(Owner::Image) => {}
                 Component::Normal(name) => inside.push(name),
                 _ => return refuse(format!("{} leads out of it", path.display())),
             }

@@ -572,3 +572,19 @@ async fn a_server_without_replication_slots_is_backed_up() {
     world.proven().await;
     kept.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_time_before_max_connections_was_lowered_comes_back() {
+    let world = World::new(174, |disk| Arc::new(disk)).await;
+    let (kept, addr, shop) = world.start_shop().await;
+    shop.batch_execute("CREATE TABLE sales AS SELECT 1 AS number")
+        .await
+        .unwrap();
+    let before = now(&shop).await;
+    shop.batch_execute("DELETE FROM sales").await.unwrap();
+    let lowered = world.server(2).with_setting("max_connections", "50");
+    let lowered = lowered.with_archive(world.archive.clone());
+    lowered.restore_at(&addr, "shop", &before).await.unwrap();
+    assert_eq!(sales(&client(&addr, "shop", "x").await.unwrap()).await, [1]);
+    kept.shutdown().await;
+}

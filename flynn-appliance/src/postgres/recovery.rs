@@ -22,7 +22,7 @@ use crate::{
     archive::{Archive, BLOCK, Base, Good, now_ms},
     backups::no_archive,
     cluster::Writes,
-    server::{clear, file},
+    server::{clear, file, runs},
 };
 
 impl Postgres {
@@ -206,6 +206,8 @@ impl Postgres {
         let mut past = self.spare(name)?;
         // The archive has the files that are replayed.
         past.settings.archive_mode = Some("on");
+        // A hot standby refuses a log that was written with a higher `max_connections`, or the like, than its own.
+        past.settings.hot_standby = "off";
         past.settings.set("restore_command", RESTORE);
         past.settings.set("recovery_target_action", "promote");
         if let Some(until) = until {
@@ -217,14 +219,18 @@ impl Postgres {
         read?;
         let past = restored?;
         remove(&past.data().join(STANDBY))?;
-        self.runner
-            .write(&past.data().join("recovery.signal"), "")?;
+        let signal = past.data().join("recovery.signal");
+        self.runner.write(&signal, "")?;
         let log = Log::open(&past)?;
         let recovered = async {
             let mut running = past.running.lock().await;
             past.configure(&running, None, Some(&Writes::Alone)).await?;
             past.start(&mut running)?;
             let ready = async {
+                // The server deletes the file when it has recovered. Before that, it would refuse and log each login.
+                while signal.exists() && runs(running.server.as_ref()) {
+                    sleep(RETRY).await;
+                }
                 while past.connect(&mut running).await?.ask(IS_COPY).await? == "t" {
                     sleep(RETRY).await;
                 }

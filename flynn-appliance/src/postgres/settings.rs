@@ -31,6 +31,8 @@ pub(super) struct Settings {
     pub(super) others: BTreeMap<String, String>,
     /// PostgreSQL's `archive_mode`, if finished files of the log are put into [`SPOOL`].
     pub(super) archive_mode: Option<&'static str>,
+    /// PostgreSQL's `hot_standby`.
+    pub(super) hot_standby: &'static str,
     pub(super) memory_per_connection: Option<u64>,
     /// Does the server let only [`USER`] in while it is a copy?
     pub(super) has_private_copies: bool,
@@ -58,6 +60,7 @@ impl Settings {
             tls: None,
             others: BTreeMap::new(),
             archive_mode: None,
+            hot_standby: "on",
             memory_per_connection: None,
             has_private_copies: false,
             users: "all".to_owned(),
@@ -118,6 +121,7 @@ impl Settings {
             "synchronous_standby_names",
             names(writes.unwrap_or(&Writes::Refused)),
         );
+        set("hot_standby", self.hot_standby.to_owned());
         // `pg_rewind` needs this.
         set("wal_log_hints", "on".to_owned());
         for (name, value) in FIXED {
@@ -168,7 +172,6 @@ impl Settings {
 /// Settings that replication depends on.
 const FIXED: &[(&str, &str)] = &[
     ("wal_level", "replica"),
-    ("hot_standby", "on"),
     ("fsync", "on"),
     ("synchronous_commit", "on"),
     ("full_page_writes", "on"),

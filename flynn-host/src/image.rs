@@ -2,6 +2,7 @@
 
 #[cfg(feature = "blob")]
 mod blob;
+mod checksum;
 mod early;
 mod file;
 mod manifest;

@@ -8,10 +8,12 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use sha2::{Digest, Sha256};
 use tar::Archive;
 
-use super::store::{BLOCK, Temporary, cached};
+use super::{
+    checksum::Checksum,
+    store::{BLOCK, Temporary, cached},
+};
 use crate::{host::check_room, runtime::Image};
 
 /// An image, with its settings for the jobs that run in it.
@@ -207,7 +209,7 @@ impl Contents {
         let mut from = self.open(name)?;
         let temporary = Temporary::new(dir);
         let mut new = File::create(&temporary.0)?;
-        let (mut hash, mut size) = (Sha256::new(), 0);
+        let (mut hash, mut size) = (Checksum::default(), 0);
         let mut block = vec![0; BLOCK];
         loop {
             let count = from.read(&mut block)?;
@@ -220,7 +222,7 @@ impl Contents {
             size += count as u64;
         }
         new.sync_all()?;
-        let sha256 = hex::encode(hash.finalize());
+        let sha256 = hash.finish();
         fs::rename(&temporary.0, cached(dir, &sha256))?;
         Ok(Part {
             digest: format!("sha256:{sha256}"),

@@ -13,7 +13,6 @@ use std::{
 use flynn_sched::spec::{Artifact, is_image};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     sync::{Semaphore, watch},
@@ -23,6 +22,7 @@ use uuid::Uuid;
 
 use super::{
     ArtifactReader, ArtifactSource, CELL_IMAGE, Files, JobImage,
+    checksum::Checksum,
     early::EarlyUnpack,
     manifest::{MAX_JSON, Manifest, Part, is_sha256},
     skopeo, trees,
@@ -163,7 +163,7 @@ impl ArtifactStore {
     ) -> Result<String> {
         let disk = |e: io::Error| Error::file("write", temporary, e);
         let mut file = tokio::fs::File::create(temporary).await.map_err(disk)?;
-        let mut hash = Sha256::new();
+        let mut hash = Checksum::default();
         let mut size = 0u64;
         let mut buffer = vec![0; BLOCK];
         loop {
@@ -203,7 +203,7 @@ impl ArtifactStore {
         // Only `flush` reports an error of the last write. Cached archives are not verified before use, so sync before the rename.
         file.flush().await.map_err(disk)?;
         file.sync_all().await.map_err(disk)?;
-        Ok(hex::encode(hash.finalize()))
+        Ok(hash.finish())
     }
 
     /// An image with all its parts, of which those are fetched that are missing.
@@ -568,12 +568,12 @@ pub(super) fn delete_if_damaged(path: &Path, file: &File) -> bool {
 fn sha256_of(mut file: &File) -> io::Result<String> {
     file.rewind()?;
     let mut file = BufReader::with_capacity(BLOCK, file);
-    let mut hash = Sha256::new();
+    let mut hash = Checksum::default();
     while !file.fill_buf()?.is_empty() {
         hash.update(file.buffer());
         file.consume(file.buffer().len());
     }
-    Ok(hex::encode(hash.finalize()))
+    Ok(hash.finish())
 }
 
 /// A part of an image in the cell's blob store.

@@ -219,6 +219,16 @@ async fn a_client_of_http1_is_answered_in_its_own_way() {
 }
 
 #[tokio::test]
+async fn a_target_that_http2_cannot_carry_is_not_blamed_on_the_backend() {
+    let backend = Echo::start().await;
+    let stage = backend.stage().await;
+    for (target, status) in [("/", 200), ("/<script>", 400), ("/", 200)] {
+        assert_eq!(stage.connect().await.get(target).await.status, status);
+    }
+    assert_eq!(backend.connections.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
 async fn a_client_that_waits_is_told_to_continue() {
     let backend = Echo::start().await;
     let stage = backend.stage().await;

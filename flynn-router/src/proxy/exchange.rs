@@ -100,6 +100,7 @@ enum Outcome {
 #[derive(Debug, Clone, Copy)]
 enum ClientFault {
     Gone,
+    BadTarget,
     BadBody,
     LargeBody,
     SlowBody,

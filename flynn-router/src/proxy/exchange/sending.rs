@@ -1,6 +1,6 @@
 //! The request, on its way to the backend.
 
-use std::{future::pending, io, sync::atomic::Ordering, time::Duration};
+use std::{future::pending, sync::atomic::Ordering, time::Duration};
 
 use tokio::io::AsyncWriteExt as _;
 
@@ -8,6 +8,7 @@ use super::{ClientFault, Progress, fill_body};
 use crate::{
     body::Body,
     buffer::Buffer,
+    forward::translate,
     proxy::{downstream::FromClient, http2::Unsent, upstream::ToBackend},
     timer::Timer,
 };
@@ -31,15 +32,14 @@ impl Sending<'_> {
     pub(super) async fn run(&mut self) -> ClientFault {
         /// How much of the next request is read while this one is answered.
         const AHEAD: usize = Buffer::SMALL;
-        if self.send_head().await.is_err() {
-            return pending().await;
-        }
-        if let Some(body) = self.body.take() {
-            match self.send_body(body).await {
-                Ok(()) => {}
-                Err(Some(fault)) => return fault,
-                Err(None) => return pending().await,
-            }
+        let sent = match (self.send_head().await, self.body.take()) {
+            (Ok(()), Some(body)) => self.send_body(body).await,
+            (sent, _) => sent,
+        };
+        match sent {
+            Ok(()) => {}
+            Err(Some(fault)) => return fault,
+            Err(None) => return pending().await,
         }
         self.progress.is_sent.store(true, Ordering::Relaxed);
         if let FromClient::H2(client) = &self.from {
@@ -57,22 +57,27 @@ impl Sending<'_> {
         pending().await
     }
 
-    async fn send_head(&mut self) -> io::Result<()> {
+    /// `Err(None)`: the backend does not take it.
+    async fn send_head(&mut self) -> Result<(), Option<ClientFault>> {
         let to = match &mut self.to {
             ToBackend::H1(to) => to,
             ToBackend::H2(backend) => {
+                let (head, framing, len) =
+                    translate::request(self.head).ok_or(Some(ClientFault::BadTarget))?;
+                let whole_body = self.body.is_none().then(|| &self.head[len..]);
                 // If sending fails, the receiving half gets an error that says that nothing was sent.
                 self.progress.was_sent.store(true, Ordering::Relaxed);
-                let asked = backend.ask(self.head, self.body.is_none()).await;
-                return asked.map_err(|_| io::ErrorKind::BrokenPipe.into());
+                return backend
+                    .ask(head, framing, whole_body)
+                    .await
+                    .map_err(|_| None);
             }
         };
         let mut rest = self.head;
         while !rest.is_empty() {
-            let n = to.write(rest).await?;
-            if n == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
-            }
+            let Ok(n @ 1..) = to.write(rest).await else {
+                return Err(None);
+            };
             self.progress.was_sent.store(true, Ordering::Relaxed);
             rest = &rest[n..];
         }

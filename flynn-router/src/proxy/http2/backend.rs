@@ -27,7 +27,10 @@ use tokio::{
 };
 
 use super::body::{Incoming, Outgoing, Stage, Unsent};
-use crate::{body::Body, forward::translate};
+use crate::{
+    body::{Body, Framing},
+    forward::translate,
+};
 
 /// The requests that share a connection; most servers allow no more streams.
 const STREAMS: usize = 100;
@@ -182,10 +185,14 @@ impl Backend {
         Ok((backend, is_pooled))
     }
 
-    /// Sends the request whose HTTP/1 head is in `text`. With `as_a_whole`, the complete body follows in `text` and is sent too.
-    pub(crate) async fn ask(&self, text: &[u8], as_a_whole: bool) -> Result<(), Unsent> {
+    /// Sends the head of a request, and its `whole_body` if that is at hand.
+    pub(crate) async fn ask(
+        &self,
+        head: http::Request<()>,
+        framing: Framing,
+        whole_body: Option<&[u8]>,
+    ) -> Result<(), Unsent> {
         let asked = async {
-            let (head, framing, len) = translate::request(text)?;
             let mut connection = self.connection.requests.clone().ready().await.ok()?;
             let is_head = head.method() == http::Method::HEAD;
             let (response, body) = connection.send_request(head, framing.is_empty()).ok()?;
@@ -195,9 +202,9 @@ impl Backend {
                 interim: Vec::new(),
                 read: 0,
             };
-            Some((answer, body, framing, len))
+            Some((answer, body))
         };
-        let Some((answer, body, framing, len)) = asked.await else {
+        let Some((answer, body)) = asked.await else {
             *self.answer.lock() = Answer::Unsent;
             return Err(Unsent::Refused);
         };
@@ -205,11 +212,9 @@ impl Backend {
         let request = self
             .request
             .get_or_init(|| Outgoing::new(Stage::Body(body)));
-        if as_a_whole && !framing.is_empty() {
+        if let Some(text) = whole_body.filter(|_| !framing.is_empty()) {
             let mut body = Body::new(framing);
-            request
-                .pass_on(&mut body, &text[len..], &mut Vec::new())
-                .await?;
+            request.pass_on(&mut body, text, &mut Vec::new()).await?;
         }
         Ok(())
     }

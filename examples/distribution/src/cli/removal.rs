@@ -161,10 +161,16 @@ pub(super) async fn remove(
         let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
         let volumes = apps.volumes().await;
         let volumes = volumes.context("the host is removed, but its volumes cannot be listed")?;
-        if let Some(left) = volumes_on(&volumes, &host) {
+        let (used, removed) = volumes_on(&volumes, &host);
+        if !used.is_empty() {
             note(&format!(
-                "These volumes were on it: {left}. Their apps wait, also for a new host that joins as {host}. \
+                "These volumes were on it: {used}. Their apps wait, also for a new host that joins as {host}. \
                  `flynn -a APP volume move PATH` starts an app with an EMPTY volume: put your last backup aside before that."
+            ));
+        }
+        if !removed.is_empty() {
+            note(&format!(
+                "The content of these removed volumes was on it, and no app uses them: {removed}."
             ));
         }
         return Ok(ExitCode::SUCCESS);
@@ -288,28 +294,34 @@ async fn warn_of_store(operator: &Operator, host: &HostId) -> Result<()> {
 /// Names the volumes that a drain leaves behind, also those that no job uses.
 async fn warn_of_volumes(operator: &Operator, host: &HostId) {
     let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
-    if let Some(left) = volumes_on(&apps.volumes().await.unwrap_or_default(), host) {
+    let (used, removed) = volumes_on(&apps.volumes().await.unwrap_or_default(), host);
+    if !used.is_empty() {
         note(&format!(
-            "These volumes stay on {host}: {left}. Their apps can start no new jobs while it drains. Before you remove it, copy them or make a backup."
+            "These volumes stay on {host}: {used}. Their apps can start no new jobs while it drains. Before you remove it, copy them or make a backup."
+        ));
+    }
+    if !removed.is_empty() {
+        note(&format!(
+            "These removed volumes can be restored only while {host} is in the cell: {removed}."
         ));
     }
 }
 
-/// The volumes on a host that are in use or can be restored.
-fn volumes_on(volumes: &BTreeMap<String, Vec<Volume>>, host: &HostId) -> Option<String> {
-    let mut left = Vec::new();
+/// Lists the volumes on a host that are in use, and those that were removed and can be restored. Advice for the first kind would harm
+/// an app that has another volume at the path of a removed one.
+fn volumes_on(volumes: &BTreeMap<String, Vec<Volume>>, host: &HostId) -> (String, String) {
+    let (mut used, mut removed) = (Vec::new(), Vec::new());
     for (app, volumes) in volumes {
         for volume in volumes.iter().filter(|it| it.host_id == host.as_str()) {
+            let name = format!("{} of {app}", volume.path);
             match volume.kept_until() {
-                None => left.push(format!("{} of {app}", volume.path)),
-                Some(end) if end > Time::now() => {
-                    left.push(format!("the removed {} of {app}", volume.path));
-                }
+                None => used.push(name),
+                Some(end) if end > Time::now() => removed.push(name),
                 Some(_) => {}
             }
         }
     }
-    (!left.is_empty()).then(|| left.join(", "))
+    (used.join(", "), removed.join(", "))
 }
 
 #[cfg(test)]
@@ -354,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn the_volumes_in_use_on_a_removed_host_are_named() {
+    fn the_volumes_in_use_on_a_host_are_named_apart_from_removed_ones() {
         let volume = |path: &str, host: &str, decommissioned_at: Option<Time>| Volume {
             path: path.to_owned(),
             host_id: host.to_owned(),
@@ -368,10 +380,8 @@ mod tests {
         ];
         let volumes = BTreeMap::from([("shop".to_owned(), of_shop)]);
         let left = |host: &str| volumes_on(&volumes, &HostId::parse(host).unwrap());
-        assert_eq!(
-            left("host1").unwrap(),
-            "/data of shop, the removed /removed of shop"
-        );
-        assert_eq!(left("host3"), None);
+        let (used, removed) = left("host1");
+        assert_eq!((&*used, &*removed), ("/data of shop", "/removed of shop"));
+        assert_eq!(left("host3"), (String::new(), String::new()));
     }
 }

@@ -3,6 +3,7 @@
 use super::{Platform, apps::check_service, autoscale::check_bounds};
 use crate::{
     Error, Result,
+    deploy::irreplaceable_types,
     model::{
         App, Artifact, Counts, ExpandedFormation, Formation, Release, Role, ScaleRequest,
         ScaleState, TeamUsage, check_id, check_text, new_id,
@@ -73,6 +74,10 @@ impl Platform {
         wanted.extend(request.new_processes.clone().unwrap_or_default());
         check_bounds(&app, &present, &wanted)?;
         let state = self.cluster.snapshot().await?;
+        let irreplaceable = irreplaceable_types(&state, &app, &release);
+        if let Some(why) = request.restart.iter().find_map(|it| irreplaceable.get(it)) {
+            return Err(Error::refused(why.clone()));
+        }
         for (service, process) in services(&app, &release) {
             let count = |counts: &Counts| counts.get(&process).copied().unwrap_or_default();
             if count(&present) == 0 && count(&wanted) > 0 {

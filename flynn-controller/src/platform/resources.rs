@@ -138,7 +138,7 @@ impl Platform {
         let state = self.cluster.snapshot().await?;
         if let Some((process, why)) = irreplaceable_types(&state, &app, &current).pop_first() {
             let why = format!(
-                "{why}. The password is unchanged; to change it now, first type `flynn -a {name} scale {process}=0`"
+                "{why}. The password is unchanged. If it cannot wait, first type `flynn -a {name} scale {process}=0`: `{process}` then stays down until that host takes jobs"
             );
             return Err(Error::Conflict { why });
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use flynn_controller::{
     Running,
-    model::{ProcessType, Release},
+    model::{ProcessType, Release, ScaleRequest},
 };
 use flynn_sched::{Cluster as _, HostId, HostLink as _, JobStatus, Phase, cluster::Membership};
 
@@ -99,6 +99,25 @@ async fn a_deployment_is_refused() {
     }
     blog.set_host(false, None).await;
     platform.deploy("blog", &next).await.unwrap();
+}
+
+/// It would happen later, whenever the host takes jobs again.
+#[tokio::test]
+async fn a_restart_is_refused() {
+    let blog = Blog::start().await;
+    blog.set_host(true, None).await;
+    let restart = ScaleRequest {
+        restart: vec!["web".to_owned()],
+        ..scale_to(&blog.release, 1)
+    };
+    let error = blog
+        .world
+        .platform
+        .scale(restart)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("its volume is on host0"), "{error}");
 }
 
 #[tokio::test]

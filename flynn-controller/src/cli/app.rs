@@ -192,7 +192,7 @@ pub(super) async fn rename(context: &Context, name: String) -> Result<()> {
             false => format!(
                 "{} is called {name} now. Nothing was restarted.\n\
                  {first} leads to it, too: in URLs, git remotes and `flynn -a {first}`.\n\
-                 Its services keep that name, so no other app can have it.",
+                 Its services keep the name {first}, so no other app can have it.",
                 app.name
             ),
         }

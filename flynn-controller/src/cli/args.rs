@@ -479,7 +479,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long)]
         host: Option<String>,
     },
-    /// Go on without what a volume holds, on another host: it begins there empty, or as it was there last.
+    /// Move a volume to another host, without its content. It is empty there, unless it was on that host before.
     #[command(allow_missing_positional = true)]
     Move {
         #[command(flatten)]

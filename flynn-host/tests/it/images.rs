@@ -3,6 +3,7 @@
 use std::{
     fs,
     net::TcpListener,
+    os::unix::fs::PermissionsExt as _,
     path::Path,
     process::{Command, Stdio},
     time::Duration,
@@ -48,6 +49,23 @@ async fn a_job_has_the_files_of_its_image_and_changes_only_its_own() {
             cell.until_phase(&id, Phase::Done).await;
             assert_eq!(cell.log(&id).await[..2], ["kept", "changed"]);
         }
+        cell.end().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_image_whose_dev_is_a_link_changes_nothing_on_the_host() {
+    conformance::run(runc(), |oci| async {
+        let cell = Cell::start_in(oci).await;
+        let outside = tempfile::tempdir().unwrap();
+        fs::set_permissions(outside.path(), fs::Permissions::from_mode(0o777)).unwrap();
+        let mut layer = tar::Builder::new(Vec::new());
+        add_link(&mut layer, "dev", outside.path());
+        let image = image_with(cell.dir.path(), "image", &json!({}), layer);
+        let id = cell.place(once(&image, &["ls", "/dev/null"])).await;
+        cell.until_phase(&id, Phase::Done).await;
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
         cell.end().await;
     })
     .await;
@@ -424,18 +442,21 @@ fn once(image: &str, args: &[&str]) -> JobSpec {
 
 /// Writes an image of two layers, with busybox, and returns its name. `config` says what differs.
 fn image(dir: &Path, name: &str, config: &serde_json::Value) -> String {
+    image_with(dir, name, config, tar::Builder::new(Vec::new()))
+}
+
+/// The same, with the entries of `second` in its second layer.
+fn image_with(
+    dir: &Path,
+    name: &str,
+    config: &serde_json::Value,
+    mut second: tar::Builder<Vec<u8>>,
+) -> String {
     let mut first = tar::Builder::new(Vec::new());
     let busybox = fs::read("/bin/busybox").unwrap();
     add(&mut first, "bin/busybox", &busybox);
     for applet in ["cat", "id", "ls", "rm", "sh", "touch"] {
-        let mut link = tar::Header::new_gnu();
-        link.set_entry_type(tar::EntryType::Symlink);
-        link.set_size(0);
-        link.set_uid(0);
-        link.set_gid(0);
-        first
-            .append_link(&mut link, format!("bin/{applet}"), "busybox")
-            .unwrap();
+        add_link(&mut first, &format!("bin/{applet}"), Path::new("busybox"));
     }
     add(
         &mut first,
@@ -445,7 +466,6 @@ fn image(dir: &Path, name: &str, config: &serde_json::Value) -> String {
     for file in ["srv/kept", "srv/hidden", "dir/hidden"] {
         add(&mut first, file, b"kept\n");
     }
-    let mut second = tar::Builder::new(Vec::new());
     for file in ["dir/new", "srv/.wh.hidden", "dir/.wh..wh..opq"] {
         add(&mut second, file, b"");
     }
@@ -473,6 +493,15 @@ fn image(dir: &Path, name: &str, config: &serde_json::Value) -> String {
     add(&mut archive, "second.tar", &layers[1]);
     archive.finish().unwrap();
     format!("docker-archive:{}", path.display())
+}
+
+fn add_link(archive: &mut tar::Builder<Vec<u8>>, path: &str, target: &Path) {
+    let mut link = tar::Header::new_gnu();
+    link.set_entry_type(tar::EntryType::Symlink);
+    link.set_size(0);
+    link.set_uid(0);
+    link.set_gid(0);
+    archive.append_link(&mut link, path, target).unwrap();
 }
 
 fn add(archive: &mut tar::Builder<impl std::io::Write>, path: &str, content: &[u8]) {

@@ -87,27 +87,6 @@ impl FsBlobStore {
         copy::read(self, name).await
     }
 
-    /// Opens a blob that has passed [`verify`](Self::verify). Its body is not hashed a second time.
-    pub(super) async fn get_verified(&self, name: &BlobName) -> Result<Blob> {
-        let verified = self.verify(name).await?;
-        let blob = self.get_unchecked(name).await?;
-        if blob.info.sha256 == verified.sha256 {
-            return Ok(blob);
-        }
-        // It was replaced meanwhile.
-        Ok(Blob::checked(blob.info, blob.body))
-    }
-
-    async fn get_unchecked(&self, name: &BlobName) -> Result<Blob> {
-        let (file, info) = self.open_file(name).await?;
-        if info.deleted {
-            return Err(Error::NotFound { name: name.clone() });
-        }
-        let name = name.clone();
-        let body = chunks(file, move |error| unreadable(&name, &error));
-        Ok(Blob { info, body })
-    }
-
     /// Moves what is here into another store. Returns how many blobs were newer than what that one had.
     ///
     /// # Errors
@@ -334,7 +313,12 @@ impl BlobStore for FsBlobStore {
     }
 
     async fn get(&self, name: &BlobName) -> Result<Blob> {
-        let Blob { info, body } = self.get_unchecked(name).await?;
+        let (file, info) = self.open_file(name).await?;
+        if info.deleted {
+            return Err(Error::NotFound { name: name.clone() });
+        }
+        let name = name.clone();
+        let body = chunks(file, move |error| unreadable(&name, &error));
         Ok(Blob::checked(info, body))
     }
 

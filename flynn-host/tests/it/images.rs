@@ -55,13 +55,14 @@ async fn a_job_has_the_files_of_its_image_and_changes_only_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_whose_dev_is_a_link_changes_nothing_on_the_host() {
+async fn an_image_whose_dev_and_sys_are_links_changes_nothing_on_the_host() {
     conformance::run(runc(), |oci| async {
         let cell = Cell::start_in(oci).await;
         let outside = tempfile::tempdir().unwrap();
         fs::set_permissions(outside.path(), fs::Permissions::from_mode(0o777)).unwrap();
         let mut layer = tar::Builder::new(Vec::new());
         add_link(&mut layer, "dev", outside.path());
+        add_link(&mut layer, "sys", outside.path());
         let image = image_with(cell.dir.path(), "image", &json!({}), layer);
         let id = cell.place(once(&image, &["ls", "/dev/null"])).await;
         cell.until_phase(&id, Phase::Done).await;

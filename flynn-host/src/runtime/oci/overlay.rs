@@ -46,11 +46,11 @@ impl Overlay {
     pub(super) fn of_image(image: &Image, spec: &ContainerSpec, dir: &Path) -> io::Result<Self> {
         let shared = trees(&image.layers, Owner::Image)?;
         let overlay = Self::new(shared, spec, "image", Image::FIRST_USER, 0o755)?;
-        // This hides a link of that name in the image. runc would follow it, and make `ptmx`, `stdin` and others on the host.
-        let dev = overlay.own.join("dev");
-        if fs::symlink_metadata(&dev).is_err() {
-            fs::create_dir(&dev)?;
-            chown(&dev, Some(Image::FIRST_USER), Some(Image::FIRST_USER))?;
+        // These hide links of the same names in the image. runc would follow them, and make `ptmx` and other files on the host.
+        for dir in ["dev", "sys"].map(|name| overlay.own.join(name)) {
+            fs::create_dir_all(&dir)?;
+            fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
+            chown(&dir, Some(Image::FIRST_USER), Some(Image::FIRST_USER))?;
         }
         for mount in &spec.mounts {
             let is_tmp = mount.target == Path::new(ContainerSpec::TMP);

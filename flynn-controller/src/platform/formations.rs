@@ -76,7 +76,8 @@ impl Platform {
         let state = self.cluster.snapshot().await?;
         let irreplaceable = irreplaceable_types(&state, &app, &release);
         if let Some(why) = request.restart.iter().find_map(|it| irreplaceable.get(it)) {
-            return Err(Error::refused(why.clone()));
+            let why = format!("{why}. `flynn restart TYPE` restarts another process type alone");
+            return Err(Error::refused(why));
         }
         for (service, process) in services(&app, &release) {
             let count = |counts: &Counts| counts.get(&process).copied().unwrap_or_default();

@@ -174,13 +174,14 @@ impl Store {
                 .get(ProcessType::RELEASE)
                 .map(ProcessType::full_args)
         };
-        let keeps_variables = renewed.iter().all(|(name, value)| {
-            // A secret of the app with the password in it was sealed anew.
-            release
-                .env
-                .get(name)
-                .is_some_and(|it| it == value || secret::owner(it) == Some(app.id.as_str()))
-        });
+        let keeps = |(name, value): (&String, &String)| {
+            // A user's own variable with the password in it is sealed anew.
+            let is_own = current.env.get(name) == Some(value);
+            release.env.get(name).is_some_and(|it| {
+                it == value || (is_own && secret::owner(it) == Some(app.id.as_str()))
+            })
+        };
+        let keeps_variables = renewed.len() == release.env.len() && renewed.iter().all(keeps);
         let is_same = keeps_variables
             && current.artifacts == release.artifacts
             && command(current) == command(release);

@@ -101,7 +101,7 @@ async fn a_deployment_is_refused() {
     platform.deploy("blog", &next).await.unwrap();
 }
 
-/// It would happen later, whenever the host takes jobs again.
+/// Otherwise the jobs would restart when the host is undrained.
 #[tokio::test]
 async fn a_restart_is_refused() {
     let blog = Blog::start().await;

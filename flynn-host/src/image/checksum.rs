@@ -1,6 +1,6 @@
 //! The SHA-256 of archives and layers.
 
-/// Computes a SHA-256 piece by piece. The blob store's hasher is faster, but needs a C library that only its feature brings.
+/// Computes a SHA-256 piece by piece. The blob store's hasher is faster, but needs a C library that only the feature `blob` links.
 #[derive(Default)]
 pub(super) struct Checksum {
     #[cfg(feature = "blob")]

@@ -100,7 +100,7 @@ enum Outcome {
 #[derive(Debug, Clone, Copy)]
 enum ClientFault {
     Gone,
-    BadTarget,
+    BadHead,
     BadBody,
     LargeBody,
     SlowBody,

@@ -170,7 +170,7 @@ pub(super) async fn remove(
         }
         if !removed.is_empty() {
             note(&format!(
-                "The content of these removed volumes was on it, and no app uses them: {removed}."
+                "These removed volumes were on it, and their content can no longer be restored: {removed}."
             ));
         }
         return Ok(ExitCode::SUCCESS);
@@ -215,7 +215,7 @@ async fn check_databases(operator: &Operator, host: &HostId) -> Result<()> {
     ensure!(
         waiting.is_empty(),
         "the latest writes of {} may be only on {host} or on another server that is down, and a removed server cannot come back with its data: \
-         start them, end any drain with `flynn-host undrain`, and wait until the databases are copied. If they are gone for good, add --force, make a backup, and restore it into a new cell",
+         start them and any database that is stopped, end any drain with `flynn-host undrain`, and wait until the databases are copied. If they are gone for good, add --force, make a backup, and restore it into a new cell",
         waiting.join(", ")
     );
     Ok(())
@@ -307,8 +307,8 @@ async fn warn_of_volumes(operator: &Operator, host: &HostId) {
     }
 }
 
-/// Lists the volumes on a host that are in use, and those that were removed and can be restored. Advice for the first kind would harm
-/// an app that has another volume at the path of a removed one.
+/// Lists the volumes on a host that are in use, and those that were removed and can be restored. Do not advise `volume move` for a
+/// removed one: that would empty the live volume at its path.
 fn volumes_on(volumes: &BTreeMap<String, Vec<Volume>>, host: &HostId) -> (String, String) {
     let (mut used, mut removed) = (Vec::new(), Vec::new());
     for (app, volumes) in volumes {

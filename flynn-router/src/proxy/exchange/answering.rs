@@ -104,7 +104,10 @@ impl Exchange {
                 }
                 return Next::Abort;
             }
-            ClientFault::BadTarget => (400, "the URL has characters that must be percent-encoded"),
+            ClientFault::BadHead => (
+                400,
+                "the URL has characters that must be percent-encoded, or the request has too many headers",
+            ),
             ClientFault::BadBody => (400, "the body of the request is not in chunks as announced"),
             ClientFault::LargeBody => (413, "the body of the request is larger than allowed here"),
             ClientFault::SlowBody => (408, "the body of the request did not arrive in time"),

@@ -63,7 +63,7 @@ impl Sending<'_> {
             ToBackend::H1(to) => to,
             ToBackend::H2(backend) => {
                 let (head, framing, len) =
-                    translate::request(self.head).ok_or(Some(ClientFault::BadTarget))?;
+                    translate::request(self.head).ok_or(Some(ClientFault::BadHead))?;
                 let whole_body = self.body.is_none().then(|| &self.head[len..]);
                 // If sending fails, the receiving half gets an error that says that nothing was sent.
                 self.progress.was_sent.store(true, Ordering::Relaxed);

@@ -71,10 +71,9 @@ impl Store {
                     Err(error) => read = Err(error),
                 }
             }
-            for old in forgotten {
-                if !txn.is_full(&self.backend.limits()) {
-                    txn.delete(old);
-                }
+            let room = self.backend.limits().ops.saturating_sub(txn.len());
+            for old in forgotten.into_iter().take(room) {
+                txn.delete(old);
             }
             Ok((txn, read))
         })

@@ -398,6 +398,23 @@ async fn the_jobs_of_many_apps_share_a_commit_and_a_damaged_one_holds_up_no_othe
     assert_eq!(backend.commits.load(Ordering::SeqCst), 1);
 }
 
+#[tokio::test]
+async fn old_jobs_are_forgotten_though_each_commit_has_as_many_jobs_as_etcd_takes() {
+    let mut backend = Faulty::over(Arc::new(MemoryBackend::new()));
+    backend.limits.ops = 128;
+    let store = Store::new(Arc::new(backend));
+    let mut apps = Vec::new();
+    for n in 0..12 {
+        apps.push(an_app(&store, &format!("app-{n}")).await);
+    }
+    for _ in 0..30 {
+        let ended = apps.iter().map(|app| job(app, JobState::Crashed)).collect();
+        store.record_jobs(ended, &BTreeSet::new()).await.unwrap();
+    }
+    let kept = store.jobs(None).await.unwrap().len();
+    assert_eq!(kept, 12 * flynn_controller::store::MAX_FINISHED_JOBS);
+}
+
 /// Those that run are not.
 #[tokio::test]
 async fn old_jobs_that_are_over_are_forgotten() {

@@ -291,6 +291,16 @@ mod tests {
         assert_eq!(reason(""), "the container runtime failed and said nothing");
     }
 
+    #[tokio::test]
+    async fn the_end_of_another_child_does_not_end_the_wait_for_the_runtime() {
+        // The daemon handles this signal, so the end of a shim interrupts the thread that started it.
+        let _handler = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::child());
+        let sleep = |seconds| Command::new("sleep").arg(seconds).spawn().unwrap();
+        let mut shim = sleep("0.1");
+        assert!(finish(sleep("0.3")).unwrap());
+        shim.wait().unwrap();
+    }
+
     #[test]
     fn each_exec_that_fails_reports_its_own_error() {
         let dir = tempfile::tempdir().unwrap();

@@ -635,6 +635,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn a_lost_job_is_deleted_only_after_its_slow_runtime_has_ended() {
+        let dir = tempfile::tempdir().unwrap();
+        let slow = "mkdir ../busy || touch ../overlap; sleep 0.6; rmdir ../busy";
+        let bundle = r#"{\"program\":\"$PWD/slow\",\"cgroup\":\"c\",\"is_client\":true}"#;
+        let script = format!(
+            "printf '#!/bin/sh\n{slow}' >slow; chmod +x slow; mkdir job; echo \"{bundle}\" >job/bundle.json"
+        );
+        let mut shell = Command::new("sh");
+        let made = shell.args(["-c", &script]).current_dir(&dir).status().await;
+        assert!(made.unwrap().success());
+        let runtime = ProcessRuntime::new(dir.path(), Vec::new());
+        runtime.delete(&JobId::parse("job").unwrap()).await.unwrap();
+        assert!(!dir.path().join("overlap").exists());
+    }
+
+    #[tokio::test]
     async fn other_tasks_run_while_the_start_of_a_shim_blocks() {
         let dir = tempfile::tempdir().unwrap();
         // Opening a pipe blocks until it has a reader, as a start blocks on a busy machine.

@@ -5,16 +5,19 @@ use std::{
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    time::Duration,
 };
 
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
+    io::retry_on_intr,
     mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount},
     process::{PidfdFlags, Signal, kill_process_group, pidfd_open},
     thread::{UnshareFlags, unshare_unsafe},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::{Overlay, View, config::variables, hash};
 use crate::runtime::{ExitStatus, Process, TerminalSize, to_pid};
@@ -149,7 +152,7 @@ impl Bundle {
     pub(in crate::runtime) fn failed(&self, error: &io::Error) -> String {
         let how = match error.kind() {
             io::ErrorKind::NotFound => "is missing".to_owned(),
-            io::ErrorKind::TimedOut => format!("did not end within {} s", TIMEOUT.tv_sec),
+            io::ErrorKind::TimedOut => format!("did not end within {} s", TIMEOUT.as_secs()),
             _ => format!("failed: {error}"),
         };
         format!("the container runtime {} {how}", self.program.display())
@@ -234,7 +237,10 @@ fn finish(mut child: Child) -> io::Result<bool> {
     let pid = to_pid(child.id()).ok_or(io::ErrorKind::InvalidData)?;
     let process = pidfd_open(pid, PidfdFlags::empty())?;
     let mut ended = [PollFd::new(&process, PollFlags::IN)];
-    if poll(&mut ended, Some(&TIMEOUT))? == 0 {
+    let deadline = Instant::now() + TIMEOUT;
+    let left = || Timespec::try_from(deadline.saturating_duration_since(Instant::now()));
+    // The end of any other child interrupts the wait.
+    if retry_on_intr(|| poll(&mut ended, Some(&left().unwrap_or_default())))? == 0 {
         kill_process_group(pid, Signal::KILL)?;
         child.wait()?;
         return Err(io::ErrorKind::TimedOut.into());
@@ -273,10 +279,7 @@ pub(in crate::runtime) const LOG: &str = "runtime.log";
 /// How a container ended, as the client of its engine knows it.
 pub(in crate::runtime) const ENDED: &str = "ended.json";
 /// How long a container runtime may take. The daemon waits longer for the shim.
-const TIMEOUT: Timespec = Timespec {
-    tv_sec: 15,
-    tv_nsec: 0,
-};
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[cfg(test)]
 mod tests {

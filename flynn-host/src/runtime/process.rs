@@ -41,7 +41,7 @@ use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::UnixStream,
     process::Command,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 #[cfg(feature = "docker")]
@@ -408,19 +408,18 @@ impl ContainerRuntime for ProcessRuntime {
             Err(Error::UnknownJob { .. }) => return Ok(()),
             asked => asked,
         };
-        let gone = async {
-            while self.final_status(id).await?.is_none() {
-                sleep(POLL).await;
+        let deadline = Instant::now() + if asked.is_ok() { TIMEOUT } else { POLL * 20 };
+        // No `timeout` here: a `final_status` that was given up would go on writing into the directory.
+        let has_ended = loop {
+            match self.final_status(id).await {
+                Ok(Some(_)) | Err(Error::UnknownJob { .. }) => break true,
+                Ok(None) if Instant::now() < deadline => sleep(POLL).await,
+                Ok(None) | Err(_) => break false,
             }
-            Ok(())
         };
-        let max_wait = if asked.is_ok() { TIMEOUT } else { POLL * 20 };
-        match timeout(max_wait, gone).await {
-            Ok(Ok(()) | Err(Error::UnknownJob { .. })) => {}
-            Ok(Err(_)) | Err(_) => {
-                let dir = self.job_dir(id);
-                let _ = tokio::task::spawn_blocking(move || kill_by_force(&dir)).await;
-            }
+        if !has_ended {
+            let dir = self.job_dir(id);
+            let _ = tokio::task::spawn_blocking(move || kill_by_force(&dir)).await;
         }
         let dir = self.job_dir(id);
         match tokio::task::spawn_blocking(move || remove(&dir)).await {

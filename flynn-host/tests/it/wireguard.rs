@@ -112,6 +112,11 @@ fn connections_of_jobs_outlive_the_daemon_the_device_and_its_key() {
         one.start(None).await;
         one.until_heard(&listener).await;
 
+        // As when networking is restarted.
+        one.within(|| ip(&["route", "flush", "dev", "flynn-wg"]))
+            .await;
+        one.until_heard(&listener).await;
+
         // So ends `wireguard-go`, too.
         one.within(|| ip(&["link", "del", "flynn-wg"])).await;
         one.until_heard(&listener).await;

@@ -193,7 +193,7 @@ pub(super) async fn repair_iptables() {
     }
 }
 
-/// Runs for ever: keeps the device that leads to other hosts, and its peers as the store says. Publishes them in `linked`.
+/// Runs for ever: keeps the device that leads to other hosts, its route, and its peers as the store says. Publishes them in `linked`.
 pub(super) async fn link(
     backend: Arc<dyn Backend>,
     layout: Layout,
@@ -207,7 +207,7 @@ pub(super) async fn link(
     let mut applied = None;
     loop {
         if let Some(peers) = &peers
-            && (applied.as_ref() != Some(peers) || !wireguard.is_there())
+            && (applied.as_ref() != Some(peers) || !wireguard.has_route())
         {
             match wireguard.link(layout.range, layout.gateway(), peers).await {
                 Ok(()) => {
@@ -364,7 +364,7 @@ const LAST_RETRY: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The shortest time between two changes of the rules.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How often the device is looked for: that of `wireguard-go` goes with its process.
+/// How often the device's route is looked for.
 const DEVICE_CHECK: Duration = Duration::from_secs(1);
 /// How often the rules are looked for.
 const RULES_CHECK: Duration = Duration::from_secs(3);

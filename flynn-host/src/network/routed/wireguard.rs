@@ -70,6 +70,13 @@ impl WireGuard {
         exists(DEVICE)
     }
 
+    /// The route to other hosts goes with the device, and when the device is set down.
+    pub(super) fn has_route(&self) -> bool {
+        // `/proc/net` shows the network namespace of the first thread.
+        let routes = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
+        routes.lines().any(|route| route.starts_with(DEVICE))
+    }
+
     /// Makes the device unless it is there, and gives it these peers and no others, by the first addresses of their subnets.
     pub(super) async fn link(
         &self,

@@ -4,6 +4,7 @@ mod replicas;
 
 use std::{
     fs::{self, OpenOptions},
+    future::ready,
     io::{Seek, SeekFrom, Write},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
@@ -62,6 +63,46 @@ mod disk {
 }
 mod http {
     flynn_host::blob_store_conformance!(super::over_http());
+}
+
+#[tokio::test]
+async fn a_bucket_without_bulk_delete_is_rid_of_old_versions() {
+    let object = |version: u8| {
+        format!(
+            "<Contents><Key>a/version={version},deleted</Key><Size>0</Size>\
+             <LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
+        )
+    };
+    let listing = format!(
+        "<ListBucketResult>{}{}</ListBucketResult>",
+        object(1),
+        object(2)
+    );
+    let (removals, removed) = std::sync::mpsc::channel();
+    // Refuses POST, which a bulk delete is.
+    let methods = axum::routing::get(move || ready(listing.clone()))
+        .put(|| ready([("etag", "1")]))
+        .delete(move || {
+            removals.send(()).unwrap();
+            ready(())
+        });
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let bucket = Bucket {
+        name: "blobs".to_owned(),
+        endpoint: Some(format!("http://{}", listener.local_addr().unwrap())),
+        region: "here".to_owned(),
+        access_key_id: "id".to_owned(),
+        secret_access_key: "s3cret".to_owned(),
+    };
+    let router = axum::Router::new().route("/{*path}", methods);
+    tokio::spawn(serve(listener, router, std::future::pending()));
+    let (staging, _dir) = disk().await;
+    let store = S3BlobStore::new(&bucket, staging).unwrap();
+    store
+        .delete(&name("a"), DeleteOptions::default())
+        .await
+        .unwrap();
+    assert_eq!(removed.try_iter().count(), 1);
 }
 
 fn keys() -> Keys {

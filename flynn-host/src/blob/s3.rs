@@ -78,6 +78,8 @@ impl S3BlobStore {
         let mut builder = AmazonS3Builder::new()
             .with_client_options(client)
             .with_retry(retry)
+            // Some servers lack it, and objects are removed one by one anyway.
+            .with_disable_bulk_delete(true)
             .with_bucket_name(name)
             .with_region(region)
             .with_access_key_id(access_key_id)

@@ -239,7 +239,7 @@ pub(super) const INODE_BYTES: u64 = 4096;
 /// How many files of a job are looked at.
 pub(in crate::host) const FULL_SCAN: usize = 1_000_000;
 /// The charge for a directory whose path is too long to be opened, and for each file on its way through a socket: their sizes cannot be
-/// read. No honest program leaves either behind. It is more than any shortage lacks, so that no limit protects such a job.
+/// read. Honest programs pass files too, but only for a moment. It is more than any shortage lacks, so that no limit protects such a job.
 const HIDDEN_BYTES: u64 = 2 * super::RESERVED_BYTES + 1;
 /// The kernel's number for file systems that are mounted over others.
 const OVERLAYFS: u64 = 0x794c_7630;

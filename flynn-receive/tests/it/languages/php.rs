@@ -137,11 +137,19 @@ async fn php_serves_the_pages_of_directories_and_knows_its_visitors() {
             "public/who.php",
             "<?= $_SERVER['HTTPS'], ' ', $_SERVER['REMOTE_ADDR'];",
         );
+    let sources = ["view.phtml", "OLD.PHP", "old.php5"];
+    for name in sources {
+        site.file(&format!("public/{name}"), "<?php // secret");
+    }
     let built = site.build().await.unwrap();
     let slug = site.unpack();
     let mut web = Process::start(slug.path(), &built.processes["web"], &[]);
     assert!(web.get("/admin/?a=1").await.ends_with("admin"));
     assert!(web.get("/admin/users").await.ends_with("framework"));
+    for name in sources {
+        let answer = web.get(&format!("/{name}")).await;
+        assert!(answer.starts_with("HTTP/1.1 403"), "{name}: {answer}");
+    }
     let cookie = "x".repeat(20_000);
     let routed = format!(
         "X-Forwarded-For: 6.6.6.6, 192.0.2.1\r\nX-Forwarded-Proto: https\r\nCookie: {cookie}\r\n"

@@ -50,6 +50,7 @@ fn wait_for(cluster: &Cluster, seen_by: usize, up: usize, voters: usize) -> Resu
 fn a_watch_goes_on_when_its_host_loses_its_copy_of_the_store() -> Result<()> {
     let mut cluster = Cluster::hosts(3)?;
     wait_for(&cluster, 0, 3, 3)?;
+    drain_is_refused_until_a_third_server_has_a_copy(&cluster)?;
     second_drain_is_refused(&cluster)?;
     let operator = settings::read_operator(&cluster.bed.hosts()[0].data_dir)?;
     // The hosts' own certificates do not open this.
@@ -83,6 +84,30 @@ fn a_watch_goes_on_when_its_host_loses_its_copy_of_the_store() -> Result<()> {
         }
         Ok(())
     })
+}
+
+/// All servers are up, but the member on host3 has not joined the database yet.
+fn drain_is_refused_until_a_third_server_has_a_copy(cluster: &Cluster) -> Result<()> {
+    let state = json!({ "generation": 2, "primary": "host1", "sync": "host2" });
+    let mut entries = vec![(Key::parse("datastores/young/state")?, state)];
+    for host in cluster.bed.hosts() {
+        let (id, addr) = (host.id.as_str(), format!("{}:5432", host.addr));
+        let peer = json!({ "id": id, "addr": addr, "is_online": true });
+        entries.push((Key::parse(format!("datastores/young/peers/{id}"))?, peer));
+    }
+    let store = cluster.store()?;
+    let commit = |ops: Vec<Op>| cluster.runtime.block_on(store.commit(Vec::new(), ops));
+    let put = entries
+        .iter()
+        .map(|(key, value)| Op::put(key.clone(), value.to_string()));
+    commit(put.collect())?;
+    refused(
+        &cluster.flynn_host(0, &["drain", "host2"]).output()?,
+        &["young would take no writes without host2", "--no-wait"],
+    )?;
+    let delete = entries.into_iter().map(|(key, _)| Op::delete(key));
+    commit(delete.collect())?;
+    Ok(())
 }
 
 /// A database needs two of the three servers.

@@ -221,7 +221,7 @@ async fn check_databases(operator: &Operator, host: &HostId) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a drain that would stop the databases' writes because another server is away.
+/// Refuses a drain that would stop the databases' writes because another server is away, or has no copy yet.
 async fn check_writes(operator: &Operator, state: &ClusterState, host: &HostId) -> Result<()> {
     let store = &**operator.backend();
     // The scheduler forgets a lost server, but the databases count it until it is removed.
@@ -232,6 +232,21 @@ async fn check_writes(operator: &Operator, state: &ClusterState, host: &HostId) 
         ensure!(
             !has_databases,
             "databases would take no writes without {host}, because they need two servers and {away} is drained or down: undrain or start {away}, let another server join, or `flynn-host remove {away}` if it is gone for good; --no-wait drains all the same, and copies no blobs"
+        );
+    }
+    let working = state
+        .hosts()
+        .filter(|it| !it.host.is_worker && !it.host.is_draining && it.lost_since_ms.is_none());
+    let working: Vec<&HostId> = working.map(|it| &it.host.id).collect();
+    // Only a third server can get another copy, so a cell of two can still shrink to one.
+    if working.len() > 2 && working.contains(&host) {
+        let short =
+            datastores::clusters_without_reserve(operator.backend(), &gone(state, Some(host)))
+                .await?;
+        ensure!(
+            short.is_empty(),
+            "{} would take no writes without {host}, because only one other server has a copy yet: wait until `flynn doctor` names no database; --no-wait drains all the same, and copies no blobs",
+            short.join(", ")
         );
     }
     Ok(())
@@ -270,13 +285,16 @@ async fn waiting_without(
     state: &ClusterState,
     host: Option<&HostId>,
 ) -> Result<Vec<String>> {
+    datastores::waiting_clusters(operator.backend(), &gone(state, host)).await
+}
+
+/// The id and the address of each lost server, and of `host`.
+fn gone<'s>(state: &'s ClusterState, host: Option<&HostId>) -> Vec<&'s str> {
     let gone = state
         .hosts()
         .filter(|it| Some(&it.host.id) == host || it.lost_since_ms.is_some() && !it.host.is_worker);
-    let gone: Vec<&str> = gone
-        .flat_map(|it| [it.host.id.as_str(), it.host.addr.as_str()])
-        .collect();
-    datastores::waiting_clusters(operator.backend(), &gone).await
+    gone.flat_map(|it| [it.host.id.as_str(), it.host.addr.as_str()])
+        .collect()
 }
 
 /// Warns if the host is the store's only voter: a drain does not move the vote.

@@ -27,7 +27,7 @@ use sha2::Sha256;
 use tokio::{sync::Mutex, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::cluster::{Cluster, waiting_clusters};
+pub(crate) use self::cluster::{Cluster, clusters_without_reserve, waiting_clusters};
 use crate::{
     blobs,
     components::job_env::{self, JobEnv},

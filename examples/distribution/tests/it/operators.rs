@@ -86,7 +86,12 @@ fn a_drained_host_gives_its_jobs_away_and_no_request_fails_until_it_has_jobs_aga
     ensure!(host3()?["jobs"] != 0, "nothing runs on host3");
     let load = load(cluster, "runner");
 
-    let drained = cluster.flynn_host(0, &["drain", "host3"]).output()?;
+    let drained = eventually("the databases of earlier scenarios to be copied", || {
+        let drained = cluster.flynn_host(0, &["drain", "host3"]).output()?;
+        let said = String::from_utf8_lossy(&drained.stderr).into_owned();
+        ensure!(!said.contains("has a copy yet"), "{said}");
+        Ok(drained)
+    })?;
     let said = String::from_utf8_lossy(&drained.stderr).into_owned();
     ensure!(drained.status.success(), "{said}");
     says(&said, &["Host host3 drains", "has no jobs any more"])?;

@@ -196,6 +196,33 @@ pub(crate) async fn waiting_clusters(
     store: &Arc<dyn Backend>,
     gone: &[&str],
 ) -> anyhow::Result<Vec<String>> {
+    affected_clusters(store, gone, |_, after| after.lacks_latest_data()).await
+}
+
+/// The clusters that have two members with their data, as writes need, but not without the servers in `gone`.
+pub(crate) async fn clusters_without_reserve(
+    store: &Arc<dyn Backend>,
+    gone: &[&str],
+) -> anyhow::Result<Vec<String>> {
+    affected_clusters(store, gone, |now, after| has_pair(now) && !has_pair(after)).await
+}
+
+/// Have two members joined the chain, and are they up? One that still copies the data is not in the chain.
+fn has_pair(status: &Status) -> bool {
+    let is_fit = |id: &&InstanceId| {
+        let mut peers = status.peers.iter();
+        peers.any(|it| it.id == **id && it.is_online && !it.is_stalled)
+    };
+    let state = status.state.as_ref();
+    state.is_some_and(|it| it.chain().filter(is_fit).count() >= 2)
+}
+
+/// The clusters for which `is_affected` holds, given their status now and without the servers in `gone`.
+async fn affected_clusters(
+    store: &Arc<dyn Backend>,
+    gone: &[&str],
+    is_affected: fn(&Status, &Status) -> bool,
+) -> anyhow::Result<Vec<String>> {
     // A member listens at the gateway of its server's subnet, unless the server has a loopback address.
     let mut subnets = list_all(&**store, &NetworkKey::subnets()).await?;
     subnets.retain(|it| Claim::owner(&it.value).is_some_and(|host| gone.contains(&host.as_str())));
@@ -206,22 +233,23 @@ pub(crate) async fn waiting_clusters(
                 || matches!(it, SocketAddr::V4(it) if gateways.contains(it.ip()))
         })
     };
-    let (prefix, mut waiting) = (Prefix::parse("datastores/")?, Vec::new());
+    let (prefix, mut affected) = (Prefix::parse("datastores/")?, Vec::new());
     for entry in list_all(&**store, &prefix).await? {
         let service = prefix
             .strip(&entry.key)
             .and_then(|key| key.strip_suffix("/state"));
         if let Some(service) = service.and_then(|it| ServiceName::parse(it).ok())
-            && let mut status = Status::read(&**store, &service).await?
+            && let status = Status::read(&**store, &service).await?
             // The state outlives a cluster that was stopped because nobody needs it.
             && (!status.peers.is_empty() || is_in_use(store, &service).await?)
         {
+            let mut after = status.clone();
             // Their leases may not have ended yet.
-            status.peers.retain(|peer| !is_gone(&peer.addr));
-            waiting.extend(status.lacks_latest_data().then(|| service.to_string()));
+            after.peers.retain(|peer| !is_gone(&peer.addr));
+            affected.extend(is_affected(&status, &after).then(|| service.to_string()));
         }
     }
-    Ok(waiting)
+    Ok(affected)
 }
 
 /// Does an app have a database in the cluster `service`?
@@ -396,6 +424,18 @@ mod tests {
             "growing replicated"
         );
         assert_ne!(without(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]).await, "");
+
+        let short = async |gone| {
+            clusters_without_reserve(&store, gone)
+                .await
+                .unwrap()
+                .join(" ")
+        };
+        assert_eq!(short(&["10.0.0.1"][..]).await, "replicated");
+        assert_eq!(short(&["10.0.0.3"]).await, "");
+        let state = json!({ "generation": 2, "primary": "1", "sync": "2", "asyncs": ["3"] });
+        put("replicated/state".to_owned(), state).await;
+        assert_eq!(short(&["10.0.0.1"]).await, "");
     }
 
     #[tokio::test]

@@ -1,14 +1,10 @@
 //! The operator's commands of `flynn-host`, and what they print.
 
+mod drain;
 mod run;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-    path::PathBuf,
-    process::ExitCode,
-    sync::Arc,
-    time::Duration,
+    collections::BTreeSet, path::Path, path::PathBuf, process::ExitCode, sync::Arc, time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail};
@@ -20,20 +16,16 @@ use flynn_discovery::{
     },
 };
 use flynn_sched::{
-    Bytes, ClusterState, Group, Host, HostId, JobUsage, Phase, Scheduler, clock::Clock as _,
+    Bytes, ClusterState, Host, HostId, JobUsage, Phase, Scheduler, clock::Clock as _,
     remote::SystemClock, snapshot::CellSnapshot,
 };
 use futures::{StreamExt as _, stream};
 use tokio::io::{stderr, stdout};
 
-use super::{
-    APP, JobSummary, Left, Operator, addr_of, is_live,
-    what_if::{Outcome, Unplaced, what_if},
-};
+use super::{JobSummary, Operator, addr_of, is_live, what_if::what_if};
 use crate::{
     Error,
     attach::{Attached, Channel, Frame},
-    host::Drain,
     http::{ExecBody, LogQuery},
     log::LogStream,
 };
@@ -190,7 +182,7 @@ impl Command {
             } => {
                 let deadline = deadline.map(Duration::from_secs);
                 let max_wait = (!no_wait).then(|| Duration::from_secs(timeout));
-                drain(&operator()?, schedulers, &host, deadline, max_wait).await?;
+                drain::drain(&operator()?, schedulers, &host, deadline, max_wait).await?;
             }
             Self::Undrain { host } => {
                 operator()?.set_drain(&host, None).await?;
@@ -448,125 +440,6 @@ async fn converse(attached: Attached, lent: Lent) -> Result<ExitCode> {
     }
 }
 
-/// Drains a host, and waits at most `max_wait` until it has no jobs. Batch jobs may run for `deadline`.
-async fn drain(
-    operator: &Operator,
-    schedulers: &mut [Box<dyn Scheduler>],
-    host: &HostId,
-    deadline: Option<Duration>,
-    max_wait: Option<Duration>,
-) -> Result<()> {
-    let state = operator.state().await?;
-    let mut staying = BTreeMap::new();
-    if state.host(host).is_some_and(|host| host.is_schedulable()) {
-        let drained = format!("drain host {host}");
-        let outcome = what_if(&state, &drained, SystemClock.now_ms(), schedulers)?;
-        for warning in warnings(&state, host, &outcome) {
-            note(&warning);
-        }
-        let stay = |it: Unplaced| (it.group, it.missing.saturating_sub(it.missing_before));
-        staying.extend(outcome.unplaced.into_iter().map(stay));
-    }
-    let by_ms = deadline.map(|deadline| {
-        let ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
-        SystemClock.now_ms().saturating_add(ms)
-    });
-    operator.set_drain(host, Some(Drain { by_ms })).await?;
-    note(&format!("Host {host} drains."));
-    let Some(max_wait) = max_wait else {
-        note("`flynn-host list` shows how many jobs it has left.");
-        return Ok(());
-    };
-    let mut left = operator.left(host);
-    let mut last = Vec::new();
-    let emptied = tokio::time::timeout(max_wait, async {
-        while let Some(left) = left.next().await {
-            last = left?;
-            let stays = |left: &Left| {
-                let staying = staying.get(&left.group);
-                staying.is_some_and(|staying| u32::try_from(left.jobs).is_ok_and(|n| n <= *staying))
-            };
-            if !last.is_empty() && last.iter().all(stays) {
-                bail!(
-                    "host {host} drains, but no other host can take over {}: stop them, or make room elsewhere",
-                    sentence(&last)
-                );
-            }
-            match last.iter().map(|left| left.jobs).sum() {
-                0_usize => return Ok(()),
-                1 => note("1 job is left."),
-                jobs => note(&format!("{jobs} jobs are left.")),
-            }
-        }
-        bail!("the cell's store ended the watch")
-    });
-    if let Ok(emptied) = emptied.await {
-        emptied?;
-        note(&format!(
-            "Host {host} has no jobs any more; `flynn-host undrain {host}` gives it some again."
-        ));
-        return Ok(());
-    }
-    bail!(
-        "host {host} still has jobs after {} s: {}; it goes on draining, and `flynn-host undrain {host}` ends that",
-        max_wait.as_secs(),
-        sentence(&last)
-    )
-}
-
-/// What somebody who drains a host should know before.
-fn warnings(state: &ClusterState, host: &HostId, outcome: &Outcome) -> Vec<String> {
-    let groups = outcome.unplaced.iter().filter_map(|it| {
-        let staying = it.missing.checked_sub(it.missing_before)?;
-        let jobs = match staying {
-            0 => return None,
-            1 => "1 job".to_owned(),
-            more => format!("{more} jobs"),
-        };
-        let group = &it.group;
-        let of_group = |known: &&Arc<Group>| super::name(known) == *group;
-        let volumes = state.groups().filter(of_group).flat_map(|group| {
-            let volumes = group.spec.volumes.iter();
-            volumes.map(move |volume| (group.spec.metadata.get(APP), volume))
-        });
-        let mut here = volumes.filter(|(_, volume)| volume.host.as_ref() == Some(host));
-        Some(match here.next() {
-            Some((Some(app), volume)) => {
-                let path = volume.label();
-                format!(
-                    "Warning: {group} keeps {jobs} on this host, where its volume {path} is, and is down while the host is. `flynn -a {app} volume move {path}` starts it elsewhere, without what the volume holds."
-                )
-            }
-            _ => format!("Warning: {group} keeps {jobs} on this host: no other can take over."),
-        })
-    });
-    groups.chain(last_server(state, host)).collect()
-}
-
-/// Warns if the drain of a server leaves too few others: a database needs two to take writes.
-fn last_server(state: &ClusterState, host: &HostId) -> Option<String> {
-    if state.host(host)?.host.is_worker {
-        return None;
-    }
-    let others = || {
-        state
-            .hosts()
-            .filter(|it| it.id() != host && !it.host.is_worker)
-    };
-    let drained = others()
-        .find(|it| it.host.is_draining)
-        .map(|it| &it.host.id);
-    match (others().filter(|it| it.is_schedulable()).count(), drained) {
-        (0 | 1, Some(drained)) => Some(format!(
-            "Warning: {drained} is drained too. Databases may take no writes until you type `flynn-host undrain {drained}`."
-        )),
-        (1, None) => Some(format!(
-            "Warning: only one other server takes jobs. Databases may take no writes until another one does, or you type `flynn-host undrain {host}`."
-        )),
-        _ => None,
-    }
-}
-
 /// Refuses if the store would stop with this host's daemon. Without a majority, no voter can be removed any more.
 async fn check_majority(operator: &Operator, state: &ClusterState, host: &Host) -> Result<()> {
     let peers: Vec<String> = operator.discovery.get("/raft/peers").await?;
@@ -593,14 +466,6 @@ async fn check_majority(operator: &Operator, state: &ClusterState, host: &Host) 
     )
 }
 
-fn sentence(left: &[Left]) -> String {
-    let groups = left.iter().map(|left| match &left.why {
-        Some(why) => format!("{} of {} ({why})", left.jobs, left.group),
-        None => format!("{} of {}", left.jobs, left.group),
-    });
-    groups.collect::<Vec<_>>().join(", ")
-}
-
 #[cfg(test)]
 mod tests {
     use flynn_discovery::{
@@ -608,10 +473,7 @@ mod tests {
         backend::MemoryBackend,
         http::{Json, Secret, serve},
     };
-    use flynn_sched::{
-        DiscoveryCluster, GroupId, GroupKind, HostLink as _, JobSpec, Resources, Transaction,
-        scheduler::ServiceScheduler, spec::Volume,
-    };
+    use flynn_sched::{DiscoveryCluster, HostLink as _, Resources};
     use tokio::net::TcpListener;
 
     use super::*;
@@ -628,48 +490,6 @@ mod tests {
         assert_eq!(
             text(&["lose host h1; scale web to 2"]),
             "lose host h1; scale web to 2"
-        );
-    }
-
-    #[test]
-    fn who_drains_a_host_is_warned_of_jobs_that_no_other_can_take_over() {
-        let solo = HostId::parse("solo").unwrap();
-        let only = Host::new(solo.clone(), Resources::default());
-        let mut state = ClusterState::default().host_joined(only, 1).unwrap();
-        let volume = Volume {
-            path: Some("/data".to_owned()),
-            host: Some(solo.clone()),
-            ..Volume::default()
-        };
-        for (app, volumes) in [("hello", vec![]), ("shop", vec![volume])] {
-            let metadata = [(APP, app), (super::super::TYPE, "web")];
-            let metadata = metadata.map(|(key, value)| (key.to_owned(), value.to_owned()));
-            let spec = JobSpec {
-                metadata: metadata.into(),
-                volumes,
-                ..JobSpec::default()
-            };
-            let id = GroupId::parse(app).unwrap();
-            let group = Group::new(id, GroupKind::Service { count: 1 }, spec);
-            let put = Transaction::on(&state).put_group(group);
-            state = state.apply(&put).unwrap().state;
-        }
-        let state = flynn_sched::snapshot::run_to_rest(
-            &state,
-            SystemClock.now_ms(),
-            Duration::from_secs(60),
-            &mut [&mut ServiceScheduler::new()],
-        );
-        let mut schedulers: [Box<dyn Scheduler>; 1] = [Box::new(ServiceScheduler::new())];
-        let now_ms = SystemClock.now_ms();
-        let state = state.unwrap();
-        let outcome = what_if(&state, "drain host solo", now_ms, &mut schedulers);
-        assert_eq!(
-            warnings(&state, &solo, &outcome.unwrap()),
-            [
-                "Warning: hello.web keeps 1 job on this host: no other can take over.",
-                "Warning: shop.web keeps 1 job on this host, where its volume /data is, and is down while the host is. `flynn -a shop volume move /data` starts it elsewhere, without what the volume holds.",
-            ]
         );
     }
 
@@ -713,30 +533,6 @@ mod tests {
             let refused = ended.unwrap_err().to_string();
             assert!(refused.contains(remedy), "{refused}");
             api.abort();
-        }
-    }
-
-    #[test]
-    fn a_drain_warns_if_it_leaves_one_server() {
-        let id = |number: usize| HostId::parse(format!("host{number}")).unwrap();
-        for (count, drained, is_worker, warns) in [
-            (1, 0, false, false),
-            (2, 0, false, true),
-            (2, 1, false, true),
-            (2, 0, true, false),
-            (3, 0, false, false),
-            (3, 1, false, true),
-            (4, 1, false, false),
-        ] {
-            let mut state = ClusterState::default();
-            for number in 0..count {
-                let mut host = Host::new(id(number), Resources::default());
-                host.is_draining = (1..=drained).contains(&number);
-                host.is_worker = is_worker && number == 0;
-                state = state.host_joined(host, 1).unwrap();
-            }
-            let warning = last_server(&state, &id(0));
-            assert_eq!(warning.is_some(), warns, "{count} hosts: {warning:?}");
         }
     }
 }

@@ -352,6 +352,8 @@ fn who_drains_a_host_does_not_wait_for_jobs_that_must_stay() -> Result<()> {
         "only host1 has the cell's store",
         "no other host can take over 1 of idle",
     ];
+    refused(&drain.output()?, &said)?;
+    // The same when it drains already.
     refused(&drain.output()?, &said)
 }
 

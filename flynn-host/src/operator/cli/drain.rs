@@ -4,14 +4,16 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Result, bail};
 use flynn_discovery::cli::output::note;
-use flynn_sched::{ClusterState, Group, HostId, Scheduler, clock::Clock as _, remote::SystemClock};
+use flynn_sched::{
+    ClusterState, Group, GroupKind, HostId, Scheduler, clock::Clock as _, remote::SystemClock,
+};
 use futures::StreamExt as _;
 
 use crate::{
     host::Drain,
     operator::{
-        APP, Left, Operator, name,
-        what_if::{Outcome, Unplaced, what_if},
+        APP, Left, Operator, is_live, name,
+        what_if::{Moved, Outcome, Unplaced, what_if},
     },
 };
 
@@ -25,9 +27,18 @@ pub(super) async fn drain(
 ) -> Result<()> {
     let state = operator.state().await?;
     let mut staying = BTreeMap::new();
-    if state.host(host).is_some_and(|host| host.is_schedulable()) {
+    if let Some(known) = state.host(host)
+        && (known.is_schedulable() || (known.host.is_draining && known.lost_since_ms.is_none()))
+    {
         let drained = format!("drain host {host}");
-        let outcome = what_if(&state, &drained, SystemClock.now_ms(), schedulers)?;
+        let mut outcome = what_if(&state, &drained, SystemClock.now_ms(), schedulers)?;
+        if known.host.is_draining {
+            for it in &mut outcome.unplaced {
+                // The cell counts these as missing already, because of the earlier drain.
+                let kept = kept_jobs(&state, host, &it.group, &outcome.jobs);
+                it.missing_before = it.missing.saturating_sub(kept);
+            }
+        }
         for warning in warnings(&state, host, &outcome) {
             note(&warning);
         }
@@ -79,6 +90,20 @@ pub(super) async fn drain(
         max_wait.as_secs(),
         sentence(&last)
     )
+}
+
+/// How many jobs of the service `group` are still on `host` after `moves`. A batch keeps none: its jobs end.
+fn kept_jobs(state: &ClusterState, host: &HostId, group: &str, moves: &[Moved]) -> u32 {
+    let services = state.groups().filter(|it| {
+        name(it) == group && matches!(it.kind, GroupKind::Service { .. } | GroupKind::Omni { .. })
+    });
+    let jobs = services.flat_map(|it| state.jobs_of(&it.id));
+    let here = jobs.filter(|job| job.host == *host && is_live(state, job));
+    let here = u32::try_from(here.count()).unwrap_or(u32::MAX);
+    let leaving = moves
+        .iter()
+        .filter(|it| it.group == group && it.from.as_ref() == Some(host));
+    here.saturating_sub(leaving.map(|it| it.jobs).sum())
 }
 
 /// What somebody who drains a host should know before.
@@ -145,8 +170,7 @@ fn sentence(left: &[Left]) -> String {
 #[cfg(test)]
 mod tests {
     use flynn_sched::{
-        GroupId, GroupKind, Host, JobSpec, Resources, Transaction, scheduler::ServiceScheduler,
-        spec::Volume,
+        GroupId, Host, JobSpec, Resources, Transaction, scheduler::ServiceScheduler, spec::Volume,
     };
 
     use super::*;

@@ -53,6 +53,8 @@ mod secrets;
 mod store;
 mod streams;
 mod top;
+#[cfg(feature = "cli")]
+mod volume_commands;
 mod volumes;
 mod wire;
 mod workflows;

@@ -243,7 +243,7 @@ async fn a_client_of_redis_cannot_have_it_connect_elsewhere_or_fork() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_of_redis_holds_few_large_values_at_a_time() {
+async fn a_restore_of_redis_copies_keys_of_any_size_and_holds_few_at_a_time() {
     let servers = Servers::new(90);
     let blobs = FsBlobStore::open(servers.dir.path().join("blobs")).await;
     let service = ServiceName::parse("db").unwrap();
@@ -252,17 +252,27 @@ async fn a_restore_of_redis_holds_few_large_values_at_a_time() {
     let server = servers.server(1).await.with_archive(archive);
     let server = server.with_setting("client-output-buffer-limit", "normal 8mb 0 0");
     let server = server.with_setting("rdbcompression", "no");
+    let server = server.with_setting("proto-max-bulk-len", "1mb");
+    let server = server.with_setting("client-query-buffer-limit", "1mb");
     server.lead(&Writes::Alone).await.unwrap();
     let fill = "for i = 1, 12 do redis.call('SETRANGE', 'large' .. i, 999999, 'x') end return 'OK'";
     assert_eq!(ask(&server, &["eval", fill, "0"]), "OK");
+    // A value and a name that are too large for one request.
+    let huge = "for i = 1, 30 do redis.call('RPUSH', 'huge', string.rep('x', 100000)) end \
+                return redis.call('SET', string.rep('k', 1200000), 'v')";
+    assert_eq!(ask(&server, &["eval", huge, "0"]), "OK");
     let primary = server.addr().to_string();
     server.back_up_now(&primary).await.unwrap();
     let before = Timestamp::now().to_string();
     assert_eq!(ask(&server, &["flushdb"]), "OK");
 
     server.restore_at(&primary, "db", &before).await.unwrap();
-    assert_eq!(ask(&server, &["dbsize"]), "12");
+    assert_eq!(ask(&server, &["dbsize"]), "14");
     assert_eq!(ask(&server, &["strlen", "large12"]), "1000000");
+    assert_eq!(ask(&server, &["llen", "huge"]), "30");
+    // The limit holds again.
+    let refused = ask(&server, &["setrange", "a", "2000000", "x"]);
+    assert!(refused.contains("maximum allowed size"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,7 @@
 //! Dumps of Redis, as backups.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -90,6 +90,14 @@ impl Redis {
         let other = &mut self.connect_patiently(addr).await?;
         let keyspace: String = cmd("INFO").arg("keyspace").query_async(own).await?;
         let functions: Vec<u8> = cmd("FUNCTION").arg("DUMP").query_async(own).await?;
+        // A key is sent whole, and may have grown beyond the limits of a request. None is larger than all data.
+        let memory: String = cmd("INFO").arg("memory").query_async(own).await?;
+        let room = number(&fields(&memory), "used_memory").saturating_mul(2);
+        // Read from our server: an interrupted restore leaves the other's limits raised.
+        let get = ("GET", "proto-max-bulk-len", "client-query-buffer-limit");
+        let limits: BTreeMap<String, u64> = cmd("CONFIG").arg(get).query_async(own).await?;
+        set_limits(&limits, room, own).await?;
+        set_limits(&limits, room, other).await?;
         flush(other).await?;
         let restore = ("RESTORE", functions, "FLUSH");
         write(pipe().cmd("FUNCTION").arg(restore), other).await?;
@@ -110,8 +118,21 @@ impl Redis {
                 }
             }
         }
-        Ok(())
+        set_limits(&limits, 0, other).await
     }
+}
+
+/// Sets each of `limits`, but none below `min_bytes`. Copies need no change: these limits do not apply to their upstream.
+async fn set_limits(
+    limits: &BTreeMap<String, u64>,
+    min_bytes: u64,
+    server: &mut MultiplexedConnection,
+) -> RedisResult<()> {
+    for (name, &bytes) in limits {
+        let set = ("SET", name, bytes.max(min_bytes));
+        cmd("CONFIG").arg(set).exec_async(server).await?;
+    }
+    Ok(())
 }
 
 /// Deletes all keys in the background: a primary that blocks for seconds is killed.

@@ -180,8 +180,8 @@ fn other_groups(catalog: &Catalog) -> Vec<Group> {
     others
 }
 
-/// The groups that a deployment has beside those of the formations: its release command, which is never tried again, or one job of
-/// each process type on trial.
+/// The groups that a deployment has beside those of the formations: its release command, which is not tried again if it fails, or one
+/// job of each process type on trial.
 fn deployment_groups(catalog: &Catalog, record: &DeploymentRecord) -> Option<Vec<Group>> {
     let deployment = &record.deployment;
     let names: Vec<&str> = match record.rollout.wait {

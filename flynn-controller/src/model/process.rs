@@ -71,7 +71,7 @@ impl ProcessType {
     /// The process type that never runs: its limits are those of the app's builds.
     pub const BUILD: &str = "slugbuilder";
     /// The process type that runs once in each deployment, before any other job of the new release. When it fails, so does the
-    /// deployment.
+    /// deployment. When it is [evicted](flynn_sched::Eviction), it runs again from its start.
     pub const RELEASE: &str = "release";
 
     /// Do jobs of the type with this name run until they are stopped, as many as somebody asks for?

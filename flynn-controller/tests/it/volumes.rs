@@ -118,6 +118,27 @@ async fn of_two_volumes_with_one_path_the_one_of_the_named_type_is_removed() {
     assert_eq!(used.next().unwrap().job_type, "store");
 }
 
+#[tokio::test]
+async fn whoever_adds_a_volume_in_place_of_a_removed_one_learns_the_way_back() {
+    let mut world = World::with_hosts(1).await;
+    world.blog(0).await;
+    let (user, platform) = (world.user().await, &world.platform);
+    let old = platform
+        .add_volume("blog", data("/data", ""))
+        .await
+        .unwrap();
+    platform.remove_volume("blog", &old.id).await.unwrap();
+    let told = user.is_told("-a blog volume add web /data").await;
+    assert!(told.contains("/data begins empty"), "{told}");
+    let resized = user.is_told("-a blog volume add web /data 2G").await;
+    assert!(!resized.contains("begins empty"), "{resized}");
+
+    for advice in told.split('`').filter_map(|it| it.strip_prefix("flynn ")) {
+        user.says(advice).await;
+    }
+    assert_eq!(platform.volume("blog", "/data").await.unwrap().id, old.id);
+}
+
 /// Waits until both jobs are up on the host, with volumes at these paths and no others.
 async fn until_on(world: &World, host: &str, paths: &[&str]) {
     world

@@ -36,6 +36,7 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             };
             let before = client.volumes(&app.name).await?;
             let volume = client.add_volume(&app.name, &wanted).await?;
+            warn_of_removed(&app, &before, &volume);
             let replaced = how_replaced(&client.app(&app.id).await?, &app.strategy);
             let is_same =
                 |known: &Volume| (&known.id, known.size_bytes) == (&volume.id, volume.size_bytes);
@@ -101,6 +102,24 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
     let replaced = replace_jobs(context, &client, &app, &volume).await;
     replaced.with_context(|| half_done(&app, &volume))?;
     context.format.print(&volume, |_| text)
+}
+
+/// Says that a new volume does not have the content of a removed one at its path, and how to get that back.
+fn warn_of_removed(app: &App, before: &[Volume], added: &Volume) {
+    if before.iter().any(|it| it.id == added.id) {
+        return;
+    }
+    let removed = before.iter().filter(|it| {
+        it.decommissioned_at.is_some() && it.job_type == added.job_type && it.path == added.path
+    });
+    if let Some(removed) = removed.max_by_key(|it| it.decommissioned_at) {
+        let (app, path, until) = (&app.name, &added.path, day(removed.kept_until()));
+        note(&format!(
+            "{path} begins empty. The volume that was removed from this path is kept until {until}; then its content is deleted. \
+             To use that one instead, type `flynn -a {app} volume remove {}`, then `flynn -a {app} volume restore {}`.",
+            added.id, removed.id
+        ));
+    }
 }
 
 /// Says that a volume was changed, although the command has failed.

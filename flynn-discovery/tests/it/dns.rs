@@ -198,6 +198,33 @@ async fn other_names_are_for_other_name_servers() {
 }
 
 #[tokio::test]
+async fn the_next_name_server_is_asked_when_one_refuses_or_fails() {
+    let (no_error, failure, no_name, not_implemented, refused) = (0, 2, 3, 4, 5);
+    for (codes, status) in [
+        (vec![refused, failure, not_implemented, no_error], "NOERROR"),
+        (vec![no_name, no_error], "NXDOMAIN"),
+        (vec![failure, refused], "REFUSED"),
+    ] {
+        let mut resolvers = Vec::new();
+        for code in codes {
+            let resolver = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+            resolvers.push(resolver.local_addr().unwrap());
+            tokio::spawn(async move {
+                let mut question = [0_u8; 512];
+                while let Ok((len, client)) = resolver.recv_from(&mut question).await {
+                    question[2] |= 0x80;
+                    question[3] = code;
+                    resolver.send_to(&question[..len], client).await.unwrap();
+                }
+            });
+        }
+        let server = serve(StaticSource::new(), Resolvers::These(resolvers)).await;
+        let said = dig(server, "+noedns www.example").await;
+        assert!(said.contains(&format!("status: {status}")), "{said}");
+    }
+}
+
+#[tokio::test]
 async fn a_client_that_floods_the_server_leaves_room_for_others() {
     // This resolver is silent about every name that has an x.
     let resolver = UdpSocket::bind("127.0.0.1:0").await.unwrap();

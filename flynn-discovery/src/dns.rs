@@ -212,7 +212,7 @@ struct Server {
     public: Option<watch::Receiver<Option<Public>>>,
     /// The questions that are being forwarded.
     forwarded: Mutex<HashMap<QuestionKey, Asked>>,
-    /// Questions that may still come back. Each took two timeouts, so [`MAX_WAITING`] bounds how fast they are added.
+    /// Questions that may still come back. Each took as long as two timeouts, so [`MAX_WAITING`] bounds how fast they are added.
     held: Mutex<HashMap<QuestionKey, Held>>,
 }
 
@@ -337,8 +337,8 @@ impl Server {
 
     /// Asks the resolvers, unless the outcome of the same question is still held.
     ///
-    /// Servers that each wait for a dead resolver before they ask the other send a question back only after it has ended
-    /// here. Such a circle takes two timeouts, so the outcome is held after two. One lost datagram holds nothing.
+    /// Servers that each wait for dead or slow resolvers before they ask the other send a question back only after it has ended
+    /// here. Such a circle takes as long as two timeouts, so the outcome is held then. One lost datagram holds nothing.
     async fn ask(
         self: Arc<Self>,
         question: Vec<u8>,
@@ -351,8 +351,9 @@ impl Server {
         {
             return answer;
         }
-        let (answer, timeouts) = self.resolvers.ask(&question, transport, self.own).await;
-        if timeouts >= 2 {
+        let began = Instant::now();
+        let answer = self.resolvers.ask(&question, transport, self.own).await;
+        if began.elapsed() >= 2 * forward::PATIENCE {
             let now = Instant::now();
             let mut held = self.held.lock();
             held.retain(|_, (_, until)| now < *until);

@@ -19,7 +19,7 @@ use super::{answer::Transport, read_message, write_message};
 pub enum Resolvers {
     /// Those in `/etc/resolv.conf`, as it is when a question comes.
     OfHost,
-    /// These, the next one when one does not answer. Without any, other names are refused.
+    /// These, the next one when one does not answer, refuses or fails. Without any, other names are refused.
     These(Vec<SocketAddr>),
 }
 
@@ -28,14 +28,14 @@ impl Resolvers {
         *self == Self::These(Vec::new())
     }
 
-    /// The answer of the first server that has one, to be passed on as it is, and how many servers timed out before. `own` is
+    /// The answer of the first server that has one, to be passed on as it is; else the last refusal or failure. `own` is
     /// where we listen ourselves.
     pub(super) async fn ask(
         &self,
         question: &[u8],
         transport: Transport,
         own: SocketAddr,
-    ) -> (Option<Vec<u8>>, usize) {
+    ) -> Option<Vec<u8>> {
         let resolvers = match self {
             Self::These(resolvers) => resolvers.clone(),
             Self::OfHost => {
@@ -43,7 +43,7 @@ impl Resolvers {
                 name_servers(&text.unwrap_or_default())
             }
         };
-        let mut timeouts = 0;
+        let mut failure = None;
         // The host itself may use us.
         for resolver in resolvers.into_iter().filter(|it| !is_at(own, *it)) {
             let asked = async {
@@ -53,16 +53,19 @@ impl Resolvers {
                 }
             };
             match timeout(PATIENCE, asked).await {
-                Ok(Ok(answer)) => return (Some(answer), timeouts),
+                Ok(Ok(answer)) if is_failure(&answer) => failure = Some(answer),
+                Ok(Ok(answer)) => return Some(answer),
                 Ok(Err(error)) => tracing::debug!(%resolver, %error, "a name server fails"),
-                Err(_) => {
-                    tracing::debug!(%resolver, "a name server does not answer");
-                    timeouts += 1;
-                }
+                Err(_) => tracing::debug!(%resolver, "a name server does not answer"),
             }
         }
-        (None, timeouts)
+        failure
     }
+}
+
+/// Is this SERVFAIL, NOTIMP or REFUSED? After these, glibc asks the next server too.
+fn is_failure(answer: &[u8]) -> bool {
+    matches!(answer.get(3).map(|flags| flags & 0x0f), Some(2 | 4 | 5))
 }
 
 /// Does a server that listens on `own` answer at `addr`?
@@ -110,7 +113,7 @@ async fn ask_tcp(question: &[u8], resolver: SocketAddr) -> io::Result<Vec<u8>> {
 }
 
 /// How long a name server may take. Clients ask again after five seconds.
-const PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const PATIENCE: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {

@@ -160,6 +160,27 @@ async fn php_serves_the_pages_of_directories_and_knows_its_visitors() {
 }
 
 #[tokio::test]
+async fn php_hides_the_files_of_composer_when_it_serves_the_whole_repository() {
+    if !is_there("php-cgi") {
+        return say_skipped(&["php"]);
+    }
+    let mut site = Workshop::new();
+    let hidden = ["composer.json", "auth.json", "vendor/tool/run.php"];
+    for name in hidden {
+        site.file(name, "{}");
+    }
+    site.file("index.php", "").file("js/vendor/a.js", "shown");
+    let built = site.build().await.unwrap();
+    let slug = site.unpack();
+    let mut web = Process::start(slug.path(), &built.processes["web"], &[]);
+    assert!(web.get("/js/vendor/a.js").await.ends_with("shown"));
+    for name in hidden {
+        let answer = web.get(&format!("/{name}")).await;
+        assert!(answer.starts_with("HTTP/1.1 403"), "{name}: {answer}");
+    }
+}
+
+#[tokio::test]
 async fn php_needs_no_composer_for_extensions_and_names_the_missing_one() {
     if !is_there("php-cgi") {
         return say_skipped(&["php"]);

@@ -349,6 +349,19 @@ async fn a_site_that_wants_a_password_is_refused() {
     assert!(workshop.output.contains(said), "{}", workshop.output);
 }
 
+#[tokio::test]
+async fn a_site_that_had_a_password_at_heroku_is_refused() {
+    for page in ["index.html", "public/index.html"] {
+        let mut workshop = Workshop::new();
+        workshop
+            .file(page, "hello")
+            .file("static.json", r#"{"basic_auth": true}"#);
+        workshop.refusal().await;
+        let said = " !     static.json asks for a password";
+        assert!(workshop.output.contains(said), "{}", workshop.output);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_tcp_echo_app_runs_as_it_is() {
     let mut workshop = Workshop::of_sample("tcp-echo");

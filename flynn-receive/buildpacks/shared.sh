@@ -108,6 +108,10 @@ mention_sqlite() {
 
 # Leaves a starter for the file server of the platform, which serves the directory $1.
 serve_files() {
+    # The settings of Heroku's server for sites. They may have been moved along with the pages.
+    if grep -Eqs '"basic_auth"[[:space:]]*:[[:space:]]*true' static.json "$1/static.json"; then
+        fail "static.json asks for a password, and the file server checks none: type \`flynn route update DOMAIN --basic-auth USER\` for each route, then remove \`basic_auth\` from the file"
+    fi
     mkdir -p .flynn
     echo "$1" >.flynn/static-root
     cat >.flynn/static-server <<STARTER

@@ -30,6 +30,17 @@ async fn herokus_server_for_php_is_refused_with_what_to_do() {
 }
 
 #[tokio::test]
+async fn the_refusal_of_herokus_server_says_that_its_rules_are_lost() {
+    let mut workshop = Workshop::new();
+    workshop
+        .file("public/index.php", "")
+        .file("Procfile", "web: heroku-php-nginx -C nginx.conf public/\n");
+    workshop.refusal().await;
+    let said = "lighttpd does not read the settings that the Procfile gives";
+    assert!(workshop.output.contains(said), "{}", workshop.output);
+}
+
+#[tokio::test]
 async fn php_publishes_no_file_that_herokus_server_would_hide() {
     if !is_there("php-cgi") {
         return say_skipped(&["php"]);

@@ -73,6 +73,42 @@ async fn an_image_whose_dev_and_sys_are_links_changes_nothing_on_the_host() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_volume_cannot_cover_the_root_of_an_image() {
+    conformance::run(runc(), |oci| async {
+        let cell = Cell::start_in(oci).await;
+        let outside = tempfile::tempdir().unwrap();
+        fs::set_permissions(outside.path(), fs::Permissions::from_mode(0o777)).unwrap();
+        let mut layer = tar::Builder::new(Vec::new());
+        add_link(&mut layer, "data", Path::new("/srv/data"));
+        add_link(&mut layer, "root", Path::new("/"));
+        let image = image_with(cell.dir.path(), "image", &json!({"User": "0"}), layer);
+        let run_at = |path: &str, args: &[&str]| {
+            cell.place(JobSpec {
+                volumes: vec![Volume {
+                    name: "data".to_owned(),
+                    owner: "app-1".to_owned(),
+                    path: Some(path.to_owned()),
+                    ..Volume::default()
+                }],
+                ..once(&image, args)
+            })
+        };
+        let (outside_path, link) = (outside.path().display(), "/bin/busybox ln -s");
+        let script = format!("{link} {outside_path} /srv/data/dev && {link} / /srv/data/root");
+        let planter = run_at("/data", &["sh", "-c", &script]).await;
+        cell.until_phase(&planter, Phase::Done).await;
+
+        let job = run_at("/root", &["ls"]).await;
+        let status = cell.until(&job, "refused", |it| it.error.is_some()).await;
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
+        let error = status.error.unwrap();
+        assert!(error.contains("give the volume another path"), "{error}");
+        cell.end().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_image_logs_to_dev_stderr_and_is_stopped_by_its_own_signal() {
     conformance::run(runc(), |oci| async {
         let cell = Cell::start_in(oci).await;
@@ -496,7 +532,7 @@ fn image_with(
     format!("docker-archive:{}", path.display())
 }
 
-fn add_link(archive: &mut tar::Builder<Vec<u8>>, path: &str, target: &Path) {
+pub(crate) fn add_link(archive: &mut tar::Builder<Vec<u8>>, path: &str, target: &Path) {
     let mut link = tar::Header::new_gnu();
     link.set_entry_type(tar::EntryType::Symlink);
     link.set_size(0);

@@ -11,12 +11,15 @@ use flynn_host::{
 };
 use flynn_sched::{
     JobSpec, JobStatus, Phase, Resources,
-    spec::{Port, RestartPolicy, Volume},
+    spec::{Artifact, Port, RestartPolicy, Volume},
 };
 use rustix::process::geteuid;
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::fixture::{Cell, eventually, left_in, oci, sh};
+use crate::{
+    fixture::{Cell, eventually, left_in, oci, sh},
+    images::add_link,
+};
 
 macro_rules! strangers {
     ($($runtime:ident),*: $cases:tt) => { $(strangers! { @cases $runtime $cases })* };
@@ -51,6 +54,7 @@ strangers! {
         jobs_of_an_app_share_its_volume,
         a_job_listens_on_its_own_ports_and_no_others,
         another_command_does_not_tell_which_files_the_host_has,
+        no_link_leads_a_volume_out_of_its_jobs_files,
     }
 }
 
@@ -354,6 +358,43 @@ async fn jobs_of_an_app_share_its_volume(cell: Cell) {
     let second = cell.place(second).await;
     cell.until_logged(&second, "one").await;
     cell.until_logged(&first, "two").await;
+    cell.end().await;
+}
+
+/// runsc makes a mount point as the host's root, also in the host's `/usr` and in the root that jobs share.
+async fn no_link_leads_a_volume_out_of_its_jobs_files(cell: Cell) {
+    let mut slug = tar::Builder::new(Vec::new());
+    add_link(&mut slug, "out", Path::new("/etc/planted"));
+    add_link(&mut slug, "in", Path::new("/app/store"));
+    let file = cell.dir.path().join("slug");
+    fs::write(&file, slug.into_inner().unwrap()).unwrap();
+    let with_volumes = |paths: &[&str]| {
+        let volume = |(at, path): (usize, &&str)| Volume {
+            name: format!("data-{at}"),
+            owner: "app-1".to_owned(),
+            path: Some((*path).to_owned()),
+            ..Volume::default()
+        };
+        JobSpec {
+            artifacts: vec![Artifact {
+                uri: format!("file://{}", file.display()),
+                sha256: None,
+                size: None,
+            }],
+            volumes: paths.iter().enumerate().map(volume).collect(),
+            restart: RestartPolicy::Never,
+            ..sh("test -d /app/store/data")
+        }
+    };
+    // Another job could put a link into the outer volume at any time.
+    for paths in [&["/app/out/data"][..], &["/data", "/data/inner"]] {
+        let job = cell.place(with_volumes(paths)).await;
+        let status = cell.until(&job, "refused", |it| it.error.is_some()).await;
+        let error = status.error.unwrap();
+        assert!(error.contains("give the volume another path"), "{error}");
+    }
+    let job = cell.place(with_volumes(&["/app/in/data"])).await;
+    cell.until_phase(&job, Phase::Done).await;
     cell.end().await;
 }
 

@@ -21,7 +21,7 @@ use flynn_host::network::{Endpoint, Network as _};
 use flynn_sched::{HostId, JobId, Namespace, Phase, remote::network::NetworkKey, spec::Partition};
 use futures::{FutureExt as _, StreamExt as _, stream::BoxStream};
 
-use super::{Machine, ip, network, of, on_a_machine, server, visitor};
+use super::{Machine, ip, network, of, on_a_machine, run, server, visitor};
 use crate::fixture::{self, eventually};
 
 #[test]
@@ -53,6 +53,23 @@ fn a_daemon_that_was_killed_finds_addresses_again_and_removes_what_is_left() {
         host.cell.until_logged(&stranger, "out").await;
         let other = host.cell.place(of("shop", self::visitor(addr))).await;
         host.cell.until_logged(&other, "in").await;
+
+        // As when networking is restarted. Two of the jobs are from before the daemon's restart.
+        let state = || [["-4", "route"], ["-4", "addr"]].map(|args| run("ip", &args));
+        let before = state();
+        let words = before[0].split_whitespace();
+        for device in words.filter(|word| word.starts_with("fly")) {
+            ip(&["link", "set", device, "down"]);
+        }
+        ip(&["-4", "addr", "flush", "to", "10.0.0.0/8"]);
+        run("nft", &["flush", "ruleset"]);
+        eventually("routes and addresses are back", async || {
+            (state() == before).then_some(())
+        })
+        .await;
+        assert!(run("nft", &["list", "ruleset"]).contains("chain to_job"));
+        TcpStream::connect(addr).unwrap();
+        assert_eq!(host.cell.log(&stranger).await, ["out"]);
         host.end().await;
     });
 }

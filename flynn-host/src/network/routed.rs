@@ -186,7 +186,13 @@ impl RoutedNetwork {
                 linked,
             ));
         }
-        tasks.spawn(reconcile::enforce(backend, layout, plan.subscribe(), told));
+        tasks.spawn(reconcile::enforce(
+            backend,
+            layout,
+            devices.clone(),
+            plan.subscribe(),
+            told,
+        ));
         tasks.spawn(reconcile::repair_iptables());
         tasks.spawn(reconcile::publish(
             subnet,
@@ -452,6 +458,8 @@ impl Slot {
 impl Drop for RoutedNetwork {
     /// A host without jobs leaves nothing behind.
     fn drop(&mut self) {
+        // They would put back what is removed here.
+        self.tasks.abort_all();
         let plan = self.plan.borrow();
         // Jobs on the host's network have the address that others reach.
         let is_linked = !self.host.addr.is_loopback();

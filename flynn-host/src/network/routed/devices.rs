@@ -1,9 +1,10 @@
 //! Network namespaces and the devices that lead to them, by the program `ip`.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io,
-    net::Ipv4Addr,
+    net::{Ipv4Addr, UdpSocket},
     os::fd::AsFd as _,
     path::{Path, PathBuf},
     process::Stdio,
@@ -78,9 +79,8 @@ impl Devices {
         let outside = format!(
             "netns add {namespace}\n\
              link add {device} type veth peer name eth0 netns {namespace}\n\
-             addr add {gateway}/32 dev {device}\n\
-             link set {device} up\n\
-             route add {addr}/32 dev {device} src {gateway}\n"
+             {}",
+            self.route_script(addr)
         );
         run("ip", &["-batch", "-"], &outside).await?;
         let inside = format!(
@@ -98,6 +98,40 @@ impl Devices {
         }
         let path = self.namespace(addr);
         blocking(move || open_low_ports(&path)).await
+    }
+
+    /// Those of the jobs whose device has lost its route. The route also goes when the device is set down or loses its address.
+    pub(super) fn without_route(&self, jobs: impl Iterator<Item = Ipv4Addr>) -> Vec<Ipv4Addr> {
+        let routed = with_route();
+        let is_lost = |device: String| !routed.contains(&device) && exists(&device);
+        jobs.filter(|addr| is_lost(self.device(*addr))).collect()
+    }
+
+    /// Does any device have the host's address among the jobs?
+    pub(super) fn has_gateway(&self) -> bool {
+        let bound = UdpSocket::bind((self.gateway, 0));
+        !bound.is_err_and(|e| e.kind() == io::ErrorKind::AddrNotAvailable)
+    }
+
+    /// Puts back the host's address and the routes to these jobs. Their namespaces and the settings of their devices need no repair.
+    ///
+    /// It may run beside [`make`](Self::make) and [`remove`](Self::remove): it creates no device, and sets only what `make` sets.
+    pub(super) async fn repair(&self, jobs: &[Ipv4Addr]) -> Result<()> {
+        let (gateway, label) = (self.gateway, self.label());
+        let mut script = format!("addr replace {gateway}/32 dev lo label {label}\n");
+        script.extend(jobs.iter().map(|addr| self.route_script(*addr)));
+        let repaired = run("ip", &["-force", "-batch", "-"], &script).await;
+        repaired.map(drop)
+    }
+
+    /// The commands of `ip` that route to a job through its device. They may run twice.
+    fn route_script(&self, addr: Ipv4Addr) -> String {
+        let (device, gateway) = (self.device(addr), self.gateway);
+        format!(
+            "addr replace {gateway}/32 dev {device}\n\
+             link set {device} up\n\
+             route replace {addr}/32 dev {device} src {gateway}\n"
+        )
     }
 
     /// Removes what there is of a job. That nothing is there is no error.
@@ -169,6 +203,18 @@ impl Devices {
     fn label(&self) -> String {
         format!("lo:fly{}", self.name)
     }
+}
+
+pub(super) fn exists(device: &str) -> bool {
+    Path::new("/proc/sys/net/ipv4/conf").join(device).exists()
+}
+
+/// The names of the devices that have a route.
+pub(super) fn with_route() -> BTreeSet<String> {
+    // `/proc/net` shows the network namespace of the first thread.
+    let routes = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
+    let devices = routes.lines().filter_map(|route| route.split_once('\t'));
+    devices.map(|(device, _)| device.to_owned()).collect()
 }
 
 /// Accepts the jobs' traffic in iptables, where Docker and others drop unknown traffic. Our nftables rules filter it.

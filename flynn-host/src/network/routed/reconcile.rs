@@ -1,4 +1,4 @@
-//! The tasks that keep nftables, iptables, WireGuard and the store in line with this host's jobs.
+//! The tasks that keep nftables, iptables, routes, WireGuard and the store in line with this host's jobs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -114,10 +114,11 @@ fn present(plan: &Plan) -> impl Iterator<Item = (Ipv4Addr, &Slot)> {
     slots.filter(|(_, slot)| !slot.is_released)
 }
 
-/// Runs for ever: keeps this host's nftables rules up to date, and publishes the addresses that they cover.
+/// Runs for ever: keeps this host's nftables rules up to date, and publishes the addresses that they cover. Puts back lost routes to jobs.
 pub(super) async fn enforce(
     backend: Arc<dyn Backend>,
     layout: Layout,
+    devices: Devices,
     mut plans: watch::Receiver<Plan>,
     admitted: watch::Sender<Admitted>,
 ) {
@@ -133,6 +134,7 @@ pub(super) async fn enforce(
     };
     others.catch_up(&plan).await;
     let mut applied = String::new();
+    let mut lost: Option<Vec<Ipv4Addr>> = None;
     let [mut checks, mut rewrites] = [RULES_CHECK, REWRITE].map(|period| {
         let mut ticks = interval_at(Instant::now() + period, period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -162,13 +164,26 @@ pub(super) async fn enforce(
             }
         }
         admitted.send_replace(Some(present(&plan).map(|(addr, _)| addr).collect()));
+        // Only after the rules were written: they may have gone with the routes, and a job without them is open to all.
+        if let Some(jobs) = lost.take() {
+            match devices.repair(&jobs).await {
+                Ok(()) => tracing::info!(?jobs, "put back the gateway and the routes to jobs"),
+                Err(error) => tracing::warn!(%error, "jobs may be unreachable, trying again"),
+            }
+        }
         // Batches changes that arrive close together.
         sleep(PAUSE).await;
         tokio::select! {
             changed = plans.changed() => if changed.is_err() { return },
             Some((namespace, event)) = others.watches.next() => others.note(namespace, event),
             // Some programs remove all rules when they start, and a watch may have ended.
-            _ = checks.tick() => if !rules::exist(&layout).await { applied.clear() },
+            _ = checks.tick() => {
+                let jobs = devices.without_route(present(&plan).map(|(addr, _)| addr));
+                lost = (!jobs.is_empty() || !devices.has_gateway()).then_some(jobs);
+                if lost.is_some() || !rules::exist(&layout).await {
+                    applied.clear();
+                }
+            }
             // The table may be there, but emptied or from a file.
             _ = rewrites.tick() => applied.clear(),
         }
@@ -366,7 +381,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(100);
 /// How often the device's route is looked for.
 const DEVICE_CHECK: Duration = Duration::from_secs(1);
-/// How often the rules are looked for.
+/// How often the rules and the routes to jobs are looked for.
 const RULES_CHECK: Duration = Duration::from_secs(3);
 /// How often the rules are written though nothing has changed, and those in iptables are looked for.
 const REWRITE: Duration = Duration::from_secs(30);

@@ -10,7 +10,10 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{AddressRange, devices::run};
+use super::{
+    AddressRange,
+    devices::{exists, run, with_route},
+};
 use crate::{Error, Result, durable};
 
 /// What a host tells others, so that they reach it.
@@ -72,9 +75,7 @@ impl WireGuard {
 
     /// The route to other hosts goes with the device, and when the device is set down.
     pub(super) fn has_route(&self) -> bool {
-        // `/proc/net` shows the network namespace of the first thread.
-        let routes = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
-        routes.lines().any(|route| route.starts_with(DEVICE))
+        with_route().contains(DEVICE)
     }
 
     /// Makes the device unless it is there, and gives it these peers and no others, by the first addresses of their subnets.
@@ -168,10 +169,6 @@ impl TryFrom<String> for PublicKey {
             )),
         }
     }
-}
-
-fn exists(device: &str) -> bool {
-    Path::new("/proc/sys/net/ipv4/conf").join(device).exists()
 }
 
 fn read(key_file: &Path) -> Result<String> {

@@ -89,11 +89,18 @@ fn a_watch_goes_on_when_its_host_loses_its_copy_of_the_store() -> Result<()> {
 /// All servers are up, but the member on host3 has not joined the database yet.
 fn drain_is_refused_until_a_third_server_has_a_copy(cluster: &Cluster) -> Result<()> {
     let state = json!({ "generation": 2, "primary": "host1", "sync": "host2" });
-    let mut entries = vec![(Key::parse("datastores/young/state")?, state)];
+    let provider = json!({ "id": "redis", "name": "redis", "url": "discovery://datastores/redis" });
+    let resource = json!({ "id": "dbyoung", "name": "dbyoung", "provider": "redis", "external_id": "dbyoung" });
+    let mut entries = vec![
+        (Key::parse("controller/providers/redis")?, provider),
+        (Key::parse("controller/resources/dbyoung")?, resource),
+        (Key::parse("datastores/redis-dbyoung/state")?, state),
+    ];
     for host in cluster.bed.hosts() {
         let (id, addr) = (host.id.as_str(), format!("{}:5432", host.addr));
         let peer = json!({ "id": id, "addr": addr, "is_online": true });
-        entries.push((Key::parse(format!("datastores/young/peers/{id}"))?, peer));
+        let key = Key::parse(format!("datastores/redis-dbyoung/peers/{id}"))?;
+        entries.push((key, peer));
     }
     let store = cluster.store()?;
     let commit = |ops: Vec<Op>| cluster.runtime.block_on(store.commit(Vec::new(), ops));
@@ -103,7 +110,7 @@ fn drain_is_refused_until_a_third_server_has_a_copy(cluster: &Cluster) -> Result
     commit(put.collect())?;
     refused(
         &cluster.flynn_host(0, &["drain", "host2"]).output()?,
-        &["young would take no writes without host2", "--no-wait"],
+        &["dbyoung would take no writes without host2", "--no-wait"],
     )?;
     let delete = entries.into_iter().map(|(key, _)| Op::delete(key));
     commit(delete.collect())?;

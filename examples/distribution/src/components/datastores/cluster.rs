@@ -424,18 +424,48 @@ mod tests {
             "growing replicated"
         );
         assert_ne!(without(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]).await, "");
+    }
 
-        let short = async |gone| {
-            clusters_without_reserve(&store, gone)
-                .await
-                .unwrap()
-                .join(" ")
+    #[tokio::test]
+    async fn a_cluster_in_use_spares_a_member_only_if_two_others_have_its_data() {
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let put = async |key: &str, value: serde_json::Value| {
+            let (key, value) = (Key::parse(key).unwrap(), value.to_string().into());
+            store.put(&key, value, Condition::Any).await.unwrap();
         };
-        assert_eq!(short(&["10.0.0.1"][..]).await, "replicated");
-        assert_eq!(short(&["10.0.0.3"]).await, "");
-        let state = json!({ "generation": 2, "primary": "1", "sync": "2", "asyncs": ["3"] });
-        put("replicated/state".to_owned(), state).await;
-        assert_eq!(short(&["10.0.0.1"]).await, "");
+        let is_short = async |gone: &str| {
+            let short = clusters_without_reserve(&store, &[gone]).await.unwrap();
+            !short.is_empty()
+        };
+        for id in ["1", "2", "3"] {
+            let peer = json!({ "id": id, "addr": format!("10.0.0.{id}:5432"), "is_online": true });
+            put(&format!("datastores/postgres/peers/{id}"), peer).await;
+        }
+        let key = "datastores/postgres/state";
+        let pair = json!({ "generation": 2, "primary": "1", "sync": "2" });
+        put(key, pair).await;
+        assert!(!is_short("10.0.0.1").await, "no app uses it");
+
+        let url = "discovery://datastores/postgres";
+        let provider = json!({ "id": "postgres", "name": "postgres", "url": url });
+        put("controller/providers/postgres", provider).await;
+        let resource = json!({ "id": "dbblog", "name": "dbblog", "provider": "postgres", "external_id": "dbblog" });
+        put("controller/resources/dbblog", resource).await;
+        assert!(is_short("10.0.0.1").await);
+        assert!(!is_short("10.0.0.3").await, "it does not follow");
+
+        let no_pair = json!({ "generation": 3, "primary": "1", "sync": null });
+        put(key, no_pair).await;
+        assert!(is_short("10.0.0.2").await, "writes wait for its copy");
+        assert!(!is_short("10.0.0.4").await, "it has no member");
+
+        let alone = json!({ "generation": 1, "primary": "1", "sync": null, "is_singleton": true });
+        put(key, alone).await;
+        assert!(!is_short("10.0.0.2").await, "writes need no copy");
+
+        let three = json!({ "generation": 2, "primary": "1", "sync": "2", "asyncs": ["3"] });
+        put(key, three).await;
+        assert!(!is_short("10.0.0.1").await);
     }
 
     #[tokio::test]

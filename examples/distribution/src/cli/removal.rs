@@ -245,7 +245,7 @@ async fn check_writes(operator: &Operator, state: &ClusterState, host: &HostId) 
                 .await?;
         ensure!(
             short.is_empty(),
-            "{} would take no writes without {host}, because only one other server has a copy yet: wait until `flynn doctor` names no database; --no-wait drains all the same, and copies no blobs",
+            "{} would take no writes without {host}, because at most one other server has a copy yet: wait until `flynn doctor` names no database; --no-wait drains all the same, and copies no blobs",
             short.join(", ")
         );
     }

@@ -199,22 +199,30 @@ pub(crate) async fn waiting_clusters(
     affected_clusters(store, gone, |_, after| after.lacks_latest_data()).await
 }
 
-/// The clusters that have two members with their data, as writes need, but not without the servers in `gone`.
+/// The clusters in use that would lose a member with the servers in `gone`, and then lack the two that writes need.
 pub(crate) async fn clusters_without_reserve(
     store: &Arc<dyn Backend>,
     gone: &[&str],
 ) -> anyhow::Result<Vec<String>> {
-    affected_clusters(store, gone, |now, after| has_pair(now) && !has_pair(after)).await
+    let is_short =
+        |now: &Status, after: &Status| after.peers.len() < now.peers.len() && lacks_pair(after);
+    let mut short = Vec::new();
+    for service in affected_clusters(store, gone, is_short).await? {
+        if is_in_use(store, &ServiceName::parse(service.as_str())?).await? {
+            short.push(service);
+        }
+    }
+    Ok(short)
 }
 
-/// Have two members joined the chain, and are they up? One that still copies the data is not in the chain.
-fn has_pair(status: &Status) -> bool {
+/// Do writes need two members, while fewer are up and in the chain? One that still copies the data is not in the chain.
+fn lacks_pair(status: &Status) -> bool {
     let is_fit = |id: &&InstanceId| {
         let mut peers = status.peers.iter();
         peers.any(|it| it.id == **id && it.is_online && !it.is_stalled)
     };
     let state = status.state.as_ref();
-    state.is_some_and(|it| it.chain().filter(is_fit).count() >= 2)
+    state.is_some_and(|it| !it.is_singleton && it.chain().filter(is_fit).count() < 2)
 }
 
 /// The clusters for which `is_affected` holds, given their status now and without the servers in `gone`.

@@ -139,6 +139,37 @@ async fn whoever_adds_a_volume_in_place_of_a_removed_one_learns_the_way_back() {
     assert_eq!(platform.volume("blog", "/data").await.unwrap().id, old.id);
 }
 
+#[tokio::test]
+async fn a_removed_volume_whose_host_is_gone_is_neither_offered_nor_restored() {
+    let mut world = World::with_hosts(1).await;
+    let release = world.blog(0).await;
+    let user = world.user().await;
+    let lost = Volume {
+        id: "old".to_owned(),
+        app: release.app_id,
+        ..data("/data", "lost")
+    };
+    let add = |volumes: &mut Vec<Volume>| {
+        volumes.push(lost.clone());
+        Ok(())
+    };
+    world.store().change_volumes("blog", &add).await.unwrap();
+    for command in ["remove /data", "list", "add web /data", "restore old"] {
+        let output = user.flynn(&format!("-a blog volume {command}")).await;
+        let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(said.contains("(lost is down)"), "{command}: {said}");
+        assert!(!said.contains("volume remove"), "{command}: {said}");
+        assert!(!said.contains("remove that one"), "{command}: {said}");
+    }
+    world.platform.remove_volume("blog", "/data").await.unwrap();
+    let error = world
+        .platform
+        .restore_volume("blog", "old")
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("(lost is down)"), "{error}");
+}
+
 /// Waits until both jobs are up on the host, with volumes at these paths and no others.
 async fn until_on(world: &World, host: &str, paths: &[&str]) {
     world

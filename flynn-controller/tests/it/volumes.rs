@@ -57,7 +57,7 @@ async fn a_volume_command_that_fails_halfway_says_what_it_has_changed() {
         .await;
     for (command, part) in [
         ("add web /data", "/data is on host0 now"),
-        ("remove /data", "`flynn -a blog volume restore /data`"),
+        ("remove /data", "`flynn -a blog volume restore "),
     ] {
         let told = user.is_told(&format!("-a blog volume {command}")).await;
         assert!(told.contains(part), "{command}: {told}");
@@ -137,6 +137,12 @@ async fn whoever_adds_a_volume_in_place_of_a_removed_one_learns_the_way_back() {
         user.says(advice).await;
     }
     assert_eq!(platform.volume("blog", "/data").await.unwrap().id, old.id);
+
+    let told = user.is_told("-a blog volume restore /data").await;
+    assert!(told.contains("/data; remove that one first"), "{told}");
+    // Two removed volumes have the path then.
+    let said = user.says("-a blog volume remove /data").await;
+    assert!(said.contains(&format!("restore {}`", old.id)), "{said}");
 }
 
 #[tokio::test]

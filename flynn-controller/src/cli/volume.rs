@@ -85,7 +85,7 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             let path = volume.path;
             let volume = client.remove_volume(&app.name, &id).await?;
             let text = format!(
-                "Removed {path}. Until {} `flynn -a {} volume restore {path}` brings it back; then what it holds is deleted.{}",
+                "Removed {path}. Until {} `flynn -a {} volume restore {id}` brings it back; then what it holds is deleted.{}",
                 day(volume.kept_until()),
                 app.name,
                 before
@@ -138,8 +138,9 @@ fn half_done(app: &App, volume: &Volume) -> String {
     let done = match volume.kept_until() {
         None => format!("{path} is on {} now", volume.host_id),
         end => format!(
-            "{path} is removed (until {} `flynn -a {app} volume restore {path}` brings it back)",
-            day(end)
+            "{path} is removed (until {} `flynn -a {app} volume restore {}` brings it back)",
+            day(end),
+            volume.id
         ),
     };
     format!("{done}, but the jobs of {process} may not all be replaced")

@@ -145,7 +145,11 @@ impl Platform {
             let path = volume.path.as_deref().unwrap_or_default();
             overlap(path, &wanted.path)
         }) {
-            return Err(path_taken(taken.label(), &wanted));
+            return Err(path_taken(
+                taken.label(),
+                &wanted,
+                "choose another, or remove that one first",
+            ));
         }
         let variable = mounted(&wanted).variable();
         let mut others = group.spec.volumes.iter().filter(is_own);
@@ -503,7 +507,7 @@ fn add(volumes: &mut Vec<Volume>, new: Volume) -> Result<()> {
         let is_its = |other: &&Volume| is_used(other) && other.job_type == new.job_type;
         for other in volumes.iter().filter(is_its) {
             if overlap(&other.path, &new.path) {
-                return Err(path_taken(&other.path, &new));
+                return Err(path_taken(&other.path, &new, "remove that one first"));
             }
             if other.host_id != new.host_id {
                 return Err(Error::refused(format!(
@@ -559,12 +563,9 @@ fn overlap(a: &str, b: &str) -> bool {
     a == b || is_in(a, b) || is_in(b, a)
 }
 
-fn path_taken(taken: &str, new: &Volume) -> Error {
+fn path_taken(taken: &str, new: &Volume, remedy: &str) -> Error {
     Error::invalid(
         "path",
-        format!(
-            "{} is taken by the volume {taken}; choose another, or remove that one first",
-            new.path
-        ),
+        format!("{} is taken by the volume {taken}; {remedy}", new.path),
     )
 }

@@ -1,4 +1,4 @@
-//! What a container sees of the host's files, so that the shim can tell a missing command from outside.
+//! What a container sees of the host's files, so that the shim can find a missing command or a misleading link from outside.
 //!
 //! The shim is root: it must follow links as the job would, and tell nothing of files that the job cannot see.
 
@@ -13,7 +13,7 @@ use std::{
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2, readlinkat};
 use serde::{Deserialize, Serialize};
 
-use crate::runtime::{Mount, Process};
+use crate::runtime::{ContainerSpec, Mount, Process};
 
 /// The files of a container.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -45,10 +45,71 @@ impl View {
         }
     }
 
+    /// Checks that the links in the job's files lead none of its volumes elsewhere. The runtime follows them with more rights than the
+    /// job has: runsc makes a mount point also in the host's `/usr`, and runc follows the links of a volume that covers the root.
+    ///
+    /// Call it before the job runs. Until then only volumes can change, so none may be inside another.
+    pub(in crate::runtime) fn check_mounts(&self, spec: &ContainerSpec) -> Result<(), String> {
+        let mut files = self.clone();
+        files.mounts.retain(|it| !spec.mounts.contains(it));
+        let own: &[&str] = match spec.image {
+            Some(_) => &["/"],
+            None => &[ContainerSpec::APP, ContainerSpec::TMP],
+        };
+        let is_own = |place: &Path| {
+            let parent = place.parent();
+            parent.is_some_and(|parent| own.iter().any(|dir| parent.starts_with(dir)))
+        };
+        let mut taken = ["/dev", "/proc", "/sys"].map(PathBuf::from).to_vec();
+        let targets = spec.mounts.iter().map(|mount| &mount.target);
+        // That mount is empty, so it has no links.
+        for target in targets.filter(|it| *it != Path::new(ContainerSpec::TMP)) {
+            let place = files.follow(target, &taken);
+            let Some(place) = place.filter(|place| place == target || is_own(place)) else {
+                return Err(format!(
+                    "{} is inside another volume, or a link leads it out of the job's own files: give the volume another path",
+                    target.display()
+                ));
+            };
+            taken.push(place);
+        }
+        Ok(())
+    }
+
+    /// Where a path leads, as far as it exists. `None` if it passes through a place that is `taken`, or if that is not certain.
+    fn follow(&self, path: &Path, taken: &[PathBuf]) -> Option<PathBuf> {
+        let mut left = parts(path);
+        let mut at = PathBuf::from("/");
+        for _ in 0..MAX_PARTS {
+            let Some(part) = left.pop() else {
+                return Some(at);
+            };
+            if part == ".." {
+                at.pop();
+                continue;
+            }
+            // An empty mount may hide this part from the runtime, and a `..` would then lead it to another place than us.
+            if left.iter().any(|part| part == "..") && part != "." {
+                return None;
+            }
+            at.push(part);
+            if taken.contains(&at) {
+                return None;
+            }
+            let file = match self.open(&at) {
+                Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
+                opened => opened.ok()?,
+            };
+            if file.metadata().ok()?.is_symlink() {
+                left.extend(link_parts(&file).ok()?);
+                at.pop();
+            }
+        }
+        None
+    }
+
     /// What the job sees at a path. Links lead from one mount to another, so each part is looked at by itself.
     fn see(&self, path: &Path) -> io::Result<Metadata> {
-        let parts =
-            |path: &Path| -> Vec<OsString> { path.iter().rev().map(OsStr::to_owned).collect() };
         let mut left = parts(path);
         let mut at = PathBuf::from("/");
         for _ in 0..MAX_PARTS {
@@ -68,8 +129,7 @@ impl View {
             };
             let found = file.metadata()?;
             if found.is_symlink() {
-                let target = readlinkat(&file, "", Vec::new())?.into_bytes();
-                left.extend(parts(Path::new(&OsString::from_vec(target))));
+                left.extend(link_parts(&file)?);
                 at.pop();
             } else if found.is_dir()
                 && found.uid() == 0
@@ -99,5 +159,66 @@ impl View {
     }
 }
 
+/// The parts of a path, the last one first.
+fn parts(path: &Path) -> Vec<OsString> {
+    path.iter().rev().map(OsStr::to_owned).collect()
+}
+
+/// The [`parts`] of a link's target.
+fn link_parts(link: &File) -> io::Result<Vec<OsString>> {
+    let target = readlinkat(link, "", Vec::new())?.into_bytes();
+    Ok(parts(Path::new(&OsString::from_vec(target))))
+}
+
 /// More components than any real path has; ends loops of links.
 const MAX_PARTS: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::fs::symlink};
+
+    use super::*;
+
+    #[test]
+    fn a_mount_may_follow_links_only_within_the_jobs_own_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let [root, app] = ["root", "app"].map(|name| dir.path().join(name));
+        fs::create_dir(&root).unwrap();
+        fs::create_dir_all(app.join("public")).unwrap();
+        symlink("/tmp", root.join("cache")).unwrap();
+        for (link, target) in [
+            ("public/files", "./../storage/files"),
+            ("usr", "/usr/lib"),
+            ("app", "/app"),
+            ("kernel", "/proc/self/root/app/data"),
+            ("outer", "/data/link"),
+            ("back", "/volumes/hidden/../../app/data"),
+            ("loop", "loop"),
+        ] {
+            symlink(target, app.join(link)).unwrap();
+        }
+        let mount = |source: &Path, target: &str| Mount {
+            source: source.to_owned(),
+            target: target.into(),
+        };
+        let is_allowed = |path: &str| {
+            let own = ["/tmp", "/data", path].map(|target| mount(dir.path(), target));
+            let spec = ContainerSpec {
+                mounts: own.to_vec(),
+                ..ContainerSpec::default()
+            };
+            let view = View {
+                mounts: [&[mount(&root, "/"), mount(&app, "/app")][..], &own].concat(),
+                ..View::default()
+            };
+            view.check_mounts(&spec).is_ok()
+        };
+        for path in ["/srv/a", "/app/new/a", "/app/public/files", "/cache/a"] {
+            assert!(is_allowed(path), "{path}");
+        }
+        for link in ["usr", "usr/new", "app", "kernel", "outer", "back", "loop"] {
+            assert!(!is_allowed(&format!("/app/{link}")), "{link}");
+        }
+        assert!(!is_allowed("/data/inner"));
+    }
+}

@@ -187,6 +187,9 @@ impl Shim {
         let failed = |e: io::Error| sentence(&e, &self.spec.root);
         let (mut command, ends) = match &self.bundle {
             Some(bundle) => {
+                if is_first {
+                    bundle.view.check_mounts(&self.spec)?;
+                }
                 bundle.view.look_for(process)?;
                 let size = streams.terminal_size();
                 let command = match is_first {

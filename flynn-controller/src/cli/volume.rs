@@ -81,17 +81,13 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
             yes,
         } => return purge(context, &client, &app, &volume, yes).await,
         VolumeCommand::Remove { volume, .. } => {
-            let (before, id) = find(&client, &app, &volume, true).await?;
+            let (_, id) = find(&client, &app, &volume, true).await?;
             let path = volume.path;
             let volume = client.remove_volume(&app.name, &id).await?;
             let text = format!(
-                "Removed {path}. Until {} `flynn -a {} volume restore {id}` brings it back; then what it holds is deleted.{}",
+                "Removed {path}. Until {} `flynn -a {} volume restore {id}` brings it back; then what it holds is deleted.",
                 day(volume.kept_until()),
-                app.name,
-                before
-                    .host_error
-                    .map(|why| format!(" It cannot be restored now ({why})."))
-                    .unwrap_or_default()
+                app.name
             );
             (volume, text)
         }
@@ -120,7 +116,7 @@ fn warn_of_removed(app: &App, before: &[Volume], added: &Volume) {
         let (app, path, until) = (&app.name, &added.path, day(removed.kept_until()));
         if let Some(why) = &removed.host_error {
             note(&format!(
-                "{path} begins empty. The volume that was removed from this path cannot be restored now ({why})."
+                "{path} begins empty. The volume that was removed from this path cannot be used now ({why})."
             ));
             return;
         }
@@ -254,10 +250,9 @@ async fn list(context: &Context, client: &Client, app: &App) -> Result<()> {
         let size = volume.size_bytes.map(|size| Bytes(size).to_string());
         let state = match (&volume.decommissioned_at, &volume.host_error) {
             (Some(_), None) => format!("removed, kept until {}", day(volume.kept_until())),
-            (Some(_), Some(why)) => format!(
-                "removed, cannot be restored now ({why}), expires {}",
-                day(volume.kept_until())
-            ),
+            (Some(_), Some(why)) => {
+                format!("removed, kept until {} ({why})", day(volume.kept_until()))
+            }
             (None, Some(error)) => error.clone(),
             (None, None) => "ready".to_owned(),
         };

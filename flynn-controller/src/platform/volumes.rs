@@ -239,16 +239,19 @@ impl Platform {
         self.set_removed(&app, &volume, Some(Time::now())).await
     }
 
-    /// Gives an app a volume back that was removed, unless its host is down or has lost it, or another has taken its path.
-    /// Of several with one path, one must be named by its id.
+    /// Gives an app a volume back that was removed, unless another has taken its path. Of several with one path, one must be named by its id.
     pub async fn restore_volume(&self, app: &str, volume: &str) -> Result<Volume> {
         let (app, volume) = self.volume_for(app, volume, false).await?;
-        // This comes before the check of the path, which advises to remove the volume that works.
+        // The check of the path would advise to remove the volume that works.
         if let Some(why) = &volume.host_error {
-            return Err(Error::refused(format!(
-                "volume {} cannot be restored now ({why}): try again when {} is up and has its files; if they are lost, fill another volume from a backup",
-                volume.path, volume.host_id
-            )));
+            let all = self.store.volumes_of(app.first_name()).await?;
+            let mut used = all.iter().filter(|it| it.decommissioned_at.is_none());
+            if used.any(|it| it.job_type == volume.job_type && overlap(&it.path, &volume.path)) {
+                return Err(Error::refused(format!(
+                    "volume {} cannot be used ({why}), and another has its path: keep that one until {} is up and has the files",
+                    volume.path, volume.host_id
+                )));
+            }
         }
         self.set_removed(&app, &volume, None).await
     }

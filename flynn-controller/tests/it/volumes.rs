@@ -146,7 +146,7 @@ async fn whoever_adds_a_volume_in_place_of_a_removed_one_learns_the_way_back() {
 }
 
 #[tokio::test]
-async fn a_removed_volume_whose_host_is_gone_is_neither_offered_nor_restored() {
+async fn nobody_is_told_to_give_up_a_volume_for_one_whose_host_is_gone() {
     let mut world = World::with_hosts(1).await;
     let release = world.blog(0).await;
     let user = world.user().await;
@@ -160,20 +160,17 @@ async fn a_removed_volume_whose_host_is_gone_is_neither_offered_nor_restored() {
         Ok(())
     };
     world.store().change_volumes("blog", &add).await.unwrap();
-    for command in ["remove /data", "list", "add web /data", "restore old"] {
+    world.platform.remove_volume("blog", "old").await.unwrap();
+    for command in ["list", "add web /data", "restore old"] {
         let output = user.flynn(&format!("-a blog volume {command}")).await;
         let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert!(said.contains("(lost is down)"), "{command}: {said}");
         assert!(!said.contains("volume remove"), "{command}: {said}");
         assert!(!said.contains("remove that one"), "{command}: {said}");
     }
+    // Otherwise it would be purged when its host comes back too late.
     world.platform.remove_volume("blog", "/data").await.unwrap();
-    let error = world
-        .platform
-        .restore_volume("blog", "old")
-        .await
-        .unwrap_err();
-    assert!(error.to_string().contains("(lost is down)"), "{error}");
+    world.platform.restore_volume("blog", "old").await.unwrap();
 }
 
 /// Waits until both jobs are up on the host, with volumes at these paths and no others.

@@ -170,7 +170,7 @@ async fn explain_waits(service: &ServiceName, mut status: watch::Receiver<Status
     while status.wait_for(waits).await.is_ok() {
         tracing::error!(
             %service,
-            "the database waits for a member that has all writes and may only be restarting or overloaded: if this lasts, start or undrain each server that `flynn-host list` does not show as up, and remove none; only if such a server is gone for good, make a backup, and restore it into a new cell"
+            "the database waits for the member that has all writes, which may only be restarting: if this lasts, start or undrain the servers that are not up in `flynn-host list`, and do not remove them; if one is gone for good, make a backup, and restore it into a new cell"
         );
         let _ = status.wait_for(|it| !waits(it)).await;
     }

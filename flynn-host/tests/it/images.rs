@@ -72,6 +72,24 @@ async fn an_image_whose_dev_and_sys_are_links_changes_nothing_on_the_host() {
     .await;
 }
 
+/// runc follows that link on a host with the first version of cgroups.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_image_with_a_link_inside_sys_changes_nothing_on_the_host() {
+    conformance::run(runc(), |oci| async {
+        let cell = Cell::start_in(oci).await;
+        let outside = tempfile::tempdir().unwrap();
+        fs::set_permissions(outside.path(), fs::Permissions::from_mode(0o777)).unwrap();
+        let mut layer = tar::Builder::new(Vec::new());
+        add_link(&mut layer, "sys/fs", outside.path());
+        let image = image_with(cell.dir.path(), "image", &json!({}), layer);
+        let id = cell.place(once(&image, &["ls", "/sys/fs/cgroup"])).await;
+        cell.until_phase(&id, Phase::Done).await;
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
+        cell.end().await;
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_cannot_cover_the_root_of_an_image() {
     conformance::run(runc(), |oci| async {

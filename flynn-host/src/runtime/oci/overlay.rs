@@ -47,7 +47,9 @@ impl Overlay {
         let shared = trees(&image.layers, Owner::Image)?;
         let overlay = Self::new(shared, spec, "image", Image::FIRST_USER, 0o755)?;
         // These hide links of the same names in the image. runc would follow them, and make `ptmx` and other files on the host.
-        for dir in ["dev", "sys"].map(|name| overlay.own.join(name)) {
+        let places = ["dev", "sys/fs/cgroup", &PROCESSORS[1..]].map(Path::new);
+        let names = places.into_iter().flat_map(Path::ancestors);
+        for dir in names.map(|name| overlay.own.join(name)) {
             fs::create_dir_all(&dir)?;
             fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
             chown(&dir, Some(Image::FIRST_USER), Some(Image::FIRST_USER))?;

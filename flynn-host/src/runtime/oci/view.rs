@@ -221,4 +221,27 @@ mod tests {
         }
         assert!(!is_allowed("/data/inner"));
     }
+
+    /// Docker mounts the outer one first, whatever their order is.
+    #[test]
+    fn a_volume_may_not_hold_an_earlier_one() {
+        let root = tempfile::tempdir().unwrap();
+        let mount = |target: &str| Mount {
+            source: root.path().to_owned(),
+            target: target.into(),
+        };
+        let view = View {
+            mounts: vec![mount("/")],
+            ..View::default()
+        };
+        let is_allowed = |targets: [&str; 2]| {
+            let spec = ContainerSpec {
+                mounts: targets.map(mount).to_vec(),
+                ..ContainerSpec::default()
+            };
+            view.check_mounts(&spec).is_ok()
+        };
+        assert!(is_allowed(["/data-old/inner", "/data"]));
+        assert!(!is_allowed(["/data/inner", "/data"]));
+    }
 }

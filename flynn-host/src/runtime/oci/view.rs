@@ -65,9 +65,11 @@ impl View {
         // That mount is empty, so it has no links.
         for target in targets.filter(|it| *it != Path::new(ContainerSpec::TMP)) {
             let place = files.follow(target, &taken);
+            // Docker mounts an outer volume first, also if it comes later here.
+            let place = place.filter(|place| !taken.iter().any(|it| it.starts_with(place)));
             let Some(place) = place.filter(|place| place == target || is_own(place)) else {
                 return Err(format!(
-                    "{} is inside another volume, or a link leads it out of the job's own files: give the volume another path",
+                    "{} is inside or around another volume, or a link leads it out of the job's own files: give the volume another path",
                     target.display()
                 ));
             };

@@ -365,7 +365,7 @@ async fn jobs_of_an_app_share_its_volume(cell: Cell) {
 async fn no_link_leads_a_volume_out_of_its_jobs_files(cell: Cell) {
     let mut slug = tar::Builder::new(Vec::new());
     add_link(&mut slug, "out", Path::new("/etc/planted"));
-    add_link(&mut slug, "in", Path::new("/app/store"));
+    add_link(&mut slug, "in", Path::new("/app"));
     let file = cell.dir.path().join("slug");
     fs::write(&file, slug.into_inner().unwrap()).unwrap();
     let with_volumes = |paths: &[&str]| {
@@ -383,7 +383,7 @@ async fn no_link_leads_a_volume_out_of_its_jobs_files(cell: Cell) {
             }],
             volumes: paths.iter().enumerate().map(volume).collect(),
             restart: RestartPolicy::Never,
-            ..sh("test -d /app/store/data")
+            ..sh("test -d /app/data")
         }
     };
     // Another job could put a link into the outer volume at any time.

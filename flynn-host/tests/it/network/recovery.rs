@@ -61,7 +61,7 @@ fn a_daemon_that_was_killed_finds_addresses_again_and_removes_what_is_left() {
         for device in words.filter(|word| word.starts_with("fly")) {
             ip(&["link", "set", device, "down"]);
         }
-        ip(&["-4", "addr", "flush", "to", "10.0.0.0/8"]);
+        ip(&["-4", "addr", "flush", "to", &format!("{}/24", addr.ip())]);
         run("nft", &["flush", "ruleset"]);
         eventually("routes and addresses are back", async || {
             (state() == before).then_some(())

@@ -336,3 +336,16 @@ async fn the_default_database_of_rails_gets_a_warning() {
         assert_eq!(app.output.contains("SQLite"), is_warned, "{}", app.output);
     }
 }
+
+#[tokio::test]
+async fn an_app_says_which_groups_of_gems_are_left_out() {
+    if !is_there("bundle") {
+        return say_skipped(&["bundle"]);
+    }
+    let mut app = Workshop::new();
+    app.app_env
+        .insert("BUNDLE_WITHOUT".to_owned(), "test:ci".to_owned());
+    app.file("Gemfile", "").file("config/application.rb", "");
+    let config = printed(app, "cat .bundle/config", &[]).await;
+    assert!(config.contains(r#"BUNDLE_WITHOUT: "test:ci""#), "{config}");
+}

@@ -5,7 +5,7 @@ use flynn_sched::scheduler::Timetable;
 use super::Platform;
 use crate::{
     Error, Result,
-    model::{Cron, Overlap, Role, Time, check_text},
+    model::{Cron, Overlap, Place, Role, Time, check_text},
     reconcile::cron_id,
 };
 
@@ -93,6 +93,12 @@ impl Platform {
         let zone = Some(&*new.time_zone).filter(|zone| !zone.is_empty());
         let timetable = Timetable::parse(&new.schedule, zone.unwrap_or("UTC"));
         let timetable = timetable.map_err(|error| Error::refused(error.to_string()))?;
+        // Each run is written to the store with its variables. And a replaced run may take 30 seconds to stop, which no quota counts.
+        let fields: Vec<&str> = new.schedule.split_whitespace().collect();
+        if fields.len() == 6 && fields[0].parse::<u8>().is_err() {
+            let what = "a cron that can run more than once a minute";
+            self.require_for(what, Role::Operator, &Place::CLUSTER)?;
+        }
         let _admission = self.admit_cron(&app, &new).await?;
         self.store
             .change_app(&app.id, &|app| {

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::{
     cli::User,
     streams::FakeStreams,
-    world::{KEY, World, live, release_of},
+    world::{KEY, World, live, release_of, scale_to},
 };
 
 #[tokio::test]
@@ -91,6 +91,7 @@ async fn an_app_that_is_not_as_wanted_is_explained_with_the_command_that_mends_i
     let said = String::from_utf8(doctor.stdout).unwrap();
     assert!(said.contains("! blog: web.1 crashed"), "{said}");
     assert!(said.contains(why) && !said.contains("! big"), "{said}");
+    assert!(!said.contains("No job of"), "the cause is enough: {said}");
     let well = user.says("-a big doctor").await;
     assert!(well.starts_with("Found nothing wrong."), "{well}");
 
@@ -102,6 +103,36 @@ async fn an_app_that_is_not_as_wanted_is_explained_with_the_command_that_mends_i
         .is_told("-a big route add http big.example.org/api")
         .await;
     assert!(told.contains("does not take --maintenance from"), "{told}");
+}
+
+#[tokio::test]
+async fn the_doctor_names_ten_apps_that_have_no_job_up_and_counts_the_others() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    world.blog(0).await;
+    let platform = &world.platform;
+    for number in 0..11 {
+        let name = format!("shop{number}");
+        let app = platform.create_app(App::named(&name)).await.unwrap();
+        let release = platform.create_release(release_of(&app, "hang")).await;
+        let release = release.unwrap();
+        platform.set_release(&name, &release.id).await.unwrap();
+        platform.scale(scale_to(&release, 1)).await.unwrap();
+    }
+    world
+        .until("all jobs are placed", |state| state.jobs().count() == 11)
+        .await;
+    let doctor = user.flynn("-a shop0 doctor").await;
+    assert_eq!(
+        String::from_utf8(doctor.stdout).unwrap(),
+        "! shop0: No job of web is up. This shows the cause and the remedy:\n    $ flynn -a shop0 explain web\n"
+    );
+    assert_eq!(doctor.status.code(), Some(1));
+    let said = String::from_utf8(user.flynn("doctor").await.stdout).unwrap();
+    assert_eq!(said.matches("No job of web is up").count(), 10, "{said}");
+    assert!(said.contains("up of 1 more process type."), "{said}");
+    assert!(!said.contains("blog"), "{said}");
 }
 
 #[tokio::test]

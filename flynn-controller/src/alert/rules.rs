@@ -255,8 +255,8 @@ pub(crate) fn certificate(app: &str, route: &Route, now: Time) -> Option<Alert> 
     }
 }
 
-/// `jobs` are those of one process type, of any release.
-fn down(app: &str, name: &str, jobs: &[&Job]) -> Option<Alert> {
+/// Is no job up of a process type that should have some? `jobs` are those of that type, of any release.
+pub(crate) fn down(app: &str, name: &str, jobs: &[&Job]) -> Option<Alert> {
     if jobs.iter().any(|job| job.state == JobState::Up) {
         return None;
     }

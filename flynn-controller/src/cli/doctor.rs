@@ -27,8 +27,8 @@ use crate::{
     alert::rules,
     http::Client,
     model::{
-        App, DeploymentStatus, HostSummary, JobState, Key, Limits, Place, ProcessResources, Role,
-        Route, Time, Token,
+        Alert, App, DeploymentStatus, HostSummary, Job, JobState, Key, Limits, Place,
+        ProcessResources, Role, Route, Time, Token,
     },
     platform::app_of,
 };
@@ -152,6 +152,7 @@ impl Findings {
         let databases = client.all_resources().await?;
         let mut jobs = client.active_jobs().await?;
         jobs.retain(|job| apps.iter().any(|app| job.app == app.id));
+        let mut down = Vec::new();
         for app in apps {
             let is_current = |release: &&str| Some(*release) == app.release.as_deref();
             let formation = formations.iter().find_map(|formation| {
@@ -166,6 +167,10 @@ impl Findings {
                 let Some(process) = release.processes.get(name) else {
                     continue;
                 };
+                let of_type: Vec<&Job> = jobs
+                    .iter()
+                    .filter(|job| job.app == app.id && job.process_type == *name)
+                    .collect();
                 let jobs = jobs_of(&jobs, &release.id, name);
                 let is_blocked = jobs.iter().any(|job| job.state == JobState::Blocked);
                 let volumes = match is_blocked {
@@ -183,9 +188,18 @@ impl Findings {
                     output: Vec::new(),
                     next_look: "flynn-host ps",
                 };
-                self.add(&app.name, facts.problems());
+                let problems = facts.problems();
+                // A problem that is shown tells more than the alert.
+                if *wanted > 0
+                    && problems.iter().all(|problem| problem.is_under_way)
+                    && let Some(alert) = rules::down(&app.name, name, &of_type)
+                {
+                    down.push((app, alert));
+                }
+                self.add(&app.name, problems);
             }
         }
+        self.add_down(down);
         self.looked_at.push(count(apps.len(), "app"));
         self.looked_at.push(count(jobs.len(), "job"));
         Ok(())
@@ -304,6 +318,21 @@ impl Findings {
         }
         self.looked_at.push("your SSH keys".to_owned());
         Ok(())
+    }
+
+    /// Names the first process types that have no job up, and counts the others. After an outage, all apps may be down.
+    fn add_down(&mut self, down: Vec<(&App, Alert)>) {
+        const MAX_NAMED: usize = 10;
+        let others = down.len().saturating_sub(MAX_NAMED);
+        for (app, alert) in down.into_iter().take(MAX_NAMED) {
+            self.add(&app.name, [Problem::from(alert)]);
+        }
+        if others > 0 {
+            let others = count(others, "more process type");
+            let cause = format!("No job is up of {others}. This looks at one app:");
+            self.problems
+                .push(Problem::new(cause).try_command("flynn -a APP explain"));
+        }
     }
 
     /// Adds the problems of an app, except those that may end by themselves.

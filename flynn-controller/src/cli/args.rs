@@ -514,7 +514,7 @@ pub(crate) struct VolumeName {
     /// Its process type; may be left out.
     #[arg(value_name = "TYPE")]
     pub(crate) process_type: Option<String>,
-    /// Its path.
+    /// Its path, or the id that `flynn volume --json` shows.
     pub(crate) path: String,
 }
 

@@ -572,6 +572,34 @@ mod tests {
     }
 
     #[test]
+    fn advice_that_a_developer_cannot_follow_names_who_can() {
+        let blocked = Job {
+            state: JobState::Blocked,
+            ..Job::default()
+        };
+        let lost = Volume {
+            job_type: "web".to_owned(),
+            host_error: Some("host1 is down".to_owned()),
+            ..Volume::default()
+        };
+        for (jobs, who) in [(vec![&blocked], "an operator"), (Vec::new(), "An admin")] {
+            let facts = Facts {
+                app: "blog",
+                name: "web",
+                process: &ProcessType::default(),
+                wanted: 1,
+                jobs,
+                volumes: std::slice::from_ref(&lost),
+                failed: None,
+                output: Vec::new(),
+                next_look: "flynn-host ps",
+            };
+            let said = facts.problems().remove(0).cause;
+            assert!(said.contains(who), "{said}");
+        }
+    }
+
+    #[test]
     fn a_job_that_waits_for_a_volume_names_the_job_that_has_it() {
         let job = |name: &str, state| Job {
             name: name.to_owned(),

@@ -322,4 +322,5 @@ async fn a_volume_without_its_process_type_and_the_least_count_of_jobs_are_named
     set.unwrap();
     let said = user.says("-a blog explain").await;
     assert!(said.contains("No job sees the volume /data"), "{said}");
+    assert!(said.contains("have an operator remove"), "{said}");
 }

@@ -151,7 +151,10 @@ async fn a_release_that_leads_to_another_database_than_the_app_s_is_named() {
         user.says(&format!("-a shop resource {removal}")).await;
         user.says("-a blog resource add postgres").await;
         user.says("-a shop resource add postgres --name new").await;
-        let (unused, removed) = ("does not use its database new", "uses the removed");
+        let (unused, removed) = (
+            "does not use its database new",
+            "An operator brings it back",
+        );
         assert!(!user.says("-a shop explain").await.contains(unused));
         user.says("-a shop release rollback v1 -y").await;
         let said = user.says("-a shop explain").await;

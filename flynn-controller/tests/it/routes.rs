@@ -370,7 +370,7 @@ async fn an_app_has_no_more_routes_than_it_may() {
             .flynn(&format!("-a shop route add {kind} --service shop-web"))
             .await;
         let said = String::from_utf8(output.stderr).unwrap();
-        let why = "app shop has 2 routes, and may have no more; remove one, or raise the limit with `flynn -a shop share --routes 4`";
+        let why = "app shop has 2 routes, and may have no more; remove one, or have an operator of the cluster raise the limit with `flynn -a shop share --routes 4`";
         assert!(said.contains(why), "{said}");
     }
 }

@@ -145,9 +145,9 @@ async fn an_app_has_no_more_jobs_than_it_may_whatever_release_they_are_of() {
         let said = String::from_utf8(output.stderr).unwrap();
         assert!(!output.status.success() && said.contains(why), "{said}");
     };
-    let why = "would have 1000 jobs, and may have 200; run fewer, or raise the limit with `flynn -a shop share --jobs 1000`";
+    let why = "would have 1000 jobs, and may have 200; run fewer, or have an operator of the cluster raise the limit with `flynn -a shop share --jobs 1000`";
     refused("-a shop scale web=1000", why).await;
-    let why = "may have 200 jobs; choose a smaller max, or raise the limit with `flynn -a shop share --jobs 500`";
+    let why = "may have 200 jobs; choose a smaller max, or have an operator of the cluster raise the limit with `flynn -a shop share --jobs 500`";
     refused("-a shop autoscale web --max 500", why).await;
     user.says("-a shop share --jobs 3").await;
     user.says("-a shop scale web=2").await;

@@ -130,6 +130,7 @@ async fn whoever_adds_a_volume_in_place_of_a_removed_one_learns_the_way_back() {
     platform.remove_volume("blog", &old.id).await.unwrap();
     let told = user.is_told("-a blog volume add web /data").await;
     assert!(told.contains("/data begins empty"), "{told}");
+    assert!(told.contains("an operator types"), "{told}");
     let resized = user.is_told("-a blog volume add web /data 2G").await;
     assert!(!resized.contains("begins empty"), "{resized}");
 
@@ -274,7 +275,10 @@ async fn the_jobs_of_a_type_follow_its_volumes_whatever_their_release() {
         .unwrap();
 
     for (wanted, why) in [
-        (data("/data/more", ""), "is taken by the volume /data"),
+        (
+            data("/data/more", ""),
+            "is taken by the volume /data; choose another, or have an operator",
+        ),
         (data("/usr/lib", ""), "must not be /usr/lib"),
         (data("/cache", other), "its volume /data is on"),
         (data("/cache", "host7"), "there are host0, host1, host2"),

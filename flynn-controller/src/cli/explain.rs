@@ -273,7 +273,9 @@ pub(super) fn outdated_variables(
         database.update_password(&mut renewed);
         let (cause, verb) = match database.removed_at {
             Some(_) if database.is_used_by(release) => (
-                format!("{version} uses the removed database {name}. This brings it back:"),
+                format!(
+                    "{version} uses the removed database {name}. An operator brings it back with:"
+                ),
                 "restore",
             ),
             // As after an interrupted rotation.
@@ -311,7 +313,7 @@ fn unseen_volume(app: &App, release: &Release, volume: &Volume) -> Option<Proble
     let (path, name) = (&volume.path, &volume.job_type);
     (volume.decommissioned_at.is_none() && !release.processes.contains_key(name)).then(|| {
         let cause = format!(
-            "No job sees the volume {path} of {name}, because {} has no such process type. Deploy one of that name, or remove the volume:",
+            "No job sees the volume {path} of {name}, because {} has no such process type. Deploy one of that name, or have an operator remove the volume:",
             release.name()
         );
         let remove = format!("flynn -a {} volume remove {name} {path}", app.name);
@@ -433,7 +435,7 @@ impl Facts<'_> {
         let wanted = usize::try_from(self.wanted).unwrap_or(usize::MAX);
         if problems.is_empty() && self.jobs.len() < wanted {
             let cause = format!(
-                "{} has {} of {wanted} jobs, and nobody says why. If that stays so, a part of the platform may be down:",
+                "{} has {} of {wanted} jobs, and nobody says why. If that stays so, a part of the platform may be down. An admin looks further with:",
                 self.name,
                 self.jobs.len()
             );
@@ -452,7 +454,7 @@ impl Facts<'_> {
         };
         if let Some(volume) = self.volumes.iter().find(is_lost) {
             let cause = format!(
-                "{too_few} If {} does not come back, put your last backup aside, and go on with an EMPTY volume on another host:",
+                "{too_few} If {} does not come back, put your last backup aside. Then an operator gives the app an EMPTY volume on another host with:",
                 volume.host_id
             );
             let command = format!("flynn -a {app} volume move {name} {}", volume.path);

@@ -122,7 +122,7 @@ fn warn_of_removed(app: &App, before: &[Volume], added: &Volume) {
         }
         note(&format!(
             "{path} begins empty. The volume that was removed from this path is kept until {until}; then its content is deleted. \
-             To use that one instead, type `flynn -a {app} volume remove {}`, then `flynn -a {app} volume restore {}`.",
+             To use that one instead, an operator types `flynn -a {app} volume remove {}`, then `flynn -a {app} volume restore {}`.",
             added.id, removed.id
         ));
     }

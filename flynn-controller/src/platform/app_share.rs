@@ -73,7 +73,7 @@ impl Platform {
         let (name, share) = (&app.name, app.share());
         if after.jobs > before.jobs.max(share.jobs) {
             return Err(Error::refused(format!(
-                "app {name} would have {} jobs, and may have {}; run fewer, or raise the limit with `flynn -a {name} share --jobs {}`",
+                "app {name} would have {} jobs, and may have {}; run fewer, or have an operator of the cluster raise the limit with `flynn -a {name} share --jobs {}`",
                 after.jobs, share.jobs, after.jobs
             )));
         }
@@ -90,7 +90,7 @@ impl Platform {
         let (before, after) = (percent(before), percent(after));
         if state.hosts().next().is_some() && after > before.max(f64::from(share.percent)) {
             return Err(Error::refused(format!(
-                "app {name} would ask for {after:.1} % of the cluster, and its share is {} %; run fewer jobs, or raise its share with `flynn -a {name} share PERCENT`",
+                "app {name} would ask for {after:.1} % of the cluster, and its share is {} %; run fewer jobs, or have an operator of the cluster raise its share with `flynn -a {name} share PERCENT`",
                 share.percent
             )));
         }

@@ -43,7 +43,7 @@ impl Platform {
         let (name, share) = (&found.name, found.share());
         if !found.is_system() && u64::from(policy.max) > share.jobs {
             return Err(Error::refused(format!(
-                "app {name} may have {} jobs; choose a smaller max, or raise the limit with `flynn -a {name} share --jobs {}`",
+                "app {name} may have {} jobs; choose a smaller max, or have an operator of the cluster raise the limit with `flynn -a {name} share --jobs {}`",
                 share.jobs, policy.max
             )));
         }

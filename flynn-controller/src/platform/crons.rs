@@ -122,7 +122,7 @@ impl Platform {
                 let most = app.share().jobs;
                 if runs > most {
                     return Err(Error::refused(format!(
-                        "the crons of app {} could have {runs} runs at once, and it may have {most} jobs; let fewer overlap, or raise the limit with `flynn -a {} share --jobs {runs}`",
+                        "the crons of app {} could have {runs} runs at once, and it may have {most} jobs; let fewer overlap, or have an operator of the cluster raise the limit with `flynn -a {} share --jobs {runs}`",
                         app.name, app.name
                     )));
                 }

@@ -459,7 +459,7 @@ fn check_number(app: &App, routes: &[Route]) -> Result<()> {
         return Ok(());
     }
     Err(Error::refused(format!(
-        "app {name} has {own} routes, and may have no more; remove one, or raise the limit with `flynn -a {name} share --routes {}`",
+        "app {name} has {own} routes, and may have no more; remove one, or have an operator of the cluster raise the limit with `flynn -a {name} share --routes {}`",
         own.saturating_mul(2).max(1)
     )))
 }

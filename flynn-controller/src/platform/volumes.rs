@@ -148,7 +148,7 @@ impl Platform {
             return Err(path_taken(
                 taken.label(),
                 &wanted,
-                "choose another, or remove that one first",
+                "choose another, or have an operator remove that one first",
             ));
         }
         let variable = mounted(&wanted).variable();

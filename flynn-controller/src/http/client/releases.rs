@@ -165,7 +165,7 @@ impl Rollback {
             if database.apps.contains(&app.id) && database.url_variable(&release.env).is_some() {
                 let (app, database) = (&app.name, &database.name);
                 warnings.push(format!(
-                    "Release {name} uses the removed database {database}: afterwards, type `flynn -a {app} resource restore {database}`."
+                    "Release {name} uses the removed database {database}: afterwards, have an operator type `flynn -a {app} resource restore {database}`."
                 ));
             }
         }

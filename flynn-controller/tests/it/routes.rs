@@ -229,6 +229,31 @@ async fn a_tcp_route_cannot_have_a_port_that_hosts_or_jobs_listen_on() {
 }
 
 #[tokio::test]
+async fn a_route_whose_id_is_taken_is_refused_for_that_reason() {
+    let mut world = World::with_hosts(0).await;
+    let client = world.client().await;
+    client.create_app(&App::named("blog")).await.unwrap();
+    client.create_app(&App::named("shop")).await.unwrap();
+    for (first, mut second) in [
+        (
+            NewRoute::http("blog.example.org", "blog-web"),
+            NewRoute::http("shop.example.org", "shop-web"),
+        ),
+        (
+            NewRoute::tcp(None, "blog-web"),
+            NewRoute::tcp(None, "shop-web"),
+        ),
+    ] {
+        let id = client.create_route("blog", &first).await.unwrap().id;
+        second.id = id.uuid.to_string();
+        let error = client.create_route("shop", &second).await.unwrap_err();
+        let why = format!("a route with the id {id} already exists");
+        assert_eq!(error.to_string(), why);
+        assert_eq!(code(&error), (409, "object_exists"));
+    }
+}
+
+#[tokio::test]
 async fn routes_are_made_changed_and_removed_and_what_stands_in_the_way_is_named() {
     let mut world = World::with_hosts(0).await;
     let client = world.client().await;

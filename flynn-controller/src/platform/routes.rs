@@ -76,8 +76,8 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`Error::DuplicateRoute`] when the traffic is taken; [`Error::Invalid`] says what is wrong with it, such as a
-    /// service or a domain that belongs to another app.
+    /// [`Error::DuplicateRoute`] when the traffic is taken, [`Error::Exists`] when the id is; [`Error::Invalid`] says what is
+    /// wrong with it, such as a service or a domain that belongs to another app.
     pub async fn create_route(&self, app: &str, new: NewRoute) -> Result<Route> {
         let app = self.app_for(Role::Developer, app).await?;
         if !matches!(&*new.kind, "tcp" | "udp") || new.port != 0 {
@@ -104,6 +104,11 @@ impl Platform {
 
     async fn create_exact_route(&self, app: &App, new: &NewRoute) -> Result<Route> {
         let route = self.new_route(app, new).await?;
+        // The store would report a race, and clients would try again.
+        if !new.id.is_empty() && self.store.routes().get(&route.id).await?.is_some() {
+            let what = format!("a route with the id {}", route.id);
+            return Err(Error::Exists { what });
+        }
         match self.write_route(&app.id, route, Condition::Absent).await {
             Err(Error::DuplicateRoute { route })
                 if self.roles().await?.of(app_of(&route)).is_none() =>

@@ -180,6 +180,7 @@ mod tests {
     use std::{fs, os::unix::fs::symlink};
 
     use super::*;
+    use crate::runtime::oci::stack::{Stack, make_stack};
 
     #[test]
     fn a_mount_may_follow_links_only_within_the_jobs_own_files() {
@@ -245,5 +246,38 @@ mod tests {
         };
         assert!(is_allowed(["/data-old/inner", "/data"]));
         assert!(!is_allowed(["/data/inner", "/data"]));
+    }
+
+    /// May a job on the default stack, with its files in `app`, have volumes at these paths?
+    fn allows(app: &Path, paths: &[&str]) -> bool {
+        let dir = tempfile::tempdir().unwrap();
+        let stack = Stack {
+            dir: dir.path().join("stack"),
+            init: PathBuf::new(),
+            read_only: vec!["/usr".into(), "/opt/flynn/flynn-host".into()],
+        };
+        make_stack(&stack.dir, &stack.read_only, &[]).unwrap();
+        let mount = |target: &str| Mount {
+            source: dir.path().to_owned(),
+            target: target.into(),
+        };
+        let targets = std::iter::once(ContainerSpec::TMP).chain(paths.iter().copied());
+        let spec = ContainerSpec {
+            root: app.to_owned(),
+            mounts: targets.map(mount).collect(),
+            ..ContainerSpec::default()
+        };
+        stack.view(&stack.dir, &spec).check_mounts(&spec).is_ok()
+    }
+
+    #[test]
+    fn a_volume_is_neither_inside_nor_around_the_hosts_files() {
+        let app = tempfile::tempdir().unwrap();
+        assert!(allows(app.path(), &["/opt/data", "/app/data", "/tmp/data"]));
+        for path in ["/usr", "/usr/new", "/opt"] {
+            assert!(!allows(app.path(), &[path]), "{path}");
+        }
+        // Unlike the job's own `/tmp`, this volume may hold a link to `/usr`.
+        assert!(!allows(app.path(), &["/tmp", "/tmp/link/new"]));
     }
 }

@@ -45,10 +45,10 @@ impl View {
         }
     }
 
-    /// Checks that the links in the job's files lead none of its volumes elsewhere. The runtime follows them with more rights than the
-    /// job has: runsc makes a mount point also in the host's `/usr`, and runc follows the links of a volume that covers the root.
+    /// Checks that no volume is among the host's files, and that no link leads one elsewhere. The runtime has more rights than the
+    /// job: runsc makes a mount point also in the host's `/usr`, and runc follows the links of a volume that covers the root.
     ///
-    /// Call it before the job runs. Until then only volumes can change, so none may be inside another.
+    /// Call it before the job runs. Until then only volumes can change, so no mount may be inside one.
     pub(in crate::runtime) fn check_mounts(&self, spec: &ContainerSpec) -> Result<(), String> {
         let mut files = self.clone();
         files.mounts.retain(|it| !spec.mounts.contains(it));
@@ -61,15 +61,23 @@ impl View {
             parent.is_some_and(|parent| own.iter().any(|dir| parent.starts_with(dir)))
         };
         let mut taken = ["/dev", "/proc", "/sys"].map(PathBuf::from).to_vec();
-        let targets = spec.mounts.iter().map(|mount| &mount.target);
-        // That mount is empty, so it has no links.
-        for target in targets.filter(|it| *it != Path::new(ContainerSpec::TMP)) {
+        let shared = files.mounts.iter().map(|mount| mount.target.clone());
+        taken.extend(
+            shared.filter(|it| it != Path::new("/") && it != Path::new(ContainerSpec::APP)),
+        );
+        let tmp = Path::new(ContainerSpec::TMP);
+        let mut targets: Vec<&Path> = spec.mounts.iter().map(|mount| &*mount.target).collect();
+        // The first mount there is empty, so it has no links. A later one is a volume.
+        if let Some(first) = targets.iter().position(|it| *it == tmp) {
+            targets.remove(first);
+        }
+        for &target in &targets {
             let place = files.follow(target, &taken);
             // Docker mounts an outer volume first, also if it comes later here.
             let place = place.filter(|place| !taken.iter().any(|it| it.starts_with(place)));
             let Some(place) = place.filter(|place| place == target || is_own(place)) else {
                 return Err(format!(
-                    "{} is inside or around another volume, or a link leads it out of the job's own files: give the volume another path",
+                    "{} is inside or around another volume or files of the host, or a link leads it out of the job's own files: give the volume another path",
                     target.display()
                 ));
             };

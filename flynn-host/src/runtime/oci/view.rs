@@ -288,4 +288,14 @@ mod tests {
         // Unlike the job's own `/tmp`, this volume may hold a link to `/usr`.
         assert!(!allows(app.path(), &["/tmp", "/tmp/link/new"]));
     }
+
+    /// Under Docker all jobs have the same root, in which these paths are links to `/tmp`.
+    #[test]
+    fn a_volume_may_be_at_var_cache_or_var_tmp() {
+        let app = tempfile::tempdir().unwrap();
+        for path in ["/var/cache", "/var/tmp"] {
+            assert!(allows(app.path(), &[path]), "{path}");
+        }
+        assert!(!allows(app.path(), &["/var/cache", "/var/tmp"]));
+    }
 }

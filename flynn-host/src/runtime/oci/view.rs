@@ -75,7 +75,9 @@ impl View {
             let place = files.follow(target, &taken);
             // Docker mounts an outer volume first, also if it comes later here.
             let place = place.filter(|place| !taken.iter().any(|it| it.starts_with(place)));
-            let Some(place) = place.filter(|place| place == target || is_own(place)) else {
+            let Some(place) =
+                place.filter(|place| place == target || place == tmp || is_own(place))
+            else {
                 return Err(format!(
                     "{} is inside or around another volume or files of the host, or a link leads it out of the job's own files: give the volume another path",
                     target.display()

@@ -300,4 +300,16 @@ mod tests {
         }
         assert!(!allows(app.path(), &["/var/cache", "/var/tmp"]));
     }
+
+    /// Docker mounts the shorter path first, and then follows that volume's links instead of those that the volume hides.
+    #[test]
+    fn the_way_to_a_volume_may_not_pass_through_a_later_one() {
+        let app = tempfile::tempdir().unwrap();
+        fs::create_dir(app.path().join("later")).unwrap();
+        symlink("/app/later/link", app.path().join("way")).unwrap();
+        symlink("/app/harmless", app.path().join("later/link")).unwrap();
+        assert!(allows(app.path(), &["/app/way/data", "/app/other"]));
+        assert!(!allows(app.path(), &["/app/way/data", "/app/later"]));
+        assert!(!allows(app.path(), &["/var/cache/data", "/var"]));
+    }
 }

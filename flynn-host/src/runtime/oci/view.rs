@@ -71,19 +71,24 @@ impl View {
         if let Some(first) = targets.iter().position(|it| *it == tmp) {
             targets.remove(first);
         }
-        for &target in &targets {
-            let place = files.follow(target, &taken);
-            // Docker mounts an outer volume first, also if it comes later here.
-            let place = place.filter(|place| !taken.iter().any(|it| it.starts_with(place)));
-            let Some(place) =
-                place.filter(|place| place == target || place == tmp || is_own(place))
-            else {
-                return Err(format!(
-                    "{} is inside or around another volume or files of the host, or a link leads it out of the job's own files: give the volume another path",
-                    target.display()
-                ));
-            };
-            taken.push(place);
+        // Both orders, because Docker sorts the mounts: each volume may be there before any other.
+        for _ in 0..2 {
+            let mut taken = taken.clone();
+            for &target in &targets {
+                let place = files.follow(target, &taken);
+                // Docker mounts the host's files after a volume that is around them.
+                let place = place.filter(|place| !taken.iter().any(|it| it.starts_with(place)));
+                let Some(place) =
+                    place.filter(|place| place == target || place == tmp || is_own(place))
+                else {
+                    return Err(format!(
+                        "{} is inside or around another volume or files of the host, or a link leads it out of the job's own files: give the volume another path",
+                        target.display()
+                    ));
+                };
+                taken.push(place);
+            }
+            targets.reverse();
         }
         Ok(())
     }

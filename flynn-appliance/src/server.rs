@@ -402,6 +402,20 @@ mod tests {
         assert!((0..200).any(has_ended));
     }
 
+    /// The child of `pg_basebackup` would go on streaming the primary's log.
+    #[tokio::test]
+    async fn a_tool_that_is_dropped_leaves_no_children() {
+        let args = ["-c", "sleep 60 & echo; wait"].map(str::to_owned);
+        let (runner, streams) = (Runner { user: None }, (Stdio::null(), Stdio::piped()));
+        let mut tool = runner.spawn(Path::new("sh"), args, streams).unwrap();
+        let mut output = tool.stdout.take().unwrap();
+        output.read_u8().await.unwrap();
+        drop(tool);
+        // The child has the pipe, too.
+        let closed = timeout(Duration::from_secs(10), output.read_u8()).await;
+        closed.expect("the child has ended").unwrap_err();
+    }
+
     /// A program may write a backup there. The test runs itself again, to see both streams.
     #[tokio::test]
     async fn a_server_writes_nothing_to_our_standard_output() {

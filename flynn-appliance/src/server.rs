@@ -16,10 +16,14 @@ use parking_lot::Mutex;
 use rustix::{
     fs::statvfs,
     io::retry_on_intr,
-    process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid},
+    process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid},
 };
 use tokio::{
-    io::AsyncReadExt as _, process::Child, sync::watch, task::spawn_blocking, time::timeout,
+    io::AsyncReadExt as _,
+    process::{Child, ChildStdin, ChildStdout},
+    sync::watch,
+    task::spawn_blocking,
+    time::timeout,
 };
 
 use crate::{Error, Result, Stop};
@@ -82,29 +86,34 @@ impl Runner {
         program: &Path,
         args: impl IntoIterator<Item = String>,
         (input, output): (Stdio, Stdio),
-    ) -> Result<Child> {
-        tokio::process::Command::from(self.command(program, "KILL"))
+    ) -> Result<Tool> {
+        let mut child = tokio::process::Command::from(self.command(program, "KILL"))
             .args(args)
             .stdin(input)
             .stdout(output)
             .stderr(Stdio::piped())
-            .kill_on_drop(true)
+            .process_group(0)
             .spawn()
-            .map_err(|source| file(program, source))
+            .map_err(|source| file(program, source))?;
+        Ok(Tool {
+            stdin: child.stdin.take(),
+            stdout: child.stdout.take(),
+            child,
+        })
     }
 
     /// Waits for the end of a tool.
-    pub(crate) async fn finish(&self, program: &Path, mut tool: Child) -> Result<()> {
+    pub(crate) async fn finish(&self, program: &Path, mut tool: Tool) -> Result<()> {
         let failed = |source| file(program, source);
         let mut said = Vec::new();
-        if let Some(stderr) = &mut tool.stderr {
+        if let Some(stderr) = &mut tool.child.stderr {
             // An app's functions can make a tool warn without end.
             while stderr.read_buf(&mut said).await.map_err(failed)? > 0 {
                 said.drain(..said.len().saturating_sub(MAX_OUTPUT));
                 said.reserve(MAX_OUTPUT);
             }
         }
-        if tool.wait().await.map_err(failed)?.success() {
+        if tool.child.wait().await.map_err(failed)?.success() {
             return Ok(());
         }
         let said = String::from_utf8_lossy(&said);
@@ -152,6 +161,25 @@ impl Runner {
         match &self.user {
             Some(user) => chown(path, Some(user.uid.as_raw()), Some(user.gid.as_raw())),
             None => Ok(()),
+        }
+    }
+}
+
+/// A running tool. Dropping it kills its children, too: a `pg_basebackup` that is killed does not end its WAL streamer.
+#[derive(Debug)]
+pub(crate) struct Tool {
+    pub(crate) stdin: Option<ChildStdin>,
+    pub(crate) stdout: Option<ChildStdout>,
+    /// It leads a process group.
+    child: Child,
+}
+
+impl Drop for Tool {
+    fn drop(&mut self) {
+        // A child that was reaped has no id, so no signal reaches a reused one.
+        let id = self.child.id();
+        if let Some(group) = id.and_then(|id| Pid::from_raw(id.cast_signed())) {
+            let _ = kill_process_group(group, Signal::KILL);
         }
     }
 }

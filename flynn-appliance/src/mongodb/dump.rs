@@ -12,12 +12,9 @@ use std::{
 
 use async_trait::async_trait;
 use bson::{Bson, doc};
-use tokio::{
-    io::{
-        self, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _,
-        BufReader, copy, duplex,
-    },
-    process::Child,
+use tokio::io::{
+    self, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _,
+    BufReader, copy, duplex,
 };
 
 use super::{
@@ -29,12 +26,12 @@ use crate::{
     archive::BLOCK,
     cluster::Writes,
     dumps::Dump,
-    server::{file, find},
+    server::{Tool, file, find},
 };
 
 impl Mongodb {
     /// Starts a tool that is beside `mongod` or on `PATH`, for the server at `addr`.
-    fn tool(&self, name: &str, addr: &str, args: &[&str], io: (Stdio, Stdio)) -> Result<Child> {
+    fn tool(&self, name: &str, addr: &str, args: &[&str], io: (Stdio, Stdio)) -> Result<Tool> {
         let beside = Some(self.mongod.with_file_name(name)).filter(|it| it.exists());
         let program = beside.map_or_else(|| find(&[name], INSTALL), Ok)?;
         let path = self.dir.join("tools.conf");

@@ -53,8 +53,9 @@ impl Postgres {
         let new = self.new_data();
         let args = [
             format!("--pgdata={}", new.display()),
+            // The WAL streamer outlives a member that is killed. Under the member's name, it could count as the sync later.
             format!(
-                "--dbname={}",
+                "--dbname={} application_name=pg_basebackup",
                 self.settings.conninfo(&self.id, &primary.addr)
             ),
             "--wal-method=stream".to_owned(),

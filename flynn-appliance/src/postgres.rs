@@ -378,8 +378,7 @@ impl Datastore for Postgres {
             self.configure(running, None, Some(writes)).await?;
             self.start(running)?;
             if self.connect(running).await?.ask(IS_COPY).await? == "t" {
-                let promote = "SELECT pg_promote(true, 3600)";
-                self.connect(running).await?.run(promote).await?;
+                promote(self.connect(running).await?).await?;
             }
             match writes {
                 Writes::Refused => running.refused_at = Some(self.refuse(running).await?),
@@ -515,6 +514,15 @@ impl Datastore for Postgres {
     async fn finish_upgrade(&self) -> Result<()> {
         self.take_converted().await
     }
+}
+
+/// Promotes a copy, and waits for that. The server's own wait would look only every 100 ms.
+async fn promote(server: &Connection) -> Result<()> {
+    server.run("SELECT pg_promote(false)").await?;
+    while server.ask(IS_COPY).await? == "t" {
+        sleep(RETRY / 10).await;
+    }
+    Ok(())
 }
 
 /// Releases the writes that waited for a sync. They wait for its next reply, which takes up to a second without a new write.

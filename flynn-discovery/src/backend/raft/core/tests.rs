@@ -598,6 +598,30 @@ fn a_leader_that_was_deposed_while_it_stood_still_renews_nothing() {
     assert!(!cluster.members[frozen].replica.core.leads());
 }
 
+#[test]
+fn a_leader_is_replaced_early_only_if_a_majority_has_lost_its_connections_to_it() {
+    let (mut cluster, leader) = Cluster::start(3);
+    let id = cluster.ids[leader];
+    let term = cluster.members[leader].replica.core.term();
+    cluster.hand(1, false, |replica| replica.core.unreachable(id));
+    // It calls an election before the next heartbeat.
+    for _ in 0..4 {
+        let now = cluster.now;
+        cluster.hand(1, true, |replica| replica.core.tick(now));
+    }
+    cluster.deliver();
+    cluster.run(4 * TICK);
+    assert_eq!(cluster.leader(), Some(leader));
+    assert_eq!(cluster.members[1].replica.core.term(), term);
+
+    cluster.is_cut_off[leader] = true;
+    for i in [1, 2] {
+        cluster.hand(i, false, |replica| replica.core.unreachable(id));
+    }
+    cluster.run(4 * TICK);
+    assert_eq!(cluster.leader(), Some(1));
+}
+
 /// A round trip takes longer than a member waits before it repeats a read, but is too short for an election.
 #[test]
 fn reads_and_renewals_are_answered_when_the_other_members_are_slow() {

@@ -61,7 +61,8 @@ impl RaftConfig {
         self
     }
 
-    /// How long a leader may be silent before the others elect a new one: between once and twice this time.
+    /// How long a leader may be silent before the others elect a new one: between once and twice this time. If their
+    /// connections to it break, they wait at most once this time.
     #[must_use]
     pub fn with_election_timeout(mut self, timeout: Duration) -> Self {
         self.election_timeout = timeout;

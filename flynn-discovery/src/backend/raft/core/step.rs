@@ -40,10 +40,17 @@ impl Core {
         }
     }
 
-    /// A frame to this member was lost.
+    /// A frame to this member was lost, or the connection to it broke.
     pub(crate) fn unreachable(&mut self, peer: MemberId) {
         self.heard.remove(&peer);
         self.node.report_unreachable(peer.get());
+        // The leader's process may have died: wait only for the random part of the election timeout. A leader that lives
+        // stays, because its next heartbeat undoes this, and members that hear it give no vote.
+        let raft = &mut self.node.raft;
+        if raft.leader_id == peer.get() {
+            let elapsed = raft.election_elapsed.max(raft.election_timeout());
+            raft.election_elapsed = elapsed;
+        }
     }
 
     /// A snapshot was delivered, or was not.

@@ -211,7 +211,10 @@ impl Placer {
         };
         // The stride is a prime number: if it does not divide their number, all hosts are visited.
         let step = if hosts.is_multiple_of(step) { 1 } else { step };
-        (0..hosts).map(move |nth| (start % hosts + nth * step) % hosts)
+        // No division for each host: it would take longer than the look at most hosts.
+        let [start, step] = [start, step].map(|it| it.checked_rem(hosts).unwrap_or(0));
+        let next = move |at: &usize| Some((at + step).checked_sub(hosts).unwrap_or(at + step));
+        std::iter::successors(Some(start), next).take(hosts)
     }
 
     /// Can the host take the job, and do the filters accept it?

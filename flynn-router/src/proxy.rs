@@ -21,6 +21,7 @@ pub(crate) mod http2;
 mod origin;
 mod permits;
 mod preamble;
+mod splice;
 pub(crate) mod tcp;
 pub(crate) mod udp;
 mod upgrade;

@@ -8,7 +8,7 @@ mod request;
 mod sending;
 
 use std::{
-    io,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{io::AsyncRead, time::Instant};
+use tokio::time::Instant;
 
 use self::{receiving::Receiving, request::Request, sending::Sending};
 use super::{
@@ -121,16 +121,16 @@ struct Progress {
     was_answered: AtomicBool,
 }
 
-/// Reads more of a body, as [`Buffer::fill_after`]. The time limit begins anew if the other direction has moved meanwhile.
-async fn fill_body(
-    (buffer, last): (&mut Buffer, usize),
-    from: &mut (impl AsyncRead + Send + Unpin),
+/// Waits for `more` of a body. The time limit begins anew if the other direction has moved meanwhile.
+async fn wait_for_body<T>(
+    more: impl Future<Output = T> + Send,
     (timer, limit): (&mut Timer, Duration),
     has_other_moved: &AtomicBool,
-) -> Result<io::Result<usize>, Elapsed> {
+) -> Result<T, Elapsed> {
+    let mut more = pin!(more);
     loop {
         has_other_moved.store(false, Ordering::Relaxed);
-        match timer.limit(limit, buffer.fill_after(from, last)).await {
+        match timer.limit(limit, more.as_mut()).await {
             Err(Elapsed) if has_other_moved.load(Ordering::Relaxed) => {}
             filled => return filled,
         }
@@ -182,6 +182,8 @@ impl Exchange {
         self.up.release();
         self.out.clear();
         self.out.shrink_to(Buffer::SMALL);
+        self.reply.clear();
+        self.reply.shrink_to(Buffer::SMALL);
         self.down.release();
     }
 

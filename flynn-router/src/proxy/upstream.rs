@@ -1,6 +1,7 @@
 //! The backend's side of an exchange.
 
 use std::{
+    future::poll_fn,
     io,
     pin::Pin,
     task::{Context, Poll},
@@ -115,10 +116,10 @@ impl<'b> FromBackend<'b> {
         }
     }
 
-    /// Waits until there may be something to read.
+    /// Waits until there may be something to read. A task that never has to wait still lets others run, unlike with `readable`.
     pub(super) async fn ready(&self) -> io::Result<()> {
         match self {
-            Self::H1(stream) => stream.readable().await,
+            Self::H1(stream) => poll_fn(|context| stream.as_ref().poll_read_ready(context)).await,
             Self::H2(_) => Ok(()),
         }
     }

@@ -142,7 +142,7 @@ async fn answers_of_all_sizes_and_codings_arrive_whole() {
     .await;
     let stage = Stage::simple(&[backend.addr]).await;
     let mut client = stage.connect().await;
-    for size in [0, 1, 16 * 1024, 17 * 1024, 100_000, 3 * MIB] {
+    for size in [0, 1, 8150, 16 * 1024, 17 * 1024, 25_000, 100_000, 3 * MIB] {
         for coding in ["", "?chunked"] {
             client
                 .send(format!(
@@ -159,6 +159,63 @@ async fn answers_of_all_sizes_and_codings_arrive_whole() {
         }
     }
     assert_eq!(backend.connections(), 1);
+}
+
+/// Long answers pass through one pipe, and the clients' sockets are full again and again.
+#[tokio::test]
+async fn slow_clients_get_only_their_own_long_answers() {
+    let body = |number: u8| -> Vec<u8> { (number..=250).cycle().take(6 * MIB).collect() };
+    let backend = Backend::start(move |mut conn| async move {
+        let request = conn.request().await.unwrap();
+        let number = request.request_line().split(['/', ' ']).nth(2);
+        let body = body(number.unwrap().parse().unwrap());
+        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len());
+        // The router may close the connection of the client that leaves.
+        let answer = [head.as_bytes(), &body, b"beyond the length"].concat();
+        let _ = conn.client.stream.write_all(&answer).await;
+    })
+    .await;
+    let stage = Stage::simple(&[backend.addr]).await;
+    let mut clients = Vec::new();
+    for number in 0..4 {
+        let mut client = stage.connect().await;
+        let request = format!("GET /{number} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n");
+        client.send(request).await;
+        client.stream.readable().await.unwrap();
+        clients.push((number, client.stream));
+    }
+    drop(clients.pop());
+    let read = async |(number, mut stream): (u8, tokio::net::TcpStream)| {
+        let (mut answer, mut piece) = (Vec::new(), [0; 3000]);
+        while let n @ 1.. = stream.read(&mut piece).await.unwrap() {
+            answer.extend_from_slice(&piece[..n]);
+            tokio::task::yield_now().await;
+        }
+        let (head, rest) = answer.split_at(answer.len() - 6 * MIB);
+        assert!(head.ends_with(b"\r\n\r\n") && head.len() < 1000);
+        assert!(rest == body(number));
+    };
+    let all = futures::future::join_all(clients.into_iter().map(read));
+    within("the answers", all).await;
+}
+
+#[tokio::test]
+async fn a_long_answer_that_is_cut_short_ends_with_a_reset() {
+    let backend = Backend::start(|mut conn| async move {
+        conn.request().await;
+        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {MIB}\r\n\r\n");
+        conn.client.send(head).await;
+        conn.client.send(vec![0; MIB - 1]).await;
+    })
+    .await;
+    let stage = Stage::simple(&[backend.addr]).await;
+    let mut client = stage.connect().await;
+    client.send("GET / HTTP/1.1\r\nHost: test\r\n\r\n").await;
+    let read = within("the end", client.stream.read_to_end(&mut Vec::new())).await;
+    assert_eq!(
+        read.unwrap_err().kind(),
+        std::io::ErrorKind::ConnectionReset
+    );
 }
 
 #[tokio::test]

@@ -8,10 +8,11 @@ use std::{
     time::Duration,
 };
 
+use futures::FutureExt as _;
 use jiff::Timestamp;
-use tokio::time::Instant;
+use tokio::{io::AsyncReadExt as _, net::TcpStream, time::Instant};
 
-use super::{Access, COOKIE, ClientFault, Outcome, Progress, fill_body, request::Request};
+use super::{Access, COOKIE, ClientFault, Outcome, Progress, request::Request, wait_for_body};
 use crate::{
     body::{Body, Framing, Part},
     buffer::Buffer,
@@ -22,11 +23,19 @@ use crate::{
         Proxy,
         downstream::ToClient,
         http2::{Outgoing, Unsent},
+        splice::{self, Spliced},
         upstream::FromBackend,
     },
     retry::Failure,
+    stream::Writer,
     timer::{Elapsed, Timer},
 };
+
+/// The most bytes of one read of a head, if the body behind it may be spliced.
+const FIRST_READ: usize = 8 * 1024;
+
+/// Fewer bytes are copied faster than they are spliced.
+const MIN_SPLICED: u64 = 16 * 1024;
 
 /// From the backend to the client.
 pub(super) struct Receiving<'a> {
@@ -82,6 +91,7 @@ impl Receiving<'_> {
         let mut awaited = None;
         let mut seen = 0;
         let mut stalled = Duration::ZERO;
+        let most = sockets(&self.from, &self.to).map_or(u64::MAX, |_| FIRST_READ as u64);
         loop {
             let bytes = self.up.bytes();
             if !bytes.is_empty() && may_be_complete(bytes, seen) {
@@ -103,7 +113,8 @@ impl Receiving<'_> {
             // Take a buffer only when there is something to read: backends may take long.
             let mut fill = pin!(async {
                 from.ready().await?;
-                up.fill_large(from, limits.max_head_bytes).await
+                let mut from = from.take(most);
+                up.fill_large(&mut from, limits.max_head_bytes).await
             });
             let fill = poll_fn(|context| {
                 if awaited.is_none() && is_sent.load(Ordering::Relaxed) {
@@ -199,7 +210,10 @@ impl Receiving<'_> {
         self.progress.was_answered.store(true, Ordering::Relaxed);
         let mut body = Body::new(framing);
         let passed_on = match self.to {
-            ToClient::H1(_) => self.pass_on_body(&mut body, unwraps).await,
+            ToClient::H1(_) => match self.splice_body(&mut body).await {
+                Ok(()) => self.pass_on_body(&mut body, unwraps).await,
+                failed => failed,
+            },
             ToClient::H2(_) if framing.is_empty() => Ok(()),
             ToClient::H2(answer) => self.pass_on_frames(answer, &mut body).await,
         };
@@ -212,6 +226,55 @@ impl Receiving<'_> {
             },
             Err(outcome) => outcome,
         }
+    }
+
+    /// Splices a long body of a known length, if neither side needs its bytes in our memory. [`pass_on_body`](Self::pass_on_body)
+    /// sends what is left, also in `reply`.
+    async fn splice_body(&mut self, body: &mut Body) -> Result<(), Outcome> {
+        if sockets(&self.from, &self.to).is_none() {
+            return Ok(());
+        }
+        let buffered = self.up.len() as u64;
+        let left = match body {
+            Body::Length(left) if *left <= buffered => return Ok(()),
+            Body::Length(left) if *left - buffered >= MIN_SPLICED => left,
+            _ if self.response.len + self.up.len() < FIRST_READ => return Ok(()),
+            // The first read was cut short in vain. A second read is cheaper than a second write.
+            _ => {
+                let more = self.up.fill(&mut self.from, Buffer::LARGE).now_or_never();
+                return more.transpose().map(drop).map_err(|_| Outcome::Broken);
+            }
+        };
+        self.reply.extend_from_slice(self.up.bytes());
+        self.up.consume(self.up.len());
+        self.up.release();
+        *left -= buffered;
+        self.access.bytes += buffered;
+        let idle_timeout = self.proxy.limits.idle_timeout;
+        while let Some((from, to)) = sockets(&self.from, &self.to) {
+            let spliced = splice::pass_on(from, to, self.reply, *left);
+            let Spliced::Taken(taken) = spliced.map_err(|_| Outcome::Broken)? else {
+                break;
+            };
+            *left -= taken as u64;
+            self.access.bytes += taken as u64;
+            if *left == 0 {
+                break;
+            }
+            let sent = self.timer.limit(idle_timeout, self.to.send(self.reply));
+            let Ok(Ok(())) = sent.await else {
+                return Err(Outcome::Client(ClientFault::Gone));
+            };
+            self.reply.clear();
+            let progress = self.progress;
+            progress.has_answer_moved.store(true, Ordering::Relaxed);
+            let limit = (&mut *self.timer, idle_timeout);
+            let ready = wait_for_body(self.from.ready(), limit, &progress.has_moved);
+            let Ok(Ok(())) = ready.await else {
+                return Err(Outcome::Broken);
+            };
+        }
+        Ok(())
     }
 
     /// Sends the head in `reply` to an HTTP/1 client, together with the buffered part of the body, then streams the rest.
@@ -291,13 +354,8 @@ impl Receiving<'_> {
             .has_answer_moved
             .store(true, Ordering::Relaxed);
         let limit = (&mut *self.timer, self.proxy.limits.idle_timeout);
-        fill_body(
-            (self.up, last),
-            &mut self.from,
-            limit,
-            &self.progress.has_moved,
-        )
-        .await
+        let more = self.up.fill_after(&mut self.from, last);
+        wait_for_body(more, limit, &self.progress.has_moved).await
     }
 
     /// Appends the data of the chunks in `up` to `reply`. Returns how many bytes of `up` were used.
@@ -346,5 +404,18 @@ impl Receiving<'_> {
         let given = self.request.sticky.as_ref()?;
         let value = self.endpoint.cookie();
         (given != value).then(|| format!("{COOKIE}={value}; Path=/; HttpOnly; SameSite=Lax"))
+    }
+}
+
+/// Both sockets, if both sides speak HTTP/1 without TLS.
+fn sockets<'s>(
+    from: &'s FromBackend<'_>,
+    to: &'s ToClient<'_>,
+) -> Option<(&'s TcpStream, &'s TcpStream)> {
+    match (from, to) {
+        (FromBackend::H1(from), ToClient::H1(Writer::Tcp(to))) => {
+            Some((from.as_ref(), to.as_ref()))
+        }
+        _ => None,
     }
 }

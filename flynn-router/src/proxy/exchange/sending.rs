@@ -4,7 +4,7 @@ use std::{future::pending, sync::atomic::Ordering, time::Duration};
 
 use tokio::io::AsyncWriteExt as _;
 
-use super::{ClientFault, Progress, fill_body};
+use super::{ClientFault, Progress, wait_for_body};
 use crate::{
     body::Body,
     buffer::Buffer,
@@ -94,7 +94,8 @@ impl Sending<'_> {
             if self.down.is_empty() {
                 let limit = (&mut timer, self.idle_timeout);
                 let other = &self.progress.has_answer_moved;
-                match fill_body((self.down, last), &mut self.from, limit, other).await {
+                let more = self.down.fill_after(&mut self.from, last);
+                match wait_for_body(more, limit, other).await {
                     Ok(Ok(0) | Err(_)) => return Err(Some(ClientFault::Gone)),
                     Ok(Ok(n)) => last = n,
                     Err(_) => return Err(Some(ClientFault::SlowBody)),

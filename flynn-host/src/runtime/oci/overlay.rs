@@ -98,6 +98,8 @@ impl Overlay {
             work: spec.root.join("work"),
             place: Path::new(PLACES).join(place),
         };
+        // A volatile mount leaves a mark there that refuses the next one.
+        let _ = tree::remove(&overlay.work);
         for dir in [&overlay.place, &overlay.own, &overlay.work] {
             fs::create_dir_all(dir)?;
             fs::set_permissions(dir, fs::Permissions::from_mode(mode))?;
@@ -142,7 +144,11 @@ impl Overlay {
         enter_own_namespace()?;
         let (own, work) = (File::open(&self.own)?, File::open(&self.work)?);
         let [own, work] = [&own, &work].map(by_descriptor);
-        self.mount_with(&format!(",upperdir={own},workdir={work},redirect_dir=on"))
+        let options = format!(",upperdir={own},workdir={work},redirect_dir=on");
+        // The changes end with the run. Without `volatile`, which needs Linux 5.10, the kernel syncs each shared file that the job
+        // changes or renames, and the host's whole file system when the job ends.
+        self.mount_with(&format!("{options},volatile"))
+            .or_else(|_| self.mount_with(&options))
     }
 
     /// Without further `options`, the overlay is read-only. Linux 6.1 refuses `ro` among them.
@@ -303,6 +309,30 @@ const MAX_USERS: u64 = 1 << 20;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_changes_of_a_job_are_not_synced_also_in_its_second_run() {
+        let dir = tempfile::tempdir().unwrap();
+        if !Overlay::works_in(dir.path()) {
+            eprintln!("skipped: overlayfs needs root");
+            return;
+        }
+        let spec = ContainerSpec {
+            root: dir.path().join("job"),
+            ..ContainerSpec::default()
+        };
+        let shared = tempfile::tempdir().unwrap();
+        for _ in 0..2 {
+            let overlay = Overlay::new(vec![shared.path().into()], &spec, "app", 0, 0o700).unwrap();
+            let mounts = apart(|| {
+                let _shared = overlay.mount()?;
+                fs::read_to_string("/proc/thread-self/mounts")
+            });
+            let mounts = mounts.unwrap();
+            let ours = mounts.lines().last().unwrap();
+            assert!(ours.contains("volatile"), "{ours}");
+        }
+    }
 
     #[test]
     fn users_are_found_by_name_and_by_number_in_the_image_alone() {

@@ -491,5 +491,5 @@ pub const MAX_BLOB_BYTES: u64 = 4 << 30;
 /// by name.
 pub const FOR_JOBS: [&str; 3] = ["slugs", "sources", "images"];
 
-/// How much of a blob is read from a file at a time. Each read goes to another thread and back.
-const CHUNK: usize = 256 << 10;
+/// How much of a blob is in memory at a time.
+const CHUNK: usize = 64 << 10;

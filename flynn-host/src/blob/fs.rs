@@ -87,23 +87,6 @@ impl FsBlobStore {
         copy::read(self, name).await
     }
 
-    /// As `get`, but reads all of it first, so that damage shows before any byte is passed on.
-    pub(super) async fn verified(&self, name: &BlobName) -> Result<Blob> {
-        let (mut file, info) = self.open_file(name).await?;
-        if info.deleted {
-            return Err(Error::NotFound { name: name.clone() });
-        }
-        let failed = |error| unreadable(name, &error);
-        let same = file.try_clone().await;
-        let same = same.map_err(Error::storage(format!("read blob {name}")))?;
-        let mut checked = Blob::checked(info.clone(), body(same, name)).body;
-        while checked.next().await.transpose()?.is_some() {}
-        let first = SeekFrom::Start(HEADER_LEN as u64);
-        file.seek(first).await.map_err(failed)?;
-        let body = body(file, name);
-        Ok(Blob { info, body })
-    }
-
     /// Moves what is here into another store. Returns how many blobs were newer than what that one had.
     ///
     /// # Errors
@@ -334,7 +317,9 @@ impl BlobStore for FsBlobStore {
         if info.deleted {
             return Err(Error::NotFound { name: name.clone() });
         }
-        Ok(Blob::checked(info, body(file, name)))
+        let name = name.clone();
+        let body = chunks(file, move |error| unreadable(&name, &error));
+        Ok(Blob::checked(info, body))
     }
 
     async fn head(&self, name: &BlobName) -> Result<BlobInfo> {
@@ -420,11 +405,6 @@ impl Drop for TempPath {
         // After the rename there is nothing to remove.
         let _ = std::fs::remove_file(&self.0);
     }
-}
-
-fn body(file: File, name: &BlobName) -> BlobStream {
-    let name = name.clone();
-    chunks(file, move |error| unreadable(&name, &error))
 }
 
 /// A file that was opened and cannot be read, as with a bad sector. A sound copy may replace it.

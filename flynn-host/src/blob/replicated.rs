@@ -230,8 +230,8 @@ impl BlobStore for ReplicatedBlobStore {
 
     /// Fetches the blob from a peer first, if it is absent or damaged here.
     async fn get(&self, name: &BlobName) -> Result<Blob> {
-        let missing = match self.local.verified(name).await {
-            Ok(blob) => return Ok(blob),
+        let missing = match self.local.verify(name).await {
+            Ok(_) => return self.local.get(name).await,
             Err(damage @ Error::Corrupt { .. }) => {
                 warn!(%damage, "looking for a sound copy");
                 damage

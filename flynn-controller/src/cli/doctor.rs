@@ -191,6 +191,7 @@ impl Findings {
                 let problems = facts.problems();
                 // A problem that is shown tells more than the alert.
                 if *wanted > 0
+                    && !has_just_begun(&of_type)
                     && problems.iter().all(|problem| problem.is_under_way)
                     && let Some(alert) = rules::down(&app.name, name, &of_type)
                 {
@@ -506,6 +507,13 @@ fn own_keys() -> Vec<Key> {
 fn count(number: usize, noun: &str) -> String {
     let ending = if number == 1 { "" } else { "s" };
     format!("{number} {noun}{ending}")
+}
+
+/// Are all jobs younger than a minute, as at the start of a first deployment?
+fn has_just_begun(jobs: &[&Job]) -> bool {
+    const GRACE_MS: u64 = 60_000;
+    let first = jobs.iter().filter_map(|job| job.created_at).min();
+    first.is_some_and(|first| Time::now().as_millis().saturating_sub(first.as_millis()) < GRACE_MS)
 }
 
 #[cfg(test)]

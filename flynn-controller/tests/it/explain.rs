@@ -123,13 +123,27 @@ async fn the_doctor_names_ten_apps_that_have_no_job_up_and_counts_the_others() {
     world
         .until("all jobs are placed", |state| state.jobs().count() == 11)
         .await;
-    let doctor = user.flynn("-a shop0 doctor").await;
+    let starting = user.says("-a shop0 doctor").await;
+    assert!(starting.starts_with("Found nothing wrong."), "{starting}");
+
+    let arch = std::env::consts::ARCH;
+    let faketime = format!("/usr/lib/{arch}-linux-gnu/faketime/libfaketimeMT.so.1");
+    if !std::path::Path::new(&faketime).exists() {
+        return eprintln!("skipped: libfaketime is not installed");
+    }
+    let later = async |args: &str| {
+        let mut flynn = user.command(crate::cli::FLYNN);
+        flynn.env("LD_PRELOAD", &faketime).env("FAKETIME", "+2m");
+        flynn.env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        flynn.args(args.split(' ')).output().await.unwrap()
+    };
+    let doctor = later("-a shop0 doctor").await;
     assert_eq!(
         String::from_utf8(doctor.stdout).unwrap(),
         "! shop0: No job of web is up. This shows the cause and the remedy:\n    $ flynn -a shop0 explain web\n"
     );
     assert_eq!(doctor.status.code(), Some(1));
-    let said = String::from_utf8(user.flynn("doctor").await.stdout).unwrap();
+    let said = String::from_utf8(later("doctor").await.stdout).unwrap();
     assert_eq!(said.matches("No job of web is up").count(), 10, "{said}");
     assert!(said.contains("up of 1 more process type."), "{said}");
     assert!(!said.contains("blog"), "{said}");

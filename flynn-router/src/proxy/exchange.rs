@@ -183,7 +183,7 @@ impl Exchange {
         self.out.clear();
         self.out.shrink_to(Buffer::SMALL);
         self.reply.clear();
-        self.reply.shrink_to(Buffer::SMALL);
+        self.reply.shrink_to(Buffer::SMALL / 2);
         self.down.release();
     }
 

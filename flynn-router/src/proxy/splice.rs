@@ -37,6 +37,7 @@ pub(super) fn pass_on(
     let most = usize::try_from(most).map_or(Buffer::LARGE, |most| most.min(Buffer::LARGE));
     let flags = SpliceFlags::NONBLOCK;
     let fill = || Ok(splice(from, None, &pipe.write, None, most, flags)?);
+    // The socket stays marked as readable after the last byte, so the pool looks for bytes beyond the body before it is used again.
     let spliced = match from.try_io(Interest::READABLE, fill) {
         Ok(taken @ 1..) => {
             // After an error the pipe is closed, because it may not be empty.
@@ -77,6 +78,7 @@ impl Pipe {
             len -= splice(&self.read, None, to, None, len, SpliceFlags::NONBLOCK).unwrap_or(0);
         }
         let start = unsent.len();
+        unsent.reserve_exact(len);
         unsent.resize(start + len, 0);
         match len == 0 || rustix::io::read(&self.read, &mut unsent[start..])? == len {
             true => Ok(()),

@@ -328,14 +328,17 @@ async fn a_backend_that_speaks_no_http_is_a_bad_gateway() {
 #[tokio::test]
 async fn a_backend_that_speaks_unasked_does_not_answer_the_next_request() {
     const POISON: &str = "HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\npoison";
-    for at_once in [true, false] {
+    // The long answer is spliced.
+    for (at_once, words) in [(true, 1), (false, 1), (true, 10_000)] {
         let is_poisoned = Arc::new(AtomicBool::new(false));
         let poisoned = Arc::clone(&is_poisoned);
         let backend = Backend::start(move |mut conn| {
             let poisoned = Arc::clone(&poisoned);
             async move {
                 while conn.request().await.is_some() {
-                    let answer = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ngood";
+                    let (length, body) = (4 * words, "good".repeat(words));
+                    let answer =
+                        format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}");
                     if at_once {
                         conn.client.send(format!("{answer}{POISON}")).await;
                     } else {
@@ -350,7 +353,7 @@ async fn a_backend_that_speaks_unasked_does_not_answer_the_next_request() {
         let stage = Stage::simple(&[backend.addr]).await;
         let mut client = stage.connect().await;
         for i in 1..=5 {
-            assert_eq!(client.get("/").await.text(), "good");
+            assert_eq!(client.get("/").await.text(), "good".repeat(words));
             crate::until("the poison", async || {
                 is_poisoned.swap(false, Ordering::SeqCst).then_some(())
             })

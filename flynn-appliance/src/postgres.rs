@@ -516,10 +516,11 @@ impl Datastore for Postgres {
     }
 }
 
-/// Promotes a copy, and waits for that. The server's own wait would look only every 100 ms.
+/// Promotes a copy, and waits an hour at most. The server's own wait would look only every 100 ms.
 async fn promote(server: &Connection) -> Result<()> {
     server.run("SELECT pg_promote(false)").await?;
-    while server.ask(IS_COPY).await? == "t" {
+    let deadline = Instant::now() + Duration::from_secs(3600);
+    while server.ask(IS_COPY).await? == "t" && Instant::now() < deadline {
         sleep(RETRY / 10).await;
     }
     Ok(())

@@ -45,7 +45,8 @@ impl Core {
         self.heard.remove(&peer);
         self.node.report_unreachable(peer.get());
         // The leader's process may have died: wait only for the random part of the election timeout. A leader that lives
-        // stays, because its next heartbeat undoes this, and members that hear it give no vote.
+        // stays, unless a majority loses its connections at once: its next heartbeat undoes this, and members that hear it
+        // give no vote.
         let raft = &mut self.node.raft;
         if raft.leader_id == peer.get() {
             let elapsed = raft.election_elapsed.max(raft.election_timeout());

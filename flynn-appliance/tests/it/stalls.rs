@@ -88,6 +88,62 @@ async fn three(store: &Arc<Store>) -> Vec<(Member, Arc<Server>)> {
     all
 }
 
+/// Three members, whose primary has just begun a crash recovery of 20 s.
+async fn recovering(store: &Arc<Store>) -> Vec<(Member, Arc<Server>)> {
+    let all = three(store).await;
+    all[0].1.recovery_s.store(20, SeqCst);
+    store.stall().await;
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(all[0].1.stops.swap(0, SeqCst), 1);
+    all
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_primary_finishes_its_recovery_although_it_loses_its_lease_meanwhile() {
+    let store = Store::new();
+    let all = recovering(&store).await;
+    store.stall().await;
+    sleep(Duration::from_secs(15)).await;
+    assert_eq!(all[0].1.stops.load(SeqCst), 0);
+    let leader = Registry::new(store).leader(&service()).await.unwrap();
+    assert_eq!(leader.unwrap().id, all[0].1.id);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_primary_without_a_lease_is_stopped_when_it_has_recovered() {
+    let store = Store::new();
+    let all = recovering(&store).await;
+    store.delay_ms.store(60_000, SeqCst);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(all[0].1.stops.load(SeqCst), 0);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(all[0].1.stops.load(SeqCst), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_primary_that_was_replaced_during_its_recovery_is_stopped() {
+    let store = Store::new();
+    let mut servers = Vec::new();
+    for (member, server) in three(&store).await.into_iter().rev() {
+        member.shutdown().await;
+        servers.insert(0, server);
+    }
+    let (connection, primary) = (store.connection(), &servers[0]);
+    primary.recovery_s.store(600, SeqCst);
+    primary.stops.store(0, SeqCst);
+    let _first = start(&connection, settings(), primary);
+    sleep(Duration::from_secs(1)).await;
+    let [sync, _copy] = [1, 2].map(|it| start(&store, settings(), &servers[it]));
+
+    connection.delay_ms.store(3000, SeqCst);
+    let has_taken_over = |status: &Status| matches!(status.role, Some(Role::Lead(_)));
+    reaches(&sync, "the lead", has_taken_over).await;
+    assert_eq!(primary.stops.load(SeqCst), 0);
+    connection.delay_ms.store(0, SeqCst);
+    sleep(MAX_DETACHED).await;
+    assert_eq!(primary.stops.load(SeqCst), 1);
+}
+
 #[tokio::test(start_paused = true)]
 async fn stalled_copies_do_not_count() {
     let store = Store::new();

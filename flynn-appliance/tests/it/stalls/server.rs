@@ -4,7 +4,7 @@ use std::{
     future::pending,
     net::SocketAddr,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
@@ -18,7 +18,7 @@ use flynn_appliance::{
 use flynn_discovery::InstanceId;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep},
+    time::{Instant, sleep, sleep_until},
 };
 
 /// A primary, or a copy that is attached a second after its upstream is up.
@@ -28,6 +28,8 @@ pub(super) struct Server {
     number: u8,
     upstream: Option<Arc<Self>>,
     pub(super) up_since: watch::Sender<Option<Instant>>,
+    /// When the primary's start is complete, from its beginning until a stop.
+    recovered_at: Mutex<Option<Instant>>,
     /// How long it takes to start.
     pub(super) recovery_s: AtomicU64,
     /// How long it takes to stop.
@@ -56,6 +58,7 @@ impl Server {
             number,
             upstream,
             up_since: watch::Sender::new(None),
+            recovered_at: Mutex::new(None),
             recovery_s: AtomicU64::new(0),
             stop_s: AtomicU64::new(0),
             stops: AtomicU32::new(0),
@@ -98,7 +101,9 @@ impl Datastore for Server {
             pending::<()>().await;
         }
         if self.up_since.borrow().is_none() {
-            sleep(Duration::from_secs(self.recovery_s.load(SeqCst))).await;
+            let end = Instant::now() + Duration::from_secs(self.recovery_s.load(SeqCst));
+            let end = *self.recovered_at.lock().unwrap().get_or_insert(end);
+            sleep_until(end).await;
             self.up_since.send_replace(Some(Instant::now()));
         }
         Ok(())
@@ -131,6 +136,10 @@ impl Datastore for Server {
         if self.crashes.load(SeqCst) || self.upstream.is_some() && self.hangs.load(SeqCst) {
             pending::<()>().await;
         }
+        let recovered_at = *self.recovered_at.lock().unwrap();
+        if let Some(end) = recovered_at {
+            sleep_until(end).await;
+        }
         while self.is_busy.load(SeqCst) {
             sleep(Duration::from_millis(50)).await;
         }
@@ -156,6 +165,7 @@ impl Datastore for Server {
         self.hangs.store(false, SeqCst);
         self.hangs_in_follow.store(false, SeqCst);
         self.up_since.send_replace(None);
+        *self.recovered_at.lock().unwrap() = None;
         sleep(Duration::from_secs(self.stop_s.load(SeqCst))).await;
         Ok(())
     }

@@ -22,14 +22,22 @@ use tokio::time::sleep;
 /// A store whose writes and renewals wait for its disk.
 #[derive(Debug)]
 pub(super) struct Store {
-    inner: MemoryBackend,
+    inner: Arc<MemoryBackend>,
     pub(super) delay_ms: AtomicU64,
 }
 
 impl Store {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
-            inner: MemoryBackend::new(),
+            inner: Arc::new(MemoryBackend::new()),
+            delay_ms: AtomicU64::new(0),
+        })
+    }
+
+    /// The same data, with a delay of its own.
+    pub(super) fn connection(&self) -> Arc<Self> {
+        Arc::new(Self {
+            inner: Arc::clone(&self.inner),
             delay_ms: AtomicU64::new(0),
         })
     }

@@ -178,17 +178,14 @@ impl Worker {
     async fn run(mut self, mut stopped: oneshot::Receiver<()>) {
         let mut lost_in = None;
         loop {
-            let begun = tokio::select! {
-                begun = self.begin() => begun,
-                _ = &mut stopped => return self.stop(Stop::Cleanly).await,
-            };
-            let presence = match begun {
-                Ok(presence) => presence,
-                Err(error) => {
-                    tracing::warn!(%error, "waiting for the store");
-                    sleep(PAUSE).await;
+            let presence = tokio::select! {
+                presence = self.wait_for_lease() => presence,
+                _ = self.datastore.link(), if self.is_starting_primary() && !self.leads_alone() => {
+                    tracing::warn!("the start has ended without a lease: stopping, because another one may take over");
+                    self.stop(Stop::AtOnce).await;
                     continue;
                 }
+                _ = &mut stopped => return self.stop(Stop::Cleanly).await,
             };
             self.lease = Some(presence.lease);
             if let Some(generation) = lost_in {
@@ -205,8 +202,8 @@ impl Worker {
                     return presence.end().await;
                 }
             };
-            // Followers go on: they acknowledge nothing by themselves.
-            let goes_on = !self.may_lead || self.leads_alone();
+            // Followers go on: they acknowledge nothing by themselves. A stop would make a crash recovery begin anew.
+            let goes_on = !self.may_lead || self.leads_alone() || self.is_starting_primary();
             // The store may have stalled for all. The primary stops its server before it registers again, so it returns last.
             lost_in = (self.view.state.as_ref())
                 .filter(|it| outcome.is_none() && self.view.peers.contains_key(&it.primary))
@@ -240,6 +237,11 @@ impl Worker {
         }
     }
 
+    /// Was the server started as the primary, and has not answered yet?
+    fn is_starting_primary(&self) -> bool {
+        self.may_lead && !self.has_led && !self.is_online
+    }
+
     /// Is this a primary that nobody can replace? One that refuses writes may just have named its first sync.
     fn leads_alone(&self) -> bool {
         let state = self.view.state.as_ref();
@@ -254,6 +256,16 @@ impl Worker {
                 && (self.view.state.as_ref()).is_some_and(|it| it.generation == generation)
                 && (self.view.failover).is_none_or(|(asked, _)| asked != generation)
         })
+    }
+
+    async fn wait_for_lease(&self) -> Presence {
+        loop {
+            match self.begin().await {
+                Ok(presence) => return presence,
+                Err(error) => tracing::warn!(%error, "waiting for the store"),
+            }
+            sleep(PAUSE).await;
+        }
     }
 
     /// Writes this member's record under a new lease.

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{Events, PAUSE, Worker, next};
 use crate::{
-    Error, Link, Result,
+    Error, Link, Result, Stop,
     cluster::{Role, Step},
 };
 
@@ -15,6 +15,10 @@ impl Worker {
     /// Gives the server a role. Gives up when the cluster changes so that another role is due.
     pub(super) async fn assume(&mut self, role: Role, events: &mut Events) -> Result<()> {
         tracing::info!(?role, "the member has a new role");
+        // It was replaced while it had no lease.
+        if self.is_starting_primary() && !matches!(role, Role::Lead(_)) {
+            self.stop(Stop::AtOnce).await;
+        }
         self.has_failed = false;
         let is_same = self.local.role.as_ref() == Some(&role);
         let failing_since = self.local.detached_since.filter(|_| is_same);

@@ -7,8 +7,10 @@ use std::{
     time::Duration,
 };
 
+use flynn_router::Limits;
 use h2::{Reason, ext::Protocol};
 use http::Request;
+use socket2::SockRef;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -21,7 +23,7 @@ use crate::{
         CONTINUATION, DATA, END_HEADERS, END_STREAM, GET, HEADERS, PING, PREFACE, RST_STREAM,
         SETTINGS, WINDOW_UPDATE, frame,
     },
-    stage::Stage,
+    stage::{Scene, Stage},
     until, within,
 };
 
@@ -157,6 +159,63 @@ async fn requests_count_as_connections_beyond_the_first_of_each() {
     assert_eq!(refused.reason(), Some(Reason::REFUSED_STREAM));
     // The first request has the place of its connection.
     assert_eq!(waiting.len(), 3);
+}
+
+/// A whole answer may wait in the router's memory, if the client's window is open and its socket is full.
+#[tokio::test]
+async fn answers_that_are_not_read_count_as_connections() {
+    const MANY: usize = 64;
+    let long = "x".repeat(30 * 1024);
+    let length = long.len();
+    for answer in [
+        format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{long}"),
+        format!("HTTP/1.1 204 No Content\r\nLong: {long}\r\n\r\n"),
+    ] {
+        let backend = Backend::start(move |mut conn| {
+            let answer = answer.clone();
+            async move {
+                while conn.request().await.is_some() {
+                    conn.client.send(&answer).await;
+                }
+            }
+        })
+        .await;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        // Otherwise the kernel takes megabytes of the answers.
+        SockRef::from(&listener)
+            .set_send_buffer_size(32 * 1024)
+            .unwrap();
+        let mut limits = Limits::default();
+        limits.max_connections = 6;
+        let scene = Scene::simple(&[backend.addr]).await;
+        let stage = scene.start_on(listener, |it| it.with_limits(limits)).await;
+
+        // An answer that was read counts no longer.
+        let mut good = Client::connect(stage.addr).await;
+        for _ in 0..8 {
+            assert!(good.get("/").await.unwrap().0.status().is_success());
+        }
+
+        let mut attacker = stage.connect().await;
+        let window = frame(WINDOW_UPDATE, 0, 0, &(1_u32 << 30).to_be_bytes());
+        let preface = [PREFACE, &frame(SETTINGS, 0, 0, &[]), &window].concat();
+        attacker.send(preface).await;
+        let mut served = 0;
+        for stream in (1..).step_by(2).take(MANY) {
+            let before = backend.requests();
+            let request = frame(HEADERS, END_HEADERS | END_STREAM, stream, GET);
+            attacker.send(request).await;
+            let arrival = until("the request", async || {
+                (backend.requests() > before).then_some(())
+            });
+            // A client that does not read cannot see the refusal.
+            match tokio::time::timeout(Duration::from_millis(300), arrival).await {
+                Ok(()) => served += 1,
+                Err(_) => break,
+            }
+        }
+        assert!(served < MANY, "all answers wait in the router");
+    }
 }
 
 #[tokio::test]

@@ -92,7 +92,7 @@ impl Scene {
         self.start_on(listener, change).await
     }
 
-    async fn start_on(
+    pub(crate) async fn start_on(
         self,
         listener: TcpListener,
         change: impl FnOnce(Builder) -> Builder,

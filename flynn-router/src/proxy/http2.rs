@@ -274,10 +274,18 @@ async fn serve_stream(
     let next = {
         let answer = pin!(async {
             let mut downstream = Downstream::H2(&client);
-            match parsed {
+            let next = match parsed {
                 Ok(_) => exchange.serve(&mut downstream).await,
                 Err(refusal) => exchange.refuse(&mut downstream, refusal).await,
+            };
+            if next == Next::Abort {
+                return next;
             }
+            // While the answer waits in memory, the stream keeps its permit, and the connection is not idle.
+            let (_, outgoing) = client.split();
+            let limit = exchange.proxy.limits.idle_timeout;
+            let written = exchange.timer.limit(limit, outgoing.written()).await;
+            written.map_or(Next::Abort, |()| next)
         });
         client.reading_ahead(answer).await
     };

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use h2::{RecvStream, SendStream, server::SendResponse};
-use http::{HeaderMap, Response};
+use http::{HeaderMap, HeaderValue, Response};
 use parking_lot::Mutex;
 use tokio::{io::ReadBuf, sync::oneshot};
 
@@ -143,14 +143,27 @@ pub(crate) struct Outgoing {
 #[derive(Debug, Default)]
 struct Queue {
     frames: usize,
-    /// Ends when the last frame of a full queue is written.
+    /// About the memory that the frames take.
+    bytes: usize,
+    /// Ends when the last frame is written. `None` while the frames are few and small.
     written: Option<oneshot::Receiver<()>>,
 }
 
 impl Queue {
     const MAX: usize = 128;
+    /// Nobody waits for this much to be written, which keeps small answers cheap. All streams of a connection hold 1 MiB of it.
+    const UNWATCHED_BYTES: usize = 8 * 1024;
+    /// Counted for each frame and each header, beyond its text.
+    const OVERHEAD_BYTES: usize = 128;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        match self.frames < Self::MAX {
+            true => Poll::Ready(()),
+            false => self.poll_written(context),
+        }
+    }
+
+    fn poll_written(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if let Some(written) = &mut self.written {
             let _ = ready!(Pin::new(written).poll(context));
             *self = Self::default();
@@ -171,7 +184,8 @@ impl Queue {
         }
         let data = data.to_vec();
         self.frames += 1;
-        if self.frames < Self::MAX {
+        self.bytes += data.len() + Self::OVERHEAD_BYTES;
+        if self.frames < Self::MAX && self.bytes <= Self::UNWATCHED_BYTES {
             return data.into();
         }
         let (sender, receiver) = oneshot::channel();
@@ -180,6 +194,21 @@ impl Queue {
             data,
             _written: sender,
         })
+    }
+
+    /// Counts a head or trailers. They have no data, so one of their values tells when `h2` has written them.
+    fn push_headers(&mut self, headers: &mut HeaderMap) {
+        for (name, value) in &*headers {
+            self.bytes += name.as_str().len() + value.len() + Self::OVERHEAD_BYTES;
+        }
+        if self.bytes > Self::UNWATCHED_BYTES
+            && let Some(value) = headers.values_mut().next()
+            && let Ok(watched) = HeaderValue::from_maybe_shared(self.push(value.as_bytes()))
+        {
+            *value = watched;
+            // Otherwise the HPACK table would keep the value.
+            value.set_sensitive(true);
+        }
     }
 }
 
@@ -228,6 +257,11 @@ impl Outgoing {
         gone.map(drop)
     }
 
+    /// Waits until `h2` has written or dropped all that was sent, except for a few kilobytes.
+    pub(super) async fn written(&self) {
+        poll_fn(|context| self.queue.lock().poll_written(context)).await;
+    }
+
     /// Was the head sent?
     pub(super) fn has_begun(&self) -> bool {
         matches!(*self.stage.lock(), Stage::Body(_))
@@ -241,7 +275,8 @@ impl Outgoing {
     }
 
     /// Sends the head of a response; `is_all`: there is no more.
-    pub(crate) fn send_head(&self, head: Response<()>, is_all: bool) -> io::Result<()> {
+    pub(crate) fn send_head(&self, mut head: Response<()>, is_all: bool) -> io::Result<()> {
+        self.queue.lock().push_headers(head.headers_mut());
         let mut stage = self.stage.lock();
         let Stage::Head(respond) = &mut *stage else {
             return Err(io::ErrorKind::InvalidInput.into());
@@ -314,7 +349,8 @@ impl Outgoing {
     }
 
     /// Ends the body.
-    pub(crate) fn end(&self, trailers: HeaderMap) -> io::Result<()> {
+    pub(crate) fn end(&self, mut trailers: HeaderMap) -> io::Result<()> {
+        self.queue.lock().push_headers(&mut trailers);
         self.with_body(|body| match trailers.is_empty() {
             true => body.send_data(Bytes::new(), true),
             false => body.send_trailers(trailers),

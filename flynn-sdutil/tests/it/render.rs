@@ -341,6 +341,10 @@ async fn jobs_come_and_go(
         ("part.corp.test", "/a", 200, "api"),
         ("part.corp.test", "/%61dmin", 404, "no route leads here"),
         ("part.corp.test", "/a/../admin", 404, "no route leads here"),
+        // The host must not stand in for the path.
+        ("shop.test?", "/admin", 400, ""),
+        ("shop.test/x", "/admin", 400, ""),
+        ("shop.test:", "shop.test:/admin", 400, ""),
     ] {
         Client::new(port, host).wait_for(path, status, body).await;
     }

@@ -301,7 +301,8 @@ async fn a_restore_that_takes_long_is_not_to_be_repeated() {
     let (rewound, ()) = tokio::join!(platform.rewind_resource("silent", &id, to), wait);
     let error = rewound.unwrap_err();
     assert!(!error.is_transient(), "{error}");
-    assert!(error.to_string().contains("do not repeat"), "{error}");
+    let advice = "do not repeat the command, but have an admin look";
+    assert!(error.to_string().contains(advice), "{error}");
 }
 
 #[tokio::test]
@@ -569,6 +570,7 @@ async fn the_cell_s_own_provider_is_found_through_discovery() {
     let none = platform.add_resource("own", for_app("shop")).await;
     let none = none.unwrap_err().to_string();
     assert!(none.contains("nothing runs that makes databases"), "{none}");
+    assert!(none.contains("an admin sees with `flynn -a"), "{none}");
 
     let _registered = register(&world, &databases).await;
     let made = platform.add_resource("own", for_app("shop")).await;

@@ -89,13 +89,18 @@ impl Blog {
 async fn a_deployment_is_refused() {
     let blog = Blog::start().await;
     let (platform, next) = (&blog.world.platform, blog.next_release().await);
-    for (is_draining, unhealthy) in [(true, None), (false, Some("full"))] {
+    for (is_draining, unhealthy, cause) in [
+        (
+            true,
+            None,
+            "drains: an admin ends that with `flynn-host undrain host0`",
+        ),
+        (false, Some("full"), "takes no new jobs: full"),
+    ] {
         blog.set_host(is_draining, unhealthy).await;
         let error = platform.deploy("blog", &next).await.unwrap_err();
-        assert!(
-            error.to_string().contains("its volume is on host0"),
-            "{error}"
-        );
+        let why = format!("its volume is on host0, which {cause}");
+        assert!(error.to_string().contains(&why), "{error}");
     }
     blog.set_host(false, None).await;
     platform.deploy("blog", &next).await.unwrap();

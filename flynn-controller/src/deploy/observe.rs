@@ -155,11 +155,14 @@ pub(crate) fn irreplaceable_types(
                 && job.spec.volumes.iter().any(|it| it.host.is_some())
         });
         let mut hosts = jobs.filter_map(|job| state.host(&job.host).map(|it| &it.host));
-        let host = &hosts
-            .find(|it| it.is_draining || it.unhealthy.is_some())?
-            .id;
+        let host = hosts.find(|it| it.is_draining || it.unhealthy.is_some())?;
+        let id = &host.id;
+        let cause = match &host.unhealthy {
+            Some(why) => format!("takes no new jobs: {why}"),
+            None => format!("drains: an admin ends that with `flynn-host undrain {id}`"),
+        };
         let why = format!(
-            "`{name}` of {0} cannot be replaced, because its volume is on {host}, which takes no new jobs: `flynn -a {0} doctor` says why",
+            "`{name}` of {} cannot be replaced, because its volume is on {id}, which {cause}",
             app.name
         );
         Some((name.clone(), why))

@@ -145,7 +145,7 @@ impl Platform {
         };
         let none = || Error::Unavailable {
             why: format!(
-                "nothing runs that makes databases of the kind {kind}: `flynn -a {kind} log` says whether it is still starting, or what to install on all servers"
+                "nothing runs that makes databases of the kind {kind}: an admin sees with `flynn -a {kind} log` whether it is still starting, or what to install on all servers"
             ),
         };
         let credentials = self.credentials.clone().ok_or_else(none)?;
@@ -186,7 +186,7 @@ fn still_restoring(provider: &Provider, resource: &Resource) -> Error {
         None => format!("the log of provider {}", provider.name),
     };
     let why = format!(
-        "the restore of {} has not ended yet, and goes on unless it was still waiting for another restore: do not repeat the command, but look for {} in {log}, which will show the end and the time that undoes it",
+        "the restore of {} has not ended yet, and goes on unless it was still waiting for another restore: do not repeat the command, but have an admin look for {} in {log}, which will show the end and the time that undoes it",
         resource.name, resource.external_id
     );
     Error::Conflict { why }

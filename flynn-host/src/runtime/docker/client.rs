@@ -534,7 +534,31 @@ const MAX_FAILURES: u32 = 4;
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::process::ExitStatusExt as _;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_command_that_has_ended_gets_no_signal() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("socket");
+        let _listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let version = bollard::API_DEFAULT_VERSION;
+        let engine = Docker::connect_with_unix(socket.to_str().unwrap(), 30, version).unwrap();
+        let start_in = |group| {
+            let mut sleep = Command::new("sleep");
+            sleep.arg("60").process_group(group).spawn().unwrap()
+        };
+        let mut command = start_in(0);
+        let followed = Followed::Other(String::new(), to_pid(command.id()).unwrap());
+        // A test cannot make the kernel reuse a pid. So this process stands for a new group with the same number.
+        let mut stranger = start_in(command.id().cast_signed());
+        command.kill().unwrap();
+        command.wait().unwrap();
+        followed.signal(&engine, 15).await;
+        stranger.kill().unwrap();
+        assert_eq!(stranger.wait().unwrap().signal(), Some(9));
+    }
 
     #[tokio::test]
     async fn a_signal_whose_answer_is_lost_is_not_sent_again() {

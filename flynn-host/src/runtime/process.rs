@@ -11,7 +11,7 @@
 //! ```
 
 mod confine;
-mod identity;
+pub(super) mod identity;
 mod limits;
 mod output;
 mod protocol;

@@ -32,7 +32,7 @@ use bollard::{
 use flynn_sched::Exceeded;
 use rustix::{
     net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg},
-    process::{Pid, WaitId, WaitIdOptions, ioctl_tiocsctty, kill_process_group, setsid, waitid},
+    process::{WaitId, WaitIdOptions, ioctl_tiocsctty, kill_process_group, setsid, waitid},
     stdio,
     termios::{OptionalActions, tcgetattr, tcgetwinsize, tcsetattr},
 };
@@ -52,7 +52,7 @@ use super::{connect, only, remove, status};
 use crate::runtime::{
     ExitStatus, TerminalSize,
     oci::{CONFIG, CONSOLE, ENDED, LOG, OTHER_PID, PID, PROCESS},
-    process::{limit_contained, shim::open_terminal},
+    process::{identity::Identity, limit_contained, shim::open_terminal},
     to_pid,
 };
 
@@ -285,8 +285,8 @@ async fn follow_other() -> io::Result<ExitCode> {
     let running = async {
         loop {
             let state = engine.inspect_exec(&id).await.map_err(io::Error::other)?;
-            let pid = state.pid.and_then(|pid| i32::try_from(pid).ok());
-            if let Some(pid) = pid.and_then(Pid::from_raw) {
+            let pid = state.pid.and_then(|pid| u32::try_from(pid).ok());
+            if let Some(pid) = pid.filter(|pid| *pid != 0) {
                 return Ok(pid);
             }
             if state.exit_code.is_some() {
@@ -296,7 +296,7 @@ async fn follow_other() -> io::Result<ExitCode> {
         }
     };
     let pid = timeout(START, running).await??;
-    let followed = Followed::Other(id.clone(), pid);
+    let followed = Followed::Other(id.clone(), Identity::of(pid).ok());
     pass_signals(&engine, followed, terminal).await?;
     fs::write(OTHER_PID, std::process::id().to_string())?;
     let _input = pass_input(input, true);
@@ -419,8 +419,8 @@ async fn pass_output(mut from: BufReader<OwnedReadHalf>, has_terminal: bool) -> 
 enum Followed {
     /// The first process of a container with this name.
     Container(String),
-    /// Another command, by its exec id and its pid.
-    Other(String, Pid),
+    /// Another command, by its exec id and its process; `None` if that ended at once.
+    Other(String, Option<Identity>),
 }
 
 impl Followed {
@@ -438,10 +438,13 @@ impl Followed {
                     sleep(PAUSE).await;
                 }
             }
-            // The engine cannot signal an exec.
-            Self::Other(_, pid) => {
-                if let Some(signal) = rustix::process::Signal::from_named_raw(kind) {
-                    let _ = kill_process_group(*pid, signal);
+            // The engine cannot signal an exec. Its pid may be reused while a slow client still reads its output.
+            Self::Other(_, process) => {
+                let alive = process.as_ref().filter(|it| it.is_alive());
+                if let Some(pid) = alive.and_then(|it| to_pid(it.pid))
+                    && let Some(signal) = rustix::process::Signal::from_named_raw(kind)
+                {
+                    let _ = kill_process_group(pid, signal);
                 }
             }
         }
@@ -550,7 +553,7 @@ mod tests {
             sleep.arg("60").process_group(group).spawn().unwrap()
         };
         let mut command = start_in(0);
-        let followed = Followed::Other(String::new(), to_pid(command.id()).unwrap());
+        let followed = Followed::Other(String::new(), Identity::of(command.id()).ok());
         // A test cannot make the kernel reuse a pid. So this process stands for a new group with the same number.
         let mut stranger = start_in(command.id().cast_signed());
         command.kill().unwrap();

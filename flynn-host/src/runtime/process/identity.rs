@@ -8,8 +8,8 @@ use crate::image::trees::boot_id;
 
 /// A process: its id, and when and in which boot it began, since ids are used again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Identity {
-    pub(super) pid: u32,
+pub(in crate::runtime) struct Identity {
+    pub(in crate::runtime) pid: u32,
     /// In clock ticks since the boot.
     pub(super) start_ticks: u64,
     pub(super) boot: String,
@@ -29,7 +29,7 @@ pub(super) struct Stat {
 }
 
 impl Identity {
-    pub(super) fn of(pid: u32) -> io::Result<Self> {
+    pub(in crate::runtime) fn of(pid: u32) -> io::Result<Self> {
         let stat = Stat::read(pid).ok_or(io::ErrorKind::NotFound)?;
         Ok(Self {
             pid,
@@ -39,7 +39,7 @@ impl Identity {
     }
 
     /// Is it still this process, and has it not ended?
-    pub(super) fn is_alive(&self) -> bool {
+    pub(in crate::runtime) fn is_alive(&self) -> bool {
         Stat::read(self.pid).is_some_and(|stat| {
             stat.start_ticks == self.start_ticks
                 && !matches!(stat.state, b'Z' | b'X')

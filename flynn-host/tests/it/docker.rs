@@ -100,6 +100,9 @@ async fn a_job_that_outlives_the_docker_engine_gets_its_signal_and_logs_again() 
         assert_eq!(cell.until_phase(&job, Phase::Up).await.restarts, 0);
         cell.end().await;
         drop(engine);
+        let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
+        let data = format!(" {}/data ", dir.path().display());
+        assert!(!mounts.contains(&data), "{mounts}");
     })
     .await;
 }

@@ -213,10 +213,11 @@ impl Engine {
         if !nix::unistd::geteuid().is_root() {
             return Err(missing("only root can start an engine".to_owned()));
         }
+        // The engine mounts `data` over itself. With `--live-restore` it leaves that mount, and the next engine does not remove it.
         let keeper = Command::new("sh")
             .arg("-c")
             .arg(format!(
-                "{ENGINE} {options} & read -r end; kill $!; wait; umount $0/exec/netns/default; {at_the_end}"
+                "{ENGINE} {options} & read -r end; kill $!; wait; umount $0/exec/netns/default $0/data; {at_the_end}"
             ))
             .arg(dir)
             .stdin(Stdio::piped())

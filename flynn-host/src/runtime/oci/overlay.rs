@@ -317,6 +317,12 @@ mod tests {
             eprintln!("skipped: overlayfs needs root");
             return;
         }
+        let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+        let version = kernel.split('.').map_while(|it| it.parse::<u32>().ok());
+        if version.lt([5, 10]) {
+            eprintln!("skipped: a volatile overlayfs needs Linux 5.10");
+            return;
+        }
         let spec = ContainerSpec {
             root: dir.path().join("job"),
             ..ContainerSpec::default()

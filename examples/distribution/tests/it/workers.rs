@@ -34,7 +34,9 @@ fn a_worker_runs_apps_and_learns_nothing_but_what_they_need() -> Result<()> {
         ensure!(worker["state"] == "up", "{worker}");
         Ok(())
     })?;
-    cluster.bootstrap(&[])?;
+    // The worker is no third server.
+    let said = String::from_utf8(cluster.bootstrap(&[])?.stderr)?;
+    says(&said, &["has two servers"])?;
     let key = cluster.key.with_extension("pub").display().to_string();
     cluster.flynn(&["key", "add", &key])?;
     pushed(&cluster, "hello")?;

@@ -192,7 +192,18 @@ pub async fn run(operator: Operator, settings: &Settings, options: Options) -> R
             note("Users' keys are valid as before. If they are lost, add --new-key.");
         }
     }
+    warn_of_two_servers(&operator).await;
     Ok(())
+}
+
+/// `--min-hosts 2` is refused, but the default of 1 also accepts two servers.
+async fn warn_of_two_servers(operator: &Operator) {
+    let hosts = operator.hosts().await.unwrap_or_default();
+    if hosts.iter().filter(|host| host.raft != "worker").count() == 2 {
+        note(
+            "The cluster has two servers: losing either stops the databases' writes. Add a third; `flynn-host token` tells how.",
+        );
+    }
 }
 
 /// Fails if a restore has not finished: the next restore would take the platform for its own remains, and replace it.

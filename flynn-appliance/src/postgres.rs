@@ -33,7 +33,7 @@ use crate::{
     Archive, Datastore, Error, Link, Position, Result, Stop,
     cluster::{Peer, Writes},
     datastore::identity,
-    server::{RETRY, Runner, Server, clear, is_full, remove, runs},
+    server::{RETRY, Runner, Server, is_full, remove, runs},
 };
 
 /// A PostgreSQL server and its data directory.
@@ -367,7 +367,7 @@ impl Datastore for Postgres {
         let running = &mut *running;
         if !runs(running.server.as_ref()) {
             *running = Running::default();
-            clear(&self.settings.dir.join(upgrade::UPGRADE)).await?;
+            upgrade::discard(&self.runner, &self.settings.dir).await?;
         }
         if running.acknowledges.as_ref() != Some(writes) {
             running.acknowledges = None;
@@ -416,7 +416,7 @@ impl Datastore for Postgres {
     }
 
     async fn copy(&self, primary: &Peer, anew: bool) -> Result<()> {
-        clear(&self.settings.dir.join(upgrade::UPGRADE)).await?;
+        upgrade::discard(&self.runner, &self.settings.dir).await?;
         // An interrupted copy may have filled the disk, so its files go before anything is written.
         remove(&self.new_data())?;
         let server = Connection::open(&primary.addr, &self.settings.secret, "postgres").await?;

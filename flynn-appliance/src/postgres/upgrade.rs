@@ -20,7 +20,7 @@ use super::{
 use crate::{
     Datastore as _, Error, Result, Stop,
     cluster::Writes,
-    server::{clear, file, remove},
+    server::{Runner, clear, file, remove},
 };
 
 impl Postgres {
@@ -239,6 +239,11 @@ impl Postgres {
     }
 }
 
+/// Removes the remains of an upgrade from the server's directory `dir`.
+pub(super) async fn discard(_runner: &Runner, dir: &Path) -> Result<()> {
+    clear(&dir.join(UPGRADE)).await
+}
+
 /// Refuses data that the upgrade would harm, or that would give an app more rights.
 async fn check(server: &Connection, trusts_apps: bool) -> Result<()> {
     // The copy of the data would link to the same files.
@@ -267,7 +272,7 @@ async fn check(server: &Connection, trusts_apps: bool) -> Result<()> {
 }
 
 /// The directory in which data are converted. Servers that an interrupted `pg_upgrade` has left end when it is deleted.
-pub(super) const UPGRADE: &str = "upgrade";
+const UPGRADE: &str = "upgrade";
 const OLD: &str = "upgrade/old";
 const NEW: &str = "upgrade/new";
 const LAST_BACKUP: Duration = Duration::from_secs(60);
@@ -322,3 +327,39 @@ echo 'local all all trust' | tee old/data/pg_hba.conf >new/data/pg_hba.conf
 timeout 60 "$new/vacuumdb" --quiet --all --analyze-only --host "$PWD" --username "$user" || true
 "$new/pg_ctl" stop -s -D new/data -t 3600
 "#;
+
+#[cfg(test)]
+mod tests {
+    use std::{io::Read as _, process::Command};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn discarding_an_upgrade_stops_its_servers_and_no_other_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new] = [OLD, NEW].map(|name| dir.path().join(name).join("data"));
+        let start = |data: &Path, working_dir: &Path| {
+            fs::create_dir_all(data).unwrap();
+            let script = "trap 'exit 3' QUIT; echo; read -r end; exit 0";
+            // Tests that run in the background inherit an ignored SIGQUIT.
+            let mut server = Command::new("env")
+                .args(["--default-signal=QUIT", "sh", "-c", script])
+                .current_dir(working_dir)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap();
+            server.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+            fs::write(data.join("postmaster.pid"), format!("{}\n", server.id())).unwrap();
+            server
+        };
+        let mut server = start(&new, &new);
+        let mut stranger = start(&old, dir.path());
+        let runner = Runner::new("root", "").unwrap();
+        discard(&runner, dir.path()).await.unwrap();
+        // `wait` closes the input, which ends the script.
+        assert_eq!(server.wait().unwrap().code(), Some(3));
+        assert_eq!(stranger.wait().unwrap().code(), Some(0));
+        assert!(!dir.path().join(UPGRADE).exists());
+    }
+}

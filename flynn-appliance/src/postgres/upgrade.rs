@@ -240,8 +240,14 @@ impl Postgres {
 }
 
 /// Removes the remains of an upgrade from the server's directory `dir`.
-pub(super) async fn discard(_runner: &Runner, dir: &Path) -> Result<()> {
-    clear(&dir.join(UPGRADE)).await
+pub(super) async fn discard(runner: &Runner, dir: &Path) -> Result<()> {
+    let dir = dir.join(UPGRADE);
+    if dir.exists() {
+        let args = ["-c", STOP_SERVERS, &dir.display().to_string()].map(str::to_owned);
+        // A server that is missed ends within a minute after its files.
+        let _ = runner.run(Path::new("sh"), args).await;
+    }
+    clear(&dir).await
 }
 
 /// Refuses data that the upgrade would harm, or that would give an app more rights.
@@ -271,7 +277,7 @@ async fn check(server: &Connection, trusts_apps: bool) -> Result<()> {
     Err(Error::backup(why))
 }
 
-/// The directory in which data are converted. Servers that an interrupted `pg_upgrade` has left end when it is deleted.
+/// The directory in which data are converted.
 const UPGRADE: &str = "upgrade";
 const OLD: &str = "upgrade/old";
 const NEW: &str = "upgrade/new";
@@ -326,6 +332,14 @@ echo 'local all all trust' | tee old/data/pg_hba.conf >new/data/pg_hba.conf
 "$new/pg_ctl" start -s -D new/data -l log -o "-h '' -k '$PWD'"
 timeout 60 "$new/vacuumdb" --quiet --all --analyze-only --host "$PWD" --username "$user" || true
 "$new/pg_ctl" stop -s -D new/data -t 3600
+"#;
+
+/// `pg_ctl` starts servers in sessions of their own, so they outlive an interrupted [`PG_UPGRADE`].
+/// A pid in a file may be stale: only a process that works in the data directory is the server.
+const STOP_SERVERS: &str = r#"
+for data in "$0"/*/data; do
+    read -r pid <"$data/postmaster.pid" && [ "/proc/$pid/cwd" -ef "$data" ] && kill -QUIT "$pid"
+done
 "#;
 
 #[cfg(test)]

@@ -62,6 +62,7 @@ async fn services_prints_the_oldest_first_and_filters_by_attributes() {
     };
     assert_eq!(print(&["www"]).await, "b:80\na:80\nc:80\n");
     assert_eq!(print(&["-1", "www"]).await, "b:80\n");
+    assert_eq!(print(&["-1", "--timeout", "0", "www"]).await, "b:80\n");
     assert_eq!(print(&["-a", "zone=2", "www"]).await, "a:80\nc:80\n");
     let json: Vec<Instance> = serde_json::from_str(&print(&["--json", "-1", "www"]).await).unwrap();
     assert_eq!(json[0].attributes["zone"], "1");

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use flynn_discovery::{
-    Instance, InstanceSet, Registry, ServiceName, Source,
+    Instance, Registry, ServiceName, Source,
     backend::{ListOptions, Prefix},
 };
 use futures::StreamExt;
@@ -22,11 +22,11 @@ pub struct Query {
 }
 
 impl Query {
-    fn matching(&self, mut set: InstanceSet) -> Vec<Instance> {
+    fn matching(&self, mut instances: Vec<Instance>) -> Vec<Instance> {
         for (name, value) in &self.attributes {
-            set = set.with_attribute(name, value);
+            instances.retain(|it| it.attributes.get(name) == Some(value));
         }
-        set.instances
+        instances
     }
 }
 
@@ -37,11 +37,14 @@ impl Query {
 /// [`Error::Nobody`] when none comes in time; [`Error::Discovery`] when discovery cannot be asked.
 pub async fn services(registry: &Registry, query: &Query) -> Result<Vec<Instance>> {
     // Asked once without waiting, so that an unreachable discovery service is an error and not an absent service.
-    registry.instances(&query.service).await?;
+    let found = query.matching(registry.instances(&query.service).await?);
+    if !found.is_empty() {
+        return Ok(found);
+    }
     let wait = async {
         let mut sets = registry.follow(&query.service);
         while let Some(set) = sets.next().await {
-            let found = query.matching(set?);
+            let found = query.matching(set?.instances);
             if !found.is_empty() {
                 return Ok(found);
             }

@@ -19,10 +19,9 @@ impl Scheduler for Gangs {
 
     fn schedule(&mut self, cell: &ClusterState, proposal: &mut Proposal<'_>) {
         for group in proposal.groups() {
-            if let GroupKind::Batch { count, .. } = group.kind
-                && cell.jobs_of(&group.id).next().is_none()
-            {
-                proposal.start_all(&group, count as usize, &self.0);
+            if let GroupKind::Batch { count, .. } = group.kind {
+                let missing = count as usize - cell.jobs_of(&group.id).count();
+                proposal.start_all(&group, missing, &self.0);
             }
         }
     }

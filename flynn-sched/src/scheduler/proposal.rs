@@ -126,7 +126,9 @@ impl<'a> Proposal<'a> {
         if has_room {
             let start = |host| Change::Start(Arc::new(self.new_job(group, host)));
             let starts: Vec<Change> = hosts.into_iter().map(start).collect();
-            self.together(&group.id, starts);
+            if count > 0 {
+                self.together(&group.id, starts);
+            }
             self.note_missing(group, 0, None);
         } else {
             let (fit, why) = (hosts.len(), self.why_not(group, placer));

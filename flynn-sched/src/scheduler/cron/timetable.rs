@@ -13,13 +13,13 @@ use crate::{Error, Result};
 
 /// The times that a cron expression means in a time zone.
 ///
-/// When clocks are changed, it does as Vixie cron:
+/// When clocks are changed:
 ///
-/// * An expression that names its hours and minutes (`30 2 * * *`) is meant to run once a day. On the night on which
+/// * An expression that names one time of day (`30 2 * * *`) is meant to run once a day. On the night on which
 ///   02:30 does not exist it runs at the first moment after the gap (03:00), and on the night on which 02:30 exists twice
 ///   it runs at the first of them.
-/// * An expression with a `*` or a step among its hours or minutes (`*/15 * * * *`) is meant to run at intervals. Times in
-///   the gap are left out, and times that exist twice run twice.
+/// * Any other expression (`*/15 * * * *`, `30 2,14 * * *`) is taken to run at intervals. Times in the gap are left out,
+///   and times that exist twice run twice.
 ///
 /// The time zones are those that were compiled in with this crate, not the system's.
 #[derive(Debug, Clone)]

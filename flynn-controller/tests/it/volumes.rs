@@ -8,8 +8,8 @@ use axum::http::StatusCode;
 use flynn_controller::{
     http::Client,
     model::{
-        App, EventKind, Job, Port, ProcessType, Release, Restore, ScaleRequest, Time, Volume,
-        VolumeRequest,
+        App, EventKind, Job, NewDeployment, Port, ProcessType, Release, Restore, ScaleRequest,
+        Time, Volume, VolumeRequest,
     },
     platform::MAX_VOLUMES,
 };
@@ -188,6 +188,55 @@ async fn until_on(world: &World, host: &str, paths: &[&str]) {
             live.len() == 2 && live.iter().all(is_so)
         })
         .await;
+}
+
+fn first_deployment(release: &Release) -> NewDeployment {
+    NewDeployment {
+        processes: [("web".to_owned(), 2)].into(),
+        ..NewDeployment::of(&release.id)
+    }
+}
+
+#[tokio::test]
+async fn the_first_jobs_of_an_app_have_the_volumes_that_were_added_before_its_push() {
+    let mut world = World::with_hosts(2).await;
+    let _controller = world.controller();
+    let (user, platform) = (world.user().await, &world.platform);
+    let app = platform.create_app(App::named("blog")).await.unwrap();
+    let said = user.says("-a blog volume add web /data --host host0").await;
+    assert!(said.contains("to one-down-one-up."), "{said}");
+    user.says("-a blog volume move /data -y --host host1").await;
+
+    // `flynn env set` makes such a release.
+    let mut empty = release_of(&app, "ok");
+    empty.processes.clear();
+    let empty = platform.create_release(empty).await.unwrap();
+    platform.set_release("blog", &empty.id).await.unwrap();
+    user.says("-a blog volume add web /cache").await;
+    for (name, why) in [("release", "no process type"), ("a.b", "letters, digits")] {
+        let add = format!("-a blog volume add {name} /data");
+        let told = user.is_told(&add).await;
+        assert!(told.contains(why), "{told}");
+    }
+
+    let release = platform.create_release(release_of(&app, "ok")).await;
+    let new = first_deployment(&release.unwrap());
+    platform.create_deployment("blog", new).await.unwrap();
+    until_on(&world, "host1", &["/data", "/cache"]).await;
+}
+
+#[tokio::test]
+async fn no_volume_is_added_during_the_first_deployment() {
+    // Without a controller, the deployment does not end.
+    let world = World::with_hosts(1).await;
+    let platform = &world.platform;
+    let app = platform.create_app(App::named("blog")).await.unwrap();
+    let release = platform.create_release(release_of(&app, "ok")).await;
+    let new = first_deployment(&release.unwrap());
+    platform.create_deployment("blog", new).await.unwrap();
+    let added = platform.add_volume("blog", data("/data", "")).await;
+    let error = added.unwrap_err().to_string();
+    assert!(error.contains("is in progress"), "{error}");
 }
 
 #[tokio::test]

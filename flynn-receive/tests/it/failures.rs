@@ -1,5 +1,7 @@
 //! Pushes that come to nothing: they can be mended and pushed again, and what served before serves on.
 
+use flynn_controller::model::Volume;
+
 use crate::{
     tiny::{Tiny, get},
     town::{Said, eventually},
@@ -55,9 +57,19 @@ async fn a_first_release_that_exits_at_once_is_refused_with_its_last_words() {
     })
     .await;
 
+    // It may have crashed for lack of a volume.
+    let volume = Volume {
+        job_type: "web".to_owned(),
+        path: "/data".to_owned(),
+        ..Volume::default()
+    };
+    let client = &tiny.town.client;
+    client.add_volume("tiny", &volume).await.unwrap();
     let said = tiny.push_with(&[GOOD]).await;
     said.ok().shows("Initial web job started");
     tiny.answers("version 1 setting None").await;
+    let volume = client.volume("tiny", "/data").await.unwrap();
+    assert_eq!(volume.release, tiny.release().await.unwrap().id);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -16,8 +16,8 @@ use crate::{
     Error, Result,
     deploy::{DEFAULT_STRATEGY, ONE_DOWN_ONE_UP},
     model::{
-        App, Formation, Place, Release, Role, Time, Volume, VolumeRequest, check_volume_path,
-        new_id,
+        App, Formation, Place, ProcessType, Release, Role, Time, Volume, VolumeRequest, check_type,
+        check_volume_path, new_id,
     },
     reconcile::{META_RELEASE, group, mounted},
     store::VolumeChange,
@@ -57,13 +57,13 @@ impl Platform {
 
     /// Makes a volume for a process type of an app: [`Volume::job_type`] sees it at [`Volume::path`]. It is on
     /// [`Volume::host_id`], or if that is empty, on the host with the most room. The jobs are replaced by ones that have it. A volume
-    /// that the process type has at this path already is given the new size.
+    /// that the process type has at this path already is given the new size. Before the app's first push, the process type need not exist.
     ///
     /// An app's first volume changes the default strategy to `one-down-one-up`, if its process type has at most one job, and no other
     /// type with a port has exactly one.
     pub async fn add_volume(&self, app: &str, wanted: Volume) -> Result<Volume> {
         let app = self.app_for(Role::Developer, app).await?;
-        let (release, formation) = self.current_formation(&app).await?;
+        let (release, formation) = self.current_formation(&app, &wanted.job_type).await?;
         let before = self.store.volumes_of(app.first_name()).await?;
         let strategy = safe_strategy(&app, &release, &formation, &wanted.job_type, &before);
         self.make_volume(&app, &release, &formation, wanted, strategy)
@@ -215,7 +215,7 @@ impl Platform {
     /// they hold now stays where it is.
     pub async fn move_volume(&self, app: &str, volume: &str, host: &str) -> Result<Volume> {
         let (app, volume) = self.volume_for(app, volume, true).await?;
-        let (release, formation) = self.current_formation(&app).await?;
+        let (release, formation) = self.current_formation(&app, &volume.job_type).await?;
         let group = group_with(&app, &release, &formation, &volume.job_type, &[])?;
         let state = self.cluster.snapshot().await?;
         if host == volume.host_id {
@@ -360,16 +360,25 @@ impl Platform {
         Ok((found, volume))
     }
 
-    /// The current release of an app, and its formation.
-    async fn current_formation(&self, app: &App) -> Result<(Release, Formation)> {
-        let release = self.current_release(&app.id).await?.ok_or_else(|| {
-            Error::refused(format!(
-                "app {} has no release yet, so it has no process types: push it first",
-                app.name
-            ))
-        })?;
-        let formation = self.store.formation(&app.id, &release.id).await?;
-        Ok((release, formation.unwrap_or_default()))
+    /// The current release of an app, and its formation. The first jobs may need a volume to start, so an app that was not pushed yet
+    /// counts as having `process`, with the default limits and no jobs.
+    async fn current_formation(&self, app: &App, process: &str) -> Result<(Release, Formation)> {
+        let mut release = self.current_release(&app.id).await?.unwrap_or_default();
+        if release
+            .processes
+            .keys()
+            .any(|name| release.has_scaled(name))
+        {
+            let formation = self.store.formation(&app.id, &release.id).await?;
+            return Ok((release, formation.unwrap_or_default()));
+        }
+        check_type(process)?;
+        if ProcessType::is_scaled(process) {
+            release
+                .processes
+                .insert(process.to_owned(), ProcessType::default());
+        }
+        Ok((release, Formation::default()))
     }
 
     /// Leaves out expired volumes, and fills in the state of the host and the job that uses each.

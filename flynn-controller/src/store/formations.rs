@@ -207,7 +207,7 @@ impl Store {
         Ok(())
     }
 
-    /// Makes `txn` depend on `release` not being part of a running deployment.
+    /// Makes `txn` depend on `release` not being part of a running deployment. For an app without a release, `release` is empty.
     pub(super) async fn expect_not_deploying(
         &self,
         txn: &mut Txn,
@@ -222,7 +222,7 @@ impl Store {
         if let Some(record) = self.find_deployment(&open.value).await? {
             let deployment = &record.value.deployment;
             let is_part = deployment.new_release == release
-                || deployment.old_release.as_deref() == Some(release);
+                || deployment.old_release.as_deref().unwrap_or_default() == release;
             if is_part {
                 let name = &app.name;
                 return Err(Error::Conflict {

@@ -12,6 +12,8 @@ async fn a_volume_is_named_by_its_path_or_with_its_type() {
     let said = user.says("-a blog volume add web /data 2G").await;
     let size = "Other process types do not see it. If it holds more than 2 GiB when the disk is almost full, its jobs are stopped.";
     assert!(said.contains(size), "{said}");
+    let migrations = "The release command does not see it: migrate its files in the command of web";
+    assert!(said.contains(migrations), "{said}");
     assert!(said.contains("deployments pause the app"), "{said}");
     let changed = "strategy was changed from all-at-once to one-down-one-up.";
     assert!(said.contains(changed), "{said}");

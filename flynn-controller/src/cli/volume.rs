@@ -45,10 +45,11 @@ pub(super) async fn run(context: &Context, command: Option<VolumeCommand>) -> Re
                     .format
                     .print(&volume, |_| format!("Nothing changes.\n{replaced}"));
             }
+            let process = &volume.job_type;
             let text = format!(
-                "All jobs of {} run on {} now, where the volume is. They find it at ${}, which in a container is {}.\n\
-                 Other process types do not see it. If it holds more than {} when the disk is almost full, its jobs are stopped.\n{replaced}",
-                volume.job_type,
+                "All jobs of {process} run on {} now, where the volume is. They find it at ${}, which in a container is {}.\n\
+                 Other process types do not see it. If it holds more than {} when the disk is almost full, its jobs are stopped.\n\
+                 The release command does not see it: migrate its files in the command of {process}, as in `{process}: ./migrate && ./start`.\n{replaced}",
                 volume.host_id,
                 mounted(&volume).variable(),
                 volume.path,

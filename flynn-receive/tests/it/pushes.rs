@@ -6,6 +6,7 @@ use flynn_controller::{
     http::EventQuery,
     model::{
         EventKind, NewCertificate, NewDeployment, NewRoute, PrivatePem, Release, ScaleRequest,
+        Volume,
     },
 };
 use flynn_receive::{
@@ -202,12 +203,24 @@ async fn an_app_that_was_stopped_is_not_started_by_pushes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_push_says_that_a_new_process_type_has_no_jobs() {
-    let tiny = Tiny::live().await;
+async fn a_push_names_a_new_process_type_without_jobs_and_a_volume_without_its_type() {
+    let tiny = Tiny::new().await;
+    let mistyped = Volume {
+        job_type: "wbe".to_owned(),
+        path: "/data".to_owned(),
+        ..Volume::default()
+    };
+    let client = &tiny.town.client;
+    client.add_volume("tiny", &mistyped).await.unwrap();
+    let warning = "No job sees the volume /data of wbe";
+    tiny.push().await.ok().shows(warning);
+
+    client.remove_volume("tiny", "/data").await.unwrap();
     let procfile = "web: python3 -m http.server $PORT\ntimer: sleep 1000\n";
     let said = tiny.push_with(&[("Procfile", procfile)]).await;
     said.ok()
         .shows("timer is new and has no jobs: start one with `flynn -a tiny scale timer=1`");
+    assert!(!said.text.contains(warning), "{}", said.text);
 }
 
 /// The release of a push has the variables of the one before; another one may become current before it is deployed.

@@ -141,13 +141,8 @@ impl Deployer {
         } else {
             console.line("-----> Deploying the release...").await;
         }
-        let before = current.iter().flat_map(|current| current.processes.keys());
-        for name in before.filter(|name| !release.processes.contains_key(*name)) {
-            let line = format!(
-                " !     This release has no process type {name}, so {name} does not run any more"
-            );
-            console.line(line).await;
-        }
+        self.warn_of_missing_types(app, current, release, console)
+            .await;
         let has_command =
             |release: &Release| release.processes.get("web").map(|it| !it.args.is_empty());
         if (current.and_then(has_command), has_command(release)) == (Some(true), Some(false)) {
@@ -234,6 +229,35 @@ impl Deployer {
                 .await;
         }
         Ok(Outcome::Live)
+    }
+
+    /// Names the process types that `release` drops, and the volumes whose process type it lacks.
+    async fn warn_of_missing_types(
+        &self,
+        app: &App,
+        current: Option<&Release>,
+        release: &Release,
+        console: &Console,
+    ) {
+        let before = current.iter().flat_map(|current| current.processes.keys());
+        for name in before.filter(|name| !release.processes.contains_key(*name)) {
+            let line = format!(
+                " !     This release has no process type {name}, so {name} does not run any more"
+            );
+            console.line(line).await;
+        }
+        // A warning is not worth a failed push.
+        let volumes = self.controller.volumes(&app.id).await.unwrap_or_default();
+        for volume in volumes {
+            let (name, path) = (&volume.job_type, &volume.path);
+            if volume.decommissioned_at.is_none() && !release.processes.contains_key(name) {
+                let line = format!(
+                    " !     No job sees the volume {path} of {name}: this release has no such process type. \
+                     Its files stay; `flynn volume add TYPE {path}` gives another type an empty volume"
+                );
+                console.line(line).await;
+            }
+        }
     }
 
     /// Was the app ever scaled?

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::Path, process::ExitCode, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use flynn_controller::model::{Time, Volume};
+use flynn_controller::model::{App, Time, Volume};
 use flynn_discovery::{
     backend::{Key, Prefix, list_all},
     cli::output::{Format, note},
@@ -158,10 +158,11 @@ pub(super) async fn remove(
                  server was neither its primary nor its synchronous copy: then restore a backup.",
             );
         }
-        let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
-        let volumes = apps.volumes().await;
+        let records = flynn_controller::Store::new(Arc::clone(operator.backend()));
+        let apps = records.apps().await.unwrap_or_default();
+        let volumes = records.volumes().await;
         let volumes = volumes.context("the host is removed, but its volumes cannot be listed")?;
-        let (used, removed) = volumes_on(&volumes, &host);
+        let (used, removed) = volumes_on(&volumes, &apps, &host);
         if !used.is_empty() {
             note(&format!(
                 "These volumes were on it: {used}. Their apps wait, also for a new host that joins as {host}. \
@@ -311,8 +312,10 @@ async fn warn_of_store(operator: &Operator, host: &HostId) -> Result<()> {
 
 /// Names the volumes that a drain leaves behind, also those that no job uses.
 async fn warn_of_volumes(operator: &Operator, host: &HostId) {
-    let apps = flynn_controller::Store::new(Arc::clone(operator.backend()));
-    let (used, removed) = volumes_on(&apps.volumes().await.unwrap_or_default(), host);
+    let records = flynn_controller::Store::new(Arc::clone(operator.backend()));
+    let apps = records.apps().await.unwrap_or_default();
+    let volumes = records.volumes().await.unwrap_or_default();
+    let (used, removed) = volumes_on(&volumes, &apps, host);
     if !used.is_empty() {
         note(&format!(
             "These volumes stay on {host}: {used}. Their apps can start no new jobs while it drains. Before you remove it, copy them or make a backup."
@@ -327,7 +330,11 @@ async fn warn_of_volumes(operator: &Operator, host: &HostId) {
 
 /// Lists the volumes on a host that are in use, and those that were removed and can be restored. Do not advise `volume move` for a
 /// removed one: that would empty the live volume at its path.
-fn volumes_on(volumes: &BTreeMap<String, Vec<Volume>>, host: &HostId) -> (String, String) {
+fn volumes_on(
+    volumes: &BTreeMap<String, Vec<Volume>>,
+    _apps: &[App],
+    host: &HostId,
+) -> (String, String) {
     let (mut used, mut removed) = (Vec::new(), Vec::new());
     for (app, volumes) in volumes {
         for volume in volumes.iter().filter(|it| it.host_id == host.as_str()) {
@@ -397,9 +404,13 @@ mod tests {
             volume("/elsewhere", "host2", None),
         ];
         let volumes = BTreeMap::from([("shop".to_owned(), of_shop)]);
-        let left = |host: &str| volumes_on(&volumes, &HostId::parse(host).unwrap());
+        let renamed = [App {
+            first_name: Some("shop".to_owned()),
+            ..App::named("store")
+        }];
+        let left = |host: &str| volumes_on(&volumes, &renamed, &HostId::parse(host).unwrap());
         let (used, removed) = left("host1");
-        assert_eq!((&*used, &*removed), ("/data of shop", "/removed of shop"));
+        assert_eq!((&*used, &*removed), ("/data of store", "/removed of store"));
         assert_eq!(left("host3"), (String::new(), String::new()));
     }
 }

@@ -332,11 +332,13 @@ async fn warn_of_volumes(operator: &Operator, host: &HostId) {
 /// removed one: that would empty the live volume at its path.
 fn volumes_on(
     volumes: &BTreeMap<String, Vec<Volume>>,
-    _apps: &[App],
+    apps: &[App],
     host: &HostId,
 ) -> (String, String) {
     let (mut used, mut removed) = (Vec::new(), Vec::new());
-    for (app, volumes) in volumes {
+    for (first_name, volumes) in volumes {
+        let app = apps.iter().find(|it| it.first_name() == first_name);
+        let app = app.map_or(first_name, |it| &it.name);
         for volume in volumes.iter().filter(|it| it.host_id == host.as_str()) {
             let name = format!("{} of {app}", volume.path);
             match volume.kept_until() {

@@ -66,6 +66,20 @@ async fn a_secret_reaches_its_jobs_and_is_nowhere_in_the_store() {
 }
 
 #[tokio::test]
+async fn a_rollback_names_the_variables_that_are_no_longer_secrets() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    user.says("create blog").await;
+    user.says("-a blog env set --secret OLD=hunter1").await;
+    user.says("-a blog env set --secret NEW=hunter2").await;
+    let told = user.is_told("-a blog release rollback v1 -y").await;
+    for part in ["NEW will no longer be a secret", "env set --secret NEW`"] {
+        assert!(told.contains(part), "{told}");
+    }
+    assert!(!told.contains("OLD"), "{told}");
+}
+
+#[tokio::test]
 async fn a_variable_that_is_marked_is_sealed_in_earlier_releases_too() {
     let mut world = World::with_hosts(1).await;
     let app = world.platform.create_app(App::named("blog")).await.unwrap();

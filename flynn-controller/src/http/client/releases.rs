@@ -153,6 +153,12 @@ impl Rollback {
                 ));
             }
         }
+        for variable in secrets(app, current).difference(&secrets(app, &release)) {
+            warnings.push(format!(
+                "{variable} will no longer be a secret, so developers can read its next value: to prevent that, set it with `flynn -a {} env set --secret {variable}`.",
+                app.name
+            ));
+        }
         for database in databases {
             if let Some(advice) = way_back_to(database, &app.name, current, &release) {
                 warnings.push(format!(
@@ -196,6 +202,13 @@ impl Rollback {
         });
         self.warnings.iter().cloned().chain(command).collect()
     }
+}
+
+/// The names of the app's own secrets in a release, without those of its databases.
+fn secrets<'r>(app: &App, release: &'r Release) -> BTreeSet<&'r str> {
+    let variables = release.envs().flat_map(|env| env.iter());
+    let sealed = variables.filter(|(_, value)| secret::owner(value) == Some(&app.id));
+    sealed.map(|(name, _)| name.as_str()).collect()
 }
 
 /// The command that leads the app to `database` again, if it has lost that by going from the release `left` to `now`.

@@ -160,6 +160,9 @@ async fn a_release_that_leads_to_another_database_than_the_app_s_is_named() {
         let said = user.says("-a shop explain").await;
         assert!(said.contains(unused), "{said}");
         assert_eq!(said.contains(removed), removal == "remove postgres");
+        // The new database has the same PGHOST.
+        let unset = "$ flynn -a shop env unset DATABASE_URL\n";
+        assert_eq!(said.contains(unset), said.contains(removed), "{said}");
         let told = user.is_told("-a shop pg restore --at 2020-01-01").await;
         assert!(told.contains(unused), "{told}");
         user.says("-a shop resource attach new --replace").await;

@@ -261,7 +261,7 @@ pub(super) fn deployment_problem(
     }
 }
 
-/// A problem for each database of the app that the release uses although it is removed, or with a former password.
+/// The problems of each database of the app that the release uses although it is removed, or with a former password.
 pub(super) fn outdated_variables(
     app: &App,
     release: &Release,
@@ -291,7 +291,45 @@ pub(super) fn outdated_variables(
         Some(Problem::new(cause).try_command(command))
     };
     let own = databases.iter().filter(|it| it.apps.contains(&app.id));
-    own.filter_map(problem).collect()
+    own.flat_map(|it| [problem(it), unset_advice(app, release, it, databases)])
+        .flatten()
+        .collect()
+}
+
+/// Says how the app does without a removed database that its release still uses.
+fn unset_advice(
+    app: &App,
+    release: &Release,
+    database: &Resource,
+    all: &[Resource],
+) -> Option<Problem> {
+    if database.removed_at.is_none() || !database.is_used_by(release) {
+        return None;
+    }
+    let others: Vec<_> = all.iter().filter(|it| it.is_of(&app.id)).cloned().collect();
+    let mut kept = release.env.clone();
+    database.take_from(&mut kept, &others);
+    // Users copy its URL or password into variables of their own.
+    kept.retain(|name, value| {
+        !database.is_used_by(&Release {
+            env: [(name.as_str(), value.as_str())].into(),
+            ..Release::default()
+        })
+    });
+    // A name can hold any text, and the command is pasted into a shell.
+    let is_plain = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+    let names = release.env.keys().map(String::as_str);
+    let names: Vec<_> = names
+        .filter(|name| !kept.contains_key(*name) && is_plain(name))
+        .collect();
+    (!names.is_empty()).then(|| {
+        let cause = format!(
+            "If the app does not need {}, this unsets its variables instead:",
+            database.name
+        );
+        let unset = format!("flynn -a {} env unset {}", app.name, names.join(" "));
+        Problem::new(cause).try_command(unset)
+    })
 }
 
 /// Says that no variable of the release leads to a database of the app, as after a rollback; `None` if one does.

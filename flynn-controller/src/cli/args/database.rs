@@ -260,4 +260,13 @@ mod tests {
         assert_eq!(cluster("flynn -c prod pg psql -c true").unwrap(), "prod");
         assert_eq!(cluster("flynn pg psql --cluster prod").unwrap(), "prod");
     }
+
+    #[test]
+    fn a_restore_accepts_yes() {
+        for kind in ["pg", "mysql", "mongodb", "redis"] {
+            for yes in ["-y", "--yes"] {
+                Cli::try_parse_from(["flynn", kind, "restore", "--at", "2026-12-24", yes]).unwrap();
+            }
+        }
+    }
 }

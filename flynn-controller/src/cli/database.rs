@@ -138,7 +138,7 @@ pub(super) async fn run(context: &Context, command: DatabaseCommand) -> Result<E
         }
         DatabaseCommand::Redis { which, command } => match command {
             RedisCommand::Cli(it) => client(&REDIS, which).run(REDIS_CLI, it.args).await,
-            RedisCommand::Restore { at } => client(&REDIS, which).rewind("redis", &at).await,
+            RedisCommand::Restore { at, .. } => client(&REDIS, which).rewind("redis", &at).await,
         },
     }
 }

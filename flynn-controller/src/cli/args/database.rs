@@ -170,6 +170,9 @@ pub(crate) enum PgCommand {
         /// Restore to this time of the last 7 days, in UTC, such as '2026-12-24 10:00'.
         #[arg(long, value_name = "TIME", conflicts_with = "file")]
         at: Option<String>,
+        /// Accepted as by other commands that replace data; a restore does not ask.
+        #[arg(short, long, hide = true)]
+        yes: bool,
     },
     /// Show version, size, tables and connections.
     Info,
@@ -189,6 +192,9 @@ pub(crate) enum MysqlCommand {
         /// Restore the last backup before this time, in UTC, such as '2026-12-24 10:00'.
         #[arg(long, value_name = "TIME", conflicts_with = "file")]
         at: Option<String>,
+        /// Accepted as by other commands that replace data; a restore does not ask.
+        #[arg(short, long, hide = true)]
+        yes: bool,
     },
 }
 
@@ -207,6 +213,9 @@ pub(crate) enum MongodbCommand {
         /// Restore the last backup before this time, in UTC, such as '2026-12-24 10:00'.
         #[arg(long, value_name = "TIME", conflicts_with = "file")]
         at: Option<String>,
+        /// Accepted as by other commands that replace data; a restore does not ask.
+        #[arg(short, long, hide = true)]
+        yes: bool,
     },
 }
 
@@ -221,6 +230,9 @@ pub(crate) enum RedisCommand {
         /// Restore the last backup before this time, in UTC, such as '2026-12-24 10:00'.
         #[arg(long, value_name = "TIME")]
         at: String,
+        /// Accepted as by other commands that replace data; a restore does not ask.
+        #[arg(short, long, hide = true)]
+        yes: bool,
     },
 }
 

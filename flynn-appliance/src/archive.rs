@@ -395,6 +395,12 @@ impl Trial {
 }
 
 impl Good {
+    /// Its time, as a restore takes it.
+    pub(crate) fn time(&self) -> String {
+        let time = Timestamp::from_millisecond(self.at_ms.cast_signed());
+        time.unwrap_or(Timestamp::MAX).to_string()
+    }
+
     /// When its base was begun, for comparing with the versions of blobs. The clock that dated the base may have been ahead,
     /// so this is no later than the trial, or than the base's first part among `blobs`.
     pub(crate) fn begun_ms_among(&self, blobs: &[BlobInfo]) -> u64 {

@@ -17,7 +17,7 @@ use async_compression::{
 use async_trait::async_trait;
 use flynn_discovery::one_line;
 use flynn_host::blob::{self, BlobName};
-use jiff::{Timestamp, civil::DateTime, tz::Offset};
+use jiff::{civil::DateTime, tz::Offset};
 use tokio::{
     io::{AsyncRead, AsyncWrite, BufReader, duplex},
     sync::{Mutex, watch},
@@ -408,12 +408,6 @@ fn parse(time: &str) -> Result<u64> {
         why: "it is no time such as '2026-12-24 10:00'",
     })?;
     Ok(parsed.as_millisecond().try_into().unwrap_or(0))
-}
-
-/// The time of a backup.
-fn text(good: &Good) -> String {
-    let time = Timestamp::from_millisecond(good.at_ms.cast_signed());
-    time.unwrap_or(Timestamp::MAX).to_string()
 }
 
 /// The directory of a spare server, within that of ours.

@@ -11,9 +11,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{
-    DEADLINE, Dump, RECENT_MS, Spare, back_up, in_time, load_limit, make_room, parse, text,
-};
+use super::{DEADLINE, Dump, RECENT_MS, Spare, back_up, in_time, load_limit, make_room, parse};
 use crate::{
     Archive, Error, Restored, Result,
     archive::{Good, MARGIN_MS, hash, now_ms},
@@ -62,7 +60,7 @@ pub(super) async fn restore_at(
         None => Error::backup("there is no backup yet"),
         Some(oldest) if earlier.is_empty() => Error::backup(format!(
             "no backup covers {time}: the oldest is of {}",
-            text(oldest)
+            oldest.time()
         )),
         Some(_) => Error::backup(format!(
             "the backups before {time} lack this database: choose a later time"
@@ -96,7 +94,7 @@ pub(super) async fn restore_at(
     };
     let undo = run(server, archive, primary, &mut record, begun_ms).await?;
     Ok(Restored {
-        to: text(good),
+        to: good.time(),
         undo,
         no_undo: record.undo.why_earlier,
     })
@@ -154,7 +152,7 @@ pub(super) async fn request(archive: &Archive, database: &str, good: &Good) -> R
         database: database.to_owned(),
         from: good.to_string(),
         undo: Undo {
-            time: text(good),
+            time: good.time(),
             why_earlier: Some("the newest backup lacks this database".to_owned()),
         },
         attempts: 1,
@@ -240,7 +238,7 @@ async fn save(
         tracing::warn!(database, error, "restoring without an undo");
     }
     Undo {
-        time: text(saved.as_ref().unwrap_or(last)),
+        time: saved.as_ref().unwrap_or(last).time(),
         why_earlier: saved.err(),
     }
 }

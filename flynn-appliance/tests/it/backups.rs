@@ -211,6 +211,7 @@ async fn any_second_comes_back_also_after_a_take_over_and_on_other_hosts() {
     let too_early = server.restore_at(&addr, "shop", "2020-01-01").await;
     let error = too_early.unwrap_err().to_string();
     assert!(error.contains("no backup covers 2020-01-01"), "{error}");
+    assert!(error.contains("earliest possible time is 20"), "{error}");
 
     // All hosts are lost, and with them the store that says who was the primary. It happens again before there is
     // another backup.

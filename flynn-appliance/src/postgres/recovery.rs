@@ -58,11 +58,16 @@ impl Postgres {
         let time = moment(&server, &time).await?;
         // Recovery reaches its target time only when it sees a later write, which this makes.
         let now = store_present(archive, &server, primary).await?;
-        let good = archive.good().await?;
-        let good = good.iter().rfind(|good| good.at_ms <= time.ms);
-        let good = good
-            .filter(|_| time.ms < now.ms)
-            .ok_or_else(|| Error::backup(format!("no backup covers {}", time.text)))?;
+        let all = archive.good().await?;
+        let oldest = all.first().ok_or_else(no_good_backup)?;
+        let uncovered = |why: &str| Error::backup(format!("no backup covers {}: {why}", time.text));
+        if time.ms >= now.ms {
+            return Err(uncovered("that is in the future"));
+        }
+        let good = all.iter().rfind(|good| good.at_ms <= time.ms);
+        let good = good.ok_or_else(|| {
+            uncovered(&format!("the earliest possible time is {}", oldest.time()))
+        })?;
         self.make_room(&server, PAST).await?;
         let past = self
             .recover(archive, PAST, &good.base, Some(&time.text))

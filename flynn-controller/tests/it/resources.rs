@@ -643,13 +643,10 @@ async fn a_database_is_talked_to_saved_and_read_back_with_its_own_client() {
 
     // A dump that fails leaves no file that looks like one.
     std::fs::write(user.dir.path().join("bad"), "no dump").unwrap();
-    assert!(
-        !user
-            .flynn("-a shop pg restore -f bad")
-            .await
-            .status
-            .success()
-    );
+    let refused = user.flynn("-a shop pg restore -f bad").await;
+    assert!(!refused.status.success());
+    let told = String::from_utf8(refused.stderr).unwrap();
+    assert!(told.contains("`flynn pg psql < FILE`"), "{told}");
     drop(server);
     assert!(
         !user

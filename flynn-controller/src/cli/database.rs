@@ -73,7 +73,10 @@ const PG_DUMP: &str = "pg_dump --format=custom --no-owner --no-acl";
 /// Leaves out the objects of Heroku's dumps that apps may not create. Only the dump's head, with its list of contents, goes to the disk:
 /// `tee` ends when `pg_restore --list` has read enough. Heroku has the schema `heroku_ext` on the search path: without it, `citext` minds case.
 const PG_RESTORE: &str = r#"dir=$(mktemp -d) && cd "$dir" && trap 'rm -r "$dir"' EXIT || exit
-tee /dev/fd/3 3>&1 >head 2>/dev/null | pg_restore --list >all || exit
+tee /dev/fd/3 3>&1 >head 2>/dev/null | pg_restore --list >all || {
+    echo 'Nothing was changed. If this is a file of SQL, load it with `flynn pg psql < FILE`.' >&2
+    exit 1
+}
 refused='^[0-9; ]+((COMMENT - )?(EVENT TRIGGER|EXTENSION (- )?pg_stat_statements|SCHEMA (- )?_heroku)|[A-Z ]+ _heroku)( |$)'
 grep -aE "$refused" all | sed 's/^[0-9; ]*/Left out: /' >&2
 grep -avE "$refused" all >wanted

@@ -348,6 +348,8 @@ async fn what_is_not_there_is_named_with_the_next_step() {
             "-a blog log -t web",
             "the app has no process type web, and no other before it is pushed",
         ),
+        // As after the cluster's git URL has changed.
+        ("info", "`flynn -a APP remote add`"),
         ("exlpain", "'explain'"),
     ] {
         let said = user.is_told(args).await;

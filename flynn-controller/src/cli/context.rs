@@ -82,7 +82,7 @@ impl Context {
         match apps.as_slice() {
             [(_, app)] => Ok(app.clone()),
             [] => bail!(
-                "no app is named, and no git remote here leads to one: name it with -a, or create it with `flynn create`"
+                "no app is named, and no git remote here leads to one: name it with -a, add or mend its remote with `flynn -a APP remote add`, or create it with `flynn create`"
             ),
             several => bail!(
                 "several git remotes lead to apps ({}): name one with -a",

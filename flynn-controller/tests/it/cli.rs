@@ -612,6 +612,10 @@ async fn a_command_that_cannot_be_done_says_what_to_type_instead() {
             "-a blog route add http https://www.example.org/shop",
             "`flynn route add http www.example.org/shop`",
         ),
+        (
+            "route add www.shop.test",
+            "`flynn route add http www.shop.test`",
+        ),
         ("status", "`flynn ps`"),
         ("ssh", "`flynn exec web.1`"),
         ("secrets list", "`flynn env`"),

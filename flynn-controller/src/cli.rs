@@ -97,13 +97,22 @@ fn parse(mut args: Vec<OsString>) -> Cli {
             args.splice(at..=at, ours.split(' ').map(OsString::from));
             return parse(args);
         }
-        if let Some(ours) = ours_in(&SIMILAR) {
+        let similar = ours_in(&SIMILAR).map(str::to_owned);
+        if let Some(ours) = similar.or_else(|| http_route(&args, typed)) {
             let tip = format!("`flynn {ours}` does what you may look for").into();
             error.remove(ContextKind::SuggestedSubcommand);
             error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip]));
         }
     }
     error.exit()
+}
+
+/// The command that is meant by `route add DOMAIN`, if `unknown` is such a domain.
+fn http_route(args: &[OsString], unknown: &str) -> Option<String> {
+    let is_add = args.windows(2).any(|pair| {
+        matches!(pair[0].to_str(), Some("route" | "routes" | "domains")) && pair[1] == "add"
+    });
+    (is_add && unknown.contains('.')).then(|| format!("route add http {unknown}"))
 }
 
 /// Describes an option of ours that was typed after a command to run, and so would be an argument of that command.

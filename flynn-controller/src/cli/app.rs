@@ -191,8 +191,8 @@ pub(super) async fn rename(context: &Context, name: String) -> Result<()> {
             true => format!("The app is called {name} again."),
             false => format!(
                 "{} is called {name} now. Nothing was restarted.\n\
-                 {first} leads to it, too: in URLs, git remotes and `flynn -a {first}`.\n\
-                 Its services keep the name {first}, so no other app can have it.",
+                 The name {first} still works in URLs, git remotes and `flynn -a {first}`.\n\
+                 Services such as {first}-web keep their names. No other app can be called {first}.",
                 app.name
             ),
         }

@@ -1,5 +1,7 @@
 //! `ZooKeeperBackend` against real servers.
 
+mod lost_data;
+
 use std::{
     collections::VecDeque,
     fs,

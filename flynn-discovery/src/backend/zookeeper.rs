@@ -12,6 +12,7 @@
 //! ```
 
 mod follow;
+mod history;
 mod leases;
 mod log;
 mod maintenance;
@@ -34,9 +35,10 @@ use tokio::{
     task::JoinHandle,
     time::{Instant, timeout},
 };
-use zookeeper_client::{Client, Error as Refusal};
+use zookeeper_client::{Client, Error as Refusal, SessionState};
 
 use self::{
+    history::Seen,
     log::{CommandId, Place, Record, Replica, Step},
     session::{Fault, Sessions, lease_path, record_prefix},
 };
@@ -58,7 +60,8 @@ use crate::{Backoff, Error, Result, mutex::Mutex};
 /// - Set `autopurge.purgeInterval=1`, or ZooKeeper fills its disk.
 /// - Use ZooKeeper 3.9.4 or later. Earlier ones, 3.8.0 of Debian 12 among them, can lose acknowledged writes when servers die one
 ///   after the other; `-Dzookeeper.forceSnapshotSync=true` in their command line prevents it.
-/// - After a backup of ZooKeeper was restored, restart every client.
+/// - After a backup of ZooKeeper was restored, restart every client. A client that has seen newer data fails all calls with
+///   [`Error::Storage`].
 /// - Give it memory for three times the keys (a snapshot, and two logs that grow to its size) and for the last 500 changes.
 /// - Set `tickTime=1000` or less. One client expires the leases of all. If that one dies, leases last until its session has
 ///   ended, which takes at least two ticks, and then for their full time.
@@ -69,7 +72,7 @@ pub struct ZooKeeperBackend {
 
 struct Shared {
     sessions: Sessions,
-    /// The client of the present session; a client is of no use any more when its session has expired.
+    /// The client of the present session. `None` after a lost connection, until the history in ZooKeeper is checked.
     client: watch::Sender<Option<Client>>,
     store: Mutex<Store>,
     hub: WatchHub,
@@ -83,6 +86,8 @@ struct Shared {
 struct Store {
     /// `None` until the first snapshot is loaded.
     replica: Option<Replica>,
+    /// The newest znode of the log that this client has read or written.
+    newest: Option<Seen>,
     /// The callers that wait for the outcome of a command.
     senders: HashMap<CommandId, oneshot::Sender<Answer>>,
     /// The callers that wait until the log is applied up to a place: the first end that a majority confirms after the call.
@@ -307,9 +312,10 @@ impl Shared {
             may_be_done.store(true, Ordering::Relaxed);
             let created = client.create(&path, &bytes, &self.sessions.sequential());
             match created.await {
-                Ok((_, number)) => {
+                Ok((node, number)) => {
                     let number = u32::try_from(number.into_i64()).unwrap_or(u32::MAX);
                     let place = Place::new(log, number);
+                    self.remember(Seen::record(place, &node));
                     self.learn([(place, record.clone(), bytes.len())]);
                     return std::future::pending().await;
                 }
@@ -390,6 +396,7 @@ impl Shared {
         let path = lease_path(lease);
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
         loop {
+            self.store.lock().check()?;
             let client = self.connected().await;
             // The log is read behind the renewal, so an end of the lease that came first is seen.
             let renewed = client.set_data(&path, &[], None);
@@ -414,13 +421,13 @@ impl Shared {
         }
     }
 
-    /// A client that is connected; waits until there is one.
+    /// A client that is connected; waits until there is one. The reader sends the client again after each new connection.
     async fn connected(&self) -> Client {
         let mut clients = self.client.subscribe();
         loop {
             let client = clients.borrow_and_update().clone();
             if let Some(client) = client
-                && session::is_connected(&client).await
+                && client.state() == SessionState::SyncConnected
             {
                 return client;
             }

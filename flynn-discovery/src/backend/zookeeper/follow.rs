@@ -7,10 +7,11 @@ use futures::{
     future::BoxFuture,
     stream::{self, TryStreamExt},
 };
-use zookeeper_client::{Client, Error as Refusal};
+use zookeeper_client::{Client, Error as Refusal, StateWatcher};
 
 use super::{
     End, Shared,
+    history::Seen,
     log::{Place, Pointer, Replica, Snapshot, decode},
     session::{Fault, SNAPSHOTS, confirm, log_path, part_path, record_path},
 };
@@ -20,11 +21,14 @@ use crate::{Backoff, backend::kv::KvState};
 pub(super) async fn follow(shared: &Shared) {
     let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
     let end = loop {
-        let fault = match shared.sessions.open().await {
-            Ok(client) => {
-                shared.client.send_replace(Some(client.clone()));
-                Reader::new(shared, client).read(&mut backoff).await
-            }
+        let knows_store = shared.store.lock().newest.is_some();
+        let opened = if knows_store {
+            shared.sessions.open().await
+        } else {
+            shared.sessions.open_or_create().await
+        };
+        let fault = match opened {
+            Ok(client) => Reader::new(shared, client).read(&mut backoff).await,
             Err(fault) => fault,
         };
         match fault {
@@ -47,6 +51,8 @@ pub(super) async fn follow(shared: &Shared) {
 struct Reader<'a> {
     shared: &'a Shared,
     client: Client,
+    /// Tells of lost and new connections.
+    states: StateWatcher,
     /// How many records to ask for at once.
     count: u32,
     /// Is there more in the log than was read, as far as we know?
@@ -61,6 +67,7 @@ impl<'a> Reader<'a> {
     fn new(shared: &'a Shared, client: Client) -> Self {
         Self {
             shared,
+            states: client.state_watcher(),
             client,
             count: FEWEST_RECORDS,
             has_more: true,
@@ -71,7 +78,11 @@ impl<'a> Reader<'a> {
 
     async fn read(mut self, backoff: &mut Backoff) -> Fault {
         loop {
-            match self.read_once().await {
+            let read = self.read_once().await;
+            if read.is_err() {
+                self.shared.client.send_replace(None);
+            }
+            match read {
                 Ok(()) => backoff.reset(),
                 // The client connects again by itself.
                 Err(Fault::Interrupted(why)) if !self.client.state().is_terminated() => {
@@ -86,6 +97,7 @@ impl<'a> Reader<'a> {
 
     /// Reads what there is, and waits if that was all.
     async fn read_once(&mut self) -> Result<(), Fault> {
+        self.check_connection().await?;
         if self.shared.store.lock().replica.is_none() {
             self.shared.load(&self.client).await?;
         }
@@ -112,12 +124,28 @@ impl<'a> Reader<'a> {
         read.map(drop)
     }
 
+    /// Checks the history after each new connection and each error; writers get the client only then.
+    ///
+    /// Checking new sessions is not enough: a session can outlast a restore.
+    async fn check_connection(&mut self) -> Result<(), Fault> {
+        let has_changed = self.states.changed().now_or_never().is_some();
+        let is_checked = self.shared.client.borrow().is_some();
+        if has_changed || !is_checked {
+            self.shared.client.send_replace(None);
+            self.shared.check_history(&self.client).await?;
+            self.shared.client.send_replace(Some(self.client.clone()));
+            self.has_more = true;
+        }
+        Ok(())
+    }
+
     /// Reads the next records, and returns the place behind the log's last record if the log is open. With `is_asked`, a
     /// majority confirms that place.
     async fn read_records(&mut self, is_asked: bool) -> Result<Option<Place>, Fault> {
-        let Some((Place { log, .. }, missing)) = self.next() else {
+        let Some((next, missing)) = self.next() else {
             return Ok(None);
         };
+        let log = next.log;
         let client = self.client.clone();
         // All at once: ZooKeeper answers the requests of a session in their order.
         let confirmed = is_asked.then(|| confirm(&client));
@@ -133,8 +161,9 @@ impl<'a> Reader<'a> {
         let (mut found, mut end) = (Vec::new(), None::<Place>);
         for (place, record) in missing.into_iter().zip(records) {
             match record.await {
-                Ok((bytes, _)) => {
+                Ok((bytes, node)) => {
                     let record = decode(&bytes).map_err(End::Broken)?;
+                    self.shared.remember(Seen::record(place, &node));
                     found.push((place, record, bytes.len()));
                 }
                 Err(Refusal::NoNode) => end = end.or(Some(place)),
@@ -142,6 +171,9 @@ impl<'a> Reader<'a> {
             }
         }
         let log_node = log_node.await.map_err(Fault::of)?;
+        if let Some(node) = &log_node {
+            self.shared.remember(Seen::log(log, node));
+        }
         self.count = if end.is_some() {
             FEWEST_RECORDS
         } else {
@@ -154,6 +186,10 @@ impl<'a> Reader<'a> {
             Some(node) if node.version == 0 => {
                 // Records are numbered from 0, and none is deleted from an open log.
                 let counted = Place::new(log, node.num_children.cast_unsigned());
+                if counted < next {
+                    // The check of the history comes next, and decides.
+                    return Err(Fault::Interrupted("the log has become shorter".to_owned()));
+                }
                 return Ok(end.or(Some(counted)));
             }
             Some(_) if has_found || self.ended != Some(log) => self.ended = Some(log),
@@ -194,6 +230,9 @@ impl<'a> Reader<'a> {
             () = self.shared.read_requested.notified() => {
                 self.has_more = true;
                 self.watch = Some((next, watch));
+            }
+            _ = self.states.changed() => {
+                self.shared.client.send_replace(None);
             }
             () = tokio::time::sleep(LONGEST_WAIT) => self.has_more = true,
         }

@@ -163,6 +163,13 @@ pub(super) struct Pointer {
     pub(super) bytes: usize,
 }
 
+impl Pointer {
+    /// May this log be deleted? The last one before the snapshot stays, for clients that are a little late.
+    pub(super) fn replaces(&self, log: u64) -> bool {
+        log + 1 < self.log
+    }
+}
+
 /// The number of the format, and the value in it.
 pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_extend(value, vec![FORMAT]).expect("plain values in memory can always be encoded")

@@ -228,14 +228,14 @@ impl Shared {
         delete_all(client, ended.map(lease_path).collect()).await
     }
 
-    /// Deletes other snapshots, and the logs before this one. The last of those stays for clients that are a little late.
+    /// Deletes other snapshots, and the logs that this one replaces.
     async fn delete_what_is_old(&self, client: &Client, newest: &Pointer) -> Result<(), Refusal> {
         let parts = client.list_children(SNAPSHOTS).await?.into_iter();
         let old = parts.filter(|part| !part.starts_with(&newest.name));
         let old = old.map(|part| format!("{SNAPSHOTS}/{part}")).collect();
         delete_all(client, old).await?;
         for name in client.list_children(LOGS).await? {
-            if name.parse::<u64>().is_ok_and(|log| log + 1 < newest.log) {
+            if name.parse::<u64>().is_ok_and(|log| newest.replaces(log)) {
                 let log = format!("{LOGS}/{name}");
                 let records = client.list_children(&log).await?.into_iter();
                 let records = records.map(|record| format!("{log}/{record}")).collect();

@@ -3,8 +3,7 @@
 use std::{fmt, time::Duration};
 
 use zookeeper_client::{
-    Acls, AuthId, Client, Connector, CreateMode, CreateOptions, Error as Refusal, SessionState,
-    TlsOptions,
+    Acls, AuthId, Client, Connector, CreateMode, CreateOptions, Error as Refusal, TlsOptions,
 };
 
 use super::{End, log::Place};
@@ -56,8 +55,12 @@ impl Sessions {
         })
     }
 
-    /// Opens a session, in which `/` is the store's directory. The first one makes the znodes that a store needs.
+    /// Opens a session, in which `/` is the store's directory. Makes no znodes: a store that is gone must not begin anew.
     pub(super) async fn open(&self) -> Result<Client, Fault> {
+        self.enter_directory(self.connect().await?)
+    }
+
+    async fn connect(&self) -> Result<Client, Fault> {
         let connector = self.connector.clone();
         let client = if self.has_tls {
             connector.secure_connect(&self.servers).await
@@ -70,6 +73,18 @@ impl Sessions {
         })?;
         // The server may be behind the one that we were connected to.
         client.sync("/").await.map_err(Fault::of)?;
+        Ok(client)
+    }
+
+    fn enter_directory(&self, client: Client) -> Result<Client, Fault> {
+        client
+            .chroot(&*self.directory)
+            .map_err(|_| End::Broken(format!("{} is no path of a znode", self.directory)).into())
+    }
+
+    /// As [`open`](Self::open), but makes the znodes that a store needs if they are not there.
+    pub(super) async fn open_or_create(&self) -> Result<Client, Fault> {
+        let client = self.connect().await?;
         // An operator may have made the directory for us, in a place where we may not.
         if !exists(&client, &self.directory).await? {
             let (above, _) = self.directory.rsplit_once('/').unwrap_or_default();
@@ -81,9 +96,7 @@ impl Sessions {
             let directory = client.create(&self.directory, &[], &self.persistent());
             unless_exists(directory.await.map(drop))?;
         }
-        let client = client
-            .chroot(&*self.directory)
-            .map_err(|_| End::Broken(format!("{} is no path of a znode", self.directory)))?;
+        let client = self.enter_directory(client)?;
         if !exists(&client, SNAPSHOTS).await? {
             let mut first = client.new_multi_writer();
             for path in [LOGS, &log_path(0), LEASES, SNAPSHOTS] {
@@ -137,19 +150,6 @@ impl fmt::Debug for Sessions {
 pub(super) fn confirm(client: &Client) -> impl Future<Output = Result<(), Refusal>> + Send + use<> {
     let written = client.set_data(LOGS, &[], None);
     async move { written.await.map(drop) }
-}
-
-/// Waits until a client is connected; `false` when its session is over.
-pub(super) async fn is_connected(client: &Client) -> bool {
-    let mut changes = client.state_watcher();
-    let mut state = client.state();
-    loop {
-        match state {
-            SessionState::SyncConnected => return true,
-            state if state.is_terminated() => return false,
-            _ => state = changes.changed().await,
-        }
-    }
 }
 
 /// Why a request failed, by what can be done about it.

@@ -114,6 +114,66 @@ mod three_members {
     flynn_discovery::backend_conformance!(Etcd(3));
 }
 
+/// Starts an empty etcd that has only the user `root`.
+async fn start_with_root(host: &str, dir: &Path, more: &[String]) -> Server {
+    let mut args = arguments(&[host], 0, host, dir);
+    args.push("--bcrypt-cost=4".to_owned());
+    args.extend_from_slice(more);
+    let server = Server::start(dir, "etcd", &args).unwrap();
+    let addrs = [format!("{host}:2379")];
+    connect(&addrs, StoreOptions::default()).await;
+    let mut admin = etcd_client::Client::connect(&addrs, None).await.unwrap();
+    admin.user_add("root", "password", None).await.unwrap();
+    admin.user_grant_role("root", "root").await.unwrap();
+    admin.auth_enable().await.unwrap();
+    server
+}
+
+fn as_root() -> StoreOptions {
+    let mut options = StoreOptions::default();
+    options.user = Some(("root".to_owned(), Secret::new("password")));
+    options
+}
+
+/// Connects as soon as the server has started.
+async fn connect(addrs: &[String], options: StoreOptions) -> EtcdBackend {
+    for _ in 0..3 {
+        if let Ok(backend) = EtcdBackend::connect(addrs, options.clone()).await {
+            return backend;
+        }
+    }
+    panic!("etcd does not answer");
+}
+
+/// A token holds a Raft index, and etcd keeps silent until it has reached that index.
+#[tokio::test]
+async fn a_client_with_a_password_goes_on_after_etcd_has_lost_its_data() {
+    if Etcd(1).fresh().await.is_err() {
+        return; // the suite has said so
+    }
+    let (host, dir) = (own_loopback(), || tempfile::tempdir().unwrap().keep());
+    let addrs = [format!("{host}:2379")];
+    let server = start_with_root(&host, &dir(), &[]).await;
+    let writer = connect(&addrs, as_root()).await;
+    let key = Key::parse("key").unwrap();
+    for _ in 0..50 {
+        writer.put(&key, "1".into(), Condition::Any).await.unwrap();
+    }
+    let backend = connect(&addrs, as_root()).await;
+    drop(server);
+    let _server = start_with_root(&host, &dir(), &[]).await;
+
+    // As a registration does, give up before the backend's own timeout.
+    let ttl = Duration::from_secs(3);
+    for _ in 0..3 {
+        if let Ok(granted) = tokio::time::timeout(ttl, backend.grant(ttl)).await {
+            granted.unwrap();
+            return;
+        }
+    }
+    panic!("no grant was answered");
+}
+
 /// etcd then refuses all tokens of this kind that it has issued.
 #[tokio::test]
 async fn a_client_with_a_jwt_goes_on_after_a_user_is_added() {
@@ -122,30 +182,13 @@ async fn a_client_with_a_jwt_goes_on_after_a_user_is_added() {
     }
     let (host, dir) = (own_loopback(), tempfile::tempdir().unwrap().keep());
     std::fs::write(dir.join("key"), "secret").unwrap();
-    let mut args = arguments(&[&host], 0, &host, &dir);
-    args.push(format!(
+    let jwt = format!(
         "--auth-token=jwt,sign-method=HS256,ttl=8h,priv-key={}/key",
         dir.display()
-    ));
-    args.push("--bcrypt-cost=4".to_owned());
-    let _server = Server::start(&dir, "etcd", &args).unwrap();
+    );
+    let _server = start_with_root(&host, &dir, &[jwt]).await;
     let addrs = [format!("{host}:2379")];
-    let connect = async |options: StoreOptions| {
-        for _ in 0..3 {
-            if let Ok(backend) = EtcdBackend::connect(&addrs, options.clone()).await {
-                return backend;
-            }
-        }
-        panic!("etcd does not answer");
-    };
-    connect(StoreOptions::default()).await;
-    let mut admin = etcd_client::Client::connect(&addrs, None).await.unwrap();
-    admin.user_add("root", "password", None).await.unwrap();
-    admin.user_grant_role("root", "root").await.unwrap();
-    admin.auth_enable().await.unwrap();
-    let mut options = StoreOptions::default();
-    options.user = Some(("root".to_owned(), Secret::new("password")));
-    let backend = connect(options).await;
+    let backend = connect(&addrs, as_root()).await;
     let key = Key::parse("key").unwrap();
     backend.put(&key, "1".into(), Condition::Any).await.unwrap();
 

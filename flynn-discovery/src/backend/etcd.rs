@@ -7,6 +7,7 @@ mod watch;
 
 use std::{
     collections::BTreeSet,
+    future::pending,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -27,7 +28,7 @@ use futures::{
 };
 use tokio::{
     sync::OnceCell,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use self::watch::Watch;
@@ -35,7 +36,7 @@ use super::{
     Backend, Compare, Condition, Entry, Key, Lease, LeaseId, Limits, ListOptions, Op, Page, Prefix,
     Revision, StoreOptions, WatchEvent,
 };
-use crate::{Backoff, Error, Result};
+use crate::{Backoff, Error, Result, mutex::Mutex};
 
 /// The store in an etcd cluster, version 3.4 or later.
 ///
@@ -79,7 +80,11 @@ impl EtcdBackend {
         } else {
             "http"
         };
-        let member = |server| (format!("{scheme}://{server}"), OnceCell::new());
+        let member = |server| Member {
+            url: format!("{scheme}://{server}"),
+            client: OnceCell::new(),
+            next_login: Mutex::new(Instant::now()),
+        };
         let etcd = Etcd {
             members: servers.iter().map(member).collect(),
             options: Arc::new(connect),
@@ -215,11 +220,42 @@ impl Backend for EtcdBackend {
 /// Each member has a client of its own: one client for all would go on sending requests to a member that is silent.
 #[derive(Clone)]
 struct Etcd {
-    /// The URL of each member, and its client once that has logged in.
-    members: Arc<[(String, OnceCell<Client>)]>,
+    members: Arc<[Member]>,
     options: Arc<ConnectOptions>,
     /// The member that is asked first.
     answering: Arc<AtomicUsize>,
+}
+
+struct Member {
+    url: String,
+    /// Set when it has logged in.
+    client: OnceCell<Client>,
+    /// Silence leads to no new login before this time.
+    next_login: Mutex<Instant>,
+}
+
+impl Member {
+    /// Runs beside a request, and logs in again if that takes long, for the sake of later requests. Never returns.
+    ///
+    /// A token holds a Raft index. After a restore of older data, etcd does not refuse the token: it waits for that index.
+    async fn log_in_after_silence<T>(&self, client: &Client) -> T {
+        sleep(SILENCE).await;
+        if self.may_log_in(Instant::now())
+            && let Err(error) = client.refresh_token().await
+        {
+            tracing::debug!(%error, "a new login failed");
+        }
+        pending().await
+    }
+
+    fn may_log_in(&self, now: Instant) -> bool {
+        let mut next_login = self.next_login.lock();
+        let is_due = now >= *next_login;
+        if is_due {
+            *next_login = now + LOGIN_INTERVAL;
+        }
+        is_due
+    }
 }
 
 /// How a request may be sent again.
@@ -294,11 +330,15 @@ impl Etcd {
         member: usize,
         send: &(impl Fn(Client) -> BoxFuture<'static, Result<T, etcd_client::Error>> + Sync),
     ) -> Result<T, Fault> {
-        let (url, client) = &self.members[member];
-        let connect = || Client::connect([url], Some((*self.options).clone()));
-        let client = client.get_or_try_init(connect).await;
+        let member = &self.members[member];
+        let connect = || Client::connect([&member.url], Some((*self.options).clone()));
+        let client = member.client.get_or_try_init(connect).await;
         let client = client.map_err(Fault::of_login)?;
-        match send(client.clone()).await {
+        let answer = tokio::select! {
+            answer = send(client.clone()) => answer,
+            never = member.log_in_after_silence(client) => never,
+        };
+        match answer {
             Err(error) if is_token_outdated(&error) => {
                 client.refresh_token().await.map_err(Fault::of_login)?;
                 Err(Fault::NotDone(error.to_string()))
@@ -639,6 +679,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a member may be silent before the next one is asked too. Leases last a few seconds.
 const PATIENCE: Duration = Duration::from_millis(400);
+
+/// How long a request may be unanswered before the client logs in again. Less than the shortest lease: callers give up then.
+const SILENCE: Duration = Duration::from_millis(1500);
+
+/// The least time between two such logins at one member. Each costs etcd a bcrypt hash.
+const LOGIN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A connection whose server is silent for so long is given up.
 const KEEP_ALIVE: Duration = Duration::from_secs(3);

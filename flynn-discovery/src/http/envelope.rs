@@ -171,3 +171,30 @@ impl From<Error> for Failure {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("the cell's store failed")]
+    struct Wrapped {
+        source: crate::BoxError,
+    }
+
+    #[test]
+    fn a_storage_error_is_shown_through_other_errors_and_nothing_else_is() {
+        let shown = |error: Error| {
+            let source = Box::new(error);
+            Failure::unknown(&Wrapped { source }).message
+        };
+        let full = Error::Storage {
+            backend: "etcd",
+            why: "it is full".to_owned(),
+            source: None,
+        };
+        assert_eq!(shown(full), "etcd storage: it is full");
+        let why = "a secret".to_owned();
+        assert_eq!(shown(Error::Protocol { why }), "Something went wrong");
+    }
+}

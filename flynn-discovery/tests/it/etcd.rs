@@ -10,6 +10,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use etcd_client::{AlarmAction, AlarmType};
 use flynn_discovery::{
     Backend, Error, Secret,
     backend::{
@@ -221,6 +222,24 @@ async fn a_silent_member_delays_no_renewal_beyond_its_lease() {
         renewed.await.unwrap().unwrap();
         backend.put(&key, "1".into(), Condition::Any).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn a_full_etcd_is_reported_in_plain_words() {
+    if Etcd(1).fresh().await.is_err() {
+        return; // the suite has said so
+    }
+    let cluster = Cluster::start(1).unwrap();
+    let backend = cluster.fresh().await.unwrap();
+    let admin = etcd_client::Client::connect(&cluster.addrs, None).await;
+    let mut admin = admin.unwrap();
+    let alarm = admin.alarm(AlarmAction::Activate, AlarmType::Nospace, None);
+    alarm.await.unwrap();
+    let key = Key::parse("key").unwrap();
+    let refused = backend.put(&key, "1".into(), Condition::Any).await;
+    let why = refused.unwrap_err().to_string();
+    assert!(why.contains("etcd is full: compact"), "{why}");
+    assert!(!why.contains("grpc"), "{why}");
 }
 
 #[tokio::test]

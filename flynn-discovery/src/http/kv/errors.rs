@@ -76,7 +76,7 @@ mod tests {
                 backend: "the store",
             },
             Error::Storage {
-                backend: "the store",
+                backend: "cluster",
                 why: why(),
                 source: None,
             },

@@ -80,11 +80,11 @@ pub enum Error {
         #[serde(skip, default = "some_store")]
         backend: &'static str,
     },
-    /// Stored data is damaged or the disk failed; only an operator can judge.
+    /// Stored data is damaged or lost, the disk failed, or an external store is full; only an operator can judge.
     #[error("{backend} storage: {why}")]
     Storage {
         /// The backend's name.
-        #[serde(skip, default = "some_store")]
+        #[serde(skip, default = "some_storage")]
         backend: &'static str,
         /// What is damaged and what to do next.
         why: String,
@@ -112,6 +112,11 @@ impl Error {
 
 fn some_store() -> &'static str {
     "the store"
+}
+
+/// Stands before the word "storage".
+fn some_storage() -> &'static str {
+    "cluster"
 }
 
 fn some_operation() -> &'static str {

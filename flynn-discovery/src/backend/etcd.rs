@@ -577,7 +577,7 @@ enum Fault {
     Invalid(String),
     Denied(String),
     /// An operator must act.
-    Full(String),
+    Full,
     /// etcd has compacted the requested revision.
     Compacted(String),
 }
@@ -592,7 +592,7 @@ impl Fault {
                 match status.code() as i32 {
                     _ if is("lease not found") => Self::LeaseGone,
                     _ if is("has been compacted") => Self::Compacted(why),
-                    _ if is("database space exceeded") => Self::Full(why),
+                    _ if is("database space exceeded") => Self::Full,
                     PERMISSION_DENIED | UNAUTHENTICATED => Self::Denied(why),
                     INVALID_ARGUMENT if is("auth") || is("user") => Self::Denied(why),
                     INVALID_ARGUMENT => Self::Invalid(why),
@@ -634,11 +634,9 @@ impl Fault {
                 why,
             },
             Self::Denied(why) => Error::Denied { why },
-            Self::Full(why) => Error::Storage {
+            Self::Full => Error::Storage {
                 backend: NAME,
-                why: format!(
-                    "{why}: compact and defragment it, disarm its alarm, and start it with --auto-compaction-retention"
-                ),
+                why: "etcd is full: compact and defragment it, disarm its alarm, and start it with --auto-compaction-retention".to_owned(),
                 source: None,
             },
         }

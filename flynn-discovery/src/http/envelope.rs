@@ -104,9 +104,16 @@ impl Failure {
     }
 
     /// 500: something only the log can tell; the cause is logged here and not shown to the caller.
+    ///
+    /// An [`Error::Storage`] among the causes is shown: it names a remedy, as for a full store.
     #[must_use]
     pub fn unknown(cause: &(dyn std::error::Error + 'static)) -> Self {
         tracing::error!(cause, "request failed");
+        let storage = std::iter::successors(Some(cause), |&cause| cause.source())
+            .find(|cause| matches!(cause.downcast_ref::<Error>(), Some(Error::Storage { .. })));
+        if let Some(storage) = storage {
+            return Self::new(server_error(), "storage_error", storage.to_string());
+        }
         Self::new(
             StatusCode::INTERNAL_SERVER_ERROR,
             "unknown_error",

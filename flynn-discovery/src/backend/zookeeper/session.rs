@@ -167,9 +167,9 @@ impl Fault {
             Refusal::NoAuth | Refusal::AuthFailed | Refusal::InvalidAcl => {
                 Self::End(End::Denied(format!("ZooKeeper: {why}")))
             }
-            Refusal::QuotaExceeded => Self::End(End::Broken(format!(
-                "{why}: raise or remove the quota of the store's znode"
-            ))),
+            Refusal::QuotaExceeded => Self::End(End::Broken(
+                "the store has used up its quota in ZooKeeper: raise or remove the quota of its znode".to_owned(),
+            )),
             _ => Self::Interrupted(why),
         }
     }

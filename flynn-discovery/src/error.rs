@@ -135,3 +135,16 @@ pub fn one_line(error: &dyn std::error::Error) -> String {
     }
     line
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_is_named_only_if_it_is_known() {
+        let operation = "commit";
+        let text = |after| Error::Unknown { operation, after }.to_string();
+        assert!(text(Duration::from_secs(3)).starts_with("commit was not answered within 3s;"));
+        assert!(text(Duration::ZERO).starts_with("commit was not answered;"));
+    }
+}

@@ -65,12 +65,12 @@ pub enum Error {
         why: String,
     },
     /// No answer came in time: the operation may or may not have been carried out. Read before trying again.
-    #[error("{operation} was not answered within {after:?}; it may or may not have happened")]
+    #[error("{operation} was not answered{}; it may or may not have happened", within(.after))]
     Unknown {
         /// The operation.
         #[serde(skip, default = "some_operation")]
         operation: &'static str,
-        /// How long was waited.
+        /// How long was waited; zero if that is not known.
         after: Duration,
     },
     /// The backend was shut down.
@@ -107,6 +107,14 @@ impl Error {
     #[must_use]
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
+    }
+}
+
+fn within(after: &Duration) -> String {
+    if after.is_zero() {
+        String::new()
+    } else {
+        format!(" within {after:?}")
     }
 }
 

@@ -539,3 +539,44 @@ fn path(bin_dir: &Path, languages: &[PathBuf]) -> String {
     let all = std::iter::once(bin_dir.display().to_string()).chain(inherited);
     all.collect::<Vec<_>>().join(":")
 }
+
+#[cfg(test)]
+mod tests {
+    use flynn_discovery::{backend::MemoryBackend, credentials::Authority};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_daemon_refuses_an_external_store_that_does_not_know_its_cell() {
+        let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
+        let (ours, other) = (Authority::generate(), Authority::generate());
+        let refused = "the store is empty or belongs to another cell";
+        // A daemon that accepts the store ends when it looks for its programs.
+        let accepted = "flynn-job-shim is missing";
+        for (n, cell, is_first_start, expected) in [
+            (1_u8, &ours, false, refused),
+            (2, &ours, true, accepted),
+            // The first start was interrupted after its write to the store.
+            (3, &ours, true, accepted),
+            (4, &ours, false, accepted),
+            (5, &other, false, refused),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let settings = Settings {
+                addr: IpAddr::from([127, 254, 254, n]),
+                ..Settings::of_test()
+            };
+            let identity = Identity {
+                role: Identity::HOST.to_owned(),
+                host: settings.id.to_string(),
+                admission: 1,
+            };
+            let own = cell.issue(&identity).unwrap();
+            let authority = is_first_start.then_some(cell);
+            settings.create(dir.path(), &own, authority, None).unwrap();
+            let ended = run_on(Arc::clone(&store), dir.path(), dir.path()).await;
+            let why = ended.unwrap_err().to_string();
+            assert!(why.contains(expected), "start {n}: {why}");
+        }
+    }
+}

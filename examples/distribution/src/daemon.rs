@@ -171,6 +171,14 @@ impl Home {
         until: impl Future<Output = Result<()>>,
         servers: &mut JoinSet<std::io::Result<()>>,
     ) -> Result<()> {
+        let mut until = std::pin::pin!(until);
+        // Before anything is served: this host's router would read an empty store, and drop its routes.
+        let checked =
+            identity::check_store(&*backend, &self.settings, &self.data_dir, &self.certificate);
+        tokio::select! {
+            checked = checked => checked?,
+            ended = &mut until => return ended,
+        }
         let registry = Registry::new(Arc::clone(&backend));
         let stopped = CancellationToken::new();
         // The servers end with this function, also when it fails.
@@ -247,7 +255,6 @@ impl Home {
             names.know(registry);
         }
         tracing::info!(host = %id, addr = %self.settings.addr, "host is starting");
-        let mut until = std::pin::pin!(until);
         tokio::select! {
             ready = opened => ready?,
             ended = &mut until => return ended,

@@ -355,6 +355,36 @@ pub(crate) async fn follow(backend: Arc<dyn Backend>, own: Certificate) {
     }
 }
 
+/// Fails if an external store lacks the authority of this host's cell. The host would find no jobs there, and stop all of its own.
+pub(crate) async fn check_store(
+    store: &dyn Backend,
+    settings: &Settings,
+    data_dir: &Path,
+    own: &Certificate,
+) -> Result<()> {
+    // The founder keeps the authority in a file until the store has it.
+    if settings.store.is_none() || settings::read_authority(data_dir)?.is_some() {
+        return Ok(());
+    }
+    let key = authority_key();
+    let stored = loop {
+        match store.get(&key).await {
+            Ok(stored) => break stored,
+            Err(error) => tracing::warn!(%error, "this host waits for the store"),
+        }
+        sleep(Duration::from_secs(1)).await;
+    };
+    let pem = stored.map(|entry| Secret::new(String::from_utf8_lossy(&entry.value)));
+    let authority = pem.as_ref().map(Authority::from_pem).transpose()?;
+    ensure!(
+        authority.is_some_and(|it| it.fingerprint() == own.authority()),
+        "the store is empty or belongs to another cell, so this daemon does not start, and leaves its jobs running. \
+         Put the store's data back, and restart all daemons. If the data are lost, make a new cell and restore a backup: \
+         see \"An external store fails\" in docs/recovery.md"
+    );
+    Ok(())
+}
+
 /// Fails if the host was removed. An external store cannot refuse such a host, so its daemon must end by itself.
 pub(crate) async fn check_admitted(store: &dyn Backend, own: &Identity) -> Result<()> {
     let (host, number) = (&own.host, own.admission.to_string());

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
-use flynn_discovery::Backoff;
+use flynn_discovery::{Backoff, one_line};
 use flynn_sched::{HostLink, cluster::Membership};
 use futures::StreamExt;
 use tokio::{
@@ -31,7 +31,7 @@ pub(super) async fn run(
             joined = link.join(host.clone()) => match joined {
                 Ok(membership) => break membership,
                 Err(error) if error.is_transient() => {
-                    tracing::warn!(%error, "could not enter the cell, trying again");
+                    tracing::warn!(error = %one_line(&error), "could not enter the cell, trying again");
                 }
                 // The other host may be this one, at its previous address.
                 Err(error @ flynn_sched::Error::HostTaken { .. }) if began.elapsed() < LEASE_ENDS => {
@@ -80,7 +80,7 @@ pub(super) async fn run(
         leaves = &mut leave => leaves.unwrap_or(false),
     };
     if leaves && let Err(error) = membership.leave().await {
-        tracing::warn!(%error, "could not leave the cell: the lease will end the stay");
+        tracing::warn!(error = %one_line(&error), "could not leave the cell: the lease will end the stay");
     }
     Ok(())
 }
@@ -126,7 +126,7 @@ async fn tell_changes(
             match membership.update(host.clone()).await {
                 Ok(()) => break,
                 Err(error) => {
-                    tracing::warn!(%error, "could not tell the cell whether this host takes jobs, trying again");
+                    tracing::warn!(error = %one_line(&error), "could not tell the cell whether this host takes jobs, trying again");
                     backoff.wait().await;
                 }
             }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use flynn_discovery::Backoff;
+use flynn_discovery::{Backoff, one_line};
 use flynn_sched::{HostId, HostLink, JobId, JobStatus};
 use tokio::sync::watch;
 
@@ -47,7 +47,7 @@ impl Reports {
                         .send_modify(|all| all.retain(|id, now| batch.get(id) != Some(&*now)));
                 }
                 Err(error) => {
-                    tracing::warn!(%error, jobs = batch.len(), "could not report, trying again");
+                    tracing::warn!(error = %one_line(&error), jobs = batch.len(), "could not report, trying again");
                     backoff.wait().await;
                 }
             }

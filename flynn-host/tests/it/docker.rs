@@ -174,10 +174,26 @@ async fn a_job_of_the_docker_engine_cannot_hold_a_process_at_its_exit() {
     .await;
 }
 
+#[test]
+fn the_client_of_a_job_says_that_the_engine_is_away() {
+    for verb in ["run", "exec", "delete"] {
+        let dir = tempfile::tempdir().unwrap();
+        let config = r#"{"socket":"gone","name":"job","has_stdin":false,"process":{}}"#;
+        fs::write(dir.path().join("config.json"), config).unwrap();
+        fs::write(dir.path().join("process.json"), "{}").unwrap();
+        let ended = Command::new(CLIENT)
+            .arg(verb)
+            .current_dir(dir.path())
+            .status();
+        assert!(!ended.unwrap().success(), "{verb}");
+        let log = fs::read_to_string(dir.path().join("runtime.log")).unwrap();
+        assert!(log.contains("does not answer at gone: restart it"), "{log}");
+    }
+}
+
 /// The jobs of a host in `dir`, in containers of the engine on `socket`.
 pub(crate) fn runtime(dir: &Path, socket: &Path) -> DockerRuntime {
-    let client = env!("CARGO_BIN_EXE_flynn-docker-run");
-    let runtime = DockerRuntime::new(fixture::runtime(dir), client, Vec::new());
+    let runtime = DockerRuntime::new(fixture::runtime(dir), CLIENT, Vec::new());
     runtime.unwrap().with_socket(socket)
 }
 
@@ -244,6 +260,7 @@ impl Drop for Engine {
     }
 }
 
+const CLIENT: &str = env!("CARGO_BIN_EXE_flynn-docker-run");
 /// Together thirty seconds.
 const LISTEN_TRIES: u32 = 1500;
 const SOCKET: &str = "sock";

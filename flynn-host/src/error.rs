@@ -123,7 +123,7 @@ pub enum Error {
         source: BoxError,
     },
     /// The engine that runs containers does not answer. The same call succeeds when it is back.
-    #[error("the Docker Engine does not answer at {}: start it, for example with `systemctl start docker`", socket.display())]
+    #[error("the Docker Engine does not answer at {}: restart it, for example with `systemctl restart docker`", socket.display())]
     NoEngine {
         /// The engine's socket.
         socket: PathBuf,

@@ -280,12 +280,7 @@ impl DockerRuntime {
     }
 
     async fn engine(&self) -> Result<Docker> {
-        connect(&self.socket).await.map_err(|error| {
-            tracing::debug!(%error, "the Docker Engine does not answer");
-            Error::NoEngine {
-                socket: self.socket.clone(),
-            }
-        })
+        connect(&self.socket).await
     }
 }
 
@@ -435,10 +430,23 @@ fn only(variables: Vec<String>) -> Vec<String> {
 }
 
 /// Connects to the engine, and checks that it answers.
-async fn connect(socket: &Path) -> Result<Docker, DockerError> {
-    let socket = socket.to_string_lossy();
-    let docker = Docker::connect_with_unix(&socket, TIMEOUT_SECONDS, API_DEFAULT_VERSION)?;
-    docker.negotiate_version().await
+async fn connect(socket: &Path) -> Result<Docker> {
+    let negotiated = open(socket, TIMEOUT_SECONDS)?.negotiate_version();
+    negotiated.await.map_err(|e| no_engine(socket, &e))
+}
+
+/// A client of the engine. It has sent no request yet.
+fn open(socket: &Path, timeout_seconds: u64) -> Result<Docker> {
+    let path = socket.to_string_lossy();
+    let opened = Docker::connect_with_unix(&path, timeout_seconds, API_DEFAULT_VERSION);
+    opened.map_err(|e| no_engine(socket, &e))
+}
+
+fn no_engine(socket: &Path, error: &DockerError) -> Error {
+    tracing::debug!(%error, "the Docker Engine does not answer");
+    Error::NoEngine {
+        socket: socket.to_owned(),
+    }
 }
 
 /// Kills and removes a container, if it is there.

@@ -12,9 +12,10 @@ use std::{
 
 use flynn_host::{
     conformance::{self, Skip},
-    runtime::{DockerRuntime, Signal},
+    runtime::{ContainerRuntime, DockerRuntime, Signal},
 };
 use flynn_sched::{JobSpec, JobStatus, Phase};
+use tokio::{net::UnixListener, time::timeout};
 
 use crate::{
     containers::check_size_of_shared_memory,
@@ -189,6 +190,25 @@ fn the_client_of_a_job_says_that_the_engine_is_away() {
         let log = fs::read_to_string(dir.path().join("runtime.log")).unwrap();
         assert!(log.contains("does not answer at gone: restart it"), "{log}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_frozen_docker_engine_does_not_hold_up_the_list_of_containers() {
+    let dir = tempfile::tempdir().unwrap();
+    let _frozen = UnixListener::bind(dir.path().join(SOCKET)).unwrap();
+    conformance::run(async { without_engine(dir.path()) }, |runtime| async move {
+        let listed = timeout(Duration::from_secs(1), runtime.list()).await;
+        let listed = listed.expect("a daemon starts before its lease ends");
+        assert!(listed.unwrap().is_empty());
+    })
+    .await;
+}
+
+/// A runtime whose socket in `dir` is the test's own.
+fn without_engine(dir: &Path) -> Result<DockerRuntime, Skip> {
+    let runtime = DockerRuntime::new(fixture::runtime(dir), CLIENT, Vec::new());
+    let runtime = runtime.map_err(|e| Skip::new("docker", e.to_string()))?;
+    Ok(runtime.with_socket(dir.join(SOCKET)))
 }
 
 /// The jobs of a host in `dir`, in containers of the engine on `socket`.

@@ -21,6 +21,7 @@ use std::{
     fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -40,6 +41,7 @@ use bytes::Bytes;
 use flynn_sched::JobId;
 use futures::StreamExt;
 use sha2::{Digest, Sha256};
+use tokio::time::timeout;
 
 use self::client::{Contained, Described, LIMITER};
 use super::{
@@ -376,7 +378,8 @@ impl ContainerRuntime for DockerRuntime {
     }
 
     async fn list(&self) -> Result<Vec<Container>> {
-        if let Err(error) = self.clear_up().await {
+        let cleared = timeout(CLEAR_UP, self.clear_up()).await;
+        if let Err(error) = cleared.unwrap_or_else(|late| Err(late.into())) {
             tracing::warn!(%error, "could not look for containers that are left over");
         }
         self.shims.list().await
@@ -486,5 +489,7 @@ const USERS: [&str; 2] = ["passwd", "group"];
 /// Engines refuse less.
 const LEAST_MEMORY: u64 = 6 << 20;
 const TIMEOUT_SECONDS: u64 = 60;
+/// How long `list` may spend on leftover containers; the next call continues. A daemon lists at its start, while its lease runs out.
+const CLEAR_UP: Duration = Duration::from_millis(500);
 /// The first try may find a leftover container, the second a missing image.
 const CREATE_TRIES: usize = 3;

@@ -14,8 +14,12 @@ use flynn_host::{
     conformance::{self, Skip},
     runtime::{ContainerRuntime, DockerRuntime, Signal},
 };
-use flynn_sched::{JobSpec, JobStatus, Phase};
-use tokio::{net::UnixListener, time::timeout};
+use flynn_sched::{ClusterState, JobSpec, JobStatus, Phase};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    net::UnixListener,
+    time::timeout,
+};
 
 use crate::{
     containers::check_size_of_shared_memory,
@@ -202,6 +206,50 @@ async fn a_frozen_docker_engine_does_not_hold_up_the_list_of_containers() {
         assert!(listed.unwrap().is_empty());
     })
     .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_is_unhealthy_while_its_docker_engine_is_dead_or_frozen() {
+    let mut cell = Cell::without_host();
+    let dir = cell.dir.path().to_owned();
+    let socket = dir.join(SOCKET);
+    let runtime = without_engine(&dir);
+    conformance::run(async { runtime }, |runtime| async move {
+        let builder = cell.builder_for(runtime, &dir);
+        cell.go(builder).await;
+        let is_well = |state: &ClusterState| state.hosts().all(|it| it.host.unhealthy.is_none());
+        let blames_engine = |state: &ClusterState| {
+            let mut problems = state.hosts().filter_map(|it| it.host.unhealthy.as_deref());
+            problems.any(|why| why.starts_with("the Docker Engine does not answer"))
+        };
+        tokio::time::sleep(Duration::from_secs(8)).await;
+        assert!(is_well(&cell.cluster.state()), "an engine may restart");
+        cell.until_state("the engine is dead", blames_engine).await;
+
+        let engine = UnixListener::bind(&socket).unwrap();
+        tokio::select! {
+            () = answer(&engine) => {}
+            () = cell.until_state("the engine is back", is_well) => {}
+        }
+
+        // The socket still takes connections, but nobody answers.
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        assert!(is_well(&cell.cluster.state()), "an engine may be slow");
+        cell.until_state("the engine is frozen", blames_engine)
+            .await;
+        cell.end().await;
+    })
+    .await;
+}
+
+/// Answers each request with success, for ever.
+async fn answer(engine: &UnixListener) {
+    loop {
+        let mut stream = BufReader::new(engine.accept().await.unwrap().0);
+        let _ = stream.read_line(&mut String::new()).await;
+        let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nOK";
+        let _ = stream.write_all(answer).await;
+    }
 }
 
 /// A runtime whose socket in `dir` is the test's own.

@@ -12,6 +12,7 @@ mod machine;
 mod membership;
 #[cfg(feature = "http")]
 mod meter;
+mod outage;
 mod registrar;
 mod reporter;
 mod shell;

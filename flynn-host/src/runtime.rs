@@ -58,6 +58,16 @@ pub trait ContainerRuntime: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// Checks that the engine behind the runtime answers, if there is one. The host calls this every second, and takes no new jobs
+    /// while it keeps failing.
+    ///
+    /// # Errors
+    ///
+    /// Any, within seconds. Operators see its message as the host's problem.
+    async fn ping(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Makes a container that does not run yet. Its output is captured from its first byte on.
     ///
     /// # Errors

@@ -67,6 +67,11 @@ impl<Ours: ContainerRuntime, Strangers: ContainerRuntime> ContainerRuntime
         self.ours.shares_files() && self.strangers.shares_files()
     }
 
+    async fn ping(&self) -> Result<()> {
+        self.ours.ping().await?;
+        self.strangers.ping().await
+    }
+
     async fn create(&self, id: &JobId, spec: &ContainerSpec) -> Result<()> {
         match spec.is_trusted {
             true => self.ours.create(id, spec).await,

@@ -329,6 +329,7 @@ pub async fn deleting_an_absent_container_succeeds(f: RuntimeFixture) {
 
 /// Containers are listed with their states.
 pub async fn containers_are_listed_with_their_states(f: RuntimeFixture) {
+    f.runtime.ping().await.unwrap();
     assert!(f.runtime.list().await.unwrap().is_empty());
     f.create(&f.spec("sleep 1000")).await;
     let started = f.runtime.start(&id()).await.unwrap();

@@ -25,7 +25,7 @@ use super::{
     draining::Draining,
     instance,
     machine::{Machine, SecretEnv, SystemEnv, make_dir, open_to_jobs},
-    membership,
+    membership, outage,
     reporter::Reports,
     shell::{Shell, write_notes},
 };
@@ -338,6 +338,8 @@ impl HostBuilder {
                 is_joined.clone(),
             ));
         }
+        let (found_outage, watched_outage) = watch::channel(None);
+        tasks.spawn(outage::watch(Arc::clone(&machine.runtime), found_outage));
         let stay = membership::run(
             host,
             link,
@@ -345,6 +347,7 @@ impl HostBuilder {
             membership::Conditions {
                 drain: machine.draining.watch(),
                 shortage: machine.shortage.subscribe(),
+                outage: watched_outage,
                 silent_peers: machine.network.silent_peers(),
             },
             joined,

@@ -1,4 +1,4 @@
-//! A host's membership in the cell: joining, following assignments, and announcing drains, a full disk and silent peers.
+//! A host's membership in the cell: joining, following assignments, and announcing drains, a full disk, an engine that does not answer, and silent peers.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
@@ -92,6 +92,7 @@ const LEASE_ENDS: Duration = Duration::from_secs(10);
 pub(super) struct Conditions {
     pub(super) drain: watch::Receiver<Option<Drain>>,
     pub(super) shortage: watch::Receiver<Option<String>>,
+    pub(super) outage: watch::Receiver<Option<String>>,
     pub(super) silent_peers: watch::Receiver<BTreeSet<IpAddr>>,
 }
 
@@ -100,8 +101,10 @@ impl Conditions {
         let drain = *self.drain.borrow_and_update();
         host.is_draining = drain.is_some();
         host.drain_by_ms = drain.and_then(|drain| drain.by_ms);
-        host.unhealthy
-            .clone_from(&self.shortage.borrow_and_update());
+        let shortage = self.shortage.borrow_and_update().clone();
+        let outage = self.outage.borrow_and_update().clone();
+        // The disk comes first: a full disk may be what stopped the engine.
+        host.unhealthy = shortage.or(outage);
         let silent = self.silent_peers.borrow_and_update();
         host.silent_peers = silent.iter().map(ToString::to_string).collect();
     }
@@ -117,6 +120,7 @@ async fn tell_changes(
         tokio::select! {
             Ok(()) = conditions.drain.changed() => {}
             Ok(()) = conditions.shortage.changed() => {}
+            Ok(()) = conditions.outage.changed() => {}
             Ok(()) = conditions.silent_peers.changed() => {}
             else => break,
         }

@@ -300,6 +300,13 @@ impl ContainerRuntime for DockerRuntime {
         false
     }
 
+    async fn ping(&self) -> Result<()> {
+        // Not `connect`: to tell its version, the engine starts several programs.
+        let engine = open(&self.socket, PING_SECONDS)?;
+        let answered = engine.ping().await;
+        answered.map(drop).map_err(|e| no_engine(&self.socket, &e))
+    }
+
     async fn create(&self, id: &JobId, spec: &ContainerSpec) -> Result<()> {
         let refused = [
             ("run no images", spec.image.is_some()),
@@ -489,6 +496,8 @@ const USERS: [&str; 2] = ["passwd", "group"];
 /// Engines refuse less.
 const LEAST_MEMORY: u64 = 6 << 20;
 const TIMEOUT_SECONDS: u64 = 60;
+/// An engine that is only busy answers a ping much sooner.
+const PING_SECONDS: u64 = 10;
 /// How long `list` may spend on leftover containers; the next call continues. A daemon lists at its start, while its lease runs out.
 const CLEAR_UP: Duration = Duration::from_millis(500);
 /// The first try may find a leftover container, the second a missing image.

@@ -296,6 +296,18 @@ mod tests {
         assert!(!allows(app.path(), &["/tmp", "/tmp/link/new"]));
     }
 
+    #[test]
+    fn a_volume_cannot_take_the_place_of_a_file() {
+        let app = tempfile::tempdir().unwrap();
+        fs::write(app.path().join("app.py"), "").unwrap();
+        fs::create_dir(app.path().join("data")).unwrap();
+        symlink("app.py", app.path().join("link")).unwrap();
+        assert!(allows(app.path(), &["/app/data"]));
+        for path in ["/app/app.py", "/app/link"] {
+            assert!(!allows(app.path(), &[path]), "{path}");
+        }
+    }
+
     /// Under Docker all jobs have the same root, in which these paths are links to `/tmp`.
     #[test]
     fn a_volume_may_be_at_var_cache_or_var_tmp() {

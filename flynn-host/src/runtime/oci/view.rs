@@ -86,6 +86,14 @@ impl View {
                         target.display()
                     ));
                 };
+                let found = files.open(&place).and_then(|file| file.metadata());
+                // An empty mount hides what an image has in `/tmp`.
+                if found.is_ok_and(|it| it.is_file()) && !place.starts_with(tmp) {
+                    return Err(format!(
+                        "{} is a file, but a volume is a directory: give the volume another path",
+                        target.display()
+                    ));
+                }
                 taken.push(place);
             }
             targets.reverse();

@@ -21,7 +21,6 @@ use std::{
     fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -41,7 +40,6 @@ use bytes::Bytes;
 use flynn_sched::JobId;
 use futures::StreamExt;
 use sha2::{Digest, Sha256};
-use tokio::time::timeout;
 
 use self::client::{Contained, Described, LIMITER};
 use super::{
@@ -264,23 +262,6 @@ impl DockerRuntime {
         self.shims.dir().to_string_lossy().into_owned()
     }
 
-    /// Removes containers whose job's directory is gone: someone deleted it, or the engine was away when the job was.
-    async fn clear_up(&self) -> Result<(), crate::error::BoxError> {
-        let engine = self.engine().await?;
-        let ours = HashMap::from([("label", vec![format!("{HOST}={}", self.host())])]);
-        let options = ListContainersOptionsBuilder::new().all(true).filters(&ours);
-        for container in engine.list_containers(Some(options.build())).await? {
-            let job = container.labels.and_then(|mut labels| labels.remove(JOB));
-            let id = job.and_then(|job| JobId::parse(job).ok());
-            if let (Some(id), Some(name)) = (id, container.id)
-                && !self.shims.job_dir(&id).exists()
-            {
-                remove(&engine, &name).await?;
-            }
-        }
-        Ok(())
-    }
-
     async fn engine(&self) -> Result<Docker> {
         connect(&self.socket).await
     }
@@ -385,10 +366,13 @@ impl ContainerRuntime for DockerRuntime {
     }
 
     async fn list(&self) -> Result<Vec<Container>> {
-        let cleared = timeout(CLEAR_UP, self.clear_up()).await;
-        if let Err(error) = cleared.unwrap_or_else(|late| Err(late.into())) {
-            tracing::warn!(%error, "could not look for containers that are left over");
-        }
+        let (socket, jobs) = (self.socket.clone(), self.shims.dir().to_owned());
+        // It may take a minute with a frozen engine, and a daemon lists at its start, while its lease runs out.
+        tokio::spawn(async move {
+            if let Err(error) = clear_up(&socket, &jobs).await {
+                tracing::warn!(%error, "could not look for containers that are left over");
+            }
+        });
         self.shims.list().await
     }
 }
@@ -437,6 +421,23 @@ impl Image {
 fn only(variables: Vec<String>) -> Vec<String> {
     let added = ["HOSTNAME", "PATH", "TERM"].map(str::to_owned);
     added.into_iter().chain(variables).collect()
+}
+
+/// Removes containers whose job's directory in `jobs` is gone: someone deleted it, or the engine was away when the job was.
+async fn clear_up(socket: &Path, jobs: &Path) -> Result<(), crate::error::BoxError> {
+    let engine = connect(socket).await?;
+    let ours = HashMap::from([("label", vec![format!("{HOST}={}", jobs.display())])]);
+    let options = ListContainersOptionsBuilder::new().all(true).filters(&ours);
+    for container in engine.list_containers(Some(options.build())).await? {
+        let job = container.labels.and_then(|mut labels| labels.remove(JOB));
+        let id = job.and_then(|job| JobId::parse(job).ok());
+        if let (Some(id), Some(name)) = (id, container.id)
+            && !jobs.join(id.as_str()).exists()
+        {
+            remove(&engine, &name).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Connects to the engine, and checks that it answers.
@@ -498,7 +499,5 @@ const LEAST_MEMORY: u64 = 6 << 20;
 const TIMEOUT_SECONDS: u64 = 60;
 /// An engine that is only busy answers a ping much sooner.
 const PING_SECONDS: u64 = 10;
-/// How long `list` may spend on leftover containers; the next call continues. A daemon lists at its start, while its lease runs out.
-const CLEAR_UP: Duration = Duration::from_millis(500);
 /// The first try may find a leftover container, the second a missing image.
 const CREATE_TRIES: usize = 3;

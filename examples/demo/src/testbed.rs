@@ -307,9 +307,6 @@ impl Testbed {
                 self.set_up(n)?;
             }
         }
-        if n > 0 && self.hosts[n].store.is_some() {
-            store::wait_for_cell(&self.hosts[0].data_dir)?;
-        }
         let mut command = self.command_on(n, "flynn-host");
         let host = &mut self.hosts[n];
         ensure!(host.daemon.is_none(), "{} runs already", host.id);

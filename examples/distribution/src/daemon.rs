@@ -173,10 +173,10 @@ impl Home {
     ) -> Result<()> {
         let mut until = std::pin::pin!(until);
         // Before anything is served: this host's router would read an empty store, and drop its routes.
-        let checked =
-            identity::check_store(&*backend, &self.settings, &self.data_dir, &self.certificate);
+        let known =
+            identity::wait_for_cell(&*backend, &self.settings, &self.data_dir, &self.certificate);
         tokio::select! {
-            checked = checked => checked?,
+            known = known => known?,
             ended = &mut until => return ended,
         }
         let registry = Registry::new(Arc::clone(&backend));
@@ -557,16 +557,13 @@ mod tests {
     async fn a_daemon_refuses_an_external_store_that_does_not_know_its_cell() {
         let store: Arc<dyn Backend> = Arc::new(MemoryBackend::new());
         let (ours, other) = (Authority::generate(), Authority::generate());
-        let refused = "the store is empty or belongs to another cell";
-        // A daemon that accepts the store ends when it looks for its programs.
-        let accepted = "flynn-job-shim is missing";
-        for (n, cell, is_first_start, expected) in [
-            (1_u8, &ours, false, refused),
-            (2, &ours, true, accepted),
+        for (n, cell, is_first_start, is_accepted) in [
+            (1_u8, &ours, false, false),
+            (2, &ours, true, true),
             // The first start was interrupted after its write to the store.
-            (3, &ours, true, accepted),
-            (4, &ours, false, accepted),
-            (5, &other, false, refused),
+            (3, &ours, true, true),
+            (4, &ours, false, true),
+            (5, &other, false, false),
         ] {
             let dir = tempfile::tempdir().unwrap();
             let settings = Settings {
@@ -581,9 +578,19 @@ mod tests {
             let own = cell.issue(&identity).unwrap();
             let authority = is_first_start.then_some(cell);
             settings.create(dir.path(), &own, authority, None).unwrap();
-            let ended = run_on(Arc::clone(&store), dir.path(), dir.path()).await;
-            let why = ended.unwrap_err().to_string();
-            assert!(why.contains(expected), "start {n}: {why}");
+            let daemon = run_on(Arc::clone(&store), dir.path(), dir.path());
+            let patience = Duration::from_secs(if is_accepted { 60 } else { 1 });
+            let ended = tokio::time::timeout(patience, daemon).await;
+            // A daemon that accepts the store ends when it looks for its programs.
+            let why = ended.ok().map(|ended| ended.unwrap_err().to_string());
+            let has_gone_on = why
+                .as_ref()
+                .map(|it| it.contains("flynn-job-shim is missing"));
+            assert_eq!(
+                has_gone_on,
+                is_accepted.then_some(true),
+                "start {n}: {why:?}"
+            );
         }
     }
 }

@@ -23,7 +23,7 @@ use std::{
 use anyhow::{Result, ensure};
 use axum::{Extension, extract::State};
 use flynn_discovery::{
-    Backend, Identity, Secret,
+    Backend, Backoff, Identity, Secret,
     backend::{
         Claim, Condition, Entry, Key, Op, Prefix, RestrictedBackend, StoreUrl, list_all,
         raft::MemberId,
@@ -355,8 +355,9 @@ pub(crate) async fn follow(backend: Arc<dyn Backend>, own: Certificate) {
     }
 }
 
-/// Fails if an external store lacks the authority of this host's cell. The host would find no jobs there, and stop all of its own.
-pub(crate) async fn check_store(
+/// Waits until an external store has the authority of this host's cell. In another store the host would find no jobs, and stop all of
+/// its own. The daemon does not end meanwhile, because its jobs need its name server.
+pub(crate) async fn wait_for_cell(
     store: &dyn Backend,
     settings: &Settings,
     data_dir: &Path,
@@ -367,22 +368,27 @@ pub(crate) async fn check_store(
         return Ok(());
     }
     let key = authority_key();
-    let stored = loop {
+    let mut pauses = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
+    loop {
         match store.get(&key).await {
-            Ok(stored) => break stored,
-            Err(error) => tracing::warn!(%error, "this host waits for the store"),
+            Ok(stored) => {
+                let pem = stored.map(|entry| Secret::new(String::from_utf8_lossy(&entry.value)));
+                let authority = pem.as_ref().map(Authority::from_pem).transpose()?;
+                if authority.is_some_and(|it| it.fingerprint() == own.authority()) {
+                    return Ok(());
+                }
+                tracing::error!(
+                    "the store is empty or belongs to another cell, so this host waits, and leaves its jobs running: \
+                     put the store's data back, or see \"An external store fails\" in docs/recovery.md"
+                );
+                pauses.wait().await;
+            }
+            Err(error) => {
+                tracing::warn!(%error, "this host waits for the store");
+                sleep(Duration::from_secs(1)).await;
+            }
         }
-        sleep(Duration::from_secs(1)).await;
-    };
-    let pem = stored.map(|entry| Secret::new(String::from_utf8_lossy(&entry.value)));
-    let authority = pem.as_ref().map(Authority::from_pem).transpose()?;
-    ensure!(
-        authority.is_some_and(|it| it.fingerprint() == own.authority()),
-        "the store is empty or belongs to another cell, so this daemon does not start, and leaves its jobs running. \
-         Put the store's data back, and restart all daemons. If the data are lost, make a new cell and restore a backup: \
-         see \"An external store fails\" in docs/recovery.md"
-    );
-    Ok(())
+    }
 }
 
 /// Fails if the host was removed. An external store cannot refuse such a host, so its daemon must end by itself.

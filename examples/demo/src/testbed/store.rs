@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use flynn_discovery::backend::StoreUrl;
 
 use super::processes::kill_all_now;
@@ -98,20 +98,6 @@ fn zookeeper(dir: &Path) -> Result<Command> {
         .arg("org.apache.zookeeper.server.quorum.QuorumPeerMain")
         .arg(settings);
     Ok(command)
-}
-
-/// Waits until the first host has moved the cell's authority into the store. The other daemons refuse a store without it.
-pub(super) fn wait_for_cell(first_host: &Path) -> Result<()> {
-    for _ in 0..6000 {
-        if !first_host.join("authority.pem").exists() {
-            return Ok(());
-        }
-        sleep(Duration::from_millis(10));
-    }
-    bail!(
-        "the first host has not reached the store within a minute: see daemon.log in {}",
-        first_host.display()
-    )
 }
 
 /// Stops the store of the testbed in `dir`, if one was started there.

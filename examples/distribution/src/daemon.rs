@@ -580,7 +580,7 @@ mod tests {
             settings.create(dir.path(), &own, authority, None).unwrap();
             let daemon = run_on(Arc::clone(&store), dir.path(), dir.path());
             let patience = Duration::from_secs(if is_accepted { 60 } else { 1 });
-            let ended = tokio::time::timeout(patience, daemon).await;
+            let ended = timeout(patience, daemon).await;
             // A daemon that accepts the store ends when it looks for its programs.
             let why = ended.ok().map(|ended| ended.unwrap_err().to_string());
             let has_gone_on = why

@@ -148,7 +148,7 @@ async fn connect(addrs: &[String], options: StoreOptions) -> EtcdBackend {
 
 /// A token holds a Raft index, and etcd keeps silent until it has reached that index.
 #[tokio::test]
-async fn a_client_with_a_password_goes_on_after_etcd_has_lost_its_data() {
+async fn no_client_hangs_or_takes_the_older_data_after_etcd_has_lost_changes() {
     if Etcd(1).fresh().await.is_err() {
         return; // the suite has said so
     }
@@ -164,7 +164,14 @@ async fn a_client_with_a_password_goes_on_after_etcd_has_lost_its_data() {
     drop(server);
     let _server = start_with_root(&host, &dir(), &[]).await;
 
-    // As a registration does, give up before the backend's own timeout.
+    // Its program would take the empty store for news.
+    let reset = writer.watch(&Prefix::root()).next().await.unwrap();
+    let written = writer.put(&key, "2".into(), Condition::Any).await;
+    for error in [reset.unwrap_err(), written.unwrap_err()] {
+        assert!(error.to_string().contains("has lost changes"), "{error}");
+    }
+
+    // The other client has read nothing, but its token is newer. As a registration does, give up before the backend's own timeout.
     let ttl = Duration::from_secs(3);
     for _ in 0..3 {
         if let Ok(granted) = tokio::time::timeout(ttl, backend.grant(ttl)).await {

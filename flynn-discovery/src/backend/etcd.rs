@@ -3,6 +3,8 @@
 //! Each method is one request of etcd's API, so other programs may read and write the same keys. What a deployment needs to
 //! know is in the documentation of [`EtcdBackend`].
 
+mod fault;
+mod history;
 mod watch;
 
 use std::{
@@ -31,7 +33,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use self::watch::Watch;
+use self::{fault::Fault, history::History, watch::Watch};
 use super::{
     Backend, Compare, Condition, Entry, Key, Lease, LeaseId, Limits, ListOptions, Op, Page, Prefix,
     Revision, StoreOptions, WatchEvent,
@@ -49,6 +51,8 @@ use crate::{Backoff, Error, Result, mutex::Mutex};
 /// For the operators of the cluster: every change is kept as a revision until etcd compacts it, so start etcd with
 /// `--auto-compaction-retention=1h`. Its default of 128 operations in a transaction is enough; with
 /// `--max-txn-ops=4096` large changes take fewer transactions.
+///
+/// After a backup of etcd was restored, restart every client. One that notices a lower revision fails all calls with [`Error::Storage`].
 #[derive(Debug, Clone)]
 pub struct EtcdBackend {
     etcd: Etcd,
@@ -89,6 +93,7 @@ impl EtcdBackend {
             members: servers.iter().map(member).collect(),
             options: Arc::new(connect),
             answering: Arc::default(),
+            history: Arc::default(),
         };
         // Without a user, this only checks the addresses.
         let checked = Client::connect(servers, None).await;
@@ -137,7 +142,7 @@ impl Backend for EtcdBackend {
         let txn = transaction(&compares, &ops);
         let answer = self
             .etcd
-            .request(Kind::Commit, |mut client| {
+            .request_in_order(Kind::Commit, TxnResponse::header, |mut client| {
                 let txn = txn.clone();
                 async move { client.txn(txn).await }.boxed()
             })
@@ -224,6 +229,7 @@ struct Etcd {
     options: Arc<ConnectOptions>,
     /// The member that is asked first.
     answering: Arc<AtomicUsize>,
+    history: Arc<History>,
 }
 
 struct Member {
@@ -276,6 +282,9 @@ impl Etcd {
         kind: Kind,
         send: impl Fn(Client) -> BoxFuture<'static, Result<T, etcd_client::Error>> + Sync,
     ) -> Result<T, Fault> {
+        if self.history.is_lost() {
+            return Err(Fault::Lost);
+        }
         let count = self.members.len();
         let may_ask = |member, busy: &[usize]| match kind {
             Kind::Commit => busy.is_empty(),
@@ -349,7 +358,7 @@ impl Etcd {
 
     async fn get(&self, key: impl Into<Vec<u8>>, options: GetOptions) -> Result<GetResponse> {
         let key = key.into();
-        self.request(Kind::Repeatable, |mut client| {
+        self.request_in_order(Kind::Repeatable, GetResponse::header, |mut client| {
             let (key, options) = (key.clone(), options.clone());
             async move { client.get(key, Some(options)).await }.boxed()
         })
@@ -373,10 +382,11 @@ impl Etcd {
             if let Some(Revision(at)) = at {
                 asked = asked.with_revision(at.cast_signed());
             }
-            let found = self.request(Kind::Repeatable, |mut client| {
-                let (first, asked) = (first.clone(), asked.clone());
-                async move { client.get(first, Some(asked)).await }.boxed()
-            });
+            let found =
+                self.request_in_order(Kind::Repeatable, GetResponse::header, |mut client| {
+                    let (first, asked) = (first.clone(), asked.clone());
+                    async move { client.get(first, Some(asked)).await }.boxed()
+                });
             match found.await {
                 Ok(mut found) => {
                     let now = revision(found.header().map_or(0, |h| h.revision()));
@@ -564,111 +574,7 @@ fn is_token_outdated(error: &etcd_client::Error) -> bool {
     said.contains("revision of auth store is old") || said.contains("revision in header is old")
 }
 
-/// Why a request failed, by what can be done about it.
-#[derive(Debug)]
-enum Fault {
-    /// It was certainly not carried out; a retry may succeed.
-    NotDone(String),
-    /// It may have been carried out.
-    InDoubt(String),
-    LeaseGone,
-    /// The answer does not fit into a message.
-    TooLarge(String),
-    Invalid(String),
-    Denied(String),
-    /// An operator must act.
-    Full,
-    /// etcd has compacted the requested revision.
-    Compacted(String),
-}
-
-impl Fault {
-    fn of(error: etcd_client::Error) -> Self {
-        let why = error.to_string();
-        match error {
-            etcd_client::Error::GRpcStatus(status) => {
-                let said = status.message();
-                let is = |part: &str| said.contains(part);
-                match status.code() as i32 {
-                    _ if is("lease not found") => Self::LeaseGone,
-                    _ if is("has been compacted") => Self::Compacted(why),
-                    _ if is("database space exceeded") => Self::Full,
-                    PERMISSION_DENIED | UNAUTHENTICATED => Self::Denied(why),
-                    INVALID_ARGUMENT if is("auth") || is("user") => Self::Denied(why),
-                    INVALID_ARGUMENT => Self::Invalid(why),
-                    OUT_OF_RANGE => Self::TooLarge(why),
-                    RESOURCE_EXHAUSTED if is("larger than max") => Self::TooLarge(why),
-                    _ if is("no leader") || is("too many requests") => Self::NotDone(why),
-                    _ if was_refused(&status) => Self::NotDone(why),
-                    _ => Self::InDoubt(why),
-                }
-            }
-            etcd_client::Error::LeaseKeepAliveError(why) if why.contains("not found") => {
-                Self::LeaseGone
-            }
-            etcd_client::Error::TransportError(_) => Self::NotDone(why),
-            etcd_client::Error::InvalidArgs(_) | etcd_client::Error::InvalidUri(_) => {
-                Self::Invalid(why)
-            }
-            _ => Self::InDoubt(why),
-        }
-    }
-
-    /// Whatever became of the login, the request was not carried out.
-    fn of_login(error: etcd_client::Error) -> Self {
-        match Self::of(error) {
-            Self::InDoubt(why) => Self::NotDone(why),
-            fault => fault,
-        }
-    }
-
-    /// The error of a request that changes nothing, or that may be repeated without harm.
-    fn certain(self) -> Error {
-        match self {
-            Self::NotDone(why) | Self::InDoubt(why) | Self::Compacted(why) => unavailable(why),
-            Self::LeaseGone => Error::Protocol {
-                why: "etcd spoke of a lease where there is none".to_owned(),
-            },
-            Self::TooLarge(why) | Self::Invalid(why) => Error::Invalid {
-                what: "a request to etcd".to_owned(),
-                why,
-            },
-            Self::Denied(why) => Error::Denied { why },
-            Self::Full => Error::Storage {
-                backend: NAME,
-                why: "etcd is full: compact and defragment it, disarm its alarm, and start it with --auto-compaction-retention".to_owned(),
-                source: None,
-            },
-        }
-    }
-}
-
-/// Did no server take the connection?
-fn was_refused(error: &(dyn std::error::Error + 'static)) -> bool {
-    let mut source = Some(error);
-    while let Some(error) = source {
-        if let Some(io) = error.downcast_ref::<std::io::Error>()
-            && io.kind() == std::io::ErrorKind::ConnectionRefused
-        {
-            return true;
-        }
-        source = error.source();
-    }
-    false
-}
-
-fn unavailable(why: String) -> Error {
-    Error::Unavailable { backend: NAME, why }
-}
-
 const NAME: &str = "etcd";
-
-// Codes of gRPC.
-const INVALID_ARGUMENT: i32 = 3;
-const PERMISSION_DENIED: i32 = 7;
-const RESOURCE_EXHAUSTED: i32 = 8;
-const OUT_OF_RANGE: i32 = 11;
-const UNAUTHENTICATED: i32 = 16;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 

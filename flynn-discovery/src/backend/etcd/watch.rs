@@ -117,6 +117,7 @@ impl Watch {
                         waiting.extend(changes(&answer));
                         if let Some(WatchEvent::Changes { revision, .. }) = waiting.back() {
                             *told = *revision;
+                            self.etcd.history.remember(revision.0.cast_signed());
                         }
                     }
                     Ok(None) => self.stage = Stage::Lost(Some(*told)),

@@ -140,13 +140,18 @@ impl Backend for EtcdBackend {
             .filter(|compare| compare.condition != Condition::Any)
             .collect();
         let txn = transaction(&compares, &ops);
-        let answer = self
-            .etcd
-            .request_in_order(Kind::Commit, TxnResponse::header, |mut client| {
-                let txn = txn.clone();
-                async move { client.txn(txn).await }.boxed()
-            })
-            .await;
+        let send = |mut client: Client| {
+            let txn = txn.clone();
+            async move { client.txn(txn).await }.boxed()
+        };
+        let etcd = &self.etcd;
+        let answer = if ops.is_empty() {
+            // A member that lags may answer this by itself, with an older revision.
+            etcd.request(Kind::Commit, send).await
+        } else {
+            etcd.request_in_order(Kind::Commit, TxnResponse::header, send)
+                .await
+        };
         match answer {
             Ok(answer) if answer.succeeded() => {
                 Ok(revision(answer.header().map_or(0, |h| h.revision())))

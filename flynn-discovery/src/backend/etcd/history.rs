@@ -2,10 +2,11 @@
 //!
 //! The client then fails all requests. It does not pass the older state on: its program would take that for news, and act on it.
 
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 
 use etcd_client::{Client, ResponseHeader};
 use futures::future::BoxFuture;
+use tokio::sync::watch;
 
 use super::{Etcd, Fault, Kind};
 
@@ -13,7 +14,7 @@ use super::{Etcd, Fault, Kind};
 #[derive(Default)]
 pub(super) struct History {
     newest: AtomicI64,
-    is_lost: AtomicBool,
+    is_lost: watch::Sender<bool>,
 }
 
 impl History {
@@ -22,12 +23,17 @@ impl History {
     }
 
     pub(super) fn is_lost(&self) -> bool {
-        self.is_lost.load(SeqCst)
+        *self.is_lost.borrow()
+    }
+
+    /// Resolves when a request has noticed the loss.
+    pub(super) async fn lost(&self) {
+        let _ = self.is_lost.subscribe().wait_for(|it| *it).await;
     }
 }
 
 impl Etcd {
-    /// As [`request`](Self::request), for reads and transactions: their `header` has at least the revision of each earlier answer.
+    /// As [`request`](Self::request), for reads and writes: their `header` has at least the revision of each earlier answer.
     pub(super) async fn request_in_order<T>(
         &self,
         kind: Kind,
@@ -42,7 +48,7 @@ impl Etcd {
             answer = self.request(kind, &send).await?;
         }
         if revision(&answer) < before {
-            if !self.history.is_lost.swap(true, SeqCst) {
+            if !self.history.is_lost.send_replace(true) {
                 tracing::error!("{}", Fault::Lost.certain());
             }
             return Err(Fault::Lost);

@@ -102,7 +102,11 @@ impl Watch {
                 if let Some(event) = waiting.pop_front() {
                     return Ok(Some(event));
                 }
-                match stream.message().await {
+                let message = tokio::select! {
+                    message = stream.message() => message,
+                    () = self.etcd.history.lost() => return Err(Fault::Lost.certain()),
+                };
+                match message {
                     Ok(Some(answer)) if answer.canceled() => {
                         let is_known = answer.compact_revision() == 0;
                         let why = answer.cancel_reason().to_owned();

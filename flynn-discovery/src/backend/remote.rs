@@ -37,7 +37,7 @@ use crate::{
 ///
 /// Requests go to the server that answered last, and to the next one when it refuses a connection. Concurrent commits
 /// share a request; each is carried out or refused on its own. A watch reconnects for ever, and resumes without a reset
-/// if the server remembers the changes.
+/// if the server remembers the changes and was already running at the watch's last event.
 ///
 /// A server that is cut off from the majority keeps its watches open and has no news for them. So a backend with open
 /// watches reads from the store every five seconds, if it has several servers or was redirected, and its watches move
@@ -317,6 +317,7 @@ impl Backend for RemoteBackend {
             store: Arc::clone(&self.store),
             prefix: prefix.clone(),
             after,
+            heard_at: None,
             begun: None,
             lines: None,
             backoff: Backoff::new(FIRST_WAIT, LONGEST_WAIT),
@@ -334,6 +335,8 @@ struct Watch {
     prefix: Prefix,
     /// The last revision that was delivered completely; the next connection resumes after it.
     after: Option<Revision>,
+    /// When the last event came.
+    heard_at: Option<Instant>,
     /// The revision of a reset of which pages are to come.
     begun: Option<Revision>,
     lines: Option<BoxStream<'static, Result<WatchEvent, ClientError>>>,
@@ -367,6 +370,7 @@ impl Watch {
     }
 
     fn note(&mut self, event: &WatchEvent) {
+        self.heard_at = Some(Instant::now());
         (self.after, self.begun) = match event {
             WatchEvent::Reset {
                 revision,
@@ -391,7 +395,10 @@ impl Watch {
                 }
                 let prefix = segment(self.prefix.as_str());
                 let path = match self.after {
-                    Some(after) => format!("/kv/watch?prefix={prefix}&after={after}"),
+                    Some(after) => {
+                        let age_ms = self.heard_at.map_or(0, |at| at.elapsed().as_millis());
+                        format!("/kv/watch?prefix={prefix}&after={after}&age_ms={age_ms}")
+                    }
                     None => format!("/kv/watch?prefix={prefix}"),
                 };
                 let (lines, server) = self

@@ -8,7 +8,7 @@
 //! | `POST /kv/leases` | `{"ttl_ms"}` → `{"granted":{"id","ttl_ms"}}`: the time may be another than was asked for |
 //! | `POST /kv/leases/{lease}` | renews it → nothing |
 //! | `DELETE /kv/leases/{lease}` | → nothing |
-//! | `GET /kv/watch?prefix=&after=` | → lines of JSON: `{"reset":{"entries","revision","has_more"}}`, `{"more":{"entries","has_more"}}` for its further pages, then `{"changes":{"changes","revision"}}`; no reset if the server remembers what came after the revision `after` |
+//! | `GET /kv/watch?prefix=&after=&age_ms=` | → lines of JSON: `{"reset":{"entries","revision","has_more"}}`, `{"more":{"entries","has_more"}}` for its further pages, then `{"changes":{"changes","revision"}}`; no reset if the server remembers what came after the revision `after`, and was already running `age_ms` ago, when the client learnt that revision |
 //! | `GET /kv/limits` | → how much fits into one transaction |
 //!
 //! Values are base64. An error's `code` and `detail` tell exactly which [`Error`] it was.
@@ -21,12 +21,12 @@ use std::{convert::Infallible, panic::resume_unwind, sync::Arc, time::Duration};
 
 use ::http::{Method, header, request::Parts};
 use axum::{
-    extract::{FromRequestParts, Path, Query, Request},
+    extract::{FromRequestParts, Path, Query, Request, State},
     response::{IntoResponse, Response},
 };
 use futures::{FutureExt as _, StreamExt, stream};
 use serde::Deserialize;
-use tokio::{sync::OwnedSemaphorePermit, task::JoinError};
+use tokio::{sync::OwnedSemaphorePermit, task::JoinError, time::Instant};
 
 use self::{
     turns::Turns,
@@ -68,14 +68,19 @@ pub fn kv_router(backend: Arc<dyn Backend>) -> Routes {
         .on(Right::Store, Method::DELETE, "/kv/leases/{id}", revoke)
         .on(Right::Store, Method::GET, "/kv/watch", watch)
         .on(Right::Store, Method::GET, "/kv/limits", limits);
-    let turns = Arc::default();
-    routes.map(|router| router.with_state(Shared { backend, turns }))
+    let shared = Shared {
+        backend,
+        turns: Arc::default(),
+        started_at: Instant::now(),
+    };
+    routes.map(|router| router.with_state(shared))
 }
 
 #[derive(Clone)]
 struct Shared {
     backend: Arc<dyn Backend>,
     turns: Arc<Turns>,
+    started_at: Instant,
 }
 
 /// A request's turn to write. Callers with a key need none.
@@ -219,10 +224,18 @@ struct WatchQuery {
     #[serde(default = "Prefix::root")]
     prefix: Prefix,
     after: Option<Revision>,
+    #[serde(default)]
+    age_ms: u64,
 }
 
-async fn watch(Store(store): Store, Params(query): Params<WatchQuery>) -> Response {
-    let lines = store.watch_pages(&query.prefix, query.after);
+async fn watch(
+    State(shared): State<Shared>,
+    Store(store): Store,
+    Params(query): Params<WatchQuery>,
+) -> Response {
+    // Before this server started, the store may have been restored, and have given the client's revision to another change.
+    let was_running = Duration::from_millis(query.age_ms) <= shared.started_at.elapsed();
+    let lines = store.watch_pages(&query.prefix, query.after.filter(|_| was_running));
     let lines = lines.map(|event| event.map_err(Failure::from));
     ndjson_every(WATCH_KEEP_ALIVE, lines)
 }

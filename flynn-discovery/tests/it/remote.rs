@@ -1,6 +1,6 @@
 //! `RemoteBackend` against a real server over `MemoryBackend`.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use axum::{Router, http::Uri, response::Redirect, routing::get};
@@ -44,11 +44,6 @@ fn key(text: &str) -> Key {
 
 async fn serve(store: &Arc<MemoryBackend>) -> TestServer {
     TestServer::start(kv_router(Arc::clone(store) as Arc<dyn Backend>)).await
-}
-
-async fn serve_again(store: &Arc<MemoryBackend>, addr: SocketAddr) -> TestServer {
-    let app = kv_router(Arc::clone(store) as Arc<dyn Backend>);
-    TestServer::start_at(addr, app).await
 }
 
 /// The keys of a reset, or the keys of changes with their sign.
@@ -318,9 +313,10 @@ async fn a_watch_that_was_redirected_moves_when_the_redirect_leads_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_watch_outlives_restarts_of_the_server_and_misses_nothing() {
+async fn a_watch_outlives_its_connections_and_misses_nothing() {
     let store = Arc::new(MemoryBackend::new());
-    let server = serve(&store).await;
+    let app = kv_router(Arc::clone(&store) as Arc<dyn Backend>);
+    let server = TestServer::start(app.clone()).await;
     let addr = server.addr;
     let remote = RemoteBackend::new(vec![server.url()], None).unwrap();
     let mut watch = remote.watch(&Prefix::parse("w/").unwrap());
@@ -346,14 +342,41 @@ async fn a_watch_outlives_restarts_of_the_server_and_misses_nothing() {
         .put(&key("w/missed"), "1".into(), Condition::Any)
         .await
         .unwrap();
-    let server = serve_again(&store, addr).await;
+    let server = TestServer::start_at(addr, app.clone()).await;
     let event = within(watch.next()).await.unwrap().unwrap();
     assert_eq!(said(&event), "+w/missed");
     server.stop().await;
     store.delete(&key("w/a"), Condition::Any).await.unwrap();
-    let server = serve_again(&store, addr).await;
+    let server = TestServer::start_at(addr, app.clone()).await;
     let event = within(watch.next()).await.unwrap().unwrap();
     assert_eq!(said(&event), "-w/a");
+    server.stop().await;
+}
+
+/// The store may have been restored meanwhile, and have used the watch's revision again.
+#[tokio::test]
+async fn a_watch_begins_anew_at_a_server_that_started_after_its_last_event() {
+    let store = Arc::new(MemoryBackend::new());
+    let write = async |name| {
+        let ops = vec![Op::put(key(name), "1")];
+        store.commit(vec![], ops).await.unwrap();
+    };
+    let server = serve(&store).await;
+    let addr = server.addr;
+    let remote = RemoteBackend::new(vec![server.url()], None).unwrap();
+    let mut watch = remote.watch(&Prefix::root());
+    let mut next = async || said(&within(watch.next()).await.unwrap().unwrap());
+    write("a").await;
+    assert_eq!(next().await, "reset a");
+
+    server.kill().await;
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(60)).await;
+    tokio::time::resume();
+    write("b").await;
+    let app = kv_router(Arc::clone(&store) as Arc<dyn Backend>);
+    let server = TestServer::start_at(addr, app).await;
+    assert_eq!(next().await, "reset a b");
     server.stop().await;
 }
 

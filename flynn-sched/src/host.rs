@@ -53,7 +53,8 @@ pub struct Host {
     /// when its replacement is up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_by_ms: Option<u64>,
-    /// Why it takes no new jobs although it is alive, such as a full disk; those it has stay.
+    /// Why it takes no new jobs although it is alive, such as a full disk. Its jobs stay, but those of services that are
+    /// restarting may be replaced elsewhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unhealthy: Option<String>,
     /// The addresses of the hosts that it hears nothing from on the jobs' network, dead ones included. Schedulers ignore this.

@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    ClusterState, Group, HostId, Job, Phase,
+    ClusterState, Exceeded, Group, GroupKind, HostId, Job, Phase,
     clock::millis,
     scheduler::{Proposal, ServiceScheduler, backoff::ended_ms},
     state::HostState,
@@ -17,8 +17,8 @@ use crate::{
 pub(super) struct Roster<'s> {
     /// Jobs that count as present: they run, are starting, or lost their host only a moment ago.
     pub(super) staying: Vec<&'s Arc<Job>>,
-    /// Jobs that run and are to be replaced: their host drains or has a taint against them, the cell moves them, or the
-    /// group's description has changed.
+    /// Jobs that are to be replaced: their host drains or has a taint against them, they are stranded, the cell moves them,
+    /// or the group's description has changed.
     pub(super) leaving: Vec<&'s Arc<Job>>,
     /// How many jobs this round preempts, or stops first. They are replaced once that is committed.
     pub(super) giving_way: usize,
@@ -46,7 +46,11 @@ impl<'s> Roster<'s> {
                 // It counts no more, and has not said yet that it stopped.
             } else if proposal.stopped.contains(&job.id) {
                 roster.giving_way += 1;
-            } else if must_leave(job, host) || job.is_moving() || !job.is_current(group) {
+            } else if must_leave(job, host)
+                || is_stranded(job, host, group)
+                || job.is_moving()
+                || !job.is_current(group)
+            {
                 roster.leaving.push(job);
             } else {
                 roster.staying.push(job);
@@ -104,6 +108,17 @@ impl<'s> Roster<'s> {
 /// Must the job leave its host, because the host drains or has a taint that drives the job out?
 pub(super) fn must_leave(job: &Job, host: Option<&HostState>) -> bool {
     host.is_some_and(|host| host.host.is_draining || host.host.drives_out(&job.spec).is_some())
+}
+
+/// Does a job of a service wait for its restart on an unhealthy host, although it could run on another one?
+///
+/// A job that was killed for filling the disk is not stranded: it would fill the disk of one host after the other.
+fn is_stranded(job: &Job, host: Option<&HostState>, group: &Group) -> bool {
+    job.status.phase == Phase::Restarting
+        && host.is_some_and(|host| host.host.unhealthy.is_some())
+        && matches!(group.kind, GroupKind::Service { .. })
+        && job.spec.volumes.is_empty()
+        && !matches!(job.status.exceeded.as_deref(), Some(Exceeded::Disk { .. }))
 }
 
 /// Has the host been lost for longer than the grace? If it has been lost for less, asks to look again.

@@ -22,6 +22,7 @@ mod quotas;
 mod rebalancing;
 mod releases;
 mod remote;
+mod restarting;
 mod rules;
 mod safety;
 mod services;

@@ -1,0 +1,150 @@
+//! Jobs of services that wait for their restart: when they are replaced, and when they stay.
+
+use std::sync::Arc;
+
+use flynn_sched::{
+    ClusterState, Exceeded, Group, GroupKind, Host, JobStatus, Phase, Transaction,
+    scheduler::{Agenda, SeededIds, ServiceScheduler},
+    spec::Volume,
+};
+
+use crate::fixture::{group, host, phase};
+
+/// A cell with one agenda for the whole story, so that the scheduler sees only the groups that a change concerns.
+struct Cell {
+    state: ClusterState,
+    agenda: Agenda,
+    ids: SeededIds,
+}
+
+impl Cell {
+    /// The group on host `a`, which has 10 MiB.
+    fn with(group: Group) -> Self {
+        let mut cell = Self {
+            state: ClusterState::default(),
+            agenda: Agenda::default(),
+            ids: SeededIds::new(1),
+        };
+        cell.join(host("a", 10));
+        cell.put(group);
+        cell
+    }
+
+    fn join(&mut self, host: Host) {
+        self.state = self.state.host_joined(host, 0).unwrap();
+        self.settle();
+    }
+
+    fn put(&mut self, group: Group) {
+        let put = Transaction::on(&self.state).put_group(group);
+        self.state = self.state.apply(&put).unwrap().state;
+        self.settle();
+    }
+
+    /// Host `a` reports on its only job.
+    fn report(&mut self, status: JobStatus) {
+        let on_a = self.state.jobs().find(|job| job.host.as_str() == "a");
+        let job = Arc::clone(on_a.unwrap());
+        self.state = self
+            .state
+            .reported(&job.host, vec![(job.id.clone(), status)]);
+        self.settle();
+    }
+
+    fn settle(&mut self) {
+        let mut scheduler = ServiceScheduler::new();
+        for _ in 0..10 {
+            let proposed = self
+                .agenda
+                .round(&mut scheduler, &self.state, 60_000, &mut self.ids);
+            if proposed.is_empty() {
+                return;
+            }
+            for transaction in proposed {
+                self.state = self.state.apply(&transaction).unwrap().state;
+            }
+        }
+        panic!("the scheduler does not come to rest");
+    }
+
+    /// The host of each job, and whether the job was told to stop.
+    fn jobs(&self) -> Vec<(&str, bool)> {
+        let jobs = self.state.jobs();
+        let mut jobs: Vec<_> = jobs
+            .map(|job| (job.host.as_str(), job.is_stopping))
+            .collect();
+        jobs.sort_unstable();
+        jobs
+    }
+}
+
+fn service(mib: u64) -> Group {
+    group("g", GroupKind::Service { count: 1 }, mib)
+}
+
+fn unhealthy(id: &str) -> Host {
+    Host {
+        unhealthy: Some("the Docker Engine does not answer".to_owned()),
+        ..host(id, 10)
+    }
+}
+
+#[test]
+fn a_job_leaves_an_unhealthy_host_only_when_it_is_restarting() {
+    let mut cell = Cell::with(service(10));
+    cell.join(host("b", 10));
+    cell.report(phase(Phase::Up));
+    cell.join(unhealthy("a"));
+    assert_eq!(cell.jobs(), [("a", false)]);
+    cell.report(phase(Phase::Restarting));
+    assert_eq!(cell.jobs(), [("a", true), ("b", false)]);
+}
+
+#[test]
+fn a_restarting_job_leaves_its_host_only_when_that_is_unhealthy() {
+    let mut cell = Cell::with(service(10));
+    cell.join(host("b", 10));
+    cell.report(phase(Phase::Restarting));
+    assert_eq!(cell.jobs(), [("a", false)]);
+    cell.join(unhealthy("a"));
+    assert_eq!(cell.jobs(), [("a", true), ("b", false)]);
+}
+
+#[test]
+fn a_restarting_job_stays_on_an_unhealthy_host_while_no_other_can_take_it() {
+    let mut cell = Cell::with(service(10));
+    cell.join(unhealthy("b"));
+    cell.join(host("small", 5));
+    cell.report(phase(Phase::Restarting));
+    cell.join(unhealthy("a"));
+    assert_eq!(cell.jobs(), [("a", false)]);
+    cell.join(host("a", 10));
+    assert_eq!(cell.jobs(), [("a", false)]);
+    cell.join(unhealthy("a"));
+    cell.join(host("b", 10));
+    assert_eq!(cell.jobs(), [("a", true), ("b", false)]);
+}
+
+#[test]
+fn a_job_that_has_a_volume_or_filled_the_disk_stays_on_an_unhealthy_host() {
+    let mut with_volume = service(10);
+    Arc::make_mut(&mut with_volume.spec).volumes = vec![Volume {
+        name: "data".to_owned(),
+        owner: "g".to_owned(),
+        ..Volume::default()
+    }];
+    let filled = Box::new(Exceeded::Disk {
+        limit_bytes: 1,
+        used_bytes: 2,
+    });
+    for (group, exceeded) in [(with_volume, None), (service(10), Some(filled))] {
+        let mut cell = Cell::with(group);
+        cell.join(host("b", 10));
+        cell.join(unhealthy("a"));
+        cell.report(JobStatus {
+            exceeded,
+            ..phase(Phase::Restarting)
+        });
+        assert_eq!(cell.jobs(), [("a", false)]);
+    }
+}

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::{
-    ClusterState, Group, GroupStatus, Job, Phase,
+    ClusterState, Group, GroupStatus, Job, Phase, Placer,
     budget::Budget,
     clock::millis,
     placement::{Need, Obstacle, obstacle},
@@ -35,7 +35,7 @@ pub(super) fn schedule(
         }
     }
     stop_surplus(cell, proposal, &roster, count);
-    let kept = release_leaving(cell, proposal, &roster, count);
+    let mut kept = release_leaving(cell, proposal, &roster, count);
     roster.clear_lost(cell, count == 0, proposal);
     // Each failure holds back one job, so a large service that keeps failing needs a longer history.
     let now_ms = proposal.now_ms();
@@ -56,6 +56,7 @@ pub(super) fn schedule(
     if started < allowed {
         proposal.wait_for_room(group);
         let lacking = wanted - started;
+        let lacking = stop_crashing(proposal, group, &scheduler.placer, &mut kept, lacking);
         // A job that moves only for balance can stay: preempt nobody for it.
         let movers = kept.iter().filter(|job| job.is_moving());
         let movers = movers.filter(|job| !must_leave(job, cell.host(&job.host)));
@@ -90,6 +91,36 @@ fn has_open_host(cell: &ClusterState, group: &Group) -> bool {
     let need = Need::of(group);
     cell.hosts()
         .any(|host| obstacle(host, &need).is_none_or(|found| found > Obstacle::Unhealthy))
+}
+
+/// Stops outdated jobs that wait for their restart, if a new job fits in the place of each, and takes them out of `kept`.
+/// Returns how many jobs lack room after that.
+fn stop_crashing(
+    proposal: &mut Proposal<'_>,
+    group: &Group,
+    placer: &Placer,
+    kept: &mut Vec<&Arc<Job>>,
+    mut lacking: usize,
+) -> usize {
+    let need = Need::of(group);
+    kept.retain(|job| {
+        if lacking == 0 || job.status.phase != Phase::Restarting || job.is_current(group) {
+            return true;
+        }
+        let board = proposal.board();
+        board.release(&job.host, &group.id, &job.spec);
+        let host = board.host(&job.host);
+        let fits = host.is_some_and(|host| placer.admits(&need, host))
+            && board.quota_exceeded(&group.spec).is_none();
+        // The room is free only when the job has ended.
+        board.claim(&job.host, &group.id, &job.spec);
+        if fits {
+            proposal.stop(&group.id, &job.id);
+            lacking -= 1;
+        }
+        !fits
+    });
+    lacking
 }
 
 /// Lets jobs go from hosts that must be emptied although there is no room for them elsewhere, if their group says how many

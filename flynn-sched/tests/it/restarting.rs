@@ -148,3 +148,18 @@ fn a_job_that_has_a_volume_or_filled_the_disk_stays_on_an_unhealthy_host() {
         assert_eq!(cell.jobs(), [("a", false)]);
     }
 }
+
+#[test]
+fn an_outdated_job_that_is_restarting_gives_its_room_to_a_successor_that_fits() {
+    let mut cell = Cell::with(service(10));
+    cell.report(phase(Phase::Restarting));
+    cell.put(service(11));
+    assert_eq!(cell.jobs(), [("a", false)], "the successor is too large");
+    cell.report(phase(Phase::Up));
+    cell.put(service(9));
+    assert_eq!(cell.jobs(), [("a", false)], "it is up");
+    cell.report(phase(Phase::Restarting));
+    assert_eq!(cell.jobs(), [("a", true)]);
+    cell.report(phase(Phase::Done));
+    assert_eq!(cell.jobs(), [("a", false), ("a", true)]);
+}

@@ -50,6 +50,10 @@ impl RebalanceScheduler {
     ) -> Option<(&'s Arc<Job>, HostId)> {
         let (need, budget) = (Need::of(group), Budget::of(cell, group));
         let board = proposal.board();
+        // The new job starts before the old one stops, so the quota must allow both.
+        if board.quota_exceeded(&group.spec).is_some() {
+            return None;
+        }
         let mut best: Option<(f64, &Arc<Job>, usize)> = None;
         let mut tried: Vec<&HostId> = Vec::new();
         for job in cell

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use flynn_sched::{
     Group, GroupKind, Namespace, SimCluster, Transaction,
     quota::Quota,
-    scheduler::{BatchScheduler, ServiceScheduler},
+    scheduler::{BatchScheduler, RebalanceScheduler, ServiceScheduler},
     transaction::Change,
 };
 use futures::executor::block_on;
@@ -141,4 +141,27 @@ fn an_omni_group_and_a_batch_are_bound_by_it_too() {
         blocked(&cell, "omni").as_deref(),
         Some(says.replace('2', "3").as_str())
     );
+}
+
+#[test]
+fn no_move_is_proposed_while_the_quota_has_no_room_for_one_more_job() {
+    let cell = SimCluster::new(1);
+    cell.join(host("a", 1000)).unwrap();
+    limit(
+        &cell,
+        Quota {
+            jobs: Some(2),
+            ..team()
+        },
+    );
+    cell.put_group(of_team(group("g", GroupKind::Service { count: 2 }, 10)));
+    let (mut services, mut rebalancing) = (ServiceScheduler::new(), RebalanceScheduler::new());
+    cell.run(&mut [&mut services], 10 * SECOND);
+    cell.join(host("b", 1000)).unwrap();
+    let proposed = cell.counters().proposed;
+    cell.run(&mut [&mut services, &mut rebalancing], 600 * SECOND);
+    assert_eq!(cell.counters().proposed, proposed, "{}", cell.log());
+    limit(&cell, team());
+    cell.run(&mut [&mut services, &mut rebalancing], 600 * SECOND);
+    assert_eq!((cell.counters().started, live(&cell, "g")), (3, 2));
 }

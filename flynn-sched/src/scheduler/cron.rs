@@ -108,9 +108,15 @@ fn schedule(
     };
     let now_ms = proposal.now_ms();
     let active = runs.iter().filter(|run| !run.is_complete).count();
-    let is_full = cron.overlap == Overlap::Allow && is_full(cron, active);
+    // With `Forbid`, one active run is normal until the next one is due.
+    let next_ms = known.last_run_ms.and_then(|ms| timetable.next_after(ms));
+    let is_overdue = next_ms.is_some_and(|ms| ms <= now_ms);
+    let is_held = is_full(cron, active) && (cron.overlap == Overlap::Allow || is_overdue);
     let status_at = |decided_ms, last_run_ms| GroupStatus {
-        blocked: is_full.then(|| format!("{active} runs have not ended, so no other begins")),
+        blocked: is_held.then(|| match active {
+            1 => "an earlier run has not ended, so no other begins".to_owned(),
+            _ => format!("{active} runs have not ended, so no other begins"),
+        }),
         decided_ms: Some(decided_ms),
         next_run_ms: timetable.next_after(decided_ms),
         last_run_ms,

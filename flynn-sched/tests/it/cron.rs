@@ -429,6 +429,21 @@ fn runs_that_would_overlap_are_left_out_delayed_allowed_or_replace_the_earlier_o
 }
 
 #[test]
+fn a_group_that_skips_runs_because_one_hangs_says_so() {
+    let cell = a_cell();
+    cell.put_group(cron("*/10 * * * *", |_| ()));
+    let first = group_id("c.20231114T222000Z");
+    cell.behave(first, Behaviour::Completes(25 * MINUTE));
+    run(&cell, 10 * MINUTE);
+    assert_eq!(status(&cell.state()).blocked, None, "none is skipped yet");
+    run(&cell, 10 * MINUTE);
+    let why = status(&cell.state()).blocked.unwrap();
+    assert!(why.contains("an earlier run has not ended"), "{why}");
+    run(&cell, 15 * MINUTE);
+    assert_eq!(status(&cell.state()).blocked, None);
+}
+
+#[test]
 fn runs_that_never_end_are_no_more_than_a_few_at_once() {
     let cell = a_cell();
     cell.put_group(cron("*/10 * * * *", |cron| {

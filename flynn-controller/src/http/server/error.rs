@@ -42,18 +42,50 @@ pub(in crate::http) fn failure(error: Error) -> Failure {
             flynn_sched::Error::Conflict { .. } => {
                 Failure::conflict(source.to_string()).with_retry()
             }
-            _ if source.is_transient() => {
-                Failure::unavailable("the cell cannot be reached just now")
-            }
+            _ if source.is_transient() => unavailable("the cell", &source),
             _ => Failure::unknown(&source),
         },
         Error::Routes(source) => {
             if source.is_transient() {
-                Failure::unavailable("the routes cannot be reached just now")
+                unavailable("the routes", &source)
             } else {
                 Failure::unknown(&source)
             }
         }
         Error::ClaimLost { .. } | Error::Damaged { .. } => Failure::unknown(&error),
+    }
+}
+
+/// The answer to a transient error. If the store is the cause, its message is shown: it may name a remedy, as for a full disk.
+fn unavailable(what: &str, error: &dyn std::error::Error) -> Failure {
+    let cause = error.source();
+    match cause.and_then(|it| it.downcast_ref::<flynn_discovery::Error>()) {
+        Some(cause) => Failure::unavailable(cause.to_string()),
+        None => Failure::unavailable(format!("{what} cannot be reached just now")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_of_the_store_is_named_through_errors_of_the_cell_and_of_routes() {
+        let full = || flynn_discovery::Error::Unavailable {
+            backend: "raft",
+            why: "no space is left: make room".to_owned(),
+        };
+        let of_cell = Error::Cluster(flynn_sched::Error::Store {
+            operation: "committing a transaction",
+            is_transient: true,
+            source: Box::new(full()),
+        });
+        let of_routes = Error::Routes(flynn_router::Error::Discovery {
+            operation: "adding a route",
+            source: full(),
+        });
+        for error in [of_cell, of_routes] {
+            assert_eq!(failure(error), Failure::unavailable(full().to_string()));
+        }
     }
 }

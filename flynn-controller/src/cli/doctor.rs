@@ -226,7 +226,17 @@ impl Findings {
             };
             if deployment.status != DeploymentStatus::Complete {
                 let releases = client.releases(&app.id).await?;
-                self.add(&app.name, deployment_problem(app, &releases, &deployment));
+                let has_release = releases
+                    .iter()
+                    .any(|it| app.release.as_ref() == Some(&it.id) && !it.processes.is_empty());
+                let is_taken_back = has_release && deployment.status == DeploymentStatus::Failed;
+                match deployment_problem(app, &releases, &deployment) {
+                    // Whether the earlier release is healthy shows in its jobs.
+                    Some(problem) if is_taken_back => {
+                        note(&format!("{}: {}", app.name, problem.cause));
+                    }
+                    problem => self.add(&app.name, problem),
+                }
             }
         }
         Ok(())

@@ -268,6 +268,24 @@ async fn the_doctor_of_one_app_says_that_it_skips_the_hosts() {
 }
 
 #[tokio::test]
+async fn the_doctor_only_mentions_a_deployment_that_was_taken_back() {
+    let mut world = World::with_hosts(1).await;
+    let _controller = world.controller();
+    let user = world.user().await;
+    let old = world.blog(1).await;
+    let app = world.platform.app("blog").await.unwrap();
+    let next = world.platform.create_release(release_of(&app, "crash"));
+    let next = next.await.unwrap();
+    let deployment = world.platform.deploy("blog", &next.id).await.unwrap();
+    crate::deploy::ended(world.store(), &deployment).await;
+    world.until_up(&old, "web", 1).await;
+    let doctor = user.flynn("-a blog doctor").await;
+    assert!(doctor.status.success(), "{doctor:?}");
+    let told = String::from_utf8(doctor.stderr).unwrap();
+    assert!(told.contains("blog: The deployment of v2 failed"), "{told}");
+}
+
+#[tokio::test]
 async fn a_paused_deployment_is_named_and_no_false_alarm_raised() {
     let mut world = World::with_hosts(1).await;
     let _controller = world.controller();

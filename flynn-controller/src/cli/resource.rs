@@ -48,13 +48,24 @@ pub(super) async fn run(context: &Context, command: Option<ResourceCommand>) -> 
                 name,
                 config,
             };
+            let before = client.resources(&app.name).await?;
             // Each server of the provider waits for a primary in turn. Only then does the answer name the cause.
             let patient = patient_client(context)?;
-            about(
+            let added = about(
                 &format!("provider {provider}"),
                 "`flynn provider` lists those that there are",
                 patient.add_resource(&provider, &new).await,
-            )?
+            )?;
+            let first = before.iter().find(|it| {
+                it.provider == added.provider && it.id != added.id && it.removed_at.is_none()
+            });
+            if let Some(first) = first {
+                let (app, first, name) = (&app.name, &first.name, &added.name);
+                note(&format!(
+                    "{app} has {first} already, whose variables stay as they are. {name} is another, empty database. If you did not want it, an operator removes it with `flynn -a {app} resource remove {name}`."
+                ));
+            }
+            added
         }
         ResourceCommand::Attach { resource, .. } | ResourceCommand::Restore { resource } => {
             let all = client.all_resources().await?;

@@ -123,7 +123,8 @@ async fn no_empty_database_takes_the_place_of_one_that_is_half_removed() {
     assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
     assert_eq!(databases.count(), 1);
     user.says(remedy).await;
-    user.says("-a shop resource add postgres").await;
+    let told = user.is_told("-a shop resource add postgres").await;
+    assert!(told.contains("shop has shop-postgres already"), "{told}");
     assert_eq!(databases.count(), 2);
 }
 

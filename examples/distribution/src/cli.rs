@@ -4,7 +4,8 @@ mod removal;
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    io::{ErrorKind, Read as _},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpStream, UdpSocket},
     path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
@@ -214,6 +215,7 @@ pub fn main() -> ExitCode {
         command => program::command("flynn-host", async {
             let is_joining = matches!(command, Command::Join { .. });
             let outcome = operate(&cli.data_dir, format, command).await;
+            let outcome = outcome.map_err(|error| point_to_log(&cli.data_dir, error));
             outcome.map_err(|error| match is_joining || may_command(&cli.data_dir) || !is_refusal(&error) {
                 true => error,
                 false => error.context(format!(
@@ -223,6 +225,31 @@ pub fn main() -> ExitCode {
             })
         }),
     }
+}
+
+/// Adds the remedy if the daemon does not serve yet: it waits for an external store, and only its log says why.
+fn point_to_log(data_dir: &Path, error: anyhow::Error) -> anyhow::Error {
+    const PATIENCE: Duration = Duration::from_secs(2);
+    let is_waiting = Settings::load(data_dir).is_ok_and(|settings| {
+        let own = SocketAddr::new(settings.addr, DISCOVERY_PORT);
+        settings.store.is_some() && only_listens(own, PATIENCE)
+    });
+    match is_waiting {
+        true => anyhow::anyhow!(
+            "{error:#}; the daemon of this host may be waiting for the store, and its log says why: `journalctl -u flynn-host`"
+        ),
+        false => error,
+    }
+}
+
+/// Is the port open, but not served? A server closes a connection that ends without a request.
+fn only_listens(addr: SocketAddr, patience: Duration) -> bool {
+    let read = TcpStream::connect_timeout(&addr, patience).and_then(|mut stream| {
+        stream.set_read_timeout(Some(patience))?;
+        stream.shutdown(Shutdown::Write)?;
+        stream.read(&mut [0])
+    });
+    read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
 /// The other hosts that had the store when this one last asked.
@@ -546,11 +573,21 @@ fn operator(data_dir: &Path, settings: &Settings) -> Result<Operator> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::{net::TcpListener, time::Duration};
 
     use clap::Parser as _;
 
     use super::{Cli, Command, HostId, Network};
+
+    #[test]
+    fn a_daemon_that_only_listens_is_told_from_one_that_serves() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = listener.local_addr().unwrap();
+        assert!(super::only_listens(addr, Duration::from_millis(20)));
+        let server = std::thread::spawn(move || listener.incoming().take(2).for_each(drop));
+        assert!(!super::only_listens(addr, Duration::from_secs(30)));
+        server.join().unwrap();
+    }
 
     #[test]
     fn the_kernel_of_debian_12_does_not_limit_ports() {

@@ -75,6 +75,8 @@ async fn carry<S: AsyncRead + AsyncWrite + Unpin>(
 
 /// Copies bytes both ways, and returns how many went up and down. The connections may be silent for ever while the backend's side
 /// is open. After its end the client may go on sending, until no bytes have moved for between one and two `idle_timeout`s.
+///
+/// After an error, a side that has not got the other's end is reset when it is dropped.
 pub(super) async fn join_raw(
     stream: &mut TcpStream,
     backend: &mut TcpStream,
@@ -82,7 +84,12 @@ pub(super) async fn join_raw(
 ) -> io::Result<(u64, u64)> {
     let activity = &Activity::new();
     let mut client = Watched { stream, activity };
-    let copying = copy_bidirectional_with_sizes(&mut client, backend, Buffer::LARGE, Buffer::LARGE);
+    let mut backend = Watched {
+        stream: backend,
+        activity: &Activity::new(),
+    };
+    let copying =
+        copy_bidirectional_with_sizes(&mut client, &mut backend, Buffer::LARGE, Buffer::LARGE);
     let abandoned = async {
         while activity.has_moved.swap(false, Ordering::Relaxed)
             || !activity.is_shut_down.load(Ordering::Relaxed)
@@ -90,16 +97,23 @@ pub(super) async fn join_raw(
             sleep(idle_timeout).await;
         }
     };
-    tokio::select! {
+    let copied = tokio::select! {
         copied = copying => copied,
         () = abandoned => Err(io::ErrorKind::TimedOut.into()),
+    };
+    // A clean end would make a cut-off stream look whole. A whole stream gets no reset, which would discard its unsent bytes.
+    for side in [client, backend] {
+        if !side.activity.is_shut_down.load(Ordering::Relaxed) {
+            let _ = side.stream.set_zero_linger();
+        }
     }
+    copied
 }
 
-/// What has happened on a client's connection.
+/// What has happened on a connection.
 struct Activity {
     has_moved: AtomicBool,
-    /// The backend's end was passed on to the client.
+    /// The other side's end was passed on to this connection.
     is_shut_down: AtomicBool,
 }
 

@@ -1,6 +1,7 @@
 //! TCP routes.
 
 use std::{
+    io::ErrorKind,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::atomic::{AtomicU16, Ordering},
     time::Duration,
@@ -9,7 +10,7 @@ use std::{
 use flynn_discovery::backend::Condition;
 use flynn_router::{Limits, Route, RouteStore as _};
 use tokio::{
-    io::AsyncWriteExt as _,
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
 };
 
@@ -120,6 +121,35 @@ async fn silence_ends_a_connection_only_after_the_backend_has_closed_its_side() 
     // The client stays, and says no more.
     long_silence().await;
     backend.ended().await;
+}
+
+#[tokio::test]
+async fn a_reset_of_one_side_reaches_the_other_as_a_reset() {
+    let listener = TcpListener::bind((IP, 0)).await.unwrap();
+    let port = free_port().await;
+    let route = Route::tcp(port, service("db")).unwrap();
+    let scene = Scene::new().route(route).await;
+    let _stage = start(scene.instance("db", listener.local_addr().unwrap()).await).await;
+    for side in ["client", "backend"] {
+        let client = Client::connect(SocketAddr::new(IP, port)).await;
+        let accepted = within("the router's connection", listener.accept()).await;
+        let backend = Client::new(accepted.unwrap().0);
+        let (mut sender, mut receiver) = match side {
+            "client" => (client, backend),
+            _ => (backend, client),
+        };
+        sender.send("half").await;
+        let half = within("the first bytes", receiver.exactly(4)).await;
+        assert_eq!(half.unwrap(), b"half");
+        sender.stream.set_zero_linger().unwrap();
+        drop(sender);
+        let end = within("the reset", receiver.stream.read_u8()).await;
+        assert_eq!(
+            end.unwrap_err().kind(),
+            ErrorKind::ConnectionReset,
+            "{side}"
+        );
+    }
 }
 
 #[tokio::test]

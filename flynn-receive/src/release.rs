@@ -228,10 +228,13 @@ fn takes_datagrams(name: &str) -> bool {
 }
 
 fn uses_port(command: &str) -> bool {
-    command.match_indices("$PORT").any(|(at, word)| {
+    let mut uses = command
+        .match_indices("$PORT")
+        .chain(command.match_indices("${PORT"));
+    uses.any(|(at, word)| {
         let next = command[at + word.len()..].bytes().next();
         !next.is_some_and(|b| b.is_ascii_alphanumeric() || b == b'_')
-    }) || command.contains("${PORT")
+    })
 }
 
 /// The process types `grpc` and `*-grpc` speak HTTP/2 from the first byte on.
@@ -321,7 +324,7 @@ mod tests {
             ("admin-web", "./b"),
             ("Echo_2", "./c \"$PORT\""),
             ("braced", "./c ${PORT:-1}"),
-            ("worker", "./d $PORTS"),
+            ("worker", "./d $PORTS ${PORTAL_URL}"),
             ("api-grpc", "./f"),
             ("dns-udp", "./e $PORT"),
         ]);

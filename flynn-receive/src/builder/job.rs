@@ -5,11 +5,13 @@
 
 use std::{collections::BTreeMap, path::Path, process::ExitCode, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use flynn_discovery::{Credentials, one_line};
 use serde::{Deserialize, Serialize};
 use tokio::{
-    io::AsyncWriteExt,
+    io::{AsyncWrite, AsyncWriteExt},
     signal::unix::{SignalKind, signal},
+    sync::mpsc,
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
@@ -65,36 +67,49 @@ pub(crate) const JOB_ORDER_VARIABLE: &str = "FLYNN_BUILD";
 ///
 /// Writes what happens to standard output. A stopped job (`SIGTERM`) stops the programs it runs.
 pub async fn main_in_job(dir: &Path, vars: BTreeMap<String, String>) -> ExitCode {
-    let (console, mut written) = Console::lossless();
-    let printing = async {
-        let mut stdout = tokio::io::stdout();
-        while let Some(bytes) = written.recv().await {
-            // Ignore errors: without a reader, the build goes on until it is stopped.
-            let _ = stdout.write_all(&bytes).await;
-            let _ = stdout.flush().await;
-        }
-    };
+    let (console, written) = Console::lossless();
     let building = async move {
         let cancel = CancellationToken::new();
         let build = build(dir, &vars, &console, &cancel);
-        let result = tokio::select! {
+        tokio::select! {
             result = build => result,
             () = terminated() => {
                 // Dropping the build has killed its programs.
                 Err(Error::Stopped { what: "the build" })
             }
-        };
-        let (report, code) = match result {
-            Ok(report) => (report, ExitCode::SUCCESS),
-            Err(error) => (JobReport::Refused(one_line(&error)), ExitCode::FAILURE),
-        };
-        if let Ok(json) = serde_json::to_string(&report) {
-            console.line(format!("{REPORT_PREFIX}{json}")).await;
         }
-        code
     };
-    let (code, ()) = tokio::join!(building, printing);
+    let mut stdout = tokio::io::stdout();
+    let (result, ()) = tokio::join!(building, print_lines(written, &mut stdout));
+    let (report, code) = match result {
+        Ok(report) => (report, ExitCode::SUCCESS),
+        Err(error) => (JobReport::Refused(one_line(&error)), ExitCode::FAILURE),
+    };
+    if let Ok(json) = serde_json::to_string(&report) {
+        print(format!("{REPORT_PREFIX}{json}\n").as_bytes(), &mut stdout).await;
+    }
     code
+}
+
+/// Prints the build's output, and ends its last line: the receiver finds the report only at the start of a line.
+async fn print_lines(
+    mut written: mpsc::Receiver<Bytes>,
+    to: &mut (impl AsyncWrite + Send + Unpin),
+) {
+    let mut last = b'\n';
+    while let Some(bytes) = written.recv().await {
+        last = bytes.last().copied().unwrap_or(last);
+        print(&bytes, to).await;
+    }
+    if last != b'\n' {
+        print(b"\n", to).await;
+    }
+}
+
+async fn print(bytes: &[u8], to: &mut (impl AsyncWrite + Send + Unpin)) {
+    // Ignore errors: without a reader, the build goes on until it is stopped.
+    let _ = to.write_all(bytes).await;
+    let _ = to.flush().await;
 }
 
 async fn build(
@@ -205,5 +220,22 @@ async fn terminated() {
             terminate.recv().await;
         }
         Err(_) => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_report_begins_a_line_even_if_the_build_did_not_end_its_last_one() {
+        for output in ["failed", "failed\n"] {
+            let (console, written) = Console::lossless();
+            console.write(output).await;
+            drop(console);
+            let mut printed = Vec::<u8>::new();
+            print_lines(written, &mut printed).await;
+            assert_eq!(printed, b"failed\n");
+        }
     }
 }

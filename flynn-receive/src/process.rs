@@ -14,7 +14,7 @@ use tokio::{
     io::AsyncReadExt,
     net::unix::pipe,
     process::{Child, Command},
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, sleep, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -119,7 +119,9 @@ async fn follow(
         }
     };
     // A child of the program may hold the pipe open: read the remaining output, but do not wait for the pipe's end.
-    while let Ok(Ok(Some(bytes))) = timeout(LAST_WORDS, read(output)).await {
+    // Bytes that are ready are read after the deadline, too, so a slow console loses none.
+    let deadline = Instant::now() + LAST_WORDS;
+    while let Ok(Ok(Some(bytes))) = timeout_at(deadline, read(output)).await {
         console.write(bytes).await;
     }
     Ok(status)
@@ -171,3 +173,24 @@ impl Drop for Group {
 
 const LAST_WORDS: Duration = Duration::from_millis(500);
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_child_that_keeps_writing_does_not_hold_up_a_program_that_has_ended() {
+        let (console, _written) = Console::new();
+        let cancel = CancellationToken::new();
+        let launcher = Launcher {
+            group: ProcessGroup::Own,
+            console: &console,
+            deadline: Instant::now() + Duration::from_secs(20),
+            cancel: &cancel,
+        };
+        let mut command = Command::new("sh");
+        command.args(["-c", "while echo alive; do sleep 0.2; done &"]);
+        let ended = launcher.run("the build", command).await;
+        assert!(ended.unwrap().success());
+    }
+}

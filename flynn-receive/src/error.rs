@@ -2,10 +2,7 @@
 
 use std::io;
 
-use crate::blob;
-
-/// A boxed error of a lower layer.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
+use crate::{BoxError, blob};
 
 /// The result of an operation of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

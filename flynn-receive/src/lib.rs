@@ -24,7 +24,8 @@ mod static_server;
 mod submodules;
 
 pub use console::Console;
-pub use error::{BoxError, Error, Result};
+pub use error::{Error, Result};
+pub use flynn_discovery::BoxError;
 #[doc(no_inline)]
 pub use flynn_host::blob;
 pub use git::MAX_PUSH_BYTES;

@@ -130,7 +130,7 @@ impl Store {
             let target = self.release_of(&stored.value.id, release).await?;
             let mut txn = Txn::default();
             self.expect_alive(&mut txn, &stored.value).await?;
-            let current = stored.value.release.as_ref().unwrap_or(&target.value.id);
+            let current = stored.value.release.as_deref().unwrap_or_default();
             self.expect_not_deploying(&mut txn, &stored.value, current)
                 .await?;
             txn.unchanged(&target);

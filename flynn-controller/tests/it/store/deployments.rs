@@ -275,6 +275,24 @@ async fn a_release_that_is_being_deployed_is_not_scaled() {
     }
 }
 
+/// The end of the deployment would undo that release, and leave its jobs running.
+#[tokio::test]
+async fn no_release_is_made_current_during_the_first_deployment() {
+    let store = store();
+    let app = an_app(&store, "blog").await;
+    let (first, other) = (a_release(&store, &app).await, a_release(&store, &app).await);
+    let new = NewDeployment {
+        processes: counts(&[("web", 1)]),
+        ..NewDeployment::of(first.id)
+    };
+    store.create_deployment("blog", &new).await.unwrap();
+    let refused = store.set_release("blog", &other.id).await;
+    assert!(
+        matches!(refused, Err(Error::Conflict { .. })),
+        "{refused:?}"
+    );
+}
+
 /// One that was lost, and taken by another, is not enough.
 #[tokio::test]
 async fn an_advance_needs_the_claim() {

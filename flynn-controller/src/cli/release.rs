@@ -103,7 +103,7 @@ pub(super) async fn run(context: &Context, command: Option<ReleaseCommand>) -> R
                 "{name} is the current release already"
             );
             ensure!(
-                !old.processes.is_empty() || current.processes.is_empty(),
+                old.has_code() || !current.has_code(),
                 "{name} has no code, so all jobs would stop: name a release from after the first push, or use `flynn env` for its variables"
             );
             let databases = client.all_resources().await?;

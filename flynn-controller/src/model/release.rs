@@ -138,6 +138,11 @@ impl Release {
         std::iter::once(&mut self.env).chain(own).collect()
     }
 
+    /// Has it any process type that a formation can count? Before the first push it may have the limits of builds.
+    pub(crate) fn has_code(&self) -> bool {
+        self.processes.keys().any(|name| self.has_scaled(name))
+    }
+
     /// Has it a process type of this name that a formation can count?
     pub(crate) fn has_scaled(&self, name: &str) -> bool {
         self.processes.contains_key(name) && ProcessType::is_scaled(name)

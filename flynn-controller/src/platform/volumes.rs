@@ -364,11 +364,7 @@ impl Platform {
     /// counts as having `process`, with the default limits and no jobs.
     async fn current_formation(&self, app: &App, process: &str) -> Result<(Release, Formation)> {
         let mut release = self.current_release(&app.id).await?.unwrap_or_default();
-        if release
-            .processes
-            .keys()
-            .any(|name| release.has_scaled(name))
-        {
+        if release.has_code() {
             let formation = self.store.formation(&app.id, &release.id).await?;
             return Ok((release, formation.unwrap_or_default()));
         }

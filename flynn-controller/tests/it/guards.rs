@@ -317,6 +317,7 @@ async fn a_rollback_to_a_release_without_code_is_refused() {
     let app = world.platform.create_app(App::named("blog")).await.unwrap();
     let user = world.user().await;
     user.says("-a blog env set A=1").await;
+    user.says("-a blog limit set slugbuilder disk=1G").await;
     let pushed = world.platform.create_release(release_of(&app, "sleep"));
     let pushed = pushed.await.unwrap();
     world
@@ -326,6 +327,8 @@ async fn a_rollback_to_a_release_without_code_is_refused() {
         .unwrap();
     let told = user.is_told("-a blog release rollback -y v1").await;
     assert!(told.contains("v1 has no code"), "{told}");
+    let told = user.is_told("-a blog release rollback -y v2").await;
+    assert!(told.contains("v2 has no code"), "{told}");
     let current = world.platform.app("blog").await.unwrap().release;
     assert_eq!(current, Some(pushed.id));
 }

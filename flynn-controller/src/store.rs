@@ -201,7 +201,7 @@ impl Store {
 
     /// One artifact.
     pub async fn artifact(&self, id: &str) -> Result<Option<Artifact>> {
-        self.lookup(key(format!("state/artifacts/{id}"))).await
+        self.lookup(releases::artifact_key(id)).await
     }
 
     /// All artifacts, newest first.

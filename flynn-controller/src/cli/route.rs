@@ -17,6 +17,7 @@ use super::{
 use crate::{
     http::Client,
     model::{App, NewCertificate, NewRoute, PrivatePem, Route, open_paths},
+    platform::app_of,
     reconcile::{services, web_service},
 };
 
@@ -151,14 +152,14 @@ async fn with_owner(client: &Client, app: &App, error: ClientError) -> anyhow::E
     let Some(present) = present else {
         return error.into();
     };
-    let (route, owner) = (name_of(&present), present.parent_ref.rsplit('/').next());
-    if owner == Some(&app.id) {
+    let (route, owner) = (name_of(&present), app_of(&present));
+    if owner == app.id {
         let app = &app.name;
         return anyhow!(
             "{error}: {app} has {route} already; `flynn -a {app} route update {route}` changes it"
         );
     }
-    let owner = client.app(owner.unwrap_or_default()).await;
+    let owner = client.app(owner).await;
     let owner = owner.map_or_else(|_| "another app".to_owned(), |owner| owner.name);
     anyhow!("{error}: {owner} has {route}")
 }

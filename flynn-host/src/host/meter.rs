@@ -9,7 +9,7 @@ use rustix::{fs::statvfs, param::clock_ticks_per_second};
 use tokio::{
     sync::{Mutex, watch},
     task::spawn_blocking,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout_at},
 };
 use tokio_util::task::AbortOnDropHandle;
 
@@ -84,12 +84,15 @@ impl Meter {
 
         let live = jobs.values().filter(|it| !it.status.phase.is_final());
         let live: Vec<&JobView> = live.collect();
-        let usages = live.iter().map(|view| machine.runtime.usage(&view.job.id));
+        let deadline = Instant::now() + USAGE_TIMEOUT;
+        let usages = live
+            .iter()
+            .map(|view| timeout_at(deadline, machine.runtime.usage(&view.job.id)));
         let usages = stream::iter(usages.collect::<Vec<_>>()).buffered(READS);
         let usages: Vec<_> = usages.collect().await;
         let (mut readings, mut held) = (Vec::new(), BTreeMap::<Process, [Option<u64>; 2]>::new());
         for (view, usage) in live.into_iter().zip(usages) {
-            let (job, usage) = (&*view.job, usage.ok());
+            let (job, usage) = (&*view.job, usage.ok().and_then(Result::ok));
             let network = networks.get(&job.id);
             let counts = [
                 usage.map(|it| it.cpu.as_secs_f64()),
@@ -266,6 +269,8 @@ fn numbers(text: &str) -> Vec<f64> {
 
 /// How many jobs are read at once.
 const READS: usize = 16;
+/// How long the runtime may take for all jobs together. A frozen engine must not hold up the other metrics: the controller waits 5 s.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many files of a job or a volume are counted.
 const MAX_FILES: usize = 100_000;
 const MIN_PAUSE: Duration = Duration::from_secs(15);

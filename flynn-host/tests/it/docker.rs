@@ -12,6 +12,7 @@ use std::{
 
 use flynn_host::{
     conformance::{self, Skip},
+    host::Meter,
     runtime::{ContainerRuntime, DockerRuntime, Signal},
 };
 use flynn_sched::{ClusterState, JobSpec, JobStatus, Phase};
@@ -204,6 +205,25 @@ async fn a_frozen_docker_engine_does_not_hold_up_the_list_of_containers() {
         let listed = timeout(Duration::from_secs(1), runtime.list()).await;
         let listed = listed.expect("a daemon starts before its lease ends");
         assert!(listed.unwrap().is_empty());
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_frozen_docker_engine_does_not_hold_up_the_metrics() {
+    let mut cell = Cell::without_host();
+    let dir = cell.dir.path().to_owned();
+    let _frozen = UnixListener::bind(dir.join(SOCKET)).unwrap();
+    let runtime = without_engine(&dir);
+    conformance::run(async { runtime }, |runtime| async move {
+        let builder = cell.builder_for(runtime, &dir);
+        cell.go(builder).await;
+        let job = cell.place(sh("true")).await;
+        let host = cell.host().handle();
+        host.wait_for(&job, |_| true).await.unwrap();
+        let meter = Meter::start(host.clone());
+        let read = timeout(Duration::from_secs(5), meter.read()).await;
+        assert!(read.is_ok(), "the controller waits no longer");
     })
     .await;
 }

@@ -338,10 +338,10 @@ impl Network for RoutedNetwork {
                 }
                 false
             });
-            // Else the job's first requests to its siblings might be refused.
-            let lets_through = |admitted: &Admitted| admitted.iter().any(|all| all.contains(&addr));
-            self.until_admitted(lets_through).await?;
         }
+        // Else the job's first requests to its siblings might be refused. An earlier attempt may have failed here.
+        let lets_through = |admitted: &Admitted| admitted.iter().any(|all| all.contains(&addr));
+        self.until_admitted(lets_through).await?;
         Ok(Endpoint {
             addr: addr.into(),
             ports: ports(&job.spec.ports),
@@ -506,13 +506,8 @@ mod tests {
     #[test]
     fn a_job_that_comes_again_gets_no_address_that_is_being_cleared() {
         let mut plan = Plan::default();
-        let id = JobId::parse("job-1").unwrap();
-        let job = Job::new(
-            id.clone(),
-            GroupId::parse("g").unwrap(),
-            HostId::parse("h").unwrap(),
-            JobSpec::default(),
-        );
+        let job = job();
+        let id = job.id.clone();
         let subnet = Ipv4Addr::new(10, 213, 5, 0);
         let first = plan.assign_addr(&job, subnet).unwrap();
         assert_eq!(plan.addr_of(&id), Some(first));
@@ -521,5 +516,40 @@ mod tests {
         let second = plan.assign_addr(&job, subnet).unwrap();
         assert_ne!(second, first);
         assert_eq!(plan.addr_of(&id), Some(second));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_waits_for_its_rules_also_at_its_second_attempt() {
+        let (job, mut plan) = (job(), Plan::default());
+        let subnet = Ipv4Addr::new(10, 213, 5, 0);
+        let addr = plan.assign_addr(&job, subnet).unwrap();
+        // The first attempt has made the devices, and waited in vain.
+        plan.slots.get_mut(&addr).unwrap().is_ready = true;
+        let (rules, admitted) = watch::channel(Some(BTreeSet::new()));
+        let network = RoutedNetwork {
+            host: HostNetwork::new(Ipv4Addr::LOCALHOST.into(), 10_000..=10_001, "h"),
+            shares_host: false,
+            is_reachable: false,
+            range: AddressRange::DEFAULT,
+            subnet,
+            devices: Devices::new(Path::new("/unused")).unwrap(),
+            plan: Arc::new(watch::Sender::new(plan)),
+            admitted,
+            silent_peers: watch::channel(BTreeSet::new()).1,
+            tasks: JoinSet::new(),
+        };
+        let error = network.attach(&job).await.unwrap_err();
+        assert!(matches!(error, Error::Network { .. }), "{error}");
+        rules.send_replace(Some(BTreeSet::from([addr])));
+        assert_eq!(network.attach(&job).await.unwrap().addr, IpAddr::V4(addr));
+    }
+
+    fn job() -> Job {
+        Job::new(
+            JobId::parse("job-1").unwrap(),
+            GroupId::parse("g").unwrap(),
+            HostId::parse("h").unwrap(),
+            JobSpec::default(),
+        )
     }
 }

@@ -61,7 +61,7 @@ impl Volumes {
     pub(crate) async fn remove(&self, volume: &Volume) -> Result<()> {
         let path = self.path(volume)?;
         blocking(move || {
-            let removed = tree::remove(&path);
+            let removed = remove_at_once(&path);
             // The owner's directory goes with its last volume.
             let _ = path.parent().map(fs::remove_dir);
             removed.map_err(|e| Error::file("remove", path, e))
@@ -90,6 +90,20 @@ impl Volumes {
     }
 }
 
+/// Renames a volume before it is emptied, so that no job starts on the half that an interruption leaves.
+fn remove_at_once(volume: &Path) -> io::Result<()> {
+    // No volume's name begins with a dot.
+    let name = volume.file_name().unwrap_or_default();
+    let hidden = volume.with_file_name(format!(".{}", name.display()));
+    tree::remove(&hidden)?;
+    // A full disk may refuse the new name. The volume is then emptied in place.
+    if !volume.is_symlink() && fs::rename(volume, &hidden).is_ok() {
+        sync_parent(&hidden)?;
+        return tree::remove(&hidden);
+    }
+    tree::remove(volume)
+}
+
 /// The user of a job may have to get through this directory to its volume.
 fn create_owner(volume: &Path) -> Result<()> {
     create(volume.parent().unwrap_or(volume), 0o711)
@@ -108,6 +122,8 @@ fn sync_parent(dir: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd as _;
+
     use super::*;
 
     fn volume(owner: &str, name: &str) -> Volume {
@@ -132,6 +148,19 @@ mod tests {
         volumes.remove(&volume("app", "data")).await.unwrap();
         assert_eq!(volumes.find(&volume("app", "data")).await.unwrap(), None);
         assert!(!data.parent().unwrap().exists());
+    }
+
+    #[tokio::test]
+    async fn a_volume_loses_its_name_before_its_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let (volumes, data) = (Volumes::new(dir.path()), volume("app", "data"));
+        let held = File::open(volumes.open(&data).await.unwrap()).unwrap();
+        // An interrupted removal has left this.
+        fs::create_dir_all(dir.path().join("app/.data/half")).unwrap();
+        volumes.remove(&data).await.unwrap();
+        let last = fs::read_link(format!("/proc/self/fd/{}", held.as_raw_fd())).unwrap();
+        assert!(last.ends_with(".data (deleted)"), "{}", last.display());
+        assert!(!dir.path().join("app").exists());
     }
 
     #[tokio::test]

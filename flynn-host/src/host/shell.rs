@@ -261,7 +261,7 @@ impl Shell {
                     before.abort();
                 }
             }
-            Command::StopChecks(id, _) => {
+            Command::StopChecks(id) => {
                 if let Some(checking) = self.checks.remove(&id) {
                     checking.abort();
                 }

@@ -137,7 +137,7 @@ pub(crate) enum Command {
     /// Run the job's health checks, and send an event for each change. The last field is when the run started, in milliseconds since the
     /// Unix epoch, or `None` for a job that is up already.
     Check(Arc<Job>, Endpoint, u32, Option<u64>),
-    StopChecks(JobId, u32),
+    StopChecks(JobId),
     /// Put its ports into discovery.
     Register(Arc<Job>, Endpoint),
     Deregister(JobId, u32),

@@ -204,7 +204,7 @@ fn a_port_that_never_opens_ends_the_start_and_is_named() {
     assert_eq!(
         actions(commands),
         [
-            Command::StopChecks(id("a"), 1),
+            Command::StopChecks(id("a")),
             Command::Kill(id("a"), 1, Signal::TERM),
         ]
     );
@@ -270,7 +270,7 @@ fn a_job_that_stops_answering_is_taken_out_of_discovery_and_started_again() {
     assert_eq!(
         actions(commands),
         [
-            Command::StopChecks(id("a"), 1),
+            Command::StopChecks(id("a")),
             Command::Deregister(id("a"), 1),
         ]
     );
@@ -313,7 +313,7 @@ fn a_stopped_job_leaves_discovery_drains_is_asked_and_then_killed() {
     assert_eq!(
         actions(commands),
         [
-            Command::StopChecks(id("a"), 1),
+            Command::StopChecks(id("a")),
             Command::Deregister(id("a"), 1),
         ]
     );
@@ -643,7 +643,7 @@ fn a_job_over_its_limit_is_killed_at_once_also_while_it_stops_and_its_status_say
     assert_eq!(
         actions(f.at(5, over(0))),
         [
-            Command::StopChecks(id("a"), 1),
+            Command::StopChecks(id("a")),
             Command::Deregister(id("a"), 1),
             Command::Kill(id("a"), 1, Signal::KILL),
         ]

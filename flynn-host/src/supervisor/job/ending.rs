@@ -65,7 +65,7 @@ impl JobState {
     /// Stops the job's health checks and takes it out of discovery.
     fn withdraw(&self, running: &Running, cx: &mut Context<'_>) {
         if !running.healthy.is_empty() {
-            cx.commands.push(Command::StopChecks(self.id(), self.run));
+            cx.commands.push(Command::StopChecks(self.id()));
         }
         if running.is_registered {
             cx.commands.push(Command::Deregister(self.id(), self.run));

@@ -1,9 +1,10 @@
 //! Runs a database's server and tools as an unprivileged user, and manages their files.
 
 use std::{
-    env, fs, io,
+    env, fs,
+    io::{self, Write as _},
     net::{Ipv4Addr, SocketAddr, TcpListener},
-    os::unix::fs::{PermissionsExt as _, chown},
+    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown, fchown},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::{Arc, mpsc},
@@ -147,10 +148,15 @@ impl Runner {
     pub(crate) fn write(&self, path: &Path, text: &str) -> Result<()> {
         let new = path.with_extension("new");
         let write = || {
-            fs::write(&new, "")?;
-            fs::set_permissions(&new, fs::Permissions::from_mode(0o600))?;
-            fs::write(&new, text)?;
-            self.give(&new)?;
+            // The user owns the directory, and may have put a link there: root must not follow it.
+            let _ = fs::remove_file(&new);
+            let mut options = fs::OpenOptions::new();
+            let options = options.write(true).create_new(true).mode(0o600);
+            let mut file = options.open(&new)?;
+            file.write_all(text.as_bytes())?;
+            if let Some(user) = &self.user {
+                fchown(&file, Some(user.uid.as_raw()), Some(user.gid.as_raw()))?;
+            }
             fs::rename(&new, path)
         };
         write().map_err(|source| file(path, source))
@@ -410,6 +416,16 @@ mod tests {
         let handle = runtime.handle().clone();
         drop(runtime);
         handle.block_on(clear(dir.path())).unwrap_err();
+    }
+
+    #[test]
+    fn a_file_is_not_written_through_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, link, other] = ["a.conf", "a.new", "other"].map(|it| dir.path().join(it));
+        std::os::unix::fs::symlink(&other, link).unwrap();
+        Runner { user: None }.write(&path, "text").unwrap();
+        assert_eq!(fs::read_to_string(path).unwrap(), "text");
+        assert!(!other.exists());
     }
 
     /// Those of PostgreSQL would keep its shared memory, and no new server could start.

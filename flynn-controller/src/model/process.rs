@@ -32,13 +32,13 @@ pub struct ProcessType {
     /// Listen on the host's own addresses, at exactly the port numbers of [`ProcessType::ports`].
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub host_network: bool,
-    /// Share the host's process ids.
+    /// Kept for the original client. It has no effect.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub host_pid_namespace: bool,
     /// The service that tells when the type counts as up.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub service: String,
-    /// Start it again after a restart of its host, without being told.
+    /// Kept for the original client. It has no effect: a host starts all jobs again that are still wanted.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub resurrect: bool,
     /// What it needs and what it may use.
@@ -132,7 +132,7 @@ pub struct PortService {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct HealthCheck {
-    /// `tcp`, `http` or `https`.
+    /// `tcp` or `http`. `https` is taken for `http`.
     #[serde(rename = "type")]
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub kind: String,
@@ -151,10 +151,10 @@ pub struct HealthCheck {
     /// The path to get.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub path: String,
-    /// The `Host` header to send.
+    /// Kept for the original client. It has no effect.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub host: String,
-    /// Text the answer must contain.
+    /// Kept for the original client. It has no effect: only the status is checked.
     #[serde(rename = "match")]
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub matches: String,
@@ -170,7 +170,7 @@ pub struct VolumeRequest {
     /// Where the job expects it.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub path: String,
-    /// Throw it away with the job.
+    /// Kept for the original client. It has no effect: the directory stays.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "is_empty")]
     pub delete_on_stop: bool,
 }

@@ -75,8 +75,10 @@ pub(crate) struct Running {
     healthy: Vec<bool>,
     /// A port that has not passed its check yet, with the last reason.
     not_ready: Option<(usize, String)>,
-    /// When the start timeouts of its ports began; `None` once it was up, or a timeout has passed.
+    /// When the start timeouts of its ports began; `None` once it was up.
     starting_since: Option<Duration>,
+    /// Has a port without `kill_down` missed its start timeout? Then only the timeouts of ports with it still count.
+    is_late: bool,
     /// Was its registration asked for?
     is_registered: bool,
 }
@@ -251,6 +253,7 @@ impl JobState {
             healthy,
             not_ready: None,
             starting_since: Some(cx.now.at),
+            is_late: false,
             is_registered: false,
         });
         cx.commands.push(Command::Watch(self.id(), self.run));
@@ -268,6 +271,7 @@ impl JobState {
     fn next_to_time_out(&self, running: &Running) -> Option<(usize, &Check)> {
         let waiting = (0..running.healthy.len()).filter(|port| !running.healthy[*port]);
         let checks = waiting.filter_map(|port| Some((port, self.check(port)?)));
+        let checks = checks.filter(|(_, check)| check.kill_down || !running.is_late);
         checks.min_by_key(|(_, check)| check.start_timeout)
     }
 
@@ -355,15 +359,16 @@ impl JobState {
         let Some(healthy) = running.healthy.get_mut(port) else {
             return;
         };
-        // Before it was ever healthy, the deadline decides.
-        if !std::mem::replace(healthy, false) || !running.is_registered {
+        // While the job starts, the start timeouts decide.
+        let is_starting = running.starting_since.is_some() && !running.is_late;
+        if !std::mem::replace(healthy, false) || is_starting {
             return;
         }
         let error = format!("port {number} stopped answering: {why}");
         self.status.error = Some(error.clone());
         if kills {
             self.end(Some(error), cx);
-        } else {
+        } else if running.is_registered {
             running.is_registered = false;
             self.status.phase = Phase::Starting;
             cx.commands.push(Command::Deregister(self.id(), self.run));
@@ -404,7 +409,7 @@ impl JobState {
                 if kills {
                     self.end(Some(error), cx);
                 } else if let Stage::Running(running) = &mut self.stage {
-                    running.starting_since = None;
+                    running.is_late = true;
                 }
             }
             Stage::Stopping(stopping) => match stopping.step {

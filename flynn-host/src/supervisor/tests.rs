@@ -9,6 +9,7 @@ use crate::{
     runtime::{ExitStatus, Signal, Started},
 };
 
+mod ports;
 mod properties;
 mod recovery;
 mod volumes;

@@ -36,6 +36,7 @@ impl JobState {
                     healthy: Vec::new(),
                     not_ready: None,
                     starting_since: None,
+                    is_late: false,
                     is_registered: false,
                 });
                 state.exited(&exit, cx);

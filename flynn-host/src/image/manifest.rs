@@ -178,11 +178,21 @@ struct Contents {
 
 impl Contents {
     fn read(file: File) -> io::Result<Self> {
-        let mut places = BTreeMap::new();
+        let (mut places, mut links) = (BTreeMap::new(), Vec::new());
         for entry in Archive::new(&file).entries_with_seek()? {
             let entry = entry?;
             let name = entry.path()?.to_string_lossy().into_owned();
-            places.insert(name, (entry.raw_file_position(), entry.size()));
+            if let Some(target) = entry.link_name()? {
+                links.push((name, target.to_string_lossy().into_owned()));
+            } else {
+                places.insert(name, (entry.raw_file_position(), entry.size()));
+            }
+        }
+        // Before Docker 25, a layer that occurs again is a link to `../<id>/layer.tar`, which may come later in the archive.
+        for (name, target) in links {
+            if let Some(&place) = places.get(target.trim_start_matches("../")) {
+                places.insert(name, place);
+            }
         }
         Ok(Self { file, places })
     }
@@ -256,3 +266,33 @@ struct RunConfig {
 }
 
 pub(super) const MAX_JSON: u64 = 4 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_layer_that_is_a_link_has_the_bytes_of_its_target() {
+        let mut archive = tar::Builder::new(tempfile::tempfile().unwrap());
+        for (name, target) in [
+            ("a/layer.tar", "../b/layer.tar"),
+            ("c/layer.tar", "/etc/passwd"),
+        ] {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(tar::EntryType::Symlink);
+            header.set_size(0);
+            archive.append_link(&mut header, name, target).unwrap();
+        }
+        let mut header = tar::Header::new_gnu();
+        header.set_size(5);
+        archive
+            .append_data(&mut header, "b/layer.tar", &b"layer"[..])
+            .unwrap();
+        let mut file = archive.into_inner().unwrap();
+        file.rewind().unwrap();
+
+        let contents = Contents::read(file).unwrap();
+        assert_eq!(contents.bytes("a/layer.tar").unwrap(), b"layer");
+        assert!(contents.bytes("c/layer.tar").is_err());
+    }
+}

@@ -366,8 +366,8 @@ impl Operator {
         })
     }
 
-    /// The cell, once this host is lost or gone.
-    async fn until_lost(&self, host: &HostId) -> Result<Arc<ClusterState>> {
+    /// Waits until this host is lost or gone.
+    async fn until_lost(&self, host: &HostId) -> Result<()> {
         let mut state = self.state().await?;
         let mut states = self.cluster.watch();
         while !is_lost(&state, host) {
@@ -376,7 +376,7 @@ impl Operator {
                 None => break,
             }
         }
-        Ok(state)
+        Ok(())
     }
 
     /// Takes a host's member out of the store, if it has one, also if the cell has forgotten the host.

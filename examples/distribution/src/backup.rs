@@ -135,6 +135,15 @@ pub async fn backup(operator: &Operator, options: &BackupOptions, format: Format
         !(is_stdout && io::stdout().is_terminal()),
         "a terminal keeps no backup: name a file, or send the output to one"
     );
+    // The finished file is renamed to `path`, which would replace a device or a link, such as `/dev/stdout`.
+    ensure!(
+        is_stdout
+            || fs::symlink_metadata(path)
+                .ok()
+                .is_none_or(|it| it.is_file()),
+        "{} is not a regular file: name one, or `-` for standard output",
+        path.display()
+    );
     let passphrase = passphrase(options.passphrase_file.as_deref(), true)?;
     let stop = program::shutdown()?;
     let written = async {

@@ -35,6 +35,10 @@ fn a_damaged_record_does_not_stop_a_backup() -> Result<()> {
     let made = checked(back_up(&cluster, "whole")?, "backup")?;
     says(&String::from_utf8(made.stderr)?, &["releases/damaged"])?;
 
+    // A link or a device is not replaced.
+    std::os::unix::fs::symlink("whole", cluster.dir().join("link"))?;
+    refused(&back_up(&cluster, "link")?, &["not a regular file"])?;
+
     // The data of an app may be missing then.
     put(&cluster, "controller/state/volumes/damaged", "{")?;
     refused(

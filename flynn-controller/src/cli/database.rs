@@ -325,6 +325,14 @@ async fn dump_to(to: DumpFile, dump: impl Future<Output = Result<ExitCode>>) -> 
         );
         return dump.await;
     };
+    // The rename would replace a device or a link, such as `/dev/stdout`.
+    ensure!(
+        fs::symlink_metadata(&file)
+            .ok()
+            .is_none_or(|it| it.is_file()),
+        "{} is not a regular file: name one, or leave out -f for standard output",
+        file.display()
+    );
     let mut part = file.clone().into_os_string();
     part.push(".part");
     let part = PathBuf::from(part);
@@ -392,6 +400,20 @@ mod tests {
             .args(["-c", &script, dump])
             .output();
         String::from_utf8(ran.unwrap().stdout).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_dump_does_not_replace_a_link_to_a_device() {
+        let dir = tempfile::tempdir().unwrap();
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink("/dev/null", &link).unwrap();
+        let to = DumpFile {
+            file: Some(link),
+            quiet: false,
+        };
+        let dumped = dump_to(to, async { Ok(ExitCode::SUCCESS) }).await;
+        let error = dumped.unwrap_err().to_string();
+        assert!(error.contains("not a regular file"), "{error}");
     }
 
     #[test]

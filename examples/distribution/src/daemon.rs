@@ -345,7 +345,7 @@ async fn wait_for_hosts(
     if !is_for_store
         || timeout(PATIENCE, knows_hosts.wait_for(|known| *known))
             .await
-            .is_ok()
+            .is_ok_and(|known| known.is_ok())
     {
         return next.run(request).await;
     }
@@ -549,9 +549,25 @@ fn path(bin_dir: &Path, languages: &[PathBuf]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use axum::body::Body;
     use flynn_discovery::{backend::MemoryBackend, credentials::Authority};
+    use tower::ServiceExt as _;
 
     use super::*;
+
+    #[tokio::test]
+    async fn a_daemon_that_stops_before_it_knows_the_hosts_lets_nobody_reach_the_store() {
+        for (is_known, status) in [(false, 503_u16), (true, 200)] {
+            let (known, knows_hosts) = watch::channel(is_known);
+            drop(known);
+            let router: axum::Router = axum::Router::new()
+                .route("/kv/a", axum::routing::get(async || "value"))
+                .layer(middleware::from_fn_with_state(knows_hosts, wait_for_hosts));
+            let request = http::Request::get("/kv/a").body(Body::empty()).unwrap();
+            let answer = router.oneshot(request).await.unwrap();
+            assert_eq!(answer.status().as_u16(), status);
+        }
+    }
 
     #[tokio::test]
     async fn a_daemon_refuses_an_external_store_that_does_not_know_its_cell() {

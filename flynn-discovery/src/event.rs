@@ -24,7 +24,7 @@ pub enum ServiceEvent {
     Update(Instance),
     /// An instance is gone: deregistered, or not renewed in time.
     Down(Instance),
-    /// The leader is another one now; follows the event that caused it.
+    /// The leader is another one now, or has another address; follows the event that caused it.
     Leader(Option<Instance>),
     /// The metadata was set, or removed with the service.
     Metadata(Option<Metadata>),

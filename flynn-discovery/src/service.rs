@@ -70,8 +70,8 @@ pub(crate) struct ServiceState {
     /// The leader chosen by hand, registered or not.
     chosen: Option<InstanceId>,
     metadata: Option<Metadata>,
-    /// The leader that was told last: identity and age, since an instance that comes again is another one.
-    told_leader: Option<(InstanceId, u64)>,
+    /// The leader that was told last: its id, age and address. An instance that comes again is another one.
+    told_leader: Option<(InstanceId, u64, String)>,
 }
 
 impl ServiceState {
@@ -131,7 +131,7 @@ impl ServiceState {
         }
     }
 
-    /// The leader event, if the leader has changed or was chosen again.
+    /// The leader event, if the leader has changed, has moved or was chosen again.
     fn tell_leader(&mut self, was_chosen: bool) -> Option<ServiceEvent> {
         let leader = self.leader().cloned();
         let identity = leader.as_ref().map(identity);
@@ -187,8 +187,8 @@ impl ServiceState {
     }
 }
 
-fn identity(instance: &Instance) -> (InstanceId, u64) {
-    (instance.id.clone(), instance.created)
+fn identity(instance: &Instance) -> (InstanceId, u64, String) {
+    (instance.id.clone(), instance.created, instance.addr.clone())
 }
 
 /// The instance an entry holds. Its id is that of the key and its age that of the entry, whatever the value says.

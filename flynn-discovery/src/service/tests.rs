@@ -87,11 +87,23 @@ fn the_leader_is_told_after_what_made_it_one() {
     let mut www = Fixture::new(LeaderPolicy::Oldest);
     assert_eq!(www.commit(vec![www.up("b", "h:1")]), ["up b 2", "leader b"]);
     assert_eq!(www.commit(vec![www.up("a", "h:2")]), ["up a 3"]);
-    assert_eq!(www.commit(vec![www.up("b", "h:3")]), ["update b h:3"]);
+    assert_eq!(www.commit(vec![www.up("b", "h:1")]), ["update b h:1"]);
     // A choice counts only in a service that is led by hand.
     assert_eq!(www.commit(vec![www.choose("a")]), ["leader b"]);
     assert_eq!(www.commit(vec![www.down("b")]), ["down b 2", "leader a"]);
     assert_eq!(www.commit(vec![www.down("a")]), ["down a 3", "leader none"]);
+}
+
+#[test]
+fn a_leader_is_told_again_when_its_address_changes() {
+    let mut www = Fixture::new(LeaderPolicy::Oldest);
+    www.commit(vec![www.up("a", "h:1")]);
+    www.commit(vec![www.up("b", "h:2")]);
+    assert_eq!(www.commit(vec![www.up("b", "h:3")]), ["update b h:3"]);
+    assert_eq!(
+        www.commit(vec![www.up("a", "h:4")]),
+        ["update a h:4", "leader a"]
+    );
 }
 
 #[test]

@@ -176,7 +176,7 @@ impl Registration {
     ///
     /// # Errors
     ///
-    /// As [`update`](Self::update); the instance stays for its former time to live then.
+    /// As [`Backend::grant`] and [`Backend::commit`]; the instance stays for its former time to live then.
     pub async fn abandon(self, ttl: Duration) -> Result<()> {
         self.order(|answer| Order::Abandon { ttl, answer }).await
     }
@@ -410,7 +410,7 @@ impl Keeper {
     /// Puts the instance under a last lease, which nobody renews.
     async fn leave(&mut self, ttl: Duration) -> Result<()> {
         let entry = self.in_time("get", self.backend.get(&self.key)).await?;
-        let ours = entry.filter(|entry| entry.lease == Some(self.lease));
+        let ours = entry.filter(|entry| self.is_ours(entry.lease));
         let Some(entry) = ours else {
             return Ok(());
         };

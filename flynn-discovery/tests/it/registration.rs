@@ -207,8 +207,8 @@ async fn what_we_wrote_ourselves_is_not_taken_for_somebody_elses_when_the_store_
     assert!(fixture.instance().await.is_some());
 }
 
-#[tokio::test(start_paused = true)]
-async fn an_update_takes_an_entry_under_an_earlier_lease_for_its_own() {
+/// A registration whose entry is under its previous lease.
+async fn restored() -> (Fixture, Registration) {
     let fixture = Fixture::new();
     let registration = fixture.register("h:1").await;
     let key = Key::parse("services/www/instances/a").unwrap();
@@ -219,6 +219,20 @@ async fn an_update_takes_an_entry_under_an_earlier_lease_for_its_own() {
     let (value, lease) = (first.value, first.lease);
     let restore = vec![Op::Put { key, value, lease }];
     fixture.store.commit(vec![], restore).await.unwrap();
+    (fixture, registration)
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_entry_under_an_earlier_lease_stays_when_it_is_abandoned() {
+    let (fixture, registration) = restored().await;
+    registration.abandon(3 * TTL).await.unwrap();
+    sleep(2 * TTL).await;
+    assert!(fixture.instance().await.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_update_takes_an_entry_under_an_earlier_lease_for_its_own() {
+    let (fixture, registration) = restored().await;
     let attributes = BTreeMap::from([("zone".to_owned(), "a".to_owned())]);
     registration.update(attributes.clone()).await.unwrap();
     assert_eq!(fixture.instance().await.unwrap().attributes, attributes);

@@ -10,7 +10,7 @@ use super::{
     core::{Core, Effect, Settings},
     log::{Batch, HardState, Identity, LogError, Position, Recovered, StateChange},
     log_view::{LogView, from_stored, to_stored},
-    machine::{self, Changes, Machine},
+    machine::{self, Machine},
     member::{MemberId, Membership},
 };
 use crate::{
@@ -163,21 +163,20 @@ impl Replica {
         if entries.is_empty() {
             return Ok(());
         }
-        let mut changes = Changes::default();
-        let has_new_members = {
+        let (state, has_new_members) = {
             let mut machine = machine.write();
-            let has_new_members = self
+            let (changes, has_new_members) = self
                 .core
-                .apply(&mut machine, entries, &mut changes)
+                .apply(&mut machine, entries)
                 .map_err(Failure::State)?;
-            for (revision, commit) in std::mem::take(&mut changes.commits) {
+            for (revision, commit) in changes.commits {
                 shell.committed(revision, commit);
             }
             self.unwritten.applied = Some(machine.applied);
-            has_new_members
+            (changes.state, has_new_members)
         };
-        self.unwritten_bytes += changes.state.iter().map(StateChange::len).sum::<usize>();
-        self.unwritten.state.extend(changes.state);
+        self.unwritten_bytes += state.iter().map(StateChange::len).sum::<usize>();
+        self.unwritten.state.extend(state);
         if has_new_members {
             // A removed member deletes its store as soon as it hears of the removal. After a restart, this member must know by itself
             // that the removal was committed: the other one could not vote for it again.

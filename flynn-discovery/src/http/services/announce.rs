@@ -82,7 +82,7 @@ impl Announcer {
                 metadata,
             } => self.reset(instances, leader, metadata, &mut events),
             ServiceEvent::Up(instance) | ServiceEvent::Update(instance) => {
-                events.extend(self.put(instance));
+                events.push(self.put(instance));
             }
             ServiceEvent::Down(instance) => events.extend(self.remove(&instance.id)),
             ServiceEvent::Leader(leader) => events.extend(self.lead(leader)),
@@ -103,7 +103,7 @@ impl Announcer {
         gone.retain(|id| instances.iter().all(|instance| instance.id != *id));
         for instance in instances {
             if self.instances.get(&instance.id) != Some(&instance) {
-                events.extend(self.put(instance));
+                events.push(self.put(instance));
             }
         }
         for id in gone {
@@ -121,16 +121,16 @@ impl Announcer {
         }
     }
 
-    fn put(&mut self, instance: Instance) -> Option<WireEvent> {
+    fn put(&mut self, instance: Instance) -> WireEvent {
         let known = self.instances.insert(instance.id.clone(), instance.clone());
         let kind = match known {
             None => Kind::Up,
             Some(_) => Kind::Update,
         };
-        Some(WireEvent {
+        WireEvent {
             instance: Some(instance),
             ..self.event(kind)
-        })
+        }
     }
 
     fn remove(&mut self, id: &InstanceId) -> Option<WireEvent> {

@@ -20,7 +20,8 @@ use crate::{
 };
 
 impl Core {
-    /// Applies committed entries in order and answers this member's callers. Returns whether the membership changed.
+    /// Applies committed entries in order and answers this member's callers. Returns the changes, and whether the
+    /// membership changed.
     ///
     /// # Errors
     ///
@@ -29,14 +30,10 @@ impl Core {
         &mut self,
         machine: &mut Machine,
         entries: Vec<Entry>,
-        changes: &mut Changes,
-    ) -> Result<bool> {
-        if entries.is_empty() {
-            return Ok(false);
-        }
+    ) -> Result<(Changes, bool)> {
+        let mut changes = Changes::default();
         let mut origins = Vec::new();
         let mut has_new_members = false;
-        let (granted, ended) = (changes.granted.len(), changes.ended.len());
         for entry in entries {
             let at = position(&entry);
             if at.index <= machine.applied.index {
@@ -47,7 +44,7 @@ impl Core {
                 EntryType::EntryNormal => {
                     let batch = Batch::decode(entry.data).map_err(|e| unreadable(at.index, &e))?;
                     for request in batch.requests {
-                        self.apply_request(machine, &request, at.index, changes)?;
+                        self.apply_request(machine, &request, at.index, &mut changes)?;
                         note(&mut origins, &request);
                     }
                 }
@@ -60,16 +57,16 @@ impl Core {
             }
             machine.applied = at;
         }
-        machine.seal(changes, &origins, has_new_members);
+        machine.seal(&mut changes, &origins, has_new_members);
         if self.leads {
-            for (lease, ttl) in &changes.granted[granted..] {
+            for (lease, ttl) in &changes.granted {
                 self.leases.granted(*lease, *ttl, self.now);
             }
-            for lease in &changes.ended[ended..] {
+            for lease in &changes.ended {
                 self.leases.ended(*lease);
             }
         }
-        Ok(has_new_members)
+        Ok((changes, has_new_members))
     }
 
     fn apply_request(

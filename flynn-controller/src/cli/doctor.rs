@@ -228,7 +228,7 @@ impl Findings {
                 let releases = client.releases(&app.id).await?;
                 let has_release = releases
                     .iter()
-                    .any(|it| app.release.as_ref() == Some(&it.id) && !it.processes.is_empty());
+                    .any(|it| app.release.as_ref() == Some(&it.id) && it.has_code());
                 let is_taken_back = has_release && deployment.status == DeploymentStatus::Failed;
                 match deployment_problem(app, &releases, &deployment) {
                     // Whether the earlier release is healthy shows in its jobs.

@@ -57,8 +57,9 @@ pub(super) fn schedule(
         proposal.wait_for_room(group);
         let lacking = wanted - started;
         let lacking = stop_crashing(proposal, group, &scheduler.placer, &mut kept, lacking);
-        // A job that moves only for balance can stay: preempt nobody for it.
-        let movers = kept.iter().filter(|job| job.is_moving());
+        // A job that moves only for balance can stay, and a stranded one may start again in place: preempt nobody for them.
+        let movers = kept.iter();
+        let movers = movers.filter(|job| job.is_moving() || job.is_current(group));
         let movers = movers.filter(|job| !must_leave(job, cell.host(&job.host)));
         let coming = if group.priority > Group::PRIORITY {
             make_room(

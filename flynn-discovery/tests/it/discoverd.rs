@@ -108,6 +108,23 @@ async fn several_servers_share_a_store_and_another_one_follows() {
     is_ready(&hosts[3]).await;
     let dns = format!("{}:5353", hosts[3]).parse().unwrap();
     assert_eq!(dig(dns, "+short web.shop.discoverd").await, "10.0.0.1");
+
+    // A server is removed by the address with which it is listed.
+    let list = format!("http://:s3cret@{}:1111/raft/peers", hosts[0]);
+    let third = format!("{}:1111", hosts[2]);
+    let is_listed = async || curl(&list).await.unwrap().contains(&third);
+    let removed = async {
+        while !is_listed().await {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        while is_listed().await {
+            curl(&format!("-X DELETE {list}/{third}")).await;
+        }
+    };
+    let removed = tokio::time::timeout(Duration::from_secs(20), removed);
+    removed
+        .await
+        .expect("the third server joins and is removed");
 }
 
 #[tokio::test]

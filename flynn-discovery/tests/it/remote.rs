@@ -347,7 +347,7 @@ async fn a_watch_outlives_its_connections_and_misses_nothing() {
     assert_eq!(said(&event), "+w/missed");
     server.stop().await;
     store.delete(&key("w/a"), Condition::Any).await.unwrap();
-    let server = TestServer::start_at(addr, app.clone()).await;
+    let server = TestServer::start_at(addr, app).await;
     let event = within(watch.next()).await.unwrap().unwrap();
     assert_eq!(said(&event), "-w/a");
     server.stop().await;

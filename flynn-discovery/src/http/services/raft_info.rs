@@ -127,12 +127,14 @@ impl RaftInfo for RaftMembers {
         Ok(self.index())
     }
 
-    /// `peer` is the address or the name of a host. One without a member is fine.
+    /// `peer` is the name of a host, its address, or what [`peers`](Self::peers) lists for it. One without a member is fine.
     async fn remove_peer(&self, peer: &str) -> Result<()> {
         let members = self.raft.status().members;
         let ip = |addr: SocketAddr| addr.ip().to_string();
         let is_there = |member: &&Member| {
-            member.addr.parse().map(ip).as_deref() == Ok(peer) || member.id.is_on(peer)
+            member.addr.parse().map(ip).as_deref() == Ok(peer)
+                || self.api_of(&member.addr) == peer
+                || member.id.is_on(peer)
         };
         match members.iter().find(is_there) {
             Some(member) => self.raft.remove(member.id).await,

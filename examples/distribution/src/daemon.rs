@@ -341,7 +341,8 @@ async fn wait_for_hosts(
     request: Request,
     next: Next,
 ) -> Response {
-    let is_for_store = request.uri().path().starts_with("/kv/");
+    let path = request.uri().path();
+    let is_for_store = path.starts_with("/kv/") || path.starts_with("/services");
     if !is_for_store
         || timeout(PATIENCE, knows_hosts.wait_for(|known| *known))
             .await
@@ -557,13 +558,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_daemon_that_stops_before_it_knows_the_hosts_lets_nobody_reach_the_store() {
-        for (is_known, status) in [(false, 503_u16), (true, 200)] {
+        for (path, is_known, status) in [
+            ("/kv/a", false, 503_u16),
+            ("/services", false, 503),
+            ("/kv/a", true, 200),
+        ] {
             let (known, knows_hosts) = watch::channel(is_known);
             drop(known);
             let router: axum::Router = axum::Router::new()
-                .route("/kv/a", axum::routing::get(async || "value"))
+                .route(path, axum::routing::get(async || "value"))
                 .layer(middleware::from_fn_with_state(knows_hosts, wait_for_hosts));
-            let request = http::Request::get("/kv/a").body(Body::empty()).unwrap();
+            let request = http::Request::get(path).body(Body::empty()).unwrap();
             let answer = router.oneshot(request).await.unwrap();
             assert_eq!(answer.status().as_u16(), status);
         }

@@ -66,7 +66,7 @@ pub(super) async fn run(context: &Context, command: Option<CronCommand>) -> Resu
                 ));
             }
             note(&format!(
-                "{} runs next {}. `flynn cron` tells how it went.",
+                "The cron {} runs next {}. `flynn cron` tells how it went.",
                 cron.name,
                 next(&cron)
             ));

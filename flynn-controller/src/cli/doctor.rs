@@ -41,6 +41,9 @@ const PATIENCE: Duration = Duration::from_secs(5);
 struct Findings {
     looked_at: Vec<String>,
     problems: Vec<Problem>,
+    /// Was a failed deployment mentioned that is no problem any more?
+    #[serde(skip)]
+    has_mentioned: bool,
 }
 
 pub(super) async fn run(context: &Context) -> Result<ExitCode> {
@@ -62,7 +65,8 @@ pub(super) async fn run(context: &Context) -> Result<ExitCode> {
         .print(&findings, |findings| match findings.problems.is_empty() {
             true => {
                 let looked_at = format!("Looked at {}.", findings.looked_at.join(", "));
-                format!("Found nothing wrong.\n{}", indented(&looked_at, 0))
+                let other = if findings.has_mentioned { " else" } else { "" };
+                format!("Found nothing{other} wrong.\n{}", indented(&looked_at, 0))
             }
             false => texts(&findings.problems),
         })?;
@@ -234,6 +238,7 @@ impl Findings {
                     // Whether the earlier release is healthy shows in its jobs.
                     Some(problem) if is_taken_back => {
                         note(&format!("{}: {}", app.name, problem.cause));
+                        self.has_mentioned = true;
                     }
                     problem => self.add(&app.name, problem),
                 }

@@ -53,6 +53,11 @@ pub(super) async fn run(
                 _ => bail!("{var:?} is not NAME=VALUE"),
             });
             let mut vars = vars.collect::<Result<Vec<_>>>()?;
+            if vars.iter().any(|(name, _)| name == "PORT") {
+                note(
+                    "A job with a port gets PORT from its host, whatever you set: let the app listen on $PORT.",
+                );
+            }
             let sealing = match secret {
                 true => Some(context.on_app().await?),
                 false => None,

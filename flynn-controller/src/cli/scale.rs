@@ -81,7 +81,7 @@ pub(super) async fn restart(context: &Context, process_type: Option<&str>) -> Re
     counts.retain(|name, count| *count > 0 && process_type.is_none_or(|wanted| name == wanted));
     ensure!(
         !counts.is_empty(),
-        "no job of {} is to run; `flynn -a {} scale` shows the counts",
+        "{} is scaled to 0; `flynn -a {} scale` shows the counts",
         process_type.unwrap_or(&app.name),
         app.name
     );

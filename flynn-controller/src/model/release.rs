@@ -83,7 +83,7 @@ impl Release {
         let known: Vec<_> = self.processes.keys().map(String::as_str).collect();
         let known = known.join(", ");
         match known.is_empty() {
-            true => format!("the app has no process type {name}, and no other before it is pushed"),
+            true => format!("the app has no process type {name}: push it first"),
             false => format!("the app has no process type {name}; it has {known}"),
         }
     }
@@ -279,7 +279,7 @@ mod tests {
     fn a_release_without_process_types_asks_for_a_push() {
         assert_eq!(
             Release::default().why_no_process("web"),
-            "the app has no process type web, and no other before it is pushed"
+            "the app has no process type web: push it first"
         );
     }
 }

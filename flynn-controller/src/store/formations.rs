@@ -277,7 +277,7 @@ pub(crate) fn check_types<'a>(
     let types: Vec<&String> = types.collect();
     if let Some(name) = types.iter().find(|name| !ProcessType::is_scaled(name)) {
         return Err(Error::refused(format!(
-            "process type {name} cannot be scaled: the platform runs it when there is a need"
+            "process type {name} cannot be scaled: the platform starts its jobs itself"
         )));
     }
     let mut unknown: Vec<&str> = types

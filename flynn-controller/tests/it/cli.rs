@@ -265,6 +265,15 @@ async fn the_default_limits_are_shown_before_the_first_push() {
 }
 
 #[tokio::test]
+async fn a_user_who_sets_port_is_told_that_the_host_sets_it() {
+    let mut world = World::with_hosts(0).await;
+    let user = world.user().await;
+    world.platform.create_app(App::named("shop")).await.unwrap();
+    let told = user.is_told("-a shop env set PORT=6000").await;
+    assert!(told.contains("gets PORT from its host"), "{told}");
+}
+
+#[tokio::test]
 async fn limits_are_shown_and_set_in_a_new_release() {
     let mut world = World::with_hosts(0).await;
     let user = world.user().await;
@@ -346,7 +355,7 @@ async fn what_is_not_there_is_named_with_the_next_step() {
         ),
         (
             "-a blog log -t web",
-            "the app has no process type web, and no other before it is pushed",
+            "the app has no process type web: push it first",
         ),
         // As after the cluster's git URL has changed.
         ("info", "`flynn -a APP remote add`"),

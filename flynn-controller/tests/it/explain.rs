@@ -281,6 +281,7 @@ async fn the_doctor_only_mentions_a_deployment_that_was_taken_back() {
     world.until_up(&old, "web", 1).await;
     let doctor = user.flynn("-a blog doctor").await;
     assert!(doctor.status.success(), "{doctor:?}");
+    assert!(doctor.stdout.starts_with(b"Found nothing else wrong."));
     let told = String::from_utf8(doctor.stderr).unwrap();
     assert!(told.contains("blog: The deployment of v2 failed"), "{told}");
 }

@@ -227,14 +227,16 @@ async fn yarn_keeps_what_postinstall_patched_in_an_app_with_a_build_script() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_push_says_that_the_lock_file_of_bun_is_not_read() {
+async fn the_push_says_that_it_ignores_the_lock_file_of_bun_and_the_scripts_for_heroku() {
     let mut app = Workshop::new();
-    app.file("package.json", r#"{"dependencies": {}}"#)
+    let package = r#"{"dependencies": {}, "scripts": {"heroku-postbuild": "true"}}"#;
+    app.file("package.json", package)
         .file("server.js", "")
         .file("bun.lock", "{}");
     app.build().await.unwrap();
-    let said = " !     bun.lock is not read";
-    assert!(app.output.contains(said), "{}", app.output);
+    for said in [" !     bun.lock is not read", "heroku-postbuild do not run"] {
+        assert!(app.output.contains(said), "{}", app.output);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

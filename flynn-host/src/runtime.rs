@@ -163,7 +163,7 @@ pub struct ContainerSpec {
     /// Further directories of the host that the container may write to.
     #[serde(default)]
     pub mounts: Vec<Mount>,
-    /// The job is a part of the platform, and keeps some of root's capabilities.
+    /// The job is a part of the platform. It keeps some of root's capabilities, and goes first when the machine runs short.
     #[serde(default)]
     pub is_trusted: bool,
     /// The job builds images: it is root in a user namespace, and may mount. A runtime that cannot allow that refuses the job.
@@ -203,6 +203,22 @@ impl ContainerSpec {
     pub const TMP: &'static str = "/tmp";
     /// Where it sees its volumes, by their names.
     pub const VOLUMES: &'static str = "/volumes";
+}
+
+#[cfg(feature = "process")]
+impl ContainerSpec {
+    /// The cgroup above those of users' jobs, and the one above those of the platform's. So the platform gets as much of busy
+    /// processors as all users' jobs together, and the bound on their processes leaves it room.
+    const PARENT_CGROUPS: [&'static str; 2] = ["flynn", "flynn-system"];
+
+    fn parent_cgroup(&self) -> &'static str {
+        Self::PARENT_CGROUPS[usize::from(self.is_trusted)]
+    }
+
+    /// When the machine runs out of memory, the kernel kills users' jobs first, then the platform's, and the daemon last.
+    fn oom_score_adj(&self) -> i64 {
+        if self.is_trusted { 500 } else { 1000 }
+    }
 }
 
 /// A command that runs in a container. Its `Debug` shows the names of variables, not their values.
@@ -282,6 +298,8 @@ pub struct Limits {
     pub memory_bytes: Option<u64>,
     /// Processor time, in thousandths of one processor, of all its processes together.
     pub cpu_millis: Option<u64>,
+    /// The processor time that it was promised, in the same unit. Containers share busy processors in proportion to it.
+    pub cpu_request_millis: Option<u64>,
     /// Processes and threads.
     pub max_processes: Option<u64>,
     /// Open files of one process. The runtimes of this crate lower it to their own hard limit.
@@ -294,6 +312,12 @@ impl Limits {
     fn allowed_files(&self) -> Option<u64> {
         let hard = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
         Some(self.max_files?.min(hard.unwrap_or(u64::MAX)))
+    }
+
+    /// The weight in the first version of cgroups. The platform's default request of 50 is about the kernel's default of 1024.
+    fn cpu_shares(&self) -> Option<u64> {
+        let shares = self.cpu_request_millis?.saturating_mul(20);
+        Some(shares.clamp(20, 262_144))
     }
 
     /// The size of a container's `/dev/shm`, at least the usual 64 MiB. Its files count towards `memory_bytes`.

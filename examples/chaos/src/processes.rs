@@ -57,6 +57,7 @@ pub(crate) fn job_of(pid: i32) -> Option<String> {
     let cgroups = String::from_utf8_lossy(&read(pid, "cgroup")).into_owned();
     let named = cgroups
         .split_once("/flynn/")
+        .or_else(|| cgroups.split_once("/flynn-system/"))
         .and_then(|(_, name)| name.get(..UUID_LEN));
     let is_uuid = |id: &&str| {
         id.bytes()

@@ -219,6 +219,7 @@ impl DockerRuntime {
             shm_size: Some(number(limits.shared_memory_bytes())),
             cpu_period: quota.map(|_| number(oci::CPU_PERIOD_MICROS)),
             cpu_quota: quota,
+            cpu_shares: limits.cpu_shares().map(number),
             pids_limit: limits.max_processes.map(number),
             ulimits: limits.allowed_files().map(number).map(|files| {
                 vec![ResourcesUlimits {
@@ -227,7 +228,7 @@ impl DockerRuntime {
                     hard: Some(files),
                 }]
             }),
-            oom_score_adj: Some(500),
+            oom_score_adj: Some(spec.oom_score_adj()),
             log_config: Some(HostConfigLogConfig {
                 typ: Some("none".to_owned()),
                 config: None,

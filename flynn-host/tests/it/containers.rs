@@ -3,7 +3,11 @@
 use std::{env, fs, os::unix::fs::PermissionsExt as _, process::Command};
 
 use flynn_host::{conformance, runtime::Oci};
-use flynn_sched::{JobSpec, Phase, Resources, spec::RestartPolicy};
+use flynn_sched::{
+    JobSpec, Phase, Resources,
+    spec::{Partition, RestartPolicy},
+};
+use nix::unistd::Pid;
 
 use crate::{
     fixture::{self, Cell, sh},
@@ -41,6 +45,67 @@ async fn a_job_has_a_user_and_namespaces_of_its_own_and_no_privileges(oci: Oci) 
     cell.end().await;
 }
 
+/// A file of a process's cgroup: `first` in the first version of cgroups, `second` in the second.
+fn read_cgroup(pid: Pid, controller: &str, first: &str, second: &str) -> String {
+    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap();
+    // `4:memory:/path` in the first version; `0::/path` in the second, which has all in one place.
+    let group = |of: &str| {
+        let mut parts = groups.lines().map(|line| line.splitn(3, ':').skip(1));
+        parts.find_map(|mut parts| {
+            let is_it = parts.next()?.split(',').any(|name| name == of);
+            parts.next().filter(|_| is_it)
+        })
+    };
+    let path = match group(controller) {
+        Some(path) => format!("/sys/fs/cgroup/{controller}{path}/{first}"),
+        None => format!("/sys/fs/cgroup{}/{second}", group("").unwrap()),
+    };
+    fs::read_to_string(path).unwrap().trim().to_owned()
+}
+
+/// Limits may add up to more than the machine has.
+async fn check_that_the_platform_goes_first_and_jobs_weigh_by_their_requests(cell: Cell) {
+    let start = async |partition, cpu_millis| {
+        let mut spec = JobSpec {
+            partition,
+            ..sh("exec sleep 1000")
+        };
+        (spec.request.cpu_millis, spec.limit.cpu_millis) = (cpu_millis, 1000);
+        let job = cell.place(spec).await;
+        cell.until_phase(&job, Phase::Up).await;
+        cell.pid(&job)
+    };
+    let small = start(Partition::User, 0).await;
+    let large = start(Partition::User, 200).await;
+    let system = start(Partition::System, 0).await;
+    let number = |text: String| text.trim().parse::<u64>().ok();
+
+    let weight = |pid| number(read_cgroup(pid, "cpu", "cpu.shares", "cpu.weight")).unwrap();
+    assert!(weight(large) > 20 * weight(small));
+    assert!(weight(system) > weight(large));
+
+    let score = |pid| number(fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).unwrap());
+    assert_eq!([large, system].map(score), [Some(1000), Some(500)]);
+
+    let of_all = |pid| number(read_cgroup(pid, "pids", "../pids.max", "../pids.max"));
+    let of_machine = number(fs::read_to_string("/proc/sys/kernel/pid_max").unwrap());
+    assert!(of_all(large).unwrap() < of_machine.unwrap());
+    assert_eq!(of_all(system), None);
+    cell.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_platform_goes_first_when_the_machine_runs_short() {
+    let check = check_that_the_platform_goes_first_and_jobs_weigh_by_their_requests;
+    for program in ["runc", "crun", "runsc"] {
+        with(program, async |oci| check(Cell::start_in(oci).await).await).await;
+    }
+    // Only root may make cgroups.
+    if nix::unistd::geteuid().is_root() {
+        check(Cell::start().await).await;
+    }
+}
+
 async fn a_job_gets_the_memory_processor_time_and_processes_of_its_limits(oci: Oci) {
     let cell = Cell::start_in(oci).await;
     let limit = Resources {
@@ -55,22 +120,8 @@ async fn a_job_gets_the_memory_processor_time_and_processes_of_its_limits(oci: O
         })
         .await;
     cell.until_phase(&job, Phase::Up).await;
-    let groups = fs::read_to_string(format!("/proc/{}/cgroup", cell.pid(&job))).unwrap();
-    // `4:memory:/path` in the first version; `0::/path` in the second, which has all in one place.
-    let read = |controller: &str, first: &str, second: &str| {
-        let group = |of: &str| {
-            let mut parts = groups.lines().map(|line| line.splitn(3, ':').skip(1));
-            parts.find_map(|mut parts| {
-                let is_it = parts.next()?.split(',').any(|name| name == of);
-                parts.next().filter(|_| is_it)
-            })
-        };
-        let path = match group(controller) {
-            Some(path) => format!("/sys/fs/cgroup/{controller}{path}/{first}"),
-            None => format!("/sys/fs/cgroup{}/{second}", group("").unwrap()),
-        };
-        fs::read_to_string(path).unwrap().trim().to_owned()
-    };
+    let pid = cell.pid(&job);
+    let read = |controller, first, second| read_cgroup(pid, controller, first, second);
     let memory = read("memory", "memory.limit_in_bytes", "memory.max");
     assert_eq!(memory, (256 << 20).to_string());
     if fs::exists("/sys/fs/cgroup/memory/memory.memsw.limit_in_bytes").unwrap() {

@@ -163,11 +163,11 @@ impl Bundle {
     }
 
     /// The memory cgroup of the container.
-    pub(in crate::runtime) fn memory_cgroup(&self) -> Option<PathBuf> {
-        let places = ["/sys/fs/cgroup/memory/flynn", "/sys/fs/cgroup/flynn"];
+    pub(in crate::runtime) fn memory_cgroup(&self, parent: &str) -> Option<PathBuf> {
+        let places = ["/sys/fs/cgroup/memory", "/sys/fs/cgroup"];
         let mut places = places
             .into_iter()
-            .map(|dir| Path::new(dir).join(&self.cgroup));
+            .map(|dir| Path::new(dir).join(parent).join(&self.cgroup));
         places.find(|dir| dir.is_dir())
     }
 

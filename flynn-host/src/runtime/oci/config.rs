@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::{
     INIT, Oci, USER, overlay::users_of_images, own_mounts, resolv_conf::HOSTS, stack::PROCESSORS,
 };
-use crate::runtime::{ContainerSpec, Process};
+use crate::runtime::{ContainerSpec, Limits, Process};
 
 impl Oci {
     /// See the runtime specification of the Open Container Initiative.
@@ -109,8 +109,8 @@ impl Oci {
             mounts.push(bind(Path::new(PROCESSORS), Path::new(PROCESSORS), "ro"));
         }
         let mut linux = json!({
-            "cgroupsPath": format!("/flynn/{cgroup}"),
-            "resources": {"cpu": cpu(spec.limits.cpu_millis), "memory": memory(spec.limits.memory_bytes), "pids": {"limit": spec.limits.max_processes}},
+            "cgroupsPath": format!("/{}/{cgroup}", spec.parent_cgroup()),
+            "resources": {"cpu": cpu(&spec.limits), "memory": memory(spec.limits.memory_bytes), "pids": {"limit": spec.limits.max_processes}},
             "maskedPaths": ["/proc/acpi", "/proc/kcore", "/proc/keys", "/proc/latency_stats", "/proc/sched_debug", "/proc/scsi", "/proc/timer_list"],
             "readonlyPaths": ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"],
             "seccomp": seccomp(spec.makes_containers),
@@ -152,7 +152,7 @@ impl Oci {
                 "capabilities": {"bounding": capabilities, "effective": capabilities, "permitted": capabilities},
                 "rlimits": limits,
                 "noNewPrivileges": true,
-                "oomScoreAdj": 500,
+                "oomScoreAdj": spec.oom_score_adj(),
             },
             "linux": linux,
         })
@@ -179,11 +179,15 @@ pub(in crate::runtime) fn variables(process: &Process) -> Vec<String> {
 }
 
 /// Processor time in the terms of the kernel's scheduler.
-fn cpu(millis: Option<u64>) -> Value {
-    millis.map_or_else(
+fn cpu(limits: &Limits) -> Value {
+    let mut cpu = limits.cpu_millis.map_or_else(
         || json!({}),
         |millis| json!({"quota": cpu_quota_micros(millis), "period": CPU_PERIOD_MICROS}),
-    )
+    );
+    if let Some(shares) = limits.cpu_shares() {
+        cpu["shares"] = json!(shares);
+    }
+    cpu
 }
 
 /// Processor time in each [`CPU_PERIOD_MICROS`].

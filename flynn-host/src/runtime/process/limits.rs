@@ -20,7 +20,7 @@ use rustix::{
 };
 
 use crate::runtime::{
-    Limits,
+    ContainerSpec, Limits,
     oci::{CPU_PERIOD_MICROS, cpu_quota_micros},
 };
 
@@ -32,9 +32,9 @@ pub(super) struct Applied {
 
 impl Applied {
     /// Creates the cgroups of a job without a container. `name` is unique on this machine.
-    pub(super) fn new(limits: &Limits, name: &str) -> Self {
+    pub(super) fn new(spec: &ContainerSpec, name: &str) -> Self {
         Self {
-            cgroups: make_cgroups(limits, name),
+            cgroups: make_cgroups(&spec.limits, spec.parent_cgroup(), name),
         }
     }
 
@@ -84,11 +84,11 @@ impl Drop for Applied {
 
 /// Kills what is in the cgroups of this name, and removes them: ours, and those of container runtimes.
 pub(super) fn clear(name: &str) {
-    let own = Path::new("flynn").join(name);
     // Version 1 has a hierarchy for each controller.
     let controllers = fs::read_dir(CGROUPS).into_iter().flatten().flatten();
-    let mut cgroups: Vec<PathBuf> = controllers.map(|it| it.path().join(&own)).collect();
-    cgroups.push(Path::new(CGROUPS).join(own));
+    let roots = controllers.map(|it| it.path()).chain([CGROUPS.into()]);
+    let own = |root: PathBuf| ContainerSpec::PARENT_CGROUPS.map(|it| root.join(it).join(name));
+    let mut cgroups: Vec<PathBuf> = roots.flat_map(own).collect();
     cgroups.retain(|cgroup| cgroup.is_dir());
     kill_at_once(&cgroups);
     for cgroup in cgroups {
@@ -125,7 +125,13 @@ const CGROUPS: &str = "/sys/fs/cgroup";
 const CLEAR_ROUNDS: usize = 1000;
 
 /// Makes a command of a job run within `limits` and in the job's `cgroups`.
-pub(super) fn apply(limits: &Limits, cgroups: &[PathBuf], command: &mut Command) {
+pub(super) fn apply(
+    limits: &Limits,
+    oom_score_adj: i64,
+    cgroups: &[PathBuf],
+    command: &mut Command,
+) {
+    let oom_score_adj = oom_score_adj.to_string();
     let members: Vec<File> = cgroups
         .iter()
         .filter_map(|dir| writable(&dir.join("cgroup.procs")))
@@ -156,10 +162,9 @@ pub(super) fn apply(limits: &Limits, cgroups: &[PathBuf], command: &mut Command)
         for members in &members {
             rustix::io::write(members, b"0")?;
         }
-        // When the machine runs out of memory, the kernel kills jobs before it kills the daemon.
         let score = rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty());
         if let Ok(score) = score {
-            let _ = rustix::io::write(score, b"500");
+            let _ = rustix::io::write(score, oom_score_adj.as_bytes());
         }
         if let Some(files) = files {
             setrlimit(Resource::Nofile, files)?;
@@ -213,7 +218,7 @@ fn lowered(resource: Resource, wanted: u64) -> Rlimit {
 
 /// Cgroups with these limits: one for each controller in version 1, one for all in version 2. Those that we may not make are
 /// left out.
-fn make_cgroups(limits: &Limits, name: &str) -> Vec<PathBuf> {
+fn make_cgroups(limits: &Limits, parent: &str, name: &str) -> Vec<PathBuf> {
     let quota = limits.cpu_millis.map(cpu_quota_micros);
     let text = |limit: Option<u64>| limit.map(|limit| limit.to_string());
     let memory = text(limits.memory_bytes);
@@ -243,19 +248,10 @@ fn make_cgroups(limits: &Limits, name: &str) -> Vec<PathBuf> {
     let mut made = Vec::new();
     for (controller, first, second) in controllers {
         for (root, (file, limit)) in [(root.join(controller), first), (root.to_owned(), second)] {
-            let Some(limit) = limit.filter(|_| root.join("cgroup.procs").exists()) else {
+            let Some(limit) = limit.filter(|_| is_hierarchy(&root)) else {
                 continue;
             };
-            let parent = root.join("flynn");
-            let _ = fs::create_dir(&parent);
-            // Version 2 hands a controller down only when told to; version 1 has no such file.
-            for above in [&root, &parent] {
-                let _ = fs::write(
-                    above.join("cgroup.subtree_control"),
-                    format!("+{controller}"),
-                );
-            }
-            let dir = parent.join(name);
+            let dir = make_parent(&root, parent, controller).join(name);
             let _ = fs::create_dir(&dir);
             if dir.is_dir() && !made.contains(&dir) {
                 made.push(dir.clone());
@@ -266,9 +262,52 @@ fn make_cgroups(limits: &Limits, name: &str) -> Vec<PathBuf> {
                 let _ = fs::write(dir.join("memory.memsw.limit_in_bytes"), limit);
                 let _ = fs::write(dir.join("memory.swap.max"), "0");
             }
+            if let Some(shares) = limits.cpu_shares().filter(|_| controller == "cpu") {
+                let _ = fs::write(dir.join("cpu.shares"), shares.to_string());
+                let _ = fs::write(
+                    dir.join("cpu.weight"),
+                    (shares / 10).min(10_000).to_string(),
+                );
+            }
         }
     }
     made
+}
+
+fn is_hierarchy(root: &Path) -> bool {
+    root.join("cgroup.procs").exists()
+}
+
+/// Makes the cgroup above those of jobs, if we may.
+fn make_parent(root: &Path, name: &str, controller: &str) -> PathBuf {
+    let parent = root.join(name);
+    let _ = fs::create_dir(&parent);
+    // Version 2 hands a controller down only when told to; version 1 has no such file.
+    for above in [root, &parent] {
+        let _ = fs::write(
+            above.join("cgroup.subtree_control"),
+            format!("+{controller}"),
+        );
+    }
+    parent
+}
+
+/// Leaves users' jobs together three quarters of the machine's process ids, so that the platform and its operator can still start
+/// processes. A bound that is there already stays.
+pub(super) fn bound_processes_of_users() {
+    let most = ["pid_max", "threads-max"].into_iter().filter_map(|name| {
+        let text = fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?;
+        text.trim().parse::<u64>().ok()
+    });
+    let roots = [Path::new(CGROUPS).join("pids"), CGROUPS.into()];
+    let (Some(most), Some(root)) = (most.min(), roots.iter().find(|it| is_hierarchy(it))) else {
+        return;
+    };
+    let [users, _] = ContainerSpec::PARENT_CGROUPS;
+    let file = make_parent(root, users, "pids").join("pids.max");
+    if fs::read_to_string(&file).is_ok_and(|bound| bound.trim() == "max") {
+        let _ = fs::write(file, (most / 4 * 3).to_string());
+    }
 }
 
 /// Makes the next move into a cgroup fast. The first move in a while waits for an RCU grace period, up to 20 ms; this spends that time

@@ -148,11 +148,11 @@ impl Shim {
         let at_ms = wall_ms();
         let mut limits = match &self.bundle {
             Some(_) => Applied::in_cgroup(None),
-            None => Applied::new(&self.spec.limits, &self.cgroup),
+            None => Applied::new(&self.spec, &self.cgroup),
         };
         let pid = self.spawn(&self.spec.process, &self.streams, limits.cgroups(), true)?;
         if let Some(bundle) = &self.bundle {
-            limits = Applied::in_cgroup(bundle.memory_cgroup());
+            limits = Applied::in_cgroup(bundle.memory_cgroup(self.spec.parent_cgroup()));
         }
         let number = pid.as_raw_pid().unsigned_abs();
         let started = Started {
@@ -185,6 +185,7 @@ impl Shim {
         }
         let here = Path::new(".");
         let failed = |e: io::Error| sentence(&e, &self.spec.root);
+        let score = self.spec.oom_score_adj();
         let (mut command, ends) = match &self.bundle {
             Some(bundle) => {
                 if is_first {
@@ -197,7 +198,7 @@ impl Shim {
                     false => bundle.exec(here, process, size),
                 };
                 let mut command = command.map_err(failed)?;
-                limits::apply(&Limits::default(), &[], &mut command);
+                limits::apply(&Limits::default(), score, &[], &mut command);
                 if is_first && bundle.is_runsc() {
                     limits::grow_descriptor_table(&mut command);
                 }
@@ -206,7 +207,7 @@ impl Shim {
             }
             None => {
                 let mut command = self.direct(process);
-                limits::apply(&self.spec.limits, cgroups, &mut command);
+                limits::apply(&self.spec.limits, score, cgroups, &mut command);
                 let ends = streams.prepare(&mut command);
                 confine(&self.spec, &self.shared, &mut command).map_err(failed)?;
                 (command, ends)

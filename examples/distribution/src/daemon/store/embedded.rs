@@ -245,7 +245,7 @@ impl Embedded {
                         let _ = role.changed().await;
                     }
                     Err(error @ Error::Unavailable { .. }) => {
-                        tracing::warn!(%error, "this host waits for the store");
+                        tracing::warn!(%error, "this host waits for the store; if `flynn-host list` on another server lacks it, it was removed");
                     }
                     Err(error) => return Err(error.into()),
                 },

@@ -312,7 +312,7 @@ impl Findings {
         if !git_remotes().iter().any(|(_, url)| leads_there(url)) {
             let (what, name) = app.map_or(("an app", "APP"), |app| (&*app.name, &*app.name));
             let cause = format!(
-                "No git remote of this directory leads to {what}, so `git push flynn main` fails here. This adds one:"
+                "No git remote of this directory leads to {what} at the cluster's git URL, so commands need -a here, and a push may fail. This adds one:"
             );
             let add = format!("flynn -a {name} remote add");
             self.problems.push(Problem::new(cause).try_command(add));

@@ -298,7 +298,7 @@ pub struct Limits {
     pub memory_bytes: Option<u64>,
     /// Processor time, in thousandths of one processor, of all its processes together.
     pub cpu_millis: Option<u64>,
-    /// The processor time that it was promised, in the same unit. Containers share busy processors in proportion to it.
+    /// The processor time that it requested, in the same unit. Containers share busy processors in proportion to it.
     pub cpu_request_millis: Option<u64>,
     /// Processes and threads.
     pub max_processes: Option<u64>,

@@ -198,10 +198,7 @@ impl Machine {
             limits: Limits {
                 memory_bytes: some(job.spec.limit.memory_bytes),
                 cpu_millis: some(job.spec.limit.cpu_millis),
-                cpu_request_millis: Some(match job.spec.partition {
-                    Partition::System => job.spec.request.cpu_millis.max(SYSTEM_CPU_MILLIS),
-                    _ => job.spec.request.cpu_millis,
-                }),
+                cpu_request_millis: Some(job.spec.request.cpu_millis),
                 max_processes: Some(job.spec.max_processes.unwrap_or(MAX_PROCESSES)),
                 max_files: Some(job.spec.max_files.unwrap_or(MAX_FILES)),
             },
@@ -359,8 +356,6 @@ const MAX_FILES: u64 = 10_000;
 const DISK_BYTES: u64 = 1 << 30;
 /// How many processes and threads a job may have, if it does not say.
 const MAX_PROCESSES: u64 = 1024;
-/// The platform's jobs weigh as if they had requested this much: a Docker Engine has them in one cgroup with users' jobs.
-const SYSTEM_CPU_MILLIS: u64 = 500;
 /// How long fetching and unpacking a job's artifacts may take: enough for the largest one at 10 Mbit/s. A fetch that stalls fails
 /// much sooner.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(2 * 3600);

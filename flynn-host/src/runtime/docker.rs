@@ -204,6 +204,11 @@ impl DockerRuntime {
         let limits = &spec.limits;
         let memory = limits.memory_bytes.map(|m| number(m.max(LEAST_MEMORY)));
         let quota = limits.cpu_millis.map(oci::cpu_quota_micros).map(number);
+        // The engine has all jobs in one cgroup, and with systemd the host's daemon, too: no user's job may outweigh the platform.
+        let shares = match spec.is_trusted {
+            true => Some(10_000),
+            false => limits.cpu_shares().map(|shares| shares.min(2_500)),
+        };
         let host = HostConfig {
             network_mode: Some("host".to_owned()),
             extra_hosts: spec.addr.map(|addr| vec![format!("{id}:{addr}")]),
@@ -219,7 +224,7 @@ impl DockerRuntime {
             shm_size: Some(number(limits.shared_memory_bytes())),
             cpu_period: quota.map(|_| number(oci::CPU_PERIOD_MICROS)),
             cpu_quota: quota,
-            cpu_shares: limits.cpu_shares().map(number),
+            cpu_shares: shares.map(number),
             pids_limit: limits.max_processes.map(number),
             ulimits: limits.allowed_files().map(number).map(|files| {
                 vec![ResourcesUlimits {

@@ -309,10 +309,8 @@ impl ContainerRuntime for ProcessRuntime {
 
     async fn create(&self, id: &JobId, spec: &ContainerSpec) -> Result<()> {
         let prepare = async {
-            tokio::task::spawn_blocking(|| {
-                limits::bound_processes_of_users();
-                limits::warm_up_cgroups();
-            });
+            tokio::task::spawn_blocking(limits::warm_up_cgroups);
+            let _ = tokio::task::spawn_blocking(limits::make_parents).await;
             let (oci, dir) = (self.oci.clone(), self.job_dir(id));
             let (id, spec) = (id.clone(), spec.clone());
             blocking(move || match oci {

@@ -292,9 +292,11 @@ fn make_parent(root: &Path, name: &str, controller: &str) -> PathBuf {
     parent
 }
 
-/// Leaves users' jobs together three quarters of the machine's process ids, so that the platform and its operator can still start
+/// Makes both cgroups above those of jobs: runsc would try to remove one that it has made.
+///
+/// Users' jobs together get three quarters of the machine's process ids, so that the platform and its operator can still start
 /// processes. A bound that is there already stays.
-pub(super) fn bound_processes_of_users() {
+pub(super) fn make_parents() {
     let most = ["pid_max", "threads-max"].into_iter().filter_map(|name| {
         let text = fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?;
         text.trim().parse::<u64>().ok()
@@ -303,8 +305,8 @@ pub(super) fn bound_processes_of_users() {
     let (Some(most), Some(root)) = (most.min(), roots.iter().find(|it| is_hierarchy(it))) else {
         return;
     };
-    let [users, _] = ContainerSpec::PARENT_CGROUPS;
-    let file = make_parent(root, users, "pids").join("pids.max");
+    let [users, _] = ContainerSpec::PARENT_CGROUPS.map(|it| make_parent(root, it, "pids"));
+    let file = users.join("pids.max");
     if fs::read_to_string(&file).is_ok_and(|bound| bound.trim() == "max") {
         let _ = fs::write(file, (most / 4 * 3).to_string());
     }

@@ -163,7 +163,7 @@ pub struct ContainerSpec {
     /// Further directories of the host that the container may write to.
     #[serde(default)]
     pub mounts: Vec<Mount>,
-    /// The job is a part of the platform. It keeps some of root's capabilities, and goes first when the machine runs short.
+    /// The job is a part of the platform. It keeps some of root's capabilities, and has priority when the machine runs short.
     #[serde(default)]
     pub is_trusted: bool,
     /// The job builds images: it is root in a user namespace, and may mount. A runtime that cannot allow that refuses the job.

@@ -110,7 +110,7 @@ pub(super) async fn join_raw(
     copied
 }
 
-/// What has happened on a connection.
+/// The traffic of a connection so far.
 struct Activity {
     has_moved: AtomicBool,
     /// The other side's end was passed on to this connection.

@@ -127,7 +127,7 @@ impl RaftInfo for RaftMembers {
         Ok(self.index())
     }
 
-    /// `peer` is the name of a host, its address, or what [`peers`](Self::peers) lists for it. One without a member is fine.
+    /// `peer` is the name of a host, its address, or its entry in [`peers`](Self::peers). A host without a member is fine.
     async fn remove_peer(&self, peer: &str) -> Result<()> {
         let members = self.raft.status().members;
         let ip = |addr: SocketAddr| addr.ip().to_string();

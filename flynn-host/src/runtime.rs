@@ -169,8 +169,8 @@ pub struct ContainerSpec {
     /// The job builds images: it is root in a user namespace, and may mount. A runtime that cannot allow that refuses the job.
     #[serde(default)]
     pub makes_containers: bool,
-    /// Containers of one owner run as one user, so they can share volumes, and a fixed port while one replaces another. `None`: the
-    /// container has a user of its own.
+    /// Containers of one owner run as one user, so they can share volumes, and a fixed port while one replaces another. They also
+    /// get one share of a busy machine together. `None`: the container has a user of its own, and a share by its request.
     #[serde(default)]
     pub owner: Option<String>,
     /// The network namespace to join; `None`: the host's.
@@ -207,17 +207,35 @@ impl ContainerSpec {
 
 #[cfg(feature = "process")]
 impl ContainerSpec {
-    /// The cgroup above those of users' jobs, and the one above those of the platform's. So the platform gets as much of busy
-    /// processors as all users' jobs together, and the bound on their processes leaves it room.
-    const PARENT_CGROUPS: [&'static str; 2] = ["flynn", "flynn-system"];
+    const USERS_CGROUP: &'static str = "flynn";
+    const SYSTEM_CGROUP: &'static str = "flynn-system";
+    /// They weigh the same, so the platform gets as much of busy processors as all users' jobs together.
+    const TOP_CGROUPS: [&'static str; 2] = [Self::USERS_CGROUP, Self::SYSTEM_CGROUP];
+    const OWNER_PREFIX: &'static str = "owner-";
 
-    fn parent_cgroup(&self) -> &'static str {
-        Self::PARENT_CGROUPS[usize::from(self.is_trusted)]
+    /// When the machine runs out of memory, the kernel kills the largest app first, then other users' jobs, then the platform's,
+    /// and the daemon last. It adds a thousandth of the machine's memory to a process's size for each point.
+    const OOM_SCORE_OF_LARGEST: i64 = 1000;
+    const OOM_SCORE_OF_USERS: i64 = 600;
+    const OOM_SCORE_OF_SYSTEM: i64 = 200;
+
+    /// The path of the cgroup above the job's own.
+    fn parent_cgroup(&self) -> String {
+        match &self.owner {
+            _ if self.is_trusted => Self::SYSTEM_CGROUP.to_owned(),
+            None => Self::USERS_CGROUP.to_owned(),
+            Some(owner) => {
+                let name = owner.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+                format!("{}/{}{name:.200}", Self::USERS_CGROUP, Self::OWNER_PREFIX)
+            }
+        }
     }
 
-    /// When the machine runs out of memory, the kernel kills users' jobs first, then the platform's, and the daemon last.
     fn oom_score_adj(&self) -> i64 {
-        if self.is_trusted { 500 } else { 1000 }
+        match self.is_trusted {
+            true => Self::OOM_SCORE_OF_SYSTEM,
+            false => Self::OOM_SCORE_OF_USERS,
+        }
     }
 }
 
@@ -298,7 +316,8 @@ pub struct Limits {
     pub memory_bytes: Option<u64>,
     /// Processor time, in thousandths of one processor, of all its processes together.
     pub cpu_millis: Option<u64>,
-    /// The processor time that it requested, in the same unit. Containers share busy processors in proportion to it.
+    /// The processor time that it requested, in the same unit. The containers of one owner share busy processors in
+    /// proportion to it.
     pub cpu_request_millis: Option<u64>,
     /// Processes and threads.
     pub max_processes: Option<u64>,

@@ -55,10 +55,9 @@ pub(crate) fn processes() -> impl Iterator<Item = i32> {
 pub(crate) fn job_of(pid: i32) -> Option<String> {
     const UUID_LEN: usize = 36;
     let cgroups = String::from_utf8_lossy(&read(pid, "cgroup")).into_owned();
-    let named = cgroups
-        .split_once("/flynn/")
-        .or_else(|| cgroups.split_once("/flynn-system/"))
-        .and_then(|(_, name)| name.get(..UUID_LEN));
+    let is_ours = |line: &&str| line.contains("/flynn/") || line.contains("/flynn-system/");
+    let ours = cgroups.lines().find(is_ours);
+    let named = ours.and_then(|line| line.rsplit('/').next()?.get(..UUID_LEN));
     let is_uuid = |id: &&str| {
         id.bytes()
             .all(|byte| byte.is_ascii_hexdigit() || byte == b'-')

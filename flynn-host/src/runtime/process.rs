@@ -11,6 +11,7 @@
 //! ```
 
 mod confine;
+mod fairness;
 pub(super) mod identity;
 mod limits;
 mod output;
@@ -47,6 +48,7 @@ use tokio::{
 #[cfg(feature = "docker")]
 pub(super) use self::confine::limit_contained;
 use self::{
+    fairness::Watcher,
     identity::Identity,
     protocol::{
         EXIT, JOB, Keyed, Listening, READY, Reply, Request, Running, SHIM, SOCKET, SPEC, STDERR,
@@ -72,6 +74,7 @@ pub struct ProcessRuntime {
     /// Jobs whose shim is starting. `list` skips them, because they would look lost.
     creating: Mutex<BTreeSet<JobId>>,
     processes: Arc<Mutex<Processes>>,
+    _watcher: Watcher,
 }
 
 impl ProcessRuntime {
@@ -89,6 +92,7 @@ impl ProcessRuntime {
             shares_files: false,
             creating: Mutex::default(),
             processes: Arc::default(),
+            _watcher: Watcher::start(),
         }
     }
 
@@ -310,7 +314,6 @@ impl ContainerRuntime for ProcessRuntime {
     async fn create(&self, id: &JobId, spec: &ContainerSpec) -> Result<()> {
         let prepare = async {
             tokio::task::spawn_blocking(limits::warm_up_cgroups);
-            let _ = tokio::task::spawn_blocking(limits::make_parents).await;
             let (oci, dir) = (self.oci.clone(), self.job_dir(id));
             let (id, spec) = (id.clone(), spec.clone());
             blocking(move || match oci {
@@ -568,7 +571,8 @@ fn kill_by_force(dir: &Path) {
     if let Some(shim) = shim.as_ref().filter(|shim| shim.is_alive()) {
         kill(shim.pid);
     }
-    limits::clear(&oci::unique_name(dir));
+    let spec = protocol::read(dir, SPEC).ok().flatten();
+    limits::clear(spec.as_ref(), &oci::unique_name(dir));
     let job = protocol::read::<Running>(dir, JOB).ok().flatten();
     let job = job.map(|job| job.process);
     for _ in 0..FORCE_ROUNDS {
@@ -588,9 +592,10 @@ fn kill_by_force(dir: &Path) {
 fn remove(dir: &Path) -> io::Result<()> {
     clear_container(dir);
     let name = oci::unique_name(dir);
-    limits::clear(&name);
+    let spec = protocol::read(dir, SPEC).ok().flatten();
+    limits::clear(spec.as_ref(), &name);
     oci::remove_stack(&name)?;
-    clear_shared_memory(dir);
+    clear_shared_memory(spec);
     fs::remove_dir_all(dir)
 }
 
@@ -610,8 +615,7 @@ fn clear_container(dir: &Path) {
 }
 
 /// Removes the shared memory that a job without a container left behind.
-fn clear_shared_memory(dir: &Path) {
-    let spec: Option<ContainerSpec> = protocol::read(dir, SPEC).ok().flatten();
+fn clear_shared_memory(spec: Option<ContainerSpec>) {
     // The job's files belong to its user.
     let user = spec.and_then(|spec| Some(fs::metadata(spec.root).ok()?.uid()));
     if let Some(user) = user.filter(|user| *user >= FIRST_USER)

@@ -1,6 +1,6 @@
 //! What a container is, with each program that makes them.
 
-use std::{env, fs, os::unix::fs::PermissionsExt as _, process::Command};
+use std::{env, fs, os::unix::fs::PermissionsExt as _, path::PathBuf, process::Command};
 
 use flynn_host::{conformance, runtime::Oci};
 use flynn_sched::{
@@ -47,6 +47,13 @@ async fn a_job_has_a_user_and_namespaces_of_its_own_and_no_privileges(oci: Oci) 
 
 /// A file of a process's cgroup: `first` in the first version of cgroups, `second` in the second.
 fn read_cgroup(pid: Pid, controller: &str, first: &str, second: &str) -> String {
+    let cgroup = cgroup_of(pid, controller);
+    let read = |file| fs::read_to_string(cgroup.join(file));
+    let text = read(first).or_else(|_| read(second));
+    text.unwrap().trim().to_owned()
+}
+
+pub(crate) fn cgroup_of(pid: Pid, controller: &str) -> PathBuf {
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap();
     // `4:memory:/path` in the first version; `0::/path` in the second, which has all in one place.
     let group = |of: &str| {
@@ -56,11 +63,10 @@ fn read_cgroup(pid: Pid, controller: &str, first: &str, second: &str) -> String 
             parts.next().filter(|_| is_it)
         })
     };
-    let path = match group(controller) {
-        Some(path) => format!("/sys/fs/cgroup/{controller}{path}/{first}"),
-        None => format!("/sys/fs/cgroup{}/{second}", group("").unwrap()),
-    };
-    fs::read_to_string(path).unwrap().trim().to_owned()
+    match group(controller) {
+        Some(path) => format!("/sys/fs/cgroup/{controller}{path}").into(),
+        None => format!("/sys/fs/cgroup{}", group("").unwrap()).into(),
+    }
 }
 
 /// Limits may add up to more than the machine has.
@@ -89,7 +95,8 @@ async fn check_that_the_platform_goes_first_and_jobs_weigh_by_their_requests(cel
     );
 
     let score = |pid| number(fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).unwrap());
-    assert_eq!([large, system].map(score), [Some(1000), Some(500)]);
+    assert!(score(large) >= Some(600));
+    assert_eq!(score(system), Some(200));
 
     let of_all = |pid| number(read_cgroup(pid, "pids", "../pids.max", "../pids.max"));
     let of_machine = number(fs::read_to_string("/proc/sys/kernel/pid_max").unwrap());
@@ -298,6 +305,9 @@ with_each_program! { runc, crun, runsc; {
     a_job_that_uses_too_much_memory_is_told_so,
 }}
 
-async fn with<F: Future<Output = ()>>(program: &'static str, case: impl FnOnce(Oci) -> F) {
+pub(crate) async fn with<F: Future<Output = ()>>(
+    program: &'static str,
+    case: impl FnOnce(Oci) -> F,
+) {
     conformance::run(async { fixture::oci(program) }, case).await;
 }

@@ -13,6 +13,7 @@ mod conformance;
 mod containers;
 mod docker;
 mod drains;
+mod fairness;
 mod fixture;
 mod images;
 mod lifecycle;

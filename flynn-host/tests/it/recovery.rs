@@ -384,13 +384,16 @@ async fn no_cgroup_is_left_of_a_killed_shim_without_records(oci: Option<Oci>) {
         Some(oci) => Cell::start_in(oci).await,
         None => Cell::start().await,
     };
-    let job = cell.place(sh("exec sleep 1000")).await;
+    let mut spec = sh("exec sleep 1000");
+    let app = ("flynn-controller.app".to_owned(), "shop".to_owned());
+    spec.metadata.extend([app]);
+    let job = cell.place(spec).await;
     cell.until_phase(&job, Phase::Up).await;
     let left = || {
         let roots = std::fs::read_dir("/sys/fs/cgroup").into_iter().flatten();
-        let roots = roots.flatten().map(|root| root.path().join("flynn"));
-        let all = roots.chain([PathBuf::from("/sys/fs/cgroup/flynn")]);
-        let mut all = all.flat_map(|root| left_in(&root));
+        let roots = roots.flatten().map(|root| root.path());
+        let all = roots.chain([PathBuf::from("/sys/fs/cgroup")]);
+        let mut all = all.flat_map(|root| left_in(&root.join("flynn/owner-shop")));
         all.any(|name| name.starts_with(job.as_str()))
     };
     let has_cgroups = left();

@@ -1,6 +1,7 @@
 //! A job's limits: cgroups where the daemon may create them, and rlimits.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File, OpenOptions},
     io,
     os::{fd::IntoRawFd as _, unix::process::CommandExt},
@@ -34,7 +35,7 @@ impl Applied {
     /// Creates the cgroups of a job without a container. `name` is unique on this machine.
     pub(super) fn new(spec: &ContainerSpec, name: &str) -> Self {
         Self {
-            cgroups: make_cgroups(&spec.limits, spec.parent_cgroup(), name),
+            cgroups: make_cgroups(&spec.limits, &spec.parent_cgroup(), name),
         }
     }
 
@@ -45,21 +46,14 @@ impl Applied {
         }
     }
 
-    /// Has a memory cgroup of this job killed something?
-    pub(super) fn ran_out_of_memory(&self) -> bool {
-        let files = ["memory.oom_control", "memory.events"];
-        let mut files = self
-            .cgroups
-            .iter()
-            .flat_map(|cgroup| files.map(|name| cgroup.join(name)));
-        files.any(|file| {
-            fs::read_to_string(file)
-                .unwrap_or_default()
-                .lines()
-                .any(|line| {
-                    line.strip_prefix("oom_kill ")
-                        .is_some_and(|n| n.trim() != "0")
-                })
+    /// Has the kernel killed a process of this job for lack of memory, and whose memory was it?
+    pub(super) fn lack_of_memory(&self, limit_bytes: u64) -> Option<Lack> {
+        self.cgroups.iter().find_map(|cgroup| {
+            let read = |file| fs::read_to_string(cgroup.join(file));
+            let events = read("memory.events").or_else(|_| read("memory.oom_control"));
+            // Version 1 does not count how often the limit was the cause.
+            let peak = number(&cgroup.join("memory.max_usage_in_bytes"));
+            lack_of_memory(&events.ok()?, peak, limit_bytes)
         })
     }
 
@@ -82,14 +76,56 @@ impl Drop for Applied {
     }
 }
 
-/// Kills what is in the cgroups of this name, and removes them: ours, and those of container runtimes.
-pub(super) fn clear(name: &str) {
-    // Version 1 has a hierarchy for each controller.
+/// Whose memory ran out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lack {
+    Job,
+    Host,
+}
+
+fn lack_of_memory(events: &str, peak_bytes: Option<u64>, limit_bytes: u64) -> Option<Lack> {
+    field(events, "oom_kill").filter(|kills| *kills > 0)?;
+    let was_at_limit = match field(events, "oom") {
+        Some(times) => times > 0,
+        None => limit_bytes > 0 && peak_bytes.is_none_or(|peak| peak >= limit_bytes / 10 * 9),
+    };
+    Some(if was_at_limit { Lack::Job } else { Lack::Host })
+}
+
+/// The number in a file of the kernel; `None` for `max`.
+pub(super) fn number(file: &Path) -> Option<u64> {
+    fs::read_to_string(file).ok()?.trim().parse().ok()
+}
+
+/// The number in the line `name number`.
+pub(super) fn field(text: &str, name: &str) -> Option<u64> {
+    let mut lines = text.lines().filter_map(|line| line.split_once(' '));
+    lines.find(|(key, _)| *key == name)?.1.parse().ok()
+}
+
+/// The root of the cgroups that have this controller.
+pub(super) fn hierarchy(controller: &str) -> Option<PathBuf> {
+    let roots = [Path::new(CGROUPS).join(controller), CGROUPS.into()];
+    roots.into_iter().find(|root| is_hierarchy(root))
+}
+
+/// The directories of the cgroup with this path. Version 1 has a hierarchy for each controller.
+pub(super) fn in_all_hierarchies(path: &Path) -> Vec<PathBuf> {
     let controllers = fs::read_dir(CGROUPS).into_iter().flatten().flatten();
+    // A link is a second name of a hierarchy.
+    let controllers = controllers.filter(|it| it.file_type().is_ok_and(|it| it.is_dir()));
     let roots = controllers.map(|it| it.path()).chain([CGROUPS.into()]);
-    let own = |root: PathBuf| ContainerSpec::PARENT_CGROUPS.map(|it| root.join(it).join(name));
-    let mut cgroups: Vec<PathBuf> = roots.flat_map(own).collect();
-    cgroups.retain(|cgroup| cgroup.is_dir());
+    let cgroups = roots.map(|root| root.join(path));
+    cgroups.filter(|cgroup| cgroup.is_dir()).collect()
+}
+
+/// Kills what is in the cgroups of the job with this name, and removes them: ours, and those of container runtimes.
+pub(super) fn clear(spec: Option<&ContainerSpec>, name: &str) {
+    // Earlier releases had no cgroups of owners.
+    let mut parents = BTreeSet::from(ContainerSpec::TOP_CGROUPS.map(str::to_owned));
+    parents.extend(spec.map(ContainerSpec::parent_cgroup));
+    let own = |parent: &String| in_all_hierarchies(&Path::new(parent).join(name));
+    let cgroups: Vec<PathBuf> = parents.iter().flat_map(own).collect();
     kill_at_once(&cgroups);
     for cgroup in cgroups {
         for _ in 0..CLEAR_ROUNDS {
@@ -278,38 +314,25 @@ fn is_hierarchy(root: &Path) -> bool {
     root.join("cgroup.procs").exists()
 }
 
-/// Makes the cgroup above those of jobs, if we may.
-fn make_parent(root: &Path, name: &str, controller: &str) -> PathBuf {
-    let parent = root.join(name);
-    let _ = fs::create_dir(&parent);
+/// Makes the cgroup above those of jobs, with all above it, if we may.
+pub(super) fn make_parent(root: &Path, path: &str, controller: &str) -> PathBuf {
     // Version 2 hands a controller down only when told to; version 1 has no such file.
-    for above in [root, &parent] {
-        let _ = fs::write(
-            above.join("cgroup.subtree_control"),
-            format!("+{controller}"),
-        );
+    let hand_down = |cgroup: &Path| {
+        let file = cgroup.join("cgroup.subtree_control");
+        let lacks_it = |listed: String| listed.split_whitespace().all(|it| it != controller);
+        // Write only if needed: a write blocks while `warm_up_cgroups` holds the kernel's lock.
+        if fs::read_to_string(&file).is_ok_and(lacks_it) {
+            let _ = fs::write(file, format!("+{controller}"));
+        }
+    };
+    let mut parent = root.to_owned();
+    hand_down(&parent);
+    for name in path.split('/') {
+        parent.push(name);
+        let _ = fs::create_dir(&parent);
+        hand_down(&parent);
     }
     parent
-}
-
-/// Makes both cgroups above those of jobs: runsc would try to remove one that it has made.
-///
-/// Users' jobs together get three quarters of the machine's process ids, so that the platform and its operator can still start
-/// processes. A bound that is there already stays.
-pub(super) fn make_parents() {
-    let most = ["pid_max", "threads-max"].into_iter().filter_map(|name| {
-        let text = fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?;
-        text.trim().parse::<u64>().ok()
-    });
-    let roots = [Path::new(CGROUPS).join("pids"), CGROUPS.into()];
-    let (Some(most), Some(root)) = (most.min(), roots.iter().find(|it| is_hierarchy(it))) else {
-        return;
-    };
-    let [users, _] = ContainerSpec::PARENT_CGROUPS.map(|it| make_parent(root, it, "pids"));
-    let file = users.join("pids.max");
-    if fs::read_to_string(&file).is_ok_and(|bound| bound.trim() == "max") {
-        let _ = fs::write(file, (most / 4 * 3).to_string());
-    }
 }
 
 /// Makes the next move into a cgroup fast. The first move in a while waits for an RCU grace period, up to 20 ms; this spends that time
@@ -330,4 +353,25 @@ pub(super) fn warm_up_cgroups() {
 
 fn writable(path: &Path) -> Option<File> {
     OpenOptions::new().write(true).open(path).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kill_below_the_limit_is_put_down_to_the_host() {
+        let (job, host) = (Some(Lack::Job), Some(Lack::Host));
+        for (events, peak, limit, lack) in [
+            ("max 9\noom 0\noom_kill 0\n", None, 1000, None),
+            ("max 9\noom 1\noom_kill 1\n", None, 1000, job),
+            ("max 9\noom 0\noom_kill 1\n", None, 1000, host),
+            ("oom_kill_disable 0\noom_kill 0\n", Some(1000), 1000, None),
+            ("oom_kill_disable 0\noom_kill 1\n", Some(990), 1000, job),
+            ("oom_kill_disable 0\noom_kill 1\n", Some(500), 1000, host),
+            ("oom_kill_disable 0\noom_kill 1\n", Some(500), 0, host),
+        ] {
+            assert_eq!(lack_of_memory(events, peak, limit), lack, "{events}");
+        }
+    }
 }

@@ -37,7 +37,7 @@ pub(in crate::runtime) use self::streams::open_terminal;
 use super::{
     confine::limit_ports,
     identity::{Identity, processes},
-    limits::Applied,
+    limits::{Applied, Lack},
     output::Output,
     protocol::{EXIT, Listening, READY, SHIM, SOCKET, SPEC, read, reserve, write},
 };
@@ -235,12 +235,15 @@ impl Shim {
                 let limit_bytes = self.spec.limits.memory_bytes.unwrap_or_default();
                 // When the kernel kills one of gVisor's processes, the others may crash with any code.
                 let has_crashed = code != 0 && self.bundle.as_ref().is_some_and(Bundle::is_runsc);
-                let exceeded = ((signal == Some(KILL) || has_crashed)
-                    && limits.ran_out_of_memory())
-                .then_some(Exceeded::Memory { limit_bytes });
+                let was_killed = signal == Some(KILL) || has_crashed;
+                let lack = was_killed.then(|| limits.lack_of_memory(limit_bytes));
+                let lack = lack.flatten();
                 let status = ExitStatus {
-                    error: exceeded.as_ref().map(|exceeded| exceeded.to_string()),
-                    is_out_of_memory: exceeded.is_some(),
+                    error: lack.map(|lack| match lack {
+                        Lack::Job => Exceeded::Memory { limit_bytes }.to_string(),
+                        Lack::Host => "was killed because its host ran out of memory".to_owned(),
+                    }),
+                    is_out_of_memory: lack == Some(Lack::Job),
                     ..ExitStatus::now(code, signal)
                 };
                 if let Some(other) = other {

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::{
     identity::{Identity, Stat, processes},
+    limits,
     protocol::{JOB, Running, SHIM, read},
 };
 use crate::runtime::Usage;
@@ -47,12 +48,8 @@ pub(in crate::runtime) fn of_cgroup_of(pid: i64) -> Option<Usage> {
 
 /// `None` where the cgroup does not count processor time as well.
 fn of_cgroup(dir: &Path) -> Option<Usage> {
-    let number = |path: PathBuf| fs::read_to_string(path).ok()?.trim().parse().ok();
-    let field = |file: &str, name: &str| -> Option<u64> {
-        let text = fs::read_to_string(dir.join(file)).ok()?;
-        let mut lines = text.lines().filter_map(|line| line.split_once(' '));
-        lines.find(|(key, _)| *key == name)?.1.parse().ok()
-    };
+    let number = |path: PathBuf| limits::number(&path);
+    let field = |file, name| limits::field(&fs::read_to_string(dir.join(file)).ok()?, name);
     let (cpu, memory, cache, tasks) = if dir.join("memory.current").exists() {
         (
             Duration::from_micros(field("cpu.stat", "usage_usec")?),

@@ -29,6 +29,7 @@ use crate::{
         oci::{OTHER_PID, PID},
         process::{
             confine::confine,
+            fairness,
             identity::{Identity, descendants},
             limits::{self, Applied},
             output::{Output, Queue},
@@ -146,13 +147,17 @@ impl Shim {
     fn spawn_job(&self) -> Result<(Pid, Started, Applied), String> {
         // Before the job can write: the host charges it only for the files that changed since then.
         let at_ms = wall_ms();
+        let _lock = match &self.bundle {
+            Some(bundle) if bundle.is_client => None,
+            _ => fairness::make_parents(&self.spec)?,
+        };
         let mut limits = match &self.bundle {
             Some(_) => Applied::in_cgroup(None),
             None => Applied::new(&self.spec, &self.cgroup),
         };
         let pid = self.spawn(&self.spec.process, &self.streams, limits.cgroups(), true)?;
         if let Some(bundle) = &self.bundle {
-            limits = Applied::in_cgroup(bundle.memory_cgroup(self.spec.parent_cgroup()));
+            limits = Applied::in_cgroup(bundle.memory_cgroup(&self.spec.parent_cgroup()));
         }
         let number = pid.as_raw_pid().unsigned_abs();
         let started = Started {

@@ -122,14 +122,36 @@ impl LogWriter {
 
     fn open_file(&mut self, number: u64) -> io::Result<()> {
         let file = OpenOptions::new()
+            .read(true)
             .append(true)
             .create(true)
             .mode(0o600)
             .open(file_path(&self.target.dir, number))?;
+        cut_torn_record(&file)?;
         self.lock.write_all_at(&number.to_le_bytes(), 0)?;
         self.current = Some((number, file));
         Ok(())
     }
+}
+
+/// Cuts off the bytes after the last newline. A power cut may leave some, and they would swallow the next record.
+fn cut_torn_record(file: &File) -> io::Result<()> {
+    let length = file.metadata()?.len();
+    let mut end = length;
+    let mut block = [0_u8; 512];
+    while end > 0 {
+        let start = end.saturating_sub(block.len() as u64);
+        let count = file.read_at(&mut block, start)?;
+        if let Some(newline) = memchr::memrchr(b'\n', &block[..count]) {
+            end = start + newline as u64 + 1;
+            break;
+        }
+        end = start;
+    }
+    if end < length {
+        file.set_len(end)?;
+    }
+    Ok(())
 }
 
 /// How many bytes of whole records fit into the room.
@@ -181,4 +203,30 @@ pub(super) fn file_numbers(dir: &Path) -> io::Result<Vec<u64>> {
         .collect();
     numbers.sort_unstable();
     Ok(numbers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_torn_by_a_power_cut_does_not_swallow_the_next() {
+        let zeros = "\0".repeat(2000);
+        for whole in ["", "1 o. one\n"] {
+            for torn in ["", "2 o. tw", zeros.as_str()] {
+                let dir = tempfile::tempdir().unwrap();
+                let path = file_path(dir.path(), 1);
+                fs::write(&path, format!("{whole}{torn}")).unwrap();
+                let target = LogTarget {
+                    dir: dir.path().to_owned(),
+                    file_bytes: 10_000,
+                    files: 2,
+                };
+                let mut writer = LogWriter::open(&target).unwrap();
+                writer.append(b"3 o. three\n").unwrap();
+                let log = fs::read_to_string(&path).unwrap();
+                assert_eq!(log, format!("{whole}3 o. three\n"));
+            }
+        }
+    }
 }

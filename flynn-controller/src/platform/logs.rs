@@ -92,7 +92,7 @@ impl Platform {
         if let (true, Some(job)) = (jobs.is_empty(), &query.job) {
             return Err(Error::missing(format_args!("job {job}")));
         }
-        jobs.truncate(MAX_JOBS);
+        limit_jobs(&mut jobs);
         let mut reads = Vec::new();
         // The hosts whose lines are missing.
         let mut silent = BTreeSet::new();
@@ -417,6 +417,14 @@ impl FollowedJob {
     }
 }
 
+/// Keeps at most [`MAX_JOBS`]: first the jobs that are up, then the other active ones, each in the given order.
+fn limit_jobs(jobs: &mut Vec<Job>) {
+    if jobs.len() > MAX_JOBS {
+        jobs.sort_by_key(|job| (job.state != JobState::Up, !job.is_active()));
+        jobs.truncate(MAX_JOBS);
+    }
+}
+
 /// The line that tells why output of a job or host is missing. It has no job's id, because no job wrote it.
 fn notice(job_name: String, msg: String) -> LogLine {
     LogLine {
@@ -551,4 +559,23 @@ fn admits(query: &LogQuery, job: &Job) -> bool {
             .process_type
             .as_ref()
             .is_none_or(|name| *name == job.process_type)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Job, JobState, MAX_JOBS, limit_jobs};
+
+    #[test]
+    fn newer_jobs_that_have_ended_do_not_displace_running_ones() {
+        let job = |state| Job {
+            state,
+            ..Job::default()
+        };
+        let mut jobs = vec![job(JobState::Down); MAX_JOBS];
+        jobs.extend([job(JobState::Starting), job(JobState::Up)]);
+        limit_jobs(&mut jobs);
+        assert_eq!(jobs.len(), MAX_JOBS);
+        assert_eq!(jobs[0].state, JobState::Up);
+        assert_eq!(jobs[1].state, JobState::Starting);
+    }
 }

@@ -204,8 +204,15 @@ pub(super) async fn delete(client: &Client, resource: &Resource) -> Result<()> {
         .await
     {
         Err(error) if error.is_not_found() => Ok(()),
-        // Without an id, providers that do not look at keys cannot know which one is meant.
-        Err(ClientError::Status { .. }) if resource.external_id.is_empty() => Ok(()),
+        // Without an id, providers that do not look at keys cannot know which one is meant, and refuse.
+        // A provider that fails or is busy (429) may still have the database.
+        Err(ClientError::Status { status, .. })
+            if resource.external_id.is_empty()
+                && status.is_client_error()
+                && status.as_u16() != 429 =>
+        {
+            Ok(())
+        }
         Err(error) => Err(Error::Unavailable {
             why: error.to_string(),
         }),

@@ -14,6 +14,7 @@ use axum::{
     Router,
     body::Body,
     extract::{Path, Query, State},
+    http::StatusCode,
     response::{IntoResponse as _, Response},
     routing::post,
 };
@@ -37,6 +38,7 @@ pub(crate) struct Databases {
     pub(crate) env: Mutex<Env>,
     pub(crate) refuses: AtomicBool,
     pub(crate) loses_next_answer: AtomicBool,
+    pub(crate) fails_next_deletion: AtomicBool,
     pub(crate) ignores_keys: AtomicBool,
     pub(crate) has_old_backups: AtomicBool,
     pub(crate) lacks_primary: AtomicBool,
@@ -136,9 +138,13 @@ async fn status(
     }))
 }
 
-async fn delete(State(all): State<Arc<Databases>>, Query(which): Query<DatabaseId>) {
+async fn delete(State(all): State<Arc<Databases>>, Query(which): Query<DatabaseId>) -> StatusCode {
+    if all.fails_next_deletion.swap(false, Ordering::SeqCst) {
+        return StatusCode::SERVICE_UNAVAILABLE;
+    }
     let mut made = all.made.lock();
     made.retain(|id, key| *id != which.id && !(which.id.is_empty() && *key == which.key));
+    StatusCode::OK
 }
 
 pub(crate) const HOUR_MS: u64 = 3_600_000;

@@ -462,6 +462,9 @@ async fn a_database_is_deleted_a_week_after_its_app_if_nobody_uses_it() {
         .await
         .unwrap();
 
+    databases.fails_next_deletion.store(true, Ordering::SeqCst);
+    platform.purge_resources(after(2)).await.unwrap();
+    assert_eq!(databases.count(), 3);
     platform.purge_resources(after(2)).await.unwrap();
     assert_eq!(databases.count(), 2, "what nobody ever got is gone");
     platform.purge_resources(after(7 * 24)).await.unwrap();

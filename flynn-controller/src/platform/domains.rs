@@ -14,6 +14,7 @@ const MAX_LABEL_LEN: usize = 63;
 impl Platform {
     /// Refuses a domain that takes requests from the wildcard of an app that the caller does not develop, or a wildcard around such
     /// an app's domain. Below the platform's domain an app has its own names only.
+    /// An IP address is refused too: all apps share the addresses of the servers.
     /// `*` only gets what nobody else wants.
     pub(super) async fn check_overlap(
         &self,
@@ -28,6 +29,12 @@ impl Platform {
         let is_top_level = |name: &str| !name.is_empty() && !name.contains('.');
         if domain.wildcard().is_some_and(is_top_level) {
             let what = format!("{domain} is a whole top-level domain");
+            return self.require_for(&what, Role::Developer, &Place::CLUSTER);
+        }
+        // Only addresses end in a number. This also finds a wildcard around one, such as `*.0.2.1`.
+        let last_label = domain.as_str().rsplit('.').next().unwrap_or_default();
+        if last_label.bytes().all(|b| b.is_ascii_digit()) {
+            let what = format!("{domain} stands for an IP address");
             return self.require_for(&what, Role::Developer, &Place::CLUSTER);
         }
         let platform = self.default_route_domain.as_deref().unwrap_or_default();

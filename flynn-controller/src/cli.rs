@@ -61,12 +61,18 @@ use self::{
 pub fn main() -> ExitCode {
     completion::answer();
     let cli = parse(std::env::args_os().collect());
-    program::command("flynn", run(cli).map_err(with_login_hint))
+    program::command("flynn", run(cli).map_err(with_hint))
 }
 
-/// A token that has ended is refused like a wrong key.
-fn with_login_hint(error: anyhow::Error) -> anyhow::Error {
+/// Adds the remedies that apply to this command, but not to every client.
+fn with_hint(error: anyhow::Error) -> anyhow::Error {
     match error.downcast_ref() {
+        Some(ClientError::Refused { why, .. }) if why.starts_with("invalid peer certificate") => {
+            anyhow::anyhow!(
+                "{error:#}; to trust an authority of your own, put the path of its certificate into SSL_CERT_FILE"
+            )
+        }
+        // A token that has ended is refused like a wrong key.
         Some(ClientError::Denied { .. }) => {
             anyhow::anyhow!("{error:#}, or log in with `flynn login NAME`")
         }

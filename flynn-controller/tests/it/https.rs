@@ -40,6 +40,7 @@ async fn the_command_speaks_https_and_checks_the_certificate() {
         assert_eq!(errors.contains("certificate"), !is_trusted, "{errors}");
         assert!(!errors.contains("is it running"), "{errors}");
         if domain == "example.org" {
+            assert!(errors.contains("SSL_CERT_FILE"), "{errors}");
             let mut doctor = user.command(env!("CARGO_BIN_EXE_flynn"));
             doctor.arg("doctor").env("SSL_CERT_FILE", authorities);
             let said = String::from_utf8(doctor.output().await.unwrap().stdout).unwrap();

@@ -25,7 +25,7 @@ use flynn_discovery::{
     http::{Json, Right, Routes, metrics::Metrics},
 };
 use flynn_sched::{
-    JobId,
+    JobId, Namespace,
     remote::log_drain::{DrainStatus, LogDrain, Target},
 };
 use futures::{FutureExt as _, StreamExt as _, stream::BoxStream};
@@ -145,7 +145,7 @@ impl LogDrains {
             is_worker: self.is_worker,
             host,
             store,
-            knows_drains: false,
+            answered: BTreeSet::new(),
             sources: BTreeMap::new(),
             extents: BTreeMap::new(),
             leaving: VecDeque::new(),
@@ -177,7 +177,11 @@ impl LogDrains {
             }
             step = loop {
                 break tokio::select! {
-                    Some((scope, Ok(event))) = watches.next() => Step::Drains(scope, event),
+                    Some((scope, event)) = watches.next() => match event {
+                        Ok(event) => Step::Drains(scope, event),
+                        Err(flynn_discovery::Error::Denied { .. }) => Step::Refused(scope),
+                        Err(_) => continue,
+                    },
                     Some(jobs) = jobs.next() => Step::Jobs(jobs),
                     Some(job) = removals.recv() => Step::Remove(job),
                     _ = ticks.tick() => {
@@ -199,6 +203,8 @@ enum Step {
     Start,
     Jobs(Arc<Jobs>),
     Drains(Prefix, WatchEvent),
+    /// The store does not let this host read these drains.
+    Refused(Prefix),
     /// The host no longer needs this log.
     Remove(JobId),
     /// Measure the logs of running jobs.
@@ -214,8 +220,8 @@ struct Shipper {
     is_worker: bool,
     host: HostHandle,
     store: Arc<dyn Backend>,
-    /// Have the drains been read from the store since the start?
-    knows_drains: bool,
+    /// The scopes whose drains were read since the start, and those of apps that the store has refused.
+    answered: BTreeSet<Prefix>,
     sources: BTreeMap<JobId, Source>,
     /// Of the logs that a drain wants.
     extents: BTreeMap<JobId, Extent>,
@@ -250,6 +256,7 @@ impl Shipper {
         let gone = self.scopes.extract_if(.., |it| !wanted.contains_key(it));
         for scope in gone.collect::<Vec<_>>() {
             watches.remove(&scope);
+            self.answered.remove(&scope);
             self.reset(&scope, &[]);
         }
         for (scope, is_retried) in wanted {
@@ -263,7 +270,10 @@ impl Shipper {
     /// Blocks on the disk.
     fn step(&mut self, step: Step) {
         match step {
-            Step::Drains(scope, WatchEvent::Reset { entries, .. }) => self.reset(&scope, &entries),
+            Step::Drains(scope, WatchEvent::Reset { entries, .. }) => {
+                self.reset(&scope, &entries);
+                self.answered.insert(scope);
+            }
             Step::Drains(_, WatchEvent::Changes { changes, .. }) => {
                 for change in changes {
                     match change {
@@ -273,6 +283,12 @@ impl Shipper {
                 }
             }
             Step::Drains(..) => {}
+            Step::Refused(scope) => {
+                // An app that has left this worker stays refused, so its logs must not wait.
+                if self.is_worker && scope != LogDrain::of(None) {
+                    self.answered.insert(scope);
+                }
+            }
             Step::Remove(job) => self.leaving.push_back(job),
             Step::Start => {
                 self.sources = load(&self.dir.join(SOURCES));
@@ -297,7 +313,6 @@ impl Shipper {
 
     /// Makes `entries` the only drains below `scope`.
     fn reset(&mut self, scope: &Prefix, entries: &[Entry]) {
-        self.knows_drains = true;
         // A drain may have been removed while the daemon was away.
         let saved = fs::read_dir(self.dir.join(LEDGERS)).into_iter().flatten();
         let saved = saved
@@ -380,7 +395,9 @@ impl Shipper {
         let mut surplus = self.leaving.len().saturating_sub(MAX_LEAVING);
         self.leaving.retain(|job| {
             let is_needed = |lane: &Arc<Lane>| lane.ledger.lock().needs(job);
-            if surplus == 0 && (!self.knows_drains || lanes.iter().any(is_needed)) {
+            let namespace = self.sources.get(job).map(|source| &source.namespace);
+            let is_known = knows_drains(&self.answered, namespace);
+            if surplus == 0 && (!is_known || lanes.iter().any(is_needed)) {
                 return true;
             }
             surplus = surplus.saturating_sub(1);
@@ -437,6 +454,12 @@ impl Shipper {
     }
 }
 
+/// Has the store answered for all drains that may want a log of this namespace? A worker gets one answer for each scope.
+fn knows_drains(answered: &BTreeSet<Prefix>, namespace: Option<&Namespace>) -> bool {
+    answered.contains(&LogDrain::all())
+        || (answered.contains(&LogDrain::of(None)) && answered.contains(&LogDrain::of(namespace)))
+}
+
 fn json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("the keys of its maps are strings")
 }
@@ -471,3 +494,23 @@ const GRACE_MS: u64 = 60_000;
 const MAX_LEAVING: usize = 100;
 /// How many removals may wait for the shipper; further logs are deleted at once.
 const MAX_REMOVALS: usize = 1024;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_waits_for_the_drains_of_the_cell_and_of_its_own_app() {
+        let [shop, blog] = ["shop", "blog"].map(|name| Namespace::parse(name).unwrap());
+        let knows = |scopes: &[Option<&Namespace>]| {
+            let answered: BTreeSet<Prefix> = scopes.iter().copied().map(LogDrain::of).collect();
+            knows_drains(&answered, Some(&shop))
+        };
+        assert!(!knows(&[]));
+        assert!(!knows(&[None, Some(&blog)]));
+        assert!(!knows(&[Some(&shop)]));
+        assert!(knows(&[None, Some(&shop)]));
+        let of_server = BTreeSet::from([LogDrain::all()]);
+        assert!(knows_drains(&of_server, Some(&shop)));
+    }
+}

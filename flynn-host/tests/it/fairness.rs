@@ -100,6 +100,10 @@ async fn the_app_that_uses_most_memory_is_killed_first_although_its_processes_ar
         let many = start(&cell, Uuid::new_v4(), &script).await;
         until_score(&many, 1000).await;
         until_score(&large, 600).await;
+        // A job can pin its page cache.
+        let writes = "head -c 700M /dev/zero >file; exec sleep 1000";
+        let cached = start(&cell, Uuid::new_v4(), writes).await;
+        until_score(&cached, 1000).await;
         cell.end().await;
     })
     .await;

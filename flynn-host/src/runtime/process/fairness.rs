@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! flynn-system/JOB        the platform's jobs
-//! flynn/                  users' jobs: three quarters of the machine's process ids
+//! flynn/                  users' jobs: three quarters of the processes that the machine allows
 //!     owner-APP/JOB       a third of those, and the same CPU weight as each other app
 //! ```
 //!
@@ -20,7 +20,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::limits::{self, field, number};
+use super::limits::{self, number};
 use crate::runtime::ContainerSpec;
 
 /// Makes the cgroups above a job's own, if we may. Keep the returned lock until the job's cgroups exist.
@@ -47,13 +47,13 @@ pub(super) fn make_parents(spec: &ContainerSpec) -> Result<Option<File>, String>
     Ok(lock)
 }
 
-/// Leaves a quarter of the machine's process ids to the platform and its operator. A bound that is there already stays.
+/// Leaves a quarter of the machine's processes to the platform and its operator. A bound that is there already stays.
 fn bound_processes(users: &Path) -> Option<u64> {
     let file = users.join("pids.max");
     number(&file).or_else(|| {
         let kernel = Path::new("/proc/sys/kernel");
-        let all = number(&kernel.join("pid_max"))?.min(number(&kernel.join("threads-max"))?);
-        let most = all / 4 * 3;
+        let [ids, threads] = ["pid_max", "threads-max"].map(|name| number(&kernel.join(name)));
+        let most = (ids? / IDS_OF_A_PROCESS).min(threads?) / 4 * 3;
         fs::write(&file, most.to_string()).ok().map(|()| most)
     })
 }
@@ -92,16 +92,11 @@ impl Watcher {
     pub(super) fn start() -> Self {
         let (running, dropped) = mpsc::channel();
         let watch = move || {
-            let (mut used_then, mut pause) = (0, LEAST_PAUSE);
+            let (mut marked, mut pause) = (None, LEAST_PAUSE);
             while dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
                 let began = Instant::now();
                 remove_empty_owners();
-                // Reading the cgroups of hundreds of apps is too costly for a host at rest.
-                let used = users_cgroup("memory").map_or(0, |users| memory_held(&users));
-                if used.abs_diff(used_then) > (used / 100).max(LEAST_CHANGE_BYTES) {
-                    mark_largest();
-                    used_then = used;
-                }
+                mark_largest(&mut marked);
                 // Many apps or processes make a round long.
                 pause = (began.elapsed() * 200).clamp(LEAST_PAUSE, MOST_PAUSE);
             }
@@ -113,15 +108,9 @@ impl Watcher {
     }
 }
 
-fn users_cgroup(controller: &str) -> Option<PathBuf> {
-    Some(limits::hierarchy(controller)?.join(ContainerSpec::USERS_CGROUP))
-}
-
 fn owners_cgroups(controller: &str) -> Vec<PathBuf> {
-    let mut all = users_cgroup(controller)
-        .as_deref()
-        .map(children)
-        .unwrap_or_default();
+    let users = limits::hierarchy(controller).map(|root| root.join(ContainerSpec::USERS_CGROUP));
+    let mut all = users.as_deref().map(children).unwrap_or_default();
     // The others are jobs without an owner, and those of earlier releases, which may be the platform's.
     all.retain(|cgroup| {
         let name = cgroup.file_name().unwrap_or_default().to_string_lossy();
@@ -158,27 +147,32 @@ fn remove_empty_owners() {
 }
 
 /// Gives the highest OOM score to the app that uses most memory. The kernel by itself kills the largest process, and so spares an
-/// app with many small ones.
-fn mark_largest() {
-    let mut apps = owners_cgroups("memory");
-    apps.sort_by_cached_key(|cgroup| memory_held(cgroup));
-    if let Some(largest) = apps.pop() {
-        set_oom_score(&largest, ContainerSpec::OOM_SCORE_OF_LARGEST);
+/// app with many small ones. `marked` is what the largest app used at the last marking, and its cgroup.
+fn mark_largest(marked: &mut Option<(u64, PathBuf)>) {
+    let apps = owners_cgroups("memory");
+    let uses = apps.iter().map(|app| (memory_used(app), app));
+    let Some((used, largest)) = uses.max() else {
+        return;
+    };
+    // Visiting all processes is too costly for a host at rest. An app that grows may have new jobs.
+    let is_same = |(before, app): &(u64, PathBuf)| {
+        app == largest && used.abs_diff(*before) < LEAST_CHANGE_BYTES
+    };
+    if marked.as_ref().is_some_and(is_same) {
+        return;
     }
-    for app in apps {
-        set_oom_score(&app, ContainerSpec::OOM_SCORE_OF_USERS);
+    set_oom_score(largest, ContainerSpec::OOM_SCORE_OF_LARGEST);
+    for app in apps.iter().filter(|app| *app != largest) {
+        set_oom_score(app, ContainerSpec::OOM_SCORE_OF_USERS);
     }
+    *marked = Some((used, largest.clone()));
 }
 
-/// The memory that the kernel cannot take back without killing: all but the page cache.
-fn memory_held(cgroup: &Path) -> u64 {
+/// The page cache counts, because a job can pin it. The kernel takes back the rest of it before it kills.
+fn memory_used(cgroup: &Path) -> u64 {
     let files = ["memory.current", "memory.usage_in_bytes"];
     let used = files.iter().find_map(|file| number(&cgroup.join(file)));
-    let stat = fs::read_to_string(cgroup.join("memory.stat")).unwrap_or_default();
-    // In version 1, only the names with `total_` include the children.
-    let of = |name| field(&stat, &format!("total_{name}")).or_else(|| field(&stat, name));
-    let cache = ["active_file", "inactive_file"].into_iter().filter_map(of);
-    used.unwrap_or_default().saturating_sub(cache.sum())
+    used.unwrap_or_default()
 }
 
 fn set_oom_score(app: &Path, score: i64) {
@@ -198,6 +192,8 @@ fn set_oom_score(app: &Path, score: i64) {
 const LEAST_PAUSE: Duration = Duration::from_millis(250);
 const MOST_PAUSE: Duration = Duration::from_secs(1);
 const LEAST_CHANGE_BYTES: u64 = 16 << 20;
+/// Its own, and those of the dead leaders of its group and its session.
+const IDS_OF_A_PROCESS: u64 = 3;
 const MAKE_TRIES: usize = 10;
 /// About as many threads as runc needs to start a container.
 const PROCESSES_TO_START: u64 = 16;

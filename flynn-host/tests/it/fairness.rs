@@ -102,8 +102,10 @@ async fn the_app_that_uses_most_memory_is_killed_first_although_its_processes_ar
         until_score(&large, 600).await;
         // A job can pin its page cache.
         let writes = "head -c 700M /dev/zero >file; exec sleep 1000";
-        let cached = start(&cell, Uuid::new_v4(), writes).await;
-        until_score(&cached, 1000).await;
+        let app = Uuid::new_v4();
+        until_score(&start(&cell, app, writes).await, 1000).await;
+        // Its new job is marked too, although the app hardly grows.
+        until_score(&start(&cell, app, "exec sleep 1000").await, 1000).await;
         cell.end().await;
     })
     .await;

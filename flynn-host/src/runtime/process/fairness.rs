@@ -147,25 +147,20 @@ fn remove_empty_owners() {
 }
 
 /// Gives the highest OOM score to the app that uses most memory. The kernel by itself kills the largest process, and so spares an
-/// app with many small ones. `marked` is what the largest app used at the last marking, and its cgroup.
-fn mark_largest(marked: &mut Option<(u64, PathBuf)>) {
+/// app with many small ones. `marked` is the cgroup of the app that was largest before.
+fn mark_largest(marked: &mut Option<PathBuf>) {
     let apps = owners_cgroups("memory");
-    let uses = apps.iter().map(|app| (memory_used(app), app));
-    let Some((used, largest)) = uses.max() else {
+    let Some(largest) = apps.iter().max_by_key(|app| memory_used(app)) else {
         return;
     };
-    // Visiting all processes is too costly for a host at rest. An app that grows may have new jobs.
-    let is_same = |(before, app): &(u64, PathBuf)| {
-        app == largest && used.abs_diff(*before) < LEAST_CHANGE_BYTES
-    };
-    if marked.as_ref().is_some_and(is_same) {
-        return;
-    }
+    // In each round, because it may have new jobs.
     set_oom_score(largest, ContainerSpec::OOM_SCORE_OF_LARGEST);
-    for app in apps.iter().filter(|app| *app != largest) {
-        set_oom_score(app, ContainerSpec::OOM_SCORE_OF_USERS);
+    // Visiting the processes of all apps is too costly for a host at rest.
+    if marked.replace(largest.clone()).as_ref() != Some(largest) {
+        for app in apps.iter().filter(|app| *app != largest) {
+            set_oom_score(app, ContainerSpec::OOM_SCORE_OF_USERS);
+        }
     }
-    *marked = Some((used, largest.clone()));
 }
 
 /// The page cache counts, because a job can pin it. The kernel takes back the rest of it before it kills.
@@ -191,7 +186,6 @@ fn set_oom_score(app: &Path, score: i64) {
 
 const LEAST_PAUSE: Duration = Duration::from_millis(250);
 const MOST_PAUSE: Duration = Duration::from_secs(1);
-const LEAST_CHANGE_BYTES: u64 = 16 << 20;
 /// Its own, and those of the dead leaders of its group and its session.
 const IDS_OF_A_PROCESS: u64 = 3;
 const MAKE_TRIES: usize = 10;

@@ -139,7 +139,7 @@ fn remove_empty_owners() {
         let mut others =
             limits::in_all_hierarchies(&Path::new(ContainerSpec::USERS_CGROUP).join(name));
         others.retain(|other| *other != cgroup && fs::remove_dir(other).is_err());
-        // This one goes last, so that the next round finds what is left.
+        // This one goes last, so that the next round tries the others again.
         if others.is_empty() {
             let _ = fs::remove_dir(&cgroup);
         }

@@ -119,7 +119,7 @@ pub(super) fn in_all_hierarchies(path: &Path) -> Vec<PathBuf> {
     cgroups.filter(|cgroup| cgroup.is_dir()).collect()
 }
 
-/// Kills what is in the cgroups of the job with this name, and removes them: ours, and those of container runtimes.
+/// Kills the processes of the job with this name, and removes its cgroups: ours, and those of container runtimes.
 pub(super) fn clear(spec: Option<&ContainerSpec>, name: &str) {
     // Earlier releases had no cgroups of owners.
     let mut parents = BTreeSet::from(ContainerSpec::TOP_CGROUPS.map(str::to_owned));
